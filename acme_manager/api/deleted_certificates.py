@@ -12,7 +12,7 @@ from quart import Blueprint, Response
 from acme_manager.api.certificate_access import parse_optional_owner
 from acme_manager.api.listing import OwnerParameter
 from acme_manager.api.openapi import ANY_CALLER, describe_route
-from acme_manager.api.paging import Page, PageQuery, paged_json_response
+from acme_manager.api.paging import PageQuery, Pager
 from acme_manager.api.query import SearchParameter, parse_query
 from acme_manager.api.schemas import CertificateReference, build_certificate_reference
 from acme_manager.api.viewer import require_viewer
@@ -20,6 +20,7 @@ from acme_manager.api.views.deleted_certificates import list_deleted_certificate
 from acme_manager.domain.audit import format_actor_name
 from acme_manager.domain.times import format_rfc3339, from_unix_milliseconds
 from acme_manager.services.certificates.deleted_list import DeletedCertificate, KeyHolder
+from acme_manager.util.paging import PagePosition
 
 routes = Blueprint("deleted_certificates", __name__, url_prefix="/api/v1/certificates/deleted")
 
@@ -80,7 +81,8 @@ async def list_deleted() -> Response:
     limit = min(query.limit or _MAX_ENTRIES_PER_PAGE, _MAX_ENTRIES_PER_PAGE)
     owner = parse_optional_owner(viewer) if query.owner else ""
     page = await list_deleted_certificates(viewer, owner=owner, search=query.q, offset=query.offset, limit=limit)
-    return paged_json_response(map(_convert_entry, page.entries), page.total, Page(query.offset, limit))
+    position = PagePosition(offset=query.offset, limit=limit, total=page.total, last_key=None)
+    return Pager(max_limit=limit).build_response(position, map(_convert_entry, page.entries))
 
 
 def _convert_entry(entry: DeletedCertificate) -> DeletedCertificateResponse:
