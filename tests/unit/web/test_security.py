@@ -13,9 +13,8 @@ from typing import Any
 from urllib.parse import urlencode
 
 import pytest
-from werkzeug.datastructures import MultiDict
-from werkzeug.datastructures.structures import TypeConversionDict
 
+from acme_manager.api import query as query_decoder
 from acme_manager.web.forms import Form
 from acme_manager.web.site import SECURITY_HEADERS
 from tests.unit.api.world import ADMIN
@@ -202,9 +201,16 @@ class ParameterRecorder:
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
         self.names: set[str] = set()
-        for kind in (TypeConversionDict, MultiDict, Form):
-            for method in {"get", "getlist", "__getitem__", "get_values"} & vars(kind).keys():
-                monkeypatch.setattr(kind, method, self._noting(getattr(kind, method)))
+        for method in ("__getitem__", "get_values"):
+            monkeypatch.setattr(Form, method, self._noting(getattr(Form, method)))
+        list_parameters = query_decoder._list_parameters
+
+        def record_parameters(query_class: type) -> Any:
+            parameters = list_parameters(query_class)
+            self.names.update(parameters)
+            return parameters
+
+        monkeypatch.setattr(query_decoder, "_list_parameters", record_parameters)
 
     def _noting(self, method: Callable[..., Any]) -> Callable[..., Any]:
         def noting(this: object, *arguments: Any, **more: Any) -> Any:
