@@ -129,7 +129,7 @@ async def list_alerts() -> Response:
 async def get_alert(id: str) -> Response:
     """Show an active alert."""
     viewer = await require_viewer()
-    return json_response(_find_alert(viewer, await _collect_alerts(viewer), id))
+    return json_response(await _find_alert(viewer, await _collect_alerts(viewer), id))
 
 
 @routes.post("/<id>/retry")
@@ -192,10 +192,13 @@ async def _collect_alerts(viewer: Viewer) -> VisibleAlerts:
     return await collect_visible_alerts(viewer, overview)
 
 
-def _find_alert(viewer: Viewer, visible: VisibleAlerts, alert_id: str) -> AlertResponse:
-    for alert in _build_alert_responses(viewer, visible):
-        if alert.id == alert_id:
-            return alert
+async def _find_alert(viewer: Viewer, visible: VisibleAlerts, alert_id: str) -> AlertResponse:
+    async for alert in CooperativeIterator(visible.alerts):
+        if _compute_id(alert.key) == alert_id:
+            return _convert_alert(viewer, alert)
+    async for group in CooperativeIterator(visible.groups):
+        if _compute_group_id(group) == alert_id:
+            return _convert_group(viewer, group, find_group_outage_time(group, visible.forecast))
     raise NotFound(f"there is no active alert '{alert_id[:40]}': GET /api/v1/alerts lists the current alerts")
 
 
@@ -206,7 +209,8 @@ async def _find_group_for_action(viewer: Viewer, alert_id: str, scope: Scope) ->
         if _compute_group_id(group) == alert_id:
             audit_and_require_scope(viewer, group.first.id, scope)
             return group
-    raise _build_unavailable_action_error(_find_alert(viewer, visible, alert_id).id)
+    alert = await _find_alert(viewer, visible, alert_id)
+    raise _build_unavailable_action_error(alert.id)
 
 
 def _build_unavailable_action_error(alert_id: str) -> Conflict:

@@ -210,7 +210,8 @@ async def start_key_replacement(
     emergencies = current_services().emergencies
     readers = await emergencies.list_tokens_reading_new_key(certificate) if end_tokens else ()
     check_tokens_to_revoke(end_tokens, readers)
-    revoke_tokens = partial(revoke_tokens_with_audit, [token for token in readers if token.id in end_tokens])
+    selected_ids = set(end_tokens)
+    revoke_tokens = partial(revoke_tokens_with_audit, [token for token in readers if token.id in selected_ids])
     operation = await emergencies.replace_keys(
         [certificate], reason, request.actor_display_name, enforce_limits=is_rate_limited, before_start=revoke_tokens
     )

@@ -295,7 +295,8 @@ class _ListedToken(NamedTuple):
 
 def filter_tokens_by_creator(tokens: Iterable[Token], name: str) -> list[Token]:
     """Return the tokens whose creator contains `name`, ignoring case; all tokens if `name` is empty."""
-    return [token for token in tokens if name.strip().casefold() in token.creator.casefold()]
+    wanted = name.strip().casefold()
+    return [token for token in tokens if not wanted or wanted in token.creator.casefold()]
 
 
 @routes.get("/self")

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Sequence
 from datetime import datetime
+from operator import itemgetter
 
 import msgspec
 from quart import Blueprint, Response
@@ -75,10 +76,14 @@ async def show_approvals_page() -> Response:
     """Show the requests that the viewer is involved in."""
     viewer = await get_current_viewer()
     viewer.require_scope(Scope.READ, viewer.owner, "")
-    requests = sorted(await list_visible_approval_requests(viewer), key=_approval_sort_key)
-    counts = Counter(request.status for request in requests)
     status = parse_query(ApprovalsPageQuery).status
-    requests = [request for request in requests if status in {"", request.status}]
+    counts = Counter[ApprovalStatus]()
+    keyed_requests = []
+    async for request in CooperativeIterator(await list_visible_approval_requests(viewer)):
+        counts[request.status] += 1
+        if status in {"", request.status}:
+            keyed_requests.append((_approval_sort_key(request), request))
+    requests = [request for _, request in sorted(keyed_requests, key=itemgetter(0))]
     page = select_page(requests, _approval_sort_key, parse_page_request())
     if wants_json():
         return stream_json_list(map(build_approval_response, requests))

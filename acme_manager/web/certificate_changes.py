@@ -42,6 +42,7 @@ from acme_manager.services.certificates.choices import RequestFormChoices
 from acme_manager.services.impact.model import ImpactAction
 from acme_manager.services.preflight.validation import preparse_large_san_and_csr
 from acme_manager.services.private_ca.purposes import CertificatePurpose
+from acme_manager.util.concurrency import CooperativeIterator
 from acme_manager.web.approvals import parse_approval_purpose, queue_for_approval
 from acme_manager.web.certificate_defaults import (
     IssuersByPurpose,
@@ -239,16 +240,10 @@ async def _revoke_host_tokens(viewer: Viewer, form: Form, certificate: Certifica
     if not selected:
         return
     viewer.require_token_manager(certificate.owner)
-    tokens = {
-        host_token.token.id: host_token.token
-        for host_tokens in _group_tokens_by_host(await _query_affected_hosts(certificate, limit=None)).values()
-        for host_token in host_tokens
-    }
+    services = current_services()
+    hosts = CooperativeIterator(tuple(services.reports.hosts_with_certificate(certificate.id)))
+    tokens = {token.id: token async for host, _ in hosts for token in services.host_access.list_tokens_of_host(host)}
     await revoke_tokens_with_audit([token for token_id, token in tokens.items() if token_id in selected])
-
-
-async def _query_affected_hosts(certificate: Certificate, *, limit: int | None) -> DeploymentPage:
-    return await current_services().hosts.query_deployments(certificate.id, limit=limit)
 
 
 def _group_tokens_by_host(page: DeploymentPage) -> dict[str, list[HostToken]]:
@@ -259,7 +254,7 @@ async def _render_certificate_removal_form(
     viewer: Viewer, form: Form, error: BaseException | None, *, revoking: bool
 ) -> Response:
     certificate = await get_authorized_certificate(viewer, form, Scope.DELETE)
-    deployments = await _query_affected_hosts(certificate, limit=_MAX_LISTED_HOSTS)
+    deployments = await current_services().hosts.query_deployments(certificate.id, limit=_MAX_LISTED_HOSTS)
     tokens = _group_tokens_by_host(deployments)
     action = ImpactAction.REVOKE if revoking else ImpactAction.DELETE
     return await render_certificate_form(

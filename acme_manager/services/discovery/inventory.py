@@ -468,7 +468,8 @@ class DiscoveryInventory:
                 expiring[details.certificate] = row
         relevant = await self._filter_to_managed_domains([*(new | expiring).values()])
         rows_by_owner: dict[str | None, Sequence[DiscoveryEntry]] = {None: relevant}
-        for owner in self.deps.state.certificates.owners() | self.deps.state.teams.keys() if relevant else ():
+        owners = self.deps.state.certificates.owners() | self.deps.state.teams.keys()
+        async for owner in CooperativeIterator(owners if relevant else ()):
             rows_by_owner[owner] = await self._filter_by_access(
                 CertificateAccessFilter(owner), relevant[:_MAX_NOTIFIED_CERTIFICATES]
             )
@@ -481,13 +482,19 @@ class DiscoveryInventory:
 
     async def _filter_to_managed_domains(self, rows: Sequence[DiscoveryEntry]) -> Sequence[DiscoveryEntry]:
         """Return the entries that have a name in the domain of a managed certificate."""
-        unmatched_zones = tuple({f".{guess_dns_zone(name)}" for row in rows for name in row.names})
-        managed_zones = set[str]()
+        if not rows:
+            return ()
+        managed_domains = set[str]()  # with all their parent domains
         async for certificate in self.deps.state.certificates.iter_records_cooperatively():
-            if unmatched_zones and f".{certificate.domain}".endswith(unmatched_zones):
-                managed_zones.update(zone for zone in unmatched_zones if f".{certificate.domain}".endswith(zone))
-                unmatched_zones = tuple({*unmatched_zones} - managed_zones)
-        return [row for row in rows if any(f".{guess_dns_zone(name)}" in managed_zones for name in row.names)]
+            domain = certificate.domain
+            while domain and domain not in managed_domains:
+                managed_domains.add(domain)
+                domain = domain.partition(".")[2]
+        return [
+            row
+            async for row in CooperativeIterator(rows)
+            if not managed_domains.isdisjoint(map(guess_dns_zone, row.names))
+        ]
 
     # --- persistence ---------------------------------------------------------------------------------------------
 
