@@ -1,0 +1,187 @@
+"""An in-memory node with a chosen number of records in each collection that users can grow."""
+
+from __future__ import annotations
+
+import copy
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping
+from contextlib import asynccontextmanager, contextmanager, suppress
+from datetime import timedelta
+from typing import Any
+
+import attrs
+import pytest
+
+from acme_manager.domain.approval import ApprovalParticipant
+from acme_manager.domain.certificate import StoredCertificate, stored_certificate_to_json
+from acme_manager.domain.discovery import DiscoveryReport, DiscoveryReportItem
+from acme_manager.domain.host_report import AgentHostReport, InstalledCertificate, ServedCertificateProbe
+from acme_manager.domain.renewal_plan import RenewalState
+from acme_manager.domain.team import Team
+from acme_manager.domain.token import (
+    Scope,
+    Token,
+    encode_bearer_token,
+    format_token_expiry,
+    hash_secret,
+    token_to_storage_record,
+)
+from acme_manager.errors import ApprovalPending
+from acme_manager.services.runtime.background_tasks import WorkerGroup
+from tests.fakes.dns import MemoryLookup
+from tests.unit.api.world import Api
+from tests.unit.domain.test_pem_files import make_certificate, pem
+from tests.unit.services.cataloguing import certificate
+from tests.unit.services.world import NOW
+from tests.unit.web.browser import Browser, administrator
+from tests.unit.web.planting import ALICE, open_planted
+
+OWNER = ALICE.owner
+_WORKERS_THAT_START_ORDERS = {"renewal", "operations"}  # they run only inside a leadership term
+Worker = Callable[[], Awaitable[object]]
+
+
+@attrs.frozen(kw_only=True)
+class FilledNode:
+    """A node, its periodic workers by name, an administrator's browser, and the headers of a token of `OWNER`."""
+
+    api: Api
+    size: int
+    workers: Mapping[str, Worker]
+    browser: Browser
+    form_token: str
+    token_headers: Mapping[str, str]
+
+    @contextmanager
+    def undo_changes(self) -> Iterator[None]:
+        """Restore the shared map and storage after the block, except for the audit log."""
+        cluster = self.api.world.cluster
+        histories = self.api.world.storage._histories
+        entries = dict(cluster._entries)
+        changed_histories: dict[str, Any] = {}
+        read_history = self.api.world.storage._history
+
+        async def save_and_read_history(path: str) -> Any:
+            if path not in changed_histories and "audit" not in path:
+                changed_histories[path] = list(map(copy.copy, histories.get(path, ())))
+            return await read_history(path)
+
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr(self.api.world.storage, "_history", save_and_read_history)
+            yield
+        for path, history in changed_histories.items():
+            histories[path] = history
+            if not history:
+                del histories[path]
+        for key in sorted({key for key, _ in entries.items() ^ cluster._entries.items()}):
+            if "audit" not in key:
+                cluster._set(key, entries.get(key))
+
+
+@asynccontextmanager
+async def open_filled_node(size: int) -> AsyncIterator[FilledNode]:
+    """Open a node with `size` teams, and one owner with `size` records of each kind."""
+    workers: dict[str, Worker] = {}
+    make_periodic_loop = WorkerGroup.make_periodic_loop
+
+    def record_worker(group: WorkerGroup, period: float, name: str, work: Any, wakeup: Any = None) -> Any:
+        if name not in _WORKERS_THAT_START_ORDERS:
+            workers[name] = work
+        return make_periodic_loop(group, period, name, work, wakeup)
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(WorkerGroup, "make_periodic_loop", record_worker)
+        async with open_planted(ALICE, lookup=MemoryLookup({})) as api:
+            patch.undo()
+            await _fill(api, size)
+            browser = await administrator(api)
+            yield FilledNode(
+                api=api,
+                size=size,
+                workers=workers,
+                browser=browser,
+                form_token=(await browser.get("token-create")).root.all("input", name="form_token")[0]["value"],
+                token_headers={"Authorization": f"Bearer {encode_bearer_token('caller', 'caller')}"},
+            )
+
+
+async def _fill(api: Api, size: int) -> None:
+    await api.services.teams.save_team(OWNER, Team())
+    for number in range(size):
+        team = Team(groups=(f"group{number}",), guards=(f"*.team{number}.example",))
+        await api.services.teams.save_team(f"team{number}", team)
+    for number in range(size):
+        _add_certificate_with_host(api, number)
+        _add_token(api, f"token{number}", days_left=1 + number / size, domains=(f"*.client{number}.example",))
+        if number % 4 == 0:
+            _add_token(api, f"expired{number}", days_left=-2)
+        await _add_approval_request(api, number)
+    for token_id in ("caller", ALICE.place["token"]):
+        _add_token(api, token_id, days_left=80, scope=tuple(Scope))
+    _add_token(api, ALICE.place["machine"], days_left=80, purpose="host new.example")
+    await api.services.approvals.flush_pending_requests()
+    found = tuple(
+        DiscoveryReportItem(certificate=pem(make_certificate(name, name)), place=f"{name}:443")
+        for name in map("found{}.example".format, range(size))
+    )
+    await api.services.discovery.record_submission(OWNER, DiscoveryReport(by="scan", found=found))
+
+
+def _add_token(
+    api: Api, token_id: str, *, days_left: float, scope: tuple[Scope, ...] = (Scope.READ,), **fields: Any
+) -> None:
+    token = Token(
+        id=token_id,
+        token_hash=hash_secret(token_id),
+        username=OWNER,
+        scope=scope,
+        expires=format_token_expiry(NOW + timedelta(days=days_left)),
+        duration="90d",
+        limits_reading=True,
+        created_by=f"oidc {OWNER}",
+        **fields,
+    )
+    api.world.storage.seed(f"tokens/{OWNER}/{token_id}", token_to_storage_record(token, include_updated_at=True))
+    api.world.state.tokens.publish(token_id, token)
+
+
+def _add_certificate_with_host(api: Api, number: int) -> None:
+    """Add a certificate, a host and its token. Every second certificate has problems. All hosts share another one."""
+    name = f"host{number}.example"
+    is_healthy = number % 2 == 0
+    added = certificate(
+        name, OWNER, issuer="test", serial=f"a{number}", labels="env=prod", age=10 if is_healthy else 85
+    )
+    stored = stored_certificate_to_json(StoredCertificate(certificate=added, cert="x"))
+    api.world.storage.seed(f"certificates/{added.key}", stored)
+    api.world.state.publish_certificate(added)
+    if not is_healthy:
+        failure = RenewalState(leaf=added.fingerprint, failures=3, error="refused", cause="dns", cure="time")
+        api.world.state.publish_renewal_state(added.key, failure)
+    token_id = f"host{number}"
+    shared = InstalledCertificate(issuer="test", domain=ALICE.place["domain"], fingerprint="old")
+    keys = (added.key, shared.build_certificate_key(OWNER))
+    _add_token(api, token_id, days_left=80, purpose=f"host {name}", domains=(name,), certificates=keys)
+    installed = InstalledCertificate(
+        issuer="test",
+        domain=name,
+        fingerprint=added.fingerprint,
+        check=f"{name}:443",
+        served=ServedCertificateProbe(ok=is_healthy, fingerprint=added.fingerprint if is_healthy else "old"),
+    )
+    api.services.reports.accept_report(
+        OWNER, AgentHostReport(host=name, certificates=(installed, shared)), sender=token_id
+    )
+
+
+async def _add_approval_request(api: Api, number: int) -> None:
+    """Add a pending request of a team, and sometimes an approval for `OWNER`."""
+    approvals = api.services.approvals
+    name = f"www.team{number}.example"
+    requester = Token(id="requester", token_hash="", username=OWNER)
+    with suppress(ApprovalPending):
+        approvals.require_approval(certificate(name, f"team{number + 1}", issuer="test"), requester=requester)
+    if number % 4 == 0:
+        with pytest.raises(ApprovalPending) as pending:
+            approvals.require_approval(certificate(name, OWNER, issuer="test"), requester=requester)
+        await approvals.flush_pending_requests()
+        await approvals.approve(pending.value.ids[0], ApprovalParticipant(name="administrator", is_admin=True))
