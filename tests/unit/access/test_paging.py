@@ -117,11 +117,13 @@ async def test_unchanged_rows_appear_once_while_other_rows_come_and_go(
         existing = [await kind.add(scene, names.pop()) for _ in range(6)]
         changes = list[str]()
 
-        async def change_rows(_text: str) -> None:
-            if not changes:
+        async def change_rows(text: str) -> None:
+            listed = [row for row in existing if row in text]
+            if not (changes and listed):
                 return
             if changes.pop() == "remove" and kind.remove is not None:
-                await kind.remove(scene, existing.pop(random.randrange(len(existing))))
+                existing.remove(listed[0])  # shifts the offsets of all later pages
+                await kind.remove(scene, listed[0])
             else:
                 existing.append(await kind.add(scene, names.pop()))
 
@@ -228,6 +230,10 @@ async def test_snapshot_serves_no_other_caller_and_hides_no_write(
 async def count_calls_for_third_page(scene: Scene, url: str) -> int:
     for _ in range(2):
         url = (await read_page(scene, url)).next_url
+    return min([await count_calls(scene, url) for _ in range(3)])  # a background task may run during one request
+
+
+async def count_calls(scene: Scene, url: str) -> int:
     events = Counter[str]()
     sys.setprofile(lambda _frame, event, _argument: events.update((event,)))
     try:
