@@ -1,6 +1,6 @@
 """The agent as a service: runs at an interval, on signals and on configuration changes, until it is stopped.
 
-The service also long-polls the server, in order to run right after a change instead of at the next interval. Nothing
+The service also waits for the server's events, to run right after a change instead of at the next interval. Nothing
 depends on that: if the server has no change events or is unavailable, the interval still applies.
 """
 
@@ -27,6 +27,7 @@ from acme_manager.agent.run import INVALID, UNREACHABLE, AgentRunner, AgentRunRe
 from acme_manager.agent.server.client import CertificateChangeEvent
 from acme_manager.agent.server.errors import ServerRejectedRequest
 from acme_manager.agent.server.list_tracker import ServerListTracker
+from acme_manager.domain.event_stream import HEARTBEAT_INTERVAL_SECONDS
 from acme_manager.errors import AcmeManagerError, ConfigInvalid
 from acme_manager.observability.logs import log_config_errors
 from acme_manager.util.backoff import Backoff
@@ -105,6 +106,7 @@ class AgentService:
         """Perform runs until the service stops; a run in progress then has STOP_TIMEOUT_SECONDS to finish."""
         failures = 0
         forced_run_missed = False
+        periodic = False
         self.systemd.notify_running("the first run is in progress")
         while not self.stopping.is_set():
             forced = self._next_run_forced
@@ -112,7 +114,7 @@ class AgentService:
             self._next_run_forced = False
             self._cleanup_due = False
             with trio.CancelScope() as self._current_run_scope:
-                result = await self._run_and_log_errors(forced=forced, cleanup=cleanup)
+                result = await self._run_and_log_errors(forced=forced, cleanup=cleanup, periodic=periodic)
                 # A failed step is retried only at the interval: it may have cost an order that counts towards a CA's
                 # rate limits.
                 failures = failures + 1 if result.exit_code == UNREACHABLE else 0
@@ -130,8 +132,10 @@ class AgentService:
             )
             summary = "; ".join((*result.problems, *result.unverified, *pending_orders)) or "no problems"
             self.systemd.notify_running(f"last run: {summary}")
-            with trio.move_on_after(self.compute_next_run_delay(failures)):
+            with trio.move_on_after(self.compute_next_run_delay(failures)) as interval:
                 await self.wakeup.wait()
+            is_interval_long = self.runner.flags.check_config_interval > HEARTBEAT_INTERVAL_SECONDS
+            periodic = interval.cancelled_caught and is_interval_long  # heartbeats can't replace more frequent checks
 
     def compute_next_run_delay(self, failures: int) -> float:
         """Return the seconds until the next run; far fewer than the interval while no server responds.
@@ -143,9 +147,9 @@ class AgentService:
             return interval * self._random.uniform(0.9, 1)
         return Backoff(_FIRST_RETRY_DELAY_SECONDS, interval).get_delay(failures - 1) * self._random.uniform(0.5, 1)
 
-    async def _run_and_log_errors(self, *, forced: bool, cleanup: bool) -> AgentRunResult:
+    async def _run_and_log_errors(self, *, forced: bool, cleanup: bool, periodic: bool = False) -> AgentRunResult:
         try:
-            result = await self.runner.plan_and_apply(forced=forced, cleanup=cleanup)
+            result = await self.runner.plan_and_apply(forced=forced, cleanup=cleanup, periodic=periodic)
         except ConfigInvalid as error:
             log_config_errors(_log, error)
             return AgentRunResult(problems=["invalid configuration"], exit_code=INVALID)
@@ -241,13 +245,13 @@ def _reap_zombie_processes() -> None:
 
 
 PollServer = Callable[[str, float], Awaitable[CertificateChangeEvent]]
-"""Long-polls the server for a change event. Takes the last known digest, and the timeout in seconds."""
+"""Waits for a change event from the server. Takes the last known digest, and the timeout in seconds."""
 
 
 class LongPollTimings(msgspec.Struct, frozen=True, kw_only=True):
     """The timeouts and delays for long-polling the server, in seconds."""
 
-    poll_timeout: float = 50.0  # common proxies time out after 60
+    poll_timeout: float = HEARTBEAT_INTERVAL_SECONDS  # for a long poll, and for each event of a stream
     min_poll_interval: float = 1.0  # between two requests without an event
     first_retry_delay: float = 1.0  # after an error; doubled each time
     max_retry_delay: float = 60.0

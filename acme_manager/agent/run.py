@@ -71,6 +71,8 @@ from acme_manager.agent.server.credentials import (
     save_node_urls,
 )
 from acme_manager.agent.server.errors import ServerRejectedRequest, ServerUnavailable
+from acme_manager.agent.server.event_stream import EventStreamFollower
+from acme_manager.agent.server.list_cache import ServerListCache
 from acme_manager.agent.server.list_tracker import ServerListTracker
 from acme_manager.agent.server.report import (
     HostReportSender,
@@ -138,6 +140,10 @@ class AgentRunner:
     clock: Clock
     last_configuration: LastValidConfigCache = attrs.field(factory=LastValidConfigCache)
     list_tracker: ServerListTracker = attrs.field(factory=ServerListTracker)
+    list_cache: ServerListCache = attrs.field(factory=ServerListCache)
+    event_streams: EventStreamFollower = attrs.field(
+        default=attrs.Factory(lambda self: EventStreamFollower(self.list_tracker, self.list_cache), takes_self=True)
+    )
     server_selector: PreferredServerSelector = attrs.field(factory=PreferredServerSelector)
     reporter: HostReportSender = attrs.field(factory=HostReportSender)
     connections: ReusableResource[httpx.AsyncClient] = attrs.field(factory=ReusableResource)
@@ -186,27 +192,28 @@ class AgentRunner:
             yield server_client
 
     async def wait_for_server_change(self, digest: str, timeout_seconds: float) -> CertificateChangeEvent:
-        """Wait until the server's certificates no longer match `digest`, for at most `timeout_seconds`.
+        """Wait until the server's certificates no longer match `digest`, or the event stream or long poll ends.
 
         The event's redelivery requests are cleared unless one of them is new. Raises ConfigInvalid, and the server
         client's errors if the server is unavailable or refuses the request.
         """
         config = (await trio.to_thread.run_sync(self.load_config)).config
+        accept_redeliveries = partial(self.redeliveries.add_redelivery_requests, own_destinations=config.destinations)
         async with self.open_server_client(config.common) as server_client:
-            event = await server_client.wait_for_certificate_change(digest, timeout_seconds, self.list_tracker.followed)
-        return (
-            event
-            if self.redeliveries.add_redelivery_requests(event.redeliver, config.destinations)
-            else replace(event, redeliver={})
-        )
+            return await self.event_streams.wait_for_change(
+                server_client, get_reported_host_name(), accept_redeliveries, digest, timeout_seconds
+            )
 
-    async def plan_and_apply(self, *, forced: bool = False, cleanup: bool = False) -> AgentRunResult:
+    async def plan_and_apply(
+        self, *, forced: bool = False, cleanup: bool = False, periodic: bool = False
+    ) -> AgentRunResult:
         """Perform a run. Raises ConfigInvalid, and changes nothing, if the configuration has never been usable.
 
         `forced` also retries certificates that were rolled back or are not served. `cleanup` also removes unused files.
+        A `periodic` run that has nothing to do needs no new list from the server.
         """
         try:
-            async with self.prepare_run(forced=forced, cleanup=cleanup) as prepared:
+            async with self.prepare_run(forced=forced, cleanup=cleanup, periodic=periodic) as prepared:
                 self.metrics.config_error.set(prepared.loaded.load_error is not None)
                 with suppress(OSError):
                     record_start = partial(
@@ -220,7 +227,13 @@ class AgentRunner:
 
     @asynccontextmanager
     async def prepare_run(
-        self, *, forced: bool = False, cleanup: bool = False, order_now: str = "", read_only: bool = False
+        self,
+        *,
+        forced: bool = False,
+        cleanup: bool = False,
+        order_now: str = "",
+        read_only: bool = False,
+        periodic: bool = False,
     ) -> AsyncIterator[PreparedRun]:
         """Inspect this host and the server, and make a plan, without changing anything. Raises ConfigInvalid.
 
@@ -244,44 +257,64 @@ class AgentRunner:
         state_file = await open_state_file(config.common, self.unwritten_changes, read_only=read_only)
         async with self.open_server_client(config.common) as server_client, self._open_backup(config) as backup:
             followed = None if self.flags.pull_only else {*config.certificates_by_identity, *state_file.entries}
-            server = await self._fetch_server_certificates(server_client, followed)
-            if self.flags.pull_only and not isinstance(server, FailedServerQuery):
-                for clash in dict.fromkeys(find_file_name_collisions(config.common, sorted(server)).values()):
-                    _log.warning(
-                        "two certificates have the same file name, so only one of them gets this file: rename one of "
-                        "the certificates shown in the reason field",
-                        reason=clash,
-                    )
-            plan_input = PlanInput(
-                config=config,
-                server=server,
-                disk={},
-                record=state_file.entries,
-                now=self.clock.now().timestamp(),
-                server_now=None if server_client.server_time is None else server_client.server_time.timestamp(),
-                max_deletions=self.flags.deletion_limit,
-                order_now=order_now,
-                pull_only=self.flags.pull_only,
-                cleanup=cleanup,
-                forced=forced,
-                backup_enabled=backup is not None,
-            )
-            config_listings = state_file.state.configurations
-            inspect_host = partial(
-                add_local_host_state,
-                plan_input,
-                loaded,
-                absolute_config_path(self.flags),
-                config_listings,
-                self.environ,
-            )
-            plan_input = await trio.to_thread.run_sync(inspect_host)
-            self._report_clock_skew(plan_input)
             context = RunContext(config, server_client, state_file, self.metrics, self.clock, forced)
-            plan_input = await add_safety_checks(plan_input, context, self.verifier)
-            yield PreparedRun(
-                loaded=loaded, context=context, backup=backup, plan_input=plan_input, steps=plan_steps(plan_input)
-            )
+            plan = partial(self._plan_run, loaded, context, backup, cleanup=cleanup, order_now=order_now)
+            kept_list = self.list_cache.reuse_list(server_client) if periodic else None
+            prepared = None if kept_list is None else await plan(self._index_server_certificates(kept_list, followed))
+            # The kept list can be one heartbeat behind, so the agent never acts on that list.
+            if prepared is None or any(step.action is not StepAction.KEEP or step.blocked for step in prepared.steps):
+                prepared = await plan(await self._fetch_server_certificates(server_client, followed))
+            yield prepared
+
+    async def _plan_run(
+        self,
+        loaded: LoadedAgentConfig,
+        context: RunContext,
+        backup: VaultKeyBackup | None,
+        server: Mapping[str, Certificate] | FailedServerQuery,
+        *,
+        cleanup: bool,
+        order_now: str,
+    ) -> PreparedRun:
+        """Inspect this host, and plan the steps for this list of the server's certificates."""
+        config = loaded.config
+        server_time = context.server_client.server_time
+        if self.flags.pull_only and not isinstance(server, FailedServerQuery):
+            for clash in dict.fromkeys(find_file_name_collisions(config.common, sorted(server)).values()):
+                _log.warning(
+                    "two certificates have the same file name, so only one of them gets this file: rename one of "
+                    "the certificates shown in the reason field",
+                    reason=clash,
+                )
+        plan_input = PlanInput(
+            config=config,
+            server=server,
+            disk={},
+            record=context.state_file.entries,
+            now=self.clock.now().timestamp(),
+            server_now=None if server_time is None else server_time.timestamp(),
+            max_deletions=self.flags.deletion_limit,
+            order_now=order_now,
+            pull_only=self.flags.pull_only,
+            cleanup=cleanup,
+            forced=context.forced,
+            backup_enabled=backup is not None,
+        )
+        config_listings = context.state_file.state.configurations
+        inspect_host = partial(
+            add_local_host_state,
+            plan_input,
+            loaded,
+            absolute_config_path(self.flags),
+            config_listings,
+            self.environ,
+        )
+        plan_input = await trio.to_thread.run_sync(inspect_host)
+        self._report_clock_skew(plan_input)
+        plan_input = await add_safety_checks(plan_input, context, self.verifier)
+        return PreparedRun(
+            loaded=loaded, context=context, backup=backup, plan_input=plan_input, steps=plan_steps(plan_input)
+        )
 
     def _report_clock_skew(self, plan_input: PlanInput) -> None:
         server_now = plan_input.now if plan_input.server_now is None else plan_input.server_now
@@ -331,10 +364,15 @@ class AgentRunner:
     ) -> Mapping[str, Certificate] | FailedServerQuery:
         """Return the server's certificates by identity, and track changes to those in `followed` (None: all)."""
         try:
-            certificates = await server_client.list_certificates()
+            certificates = await self.list_cache.fetch_list(server_client)
         except (ServerUnavailable, ServerRejectedRequest) as error:
             self.metrics.server_unreachable.set(1)
             return FailedServerQuery(str(error))
+        return self._index_server_certificates(certificates, followed)
+
+    def _index_server_certificates(
+        self, certificates: Sequence[Certificate], followed: Collection[str] | None
+    ) -> Mapping[str, Certificate]:
         self.metrics.server_unreachable.set(0)
         by_identity: dict[str, Certificate] = {}
         for certificate in certificates:

@@ -11,6 +11,7 @@ from typing import TypeVar
 import attrs
 from quart import Blueprint, Response
 
+from acme_manager.api.agent_exchange import compute_list_version, format_cluster_nodes_header
 from acme_manager.api.bodies import read_json_body
 from acme_manager.api.certificate_access import (
     OwnerQuery,
@@ -28,7 +29,7 @@ from acme_manager.api.certificate_schemas import (
     PreflightCheckResponse,
     PreflightReportResponse,
 )
-from acme_manager.api.forward import TLS_CERTIFICATE_ATTRIBUTE, runs_on_leader
+from acme_manager.api.forward import runs_on_leader
 from acme_manager.api.listing import (
     CertificateListQuery,
     CertificateListRequest,
@@ -57,6 +58,7 @@ from acme_manager.domain.certificate import (
     stored_certificate_to_json,
 )
 from acme_manager.domain.confusables import format_did_you_mean
+from acme_manager.domain.event_stream import LIST_VERSION_HEADER
 from acme_manager.domain.go_json import append_json_members
 from acme_manager.domain.lifetime import describe_shortened_lifetime
 from acme_manager.domain.request import PreflightResult, RenewParams, parse_revocation_reason
@@ -259,12 +261,15 @@ async def list_certificates() -> Response:
     while you are paging can be missing from the results.
 
     The header `Cluster-Nodes` lists the URLs of all nodes. This header is empty if the server is behind a proxy, or if
-    `ui.external_url` is set.
+    `ui.external_url` is set. A token's request without query parameters also gets the header `List-Version`: see
+    GET `/api/v1/events`.
     """
     viewer = authenticate_api_caller()  # an agent that only reports discovered certificates needs its empty list
     owner = parse_optional_owner(viewer)
     access = CertificateAccessFilter(owner, own=True) if owner and viewer.sees_all else viewer.read_access
-    query = CertificateListRequest(parse_query(CertificateListQuery))
+    parameters = parse_query(CertificateListQuery)
+    query = CertificateListRequest(parameters)
+    list_version = await compute_list_version(access, parameters)
     page = await query.select_page(current_services().certificates, access)
     lines = encode_certificate_metadata(page.certificates, access)
     if query.versions:
@@ -276,29 +281,13 @@ async def list_certificates() -> Response:
         )
     response = stream_encoded_json_list(lines)
     response.headers["X-Total-Count"] = str(page.total)
-    response.headers["Cluster-Nodes"] = _format_cluster_nodes_header()
+    response.headers["Cluster-Nodes"] = format_cluster_nodes_header()
+    if list_version and list_version == await compute_list_version(access, parameters):  # no change in between
+        response.headers[LIST_VERSION_HEADER] = list_version
     links = query.format_link_header(page)
     if links:
         response.headers["Link"] = links
     return response
-
-
-def _format_cluster_nodes_header() -> str:
-    """Return the comma-separated URLs of all nodes, so that an agent can fail over if its configured node is down.
-
-    The list is empty if the agent should keep using its configured URL, such as a proxy's. Agents send their tokens to
-    these URLs, so only nodes that have the gossip key and use TLS are listed.
-    """
-    cluster = current_services().cluster
-    request = current_request()
-    if request.is_proxied or request.scheme != "https" or current_services().settings.config.ui.external_url:
-        return ""
-    urls = {member["name"]: str(member.get("url", "")) for member in cluster.describe_members()}
-    return ",".join(
-        url
-        for name, url in urls.items()
-        if url.startswith("https:") and cluster.get_authenticated_node_attribute(name, TLS_CERTIFICATE_ATTRIBUTE)
-    )
 
 
 @routes.get("/attempts")

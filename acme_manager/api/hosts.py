@@ -1,4 +1,4 @@
-"""Routes for agents: packages, long polling for changes, deployment reports, discovery and enrollment.
+"""Routes for agents: packages, waiting for changes, deployment reports, discovery and enrollment.
 
 The invitation routes are for callers that have a code but no token yet, which includes new cluster nodes.
 """
@@ -15,12 +15,13 @@ from msgspec import Meta, convert
 from quart import Blueprint, Response, send_from_directory
 from werkzeug.exceptions import NotFound as NoFile
 
+from acme_manager.api.agent_exchange import build_event_stream_response
 from acme_manager.api.auth import has_bearer_authorization, require_any_token, require_token
 from acme_manager.api.bodies import read_json_body
 from acme_manager.api.certificate_access import authorize_owner, parse_certificate_lookup
 from acme_manager.api.forward import runs_on_leader
 from acme_manager.api.listing import CertificateLookupQuery
-from acme_manager.api.openapi import ANY_CALLER, WRITE_PROBLEMS, File, Nothing, Text, describe_route
+from acme_manager.api.openapi import ANY_CALLER, WRITE_PROBLEMS, EventStream, File, Nothing, Text, describe_route
 from acme_manager.api.query import parse_query
 from acme_manager.api.request import (
     OVER_CAPACITY_EXTENSION,
@@ -41,6 +42,7 @@ from acme_manager.build import format_install_command
 from acme_manager.domain.audit import ENROLLMENT_ACTOR, INVITATION_ACTOR, describe_field_changes
 from acme_manager.domain.certificate import Certificate, CertificateId
 from acme_manager.domain.discovery import DiscoveryReport
+from acme_manager.domain.event_stream import MAX_STREAM_SECONDS
 from acme_manager.domain.go_json import encode_go_json
 from acme_manager.domain.host_report import (
     AgentHostReport,
@@ -84,6 +86,15 @@ class EventsQuery(msgspec.Struct, frozen=True, kw_only=True):
         list[str],
         Meta(description="Only this certificate, by name or as `issuer/domain`; repeat the parameter for several"),
     ] = []
+    stream: Annotated[
+        float,
+        Meta(
+            ge=0,
+            le=MAX_STREAM_SECONDS,
+            description="Respond with an event stream of at most this many seconds; overrides `wait`",
+        ),
+    ] = 0
+    host: Annotated[str, Meta(description="With `stream`: the name under which the calling agent reports")] = ""
 
 
 class ChangedCertificateResponse(msgspec.Struct, frozen=True, kw_only=True):
@@ -124,6 +135,8 @@ class HostDeploymentResponse(msgspec.Struct, frozen=True, kw_only=True, omit_def
     - `served`: the result of the agent's TLS probe, if it probed a service.
     - `unseen`: why the agent could not verify the deployment; replaces `served`.
     - `listed`: true if the agent would request the certificate again after a deletion.
+    - `connected`: true if the agent has had an event stream to a node within the last two minutes. Omitted otherwise,
+      also for agents that run from cron, and for agents or nodes of earlier releases.
     """
 
     host: str
@@ -138,6 +151,7 @@ class HostDeploymentResponse(msgspec.Struct, frozen=True, kw_only=True, omit_def
     listed: bool
     served: ServedCertificateProbe | msgspec.UnsetType = msgspec.UNSET
     unseen: str = ""
+    connected: bool = False
 
 
 HostDeploymentListResponse = list[HostDeploymentResponse]
@@ -224,16 +238,17 @@ async def list_hosts() -> Response:
         HOSTS_WORKER
     ):  # agents delete certificates that no other host lists
         raise Unavailable("the server is still loading the hosts' reports from storage: retry in a few seconds", 1.0)
+    is_connected = current_services().agent_streams.presence.build_connected_check()
     return json_response(
         [
-            _build_host_deployment_response(certificate, host, installed)
+            _build_host_deployment_response(certificate, host, installed, connected=is_connected(host.key))
             for host, installed in current_services().reports.hosts_with_certificate(certificate.id)
         ]
     )
 
 
 def _build_host_deployment_response(
-    certificate: Certificate, host: HostReport, installed: InstalledCertificate
+    certificate: Certificate, host: HostReport, installed: InstalledCertificate, *, connected: bool
 ) -> HostDeploymentResponse:
     served = None if installed.unseen else installed.served
     return build_struct_from_attributes(
@@ -243,18 +258,15 @@ def _build_host_deployment_response(
         reported_at=from_unix_milliseconds(host.last_reported_at(installed)),
         current=installed.fingerprint == certificate.fingerprint,
         use=current_services().hosts.evaluate_deployment(host, installed).use,
+        connected=connected,
         served=served and attrs.asdict(served),  # msgspec sorts the attributes of attrs values
     )
 
 
-# Long polling instead of a stream: each response ends, so every proxy forwards it, and a stopping server need not wait
-# for open streams.
-
-
 @event_routes.get("")
-@describe_route({200: CertificateEventsResponse}, query=EventsQuery, problems=(400, 401, 503))
+@describe_route({200: (CertificateEventsResponse, EventStream)}, query=EventsQuery, problems=(400, 401, 503))
 async def wait_for_change() -> Response:
-    """Wait for a change to the owner's certificates (long polling).
+    """Wait for a change to the owner's certificates (long polling or event stream).
 
     The server responds when a certificate is added, changed or removed, or after `wait` seconds (0 to 300, default 25).
     Pass the `digest` from the previous response. The server responds immediately if you omit `digest`, or if the
@@ -264,11 +276,19 @@ async def wait_for_change() -> Response:
     To watch only specific certificates, pass the query parameter `certificate` once for each. The response contains
     `redeliver` if, within the last ten minutes, a user has asked an agent to deliver a certificate to its destination
     again.
+
+    With `stream`, the response consists of server-sent events: one immediately, and then at least one every 50 seconds.
+    Each event is a JSON object with `digest`, `time` (Unix seconds), and any `redeliver`. While `list_version` equals
+    the header `List-Version` of your last certificate list, its records and `new_key_wanted` are unchanged. When
+    `digest` changes or the time is over, the stream ends with an event that has `final: true`. After any other end,
+    wait a random time of up to `reconnect_within` seconds, and repeat the request.
     """
     request = current_request()
     caller = require_any_token()
     query = parse_query(EventsQuery)
     watched_keys = dict.fromkeys(f"{caller.username}/{name}" for name in query.certificate)
+    if query.stream:
+        return build_event_stream_response(caller, query.digest, watched_keys, seconds=query.stream, host=query.host)
     started_at = trio.current_time()
     try:
         await current_services().changes.wait_for_digest_change(caller, query.digest, query.wait, watched_keys)

@@ -10,11 +10,11 @@ tests/unit/api/test_server.py covers every limit.
 from __future__ import annotations
 
 import re
+import socket
 import ssl
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from math import inf
-from socket import MSG_PEEK
 from typing import Any
 from urllib.parse import quote
 
@@ -54,6 +54,7 @@ class ConnectionTimeouts(msgspec.Struct, frozen=True, kw_only=True):
     header: float = 10.0  # from opening the connection, or its first byte, to the end of a request's head
     idle: float = 300.0  # between two requests
     write: float = 30.0  # to read each part of a response
+    acknowledgement: float = 60.0  # for the client's host to acknowledge an event of a stream
     drain: float = 20.0  # to finish requests in progress once the server stops
 
 
@@ -108,7 +109,7 @@ class SharedConnectionState(WorkerContext):
         await timer.restart()
         try:
             with timer.create_read_scope(trio.current_time() + self.timeouts.header), suppress(OSError):
-                first_byte = await stream.socket.recv(1, MSG_PEEK)
+                first_byte = await stream.socket.recv(1, socket.MSG_PEEK)
         finally:
             self.idle_timers.pop(timer, None)
         return first_byte
@@ -176,7 +177,9 @@ class HttpServerConnection(TCPServer):
         self._shared_state = context
         self._timer = ConnectionIdleTimer(context)
         self.idle_task = self._timer  # type: ignore[assignment]
+        self._socket = stream.socket
         self._unsent = bytearray()
+        self._has_acknowledgement_timeout = False
         self._read_loop_scope = trio.CancelScope()
 
     async def run(self, tls: ssl.SSLContext | None = None) -> None:
@@ -215,6 +218,8 @@ class HttpServerConnection(TCPServer):
             return
         self._unsent += event.data
         if self._unsent and (len(self._unsent) >= _WRITE_BUFFER_BYTES or not self._is_sending_bufferable_response()):
+            if not self._has_acknowledgement_timeout and self._is_sending_event_stream():
+                self._detect_vanished_client()
             await self._flush_unsent_data()
 
     async def _reset_aborted_http2_streams(self) -> None:
@@ -304,6 +309,19 @@ class HttpServerConnection(TCPServer):
             return False
         response = getattr(protocol.stream, "response", None)  # missing for Hypercorn's own responses
         return response is None or _NO_BUFFERING_HEADER not in response["headers"]
+
+    def _detect_vanished_client(self) -> None:
+        """Make the kernel close the connection if data is not acknowledged in time, instead of after 15 minutes."""
+        self._has_acknowledgement_timeout = True
+        if hasattr(socket, "TCP_USER_TIMEOUT"):  # only Linux has this option
+            milliseconds = round(self._shared_state.timeouts.acknowledgement * 1000)
+            with suppress(OSError):  # the connection is closed
+                self._socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, milliseconds)
+
+    def _is_sending_event_stream(self) -> bool:
+        protocol = self.protocol.protocol
+        is_sending_body = isinstance(protocol, H11Protocol) and protocol.connection.our_state is h11.SEND_BODY
+        return is_sending_body and not self._is_sending_bufferable_response()
 
 
 _ABSOLUTE_URL = re.compile(rb"https?://([^/?#@]+)(/[^?]*)?(\?.*)?", re.IGNORECASE)

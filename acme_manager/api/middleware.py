@@ -114,8 +114,8 @@ class RequestLogAndMetrics:
         forwarded_for = request.headers.get("X-Forwarded-For") or request.headers.get("X-Real-Ip")
         if forwarded_for:
             log_fields["forwarded_for"] = forwarded_for[:_MAX_LOGGED_CHARACTERS]
-        # Monitoring and long polls are frequent and mostly uneventful.
-        if request.long_poll_seconds or (status < 300 and request.path in _MONITORING_PATHS):
+        # Monitoring, long polls and event streams are frequent and mostly uneventful.
+        if request.long_poll_seconds or request.is_event_stream or (status < 300 and request.path in _MONITORING_PATHS):
             _log.debug("request served", waited=round(request.long_poll_seconds, 6), **log_fields)
         else:
             _log.info("request served", **log_fields)

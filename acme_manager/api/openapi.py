@@ -151,9 +151,10 @@ class NonJsonMediaType(enum.Enum):
     LINES = "application/jsonl"  # one JSON object per line
     FILE = "application/octet-stream"
     CYCLONEDX = "application/vnd.cyclonedx+json"  # CycloneDX publishes the schema
+    EVENT_STREAM = "text/event-stream"
 
 
-Nothing, Text, Csv, Lines, File, CycloneDx = NonJsonMediaType
+Nothing, Text, Csv, Lines, File, CycloneDx, EventStream = NonJsonMediaType
 
 
 def _to_scheme_tuple(security: str | tuple[str, ...]) -> tuple[str, ...]:

@@ -70,6 +70,7 @@ class ApiRequest(TrioRequest):
     credentials: tuple[str, ...] | None = None  # the credentials in the request, collected on first use
     ignored_fields: str = ""  # the unknown keys of the body
     long_poll_seconds: float = 0.0  # excluded from the response time
+    is_event_stream: bool = False
     forwarded_to: str = ""  # the node that the request was forwarded to
     slot_owner: str = ""  # the owner whose concurrency limit the request counts against (api/capacity.py)
     challenge: str = BEARER_CHALLENGE  # how to authenticate for this route (RFC 9110 section 11.6.1)

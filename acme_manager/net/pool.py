@@ -67,11 +67,19 @@ class ProxyAwareHttpTransport(httpx.AsyncBaseTransport):
     """
 
     def __init__(
-        self, tls: ssl.SSLContext, environ: Mapping[str, str], *, max_connections: int, idle_timeout: float
+        self,
+        tls: ssl.SSLContext,
+        environ: Mapping[str, str],
+        *,
+        max_connections: int,
+        idle_timeout: float,
+        max_age: float = _MAX_CONNECTION_AGE_SECONDS,
     ) -> None:
         self._tls = tls
         self._environ = environ
-        self._direct_pool = HttpConnectionPool(tls, max_connections=max_connections, idle_timeout=idle_timeout)
+        self._direct_pool = HttpConnectionPool(
+            tls, max_connections=max_connections, idle_timeout=idle_timeout, max_age=max_age
+        )
         self._limits = httpx.Limits(
             max_connections=max_connections, max_keepalive_connections=max_connections, keepalive_expiry=idle_timeout
         )
@@ -108,20 +116,28 @@ class ProxyAwareHttpTransport(httpx.AsyncBaseTransport):
 class HttpConnectionPool(httpx.AsyncBaseTransport):
     """A transport with up to `max_connections` connections, which stay open for `idle_timeout` seconds after use.
 
-    With `socket_path`, all connections go to that Unix domain socket, regardless of the URL.
+    With `socket_path`, all connections go to that Unix domain socket, regardless of the URL. A connection that is older
+    than `max_age` seconds is not reused.
 
     Raises httpx.TransportError. Of a request's timeouts, `connect` includes the TLS handshake, and `read` and `write`
     apply to each period of inactivity. Only the caller's deadline limits the wait for a free connection.
     """
 
     def __init__(
-        self, tls: ssl.SSLContext, *, max_connections: int, idle_timeout: float, socket_path: Path | None = None
+        self,
+        tls: ssl.SSLContext,
+        *,
+        max_connections: int,
+        idle_timeout: float,
+        socket_path: Path | None = None,
+        max_age: float = _MAX_CONNECTION_AGE_SECONDS,
     ) -> None:
         tls.set_alpn_protocols(["http/1.1"])
         self._tls = tls
         self._max_connections = max_connections
         self._idle_timeout = idle_timeout
         self._socket_path = socket_path
+        self._max_age = max_age
         self._slots = trio.Semaphore(max_connections)
         self._idle_connections: list[_HttpConnection] = []  # most recently used last
 
@@ -145,7 +161,8 @@ class HttpConnectionPool(httpx.AsyncBaseTransport):
     def release_connection(self, connection: _HttpConnection) -> None:
         """Return a connection to the pool if its response has been read completely. Close it otherwise."""
         self._slots.release()
-        if not connection.reset_for_reuse(trio.current_time() + self._idle_timeout):
+        idle_deadline = min(trio.current_time() + self._idle_timeout, connection.opened_at + self._max_age)
+        if not connection.reset_for_reuse(idle_deadline):
             connection.close()
             return
         self._idle_connections.append(connection)
@@ -200,7 +217,7 @@ class _HttpConnection:
         self._keep_alive = False
         self._idle_deadline = 0.0
         self._timeouts = _NO_TIMEOUTS
-        self._max_age_deadline = trio.current_time() + _MAX_CONNECTION_AGE_SECONDS
+        self.opened_at = trio.current_time()
 
     async def send_request(self, request: httpx.Request) -> None:
         """Send a whole request in one write, and wait for the first bytes of the response."""
@@ -263,7 +280,7 @@ class _HttpConnection:
 
         Return False if the last exchange is incomplete or the server wants to close.
         """
-        self._idle_deadline = min(idle_deadline, self._max_age_deadline)
+        self._idle_deadline = idle_deadline
         http = self._http
         self._http = _create_h11_connection()
         if http.their_state is h11.SEND_BODY:  # callers need not read an empty body

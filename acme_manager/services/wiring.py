@@ -41,6 +41,8 @@ from acme_manager.services.activity.node_status import NodeStatusExchange
 from acme_manager.services.activity.plain_http import PlainHttpMonitor
 from acme_manager.services.activity.signals import UiChangeNotifier
 from acme_manager.services.activity.wiring import make_activity_services
+from acme_manager.services.agent_streams.streams import AgentStreams
+from acme_manager.services.agent_streams.wiring import build_agent_streams
 from acme_manager.services.alerts.alerts import AlertCollector
 from acme_manager.services.alerts.forecasts import OutageForecaster
 from acme_manager.services.alerts.system import SystemAlertContext
@@ -188,6 +190,7 @@ class Services:
 
     # Packages with a single service, and adapters
     acme_clients: AcmeClientQueries
+    agent_streams: AgentStreams
     audit: AuditLog
     tlsa: TlsaMonitor
     compliance: ComplianceReporter
@@ -360,6 +363,7 @@ def make_services(
         node_watch=activity.node_watch,
         plain=activity.plain,
         discovery=activity.discovery,
+        agent_streams=build_agent_streams(deps, activity, access, catalogue.hosts, health.isolation),
         catalogue=catalogue.catalogue,
         hosts=catalogue.hosts,
         certificate_metrics=catalogue.certificate_metrics,

@@ -164,6 +164,10 @@ class ChangeWaiters(Generic[T]):
         """Wake all tasks once `stopping` is set. From then on, `closed` tells callers not to start new waits."""
         await stopping.wait()
         self.closed = True
+        self.notify_all()
+
+    def notify_all(self) -> None:
+        """Wake all waiting tasks."""
         for subject in self._events:
             self.notify_change(subject)
 

@@ -25,7 +25,7 @@ _BENCHES = {
     "agent": "the agent, next to the libraries that it is built on",
     "agents": "time until hosts serve renewed certificates",
     "hosts": "pages, alerts and metrics with 10,000 hosts, next to 100 hosts",
-    "connections": "memory and idle CPU time of three nodes with 10,000 connected agents",
+    "connections": "memory, idle CPU time and a restart of three nodes with 10,000 connected agents",
     "ui": "pages of the web UI in a browser",
     "journeys": "how much code, and how many requests, a certificate takes",
     "imports": "importing the server, next to the packages that it is built on",
@@ -34,7 +34,7 @@ _BENCHES = {
     "acme-server": "ACME clients, next to requests to the API",
 }
 _CONTENDERS = ("acme-manager", "bare loop", "lego", "certbot")
-_COMPARING_BENCHES = ("issue", "agent")  # these can measure another commit too
+_COMPARING_BENCHES = ("issue", "agent", "agents", "connections")  # these can measure another commit too
 _CERTBOT_PLUGIN = "/usr/lib/python3/dist-packages/certbot_dns_rfc2136"
 _CA = ("issue", "api", "failover", "busy", "fleet", "agent", "agents", "connections", "acme-server", "cli")
 _PROGRAMS = {  # the package of each program, and the benchmarks and contenders that run it

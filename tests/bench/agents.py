@@ -35,6 +35,7 @@ from tests.parts.faults import Reply, Request
 from tests.parts.node import AS_ADMINISTRATOR, Node
 from tests.parts.openbao import CERTIFICATES, ENGINE
 from tests.parts.program import Program, new_folder
+from tests.parts.source_tree import SourceTree
 from tests.parts.tended import ISSUER, TendedHost, tended_host
 
 _TARGET_SECONDS = 2.0  # seconds from storage to the installed file
@@ -94,14 +95,22 @@ class _StorageWriteLog:
         raise BenchFailed(f"nobody has seen the certificate {serial} being stored")
 
 
-async def bench_agents(agents: int, singles: int, followers: int) -> None:
+async def bench_agents(agents: int, singles: int, followers: int, sources: Sequence[SourceTree]) -> None:
     """Print the figures. Raises BenchFailed."""
     say(f"agents: three nodes, one OpenBao, {agents} agents with a TLS server and a certificate each")
     for label, value in machine.description().items():
         say(f"  {label}: {value}")
     say(f"  load average before: {machine.load()}")
+    for source in sources:
+        await _bench_delivery(agents, singles, source)
+    await bench_followers(followers)
+    say(f"  load average after: {machine.load()}")
+
+
+async def _bench_delivery(agents: int, singles: int, source: SourceTree) -> None:
+    say(f"\n{source.name}")
     with tempfile.TemporaryDirectory(prefix="acme-manager-bench-") as folder:
-        figures = await time_to_served(Path(folder), agents, singles)
+        figures = await time_to_served(Path(folder), agents, singles, source)
     say(f"\nleader killed, all renewed: the last certificate was in storage after {figures.renewals:.1f} s,")
     say(f"the last host served its own after {figures.all_served:.1f} s; every host serves what the server has")
     head = ("seconds since it was in storage", "certificates", "median", "95 %", "worst")
@@ -111,8 +120,6 @@ async def bench_agents(agents: int, singles: int, followers: int) -> None:
         f"aim: installed within {_TARGET_SECONDS:g} s ({'reached' if worst < _TARGET_SECONDS else 'MISSED'}: "
         f"{worst:.2f} s)\n"
     )
-    await bench_followers(followers)
-    say(f"  load average after: {machine.load()}")
 
 
 def _rows(label: str, took: Sequence[Took]) -> list[tuple[str, ...]]:
@@ -127,14 +134,21 @@ def _summary(values: Sequence[float]) -> tuple[float, float, float]:
     return statistics.median(values), sorted(values)[math.ceil(0.95 * len(values)) - 1], max(values)
 
 
-async def time_to_served(folder: Path, agents: int, singles: int) -> Figures:
-    """Start everything, renew `singles` certificates one by one, kill the leader and renew all. Raises BenchFailed."""
+async def time_to_served(folder: Path, agents: int, singles: int, source: SourceTree | None = None) -> Figures:
+    """Start everything, renew `singles` certificates one by one, kill the leader and renew all. Raises BenchFailed.
+
+    Without a `source`, the programs are forked from preloaded processes, which is faster.
+    """
+    node_options = {"command": source.server_command} if source else {}
+    agent_command = source.agent_command if source else ()
     async with AsyncExitStack() as stack:
-        cluster = await stack.enter_async_context(open_cluster(folder))
+        cluster = await stack.enter_async_context(open_cluster(folder, **node_options))
         write_log = _StorageWriteLog()
         cluster.to_bao.observe = write_log.observe
         hosts = [await stack.enter_async_context(await _host(folder, cluster, number)) for number in range(agents)]
-        services = await map_concurrently(partial(_start, stack), hosts, max_concurrency=_MAX_CONCURRENT_STARTS)
+        services = await map_concurrently(
+            partial(_start, stack, agent_command), hosts, max_concurrency=_MAX_CONCURRENT_STARTS
+        )
         alone = [await _renew_one(node, host, write_log) for node, host in zip(cycle(cluster.nodes), hosts[:singles])]
         before = {host: host.shown[-1].serial for host in hosts}
         leader = await cluster.wait_until_formed()
@@ -169,8 +183,8 @@ async def _host(folder: Path, cluster: Cluster, number: int) -> AbstractAsyncCon
     return tended_host(agent, f"h{number}.{ZONE}")
 
 
-async def _start(stack: AsyncExitStack, host: TendedHost) -> Program:
-    service = stack.enter_context(host.agent.serving("-server.listen-address="))
+async def _start(stack: AsyncExitStack, command: tuple[str, ...], host: TendedHost) -> Program:
+    service = stack.enter_context(host.agent.serving("-server.listen-address=", command=command))
     await _until(
         lambda: bool(host.shown or host.failures),
         within=_FIRST_CERTIFICATE_TIMEOUT_SECONDS,

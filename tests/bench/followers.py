@@ -13,6 +13,7 @@ import ssl
 import sys
 from collections.abc import Mapping, Sequence
 from datetime import UTC, datetime
+from functools import partial
 from typing import Any
 
 import structlog
@@ -22,6 +23,8 @@ from acme_manager.agent.config.model import CommonSection
 from acme_manager.agent.daemon import watch_server_for_changes
 from acme_manager.agent.server.client import ServerClient, open_server_client
 from acme_manager.agent.server.connection import ServerConnectionSettings
+from acme_manager.agent.server.event_stream import EventStreamFollower
+from acme_manager.agent.server.list_cache import ServerListCache
 from acme_manager.agent.server.list_tracker import ServerListTracker
 from acme_manager.agent.server.report import HostReportSender
 from acme_manager.domain.certificate import Certificate
@@ -57,7 +60,9 @@ async def _host(number: str, access: ServerConnectionSettings, task_status: trio
     failures = 0
     started = False
     async with open_server_client(access, CommonSection()) as manager, trio.open_nursery() as nursery:
-        nursery.start_soon(watch_server_for_changes, manager.wait_for_certificate_change, last, wakeup.notify)
+        follower = EventStreamFollower(last, ServerListCache())
+        wait_for_change = partial(follower.wait_for_change, manager, f"h{number}", lambda _redeliveries: False)
+        nursery.start_soon(watch_server_for_changes, wait_for_change, last, wakeup.notify)
         while True:
             try:
                 listed = await manager.list_certificates()

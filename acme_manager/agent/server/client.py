@@ -8,8 +8,8 @@ determines its outcome.
 from __future__ import annotations
 
 import random
-from collections.abc import AsyncIterator, Callable, Collection, Iterable, Mapping, Sequence
-from contextlib import asynccontextmanager, suppress
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterable, Mapping, Sequence
+from contextlib import aclosing, asynccontextmanager, suppress
 from datetime import datetime, timedelta
 from functools import partial
 from typing import Any, TypeVar
@@ -48,6 +48,7 @@ from acme_manager.agent.server.key_refusal import is_key_rejection_problem
 from acme_manager.agent.server.offered_trust import OfferedTrust
 from acme_manager.agent.state.model import CertificateStateEntry
 from acme_manager.domain.certificate import AGENT_SETTINGS, Certificate, StoredCertificate, stored_certificate_from_json
+from acme_manager.domain.event_stream import EVENT_STREAM_MEDIA_TYPE, LIST_VERSION_HEADER
 from acme_manager.domain.host_report import HostDeploymentStatus
 from acme_manager.domain.names import quote_domain_for_api_path
 from acme_manager.domain.sanitize import refuse_private_keys
@@ -65,6 +66,7 @@ _log = structlog.get_logger(__name__)
 _USER_AGENT_HEADERS = {"User-Agent": f"acme-manager-client/{__version__}"}
 _MAX_CONNECTIONS = 16  # more than the number of concurrent steps in a run
 _IDLE_CONNECTION_SECONDS = 30.0
+_MAX_CONNECTION_AGE_SECONDS = 3600.0  # several event streams share one TLS handshake
 _RESTORE_TIMEOUT_SECONDS = 120.0
 _OUTDATED_HOST_USES = {HostDeploymentStatus.OLD_SERVED, HostDeploymentStatus.ARRIVING}
 T = TypeVar("T")
@@ -86,6 +88,14 @@ class CertificateChangeEvent(msgspec.Struct, frozen=True):
     digest: str
     changed: bool
     redeliver: Mapping[str, int] = {}
+
+
+class StreamOptions(msgspec.Struct, frozen=True, kw_only=True):
+    """Asks for an event stream of up to `seconds`. `read` consumes the response, and may raise httpx.HTTPError."""
+
+    seconds: float
+    host: str
+    read: Callable[[httpx.Response], Awaitable[CertificateChangeEvent]]
 
 
 class EabCredentials(msgspec.Struct, frozen=True):
@@ -131,6 +141,8 @@ class ServerClient:
         self.server_time: datetime | None = None  # from the Date header of the last response
         self.configured_url = settings.urls[0]  # the first URL that the administrator configured
         self.node_urls: tuple[str, ...] | None = None  # as announced by the server; None until it does
+        self.list_version = ""  # from the last response; only the complete list of certificates has a version
+        self.configured_url_and_token = (self.configured_url, settings.token)
 
     async def renew_token(self) -> str:
         """Renew the API token and return its successor.
@@ -317,24 +329,27 @@ class ServerClient:
                 raise
 
     async def wait_for_certificate_change(
-        self, last_digest: str, timeout: float, identities: Sequence[str] = ()
+        self, last_digest: str, timeout: float, identities: Sequence[str] = (), stream: StreamOptions | None = None
     ) -> CertificateChangeEvent:
         """Wait at most `timeout` seconds until the digest of the certificates differs from `last_digest`.
 
         `identities` (names, or `issuer/domain`) limits the digest to those certificates. If a server does not respond,
-        the next server is tried; none is tried twice.
+        the next server is tried; none is tried twice. With `stream`, a server that supports event streams waits
+        longer, and `timeout` applies to each event.
         """
         query = [
             ("digest", last_digest),
             ("wait", f"{timeout:g}"),
             *(("certificate", identity) for identity in identities),
         ]
-        return self._parse_response_document(
-            _parse_change_event,
-            await self._send_read_request(
-                "GET", f"/events?{urlencode(query)}", long_poll_timeout=timeout + CONNECT_TIMEOUT_SECONDS
-            ),
+        if stream:  # older servers ignore these parameters
+            query += [("stream", f"{stream.seconds:g}"), ("host", stream.host)]
+        result = await self._send_read_request(
+            "GET", f"/events?{urlencode(query)}", long_poll_timeout=timeout + CONNECT_TIMEOUT_SECONDS, stream=stream
         )
+        if isinstance(result, CertificateChangeEvent):
+            return result
+        return self._parse_response_document(_parse_change_event, result)
 
     async def fetch_roots_and_crls(self, issuer: str) -> OfferedTrust:
         """Return the root certificates and the CRLs of an issuer's CA."""
@@ -367,10 +382,13 @@ class ServerClient:
             batch = {**document, "found": discovered[start : start + _DISCOVERY_BATCH_SIZE]}
             await self._send_write_request("POST", "/findings", batch, timeout=READ_TIMEOUT_SECONDS)
 
-    async def _send_read_request(self, method: str, path: str, *, long_poll_timeout: float = 0.0) -> Any:
+    async def _send_read_request(
+        self, method: str, path: str, *, long_poll_timeout: float = 0.0, stream: StreamOptions | None = None
+    ) -> Any:
         """Send a read-only request, with retries on every server.
 
         With `long_poll_timeout`, the request may take that many seconds, and is sent to each server only once.
+        Returns the JSON document, or the result of `stream.read` if the response is an event stream.
         """
         last_error = "no server is configured"
         attempts = (
@@ -383,16 +401,19 @@ class ServerClient:
                 _FAILOVER_READ_TIMEOUT_SECONDS if has_untried_server else READ_TIMEOUT_SECONDS
             )
             try:
-                response = await self._send_with_token_fallback(method, path, None, timeout)
+                response = await self._send_with_token_fallback(method, path, None, timeout, may_stream=bool(stream))
+                if stream and _is_event_stream(response):
+                    async with aclosing(response):
+                        return await stream.read(response)
             except httpx.HTTPError as error:
                 last_error = describe_connection_error(self._urls[0], error, self._settings)
-                self._switch_to_next_server()
+                self.switch_to_next_server()
             else:
                 if response.status_code not in {*_RETRYABLE_STATUSES, *self._common.http_client_retry_status_code}:
                     return self._decode_json_or_raise(response)
                 last_error = extract_error_message(response)
                 retry_after = parse_retry_after_header(response)
-                self._switch_to_next_server()
+                self.switch_to_next_server()
             all_servers_tried = (attempt + 1) % len(self._urls) == 0
             if all_servers_tried and attempt < self._common.http_client_retry_max and not long_poll_timeout:
                 delay = self._compute_retry_delay(attempt, retry_after)
@@ -439,7 +460,7 @@ class ServerClient:
                 last_error = describe_connection_error(self._urls[0], error, self._settings)
                 # With TLS 1.3, a client learns only after sending that the handshake has failed.
                 if isinstance(error, _REQUEST_NOT_SENT_ERRORS) or str(error) == CLIENT_CERTIFICATE_REQUIRED_MESSAGE:
-                    self._switch_to_next_server()
+                    self.switch_to_next_server()
                     continue
                 raise ServerUnavailable(
                     f"{method} {path} was sent, but its outcome is unknown (check `acme-manager-client status` "
@@ -455,7 +476,7 @@ class ServerClient:
                 response.status_code == httpx.codes.SERVICE_UNAVAILABLE
                 and parse_problem_document(response).get("type") in retryable_types
             ):
-                self._switch_to_next_server()
+                self.switch_to_next_server()
                 raise _LeaderChangeInProgress(
                     f"{method} {path}: {extract_error_message(response)}", parse_retry_after_header(response)
                 )
@@ -502,25 +523,34 @@ class ServerClient:
             return min(retry_after, max_delay)
         return random.uniform(min_delay, max(min_delay, Backoff(min_delay, max_delay).get_delay(attempt)))  # noqa: S311 to spread the load
 
-    def _switch_to_next_server(self) -> None:
+    def switch_to_next_server(self) -> None:
+        """Send the following requests to the next server."""
         self._urls.append(self._urls.pop(0))
         self._server_selector.url = self._urls[0]
 
     async def _send_with_token_fallback(
-        self, method: str, path: str, body: Mapping[str, Any] | None, timeout: float
+        self, method: str, path: str, body: Mapping[str, Any] | None, timeout: float, *, may_stream: bool = False
     ) -> httpx.Response:
+        """Send a request, and read the response. With `may_stream`, the caller reads and closes an event stream."""
         while True:
             token = self.tokens[0]
-            response = await self._http_client.request(
+            request = self._http_client.build_request(
                 method,
                 self._urls[0].rstrip("/") + path,
                 json=None if body is None else dict(body),
                 headers={"Authorization": f"Bearer {token}"} if token else {},
                 timeout=httpx.Timeout(timeout, connect=CONNECT_TIMEOUT_SECONDS),
             )
+            if may_stream:
+                request.headers["Accept-Encoding"] = "identity"  # a proxy that compresses also buffers
+            response = await self._http_client.send(request, stream=may_stream)
+            if may_stream and not _is_event_stream(response):
+                async with aclosing(response):
+                    await response.aread()
             if response.status_code != httpx.codes.UNAUTHORIZED or token == self.tokens[-1]:
                 self.renewal_due = response.headers.get("Token-Renewal") == "due"
                 self.server_time = parse_http_date(response.headers.get("Date", ""))
+                self.list_version = response.headers.get(LIST_VERSION_HEADER, "")
                 cluster_nodes = response.headers.get("Cluster-Nodes")
                 is_server_authenticated = (
                     response.is_success and self._settings.verifies_tls and response.url.scheme == "https"
@@ -549,11 +579,16 @@ async def open_server_client(
             settings.environ,
             max_connections=_MAX_CONNECTIONS,
             idle_timeout=_IDLE_CONNECTION_SECONDS,
+            max_age=_MAX_CONNECTION_AGE_SECONDS,
         )
         return httpx.AsyncClient(transport=transport, follow_redirects=False, headers=_USER_AGENT_HEADERS)
 
     async with (connections or ReusableResource()).open_or_reuse(settings.tls, create_http_client) as client:
         yield ServerClient(settings, common, client, server_selector)
+
+
+def _is_event_stream(response: httpx.Response) -> bool:
+    return response.is_success and response.headers.get("Content-Type", "").startswith(EVENT_STREAM_MEDIA_TYPE)
 
 
 def _parse_host_enrollment(document: Mapping[str, Any]) -> HostEnrollment:

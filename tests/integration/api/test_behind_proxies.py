@@ -18,7 +18,7 @@ from tests.parts.nginx import nginx
 from tests.parts.program import LOOPBACK, free_port
 from tests.parts.reverse_proxies import apache, caddy_proxy, haproxy
 from tests.parts.tls import client_context, server_files
-from tests.unit.api.served import SOON, Recorder, open_server, serving
+from tests.unit.api.served import SOON, Recorder, Server, open_server, serving
 from tests.unit.services.world import ALICE, certificate_params
 
 CHALLENGE = "/.well-known/acme-challenge/"
@@ -152,8 +152,11 @@ async def test_tls_terminating_proxy_causes_no_redirect_loop(proxy: str, tmp_pat
             assert (answer.status_code, answer.json()["type"]) == (400, "/problems/needs-tls")
 
 
-@pytest.mark.parametrize("proxy", ["nginx", "apache", "haproxy", "caddyfile"])
-async def test_ui_and_api_reach_the_running_node_through_a_proxy(proxy: str, tmp_path: Path) -> None:
+@asynccontextmanager
+async def open_documented_proxy(
+    proxy: str, tmp_path: Path, changes: dict[str, str]
+) -> AsyncIterator[tuple[Server, str]]:
+    """Yield a node and the URL of a proxy that has the manual's configuration, with these texts replaced."""
     files, at = server_files(tmp_path), f"{LOOPBACK}:{free_port()}"
     pem = tmp_path / "all.pem"
     pem.write_bytes(files.chain.read_bytes() + files.key.read_bytes())
@@ -170,29 +173,33 @@ async def test_ui_and_api_reach_the_running_node_through_a_proxy(proxy: str, tmp
             "/etc/haproxy/acme.example.com.pem": str(pem),
             "acme.example.com {": f"https://{at} {{\n tls {pem} {pem}",
         }
-        lines = read_proxy_config_from_manual("docs/installation/reverse-proxies.md", proxy, replacements)
+        lines = read_proxy_config_from_manual("docs/installation/reverse-proxies.md", proxy, replacements | changes)
         if proxy == "apache":
             lines = f"SSLEngine on\nSSLCertificateFile {pem}\n{lines}"
         lines = f"{DEBIAN.get(proxy, '')}{lines}"
-        async with (
-            nginx(tmp_path, {}, lines) if proxy == "nginx" else running(proxy, tmp_path, lines, at),
-            httpx.AsyncClient(
-                base_url=f"https://{at}", verify=client_context(), trust_env=False, timeout=SOON
-            ) as browser,
-        ):
-            login = await browser.get("/ui/login")
-            assert "Content-Encoding" not in login.headers
-            form = re.findall(r'<input type="hidden" name="(.*?)" value="(.*?)"', login.text)
-            entered = await browser.post("/ui/login", data={**dict(form), "secret": "admin"})
-            assert re.search("(?m)acme_manager_session=.*; Secure", entered.headers["Set-Cookie"])
-            server.api.world.cluster.leading = False
-            for _ in range(2):  # what one caller is refused is no reason to refuse others
-                refused = await browser.put("/api/v1/certificate", headers=server.api.token() | HOP)
-                assert refused.status_code in {503, 502}  # nginx then tries the nodes that are down
-            for _ in range(6):  # whichever node's turn it is
-                answer = await browser.get("/ui/certificates")
-                assert answer.status_code == 200, answer.text
-            assert (await browser.get("/api/v1/issuers", headers={"X-API-Key": "admin"})).status_code == 200
+        async with nginx(tmp_path, {}, lines) if proxy == "nginx" else running(proxy, tmp_path, lines, at):
+            yield server, f"https://{at}"
+
+
+@pytest.mark.parametrize("proxy", ["nginx", "apache", "haproxy", "caddyfile"])
+async def test_ui_and_api_reach_the_running_node_through_a_proxy(proxy: str, tmp_path: Path) -> None:
+    async with (
+        open_documented_proxy(proxy, tmp_path, {}) as (server, url),
+        httpx.AsyncClient(base_url=url, verify=client_context(), trust_env=False, timeout=SOON) as browser,
+    ):
+        login = await browser.get("/ui/login")
+        assert "Content-Encoding" not in login.headers
+        form = re.findall(r'<input type="hidden" name="(.*?)" value="(.*?)"', login.text)
+        entered = await browser.post("/ui/login", data={**dict(form), "secret": "admin"})
+        assert re.search("(?m)acme_manager_session=.*; Secure", entered.headers["Set-Cookie"])
+        server.api.world.cluster.leading = False
+        for _ in range(2):  # what one caller is refused is no reason to refuse others
+            refused = await browser.put("/api/v1/certificate", headers=server.api.token() | HOP)
+            assert refused.status_code in {503, 502}  # nginx then tries the nodes that are down
+        for _ in range(6):  # whichever node's turn it is
+            answer = await browser.get("/ui/certificates")
+            assert answer.status_code == 200, answer.text
+        assert (await browser.get("/api/v1/issuers", headers={"X-API-Key": "admin"})).status_code == 200
 
 
 @pytest.mark.parametrize("proxy", list(COMPRESSING))

@@ -7,7 +7,7 @@ import math
 import random
 from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
-from contextlib import asynccontextmanager, contextmanager
+from contextlib import ExitStack, asynccontextmanager, contextmanager, suppress
 from functools import partial
 from typing import Any
 
@@ -50,6 +50,15 @@ class Exchange:
     response: httpx.Response | None = None
     finished: trio.Event = attrs.field(factory=trio.Event)
     client_disconnected: trio.Event = attrs.field(factory=trio.Event)
+    # An event stream counts as finished once its head is sent. An empty chunk ends the body.
+    chunk_sender: trio.MemorySendChannel[bytes] | None = None
+    chunks: trio.MemoryReceiveChannel[bytes] | None = None
+
+    def close(self) -> None:
+        """Close the server's side of the connection."""
+        self.finished.set()
+        if self.chunk_sender is not None:
+            self.chunk_sender.close()
 
 
 ExchangeHandler = Callable[[Exchange], Awaitable[None]]
@@ -71,7 +80,7 @@ class _Listener:
             await self.handler(exchange)
         finally:
             self.open_exchanges.remove(exchange)
-            exchange.finished.set()
+            exchange.close()
 
 
 class Network(MemoryNetwork):
@@ -108,7 +117,7 @@ class Network(MemoryNetwork):
             gossip_transport.close()
         listener = self._listeners.pop((host, API_PORT), None)
         for exchange in listener.open_exchanges if listener else ():
-            exchange.finished.set()
+            exchange.close()
 
     @asynccontextmanager
     async def listen(self, address: Address, handler: ExchangeHandler) -> AsyncIterator[trio.CancelScope]:
@@ -137,17 +146,23 @@ class Network(MemoryNetwork):
             raise httpx.ConnectError("Connection refused")
         exchange = Exchange(request, source[0])
         self._listeners[server].accept(exchange)
-        try:
+
+        def disconnect() -> None:
+            if not self.is_cut(source, server):
+                exchange.client_disconnected.set()
+
+        with ExitStack() as cleanup:
+            cleanup.callback(disconnect)
             with trio.move_on_after(timeouts.get("read") or math.inf):
                 await exchange.finished.wait()
                 response = exchange.response  # a crashed server's handler may still set a response later
                 await self._transmit(source, server)
                 if response is None:
                     raise httpx.ReadError("Connection reset by peer")
+                if exchange.chunks is not None:
+                    transmit = partial(self._transmit, source, server)
+                    response.stream = _StreamedBody(exchange.chunks, transmit, timeouts["read"], cleanup.pop_all())
                 return response
-        finally:
-            if not self.is_cut(source, server):
-                exchange.client_disconnected.set()
         raise httpx.ReadTimeout("")
 
     async def _transmit(self, source: Address, server: Address) -> None:
@@ -155,6 +170,30 @@ class Network(MemoryNetwork):
         await trio.sleep(self._delay())
         while self.is_cut(source, server):  # noqa: ASYNC110 TCP retransmits periodically
             await trio.sleep(_RETRANSMISSION_SECONDS)
+
+
+@attrs.define(eq=False)
+class _StreamedBody(httpx.AsyncByteStream):
+    _chunks: trio.MemoryReceiveChannel[bytes]
+    _transmit: Callable[[], Awaitable[None]]
+    _read_timeout: float
+    _cleanup: ExitStack
+
+    async def __aiter__(self) -> AsyncIterator[bytes]:
+        while chunk := await self._receive_chunk():
+            yield chunk
+
+    async def _receive_chunk(self) -> bytes:
+        with trio.move_on_after(self._read_timeout):
+            chunk = await anext(self._chunks, None)
+            await self._transmit()
+            if chunk is None:
+                raise httpx.ReadError("Connection reset by peer")
+            return chunk
+        raise httpx.ReadTimeout("")
+
+    async def aclose(self) -> None:
+        self._cleanup.close()
 
 
 class HttpTransport(httpx.AsyncBaseTransport):
@@ -199,6 +238,15 @@ async def call_asgi_app(app: Any, exchange: Exchange) -> None:
 
 
 async def _collect_response(exchange: Exchange, events: list[dict[str, Any]], event: dict[str, Any]) -> None:
+    if exchange.chunk_sender is not None:
+        with suppress(trio.ClosedResourceError):  # the server has crashed
+            exchange.chunk_sender.send_nowait(event["body"])
+        return
+    if (b"content-type", b"text/event-stream") in event.get("headers", ()):
+        exchange.chunk_sender, exchange.chunks = trio.open_memory_channel(math.inf)
+        exchange.response = httpx.Response(event["status"], headers=event["headers"], stream=httpx.AsyncByteStream())
+        exchange.finished.set()
+        return
     events.append(event)
     if event["type"] == "http.response.body" and not event.get("more_body"):
         head, *chunks = events

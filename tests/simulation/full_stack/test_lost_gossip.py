@@ -20,8 +20,8 @@ ADMIN = {"X-API-Key": API_KEY}
 REPLICATION_SECONDS = 2
 
 
-async def create_token(node, owner):
-    body = {"username": owner, "scope": ["create", "read"]}
+async def create_token(node, owner, scope=("create", "read")):
+    body = {"username": owner, "scope": scope}
     response = await node.client.post("/api/v1/token", json=body, headers=ADMIN)
     return {"Authorization": f"Bearer {response.raise_for_status().json()['token']}"}
 

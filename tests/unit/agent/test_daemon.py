@@ -88,12 +88,12 @@ async def test_reload_forces_a_retry_once_a_server_responds(
     host.configure(WWW)
     agent, runs, run = agent_of(host), list[bool](), AgentRunner.plan_and_apply
 
-    async def noted(runner: AgentRunner, *, forced: bool, cleanup: bool) -> AgentRunResult:
+    async def noted(runner: AgentRunner, *, forced: bool, **options: bool) -> AgentRunResult:
         runs.append(forced)
         host.server.away = len(runs) < 4
         if len(runs) == 6:
             agent.stopping.set()
-        return await run(runner, forced=forced, cleanup=cleanup)
+        return await run(runner, forced=forced, **options)
 
     monkeypatch.setattr(AgentRunner, "plan_and_apply", noted)
     await agent.handle_signals(signals(signal.SIGHUP))

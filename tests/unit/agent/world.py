@@ -74,6 +74,7 @@ class Server:
     retired_roots: tuple[RetiredRoot, ...] = ()
     renewal_due: bool = False
     node_urls: None = None
+    list_version: str = ""
     ahead: timedelta = timedelta()  # the CA's clock
     server_time: datetime | None = None
     issued: int = int(START.timestamp() * 1000)  # when the last certificate was, in milliseconds

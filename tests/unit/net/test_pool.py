@@ -82,11 +82,10 @@ async def test_proxy_is_selected_per_request() -> None:
 
 
 @pytest.mark.parametrize(("max_age", "needed"), [(600, 1), (0, 3)])
-async def test_connection_is_reused_until_maximum_age(
-    monkeypatch: pytest.MonkeyPatch, max_age: float, needed: int
-) -> None:
-    monkeypatch.setattr("acme_manager.net.pool._MAX_CONNECTION_AGE_SECONDS", max_age)
-    async with recording_server() as server, connections({}) as client:
+async def test_connection_is_reused_until_maximum_age(max_age: float, needed: int) -> None:
+    tls = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    transport = ProxyAwareHttpTransport(tls, {}, max_connections=1, idle_timeout=600, max_age=max_age)
+    async with recording_server() as server, httpx.AsyncClient(transport=transport) as client:
         for _ in range(3):
             await client.get(server.url)
         assert server.connections == needed

@@ -1,0 +1,1 @@
+"""The event streams of waiting agents, and which hosts are connected."""
