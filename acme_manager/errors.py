@@ -30,8 +30,9 @@ class NotFound(AcmeManagerError):
 class CertificateNotFound(NotFound):
     """The owner has no certificate with that identity."""
 
-    def __init__(self, key: str) -> None:
-        super().__init__(f"certificate '{key}' not found")
+    def __init__(self, key: str, *, advice: str = "") -> None:
+        message = f"certificate '{key}' not found"
+        super().__init__(f"{message}: {advice}" if advice else message)
         self.key = key
 
 
@@ -65,8 +66,9 @@ class CertificateExists(Conflict):
 
     HIDDEN = "a certificate that you may not see already has this issuer and domain, or this name: set a unique 'name'"
 
-    def __init__(self, key: str, *, hidden: bool = False) -> None:
-        super().__init__(self.HIDDEN if hidden else "certificate already exists")
+    def __init__(self, key: str, *, hidden: bool = False, advice: str = "") -> None:
+        message = self.HIDDEN if hidden else "certificate already exists"
+        super().__init__(f"{message}: {advice}" if advice else message)
         self.key = key
 
 

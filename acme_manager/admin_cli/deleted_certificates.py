@@ -10,16 +10,16 @@ from acme_manager.admin_cli.errors import ApiError
 _DELETED_PATH = "/certificates/deleted"
 
 
-def find_deleted_certificate(client: ApiClient, owner: str, certificate_path: str) -> JsonObject | None:
-    """Return the deleted certificate with a `NAME` or `ISSUER/DOMAIN`. Without `owner`, the token's owner applies.
+def find_deleted_certificates(client: ApiClient, certificate_id: str) -> list[JsonObject]:
+    """Return the deleted certificates that had an ID. Recent deletions come first.
 
-    Returns None if there is none, and also if the server can't tell: the answer only improves a message.
+    Returns none if the server can't tell: the answer only improves a message.
     """
     try:
-        entries = client.get_all(_DELETED_PATH, {"owner": owner, "q": certificate_path})
+        entries = client.get_all(_DELETED_PATH, {"owner": certificate_id.partition("/")[0], "q": certificate_id})
     except ApiError:
-        return None
-    return next((entry for entry in entries if entry["certificate"]["id"].partition("/")[2] == certificate_path), None)
+        return []
+    return [entry for entry in entries if entry["certificate"]["id"] == certificate_id]
 
 
 def find_restorable_ids(client: ApiClient, owner: str, new_ids: Collection[str]) -> set[str]:

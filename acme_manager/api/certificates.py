@@ -48,6 +48,7 @@ from acme_manager.api.views.certificates import (
     check_owner_of_new_certificate,
     confirm_private_key_access,
 )
+from acme_manager.api.views.deleted_certificates import restore_deleted_certificate
 from acme_manager.domain.access import CertificateAccessFilter
 from acme_manager.domain.audit import KEY_READ_ACTION
 from acme_manager.domain.certificate import (
@@ -61,7 +62,7 @@ from acme_manager.domain.confusables import format_did_you_mean
 from acme_manager.domain.event_stream import LIST_VERSION_HEADER
 from acme_manager.domain.go_json import append_json_members
 from acme_manager.domain.lifetime import describe_shortened_lifetime
-from acme_manager.domain.request import PreflightResult, RenewParams, parse_revocation_reason
+from acme_manager.domain.request import PreflightResult, RenewParams, RestoreParams, parse_revocation_reason
 from acme_manager.domain.token import Scope, Token
 from acme_manager.errors import (
     AccessDenied,
@@ -74,7 +75,7 @@ from acme_manager.errors import (
 from acme_manager.services.certificate_store.versions import CertificateVersion
 
 routes = Blueprint("certificates", __name__, url_prefix="/api/v1/certificate")
-P = TypeVar("P", CertificateParams, RenewParams)
+P = TypeVar("P", CertificateParams, RenewParams, RestoreParams)
 check_routes = Blueprint("check", __name__, url_prefix="/api/v1/certificate")
 
 
@@ -172,7 +173,7 @@ async def renew_certificate() -> Response:
 @routes.post("/restore")
 @describe_route(
     {200: CertificateResponse},
-    body=RenewParams,
+    body=RestoreParams,
     query=OwnerQuery,
     security=ANY_CALLER,
     problems=(*WRITE_PROBLEMS, 403, 404, 409, 429, 500),
@@ -183,13 +184,14 @@ async def restore_certificate() -> Response:
 
     Restores the private key too, if the server generated the key. The server never had the key of a certificate that
     was requested with a CSR. A deleted certificate can be restored until the storage cleanup permanently removes it. A
-    revoked certificate can't be restored. Returns 409 if the certificate was requested again after the deletion.
+    revoked certificate can't be restored. Returns 409 if another certificate has taken the ID: send `new_name`.
     Requires the scope `delete`.
     """
-    viewer, caller, params = await _authorize_and_read_params(RenewParams, Scope.DELETE)
-    return await _build_write_response(
-        await current_services().removal.restore(params.to_certificate_id(caller.username), caller), viewer, 200
+    viewer, caller, params = await _authorize_and_read_params(RestoreParams, Scope.DELETE)
+    stored = await restore_deleted_certificate(
+        viewer, params.to_certificate_id(caller.username), deletion_id=params.deletion_id, new_name=params.new_name
     )
+    return await _build_write_response(stored, viewer, 200)
 
 
 @routes.post("/revoke-earlier")
@@ -406,7 +408,13 @@ async def _handle_certificate_deletion(issuer: str, domain: str, name: str) -> R
         stored_id = certificates.get_metadata(id, viewer.read_access).id
         versions_before = await certificates.list_valid_versions(stored_id)  # the deletion removes the newest version
     await current_services().removal.delete(
-        id, revoke=revoke, reason=reason, versions=current_request().if_match_versions, caller=caller
+        id,
+        revoke=revoke,
+        reason=reason,
+        versions=current_request().if_match_versions,
+        caller=caller,
+        actor=current_request().actor,
+        purpose=current_request().purpose,
     )
     response = Response(b"", 204)
     remaining_versions = versions_before or await certificates.list_valid_versions(id)

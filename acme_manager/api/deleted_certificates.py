@@ -40,17 +40,20 @@ class DeletedCertificateQuery(PageQuery, frozen=True, kw_only=True):
 class DeletedCertificateResponse(msgspec.Struct, frozen=True, kw_only=True):
     """A deleted certificate. A time or text that is unknown or does not apply is empty.
 
-    - `names`: all names while the certificate is valid. Afterwards only the domain, if that is part of the ID.
+    - `deletion_id`: tells apart the deleted certificates that had the same ID. Send it with a restore.
+    - `id_taken`: whether another certificate has the ID now, so that a restore needs `new_name`.
+    - `names`: all names. If these are no longer known, only the domain that is part of the ID.
     - `valid_until`: the expiry of a certificate that is still valid.
-    - `deleted_at`, `deleted_by`: from the recent part of the audit log.
     - `revoked`: null if the storage cleanup may have destroyed the certificate without a revocation.
     - `restorable_until`: the storage cleanup keeps the certificate at least until then. Empty if cleanup is off.
     - `not_restorable_reason`: why `restorable` is false.
     - `key_holder`: `server` if a restore includes the private key. `requester` if the certificate was requested with
-      a CSR, so that the server never had the key. Empty if the certificate has expired or can't be restored.
+      a CSR, so that the server never had the key. Empty if the certificate can't be restored.
     """
 
     certificate: CertificateReference
+    deletion_id: str
+    id_taken: bool
     names: list[str]
     valid_until: str
     deleted_at: str
@@ -72,9 +75,9 @@ class DeletedCertificateResponse(msgspec.Struct, frozen=True, kw_only=True):
 async def list_deleted() -> Response:
     """List deleted certificates.
 
-    Recent deletions come first, and the others follow in the order of their IDs. `POST /api/v1/certificate/restore`
-    restores a certificate. A token needs the scope `read`, and sees only its owner's certificates. A token whose
-    reading is limited to names or issuers sees only the matching certificates that are still valid.
+    Recent deletions come first. `POST /api/v1/certificate/restore` restores a certificate. A token needs the scope
+    `read`, and sees only its owner's certificates. A token whose reading is limited to names or issuers sees only the
+    matching certificates.
     """
     viewer = await require_viewer()
     query = parse_query(DeletedCertificateQuery)
@@ -89,6 +92,8 @@ def _convert_entry(entry: DeletedCertificate) -> DeletedCertificateResponse:
     deletion = entry.deletion
     return DeletedCertificateResponse(
         certificate=build_certificate_reference(entry.certificate or entry.id),
+        deletion_id=entry.deletion_id,
+        id_taken=entry.is_id_taken,
         names=entry.names,
         valid_until=_format_optional_time(entry.valid_until),
         deleted_at=format_rfc3339(from_unix_milliseconds(deletion.at)) if deletion else "",

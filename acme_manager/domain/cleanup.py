@@ -149,6 +149,19 @@ def compute_earliest_destruction_time(
     return max(created + max_lifetime, known_expiry or created)
 
 
+def decide_archive_cleanup(retained_until: datetime, now: datetime, *, is_deployed: bool) -> CleanupDecision:
+    """Decide about the record of a deleted certificate. `is_deployed` means that a host reports the certificate."""
+    if is_deployed:
+        return CleanupDecision(CleanupAction.KEEP, 0, "deleted, but a host still reports the certificate")
+    if retained_until > now:
+        return CleanupDecision(
+            CleanupAction.KEEP, 0, f"deleted, and restorable until {_format_utc_time(retained_until)}"
+        )
+    return CleanupDecision(
+        CleanupAction.PURGE, 0, f"deleted; its retention ended on {_format_utc_time(retained_until)}"
+    )
+
+
 def _decide_deleted_version_cleanup(
     version: CleanupSecretVersion, max_lifetime: timedelta, now: datetime
 ) -> CleanupDecision:

@@ -55,6 +55,7 @@ written; `Cluster.format` returns it. Older versions stay readable forever.
 | 19 | followers ask the leader for its newest stamp; older leaders would not answer |
 | 20 | tokens and ACME accounts record their origin, and tokens their grants; older leaders would drop these fields |
 | 21 | SSO users can be offboarded; older nodes would let them log in |
+| 22 | deleted certificates are archived; older leaders would leave restored and revoked certificates in the archive |
 """
 
 from __future__ import annotations
@@ -92,7 +93,8 @@ ACCESS_CHANGE_LOG = 19
 STAMP_REQUESTS = 19
 CREDENTIAL_ORIGINS = 20
 OFFBOARDED_USERS = 21
-NEWEST = 21
+CERTIFICATE_ARCHIVE = 22
+NEWEST = 22
 
 RECORD_OWNER = ".acme-manager"
 """The `owner` of records other than certificates.

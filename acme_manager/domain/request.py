@@ -29,7 +29,7 @@ def _restriction_field(default: Any, *mistaken_names: str) -> Any:
 
 @attrs.frozen(kw_only=True)
 class RenewParams:
-    """The certificate to renew or restore: either `name`, or `issuer` and `domain`."""
+    """The certificate to act on: either `name`, or `issuer` and `domain`."""
 
     issuer: str = ""
     domain: str = attrs.field(default="", converter=clean_pasted_name)
@@ -41,6 +41,18 @@ class RenewParams:
             field = "domain" if self.issuer else "issuer"
             raise InvalidRequest("specify the certificate by its 'name', or by 'issuer' and 'domain'", field)
         return CertificateId(owner, self.issuer, self.domain, self.name)
+
+
+@attrs.frozen(kw_only=True)
+class RestoreParams(RenewParams):
+    """The deleted certificate to restore: its former `name`, or its `issuer` and `domain`.
+
+    - `deletion_id`: from the list of deleted certificates. The default is the last deleted certificate with that ID.
+    - `new_name`: restore the certificate under this name, for example because another certificate has taken its ID.
+    """
+
+    deletion_id: str = ""
+    new_name: str = ""
 
 
 @attrs.frozen(kw_only=True)

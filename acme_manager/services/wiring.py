@@ -68,6 +68,7 @@ from acme_manager.services.certificates.deletion import DeletionService
 from acme_manager.services.certificates.moves import CertificateMoves
 from acme_manager.services.certificates.pasted_keys import PastedKeyRemover
 from acme_manager.services.certificates.queued_requests import ApprovalRequestQueue
+from acme_manager.services.certificates.restoration import RestorationService
 from acme_manager.services.certificates.wiring import build_certificate_services, build_storage_cleanup
 from acme_manager.services.dane.tlsa_monitor import TlsaMonitor
 from acme_manager.services.dane.wiring import make_tlsa_monitor
@@ -159,6 +160,7 @@ class Services:
     authorization: CertificateAuthorizer
     certificates: CertificateService
     removal: DeletionService
+    restoration: RestorationService
     deleted_certificates: DeletedCertificateList
     client_orders: AcmeClientOrders
     request_choices: RequestChoiceService
@@ -370,6 +372,7 @@ def make_services(
         authorization=lifecycle.authorization,
         certificates=lifecycle.certificates,
         removal=lifecycle.removal,
+        restoration=lifecycle.restoration,
         deleted_certificates=lifecycle.deleted_certificates,
         client_orders=lifecycle.client_orders,
         request_choices=lifecycle.request_choices,

@@ -101,6 +101,7 @@ CA_EXPIRED_SERIALS = RecordKind("private-ca/expired/{id}")  # serial numbers tha
 CA_LOST_ROOTS = RecordKind("private-ca/lost-roots")  # retired roots of which only the fingerprint is known
 CA_RETIRED_ROOTS = RecordKind("private-ca/retired-roots")  # roots that are no longer in the trust bundle
 CA_VERSION = RecordKind("private-ca/version")  # changes with the CRLs and roots, so that no node serves old ones
+DELETED_CERTIFICATE = RecordKind("deleted/{owner}/{shard}/{entry}")  # a restorable certificate, with its private key
 DELETION = RecordKind("deletions/{certificate}")  # a deletion in progress, with revocation
 DISCLOSURE = RecordKind("disclosed/{certificate}")  # marks a private key as disclosed
 ENDED_SESSION = RecordKind("ended-sessions/{until-digest}")  # a web UI session that has logged out

@@ -34,7 +34,7 @@ from acme_manager.api.views.certificates import (
     read_chain_and_versions,
     require_private_key_access,
 )
-from acme_manager.api.views.deleted_certificates import may_restore_certificate
+from acme_manager.api.views.deleted_certificates import may_restore_certificate, restore_deleted_certificate
 from acme_manager.domain.certificate import (
     ADDITIONAL_FIELDS,
     Certificate,
@@ -384,25 +384,27 @@ class RestorableCertificate(msgspec.Struct, frozen=True, kw_only=True):
     """
 
     certificate: Certificate | None
+    deletion_id: str
     may_restore: bool
     by: str
     at: datetime | None
 
 
 async def find_restorable_certificate(viewer: Viewer, certificate_id: CertificateId) -> RestorableCertificate | None:
-    """Return a deleted certificate, with its deletion from the audit log, or None. Raises StorageUnavailable."""
+    """Return the last deleted certificate with an ID, or None. Raises StorageUnavailable."""
     if viewer.public:
         return None
     # InvalidRequest: the ID can't be a storage path. Earlier releases recorded failed attempts under such IDs.
-    with suppress(CertificateNotFound, InvalidRequest, StorageDenied), limit_storage_wait():
-        version = await current_services().removal.find_restorable_version(certificate_id, viewer.read_access)
+    with suppress(InvalidRequest, StorageDenied), limit_storage_wait():
         stored_id = current_services().certificates.resolve_id(certificate_id)
-        record = None if version.stored is None else version.stored.certificate
-        deletions = await current_services().deleted_certificates.find_deletions({stored_id: version.info.created})
-        deletion = deletions.get(stored_id)
+        entries = await current_services().deleted_certificates.find_restorable(stored_id, viewer.read_access)
+        if not entries:
+            return None
+        deletion = entries[0].deletion
         return RestorableCertificate(
-            certificate=record,
-            may_restore=may_restore_certificate(viewer, certificate_id.owner, record),
+            certificate=entries[0].certificate,
+            deletion_id=entries[0].deletion_id,
+            may_restore=may_restore_certificate(viewer, certificate_id.owner, entries[0].certificate),
             by=(deletion.purpose or deletion.actor.removeprefix("oidc ")) if deletion else "",
             at=parse_timestamp(deletion.at) if deletion else None,
         )
@@ -415,7 +417,9 @@ async def submit_restore_certificate(viewer: Viewer, form: Form) -> Response:
     certificate_id = parse_certificate_id(form.sent)
     audit_and_require_scope(viewer, certificate_id, Scope.DELETE)
     try:
-        stored = await current_services().removal.restore(certificate_id, viewer.get_acting_token(certificate_id.owner))
+        stored = await restore_deleted_certificate(
+            viewer, certificate_id, deletion_id=form["deletion_id"], new_name=form["new_name"]
+        )
     except ApprovalPending as pending:
         current_request().audit_pending_approval(pending, always=True)
         return redirect_to("approvals", flash="approval-requested")

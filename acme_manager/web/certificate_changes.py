@@ -38,6 +38,9 @@ from acme_manager.errors import (
 )
 from acme_manager.services.access.host_access import HostToken
 from acme_manager.services.catalogue.host_queries import DeploymentPage
+from acme_manager.services.certificate_store.archive import (
+    compute_deletion_id,
+)
 from acme_manager.services.certificates.choices import RequestFormChoices
 from acme_manager.services.impact.model import ImpactAction
 from acme_manager.services.preflight.validation import preparse_large_san_and_csr
@@ -230,8 +233,11 @@ async def _confirm_and_delete_certificate(viewer: Viewer, form: Form, *, revokin
         versions={certificate.version},
         caller=viewer.get_acting_token(certificate.owner),
         wait=False,
+        actor=current_request().actor,
+        purpose=current_request().purpose,
     )
-    return redirect_to("certificates", flash="deleting" if revoking else f"deleted {certificate.key}")
+    flash = "deleting" if revoking else f"deleted {compute_deletion_id(certificate)} {certificate.key}"
+    return redirect_to("certificates", flash=flash)
 
 
 async def _revoke_host_tokens(viewer: Viewer, form: Form, certificate: Certificate) -> None:

@@ -116,7 +116,7 @@ def _build_alert_row(viewer: Viewer, alert: Alert) -> AlertRow:
     if alert.deleted:
         deleted_id = CertificateId.from_key(alert.deleted)
         if _may_change(viewer, Scope.DELETE, deleted_id):
-            actions.append(AlertAction("Restore", "certificate-restore", build_certificate_query_params(deleted_id)))
+            actions.append(AlertAction("Restore…", build_certificate_page_url(deleted_id)))
     if alert.page:
         link_text = _PAGE_LINK_TEXTS.get(alert.page.partition("?")[0], f"View {alert.link.lower()}")
         actions.append(AlertAction(alert.action or link_text, alert.page))

@@ -93,7 +93,8 @@ async def render_page(
     request = current_request()
     theme = current_request().cookies.get("acme_manager_theme", "")
     query = parse_query(CommonPageQuery)
-    flash_key, _, certificate_key = query.flash.partition(" ")
+    flash_key, _, flash_subject = query.flash.partition(" ")
+    deletion_id, _, certificate_key = flash_subject.partition(" ")
     common_context = {
         "viewer": viewer,
         "here": request.path.rpartition("/")[2],
@@ -104,6 +105,7 @@ async def render_page(
         "change_cursor": g.get("change_cursor", ""),
         "form_url": g.get("form_url", "") if request.method == "POST" else None,
         "flash_message": FLASH_MESSAGES.get(flash_key, ""),
+        "deletion_id": deletion_id,
         "deleted_certificate": CertificateId.from_key(certificate_key)
         if flash_key == "deleted" and certificate_key
         else None,

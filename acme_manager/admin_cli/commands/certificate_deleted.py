@@ -15,7 +15,8 @@ from acme_manager.admin_cli.text import format_command, format_time
 def _describe_restorability(entry: JsonObject) -> str:
     if not entry["restorable"]:
         return f"No. {entry['not_restorable_reason']}"
-    return f"Until {format_time(entry['restorable_until'])}" if entry["restorable_until"] else "No time limit"
+    limit = f"Until {format_time(entry['restorable_until'])}" if entry["restorable_until"] else "No time limit"
+    return f"{limit}, with --new-name" if entry.get("id_taken") else limit
 
 
 def _describe_key_holder(entry: JsonObject) -> str:
@@ -27,6 +28,7 @@ def _describe_key_holder(entry: JsonObject) -> str:
 
 _COLUMNS: Columns = {
     "ID": lambda entry: entry["certificate"]["id"],
+    "Deletion ID": lambda entry: entry.get("deletion_id", ""),
     "Names": "names",
     "Deleted": lambda entry: format_time(entry["deleted_at"]),
     "Deleted by": "deleted_by",
@@ -52,4 +54,5 @@ def list_deleted_certificates(session: Session, words: tuple[str, ...], owner: s
     entries = session.client.get_all("/certificates/deleted", {"q": " ".join(words), "owner": owner}, limit=limit)
     session.print_list(entries, _COLUMNS, empty="No deleted certificates.")
     if not session.json and any(entry["restorable"] for entry in entries):
-        print_note(f"To restore a certificate, run: {format_command('certificate', 'restore', 'ID')}")
+        restore_command = format_command("certificate", "restore", "ID", "--deletion-id", "DELETION_ID")
+        print_note(f"To restore a certificate, run: {restore_command}")

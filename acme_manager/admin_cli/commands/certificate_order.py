@@ -22,15 +22,12 @@ from acme_manager.admin_cli.confirmation import (
     describe_changes,
     request_impacts,
 )
-from acme_manager.admin_cli.deleted_certificates import find_deleted_certificate
 from acme_manager.admin_cli.errors import CliError, ExitCode, InvalidInput
 from acme_manager.admin_cli.files import read_input_file
 from acme_manager.admin_cli.options import KEY_TYPES, combine_options, list_option, normalize_key_type, omit_unset
 from acme_manager.admin_cli.output import (
     Colored,
     Columns,
-    can_prompt,
-    confirm,
     is_terminal,
     print_items,
     print_json,
@@ -125,8 +122,6 @@ def request_certificate(
         body["dns_challenge"] = _choose_dns_challenge(client, body["issuer"])
         if body["dns_challenge"]:
             print_note(f"A wildcard needs DNS-01: using --dns-challenge {body['dns_challenge']}.")
-    if body.get("name"):
-        _warn_if_name_was_deleted(client, owner or "", body["name"], is_dry_run=dry_run)
     if dry_run:
         return _check_request(session, client, owner, body)
     query = {"owner": owner, "queue": True, "purpose": purpose}
@@ -233,21 +228,6 @@ def renew_certificate(session: Session, /, **selection: Any) -> int:
             timeout_seconds=ORDER_TIMEOUT_SECONDS,
         )
     return _print_order_result(session, response, "Renewed")
-
-
-def _warn_if_name_was_deleted(client: ApiClient, owner: str, name: str, *, is_dry_run: bool) -> None:
-    """Warn, and ask on a terminal, before a new certificate takes the name of one that could still be restored."""
-    deleted = find_deleted_certificate(client, owner, name)
-    if deleted is None or not deleted["restorable"]:
-        return
-    certificate_id = deleted["certificate"]["id"]
-    warning = (
-        f"Warning: the deleted certificate {certificate_id} can't be restored once a new certificate has its name."
-    )
-    if is_dry_run or can_prompt():  # otherwise the advice would come too late
-        warning += f" To restore it instead, run: {format_command('certificate', 'restore', certificate_id)}"
-    print_note(warning, "yellow")
-    confirm("Request a new certificate with this name?", yes=is_dry_run or not can_prompt())
 
 
 def _encode_names(domains: tuple[str, ...]) -> JsonObject:

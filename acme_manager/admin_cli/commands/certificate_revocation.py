@@ -22,7 +22,7 @@ from acme_manager.admin_cli.confirmation import (
     request_impacts,
     require_existing,
 )
-from acme_manager.admin_cli.deleted_certificates import find_deleted_certificate
+from acme_manager.admin_cli.deleted_certificates import find_deleted_certificates
 from acme_manager.admin_cli.errors import ApiError, CliError, ExitCode, InvalidInput
 from acme_manager.admin_cli.options import list_option, no_wait_option, reason_option
 from acme_manager.admin_cli.output import print_note, show_progress
@@ -201,11 +201,17 @@ def delete_certificate(session: Session, /, yes: bool, **selection: Any) -> None
     examples="""
     acme-manager certificate list-deleted
     acme-manager certificate restore web/letsencrypt/www.example.com
+    # If another certificate has taken the ID
+    acme-manager certificate restore web/www --deletion-id 3f9c1e7a5b2d8c40 --new-name www-old
     """,
 )
 @click.argument("certificate_id", metavar="ID")
+@click.option(
+    "--deletion-id", metavar="ID", help="As in 'list-deleted'. Default: the last deleted certificate with the ID."
+)
+@click.option("--new-name", metavar="NAME", help="Restore the certificate under this name.")
 @click.pass_obj
-def restore_certificate(session: Session, certificate_id: str) -> None:
+def restore_certificate(session: Session, certificate_id: str, deletion_id: str | None, new_name: str | None) -> None:
     """Restore a deleted certificate, and its private key if the server generated the key.
 
     ID is OWNER/ISSUER/DOMAIN or OWNER/NAME. A revoked certificate can't be restored.
@@ -214,22 +220,44 @@ def restore_certificate(session: Session, certificate_id: str) -> None:
     if reference is None:
         search = format_command("certificate", "list-deleted", certificate_id)
         raise InvalidInput(f"'{certificate_id}' is not the ID of a certificate", f"To find the ID, run: {search}")
-    query = {"owner": reference.owner}
+    options = {"deletion_id": deletion_id, "new_name": new_name}
+    body = {**reference.body, **{field: value for field, value in options.items() if value}}
     try:
-        record = session.client.request("POST", "/certificate/restore", query=query, body=reference.body).json()
+        record = session.client.request(
+            "POST", "/certificate/restore", query={"owner": reference.owner}, body=body
+        ).json()
     except ApiError as error:
-        if error.status != HTTPStatus.NOT_FOUND:
+        if error.status not in {HTTPStatus.NOT_FOUND, HTTPStatus.CONFLICT}:
             raise
-        deleted = find_deleted_certificate(session.client, reference.owner, reference.id.partition("/")[2])
-        reason = deleted["not_restorable_reason"] if deleted else ""
-        raise CliError(
-            f"{reference.id} can't be restored. {reason}" if reason else error.message,
-            f"To see the deleted certificates, run: {format_command('certificate', 'list-deleted')}",
-        ) from None
+        raise _explain_failed_restore(session, reference, deletion_id, error) from None
     record.pop("private_key", None)
-    session.print_result({"id": reference.id, **record}, f"Restored {reference.id}.")
+    restored_id = f"{reference.owner}/{new_name}" if new_name else reference.id
+    session.print_result({"id": restored_id, **record}, f"Restored {restored_id}.")
+    if not (deletion_id or session.json) and find_deleted_certificates(session.client, reference.id):
+        print_note(
+            f"Several deleted certificates had this ID. The last one was restored, for {record['domain']}. To see the "
+            f"others, run: {format_command('certificate', 'list-deleted', reference.id)}"
+        )
     if record.get("csr") and not session.json:
         print_note(
             "The private key was not restored, because the server never had it (CSR). If an agent requested the "
             "certificate, put the entry back into its configuration: the agent installs the key that it has retained."
         )
+
+
+def _explain_failed_restore(
+    session: Session, reference: CertificateRef, deletion_id: str | None, error: ApiError
+) -> CliError:
+    """Return the server's error, with the reason or the remedy that the list of deleted certificates has."""
+    entries = find_deleted_certificates(session.client, reference.id)
+    selected = next((entry for entry in entries if not deletion_id or entry.get("deletion_id") == deletion_id), {})
+    if error.status == HTTPStatus.CONFLICT:
+        if not selected.get("id_taken"):
+            return error
+        arguments = (reference.id, "--deletion-id", selected["deletion_id"], "--new-name", "NAME")
+        return CliError(error.message, f"Run: {format_command('certificate', 'restore', *arguments)}")
+    reason = selected.get("not_restorable_reason")
+    return CliError(
+        f"{reference.id} can't be restored. {reason}" if reason else error.message,
+        f"To see the deleted certificates, run: {format_command('certificate', 'list-deleted')}",
+    )

@@ -2,19 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from typing import Any
 
 import click
 
-from acme_manager.admin_cli.client import ORDER_TIMEOUT_SECONDS, ApiClient, JsonObject
+from acme_manager.admin_cli.client import ORDER_TIMEOUT_SECONDS, JsonObject
 from acme_manager.admin_cli.command import command
 from acme_manager.admin_cli.commands.operation_progress import wait_for_operation
 from acme_manager.admin_cli.confirmation import (
     confirmation_options,
 )
-from acme_manager.admin_cli.deleted_certificates import find_restorable_ids
-from acme_manager.admin_cli.errors import ApiError, ExitCode, InvalidInput
+from acme_manager.admin_cli.errors import ExitCode, InvalidInput
 from acme_manager.admin_cli.files import read_text_file
 from acme_manager.admin_cli.impact import describe_impact
 from acme_manager.admin_cli.options import (
@@ -198,22 +196,6 @@ def _describe_preview(preview: JsonObject, *, limit: int | None) -> str:
     return "\n".join(lines)
 
 
-def _warn_about_displaced_certificates(client: ApiClient, new_owner: str, certificate_ids: Sequence[str]) -> None:
-    """Warn about the new owner's deleted certificates whose IDs the transferred certificates take."""
-    new_ids = {f"{new_owner}/{certificate_id.partition('/')[2]}" for certificate_id in certificate_ids}
-    if not new_ids:
-        return
-    try:
-        displaced_ids = new_ids & find_restorable_ids(client, new_owner, new_ids)
-    except ApiError as error:
-        print_note(f"Warning: can't check for deleted certificates with the same IDs: {error.message}", "yellow")
-        return
-    for certificate_id in sorted(displaced_ids):
-        print_note(
-            f"Warning: after the transfer, the deleted certificate {certificate_id} can't be restored.", "yellow"
-        )
-
-
 def _apply_change(session: Session, route: str, question: str, options: dict[str, Any]) -> int:
     """Preview and apply a change that orders no certificates. A large selection takes several requests."""
     client = session.admin_client
@@ -221,8 +203,6 @@ def _apply_change(session: Session, route: str, question: str, options: dict[str
     body = _build_body(options)
     result = client.post(path, {**body, "preview": True})
     total = result["changed"]
-    if "to" in body:
-        _warn_about_displaced_certificates(client, body["to"], result.get("certificates", ()))
     is_applied = total > 0 and not session.is_dry_run
     if is_applied:
         for line in _list_certificates(result, _MAX_CERTIFICATES_IN_PROMPT):

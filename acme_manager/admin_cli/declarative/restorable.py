@@ -1,4 +1,4 @@
-"""Warns in a plan when a certificate would take the ID of a deleted certificate that can be restored."""
+"""Says in a plan when a deleted certificate could be restored, instead of ordering a new certificate."""
 
 from __future__ import annotations
 
@@ -18,9 +18,9 @@ _STATUSES_OF_OLDER_SERVERS = {HTTPStatus.NOT_FOUND, HTTPStatus.METHOD_NOT_ALLOWE
 
 
 def add_restore_notes(client: ApiClient, changes: Sequence[Change]) -> list[Change]:
-    """Return the changes, with a note on each certificate that takes the ID of a restorable certificate."""
+    """Return the changes, with a note on each certificate that could be restored instead of created."""
     new_ids_by_owner = defaultdict[str, set[str]](set)
-    for change in filter(_takes_certificate_id, changes):
+    for change in filter(_creates_certificate, changes):
         new_ids_by_owner[change.settings["owner"]].add(change.name)
     restorable_ids: set[str] = set()
     try:
@@ -30,19 +30,16 @@ def add_restore_notes(client: ApiClient, changes: Sequence[Change]) -> list[Chan
         if error.status not in _STATUSES_OF_OLDER_SERVERS:
             print_note(f"Warning: can't check for deleted certificates to restore: {error.message}", "yellow")
     return [
-        _add_note(change) if _takes_certificate_id(change) and change.name in restorable_ids else change
+        _add_note(change) if _creates_certificate(change) and change.name in restorable_ids else change
         for change in changes
     ]
 
 
-def _takes_certificate_id(change: Change) -> bool:
-    return change.kind is CERTIFICATE and change.action in {"create", "rename"}
+def _creates_certificate(change: Change) -> bool:
+    return change.kind is CERTIFICATE and change.action == "create"
 
 
 def _add_note(change: Change) -> Change:
-    key_note = "gets a new key. " if change.action == "create" else ""
-    note = (
-        f"{key_note}A deleted certificate with this ID can be restored with its key, but only before this change: "
-        + format_command("certificate", "restore", change.name)
-    )
+    command = format_command("certificate", "restore", change.name)
+    note = f"gets a new key. To restore the deleted certificate with this ID instead, run: {command}"
     return change._replace(note="; ".join(filter(None, [change.note, note])))

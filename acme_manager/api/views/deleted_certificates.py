@@ -1,11 +1,12 @@
-"""The list of deleted certificates, as the API and the web UI share it."""
+"""Lists and restores deleted certificates, for the API and the web UI."""
 
 from __future__ import annotations
 
-from acme_manager.api.request import current_services
+from acme_manager.api.request import current_request, current_services
 from acme_manager.api.viewer import Viewer
 from acme_manager.domain.access import CertificateAccessFilter
-from acme_manager.domain.certificate import Certificate
+from acme_manager.domain.audit import TRANSFER_TARGET_PREFIX
+from acme_manager.domain.certificate import Certificate, CertificateId, StoredCertificate
 from acme_manager.domain.search import parse_search_terms
 from acme_manager.domain.token import Scope
 from acme_manager.services.certificates.deleted_list import DeletedCertificatePage
@@ -30,3 +31,15 @@ def may_restore_certificate(viewer: Viewer, owner: str, certificate: Certificate
     access = viewer.write_access
     is_covered = not access.is_restricted if certificate is None else access.covers(certificate)
     return viewer.has_scope(Scope.DELETE, owner) and is_covered
+
+
+async def restore_deleted_certificate(
+    viewer: Viewer, certificate_id: CertificateId, *, deletion_id: str, new_name: str
+) -> StoredCertificate:
+    """Restore a certificate, and note a new name in the audit log. The caller has checked the viewer's scope."""
+    stored = await current_services().restoration.restore(
+        certificate_id, viewer.get_acting_token(certificate_id.owner), deletion_id=deletion_id, new_name=new_name
+    )
+    if new_name:
+        current_request().set_audit_detail(TRANSFER_TARGET_PREFIX + stored.certificate.key)
+    return stored

@@ -10,6 +10,7 @@ import trio
 
 from acme_manager.domain.audit import (
     RENAME_ACTION,
+    RESTORE_ACTION,
     TRANSFER_TARGET_PREFIX,
     AuditRecord,
     AuditSearchCriteria,
@@ -21,7 +22,7 @@ from acme_manager.services.audit.log import AuditLog
 _SEARCH_TIMEOUT_SECONDS = 10.0
 _PAGE_ENTRIES = 1000
 _NEW_SECRET_ACTIONS = frozenset({"token.create", "token.rotate", "token.replace", "token.hand_over"})
-_MOVE_ACTIONS = frozenset({"certificate.transfer", RENAME_ACTION})
+_MOVE_ACTIONS = frozenset({"certificate.transfer", RENAME_ACTION, RESTORE_ACTION})
 _ORDER_ACTIONS = frozenset({"certificate.request", "certificate.update"})
 
 
@@ -43,7 +44,7 @@ class AccessHistory:
     installable_certificates: set[str] = attrs.field(factory=set)  # of the person's install commands
     requested_by_person: set[str] = attrs.field(factory=set)
     former_keys: defaultdict[str, set[str]] = attrs.field(factory=lambda: defaultdict(set))  # by key after transfers
-    _key_after_transfers: dict[str, str] = attrs.field(factory=dict, init=False)
+    _keys_after_transfers: dict[str, set[str]] = attrs.field(factory=dict, init=False)
     _requested_by_token: defaultdict[str, set[str]] = attrs.field(factory=lambda: defaultdict(set), init=False)
 
     def add_entry(self, entry: AuditRecord) -> None:
@@ -51,7 +52,7 @@ class AccessHistory:
         if 400 <= entry.status < 500:
             return
         if entry.action in _MOVE_ACTIONS and entry.detail.startswith(TRANSFER_TARGET_PREFIX):
-            self._add_transfer(entry.object, entry.detail.removeprefix(TRANSFER_TARGET_PREFIX))
+            self._add_transfer(entry)
         if entry.action.startswith("token.") and entry.owner:
             self.owner_by_token.setdefault(entry.object, entry.owner)
         if entry.action in _ORDER_ACTIONS and entry.actor.startswith("token "):
@@ -59,10 +60,15 @@ class AccessHistory:
         if self.person is not None and self.person.has_actor_name(format_actor_name(entry.actor, entry.purpose)):
             self._add_entry_of_person(entry)
 
-    def _add_transfer(self, old_key: str, new_key: str) -> None:
-        current_key = self._key_after_transfers.get(new_key, new_key)
-        self._key_after_transfers[old_key] = current_key
-        self.former_keys[current_key].add(old_key)
+    def _add_transfer(self, entry: AuditRecord) -> None:
+        old_key = entry.object
+        new_key = entry.detail.removeprefix(TRANSFER_TARGET_PREFIX)
+        current_keys = set(self._keys_after_transfers.get(new_key, {new_key}))
+        for current_key in current_keys:
+            self.former_keys[current_key].add(old_key)
+        if entry.action == RESTORE_ACTION:  # another certificate may keep the old key
+            current_keys |= self._keys_after_transfers.get(old_key, {old_key})
+        self._keys_after_transfers[old_key] = current_keys
 
     def _add_entry_of_person(self, entry: AuditRecord) -> None:
         self.has_person_acted = True

@@ -45,12 +45,14 @@ class CertificateStore:
         prefix: str,
         attach_other_certificates: AttachOtherCertificates,
         before_create: BeforeCreateHook,
+        before_path_reuse: BeforeCreateHook,
     ) -> None:
         self._storage = storage
         self.state = state
         self._prefix = prefix
         self._attach_other_certificates = attach_other_certificates
         self._before_create = before_create
+        self._before_path_reuse = before_path_reuse
         self.with_new_names = dict[str, Certificate]()  # by key; consumed by shared_names.py
         self._cache: OrderedDict[str, StoredCertificate] = OrderedDict()
         self._awaiting_write: OrderedDict[str, tuple[int, StoredCertificate]] = OrderedDict()  # with their versions
@@ -132,6 +134,8 @@ class CertificateStore:
             stored = await self._attach_other_certificates(stored, expected, current if version == expected else None)
         previous = self.state.certificates.get(stored.certificate.key)
         if previous is None:
+            if expected:
+                await self._before_path_reuse(stored.certificate)
             await self._before_create(stored.certificate)
         value = stored_certificate_to_json(stored) | ({"issued": stored.issued} if stored.issued else {})
         await self._storage.put(self._storage_key(stored.certificate.id), value, expected=expected)

@@ -21,6 +21,7 @@ from msgspec.structs import replace
 from prometheus_client import CollectorRegistry, Counter
 
 from acme_manager.config.model import Flags
+from acme_manager.domain.bulk_operation import normalize_serial
 from acme_manager.domain.certificate import (
     CertificateId,
     StoredCertificate,
@@ -34,6 +35,7 @@ from acme_manager.domain.cleanup import (
     CleanupSecretVersion,
     VersionedCertificate,
     compute_earliest_destruction_time,
+    decide_archive_cleanup,
     find_serials_used_by_acme_clients,
     plan_version_cleanup,
 )
@@ -51,6 +53,10 @@ from acme_manager.errors import (
 from acme_manager.observability.metrics import initialize_counter_labels
 from acme_manager.ports.clock import Clock
 from acme_manager.ports.storage import SecretVersionInfo, Storage
+from acme_manager.services.certificate_store.archive import (
+    ArchiveEntry,
+    CertificateArchive,
+)
 from acme_manager.services.revocation.revocation import Revoker, read_expiries_from_copies
 from acme_manager.services.runtime.dependencies import NodeDeps
 from acme_manager.services.runtime.jobs import Job
@@ -309,6 +315,20 @@ class CleanupScanner:
         certificate_keys = await self.storage.list(self.certificate_prefix, skip=internal_prefix)
         token_keys = await self.storage.list(self.token_prefix)
         all_keys = {*certificate_keys, *token_keys}
+        archive = CertificateArchive(self.storage, self.certificate_prefix)
+        restorable_serials = set[str]()
+
+        async def scan_archive_entry(entry: ArchiveEntry) -> None:
+            archived = await archive.read(entry)
+            if archived is None:
+                return
+            certificate = archived.stored.certificate
+            restorable_serials.add(normalize_serial(certificate.serial))
+            deployed_versions = self.get_deployed_versions(certificate.id)
+            is_deployed = not deployed_versions.isdisjoint({*archived.serials, certificate.fingerprint})
+            decision = decide_archive_cleanup(archived.retained_until, at or self.clock.now(), is_deployed=is_deployed)
+            id = CertificateId.from_key(certificate.key)
+            await on_decisions(ScannedSecret(key=entry.path, id=id, newest=1), [decision])  # written only once
 
         async def scan_certificate(key: str) -> None:
             id = keys.parse_certificate_path(self.certificate_prefix, key)
@@ -317,7 +337,9 @@ class CleanupScanner:
                 return
             secret = ScannedSecret(key=key, id=id)
             try:
-                secret, decisions = await self._decide_certificate_cleanup(secret, at or self.clock.now())
+                secret, decisions = await self._decide_certificate_cleanup(
+                    secret, at or self.clock.now(), restorable_serials
+                )
             except (AcmeManagerError, ValueError) as error:
                 decisions = [CleanupDecision(CleanupAction.SKIP, 0, f"can't be read: {error}")]
             await on_decisions(secret, decisions)
@@ -339,6 +361,8 @@ class CleanupScanner:
                 reason = f"can't be read: {error}"
             await on_decisions(secret, [CleanupDecision(action, 0, f"token: {reason}")])
 
+        for entry in await archive.list_entries(None):  # one at a time, because entries with one ID share their job
+            await scan_archive_entry(entry)
         await map_concurrently(scan_certificate, certificate_keys, max_concurrency=_MAX_CONCURRENT_SECRETS)
         await map_concurrently(scan_token, token_keys, max_concurrency=_MAX_CONCURRENT_SECRETS)
         return all_keys
@@ -354,7 +378,7 @@ class CleanupScanner:
         return None if value is None else stored_certificate_from_json(value)
 
     async def _decide_certificate_cleanup(
-        self, secret: ScannedSecret, at: datetime
+        self, secret: ScannedSecret, at: datetime, restorable_serials: AbstractSet[str]
     ) -> tuple[ScannedSecret, list[CleanupDecision]]:
         infos = await self.storage.list_versions(secret.key)
         rules = self.get_rules()
@@ -371,6 +395,8 @@ class CleanupScanner:
         served = {
             content.serial for content in contents if not in_use.isdisjoint((content.serial, content.fingerprint))
         }
+        # After a change of labels, an old version has the same certificate as the archive.
+        served |= {content.serial for content in contents if content.serial in restorable_serials}
         revoked = {content.serial for content in contents if self.is_revoked(content.serial, (content.issuer,))}
         decisions = plan_version_cleanup(
             history,

@@ -1,7 +1,8 @@
 """Lists the deleted certificates that storage still knows.
 
-A deleted certificate is a storage path without a current certificate. Storage hides the content of a deleted version,
-so the names come from the copy that is kept for revocation, and the deletion's time and actor from the audit log.
+Restorable certificates are in the archive. The list also has the storage paths without a current certificate for which
+the archive has nothing: their certificates were revoked, or deleted by an earlier release or another program. Storage
+hides their content, so the names come from the copy for revocation, and the time and the actor from the audit log.
 """
 
 from __future__ import annotations
@@ -30,6 +31,15 @@ from acme_manager.domain.times import to_unix_milliseconds
 from acme_manager.errors import StorageUnavailable
 from acme_manager.ports.storage import SecretVersionInfo
 from acme_manager.services.audit.log import AuditLog
+from acme_manager.services.certificate_store.archive import (
+    ArchivedCertificate,
+    ArchiveEntry,
+    Deletion,
+    compute_deletion_id,
+    compute_id_digest,
+    compute_version_deletion_id,
+)
+from acme_manager.services.certificate_store.archiver import CertificateArchiver
 from acme_manager.services.revocation.revocation import UnrevokedCertificates
 from acme_manager.services.runtime.dependencies import NodeDeps
 from acme_manager.storage import keys
@@ -37,6 +47,7 @@ from acme_manager.util.concurrency import CooperativeIterator, map_concurrently,
 
 _MAX_CONCURRENT_READS = 4
 _LIST_TIMEOUT_SECONDS = 20.0
+_REVOKED_OBSTACLE = "The certificate was revoked."
 
 KeyHolder = Literal["server", "requester", ""]
 
@@ -45,9 +56,11 @@ class DeletedCertificate(msgspec.Struct, frozen=True, kw_only=True):
     """A certificate that was deleted, with or without revocation."""
 
     id: CertificateId
-    certificate: Certificate | None  # known while the certificate is valid
+    deletion_id: str
+    is_id_taken: bool = False  # by a later certificate
+    certificate: Certificate | None  # outside the archive, known only while the certificate is valid
     valid_until: datetime | None
-    deletion: AuditRecord | None
+    deletion: Deletion | None
     revoked: bool | None  # None if the storage cleanup may have destroyed the certificate instead
     restorable_until: datetime | None = None  # at least; None if there is no limit, or if it is not restorable
     obstacle: str = ""  # why the certificate can't be restored
@@ -75,7 +88,7 @@ class DeletedCertificatePage(msgspec.Struct, frozen=True):
 
 
 class _DeletedSecret(msgspec.Struct, frozen=True, kw_only=True):
-    """What storage has of a deleted certificate."""
+    """What storage has of a deleted certificate that is not in the archive."""
 
     id: CertificateId
     newest: SecretVersionInfo
@@ -83,18 +96,22 @@ class _DeletedSecret(msgspec.Struct, frozen=True, kw_only=True):
     valid_until: datetime | None = None
 
 
+_Source = ArchiveEntry | CertificateId  # the ID stands for a path without a current certificate
+
+
 @attrs.frozen(kw_only=True, eq=False, repr=False)
 class DeletedCertificateList:
     """Answers queries about deleted certificates, on any node."""
 
     deps: NodeDeps
+    archiver: CertificateArchiver
     copies: UnrevokedCertificates
     audit: AuditLog
 
     async def read_page(
         self, access: CertificateAccessFilter, terms: SearchTerms, *, offset: int, limit: int
     ) -> DeletedCertificatePage:
-        """Return a page of the deleted certificates that match: recent deletions first, the others by ID.
+        """Return a page of the deleted certificates that match. Recent deletions come first.
 
         No record of an existing certificate is read. Raises StorageUnavailable, StorageDenied, InvalidRequest.
         """
@@ -104,22 +121,27 @@ class DeletedCertificateList:
             "one owner"
         )
         with raise_on_timeout(_LIST_TIMEOUT_SECONDS, timeout_error):
-            ids = self._sort_recent_first(await self._find_candidates(access, terms))
-            if access.is_restricted:  # even the total must not reveal other names
-                visible = [
-                    secret
-                    for secret in await self._read_secrets(ids)
-                    if secret.certificate is not None and access.covers(secret.certificate)
-                ]
-                secrets: Sequence[_DeletedSecret] = visible[offset : offset + limit]
-                total = len(visible)
-            else:
-                secrets = await self._read_secrets(ids[offset : offset + limit])
-                total = len(ids)
-            deletions = await self.find_deletions({secret.id: secret.newest.created for secret in secrets})
-        return DeletedCertificatePage([self._describe(secret, deletions.get(secret.id)) for secret in secrets], total)
+            sources = await self._list_sources(access, terms)
+            if not (terms or access.is_restricted):
+                entries = await self._read_entries(sources[offset : offset + limit])
+                return DeletedCertificatePage([entry for entry in entries if _is_visible(entry, access)], len(sources))
+            matches = [
+                entry
+                async for entry in CooperativeIterator(await self._read_entries(sources))
+                if _is_visible(entry, access) and _matches_search(entry, terms)
+            ]
+        return DeletedCertificatePage(matches[offset : offset + limit], len(matches))
 
-    async def find_deletions(self, written_at: Mapping[CertificateId, datetime]) -> Mapping[CertificateId, AuditRecord]:
+    async def find_restorable(self, id: CertificateId, access: CertificateAccessFilter) -> Sequence[DeletedCertificate]:
+        """Return the restorable certificates that had an ID. Recent deletions come first. Raises like `read_page`."""
+        entries = [self._describe_archived(archived) for archived in await self.archiver.archive.find(id)]
+        if self.deps.state.certificates.get(id.key) is None and not entries:
+            entries += await self._read_entries([id])
+        return [entry for entry in entries if entry and not entry.obstacle and _is_visible(entry, access)]
+
+    async def _find_deletions(
+        self, written_at: Mapping[CertificateId, datetime]
+    ) -> Mapping[CertificateId, AuditRecord]:
         """Return the audit entries that deleted or revoked certificates, given when each was last written.
 
         The search covers a limited part of the audit log, so old deletions may be missing.
@@ -148,9 +170,18 @@ class DeletedCertificateList:
                 break
         return deletions
 
-    async def _find_candidates(self, access: CertificateAccessFilter, terms: SearchTerms) -> Sequence[CertificateId]:
+    async def _list_sources(self, access: CertificateAccessFilter, terms: SearchTerms) -> Sequence[_Source]:
+        """Return where the entries of the list are stored. Recent deletions come first."""
+        unused_ids = await self._list_unused_paths(access.owner)
+        entries = await self.archiver.archive.list_entries(access.owner)
+        id_digests = {entry.id_digest for entry in entries}
+        ids = [id async for id in CooperativeIterator(unused_ids) if compute_id_digest(id) not in id_digests]
+        return self._sort_recent_first([*await self._narrow_paths(ids, access, terms), *entries])
+
+    async def _narrow_paths(
+        self, ids: Sequence[CertificateId], access: CertificateAccessFilter, terms: SearchTerms
+    ) -> Sequence[CertificateId]:
         """Return the IDs of the paths without a current certificate that match, and that the caller may see."""
-        ids = await self._list_unused_paths(access.owner)
         if not ids or not (terms or access.is_restricted):
             return ids
         names_by_key: dict[str, str] = {}
@@ -181,20 +212,57 @@ class DeletedCertificateList:
                 ids.append(id)
         return ids
 
-    def _sort_recent_first(self, ids: Sequence[CertificateId]) -> Sequence[CertificateId]:
-        """Sort by the time of the deletion, as far as the audit entries in memory tell it."""
+    def _sort_recent_first(self, sources: Sequence[_Source]) -> Sequence[_Source]:
+        """Sort by the time of the deletion, as far as the archive and the audit entries in memory tell it."""
         entries = [
             entry
             for action in (DELETE_ACTION, REVOKE_ACTION)
             for entry in self.audit.recent_entries_for_action(action)
             if not entry.refused
         ]
-        numbers = {entry.object: entry.number for entry in sorted(entries, key=lambda entry: entry.number)}
-        return sorted(ids, key=lambda deleted_id: (-numbers.get(deleted_id.key, 0), deleted_id.key))
+        times = {entry.object: entry.at for entry in sorted(entries, key=lambda entry: entry.number)}
+        return sorted(
+            sources,
+            key=lambda source: -(source.position if isinstance(source, ArchiveEntry) else times.get(source.key, 0)),
+        )
 
-    async def _read_secrets(self, ids: Sequence[CertificateId]) -> Sequence[_DeletedSecret]:
-        secrets = await map_concurrently(self._read_secret, ids, max_concurrency=_MAX_CONCURRENT_READS)
-        return [secret for secret in secrets if secret is not None]
+    async def _read_entries(self, sources: Sequence[_Source]) -> Sequence[DeletedCertificate]:
+        results = await map_concurrently(self._read_source, sources, max_concurrency=_MAX_CONCURRENT_READS)
+        deletions = await self._find_deletions(
+            {result.id: result.newest.created for result in results if isinstance(result, _DeletedSecret)}
+        )
+        return [
+            self._describe_secret(result, deletions.get(result.id)) if isinstance(result, _DeletedSecret) else result
+            for result in results
+            if result is not None
+        ]
+
+    async def _read_source(self, source: _Source) -> DeletedCertificate | _DeletedSecret | None:
+        if isinstance(source, CertificateId):
+            return await self._read_secret(source)
+        archived = await self.archiver.archive.read(source)
+        return None if archived is None else self._describe_archived(archived)
+
+    def _describe_archived(self, archived: ArchivedCertificate) -> DeletedCertificate | None:
+        """Return None if the certificate exists, because its deletion or its restore was interrupted."""
+        certificate = archived.stored.certificate
+        current = self.deps.state.certificates.get(certificate.key)
+        if current is not None and compute_deletion_id(current) == archived.deletion_id:
+            return None
+        revoked = self.archiver.is_revoked(certificate)
+        expires_at = archived.expires_at
+        is_valid = not revoked and expires_at is not None and expires_at > self.deps.clock.now()
+        return DeletedCertificate(
+            id=CertificateId.from_key(certificate.key),
+            deletion_id=archived.deletion_id,
+            is_id_taken=current is not None,
+            certificate=certificate,
+            valid_until=expires_at if is_valid else None,
+            deletion=archived.deletion,
+            revoked=revoked,
+            restorable_until=archived.retained_until if self.deps.context.flags.cleanup and not revoked else None,
+            obstacle=_REVOKED_OBSTACLE if revoked else "",
+        )
 
     async def _read_secret(self, id: CertificateId) -> _DeletedSecret | None:
         """Return None if the secret is not deleted: it has just been written, or belongs to another program."""
@@ -209,7 +277,7 @@ class DeletedCertificateList:
                 )
         return _DeletedSecret(id=id, newest=newest)
 
-    def _describe(self, secret: _DeletedSecret, deletion: AuditRecord | None) -> DeletedCertificate:
+    def _describe_secret(self, secret: _DeletedSecret, deletion: AuditRecord | None) -> DeletedCertificate:
         flags = self.deps.context.flags
         destroyed_from = compute_earliest_destruction_time(secret.newest.created, secret.valid_until)
         may_be_cleaned_up = flags.cleanup and (
@@ -227,13 +295,23 @@ class DeletedCertificateList:
         elif secret.newest.destroyed:
             revoked = True
         if revoked:
-            obstacle = "The certificate was revoked."
+            obstacle = _REVOKED_OBSTACLE
         return DeletedCertificate(
             id=secret.id,
+            deletion_id=compute_version_deletion_id(secret.id, secret.newest.version, secret.newest.created),
             certificate=secret.certificate,
             valid_until=secret.valid_until,
-            deletion=deletion,
+            deletion=Deletion(at=deletion.at, actor=deletion.actor, purpose=deletion.purpose) if deletion else None,
             revoked=revoked,
             restorable_until=destroyed_from if flags.cleanup and not obstacle else None,
             obstacle=obstacle,
         )
+
+
+def _is_visible(entry: DeletedCertificate, access: CertificateAccessFilter) -> bool:
+    return not access.is_restricted if entry.certificate is None else access.covers(entry.certificate)
+
+
+def _matches_search(entry: DeletedCertificate, terms: SearchTerms) -> bool:
+    names = f"{entry.certificate.domain} {entry.certificate.san}" if entry.certificate else ""
+    return matches_search_terms(terms, normalize_for_search(f"{entry.id.key} {names}"))

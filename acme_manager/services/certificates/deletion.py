@@ -1,4 +1,4 @@
-"""Deletes, restores and revokes certificates, and dismisses failed requests."""
+"""Deletes and revokes certificates, and dismisses failed requests."""
 
 from __future__ import annotations
 
@@ -27,7 +27,6 @@ from acme_manager.errors import (
     CertificateExists,
     CertificateNotFound,
     EditConflict,
-    InputRejected,
     InvalidRequest,
     IssuerUnavailable,
     OperationInProgress,
@@ -37,6 +36,9 @@ from acme_manager.errors import (
 )
 from acme_manager.ports.issuance import IssuanceStep
 from acme_manager.services.activity.attempts import DELETED
+from acme_manager.services.certificate_store.archive import (
+    Deletion,
+)
 from acme_manager.services.certificate_store.versions import (
     CertificateVersion,
     LoadedVersion,
@@ -94,7 +96,7 @@ class PendingSerialRevocation(PendingDeletion, frozen=True, kw_only=True):
 
 @attrs.frozen(kw_only=True, eq=False, repr=False)
 class DeletionService:
-    """Deletes, restores and revokes certificates and their earlier versions."""
+    """Deletes and revokes certificates and their earlier versions."""
 
     certificates: CertificateService
     deps: NodeDeps
@@ -153,15 +155,20 @@ class DeletionService:
         versions: Container[str] | None = None,
         caller: Token | None = None,
         wait: bool = True,
+        actor: str = "",
+        purpose: str = "",
     ) -> None:
         """Delete a certificate, for its owner or (None) for an administrator; with `revoke`, revoke it first.
 
         Without `wait`, return once the job has started: by then the certificate is deleted, unless it has to be
         revoked. `versions` is as for `CertificateService.update`. Raises CertificateNotFound (without `wait`, also if
         only deleted versions are left), NameNotAllowed, Outdated.
+
+        `actor` and `purpose` name the caller in the list of deleted certificates.
         """
+        deletion = Deletion(at=to_unix_milliseconds(self.deps.clock.now()), actor=actor, purpose=purpose)
         build_work = partial(
-            self._build_deletion_work, id, caller, revoke=revoke, reason=reason, versions=versions, wait=wait
+            self._build_deletion_work, id, caller, deletion, revoke=revoke, reason=reason, versions=versions, wait=wait
         )
         if wait:
             await self.certificates.validate_and_run(id, build_work)
@@ -212,36 +219,11 @@ class DeletionService:
                 with suppress(*REVOCATION_ERRORS):
                     await self._run_serial_revocation(version, pending, is_retry=True)
 
-    async def find_restorable_version(self, id: CertificateId, access: CertificateAccessFilter) -> LoadedVersion:
-        """Return the deleted version that `restore` would bring back.
-
-        Its content is known until it expires (revocation.py). After that, only a caller with access to all of the
-        owner's certificates can restore it. Raises CertificateNotFound if there is none, StorageUnavailable,
-        StorageDenied.
-        """
-        id = self.certificates.resolve_id(id)
-        for newest in (await self.revocations.read_all_versions(id))[:1]:
-            is_visible = newest.stored is not None and access.covers(newest.stored.certificate)
-            if newest.info.deleted and not newest.info.destroyed and (is_visible or not access.is_restricted):
-                return newest
-        raise CertificateNotFound(id.key)
-
-    async def restore(self, id: CertificateId, caller: Token) -> StoredCertificate:
-        """Undo the deletion of a certificate. Nothing is ordered, and it keeps its key.
-
-        Raises CertificateExists if it was requested again since, CertificateNotFound if nothing is left of it, Rejected
-        if it was revoked, NameNotAllowed, OperationInProgress, StorageUnavailable, StorageDenied.
-        """
-        await self.certificates.wait_until_request_can_be_validated(id)
-        id = self.certificates.resolve_id(id)
-        return await self.deps.jobs.run_or_join(
-            id.key, ("restore", caller.id), partial(self._authorize_and_restore, id, caller)
-        )
-
     def _build_deletion_work(
         self,
         id: CertificateId,
         caller: Token | None,
+        deletion: Deletion,
         *,
         revoke: bool,
         reason: RevocationReason | None,
@@ -266,7 +248,7 @@ class DeletionService:
             signature=signature,
             run=partial(self._record_and_run_deletion, current, reason=reason)
             if revoke
-            else partial(self._delete_without_revoking, id),
+            else partial(self._delete_without_revoking, id, deletion),
             reason=REVOKE_AND_DELETE_REASON,
             quick=not revoke,
             supersedes=True,
@@ -329,10 +311,11 @@ class DeletionService:
             id.key, "dismiss", partial(self._withdraw_order_and_attempts, id), supersedes=True
         ).wait_for_result()
 
-    async def _delete_without_revoking(self, id: CertificateId, _job: Job[None]) -> None:
+    async def _delete_without_revoking(self, id: CertificateId, deletion: Deletion, _job: Job[None]) -> None:
         await self.issuing.open_orders.withdraw(id)
         async with self.deps.jobs.record_locks.hold(id.key):
             await self.revocations.save_copies_for_revocation(id, include_current=True)
+            await self.revocations.archiver.archive_before_deletion(id, deletion)
             await self.issuing.store.delete(id)
 
     async def _record_and_run_deletion(
@@ -477,44 +460,6 @@ class DeletionService:
             for stored in valid_versions:
                 check_token_may_modify(caller, stored.certificate)
         await self._revoke_and_delete(id, job, reason=reason)
-
-    async def _authorize_and_restore(
-        self, id: CertificateId, caller: Token, _job: Job[StoredCertificate]
-    ) -> StoredCertificate:
-        existing = self.deps.state.certificates.get(id.key)
-        if existing is not None:
-            raise CertificateExists(id.key) if caller.read_access.covers(existing) else CertificateNotFound(id.key)
-        version = await self.find_restorable_version(id, caller.read_access)
-        if version.stored is not None:
-            check_token_may_modify(caller, version.stored.certificate)
-        elif caller.write_access.is_restricted:
-            raise CertificateNotFound(id.key)
-        authorization = self.certificates.authorization
-        stored = version.stored or await self._read_deleted_version(id, version.info.version)
-        authorization.authorize_certificate(caller, stored.certificate, request_approval=True)
-        with authorization.reserve_quota(stored.certificate):
-            return await self._undelete_version(id, version)
-
-    async def _read_deleted_version(self, id: CertificateId, version: int) -> StoredCertificate:
-        """Read a deleted version of which there is no copy. Storage shows it only while it is undeleted."""
-        stored = await self.issuing.store.undelete(id, version)
-        await self.issuing.store.delete(id)
-        return stored
-
-    async def _undelete_version(self, id: CertificateId, version: LoadedVersion) -> StoredCertificate:
-        store = self.issuing.store
-        revocations = self.revocations
-        await self.pending_deletions.delete_record(id)  # a leftover record would make the next leader revoke it
-        stored = await store.undelete(id, version.info.version)
-        serial = revocations.versions.wrap_stored_version(version.info.version, stored).info.serial
-        if self.certificates.was_revoked(serial):  # but Vault denied destroying it
-            await store.delete(id)
-            raise InputRejected("the certificate was revoked, so it can't be restored: request a new certificate")
-        store.publish(stored)
-        with suppress(Unavailable):  # the copy expires with the certificate
-            if version.has_copy:
-                await revocations.unrevoked.remove_copy(id, serial)
-        return stored
 
     async def _withdraw_order_and_attempts(self, id: CertificateId, _job: Job[None]) -> None:
         await self.deps.jobs.wait_until_admitted()  # the order's record is known then

@@ -169,6 +169,7 @@ class CertificateMoves:
             existing, version = await store.read_version(new_id)
             if existing is not None:
                 _check_is_same_certificate(current, existing.certificate)
+            await self.issuing.open_orders.revocations.archiver.archive.discard(current)  # from an interrupted deletion
             if existing is None or existing.certificate.issued_at < current.issued_at:
                 moved = replace(current, owner=new_id.owner, name=new_id.name, updated_at=now, others="")
                 await self._move_revocation_copies(old_id, new_id, list_current_and_previous_serials(moved))
@@ -186,6 +187,8 @@ class CertificateMoves:
     ) -> None:
         """Move the data needed to revoke a certificate's versions. The new record already lists `serials_in_record`.
 
+        Deleted certificates that had the old ID stay there, with their owner.
+
         Raises InvalidRequest if another program keeps data in the secret, StorageUnavailable, StorageDenied.
         """
         revocations = self.issuing.open_orders.revocations
@@ -195,18 +198,11 @@ class CertificateMoves:
                 f"certificate '{old_id.key}' can't be transferred or renamed: its secret in Vault also contains fields "
                 "written by another program. Move those fields to another secret, then retry"
             )
-        for version in versions:
-            if version.stored is None or version.info.unrevoked or not version.info.valid:
-                continue
-            if version.info.serial not in serials_in_record:
-                moved = replace(version.stored.certificate, owner=new_id.owner, name=new_id.name)
-                if not new_id.name:  # an earlier version may have another domain, which would give another ID
-                    moved = replace(moved, issuer=new_id.issuer, domain=new_id.domain, issued_by=moved.actual_issuer)
-                await revocations.unrevoked.save_copy(
-                    attrs.evolve(version, stored=attrs.evolve(version.stored, certificate=moved))
-                )
-            if version.has_copy:
-                await revocations.unrevoked.remove_copy(old_id, version.info.serial)
+        deleted_serials = {
+            serial for archived in await revocations.archiver.archive.find(old_id) for serial in archived.serials
+        }
+        own_versions = [version for version in versions if version.info.serial not in deleted_serials]
+        await revocations.move_copies(own_versions, new_id, serials_in_record)
 
 
 def _check_version(current: Certificate, versions: Container[str] | None) -> None:

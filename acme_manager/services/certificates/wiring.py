@@ -18,6 +18,7 @@ from acme_manager.services.certificates.deletion import DeletionService
 from acme_manager.services.certificates.identity_scan import schedule_identity_scan
 from acme_manager.services.certificates.pasted_keys import PastedKeyRemover
 from acme_manager.services.certificates.queued_requests import ApprovalRequestQueue
+from acme_manager.services.certificates.restoration import RestorationService
 from acme_manager.services.limits.wiring import LimitServices
 from acme_manager.services.orders.issuing import IssuanceService
 from acme_manager.services.revocation.revocation import Revoker
@@ -34,6 +35,7 @@ class CertificateServices:
     authorization: CertificateAuthorizer
     certificates: CertificateService
     removal: DeletionService
+    restoration: RestorationService
     deleted_certificates: DeletedCertificateList
     client_orders: AcmeClientOrders
     request_choices: RequestChoiceService
@@ -76,7 +78,18 @@ def build_certificate_services(
         authorization=authorization,
         certificates=certificates,
         removal=removal,
-        deleted_certificates=DeletedCertificateList(deps=deps, copies=orders.revocations.unrevoked, audit=audit),
+        restoration=RestorationService(
+            deps=deps,
+            certificates=certificates,
+            store=issuing.store,
+            archiver=orders.revocations.archiver,
+            removal=removal,
+            revocations=orders.revocations,
+            restore_reviews=access.restore_reviews,
+        ),
+        deleted_certificates=DeletedCertificateList(
+            deps=deps, archiver=orders.revocations.archiver, copies=orders.revocations.unrevoked, audit=audit
+        ),
         client_orders=AcmeClientOrders(certificates=certificates, issuing=issuing, limits=limits.rate_limits),
         request_choices=RequestChoiceService(
             deps=deps, authorization=authorization, owners=access.owners, budgets=limits.budgets, dns=deps.solvers

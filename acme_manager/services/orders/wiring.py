@@ -32,7 +32,14 @@ def build_issuance_service(
     context = deps.context
     storage = deps.storage
     prefix = deps.certificate_prefix
-    store = CertificateStore(storage, deps.state, prefix, revocations.attach_other_certificates, before_create)
+    store = CertificateStore(
+        storage,
+        deps.state,
+        prefix,
+        revocations.attach_other_certificates,
+        before_create,
+        revocations.archiver.archive_before_reuse,
+    )
     return IssuanceService(
         deps=deps,
         store=store,

@@ -59,6 +59,7 @@ class RecoveredRevocationHandler:
                 revoked = stored_by_serial[serial]
                 unknown_serials.discard(serial)
                 self.revocations.revoker.revoked.record_revocation(revoked)
+                await self.revocations.archiver.archive.discard(revoked.certificate)
                 if successor is not None and _is_valid_successor(successor, serial, revoked_at):
                     is_key_in_valid_use = _have_same_key(revoked, successor)
                 else:

@@ -43,6 +43,10 @@ from acme_manager.errors import (
 from acme_manager.ports.issuance import IssuanceStep
 from acme_manager.ports.storage import Storage
 from acme_manager.services.activity.attempts import IssuanceStepPublisher
+from acme_manager.services.certificate_store.archive import (
+    CertificateArchive,
+)
+from acme_manager.services.certificate_store.archiver import CertificateArchiver
 from acme_manager.services.certificate_store.versions import (
     CertificateVersion,
     CertificateVersionStore,
@@ -69,6 +73,7 @@ class Revoker:
     progress: IssuanceStepPublisher
     revoked: RevokedSerials
     signer: RevocationSigner
+    archive: CertificateArchive
 
     async def revoke(
         self, stored: StoredCertificate, reason: int | None = None, *, key_compromised: bool = False
@@ -99,6 +104,8 @@ class Revoker:
             was_valid = await self.signer.send_revocation(issuer, stored, reason, scope.deadline)
         with suppress(Unavailable, InvalidRequest):  # if this fails, the CA is asked again later
             self.revoked.record_revocation(stored)
+        with suppress(StorageDenied):  # restoring also checks the revoked serial numbers
+            await self.archive.discard(stored.certificate)
         self.progress.publish_step(stored.certificate.id, IssuanceStep.REVOKED)
         return was_valid
 
@@ -114,6 +121,7 @@ class RevocationService:
     revoker: Revoker
     versions: CertificateVersionStore
     unrevoked: UnrevokedCertificates
+    archiver: CertificateArchiver
 
     async def run_once(self) -> Mapping[str, int]:
         """Remove expired entries and retry pending revocations. Raises the errors of UnrevokedCertificates.run_once."""
@@ -226,6 +234,26 @@ class RevocationService:
             if include_current or version.info.serial != versions[0].info.serial:
                 await self._save_copy_if_needed(version)
 
+    async def move_copies(
+        self, versions: Iterable[LoadedVersion], new_id: CertificateId, serials_in_record: Container[str]
+    ) -> None:
+        """Move the data needed to revoke these versions to another ID, whose record lists `serials_in_record`.
+
+        Raises StorageUnavailable, StorageDenied.
+        """
+        for version in versions:
+            if version.stored is None or version.info.unrevoked or not version.info.valid:
+                continue
+            if version.info.serial not in serials_in_record:
+                moved = replace(version.stored.certificate, owner=new_id.owner, name=new_id.name)
+                if not new_id.name:  # an earlier version may have another domain, which would give another ID
+                    moved = replace(moved, issuer=new_id.issuer, domain=new_id.domain, issued_by=moved.actual_issuer)
+                await self.unrevoked.save_copy(
+                    attrs.evolve(version, stored=attrs.evolve(version.stored, certificate=moved))
+                )
+            if version.has_copy:
+                await self.unrevoked.remove_copy(version.stored.certificate.id, version.info.serial)
+
     async def attach_other_certificates(
         self, new_record: StoredCertificate, newest_version: int, newest_record: StoredCertificate | None = None
     ) -> StoredCertificate:
@@ -298,6 +326,7 @@ class RevocationService:
                 unavailable_issuers[issuer] = error
             if error is not None:
                 await self.unrevoked.queue_for_retry(version, reason, error)
+                await self.archiver.archive.discard(version.stored.certificate)
             elif version.has_copy:
                 await self.unrevoked.remove_copy(id, version.info.serial)
 

@@ -3,6 +3,10 @@
 from __future__ import annotations
 
 from acme_manager.services.activity.attempts import IssuanceStepPublisher
+from acme_manager.services.certificate_store.archive import (
+    CertificateArchive,
+)
+from acme_manager.services.certificate_store.archiver import CertificateArchiver
 from acme_manager.services.certificate_store.versions import CertificateVersionStore, RevokedSerials
 from acme_manager.services.revocation.revocation import RevocationService, Revoker, UnrevokedCertificates
 from acme_manager.services.revocation.shared_keys import SharedKeyFinder
@@ -17,9 +21,11 @@ def build_revocation_service(deps: NodeDeps, progress: IssuanceStepPublisher) ->
     revoked = RevokedSerials(deps.ring, deps.clock)
     versions = CertificateVersionStore(deps=deps, revoked=revoked)
     signer = RevocationSigner(shared_keys=SharedKeyFinder(deps=deps, versions=versions))
-    revoker = Revoker(deps=deps, progress=progress, revoked=revoked, signer=signer)
+    archive = CertificateArchive(deps.storage, deps.certificate_prefix)
+    archiver = CertificateArchiver(deps=deps, archive=archive, versions=versions)
+    revoker = Revoker(deps=deps, progress=progress, revoked=revoked, signer=signer, archive=archive)
     unrevoked = UnrevokedCertificates(deps=deps, revoke=revoker.revoke)
     unrevoked.register_metrics()
-    revocations = RevocationService(revoker=revoker, versions=versions, unrevoked=unrevoked)
+    revocations = RevocationService(revoker=revoker, versions=versions, unrevoked=unrevoked, archiver=archiver)
     deps.tasks.on_leader.add_periodic_worker(_RETRY_INTERVAL_SECONDS, "revocations", revocations.run_once)
     return revocations

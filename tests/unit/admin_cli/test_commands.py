@@ -18,7 +18,6 @@ from structlog.testing import capture_logs
 
 from acme_manager.admin_cli import client
 from acme_manager.domain.names import derive_certificate_name
-from acme_manager.domain.team import Team
 from acme_manager.errors import IssuanceFailed
 from tests.integration.site import case
 from tests.parts.admin_cli import CliResult, run_cli
@@ -344,11 +343,12 @@ async def test_commands_say_what_becomes_of_a_deleted_certificate_and_of_a_misty
         request = "certificate request {} --name old --owner shop --issuer test"
         assert "Warning" not in await cli.text(request.format("a.shop.example"))
         await cli.run("certificate delete shop/old --yes")
-        await cli.scene.services.teams.save_team("archive", Team())
-        await cli.run("certificate request c.shop.example --name old --owner archive --issuer test")
-        assert "shop/old can't be restored" in await cli.text("operation transfer --owner archive --to shop --dry-run")
-        assert "certificate restore shop/old" in await cli.text(request.format("b.shop.example --dry-run"))
-        assert "shop/old can't be restored" in await cli.text(request.format("b.shop.example"))
+        await cli.run(request.format("b.shop.example"))
+        assert "with --new-name" in await cli.text("certificate list-deleted")
+        refusal = await cli.text("certificate restore shop/old", expect=1)
+        advice = refusal.partition("Run: acme-manager ")[2].strip()
+        assert "Restored shop/first." in await cli.text(advice.replace("NAME", "first"))
+        assert "a.shop.example" in await cli.text("certificate show shop/first")
         await cli.run("certificate revoke shop/old --yes")
         assert "was revoked" in await cli.text("certificate restore shop/old", expect=1)
         assert "'shpo' has no certificates" in await cli.text("operation revoke --owner shop --owner shpo --dry-run")

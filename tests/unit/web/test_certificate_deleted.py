@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+from acme_manager.domain.certificate import CertificateId
 from acme_manager.domain.token import Scope
 from acme_manager.errors import StorageUnavailable
 from tests.unit.api.test_audit import audited
+from tests.unit.services.world import ALICE, certificate_params
 from tests.unit.web.browser import administrator, owner
 from tests.unit.web.test_certificate_changes import EXAMPLE, NAMED, OF_EXAMPLE, form_on, open_with_certificate
 
@@ -90,3 +92,33 @@ async def test_search_for_deleted_certificates_finds_a_revoked_certificate() -> 
         page = await admin.get(link["href"])
         assert "The certificate was revoked." in page.id("deleted-list").text
         assert not page.has_form("certificate-restore")
+
+
+async def test_stale_buttons_restore_only_the_certificate_that_was_shown() -> None:
+    async with open_with_certificate() as (api, first), audited(api):
+        admin = await administrator(api)
+        deleted = await admin.submit(await form_on(admin, "certificate-delete"), confirm="example.com")
+        pages = [
+            await admin.follow(deleted),
+            await admin.get("certificates-deleted"),
+            await admin.get(f"certificate?{OF_EXAMPLE}"),
+        ]
+        for page in pages:
+            await api.services.certificates.request(ALICE, certificate_params())
+            refusal = await admin.submit(page.form("certificate-restore"))
+            assert (refusal.status, "under a new name" in refusal.text) == (409, True)
+            await api.services.removal.delete(EXAMPLE, revoke=False)
+            await admin.submit(page.form("certificate-restore"))
+            assert (await api.services.certificates.get(EXAMPLE)).cert == first.cert
+            assert (await admin.submit(page.form("certificate-restore"))).status == 404
+            await api.services.removal.delete(EXAMPLE, revoke=False)
+
+
+async def test_list_restores_under_a_new_name_if_the_id_is_taken() -> None:
+    async with open_with_certificate() as (api, first), audited(api):
+        admin = await administrator(api)
+        await api.services.removal.delete(EXAMPLE, revoke=False)
+        second = await api.services.certificates.request(ALICE, certificate_params())
+        await admin.submit((await admin.get("certificates-deleted")).form("certificate-restore"), new_name="old")
+        assert (await api.services.certificates.get(CertificateId("alice", name="old"))).cert == first.cert
+        assert (await api.services.certificates.get(EXAMPLE)).cert == second.cert

@@ -36,11 +36,3 @@ async def test_plan_gives_the_command_that_restores_a_pruned_certificate(monkeyp
         command, *arguments = shlex.split(notes["web/a"].partition("acme-manager ")[2])
         assert (await site.run(command, None, *arguments)).exit_code == 0
         assert await get_notes("a") == {}
-
-
-async def test_plan_warns_when_a_rename_takes_the_id_of_a_deleted_certificate():
-    async with open_site() as site:
-        await site.apply(declare("a", "gone"))
-        await site.apply(declare("a"), "--prune")
-        renamed = declare("a").replace("name: a", "name: gone, moved_from: web/a")
-        assert "certificate restore web/gone" in (await site.run("diff", renamed)).stdout

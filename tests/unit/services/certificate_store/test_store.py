@@ -69,6 +69,7 @@ def other_store(world: World) -> CertificateStore:
         "certificates",
         with_others,
         world.services.host_tokens.unbind_reused_certificate_key,
+        world.removal.revocations.archiver.archive_before_reuse,
     )
 
 

@@ -132,7 +132,7 @@ async def test_new_leader_restores_a_certificate_deleted_by_its_predecessor(monk
         published = dict(world.cluster._entries)
         await world.removal.delete(EXAMPLE, revoke=False)
     async with taken_over(world, published, monkeypatch) as following:
-        restored = await following.removal.restore(EXAMPLE, ALICE)
+        restored = await following.services.restoration.restore(EXAMPLE, ALICE)
         assert restored.certificate.serial == first.certificate.serial
 
 

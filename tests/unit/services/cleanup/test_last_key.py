@@ -55,7 +55,7 @@ async def test_certificate_that_is_restored_after_the_scan_is_not_destroyed(monk
         async def restore_during_the_scan(prefix, **options):
             if "/unrevoked/" in prefix:
                 monkeypatch.undo()
-                await world.removal.restore(EXAMPLE, ALICE)
+                await world.services.restoration.restore(EXAMPLE, ALICE)
             return await list_paths(prefix, **options)
 
         monkeypatch.setattr(world.storage, "list", restore_during_the_scan)

@@ -1,0 +1,164 @@
+"""Restores deleted certificates, under their former ID or under a new name."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from functools import partial
+
+import attrs
+from msgspec.structs import replace
+
+from acme_manager.domain.bulk_operation import normalize_serial
+from acme_manager.domain.certificate import Certificate, CertificateId, StoredCertificate, is_server_certificate
+from acme_manager.domain.times import to_unix_milliseconds
+from acme_manager.domain.token import Token
+from acme_manager.errors import CertificateExists, CertificateNotFound, InputRejected, InvalidRequest, Unavailable
+from acme_manager.services.access.restore_review import RestoreReviews
+from acme_manager.services.certificate_store.archive import ArchivedCertificate
+from acme_manager.services.certificate_store.archiver import CertificateArchiver
+from acme_manager.services.certificate_store.store import CertificateStore
+from acme_manager.services.certificates.actions import CertificateService
+from acme_manager.services.certificates.deletion import DeletionService
+from acme_manager.services.preflight.validation import (
+    check_certificate_name,
+    check_new_certificate_id,
+    check_token_may_modify,
+)
+from acme_manager.services.revocation.revocation import RevocationService
+from acme_manager.services.runtime.dependencies import NodeDeps
+from acme_manager.services.runtime.jobs import Job
+
+
+@attrs.frozen(kw_only=True, eq=False, repr=False)
+class RestorationService:
+    """Restores deleted certificates on the leader. Nothing is ordered, and a certificate keeps its key."""
+
+    deps: NodeDeps
+    certificates: CertificateService
+    store: CertificateStore
+    archiver: CertificateArchiver
+    removal: DeletionService
+    revocations: RevocationService
+    restore_reviews: RestoreReviews
+
+    async def restore(
+        self, id: CertificateId, caller: Token, *, deletion_id: str = "", new_name: str = ""
+    ) -> StoredCertificate:
+        """Restore the deleted certificate with `deletion_id`, or else the last one that had the ID.
+
+        The certificate leaves the archive last, so repeating the call completes an interrupted restore.
+
+        Raises CertificateExists if the ID or the new name is taken, CertificateNotFound, InputRejected if the
+        certificate was revoked, InvalidRequest, NameNotAllowed, NameOnHold, OperationInProgress, Unavailable.
+        """
+        await self.certificates.wait_until_request_can_be_validated(id)
+        id = self.certificates.resolve_id(id)
+        signature = ("restore", id.key, caller.id, deletion_id, new_name)
+        work = partial(self._authorize_and_restore, id, caller, deletion_id, new_name)
+        run_job = partial(self.deps.jobs.run_or_join, id.key, signature, work)
+        if new_name in {"", id.name}:
+            return await run_job()
+        new_id = CertificateId(id.owner, name=new_name)
+        check_certificate_name(new_name)
+        check_new_certificate_id(new_id)
+        await self.certificates.wait_until_request_can_be_validated(new_id)
+        # A second job keeps orders away from the new ID.
+        return await self.deps.jobs.run_or_join(new_id.key, signature, lambda _: run_job())
+
+    async def _authorize_and_restore(
+        self, id: CertificateId, caller: Token, deletion_id: str, new_name: str, _job: Job[StoredCertificate]
+    ) -> StoredCertificate:
+        archived = await self._select(id, caller, deletion_id, new_name)
+        original = archived.stored.certificate
+        restored = replace(original, name=new_name or original.name)
+        is_renamed = restored.key != original.key
+        is_at_former_path = await self.archiver.is_at_former_path(archived)
+        check_token_may_modify(caller, original)
+        if not is_at_former_path:  # a host's token may be bound to the ID because of a later certificate
+            check_token_may_modify(attrs.evolve(caller, certificates=()), original)
+        if self.archiver.is_revoked(original):
+            raise InputRejected("the certificate was revoked, so it can't be restored: request a new certificate")
+        self.restore_reviews.reject_held_names(None, original, original)
+        if is_renamed:
+            self._check_new_name(caller, original, restored)
+
+        stored, newest_version = await self.store.read_version(restored.id)
+        if stored is None:
+            authorization = self.certificates.authorization
+            authorization.authorize_certificate(caller, restored, request_approval=True)
+            with authorization.reserve_quota(restored):
+                # A leftover record would make the next leader revoke the certificate.
+                await self.removal.pending_deletions.delete_record(restored.id)
+                if is_at_former_path and not is_renamed:
+                    stored = await self.store.undelete(id, archived.version)
+                else:
+                    stored = await self._write_new_version(archived, restored, newest_version)
+        elif stored.cert != archived.stored.cert:
+            raise CertificateExists(
+                restored.key,
+                advice=f"another certificate has the ID {restored.key}. Restore the deleted certificate under a "
+                "new name",
+            )
+        self.store.publish(stored)
+
+        if is_renamed:
+            await self._detach_from_former_id(archived, restored.id, is_at_former_path=is_at_former_path)
+        else:
+            with suppress(Unavailable, InvalidRequest):  # the copy expires with the certificate
+                await self.revocations.unrevoked.remove_copy(id, normalize_serial(original.serial))
+        await self.archiver.archive.discard(original)
+        return stored
+
+    async def _select(self, id: CertificateId, caller: Token, deletion_id: str, new_name: str) -> ArchivedCertificate:
+        """Return the deleted certificate that the caller means. Raises CertificateNotFound, CertificateExists."""
+        for archived in await self.archiver.collect_deleted(id):
+            is_selected = not deletion_id or archived.has_deletion_id(deletion_id)
+            if is_selected and caller.read_access.covers(archived.stored.certificate):
+                return archived
+        existing = self.deps.state.certificates.get(id.key)
+        if existing is not None and caller.read_access.covers(existing) and not (deletion_id or new_name):
+            raise CertificateExists(id.key)
+        raise CertificateNotFound(
+            id.key, advice="no such deleted certificate can be restored. See the list of deleted certificates"
+        )
+
+    def _check_new_name(self, caller: Token, original: Certificate, restored: Certificate) -> None:
+        """Raise InvalidRequest unless a deleted certificate can get another name."""
+        reason = ""
+        if original.acme_account:
+            reason = "its ACME client would not renew the certificate under another name"
+        elif is_server_certificate(original) or is_server_certificate(restored):
+            reason = "the names of the server's own certificates are fixed"
+        elif self.deps.state.is_key_disclosed(original):
+            reason = "its private key was exposed"
+        elif not caller.write_access.covers(restored):
+            reason = "the token has no access to a certificate with that name"
+        if reason:
+            raise InvalidRequest(
+                f"{original.key} can't be restored under a new name, because {reason}: restore the certificate under "
+                "its former ID",
+                "new_name",
+            )
+        if not self.store.exists(restored.id):
+            self.certificates.reject_confusable_name(caller, restored)
+
+    async def _write_new_version(
+        self, archived: ArchivedCertificate, restored: Certificate, newest_version: int
+    ) -> StoredCertificate:
+        """Store a certificate from the archive. Its earlier versions stay revocable through their copies."""
+        certificate = replace(restored, updated_at=to_unix_milliseconds(self.deps.clock.now()), others="")
+        stored = attrs.evolve(archived.stored, certificate=certificate, issued="")
+        return await self.store.write(stored, expected=newest_version)
+
+    async def _detach_from_former_id(
+        self, archived: ArchivedCertificate, new_id: CertificateId, *, is_at_former_path: bool
+    ) -> None:
+        """Leave nothing under the former ID that could restore or revoke the certificate."""
+        original = archived.stored.certificate
+        versions = await self.revocations.read_all_versions(original.id)
+        own_versions = [version for version in versions if version.info.serial in archived.serials]
+        await self.revocations.move_copies(own_versions, new_id, [normalize_serial(original.serial)])
+        if is_at_former_path and not any(version.has_foreign_fields for version in versions):
+            await self.store.purge(original.id)
+        else:
+            await self.revocations.versions.destroy_versions(original.id, own_versions)

@@ -1,0 +1,229 @@
+"""A deleted certificate stays listed and restorable for its retention, whatever takes its ID."""
+
+from __future__ import annotations
+
+import itertools
+import random
+from collections.abc import Sequence
+from contextlib import suppress
+from datetime import datetime, timedelta
+
+import attrs
+import pytest
+from msgspec.structs import replace
+
+from acme_manager.domain import formats
+from acme_manager.domain.access import CertificateAccessFilter
+from acme_manager.domain.certificate import CertificateId, StoredCertificate
+from acme_manager.errors import CertificateExists, CertificateNotFound, NameNotAllowed, StorageUnavailable
+from acme_manager.services.certificate_store.archive import compute_deletion_id
+from acme_manager.storage import keys
+from tests.fakes.ca import MemoryCa
+from tests.fakes.storage import MemoryStorage
+from tests.unit.services.backup.test_content import HERE, restore, saved
+from tests.unit.services.certificates.test_deleted_list import read_page
+from tests.unit.services.world import ALICE, FixedClock, MovableClock, World, certificate_params, open_world
+
+TOKENS = {owner: attrs.evolve(ALICE, id=f"t-{owner}", username=owner) for owner in ("alice", "bob")}
+IDS = [CertificateId(owner, name=name) for owner in TOKENS for name in ("www", "mail")]
+WWW, MAIL = IDS[:2]
+ARCHIVE = keys.DELETED_CERTIFICATE.build_path("certificates")
+RETENTION = timedelta(days=398)
+
+
+async def request(world: World, id: CertificateId, domain: str = "example.com") -> StoredCertificate:
+    return await world.certificates.request(TOKENS[id.owner], certificate_params(name=id.name, domain=domain))
+
+
+@attrs.frozen
+class Deleted:
+    """A deleted certificate in the model."""
+
+    id: CertificateId
+    stored: StoredCertificate
+    written_at: datetime
+
+    @property
+    def deletion_id(self) -> str:
+        return compute_deletion_id(self.stored.certificate)
+
+
+@attrs.define
+class Model:
+    """Applies random actions to a node, and knows which certificates must exist and be restorable afterwards."""
+
+    rng: random.Random
+    clock: MovableClock
+    current: dict[CertificateId, StoredCertificate] = attrs.field(factory=dict)
+    deleted: list[Deleted] = attrs.field(factory=list)
+
+    async def step(self, world: World) -> None:
+        self.clock.at += timedelta(seconds=1)
+        id = self.rng.choice(IDS)
+        if self.deleted and self.rng.random() < 0.2:
+            await self.restore(world, self.rng.choice(self.deleted), self.rng.choice(["", id.name]))
+        elif id not in self.current:
+            self.current[id] = await request(world, id, self.rng.choice(["a.example", "b.example"]))
+        else:
+            actions = [self.delete, self.move, self.renew, self.relabel, self.revoke]
+            await self.rng.choices(actions, [5, 4, 1, 2, 1])[0](world, id)
+
+    async def delete(self, world: World, id: CertificateId) -> None:
+        history = await world.storage.list_versions(f"certificates/{id.key}")
+        self.deleted.append(Deleted(id, await world.certificates.get(id), history[-1].created))
+        await world.removal.delete(id, revoke=False)
+        del self.current[id]
+
+    async def move(self, world: World, id: CertificateId) -> None:
+        """Rename or transfer a certificate."""
+        free_ids = [other for other in IDS if other not in self.current]
+        if free_ids:
+            target = self.rng.choice(free_ids)
+            certificate = world.certificates.get_metadata(id)
+            moved = replace(certificate, owner=target.owner, name=target.name)
+            await world.services.certificate_moves.move(certificate, moved, preview=False)
+            self.current[target] = self.current.pop(id)
+
+    async def renew(self, world: World, id: CertificateId) -> None:
+        self.current[id] = await world.certificates.renew(id, "a test")
+
+    async def relabel(self, world: World, id: CertificateId) -> None:
+        await world.certificates.change_labels(id, [f"n={self.rng.random()}"], [])
+
+    async def revoke(self, world: World, id: CertificateId) -> None:
+        """Revoke a certificate, which includes the valid deleted certificates with its ID, and no others."""
+        await world.removal.delete(id, revoke=True)
+        del self.current[id]
+        revoked = {cert for cert, _ in world.ca.revoked}
+        self.deleted = [entry for entry in self.deleted if entry.id != id or entry.stored.cert not in revoked]
+
+    async def restore(self, world: World, entry: Deleted, new_name: str) -> None:
+        target = replace(entry.id, name=new_name or entry.id.name)
+        attempt = world.services.restoration.restore(
+            entry.id, TOKENS[entry.id.owner], deletion_id=entry.deletion_id, new_name=new_name
+        )
+        if target in self.current:
+            with pytest.raises(CertificateExists):
+                await attempt
+            return
+        await attempt
+        self.current[target] = entry.stored
+        self.deleted.remove(entry)
+
+    async def clean_up(self, world: World, days: int) -> None:
+        self.clock.at += timedelta(days=days)
+        await world.services.cleanup.run_once()
+        passed_time = self.clock.certainly_passed_time()
+        self.deleted = [entry for entry in self.deleted if entry.written_at + RETENTION > passed_time]
+
+    async def verify(self, world: World) -> None:
+        assert set(world.state.certificates.keys()) == {id.key for id in self.current}
+        for id, expected in self.current.items():
+            stored = await world.certificates.get(id)
+            assert (stored.cert, stored.private_key) == (expected.cert, expected.private_key)
+        needed = [*self.current.values(), *(entry.stored for entry in self.deleted)]
+        assert {cert for cert, _ in world.ca.revoked}.isdisjoint(stored.cert for stored in needed)
+        assert len(await world.storage.list(ARCHIVE)) == len(self.deleted)
+        for access in (
+            CertificateAccessFilter(),
+            CertificateAccessFilter("bob"),
+            CertificateAccessFilter("alice", domains=("a.example",)),
+        ):
+            await self.verify_list(
+                world, access, [entry for entry in self.deleted if access.covers(entry.stored.certificate)]
+            )
+
+    async def verify_list(self, world: World, access: CertificateAccessFilter, expected: Sequence[Deleted]) -> None:
+        pages = [await read_page(world, access, limit=2), await read_page(world, access, offset=2)]
+        entries = [entry for page in pages for entry in page.entries]
+        assert len(entries) == pages[0].total
+        assert [(entry.id, entry.deletion_id, entry.is_id_taken) for entry in entries if not entry.obstacle] == [
+            (entry.id, entry.deletion_id, entry.id in self.current) for entry in reversed(expected)
+        ]
+
+
+@pytest.mark.parametrize("seed", [0, 1, 2, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(3, 25))])
+async def test_deleted_certificates_agree_with_a_model(seed: int) -> None:
+    clock = MovableClock()
+    storage = MemoryStorage(clock, kept=3)
+    ca = MemoryCa()
+    model = Model(random.Random(seed), clock)
+    for days in (0, 85, 200, 200):  # each round has a new leader
+        async with open_world(storage, clock=clock, ca=ca) as world:
+            for _ in range(20):
+                await model.step(world)
+                await model.verify(world)
+            await model.clean_up(world, days)
+            await model.verify(world)
+
+
+async def test_certificate_that_an_earlier_release_deleted_survives_the_reuse_of_its_id(monkeypatch) -> None:
+    async with open_world() as world:
+        with monkeypatch.context() as mixed_cluster:
+            mixed_cluster.setattr(world.cluster, "get_data_format", lambda: formats.CERTIFICATE_ARCHIVE - 1)
+            first = await request(world, WWW)
+            await world.removal.delete(WWW, revoke=False)
+            assert await world.services.restoration.restore(WWW, ALICE) == first
+            await world.removal.delete(WWW, revoke=False)
+        assert not await world.storage.list(ARCHIVE)
+        [entry] = (await read_page(world, search="example.com")).entries
+        await request(world, WWW)
+        restored = await world.services.restoration.restore(WWW, ALICE, deletion_id=entry.deletion_id, new_name="mail")
+        assert (restored.cert, restored.private_key) == (first.cert, first.private_key)
+
+
+async def test_backup_has_deleted_certificates() -> None:
+    async with open_world() as world:
+        await request(world, WWW)
+        renewed = await world.certificates.renew(WWW, "a test")
+        await world.removal.delete(WWW, revoke=False)
+        backup = await saved(world.storage)
+    storage = MemoryStorage(MovableClock(FixedClock().now() + timedelta(hours=1)))
+    await restore(backup, storage, HERE)
+    async with open_world(storage, ca=world.ca) as world:
+        restored = await world.services.restoration.restore(WWW, ALICE)
+        assert (restored.cert, restored.private_key) == (renewed.cert, renewed.private_key)
+
+
+async def test_host_that_is_bound_to_an_id_cannot_restore_an_earlier_certificate_with_other_names() -> None:
+    host = attrs.evolve(ALICE, domains=("host.example",), certificates=(WWW.key,))
+    async with open_world() as world:
+        for domain in ("secret.example", "host.example"):
+            await request(world, WWW, domain)
+            await world.removal.delete(WWW, revoke=False)
+        [entry] = (await read_page(world, search="secret")).entries
+        with pytest.raises((CertificateNotFound, NameNotAllowed)):
+            await world.services.restoration.restore(WWW, host, deletion_id=entry.deletion_id)
+
+
+class InterruptedStorage(MemoryStorage):
+    """Storage that fails after a number of requests."""
+
+    requests_left: int | None = None
+
+    async def _checkpoint(self) -> None:
+        await super()._checkpoint()
+        if self.requests_left == 0:
+            raise StorageUnavailable("interrupted")
+        if self.requests_left is not None:
+            self.requests_left -= 1
+
+
+async def test_next_leader_completes_a_restore_that_was_interrupted_at_any_request() -> None:
+    for allowed_requests in itertools.count():
+        storage = InterruptedStorage(FixedClock())
+        async with open_world(storage) as world:
+            first = await request(world, WWW)
+            await world.removal.delete(WWW, revoke=False)
+            second = await request(world, WWW)
+            storage.requests_left = allowed_requests
+            with suppress(StorageUnavailable):
+                await world.services.restoration.restore(WWW, ALICE, new_name="mail")
+                return
+        storage.requests_left = None
+        async with open_world(storage, ca=world.ca) as world:
+            if (await read_page(world)).total:
+                await world.services.restoration.restore(WWW, ALICE, new_name="mail")
+            await world.removal.delete(WWW, revoke=True)
+            assert [cert for cert, _ in world.ca.revoked] == [second.cert]
+            assert (await world.certificates.get(MAIL)).private_key == first.private_key
