@@ -107,8 +107,8 @@ class EditConflict(Conflict):
 class OperationInProgress(Conflict):
     """Another operation on the same certificate is in progress."""
 
-    def __init__(self) -> None:
-        super().__init__("another operation is in progress")
+    def __init__(self, message: str = "another operation is in progress") -> None:
+        super().__init__(message)
 
 
 class InputRejected(AcmeManagerError):

@@ -11,7 +11,7 @@ import click
 from acme_manager.admin_cli.client import ORDER_TIMEOUT_SECONDS, ApiClient, JsonObject
 from acme_manager.admin_cli.command import yes_option
 from acme_manager.admin_cli.errors import ApiError, CliError, ExitCode
-from acme_manager.admin_cli.impact import describe_impact
+from acme_manager.admin_cli.impact import describe_impact, is_noteworthy
 from acme_manager.admin_cli.options import combine_options
 from acme_manager.admin_cli.output import can_prompt, confirm, print_note
 from acme_manager.admin_cli.session import Session
@@ -50,7 +50,7 @@ def confirm_action(
     changed while the question was open.
     """
     end_if_dry_run(session, action, warning=warning, objects=objects, impacts=impacts)
-    for line in _describe_details(objects, [impact for impact in impacts if impact["in_use"]]):
+    for line in _describe_details(objects, [impact for impact in impacts if is_noteworthy(impact)]):
         print_note(line)
     confirm(f"{action}? {warning}".rstrip(), yes=yes)
     if not yes:
@@ -63,7 +63,7 @@ def confirm_update(
 ) -> None:
     """Like `confirm_action`, but ask only on a terminal, and only if the update takes something away that is in use."""
     end_if_dry_run(session, action, objects=objects, impacts=impacts)
-    if any(impact["in_use"] for impact in impacts):
+    if any(map(is_noteworthy, impacts)):
         confirm_action(session, action, yes=yes or not can_prompt(), objects=objects, impacts=impacts)
 
 

@@ -7,6 +7,7 @@ from collections.abc import Sequence
 from acme_manager.admin_cli.client import ApiClient, JsonObject
 from acme_manager.admin_cli.text import format_time
 
+DEFAULT_KEY_TYPE = "ec256"  # of a certificate that sets no key type
 _MAX_OBJECTS_PER_REQUEST = 1000
 _MAX_UPDATES_PER_REQUEST = 20  # each has lists of names, and a request can have 1 MiB
 _MAX_PRINTED_DEPENDENTS = 20
@@ -23,13 +24,18 @@ def fetch_impacts(client: ApiClient, action: str, **objects_by_field: Sequence[o
     return impacts
 
 
+def is_noteworthy(impact: JsonObject) -> bool:
+    """Return True if an impact has dependents or warnings."""
+    return bool(impact["in_use"] or impact.get("warnings"))
+
+
 def describe_impact(impact: JsonObject) -> list[str]:
-    """Return the summary of an impact, followed by one line for each of the most urgent dependents."""
+    """Return the summary of an impact, one line for each of the most urgent dependents, and the warnings."""
     dependents = impact["dependents"][:_MAX_PRINTED_DEPENDENTS]
     lines = [impact["summary"], *(f"  {_describe_dependent(dependent)}" for dependent in dependents)]
     if impact["dependent_count"] > len(dependents):
         lines.append(f"  and {impact['dependent_count'] - len(dependents)} more")
-    return lines
+    return [*lines, *(f"Warning: {warning}" for warning in impact.get("warnings", ()))]
 
 
 def _describe_dependent(dependent: JsonObject) -> str:

@@ -6,6 +6,7 @@ Administrators act for any owner, which they name in the query parameter `owner`
 from __future__ import annotations
 
 from collections.abc import Sequence
+from contextlib import suppress
 from typing import TypeVar
 
 import attrs
@@ -67,6 +68,7 @@ from acme_manager.domain.token import Scope, Token
 from acme_manager.errors import (
     AccessDenied,
     ApprovalPending,
+    CertificateNotFound,
     InvalidRequest,
     NotAuthenticated,
     OutcomeUnknown,
@@ -405,8 +407,9 @@ async def _handle_certificate_deletion(issuer: str, domain: str, name: str) -> R
     versions_before: Sequence[CertificateVersion] = ()
     if not revoke:
         await certificates.wait_until_current(id)
-        stored_id = certificates.get_metadata(id, viewer.read_access).id
-        versions_before = await certificates.list_valid_versions(stored_id)  # the deletion removes the newest version
+        with suppress(CertificateNotFound):  # the deletion reports the reason
+            stored_id = certificates.get_metadata(id, viewer.read_access).id
+            versions_before = await certificates.list_valid_versions(stored_id)  # the deletion hides the newest version
     await current_services().removal.delete(
         id,
         revoke=revoke,

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from contextlib import suppress
 
 import attrs
 import msgspec
@@ -14,13 +15,15 @@ from acme_manager.api.request import current_services
 from acme_manager.api.responses import json_response
 from acme_manager.api.viewer import Viewer, require_viewer
 from acme_manager.domain.certificate import CertificateId, CertificateParams
-from acme_manager.domain.request import TokenParams
-from acme_manager.domain.sizes import validate_field_sizes
+from acme_manager.domain.keys import parse_key_type
+from acme_manager.domain.request import TokenParams, parse_revocation_reason
+from acme_manager.domain.sanitize import normalize_pasted_csr
+from acme_manager.domain.sizes import MAX_CSR_BYTES, limited_text_field, validate_field_sizes
 from acme_manager.domain.token import Scope
 from acme_manager.errors import CertificateNotFound, InvalidRequest, TokenNotFound
 from acme_manager.services.access.token_validation import check_token_params, normalize_token_params
 from acme_manager.services.impact.model import Impact, ImpactAction, build_missing_impact
-from acme_manager.services.impact.updates import analyze_new_names, analyze_new_rights
+from acme_manager.services.impact.updates import analyze_certificate_update, analyze_new_rights
 from acme_manager.util.concurrency import run_in_thread_if
 
 routes = Blueprint("impact", __name__, url_prefix="/api/v1")
@@ -39,10 +42,17 @@ _FIELDS_BY_ACTION = {
 
 @attrs.frozen(kw_only=True)
 class CertificateUpdateParams:
-    """A certificate's ID, and all names that the certificate would have."""
+    """A certificate's ID, and all names that the certificate would have.
+
+    - `key_type` or `csr`: the new value, if the update changes the key.
+    - `revocation_reason`: set this if the update revokes the old certificate.
+    """
 
     id: str = ""
     names: tuple[str, ...] = ()
+    key_type: str = ""
+    csr: str = limited_text_field(MAX_CSR_BYTES, converter=normalize_pasted_csr)
+    revocation_reason: str = ""
 
 
 @attrs.frozen(kw_only=True)
@@ -107,9 +117,9 @@ async def analyze_impact() -> Response:
     if params.tokens or params.token_updates or params.teams or params.issuer:
         viewer.require_admin_or_auditor()
     private_cas = current_services().private_cas
-    impacts = [await _analyze_certificate(viewer, key, action) for key in params.certificates]
+    impacts = await _analyze_certificates(viewer, params.certificates, action)
     impacts += [await _analyze_certificate_update(viewer, update) for update in params.certificate_updates]
-    impacts += [await _analyze_token_update(update) for update in params.token_updates]
+    impacts += [await analyze_token_update(update) for update in params.token_updates]
     impacts += await _analyze_tokens(params.tokens, action)
     impacts += await _analyze_teams(params.teams)
     if params.serials:
@@ -144,31 +154,46 @@ def _validate_params(params: ImpactParams) -> ImpactAction:
     return action
 
 
-async def _analyze_certificate(viewer: Viewer, key: str, action: ImpactAction) -> Impact:
+async def _analyze_certificates(viewer: Viewer, keys: Sequence[str], action: ImpactAction) -> list[Impact]:
     services = current_services()
+    certificates = {}
+    for key in keys:
+        with suppress(CertificateNotFound):
+            certificates[key] = services.certificates.get_metadata(CertificateId.from_key(key), viewer.read_access)
+    impacts = await services.impact.analyze_certificates(list(certificates.values()), action, viewer.read_access)
+    impact_by_key = dict(zip(certificates, impacts, strict=True))
+    return [impact_by_key.get(key) or await _analyze_missing_certificate(viewer, key, action) for key in keys]
+
+
+async def _analyze_missing_certificate(viewer: Viewer, key: str, action: ImpactAction) -> Impact:
     certificate_id = CertificateId.from_key(key)
-    try:
-        certificate = services.certificates.get_metadata(certificate_id, viewer.read_access)
-    except CertificateNotFound:
-        sees_all_of_owner = viewer.can_see_owner(certificate_id.owner) and not viewer.read_access.is_restricted
-        if action is ImpactAction.REVOKE and (viewer.oversees or sees_all_of_owner):
-            return await services.impact.analyze_revocation_after_deletion(certificate_id)
-        return build_missing_impact("certificate", key)
-    return await services.impact.analyze_certificate(certificate, action)
+    sees_all_of_owner = viewer.can_see_owner(certificate_id.owner) and not viewer.read_access.is_restricted
+    if action is ImpactAction.REVOKE and (viewer.oversees or sees_all_of_owner):
+        return await current_services().impact.analyze_revocation_after_deletion(certificate_id)
+    return build_missing_impact("certificate", key)
 
 
 async def _analyze_certificate_update(viewer: Viewer, update: CertificateUpdateParams) -> Impact:
     services = current_services()
     names = ",".join(update.names)
-    validate_field_sizes(CertificateParams(san=names))
+    validate_field_sizes(CertificateParams(san=names, csr=update.csr, key_type=update.key_type))
     try:
         certificate = services.certificates.get_metadata(CertificateId.from_key(update.id), viewer.read_access)
     except CertificateNotFound:
         return build_missing_impact("certificate", update.id)
-    return await analyze_new_names(services.impact, certificate, update.names)
+    return await analyze_certificate_update(
+        services.impact,
+        certificate,
+        viewer.read_access,
+        names=update.names,
+        key_type=parse_key_type(update.key_type) if update.key_type else "",
+        csr=update.csr,
+        revoke=parse_revocation_reason(update.revocation_reason),
+    )
 
 
-async def _analyze_token_update(update: TokenUpdateParams) -> Impact:
+async def analyze_token_update(update: TokenUpdateParams) -> Impact:
+    """Validate a token's new rights, and return their impact. Raises InvalidRequest."""
     services = current_services()
     try:
         token = services.tokens.get_token(update.id)

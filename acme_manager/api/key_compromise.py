@@ -204,8 +204,10 @@ async def start_key_replacement(
 ) -> BulkOperation:
     """Revoke the tokens with the IDs in `end_tokens`, start replacing the key, and record both for the audit log.
 
-    Raises InvalidRequest for a token that can't read the key, and the errors of `replace_keys`.
+    Raises InvalidRequest for a token that can't read the key, and the errors of `reject_order_on_hold` and
+    `replace_keys`.
     """
+    current_services().certificates.reject_order_on_hold(None, certificate)
     request = current_request()
     emergencies = current_services().emergencies
     readers = await emergencies.list_tokens_reading_new_key(certificate) if end_tokens else ()

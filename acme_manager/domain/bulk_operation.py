@@ -1,7 +1,8 @@
 """Bulk operations: replace, renew, revoke or move all certificates that a selector matches.
 
-The certificates of an operation are not recorded. A certificate belongs to an operation while it matches the selector
-and was issued before the operation started. The operation's record is therefore small, and any node can continue it.
+An operation covers the certificates that were selected when it was confirmed (confirmed_selection.py). Without such a
+record, it covers those that match the selector and were issued before it started. The progress follows from the
+certificates alone, so any node can continue an operation.
 """
 
 from __future__ import annotations
@@ -17,6 +18,9 @@ import msgspec
 from msgspec.structs import replace
 
 from acme_manager.domain.certificate import Certificate
+from acme_manager.domain.confirmed_selection import (
+    ConfirmedSelection,
+)
 from acme_manager.domain.issued import find_previous_serials_in_use, get_metadata_for_serial, iter_previous_certificates
 from acme_manager.domain.keys import DEFAULT_KEY_TYPE, encryption_to_key_type
 from acme_manager.domain.labels import LabelFilter, matches_label_filter, parse_label_filter, split_labels
@@ -79,6 +83,11 @@ class CertificateSelector:
     def is_empty(self) -> bool:
         """Whether no field is set, which is not the same as `all`."""
         return self == CertificateSelector()
+
+    @property
+    def lists_certificates(self) -> bool:
+        """Whether the selector names each certificate, so that no other certificate can come to match."""
+        return bool(self.serials or self.keys)
 
     def matches(self, certificate: Certificate, state: RenewalState, started_at: int) -> bool:
         """Return True if an operation that started at `started_at` (Unix milliseconds) selects the certificate."""
@@ -177,6 +186,7 @@ class BulkOperation:
     id: str
     kind: BulkOperationKind
     selector: CertificateSelector
+    confirmed: ConfirmedSelection | None = None  # dropped when the operation ends
     revoke: bool = False  # REPLACE: revoke the old certificate once the new one is stored
     reason: RevocationReason | None = None  # for the revocation
     same_key: bool = False  # hosts may keep using a compromised key
@@ -220,7 +230,15 @@ class BulkOperation:
         is_unprocessed = certificate.issued_at < started_at and not (
             already_moved or self.should_skip_key_type_change(certificate)
         )
-        return is_unprocessed and self.selector.matches(certificate, state, started_at)
+        return is_unprocessed and self._selects(certificate, state)
+
+    def _selects(self, certificate: Certificate, state: RenewalState) -> bool:
+        if self.confirmed is not None and self.confirmed.includes(certificate):
+            renewal = state.for_fingerprint(certificate.fingerprint)
+            return not self.selector.ari or is_early_renewal_requested(certificate, renewal, self.started_at)
+        if self.confirmed is not None and certificate.issued_at not in self.confirmed.backdated_times:
+            return False
+        return self.selector.matches(certificate, state, self.started_at)
 
     def should_skip_key_type_change(self, certificate: Certificate) -> bool:
         """Return True if a certificate can't get the new key type, because its host or ACME client creates the key."""
@@ -288,7 +306,14 @@ class BulkOperation:
         if self.state not in allowed[state]:
             raise ValueError(f"operation {self.id} is {self.state}")
         ended_at = now if state.is_final else 0
-        return attrs.evolve(self, state=state, active=self.compute_running_time(now), since=now, ended_at=ended_at)
+        return attrs.evolve(
+            self,
+            state=state,
+            active=self.compute_running_time(now),
+            since=now,
+            ended_at=ended_at,
+            confirmed=None if state.is_final else self.confirmed,
+        )
 
 
 class BulkOperationRequirements(msgspec.Struct, frozen=True, kw_only=True):
@@ -392,9 +417,10 @@ def compute_effective_issue_time(
         and operation.is_pending_for(new_certificate, state)
         and operation.is_unfulfilled_by(new_certificate)
     ]
+    if missed:  # exactly this time, even if the clock is behind: see ConfirmedSelection
+        return min(operation.started_at for operation in missed) - 1
     # Leaders' clocks differ, and fulfilled operations must not treat the new certificate as still to be replaced.
-    fulfilled_start_times = [operation.started_at for operation in operations if operation not in missed]
-    return min([max([now, *fulfilled_start_times]), *(operation.started_at - 1 for operation in missed)])
+    return max([now, *(operation.started_at for operation in operations)])
 
 
 def validate_selector(selector: CertificateSelector) -> None:

@@ -56,6 +56,7 @@ written; `Cluster.format` returns it. Older versions stay readable forever.
 | 20 | tokens and ACME accounts record their origin, and tokens their grants; older leaders would drop these fields |
 | 21 | SSO users can be offboarded; older nodes would let them log in |
 | 22 | deleted certificates are archived; older leaders would leave restored and revoked certificates in the archive |
+| 22 | bulk operations record the certificates that were confirmed; older leaders would apply the filters again |
 """
 
 from __future__ import annotations
@@ -94,6 +95,7 @@ STAMP_REQUESTS = 19
 CREDENTIAL_ORIGINS = 20
 OFFBOARDED_USERS = 21
 CERTIFICATE_ARCHIVE = 22
+CONFIRMED_SELECTIONS = 22
 NEWEST = 22
 
 RECORD_OWNER = ".acme-manager"

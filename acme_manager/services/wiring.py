@@ -77,6 +77,7 @@ from acme_manager.services.health.checks import ConfiguredPlugins
 from acme_manager.services.health.isolation import IsolationMonitor
 from acme_manager.services.health.wiring import make_health_services
 from acme_manager.services.impact.analysis import ImpactAnalyzer
+from acme_manager.services.impact.side_effects import SideEffectFinder
 from acme_manager.services.impact.wiring import build_impact_analyzer
 from acme_manager.services.issuers.health import IssuerHealthRegistry
 from acme_manager.services.issuers.issuers import IssuerRegistry
@@ -308,7 +309,13 @@ def make_services(
         audit=audit,
         acme_clients=acme_clients,
     )
-    impact = build_impact_analyzer(deps, activity, host_access, lifecycle.authorization, acme_clients)
+    side_effects = SideEffectFinder(
+        deps=deps,
+        is_key_pinned=issuing.key_reuse.is_pinned,
+        versions=revocations.versions,
+        archive=revocations.archiver.archive,
+    )
+    impact = build_impact_analyzer(deps, activity, host_access, lifecycle.authorization, acme_clients, side_effects)
     operations = build_bulk_operations(
         deps, lifecycle, issuing.open_orders, renewal.renewals, limits.budgets, activity.reports, audit, impact
     )

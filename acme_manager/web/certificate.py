@@ -347,7 +347,9 @@ def _build_action_result_context(attempts: Sequence[Mapping[str, Any]]) -> Mappi
 async def show_revoke_earlier_versions_form(viewer: Viewer, form: Form, error: BaseException | None) -> Response:
     """Ask for confirmation before the earlier versions of a certificate are revoked."""
     certificate = await get_authorized_certificate(viewer, form, Scope.UPDATE)
-    impact = await current_services().impact.analyze_certificate(certificate, ImpactAction.REVOKE_EARLIER)
+    impact = await current_services().impact.analyze_certificate(
+        certificate, ImpactAction.REVOKE_EARLIER, viewer.read_access
+    )
     return await render_page(
         "certificates/revoke_earlier.html", viewer, certificate=certificate, impact=impact, failure=error
     )

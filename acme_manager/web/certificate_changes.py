@@ -27,6 +27,7 @@ from acme_manager.domain.certificate import (
     certificate_to_json,
 )
 from acme_manager.domain.condition import ConditionRemedy
+from acme_manager.domain.keys import DEFAULT_KEY_TYPE
 from acme_manager.domain.names import derive_certificate_name
 from acme_manager.domain.request import PreflightResult, parse_revocation_reason
 from acme_manager.domain.titles import build_certificate_page_url, format_certificate_title
@@ -42,7 +43,8 @@ from acme_manager.services.certificate_store.archive import (
     compute_deletion_id,
 )
 from acme_manager.services.certificates.choices import RequestFormChoices
-from acme_manager.services.impact.model import ImpactAction
+from acme_manager.services.impact.model import Impact, ImpactAction
+from acme_manager.services.impact.updates import analyze_certificate_update
 from acme_manager.services.preflight.validation import preparse_large_san_and_csr
 from acme_manager.services.private_ca.purposes import CertificatePurpose
 from acme_manager.util.concurrency import CooperativeIterator
@@ -71,6 +73,7 @@ from acme_manager.web.certificate_form import (
     run_form_preflight,
 )
 from acme_manager.web.forms import Form, check_no_concurrent_edit, form_handler, form_page, rebase_form
+from acme_manager.web.impact_confirmation import get_unconfirmed_impact, require_confirmed_impact
 from acme_manager.web.page import (
     redirect_to,
     render_page,
@@ -272,7 +275,7 @@ async def _render_certificate_removal_form(
         certificate=certificate,
         is_revoking=revoking,
         is_from_private_ca=current_services().issuers.is_private_ca(certificate.actual_issuer),
-        impact=await current_services().impact.analyze_certificate(certificate, action),
+        impact=await current_services().impact.analyze_certificate(certificate, action, viewer.read_access),
         host_tokens=tokens if viewer.can_manage_tokens(certificate.owner) else {},
         labels=FIELD_LABELS,
     )
@@ -291,6 +294,7 @@ async def show_update_certificate_form(viewer: Viewer, form: Form, error: BaseEx
         form = certificate_to_form(certificate)
     form = rebase_form(form, build_certificate_baseline_form(certificate), error)
     context = await _build_update_form_context(viewer, form, certificate)
+    context["unconfirmed"] = get_unconfirmed_impact(error)
     return await render_certificate_form(_UPDATE_TEMPLATE, viewer, certificate_to_json(certificate), error, **context)
 
 
@@ -303,6 +307,8 @@ async def submit_update_certificate(viewer: Viewer, form: Form) -> Response:
     caller = viewer.get_acting_token(certificate.owner)
     await preparse_large_san_and_csr(params)
     reissue_fields = current_services().certificates.find_changes_requiring_reissue(caller, params)
+    if reissue_fields:
+        require_confirmed_impact(form, await _analyze_update(viewer, certificate, params))
     purpose = parse_approval_purpose(form)
     try:
         certificate_id = await current_services().certificates.begin_update(
@@ -321,16 +327,30 @@ async def show_certificate_update_preview(viewer: Viewer, form: Form) -> Respons
     requested = await _preselect_challenge_for_update(viewer, form, certificate)
     params = _parse_update_form(requested, certificate)
     reissue_fields = None
+    impact = None
     await preparse_large_san_and_csr(params)
     with suppress(AcmeManagerError):  # the preflight check reports it
         reissue_fields = current_services().certificates.find_changes_requiring_reissue(caller, params)
+        impact = await _analyze_update(viewer, certificate, params) if reissue_fields else None
     results = (
         [] if reissue_fields == [] else await run_form_preflight(viewer, requested, certificate.owner, certificate)
     )
     return await render_page(
         _UPDATE_TEMPLATE,
         viewer,
-        **await _build_update_form_context(viewer, form, certificate, reissue_fields, results),
+        **await _build_update_form_context(viewer, form, certificate, reissue_fields, results, impact),
+    )
+
+
+async def _analyze_update(viewer: Viewer, current: Certificate, params: CertificateParams) -> Impact:
+    return await analyze_certificate_update(
+        current_services().impact,
+        current,
+        viewer.read_access,
+        names=[params.domain, params.san],
+        key_type=params.key_type or DEFAULT_KEY_TYPE,
+        csr=params.csr,
+        revoke=parse_revocation_reason(params.reason or "superseded") if params.revoke else None,
     )
 
 
@@ -357,6 +377,7 @@ async def _build_update_form_context(
     current: Certificate,
     reissue_fields: Sequence[str] | None = None,
     preflight_results: Sequence[PreflightResult] = (),
+    impact: Impact | None = None,
 ) -> dict[str, Any]:
     caller = viewer.get_acting_token(current.owner)
     choices = await current_services().request_choices.list_choices(
@@ -373,6 +394,8 @@ async def _build_update_form_context(
         choices,
         certificate=current,
         reissue_reasons=reissue_labels,
+        impact=impact,
+        unconfirmed=None,
         preflight_results=preflight_results,
         is_key_exposed=bool(current.revoked_at) or current_services().certificates.is_key_disclosed(current),
         has_challenge_failed=condition.remedy is ConditionRemedy.DNS,

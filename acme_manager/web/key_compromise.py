@@ -51,7 +51,9 @@ async def show_replace_key_form(viewer: Viewer, form: Form, error: BaseException
             if installed.listed
         ],
         key_readers=readers,
-        impact=await current_services().impact.analyze_certificate(certificate, ImpactAction.REPLACE),
+        impact=await current_services().impact.analyze_certificate(
+            certificate, ImpactAction.REPLACE, viewer.read_access
+        ),
         labels=FIELD_LABELS,
     )
 

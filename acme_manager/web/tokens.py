@@ -12,6 +12,7 @@ import attrs
 from quart import Blueprint, Response
 
 from acme_manager.api.endpoint import current_server_endpoint
+from acme_manager.api.impact import TokenUpdateParams, analyze_token_update
 from acme_manager.api.request import current_request, current_services
 from acme_manager.api.tokens import (
     add_token_owner_to_audit_entry,
@@ -39,10 +40,11 @@ from acme_manager.errors import InvalidRequest, TokenNotFound
 from acme_manager.services.access.enrollment import HOST_RENEWABLE_DAYS
 from acme_manager.services.access.token_updates import ALL_TOKEN_FIELDS, token_to_params
 from acme_manager.services.access.tokens import compute_secret_version, compute_token_version
-from acme_manager.services.impact.model import ImpactAction
+from acme_manager.services.impact.model import Impact, ImpactAction
 from acme_manager.web.forms import Form, form_handler, form_page
 from acme_manager.web.guides import SetupGuide, build_installation_guides
 from acme_manager.web.host_access import is_client_only_certificate
+from acme_manager.web.impact_confirmation import get_unconfirmed_impact, require_confirmed_impact
 from acme_manager.web.page import redirect_to, render_page
 from acme_manager.web.token_list import YEAR_DAYS, get_max_renewal_days
 
@@ -133,6 +135,7 @@ async def submit_replace_token(viewer: Viewer, form: Form) -> Response:
     params = _enforce_team_token_rules(viewer, _parse_token_form(viewer, form))
     if params.keep_secret:
         submitted_fields -= {"username", "duration"}  # the form hides these fields, but a browser still sends them
+    require_confirmed_impact(form, await _analyze_token_edit(old_token, params))
     token, bearer = await current_services().tokens.replace_token(
         params, sent_fields=submitted_fields, expected_version=form["known"], origin=viewer.origin
     )
@@ -140,6 +143,16 @@ async def submit_replace_token(viewer: Viewer, form: Form) -> Response:
     return (
         await _render_new_secret_page(viewer, token, bearer) if bearer else redirect_to("tokens", flash="token-changed")
     )
+
+
+async def _analyze_token_edit(token: Token, params: TokenParams) -> Impact:
+    """Return the impact of a new secret, or else that of the new rights. Raises InvalidRequest."""
+    update = TokenUpdateParams(id=token.id, scope=params.scope, domains=params.domains, issuers=params.issuers)
+    impact_of_rights = await analyze_token_update(update)
+    if params.keep_secret:
+        return impact_of_rights
+    (impact_of_secret,) = await current_services().impact.analyze_tokens([token], ImpactAction.REPLACE)
+    return impact_of_secret if impact_of_secret.in_use else impact_of_rights
 
 
 @form_page(routes, "token-rotate")
@@ -320,6 +333,7 @@ async def _render_token_form(
         viewer,
         token=token,
         params=params,
+        unconfirmed=get_unconfirmed_impact(error),
         certificate=certificate,
         token_version=expected_version or (compute_token_version(token) if token else ""),
         supports_names=tokens.cluster_supports_format(formats.TOKEN_NAMES),

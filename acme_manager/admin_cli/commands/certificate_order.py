@@ -24,6 +24,7 @@ from acme_manager.admin_cli.confirmation import (
 )
 from acme_manager.admin_cli.errors import CliError, ExitCode, InvalidInput
 from acme_manager.admin_cli.files import read_input_file
+from acme_manager.admin_cli.impact import DEFAULT_KEY_TYPE
 from acme_manager.admin_cli.options import KEY_TYPES, combine_options, list_option, normalize_key_type, omit_unset
 from acme_manager.admin_cli.output import (
     Colored,
@@ -178,14 +179,12 @@ def update_certificate(
     current_settings = {name: stored[0][name] for name in _SETTING_FIELDS if name in stored[0] and name not in cleared}
     differences = describe_changes(stored[0], {**dict.fromkeys(cleared), **changes})
     impacts = []
-    if options["domains"] or "san" in cleared:
-        settings = {**current_settings, **changes}
-        names = [settings.get("domain", stored[0]["domain"]), *filter(None, settings.get("san", "").split(","))]
-        impacts += request_impacts(
-            session, client, "update", certificate_updates=[{"id": reference.id, "names": names}]
+    if options["revoke_old"] or not {"domain", "san", "key_type", "csr"}.isdisjoint({*changes, *cleared}):
+        update = _describe_update(
+            reference, {"domain": stored[0]["domain"], **current_settings, **changes}, revoke=options["revoke_old"]
         )
+        impacts = request_impacts(session, client, "update", certificate_updates=[update])
     if options["revoke_old"]:
-        impacts += request_impacts(session, client, "replace", certificates=[reference.id])
         confirm_action(
             session,
             f"Update {reference.id}, and revoke its earlier versions",
@@ -228,6 +227,18 @@ def renew_certificate(session: Session, /, **selection: Any) -> int:
             timeout_seconds=ORDER_TIMEOUT_SECONDS,
         )
     return _print_order_result(session, response, "Renewed")
+
+
+def _describe_update(reference: CertificateRef, settings: JsonObject, *, revoke: bool) -> JsonObject:
+    """Return a certificate's new settings, as the impact analysis takes them."""
+    update = {"id": reference.id, "names": [settings["domain"], *filter(None, settings.get("san", "").split(","))]}
+    if settings.get("csr"):
+        update["csr"] = settings["csr"]
+    else:
+        update["key_type"] = settings.get("key_type") or DEFAULT_KEY_TYPE
+    if revoke:
+        update["revocation_reason"] = "superseded"
+    return update
 
 
 def _encode_names(domains: tuple[str, ...]) -> JsonObject:

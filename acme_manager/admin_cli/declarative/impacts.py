@@ -10,12 +10,12 @@ from acme_manager.admin_cli.client import ApiClient, JsonObject
 from acme_manager.admin_cli.declarative.changes import Change
 from acme_manager.admin_cli.declarative.model import CERTIFICATE, TOKEN
 from acme_manager.admin_cli.errors import ApiError, CliError
-from acme_manager.admin_cli.impact import fetch_impacts
+from acme_manager.admin_cli.impact import DEFAULT_KEY_TYPE, fetch_impacts
 from acme_manager.admin_cli.output import print_note
 from acme_manager.admin_cli.text import format_count
 
 _STATUSES_OF_OLDER_SERVERS = {HTTPStatus.NOT_FOUND, HTTPStatus.METHOD_NOT_ALLOWED}
-_NARROWING_KEYS = {CERTIFICATE.noun: {"domain", "san"}, TOKEN.noun: {"scope", "domains", "issuers"}}
+_NARROWING_KEYS = {CERTIFICATE.noun: {"domain", "san", "key_type"}, TOKEN.noun: {"scope", "domains", "issuers"}}
 
 
 def add_impacts(client: ApiClient, changes: Sequence[Change]) -> list[Change]:
@@ -85,7 +85,10 @@ def _get_analyzed_action(change: Change) -> str:
 def _describe_update(change: Change) -> JsonObject:
     settings = change.settings
     if change.kind is CERTIFICATE:
-        return {"id": _get_object_id(change), "names": [settings["domain"], *settings.get("san", ())]}
+        update = {"id": _get_object_id(change), "names": [settings["domain"], *settings.get("san", ())]}
+        if "key_type" in change.changed_keys:
+            update["key_type"] = settings.get("key_type") or DEFAULT_KEY_TYPE
+        return update
     return {"id": _get_object_id(change), **{key: settings.get(key, []) for key in _NARROWING_KEYS[TOKEN.noun]}}
 
 

@@ -11,7 +11,7 @@ from typing import Any
 from acme_manager.admin_cli.declarative.changes import Change, Plan
 from acme_manager.admin_cli.declarative.execution import Outcome
 from acme_manager.admin_cli.errors import ExitCode
-from acme_manager.admin_cli.impact import describe_impact
+from acme_manager.admin_cli.impact import describe_impact, is_noteworthy
 from acme_manager.admin_cli.output import Color, print_json, print_line, print_note
 from acme_manager.admin_cli.text import escape_control_characters, format_count, format_value
 
@@ -41,7 +41,7 @@ def print_plan(plan: Plan, print_text: Callable[[str, Color | None], None] = pri
         print_text(f"{_SYMBOL_BY_ACTION[change.action]} {_describe(change)}{note}", _COLOR_BY_ACTION[change.action])
         for line in _format_field_changes(change):
             print_text(f"    {line}", None)
-        if change.impact and change.impact["in_use"]:
+        if change.impact and is_noteworthy(change.impact):
             for line in describe_impact(change.impact):
                 print_text(f"    {escape_control_characters(line)}", "red")
     counts = Counter(change.action for change in plan.changes)

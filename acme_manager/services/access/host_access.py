@@ -106,6 +106,12 @@ class HostAccessInspector:
         report = host_reports[0]
         tokens = self.list_valid_tokens(report)
         keys = {installed.build_certificate_key(owner) for installed in report.report.certificates}
+        fingerprints = {installed.fingerprint for installed in report.report.certificates} - {""}
+        keys.update(  # includes certificates that were renamed, or restored under a new name
+            certificate.key
+            for certificate in self.deps.state.certificates.records_of_owner(owner)
+            if certificate.fingerprint in fingerprints
+        )
         for host_token in tokens:
             if host_token.token.host:  # includes certificates that a compromised host omits from its report
                 keys.update(host_token.token.certificates)

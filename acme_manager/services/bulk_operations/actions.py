@@ -59,7 +59,7 @@ from acme_manager.services.bulk_operations.progress import (
     BulkProgressTrackerCache,
     UndeployedPredicate,
 )
-from acme_manager.services.bulk_operations.selection import require_previewed_selection
+from acme_manager.services.bulk_operations.selection import record_selection, require_previewed_selection
 from acme_manager.services.certificate_store.take_over import CertificateTakeOver
 from acme_manager.services.runtime.dependencies import NodeDeps
 from acme_manager.storage import keys
@@ -236,9 +236,9 @@ class BulkOperations:
                     "finish"
                 )
             tracker = await self.scan_affected_certificates(kind, params, created_by)
-            await require_previewed_selection(
-                params.selection, filter(None, map(self.deps.state.certificates.get, tracker.left))
-            )
+            selected = list(filter(None, map(self.deps.state.certificates.get, tracker.left)))
+            ari_candidates = list(filter(None, map(self.deps.state.certificates.get, tracker.candidates)))
+            await require_previewed_selection(params.selection, selected)
             draft = tracker.operation
             total = len(tracker.left)
             if not total and not draft.selector.ari:
@@ -253,10 +253,11 @@ class BulkOperations:
             tracker.check_serials_unambiguous()
             tracker.check_target_issuer_allowed(self.previewer.authorization)
             self._check_all_nodes_support(draft)
+            confirmed = await record_selection(self.deps, draft, ari_candidates or selected)
             await self.deps.ring.confirm_leadership()
             if before_start is not None:
                 await before_start()
-            operation = await self._store_new_operation(attrs.evolve(draft, total=total))
+            operation = await self._store_new_operation(attrs.evolve(draft, total=total, confirmed=confirmed))
         _log_operation_event("operation started", operation, total=total)
         await self._prune_finished_operations()
         return operation
@@ -424,7 +425,8 @@ class BulkOperations:
             share=params.share,
             created_by=created_by,
             # Covers all existing certificates, even if a clock was ahead. ARI windows are compared with the present.
-            started_at=now if selector.ari else max(now, last_issued_at + 1),
+            # The millisecond before the start is reserved for backdated successors.
+            started_at=now if selector.ari else max(now, last_issued_at + 2),
             total=0,
             since=now,
         )

@@ -19,6 +19,7 @@ from msgspec.structs import replace
 from acme_manager.config.model import IssuerConfig
 from acme_manager.dns.lookup import DnsLookup
 from acme_manager.domain import budget
+from acme_manager.domain.access import ALL_CERTIFICATES
 from acme_manager.domain.budget import ACCOUNT_BUCKET, RateLimitBucket
 from acme_manager.domain.bulk_operation import (
     MAX_RECORDED_FAILURES,
@@ -44,7 +45,7 @@ from acme_manager.domain.token import Token
 from acme_manager.errors import IN_CONFIG_FILE_HINT, AcmeManagerError, InvalidRequest
 from acme_manager.services.access.authorization import CertificateAuthorizer
 from acme_manager.services.bulk_operations.progress import BulkProgressTracker
-from acme_manager.services.bulk_operations.selection import compute_selection_digest
+from acme_manager.services.bulk_operations.selection import build_selection_warnings, compute_selection_digest
 from acme_manager.services.impact.analysis import ImpactAnalyzer
 from acme_manager.services.impact.model import Dependent, Impact, ImpactAction
 from acme_manager.services.issuers.issuers import IssuerRegistry
@@ -183,6 +184,8 @@ class BulkOperationPreviewer:
                 *(await tracker.describe_unmatched_serials()),
                 *_build_earlier_version_warnings(len(tracker.beside)),
                 *move_warnings,
+                *(await self._describe_side_effects(operation, selected, tracker.beside)),
+                *(await build_selection_warnings(deps, operation, selected)),
                 *(self._build_unknown_owner_warnings(operation) if selected else ()),
                 *self._build_general_warnings(operation, tracker, issuers, host_keys_without_client, clients),
                 *(
@@ -192,6 +195,25 @@ class BulkOperationPreviewer:
             ),
             untold=bool(issuers_without_ari) and len(issuers_without_ari) == issuer_count,
         )
+
+    async def _describe_side_effects(
+        self, operation: BulkOperation, selected: Sequence[Certificate], keys_of_earlier_versions: Collection[str]
+    ) -> list[str]:
+        """Return warnings about pinned keys that are replaced, and about other certificates that are affected."""
+        side_effects = self.impact.side_effects
+        certificates = [
+            certificate
+            async for certificate in CooperativeIterator(selected)
+            if certificate.key not in keys_of_earlier_versions
+        ]
+        warnings: list[str] = []
+        if operation.revokes and certificates:
+            (warnings,) = await side_effects.describe_revocation([certificates], ALL_CERTIFICATES)
+        if operation.requires_new_keys:
+            warnings += await side_effects.describe_key_replacement(certificates)
+        elif operation.new_key_type:
+            warnings += await side_effects.describe_key_replacement(filter(operation.is_unfulfilled_by, certificates))
+        return [warning.removesuffix(".") for warning in warnings]
 
     async def _analyze_impact(
         self, operation: BulkOperation, keys: Sequence[str], keys_of_earlier_versions: Collection[str]

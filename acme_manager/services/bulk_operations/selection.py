@@ -1,12 +1,24 @@
-"""Binds the start of a bulk operation to the certificates that its preview has shown."""
+"""Binds a bulk operation to the certificates that its preview has shown."""
 
 from __future__ import annotations
 
 import hashlib
 from collections.abc import Iterable
 
+import msgspec
+
+from acme_manager.domain import formats
+from acme_manager.domain.bulk_operation import BulkOperation
 from acme_manager.domain.certificate import Certificate
+from acme_manager.domain.confirmed_selection import (
+    MAX_CONFIRMED_BYTES,
+    MAX_CONFIRMED_CERTIFICATES,
+    MAX_SELECTOR_BYTES_WITH_DIGESTS,
+    ConfirmedSelection,
+    compute_certificate_digests,
+)
 from acme_manager.errors import Conflict
+from acme_manager.services.runtime.dependencies import NodeDeps
 from acme_manager.util.concurrency import CooperativeIterator
 
 _DIGEST_BYTES = 16
@@ -28,3 +40,36 @@ async def require_previewed_selection(previewed_digest: str, certificates: Itera
             "nothing was changed, because the filters select other certificates than in the preview: check a new "
             "preview, and confirm again"
         )
+
+
+async def record_selection(
+    deps: NodeDeps, draft: BulkOperation, certificates: Iterable[Certificate]
+) -> ConfirmedSelection | None:
+    """Return the record of an operation's certificates; None if the selector lists them, or no record is possible."""
+    if draft.selector.lists_certificates or deps.ring.get_data_format() < formats.CONFIRMED_SELECTIONS:
+        return None
+    if len(msgspec.json.encode(draft.selector)) > MAX_SELECTOR_BYTES_WITH_DIGESTS:
+        return None
+    digests = bytearray()
+    async for certificate in CooperativeIterator(certificates):
+        digests += compute_certificate_digests(certificate)
+        if len(digests) > MAX_CONFIRMED_BYTES:
+            return None
+    backdated_times = tuple(operation.started_at - 1 for operation in (*deps.state.open_operations, draft))
+    return ConfirmedSelection(digests=bytes(digests), backdated_times=backdated_times)
+
+
+async def build_selection_warnings(
+    deps: NodeDeps, draft: BulkOperation, certificates: Iterable[Certificate]
+) -> list[str]:
+    """Return a warning if certificates can join an operation after its start."""
+    selector = draft.selector
+    has_editable_filters = (
+        bool(selector.labels or selector.owners or selector.names) and not selector.lists_certificates
+    )
+    if not has_editable_filters or await record_selection(deps, draft, certificates) is not None:
+        return []
+    return [
+        "certificates that get a selected label, name or owner later will join this operation. To prevent that, "
+        f"upgrade all nodes, and select at most {MAX_CONFIRMED_CERTIFICATES:,} certificates with short filters"
+    ]

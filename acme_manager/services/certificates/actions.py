@@ -45,6 +45,7 @@ from acme_manager.errors import (
     AcmeManagerError,
     CertificateExists,
     CertificateNotFound,
+    Conflict,
     EditConflict,
     InvalidRequest,
     StaleVersion,
@@ -451,6 +452,20 @@ class CertificateService(CertificateReader):
                     self._state.publish_renewal_state(current.key, state)
             raise
 
+    def reject_order_on_hold(self, caller: Token | None, requested: Certificate) -> None:
+        """Raise NameOnHold after the restore of a backup, and Conflict if a bulk operation will revoke the certificate.
+
+        A successor would escape that operation. An ACME client may order anyway, as it could right after the
+        revocation, and its earlier certificates are then revoked.
+        """
+        previous = self._state.certificates.get(requested.key)
+        self._restore_reviews.reject_held_names(caller, requested, previous)
+        if previous is not None and not requested.acme_account and self._state.is_scheduled_for_revocation(previous):
+            raise Conflict(
+                f"{previous.key} can't be reissued, because {self._state.bulk_requirements_for(previous).hold_reason}: "
+                "request a new certificate after the revocation, or ask an administrator to abort the operation"
+            )
+
     def build_order_work(
         self,
         caller: Token | None,
@@ -462,11 +477,11 @@ class CertificateService(CertificateReader):
     ) -> CertificateJobSpec[StoredCertificate]:
         """Return the work that orders a validated certificate. Without a `caller`, no limits apply.
 
-        Raises NameOnHold after a restore.
+        Raises the errors of `reject_order_on_hold`.
         """
         applied_operation_ids = tuple(operation.id for operation in self._state.open_operations)
         previous = self._state.certificates.get(requested.id.key)
-        self._restore_reviews.reject_held_names(caller, requested, previous)
+        self.reject_order_on_hold(caller, requested)
         signature = (changes.normalize_for_comparison(requested), revoke)
 
         def find_matching_open_order() -> OrderRecord | None:

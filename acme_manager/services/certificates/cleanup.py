@@ -54,7 +54,6 @@ from acme_manager.observability.metrics import initialize_counter_labels
 from acme_manager.ports.clock import Clock
 from acme_manager.ports.storage import SecretVersionInfo, Storage
 from acme_manager.services.certificate_store.archive import (
-    ArchiveEntry,
     CertificateArchive,
 )
 from acme_manager.services.revocation.revocation import Revoker, read_expiries_from_copies
@@ -315,20 +314,7 @@ class CleanupScanner:
         certificate_keys = await self.storage.list(self.certificate_prefix, skip=internal_prefix)
         token_keys = await self.storage.list(self.token_prefix)
         all_keys = {*certificate_keys, *token_keys}
-        archive = CertificateArchive(self.storage, self.certificate_prefix)
-        restorable_serials = set[str]()
-
-        async def scan_archive_entry(entry: ArchiveEntry) -> None:
-            archived = await archive.read(entry)
-            if archived is None:
-                return
-            certificate = archived.stored.certificate
-            restorable_serials.add(normalize_serial(certificate.serial))
-            deployed_versions = self.get_deployed_versions(certificate.id)
-            is_deployed = not deployed_versions.isdisjoint({*archived.serials, certificate.fingerprint})
-            decision = decide_archive_cleanup(archived.retained_until, at or self.clock.now(), is_deployed=is_deployed)
-            id = CertificateId.from_key(certificate.key)
-            await on_decisions(ScannedSecret(key=entry.path, id=id, newest=1), [decision])  # written only once
+        restorable_serials = await self._scan_archive(on_decisions, at or self.clock.now())
 
         async def scan_certificate(key: str) -> None:
             id = keys.parse_certificate_path(self.certificate_prefix, key)
@@ -361,11 +347,26 @@ class CleanupScanner:
                 reason = f"can't be read: {error}"
             await on_decisions(secret, [CleanupDecision(action, 0, f"token: {reason}")])
 
-        for entry in await archive.list_entries(None):  # one at a time, because entries with one ID share their job
-            await scan_archive_entry(entry)
         await map_concurrently(scan_certificate, certificate_keys, max_concurrency=_MAX_CONCURRENT_SECRETS)
         await map_concurrently(scan_token, token_keys, max_concurrency=_MAX_CONCURRENT_SECRETS)
         return all_keys
+
+    async def _scan_archive(self, on_decisions: DecisionHandler, at: datetime) -> AbstractSet[str]:
+        """Call `on_decisions` for each deleted certificate in the archive, and return their serial numbers."""
+        archive = CertificateArchive(self.storage, self.certificate_prefix)
+        serials = set()
+        for entry in await archive.list_entries(None):  # one at a time, because entries with one ID share their job
+            archived = await archive.read(entry)
+            if archived is None:
+                continue
+            certificate = archived.stored.certificate
+            serials.add(normalize_serial(certificate.serial))
+            deployed_versions = self.get_deployed_versions(certificate.id)
+            is_deployed = not deployed_versions.isdisjoint({*archived.serials, certificate.fingerprint})
+            decision = decide_archive_cleanup(archived.retained_until, at, is_deployed=is_deployed)
+            id = CertificateId.from_key(certificate.key)
+            await on_decisions(ScannedSecret(key=entry.path, id=id, newest=1), [decision])  # written only once
+        return serials
 
     async def is_deleted(self, secret: ScannedSecret) -> bool:
         """Return whether a secret exists, but its newest version has been deleted or destroyed."""

@@ -35,7 +35,7 @@ from acme_manager.errors import (
     Unavailable,
 )
 from acme_manager.ports.issuance import IssuanceStep
-from acme_manager.services.activity.attempts import DELETED
+from acme_manager.services.activity.attempts import DELETED, RUNNING
 from acme_manager.services.certificate_store.archive import (
     Deletion,
 )
@@ -235,6 +235,7 @@ class DeletionService:
             current = self.certificates.get_for_change(id, caller)
         except CertificateNotFound:
             id = self.certificates.resolve_id(id)
+            self._reject_deletion_during_first_order(id, caller)
             may_revoke_deleted = revoke and wait and versions is None
             if not may_revoke_deleted or self.issuing.store.exists(id) or self.deps.jobs.is_running(id.key):
                 raise
@@ -253,6 +254,17 @@ class DeletionService:
             quick=not revoke,
             supersedes=True,
         )
+
+    def _reject_deletion_during_first_order(self, id: CertificateId, caller: Token | None) -> None:
+        """Raise OperationInProgress if a certificate is about to exist. Callers take "not found" for "deleted"."""
+        if self.issuing.store.exists(id) or not self.deps.jobs.is_running(id.key):
+            return
+        attempts = self.certificates.get_visible_attempts(id, caller.read_access if caller else ALL_CERTIFICATES)
+        if attempts and attempts[0].get("outcome") == RUNNING and attempts[0].get("reason") != REVOKE_AND_DELETE_REASON:
+            raise OperationInProgress(
+                f"nothing was deleted, because the first order of {id.key} is still in progress: delete the "
+                "certificate once it has been issued"
+            )
 
     async def finish_pending_deletions(self) -> None:
         """Start background jobs for the unfinished deletions with revocation.

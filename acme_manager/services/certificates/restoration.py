@@ -55,7 +55,10 @@ class RestorationService:
         id = self.certificates.resolve_id(id)
         signature = ("restore", id.key, caller.id, deletion_id, new_name)
         work = partial(self._authorize_and_restore, id, caller, deletion_id, new_name)
-        run_job = partial(self.deps.jobs.run_or_join, id.key, signature, work)
+
+        async def run_job() -> StoredCertificate:
+            return await self.deps.jobs.run_or_join(id.key, signature, work)
+
         if new_name in {"", id.name}:
             return await run_job()
         new_id = CertificateId(id.owner, name=new_name)

@@ -9,6 +9,7 @@ from datetime import datetime
 import attrs
 from msgspec.structs import asdict, replace
 
+from acme_manager.domain.access import CertificateAccessFilter
 from acme_manager.domain.bulk_operation import normalize_serial
 from acme_manager.domain.certificate import Certificate, CertificateId
 from acme_manager.domain.request import format_truncated_name_list
@@ -26,6 +27,7 @@ from acme_manager.services.impact.model import (
     build_impact,
     build_missing_impact,
 )
+from acme_manager.services.impact.side_effects import SideEffectFinder
 from acme_manager.services.runtime.dependencies import NodeDeps
 from acme_manager.util.concurrency import CooperativeIterator
 
@@ -59,15 +61,35 @@ class ImpactAnalyzer:
     reports: HostReportRegistry
     fetches: CertificateFetchLog
     acme_clients: AcmeClientQueries
+    side_effects: SideEffectFinder
 
-    async def analyze_certificate(self, certificate: Certificate, action: ImpactAction) -> Impact:
+    async def analyze_certificate(
+        self, certificate: Certificate, action: ImpactAction, access: CertificateAccessFilter
+    ) -> Impact:
         """Return the impact of an action on a certificate. `REPLACE` replaces the key, and revokes all versions."""
-        impact = self.summarize("certificate", certificate.key, await self.list_dependents(certificate, action))
-        return replace(impact, serial=certificate.serial)
+        (impact,) = await self.analyze_certificates([certificate], action, access)
+        return impact
+
+    async def analyze_certificates(
+        self, certificates: Sequence[Certificate], action: ImpactAction, access: CertificateAccessFilter
+    ) -> list[Impact]:
+        """Return the impact on each certificate. Warnings name only the other certificates that `access` covers."""
+        warning_lists: list[list[str]] = [[] for _ in certificates]
+        if certificates and action is not ImpactAction.DELETE:
+            groups = [[certificate] for certificate in certificates]
+            warning_lists = await self.side_effects.describe_revocation(groups, access)
+        impacts = []
+        for certificate, warnings in zip(certificates, warning_lists, strict=True):
+            if action is ImpactAction.REPLACE:
+                warnings.extend(await self.side_effects.describe_key_replacement([certificate]))
+            impact = self.summarize("certificate", certificate.key, await self.list_dependents(certificate, action))
+            impacts.append(replace(impact, serial=certificate.serial, warnings=warnings))
+        return impacts
 
     async def analyze_revocation_after_deletion(self, certificate_id: CertificateId) -> Impact:
         """Return the impact of revoking a certificate that the server no longer has, but hosts may still serve."""
-        impact = await self.analyze_certificate(Certificate(**asdict(certificate_id)), ImpactAction.REVOKE)
+        dependents = await self.list_dependents(Certificate(**asdict(certificate_id)), ImpactAction.REVOKE)
+        impact = self.summarize("certificate", certificate_id.key, dependents)
         return replace(impact, exists=False) if impact.in_use else build_missing_impact("certificate", impact.id)
 
     def summarize(self, kind: str, object_id: str, dependents: Iterable[Dependent]) -> Impact:

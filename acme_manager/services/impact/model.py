@@ -73,6 +73,7 @@ class Impact(msgspec.Struct, frozen=True, kw_only=True):
     - `hosts`: the names of the hosts among the listed dependents.
     - `tokens`: the IDs of the tokens that stop working.
     - `outage_at`: the earliest outage; null if every dependent recovers automatically.
+    - `warnings`: sentences about a pinned key that is replaced, and about other certificates that are affected.
     """
 
     kind: str
@@ -86,6 +87,7 @@ class Impact(msgspec.Struct, frozen=True, kw_only=True):
     hosts: Sequence[str] = ()
     tokens: Sequence[str] = ()
     outage_at: datetime | None = None
+    warnings: Sequence[str] = ()
 
 
 def build_missing_impact(kind: str, object_id: str) -> Impact:

@@ -1,4 +1,4 @@
-"""Predicts which hosts and clients lose something when a certificate drops names, or a token is narrowed."""
+"""Predicts which hosts and clients lose something when a certificate is edited, or a token is narrowed."""
 
 from __future__ import annotations
 
@@ -6,21 +6,59 @@ from collections import defaultdict
 from collections.abc import Sequence
 
 import attrs
+from msgspec.structs import replace
 
+from acme_manager.domain.access import CertificateAccessFilter
+from acme_manager.domain.bulk_operation import get_key_type
 from acme_manager.domain.certificate import Certificate
+from acme_manager.domain.keys import csrs_have_same_key
 from acme_manager.domain.names import parse_san_leniently
-from acme_manager.domain.request import format_truncated_name_list
+from acme_manager.domain.request import RevocationReason, format_truncated_name_list
 from acme_manager.domain.token import Scope, Token
 from acme_manager.services.impact.analysis import ImpactAnalyzer
 from acme_manager.services.impact.holders import Holder
-from acme_manager.services.impact.model import Dependent, DependentKind, Impact
+from acme_manager.services.impact.model import Dependent, DependentKind, Impact, ImpactAction
 from acme_manager.util.concurrency import CooperativeIterator
 
 _NARROWED_ACCESS_EFFECT = "Its token no longer allows it to get the renewed certificate."
 
 
-async def analyze_new_names(analyzer: ImpactAnalyzer, certificate: Certificate, names: Sequence[str]) -> Impact:
-    """Return the impact of reissuing a certificate for these names. Only dropped names affect anybody."""
+async def analyze_certificate_update(
+    analyzer: ImpactAnalyzer,
+    certificate: Certificate,
+    access: CertificateAccessFilter,
+    *,
+    names: Sequence[str],
+    key_type: str,
+    csr: str,
+    revoke: RevocationReason | None,
+) -> Impact:
+    """Return the impact of reissuing a certificate. Raises InvalidRequest for an unreadable CSR.
+
+    `key_type` is that of a key which the server generates. If `key_type` and `csr` are empty, the key is not edited.
+    `revoke` is the reason for which the current certificate is revoked, if any.
+    """
+    dependents = await _list_dependents_of_dropped_names(analyzer, certificate, names)
+    warnings: list[str] = []
+    if revoke is not None:
+        dependents = dependents or await analyzer.list_dependents(certificate, ImpactAction.REPLACE)
+        (warnings,) = await analyzer.side_effects.describe_revocation([[certificate]], access)
+    if revoke is RevocationReason.keyCompromise or _changes_key(certificate, key_type, csr):
+        warnings += await analyzer.side_effects.describe_key_replacement([certificate])
+    return replace(
+        analyzer.summarize("certificate", certificate.key, dependents), serial=certificate.serial, warnings=warnings
+    )
+
+
+def _changes_key(certificate: Certificate, key_type: str, csr: str) -> bool:
+    if csr:
+        return not (certificate.csr and csrs_have_same_key(certificate.csr, csr))
+    return bool(key_type) and (bool(certificate.csr) or key_type.lower() != get_key_type(certificate))
+
+
+async def _list_dependents_of_dropped_names(
+    analyzer: ImpactAnalyzer, certificate: Certificate, names: Sequence[str]
+) -> list[Dependent]:
     new_names = parse_san_leniently(",".join(names))
     dropped_names = sorted(
         name
@@ -30,7 +68,7 @@ async def analyze_new_names(analyzer: ImpactAnalyzer, certificate: Certificate, 
     holders = await analyzer.list_holders(certificate) if dropped_names else []
     effect = f"The new certificate is not valid for {format_truncated_name_list(dropped_names)}."
     now = analyzer.deps.clock.now()
-    return analyzer.summarize("certificate", certificate.key, [holder.to_dependent(effect, now) for holder in holders])
+    return [holder.to_dependent(effect, now) for holder in holders]
 
 
 async def analyze_new_rights(

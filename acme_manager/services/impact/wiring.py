@@ -8,6 +8,7 @@ from acme_manager.services.access.host_access import HostAccessInspector
 from acme_manager.services.activity.wiring import ActivityServices
 from acme_manager.services.impact.analysis import ImpactAnalyzer
 from acme_manager.services.impact.holders import HolderFinder
+from acme_manager.services.impact.side_effects import SideEffectFinder
 from acme_manager.services.runtime.dependencies import NodeDeps
 
 
@@ -17,6 +18,7 @@ def build_impact_analyzer(
     host_access: HostAccessInspector,
     authorization: CertificateAuthorizer,
     acme_clients: AcmeClientQueries,
+    side_effects: SideEffectFinder,
 ) -> ImpactAnalyzer:
     """Build the impact analyzer."""
     return ImpactAnalyzer(
@@ -27,4 +29,5 @@ def build_impact_analyzer(
         reports=activity.reports,
         fetches=activity.fetches,
         acme_clients=acme_clients,
+        side_effects=side_effects,
     )

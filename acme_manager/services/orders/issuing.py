@@ -397,7 +397,10 @@ class IssuanceService:
             issued_by=record.fallback_request.issuer if record.fallback_request else "",
         )
         effective_issued_at = self.deps.state.effective_issue_time(
-            certificate, to_unix_milliseconds(issued_at), record.applied_operation_ids
+            certificate,
+            to_unix_milliseconds(issued_at),
+            record.applied_operation_ids,
+            is_first_version=not record.expected,
         )
         certificate = replace(certificate, issued_at=effective_issued_at)
         due = compute_renewal_date(certificate, self.deps.context.settings.common.cert_days_renewal)

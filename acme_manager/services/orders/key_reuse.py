@@ -72,6 +72,10 @@ class KeyReusePolicy:
             return None
         return key if isinstance(key, PrivateKey) else None
 
+    def is_pinned(self, certificate: Certificate) -> bool:
+        """Return True if the certificate's settings or one of its hosts ask to keep the key."""
+        return certificate.reuse_key or bool(self._find_hosts_keeping_key(certificate))
+
     def predict_for_renewal(self, current: Certificate) -> KeyDecision:
         """Return whether the next renewal keeps a certificate's key, whoever generated the key."""
         reason = self._reason_to_replace_key(current)

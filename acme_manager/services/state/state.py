@@ -251,11 +251,20 @@ class ClusterState:
             for operation in self.open_operations
         )
 
-    def effective_issue_time(self, new: Certificate, now: int, applied_operation_ids: Collection[str]) -> int:
+    def effective_issue_time(
+        self, new: Certificate, now: int, applied_operation_ids: Collection[str], *, is_first_version: bool
+    ) -> int:
         """Return when a new certificate counts as issued, for operations (domain/bulk_operation.py)."""
-        return compute_effective_issue_time(
-            self.open_operations, new, self.get_renewal_state(new), now, applied_operation_ids
-        )
+        previous = self.certificates.get(new.key)
+        operations = []
+        for operation in self.open_operations:
+            if previous is None:  # a new leader may not have loaded the predecessor yet
+                is_successor = not is_first_version
+            else:
+                is_successor = operation.is_pending_for(previous, self.get_renewal_state(previous))
+            # A confirmed selection can't have the new certificate, so the filters decide about a successor.
+            operations.append(attrs.evolve(operation, confirmed=None) if is_successor else operation)
+        return compute_effective_issue_time(operations, new, self.get_renewal_state(new), now, applied_operation_ids)
 
     def publish_bulk_operation(self, operation: BulkOperation) -> None:
         """Publish a stored bulk operation to every node. Raises OutcomeUnknown."""

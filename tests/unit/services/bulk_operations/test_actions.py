@@ -463,16 +463,19 @@ async def test_certificate_pending_revocation_is_not_shown_as_valid(autojump_clo
         go.set()
 
 
-async def test_certificate_requested_during_a_revocation_is_not_revoked(
+async def test_certificate_cannot_escape_a_revocation_through_a_renewal(
     autojump_clock: trio.abc.Clock,
 ) -> None:
     async with open_operating(run=False) as operating:
         (certificate,) = await operating.make(1)
         await operating.start("revoke", all=True, reason="keyCompromise")
         assert (await operating.get_status())[1].left == 1
-        await operating.renewing.world.certificates.renew(certificate.id, "a test")
-        assert operating.revoked == [1]
-        assert (await operating.get_status())[1].left == 0
+        certificates = operating.renewing.world.certificates
+        with pytest.raises(Conflict, match="bulk operation 1 will revoke"):
+            await certificates.renew(certificate.id, "a test")
+        with pytest.raises(Conflict, match="bulk operation 1 will revoke"):
+            await certificates.update(ALICE, certificate_params(domain=certificate.domain, san="new.example"))
+        assert (await operating.get_status())[1].left == 1
 
 
 async def test_an_order_for_a_key_that_has_leaked_since_does_not_count_as_its_replacement(

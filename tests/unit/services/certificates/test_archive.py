@@ -10,12 +10,19 @@ from datetime import datetime, timedelta
 
 import attrs
 import pytest
+import trio
 from msgspec.structs import replace
 
 from acme_manager.domain import formats
 from acme_manager.domain.access import CertificateAccessFilter
 from acme_manager.domain.certificate import CertificateId, StoredCertificate
-from acme_manager.errors import CertificateExists, CertificateNotFound, NameNotAllowed, StorageUnavailable
+from acme_manager.errors import (
+    CertificateExists,
+    CertificateNotFound,
+    NameNotAllowed,
+    OperationInProgress,
+    StorageUnavailable,
+)
 from acme_manager.services.certificate_store.archive import compute_deletion_id
 from acme_manager.storage import keys
 from tests.fakes.ca import MemoryCa
@@ -227,3 +234,18 @@ async def test_next_leader_completes_a_restore_that_was_interrupted_at_any_reque
             await world.removal.delete(WWW, revoke=True)
             assert [cert for cert, _ in world.ca.revoked] == [second.cert]
             assert (await world.certificates.get(MAIL)).private_key == first.private_key
+
+
+async def test_deletion_during_the_first_order_does_not_claim_that_the_certificate_is_gone(autojump_clock) -> None:
+    async def validate_slowly(step: str) -> None:
+        await trio.sleep(10 if step == "validate" else 0)
+
+    async with open_world(before=validate_slowly) as world:
+        await world.certificates.begin_request(ALICE, certificate_params(name=WWW.name))
+        await trio.sleep(1)
+        for revoke in (False, True):
+            with pytest.raises(OperationInProgress, match="nothing was deleted"):
+                await world.removal.delete(WWW, revoke=revoke, caller=ALICE)
+        outsider = attrs.evolve(ALICE, domains=("other.example",), limits_reading=True)
+        with pytest.raises(CertificateNotFound):
+            await world.removal.delete(WWW, revoke=False, caller=outsider)

@@ -1,0 +1,159 @@
+"""Warns about what an action does to pinned keys, and to certificates other than the selected certificates."""
+
+from __future__ import annotations
+
+import hashlib
+from collections import defaultdict
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import suppress
+
+import attrs
+import trio
+from cryptography import x509
+from cryptography.exceptions import UnsupportedAlgorithm
+
+from acme_manager.domain.access import CertificateAccessFilter
+from acme_manager.domain.certificate import Certificate
+from acme_manager.domain.keys import encode_public_key_info, load_der_csr, parse_csr
+from acme_manager.domain.request import format_truncated_name_list
+from acme_manager.errors import InvalidRequest, Unavailable
+from acme_manager.services.certificate_store.archive import CertificateArchive, compute_deletion_id, compute_id_digest
+from acme_manager.services.certificate_store.versions import CertificateVersionStore
+from acme_manager.services.runtime.dependencies import NodeDeps
+from acme_manager.util.concurrency import CooperativeIterator, map_concurrently
+
+_SEARCH_TIMEOUT_SECONDS = 3.0  # a person waits; the next search continues with the keys that are known by then
+_MAX_CONCURRENT_READS = 4
+_INCOMPLETE_WARNING = (
+    "The search for certificates with the same key or the same ID did not finish. Repeat the preview to continue."
+)
+
+
+@attrs.define(kw_only=True, eq=False, repr=False)
+class SideEffectFinder:
+    """Builds the warnings of an impact analysis. Read-only, and works on every node."""
+
+    deps: NodeDeps
+    is_key_pinned: Callable[[Certificate], bool]
+    versions: CertificateVersionStore
+    archive: CertificateArchive
+    _key_hash_by_fingerprint: dict[str, bytes] = attrs.field(factory=dict, init=False)  # empty if unreadable
+
+    async def describe_key_replacement(self, certificates: Iterable[Certificate]) -> list[str]:
+        """Return a warning if any of the certificates that get a new key has a pinned key."""
+        pinned_ids = [
+            certificate.key
+            async for certificate in CooperativeIterator(certificates)
+            if self.is_key_pinned(certificate)
+        ]
+        if not pinned_ids:
+            return []
+        return [
+            f"The pinned key of {format_truncated_name_list(pinned_ids)} is replaced. TLSA records and key pins that "
+            "name the old key stop matching."
+        ]
+
+    async def describe_revocation(
+        self, groups: Sequence[Sequence[Certificate]], access: CertificateAccessFilter
+    ) -> list[list[str]]:
+        """Return the warnings about revoking each group of certificates. They name only what `access` covers."""
+        selected = [certificate for group in groups for certificate in group]
+        deleted: Mapping[str, Sequence[str]] = {}
+        sharing: Mapping[str, Sequence[str]] = {}
+        notes = [_INCOMPLETE_WARNING]
+        with trio.move_on_after(_SEARCH_TIMEOUT_SECONDS), suppress(Unavailable, InvalidRequest):
+            deleted = await self._find_deleted_with_same_id(selected, access)
+            sharing = await self._find_with_same_key(selected, access)
+            notes = []
+        return [[*_describe_deleted(group, deleted), *_describe_sharing(group, sharing), *notes] for group in groups]
+
+    async def _find_deleted_with_same_id(
+        self, selected: Sequence[Certificate], access: CertificateAccessFilter
+    ) -> Mapping[str, Sequence[str]]:
+        """Return descriptions of the valid deleted certificates, by their former ID."""
+        by_digest = {
+            compute_id_digest(certificate.id): certificate async for certificate in CooperativeIterator(selected)
+        }
+        owners = {certificate.owner for certificate in selected}
+        descriptions = defaultdict[str, list[str]](list)
+        for entry in await self.archive.list_entries(owners.pop() if len(owners) == 1 else None):
+            current = by_digest.get(entry.id_digest)
+            if current is None or compute_deletion_id(current) == entry.deletion_id:
+                continue
+            archived = await self.archive.read(entry)
+            if archived is None or not access.covers(archived.stored.certificate):
+                continue
+            if archived.expires_at is not None and archived.expires_at > self.deps.clock.now():
+                descriptions[current.key].append(f"{current.key} (deletion ID {entry.deletion_id})")
+        return descriptions
+
+    async def _find_with_same_key(
+        self, selected: Sequence[Certificate], access: CertificateAccessFilter
+    ) -> Mapping[str, Sequence[str]]:
+        """Return the IDs of the unselected certificates with the key of a selected certificate, by the selected ID.
+
+        The server generates no key twice, so at least one of two such certificates was requested with a CSR.
+        """
+        certificates = self.deps.state.certificates
+        selected_ids = {certificate.key async for certificate in CooperativeIterator(selected)}
+        key_types = {certificate.encryption for certificate in selected}
+        has_csr = any(certificate.csr for certificate in selected)
+        others = [
+            other
+            async for other in certificates.iter_records_cooperatively()
+            if other.encryption in key_types
+            and (has_csr or other.csr)
+            and other.key not in selected_ids
+            and access.covers(other)
+        ]
+        if not others:
+            return {}
+        if len(self._key_hash_by_fingerprint) > 2 * len(certificates):  # most entries are outdated
+            self._key_hash_by_fingerprint = {}
+        hashes = self._key_hash_by_fingerprint
+
+        async def load_hash(certificate: Certificate) -> None:
+            hashes[certificate.fingerprint] = await self._read_key_hash(certificate)
+
+        unknown = [certificate for certificate in (*selected, *others) if certificate.fingerprint not in hashes]
+        await map_concurrently(load_hash, unknown, max_concurrency=_MAX_CONCURRENT_READS)
+        ids_by_hash = defaultdict[bytes, list[str]](list)
+        async for other in CooperativeIterator(others):
+            if hashes[other.fingerprint]:
+                ids_by_hash[hashes[other.fingerprint]].append(other.key)
+        return {certificate.key: ids_by_hash[hashes[certificate.fingerprint]] for certificate in selected}
+
+    async def _read_key_hash(self, certificate: Certificate) -> bytes:
+        await trio.lowlevel.checkpoint()
+        with suppress(InvalidRequest, ValueError, UnsupportedAlgorithm):  # another program has written the record
+            if certificate.csr:
+                return hashlib.sha256(encode_public_key_info(load_der_csr(parse_csr(certificate.csr).der))).digest()
+            for newest in await self.versions.read_newest(certificate.id):
+                if newest.stored is not None:
+                    leaf = x509.load_pem_x509_certificate(newest.stored.cert.encode())
+                    return hashlib.sha256(encode_public_key_info(leaf)).digest()
+        return b""
+
+
+def _list_related(group: Sequence[Certificate], related_by_id: Mapping[str, Sequence[str]]) -> str:
+    return format_truncated_name_list(
+        sorted({name for certificate in group for name in related_by_id.get(certificate.key, ())})
+    )
+
+
+def _describe_deleted(group: Sequence[Certificate], deleted: Mapping[str, Sequence[str]]) -> Iterable[str]:
+    listing = _list_related(group, deleted)
+    if listing:
+        yield (
+            f"Deleted certificates that had the same ID are revoked too, and can then not be restored: {listing}. To "
+            "keep such a certificate, first restore it under a new name."
+        )
+
+
+def _describe_sharing(group: Sequence[Certificate], sharing: Mapping[str, Sequence[str]]) -> Iterable[str]:
+    listing = _list_related(group, sharing)
+    if listing:
+        yield (
+            f"Other certificates have the same key: {listing}. After a revocation for keyCompromise, these need a new "
+            "key too, and a CA such as Let's Encrypt also revokes them."
+        )

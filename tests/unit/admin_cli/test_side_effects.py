@@ -1,0 +1,57 @@
+"""Previews warn about pinned keys and other certificates, and commands say when they can't take effect."""
+
+from __future__ import annotations
+
+from acme_manager.admin_cli import impact
+from acme_manager.domain.bulk_operation import BulkOperationKind
+from acme_manager.domain.certificate import CertificateId
+from acme_manager.domain.keys import DEFAULT_KEY_TYPE, read_private_key
+from acme_manager.domain.request import OperationParams
+from tests.unit.admin_cli.test_commands import SHOP, open_cli, work_in_empty_folder  # noqa: F401 an autouse fixture
+from tests.unit.services.certificates.test_actions import csr_for
+from tests.unit.services.world import ALICE, certificate_params
+
+REQUEST = "certificate request mx.shop.example --name mx --owner shop --issuer test --reuse-key"
+MX = CertificateId("shop", name="mx")
+
+
+async def test_previews_warn_exactly_if_a_pinned_key_is_replaced():
+    assert DEFAULT_KEY_TYPE.lower() == impact.DEFAULT_KEY_TYPE
+    async with open_cli() as cli:
+        await cli.run(REQUEST)
+        for command, is_replaced in {
+            "certificate replace-key shop/mx": True,
+            "certificate update shop/mx --key-type ec384": True,
+            "certificate update shop/mx --key-type ec256": False,
+            "certificate update shop/mx --days 30 --revoke-old": False,
+            "operation replace --name mx --new-key-type ec384": True,
+            "operation replace --name mx": False,
+        }.items():
+            assert ("pinned key of shop/mx" in await cli.text(f"{command} --dry-run")) == is_replaced, command
+
+
+async def test_revocation_previews_name_the_other_certificates_that_the_caller_may_see():
+    async with open_cli() as cli:
+        certificates = cli.scene.services.certificates
+        await cli.run(REQUEST)
+        await cli.run("certificate delete shop/mx --yes")
+        await cli.run(REQUEST)
+        csr = csr_for("example.com", key=read_private_key((await certificates.get(MX)).private_key))
+        await certificates.request(ALICE, certificate_params(name="twin", csr=csr))
+        for command in ("certificate revoke shop/mx", "certificate replace-key shop/mx", "operation revoke --name mx"):
+            preview = await cli.text(f"{command} --dry-run")
+            assert "same key: alice/twin" in preview
+            assert "shop/mx (deletion ID" in preview
+        assert "same key: shop/mx" in await cli.text("certificate revoke alice/twin --dry-run")
+        assert "twin" not in await cli.text("certificate revoke shop/mx --dry-run", SHOP)
+
+
+async def test_key_replacement_is_refused_while_the_certificate_is_on_hold():
+    async with open_cli() as cli:
+        services = cli.scene.services
+        await cli.run(REQUEST)
+        await services.operations.start_operation(BulkOperationKind.REVOKE, OperationParams(names=("mx",)), "a test")
+        command = "certificate replace-key shop/mx --yes --no-wait"
+        assert "will revoke this certificate" in await cli.text(command, expect=1)
+        await services.restore_reviews.hold_names([services.certificates.get_metadata(MX)], ())
+        assert "is on hold" in await cli.text(command, expect=1)
