@@ -20,7 +20,6 @@ from acme_manager.api.views.deleted_certificates import list_deleted_certificate
 from acme_manager.domain.audit import format_actor_name
 from acme_manager.domain.times import format_rfc3339, from_unix_milliseconds
 from acme_manager.services.certificates.deleted_list import DeletedCertificate, KeyHolder
-from acme_manager.util.paging import PagePosition
 
 routes = Blueprint("deleted_certificates", __name__, url_prefix="/api/v1/certificates/deleted")
 
@@ -81,11 +80,10 @@ async def list_deleted() -> Response:
     """
     viewer = await require_viewer()
     query = parse_query(DeletedCertificateQuery)
-    limit = min(query.limit or _MAX_ENTRIES_PER_PAGE, _MAX_ENTRIES_PER_PAGE)
+    pager = Pager(max_limit=_MAX_ENTRIES_PER_PAGE)
     owner = parse_optional_owner(viewer) if query.owner else ""
-    page = await list_deleted_certificates(viewer, owner=owner, search=query.q, offset=query.offset, limit=limit)
-    position = PagePosition(offset=query.offset, limit=limit, total=page.total, last_key=None)
-    return Pager(max_limit=limit).build_response(position, map(_convert_entry, page.entries))
+    page = await list_deleted_certificates(viewer, owner=owner, search=query.q, select_page=pager.select_from_sorted)
+    return pager.build_response(page, map(_convert_entry, page.rows))
 
 
 def _convert_entry(entry: DeletedCertificate) -> DeletedCertificateResponse:

@@ -6,9 +6,8 @@ from quart import Blueprint, Response
 
 from acme_manager.api.query import parse_query
 from acme_manager.api.views.deleted_certificates import list_deleted_certificates, may_restore_certificate
-from acme_manager.util.paging import PagePosition
 from acme_manager.web.page import CommonPageQuery, render_page
-from acme_manager.web.paging import PAGE_SIZE, parse_page_request
+from acme_manager.web.paging import parse_page_request
 from acme_manager.web.viewer import get_current_viewer
 
 routes = Blueprint("ui_deleted_certificates", __name__, url_prefix="/ui")
@@ -19,13 +18,12 @@ async def show_deleted_certificates_page() -> Response:
     """List the deleted certificates that the viewer may see."""
     viewer = await get_current_viewer()
     search = parse_query(CommonPageQuery).q
-    offset = parse_page_request().offset
-    page = await list_deleted_certificates(viewer, owner="", search=search, offset=offset, limit=PAGE_SIZE)
+    select_page = parse_page_request().select_from_sorted
+    page = await list_deleted_certificates(viewer, owner="", search=search, select_page=select_page)
     return await render_page(
         "certificates/deleted.html",
         viewer,
-        rows=[(entry, may_restore_certificate(viewer, entry.id.owner, entry.certificate)) for entry in page.entries],
+        rows=[(entry, may_restore_certificate(viewer, entry.id.owner, entry.certificate)) for entry in page.rows],
         q=search,
-        page=PagePosition(offset=offset, limit=PAGE_SIZE, total=page.total, last_key=None),
-        total=page.total,
+        page=page,
     )

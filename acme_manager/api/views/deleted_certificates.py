@@ -9,21 +9,20 @@ from acme_manager.domain.audit import TRANSFER_TARGET_PREFIX
 from acme_manager.domain.certificate import Certificate, CertificateId, StoredCertificate
 from acme_manager.domain.search import parse_search_terms
 from acme_manager.domain.token import Scope
-from acme_manager.services.certificates.deleted_list import DeletedCertificatePage
+from acme_manager.services.certificates.deleted_list import DeletedCertificate
+from acme_manager.util.paging import Page, PageSelector
 
 
 async def list_deleted_certificates(
-    viewer: Viewer, *, owner: str, search: str, offset: int, limit: int
-) -> DeletedCertificatePage:
+    viewer: Viewer, *, owner: str, search: str, select_page: PageSelector
+) -> Page[DeletedCertificate]:
     """Return a page of the deleted certificates that the viewer may see. `owner` narrows an administrator's list.
 
     Raises NotAuthenticated, MissingScope, StorageUnavailable, StorageDenied.
     """
     viewer.require_scope(Scope.READ, viewer.owner, "")
     access = CertificateAccessFilter(owner, own=True) if owner and viewer.sees_all else viewer.read_access
-    return await current_services().deleted_certificates.read_page(
-        access, parse_search_terms(search), offset=offset, limit=limit
-    )
+    return await current_services().deleted_certificates.read_page(access, parse_search_terms(search), select_page)
 
 
 def may_restore_certificate(viewer: Viewer, owner: str, certificate: Certificate | None) -> bool:

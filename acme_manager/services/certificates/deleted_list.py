@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from datetime import datetime
+from functools import partial
 from typing import Literal
 
 import attrs
@@ -44,6 +45,7 @@ from acme_manager.services.revocation.revocation import UnrevokedCertificates
 from acme_manager.services.runtime.dependencies import NodeDeps
 from acme_manager.storage import keys
 from acme_manager.util.concurrency import CooperativeIterator, map_concurrently, raise_on_timeout
+from acme_manager.util.paging import KeyedRow, Page, PageSelector, SortKey, sort_with_keys
 
 _MAX_CONCURRENT_READS = 4
 _LIST_TIMEOUT_SECONDS = 20.0
@@ -80,13 +82,6 @@ class DeletedCertificate(msgspec.Struct, frozen=True, kw_only=True):
         return "requester" if self.certificate.csr else "server"
 
 
-class DeletedCertificatePage(msgspec.Struct, frozen=True):
-    """One page of the list, and the number of entries on all pages."""
-
-    entries: Sequence[DeletedCertificate]
-    total: int
-
-
 class _DeletedSecret(msgspec.Struct, frozen=True, kw_only=True):
     """What storage has of a deleted certificate that is not in the archive."""
 
@@ -109,8 +104,8 @@ class DeletedCertificateList:
     audit: AuditLog
 
     async def read_page(
-        self, access: CertificateAccessFilter, terms: SearchTerms, *, offset: int, limit: int
-    ) -> DeletedCertificatePage:
+        self, access: CertificateAccessFilter, terms: SearchTerms, select_page: PageSelector
+    ) -> Page[DeletedCertificate]:
         """Return a page of the deleted certificates that match. Recent deletions come first.
 
         No record of an existing certificate is read. Raises StorageUnavailable, StorageDenied, InvalidRequest.
@@ -121,22 +116,15 @@ class DeletedCertificateList:
             "one owner"
         )
         with raise_on_timeout(_LIST_TIMEOUT_SECONDS, timeout_error):
-            sources = await self._list_sources(access, terms)
-            if not (terms or access.is_restricted):
-                entries = await self._read_entries(sources[offset : offset + limit])
-                return DeletedCertificatePage([entry for entry in entries if _is_visible(entry, access)], len(sources))
-            matches = [
-                entry
-                async for entry in CooperativeIterator(await self._read_entries(sources))
-                if _is_visible(entry, access) and _matches_search(entry, terms)
-            ]
-        return DeletedCertificatePage(matches[offset : offset + limit], len(matches))
+            page = await select_page(partial(self._list_matching_sources, access, terms))
+            entries = await self._read_entries(page.rows)
+        return page.with_rows(entry for entry in entries.values() if _is_visible(entry, access))
 
     async def find_restorable(self, id: CertificateId, access: CertificateAccessFilter) -> Sequence[DeletedCertificate]:
         """Return the restorable certificates that had an ID. Recent deletions come first. Raises like `read_page`."""
         entries = [self._describe_archived(archived) for archived in await self.archiver.archive.find(id)]
         if self.deps.state.certificates.get(id.key) is None and not entries:
-            entries += await self._read_entries([id])
+            entries += (await self._read_entries([id])).values()
         return [entry for entry in entries if entry and not entry.obstacle and _is_visible(entry, access)]
 
     async def _find_deletions(
@@ -170,13 +158,27 @@ class DeletedCertificateList:
                 break
         return deletions
 
+    async def _list_matching_sources(
+        self, access: CertificateAccessFilter, terms: SearchTerms
+    ) -> Sequence[KeyedRow[_Source]]:
+        """Return the sources of all pages, in order. Only a search or a restricted token needs to read the sources."""
+        sources = await self._list_sources(access, terms)
+        if terms or access.is_restricted:
+            entries = await self._read_entries(sources)
+            sources = [
+                source
+                async for source, entry in CooperativeIterator(entries.items())
+                if _is_visible(entry, access) and _matches_search(entry, terms)
+            ]
+        return await self._sort_recent_first(sources)
+
     async def _list_sources(self, access: CertificateAccessFilter, terms: SearchTerms) -> Sequence[_Source]:
-        """Return where the entries of the list are stored. Recent deletions come first."""
+        """Return where the entries of the list are stored."""
         unused_ids = await self._list_unused_paths(access.owner)
         entries = await self.archiver.archive.list_entries(access.owner)
         id_digests = {entry.id_digest for entry in entries}
         ids = [id async for id in CooperativeIterator(unused_ids) if compute_id_digest(id) not in id_digests]
-        return self._sort_recent_first([*await self._narrow_paths(ids, access, terms), *entries])
+        return [*await self._narrow_paths(ids, access, terms), *entries]
 
     async def _narrow_paths(
         self, ids: Sequence[CertificateId], access: CertificateAccessFilter, terms: SearchTerms
@@ -212,7 +214,7 @@ class DeletedCertificateList:
                 ids.append(id)
         return ids
 
-    def _sort_recent_first(self, sources: Sequence[_Source]) -> Sequence[_Source]:
+    async def _sort_recent_first(self, sources: Sequence[_Source]) -> Sequence[KeyedRow[_Source]]:
         """Sort by the time of the deletion, as far as the archive and the audit entries in memory tell it."""
         entries = [
             entry
@@ -221,21 +223,26 @@ class DeletedCertificateList:
             if not entry.refused
         ]
         times = {entry.object: entry.at for entry in sorted(entries, key=lambda entry: entry.number)}
-        return sorted(
-            sources,
-            key=lambda source: -(source.position if isinstance(source, ArchiveEntry) else times.get(source.key, 0)),
-        )
 
-    async def _read_entries(self, sources: Sequence[_Source]) -> Sequence[DeletedCertificate]:
+        def get_sort_key(source: _Source) -> SortKey:
+            if isinstance(source, ArchiveEntry):
+                return -source.position, source.id_digest
+            return -times.get(source.key, 0), source.key
+
+        return await sort_with_keys(sources, get_sort_key)
+
+    async def _read_entries(self, sources: Sequence[_Source]) -> Mapping[_Source, DeletedCertificate]:
         results = await map_concurrently(self._read_source, sources, max_concurrency=_MAX_CONCURRENT_READS)
         deletions = await self._find_deletions(
             {result.id: result.newest.created for result in results if isinstance(result, _DeletedSecret)}
         )
-        return [
-            self._describe_secret(result, deletions.get(result.id)) if isinstance(result, _DeletedSecret) else result
-            for result in results
-            if result is not None
-        ]
+        entries: dict[_Source, DeletedCertificate] = {}
+        for source, result in zip(sources, results, strict=True):
+            if isinstance(result, _DeletedSecret):
+                entries[source] = self._describe_secret(result, deletions.get(result.id))
+            elif result is not None:
+                entries[source] = result
+        return entries
 
     async def _read_source(self, source: _Source) -> DeletedCertificate | _DeletedSecret | None:
         if isinstance(source, CertificateId):

@@ -109,8 +109,6 @@ async def test_unchanged_rows_appear_once_while_other_rows_come_and_go(
     kind: RowKind, seed: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(web_paging, "PAGE_SIZE", PAGE_SIZE)
-    if kind is ROW_KINDS["deleted"]:
-        pytest.skip("deleted certificates are paged by offset")
     random = Random(seed)
     names = [f"row{number}" for number in random.sample(range(1000, 10_000), 200)]
     async with open_scene(tmp_path) as scene:

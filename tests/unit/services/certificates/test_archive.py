@@ -142,7 +142,7 @@ class Model:
 
     async def verify_list(self, world: World, access: CertificateAccessFilter, expected: Sequence[Deleted]) -> None:
         pages = [await read_page(world, access, limit=2), await read_page(world, access, offset=2)]
-        entries = [entry for page in pages for entry in page.entries]
+        entries = [entry for page in pages for entry in page.rows]
         assert len(entries) == pages[0].total
         assert [(entry.id, entry.deletion_id, entry.is_id_taken) for entry in entries if not entry.obstacle] == [
             (entry.id, entry.deletion_id, entry.id in self.current) for entry in reversed(expected)
@@ -173,7 +173,7 @@ async def test_certificate_that_an_earlier_release_deleted_survives_the_reuse_of
             assert await world.services.restoration.restore(WWW, ALICE) == first
             await world.removal.delete(WWW, revoke=False)
         assert not await world.storage.list(ARCHIVE)
-        [entry] = (await read_page(world, search="example.com")).entries
+        [entry] = (await read_page(world, search="example.com")).rows
         await request(world, WWW)
         restored = await world.services.restoration.restore(WWW, ALICE, deletion_id=entry.deletion_id, new_name="mail")
         assert (restored.cert, restored.private_key) == (first.cert, first.private_key)
@@ -198,7 +198,7 @@ async def test_host_that_is_bound_to_an_id_cannot_restore_an_earlier_certificate
         for domain in ("secret.example", "host.example"):
             await request(world, WWW, domain)
             await world.removal.delete(WWW, revoke=False)
-        [entry] = (await read_page(world, search="secret")).entries
+        [entry] = (await read_page(world, search="secret")).rows
         with pytest.raises((CertificateNotFound, NameNotAllowed)):
             await world.services.restoration.restore(WWW, host, deletion_id=entry.deletion_id)
 

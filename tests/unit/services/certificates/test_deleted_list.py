@@ -9,6 +9,7 @@ import pytest
 from acme_manager.config.model import Flags
 from acme_manager.domain.access import ALL_CERTIFICATES
 from acme_manager.domain.search import parse_search_terms
+from acme_manager.util.paging import PageRequest
 from tests.fakes.storage import MemoryStorage
 from tests.unit.services.certificates.test_actions import csr_for
 from tests.unit.services.world import ALICE, NOW, MovableClock, certificate_params, open_world
@@ -16,7 +17,7 @@ from tests.unit.services.world import ALICE, NOW, MovableClock, certificate_para
 
 async def read_page(world, access=ALL_CERTIFICATES, search="", offset=0, limit=100):
     return await world.services.deleted_certificates.read_page(
-        access, parse_search_terms(search), offset=offset, limit=limit
+        access, parse_search_terms(search), PageRequest(offset, limit).select_from_sorted
     )
 
 
@@ -46,7 +47,7 @@ async def test_expired_certificate_is_restorable_until_the_listed_time(cleanup):
         await world.removal.delete(stored.certificate.id, revoke=False)
         clock.at = NOW + timedelta(days=397)
         await world.services.cleanup.run_once()
-        [entry] = (await read_page(world)).entries
+        [entry] = (await read_page(world)).rows
         assert (entry.names, entry.revoked, entry.obstacle) == (["example.com"], False, "")
         assert entry.restorable_until == (NOW + timedelta(days=398) if cleanup else None)
         assert (await world.services.restoration.restore(entry.id, ALICE)).private_key == stored.private_key
@@ -58,6 +59,6 @@ async def test_key_holder_says_whether_a_restore_returns_the_key(has_csr):
         params = certificate_params(csr=csr_for("example.com") if has_csr else "")
         stored = await world.certificates.request(ALICE, params)
         await world.removal.delete(stored.certificate.id, revoke=False)
-        [entry] = (await read_page(world)).entries
+        [entry] = (await read_page(world)).rows
         restored = await world.services.restoration.restore(entry.id, ALICE)
         assert (entry.key_holder, bool(restored.private_key)) == (("requester", False) if has_csr else ("server", True))
