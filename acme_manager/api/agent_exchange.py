@@ -19,6 +19,8 @@ from acme_manager.domain.token import Token
 from acme_manager.errors import NodeBusy
 from acme_manager.services.agent_streams.streams import AgentStreams, StreamRequest
 
+# A proxy acknowledges heartbeats even if the host has vanished, so only the next request shows that the agent is alive.
+_MAX_PROXIED_STREAM_SECONDS = 600
 _STREAM_HEADERS = {"Cache-Control": "no-store, no-transform", "X-Accel-Buffering": "no"}
 
 
@@ -28,6 +30,8 @@ def build_event_stream_response(
     """Return the event stream for the current request. Raises InvalidRequest and NodeBusy."""
     if host:
         validate_host_name(host)
+    if _may_be_behind_proxy():
+        seconds = min(seconds, _MAX_PROXIED_STREAM_SECONDS)
     request = current_request()
     limiter = current_request_limiter()
     limiter.release_slot(request)  # the stream takes the request's place
@@ -70,6 +74,10 @@ async def compute_list_version(access: CertificateAccessFilter, query: Certifica
     return changes.get_list_version(access)
 
 
+def _may_be_behind_proxy() -> bool:
+    return current_request().is_proxied or bool(current_services().settings.config.ui.external_url)
+
+
 def format_cluster_nodes_header() -> str:
     """Return the comma-separated URLs of all nodes, so that an agent can fail over if its configured node is down.
 
@@ -77,8 +85,7 @@ def format_cluster_nodes_header() -> str:
     these URLs, so only nodes that have the gossip key and use TLS are listed.
     """
     cluster = current_services().cluster
-    request = current_request()
-    if request.is_proxied or request.scheme != "https" or current_services().settings.config.ui.external_url:
+    if _may_be_behind_proxy() or current_request().scheme != "https":
         return ""
     urls = {member["name"]: str(member.get("url", "")) for member in cluster.describe_members()}
     return ",".join(

@@ -11,7 +11,7 @@ import msgspec
 EVENT_STREAM_MEDIA_TYPE = "text/event-stream"
 LIST_VERSION_HEADER = "List-Version"
 HEARTBEAT_INTERVAL_SECONDS = 50.0  # common proxies time out after 60
-MAX_STREAM_SECONDS = 600  # the next request proves that the agent is alive, even behind a proxy
+MAX_STREAM_SECONDS = 1800
 
 _DATA_PREFIX = "data:"
 

@@ -6,6 +6,7 @@ reason.
 
 from __future__ import annotations
 
+import math
 from collections.abc import AsyncGenerator, Collection
 from contextlib import suppress
 from functools import partial
@@ -30,6 +31,7 @@ from acme_manager.util.concurrency import WakeupEvent
 
 _BATCH_SECONDS = 5.0  # heartbeats that are sent together share event loop iterations, and the leader's confirmation
 _NODE_CHECK_INTERVAL_SECONDS = 2.0
+_NEW_NODE_SETTLE_SECONDS = 10.0  # until gossip has brought a new node's TLS certificate
 _RECONNECTS_PER_SECOND = 100  # after this node has stopped; each reconnect costs another node a TLS handshake
 
 
@@ -70,12 +72,15 @@ class AgentStreams:
     open_count: int = attrs.field(default=0, init=False)
     _stream_opened: WakeupEvent = attrs.field(factory=WakeupEvent, init=False)
     _is_cut_off: bool = attrs.field(default=False, init=False)
+    _node_urls: frozenset[str] = attrs.field(default=frozenset(), init=False)
+    _new_node_settles_at: float = attrs.field(default=-math.inf, init=False)
 
     async def generate_events(self, request: StreamRequest) -> AsyncGenerator[StreamEvent]:
         """Yield an event now, and then heartbeats until the digest changes or the time is over.
 
         Ends without a final event if the token loses its validity or access, or if this node stops or is cut off.
         """
+        opened_at = trio.current_time()
         ends_at = _compute_batched_deadline(request.seconds)
         host_key = f"{request.token.username}/{request.host}"
         self.open_count += 1
@@ -89,7 +94,9 @@ class AgentStreams:
                     if token is not request.token and token.read_access != request.access:
                         return
                     sent = self._take_snapshot(request)
-                    is_final = sent.digest != request.digest or trio.current_time() >= ends_at
+                    now = trio.current_time()
+                    has_new_node = opened_at < self._new_node_settles_at <= now  # the next response announces the node
+                    is_final = sent.digest != request.digest or now >= ends_at or has_new_node
                     yield self._build_event(request, token, sent, is_final=is_final)
                     if is_final or sent.is_closed:
                         return
@@ -98,7 +105,7 @@ class AgentStreams:
             self.open_count -= 1
 
     async def monitor_node_forever(self) -> None:
-        """Wake all streams when this node is cut off, or list versions are suspended. Never returns."""
+        """Notice new nodes, and wake all streams when this node is cut off or has no list versions. Never returns."""
         had_list_versions = True
         while True:
             if not self.open_count and not self._is_cut_off:
@@ -108,6 +115,10 @@ class AgentStreams:
             if self._is_cut_off or (had_list_versions and not self._changes.has_list_versions):
                 self._changes.wake_all()
             had_list_versions = self._changes.has_list_versions
+            node_urls = frozenset(str(member.get("url", "")) for member in self._deps.ring.describe_members())
+            if node_urls - self._node_urls:
+                self._new_node_settles_at = trio.current_time() + _NEW_NODE_SETTLE_SECONDS
+            self._node_urls = node_urls
 
     @property
     def _is_closed(self) -> bool:

@@ -164,9 +164,24 @@ async def test_streams_are_limited_and_leave_room_for_other_requests(monkeypatch
         assert (await node.open_stream(alice)).events
 
 
+async def test_stream_ends_after_a_node_has_joined_so_that_the_agent_learns_its_address(monkeypatch, autojump_clock):
+    async with open_node() as node:
+        node.nursery.start_soon(node.api.services.agent_streams.monitor_node_forever)
+        headers = node.api.token()
+        await node.open_stream(headers)
+        await trio.sleep(20)
+        stream = await node.open_stream(headers)
+        await trio.sleep(100)
+        assert not stream.has_ended
+        members = [*node.api.world.cluster.describe_members(), {"name": "new", "url": "https://new.test"}]
+        monkeypatch.setattr(node.api.world.cluster, "describe_members", lambda: members)
+        await trio.sleep(65)
+        assert stream.events[-1].final
+
+
 async def test_invalid_stream_parameters_are_refused(autojump_clock):
     async with open_node() as node:
-        for parameters in ({"stream": 601}, {"stream": "nan"}, {"host": "a/b"}):
+        for parameters in ({"stream": 1801}, {"stream": "nan"}, {"host": "a/b"}):
             assert (await node.open_stream(node.api.token(), **parameters)).status == 400
 
 
@@ -178,7 +193,7 @@ async def test_host_is_connected_only_through_a_token_with_which_it_has_reported
         await node.open_stream(node.api.token(Scope.READ), host="web")
         await trio.sleep(60)
         assert not presence.build_connected_check()("alice/web")
-        await node.open_stream(headers, host="web")  # no further request follows, as from a frozen agent
+        await node.open_stream(headers | {"X-Forwarded-For": "192.0.2.9"}, host="web", stream=1800)  # the last request
         await trio.sleep(640)
         assert presence.build_connected_check()("alice/web")
         await trio.sleep(60)

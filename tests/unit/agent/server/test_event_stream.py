@@ -79,12 +79,10 @@ def open_host(tmp_path, monkeypatch):
     return open_host
 
 
-async def test_idle_agent_sends_only_a_stream_request_every_ten_minutes_and_its_hourly_report(
-    open_host, autojump_clock
-):
+async def test_idle_agent_sends_only_a_stream_request_every_half_hour_and_its_hourly_report(open_host, autojump_clock):
     async with open_host() as (_, requests, _):
         await trio.sleep(3600)
-        assert requests.pop(EVENTS) <= 7
+        assert requests.pop(EVENTS) <= 3
         assert requests.pop(LIST, 0) <= 1  # a run can fall between two streams
         assert requests == {"/api/v1/certificate/report": 1}
 
