@@ -98,7 +98,7 @@ class StallWatchdog:
 
     def _log_stack(self, innermost_frame: FrameType) -> None:
         """Log the functions and line numbers of the running task. Variables are omitted, as they can hold secrets."""
-        functions = []
+        functions: list[str] = []
         locations = []
         for frame, line_number in traceback.walk_stack(innermost_frame):
             function = f"{frame.f_globals.get('__name__')}.{frame.f_code.co_qualname}"
