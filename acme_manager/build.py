@@ -12,7 +12,6 @@ import sys
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from functools import cache, lru_cache
-from importlib.metadata import PackageNotFoundError, distribution
 from pathlib import Path
 from typing import NamedTuple
 
@@ -50,6 +49,8 @@ def get_build_info() -> BuildInfo:
         return BuildInfo(revision=__revision__)
     if (_CHECKOUT_ROOT / ".git").exists():
         return _read_checkout_info(_CHECKOUT_ROOT)
+    from importlib.metadata import PackageNotFoundError, distribution  # noqa: PLC0415 slow, and not needed in a release
+
     try:
         origin = json.loads(distribution("acme-manager").read_text("direct_url.json") or "{}")
     except (PackageNotFoundError, ValueError):

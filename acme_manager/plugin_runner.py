@@ -18,7 +18,7 @@ import structlog
 import trio
 from prometheus_client import CollectorRegistry, Counter, Histogram
 
-from acme_manager.config.model import Plugin
+from acme_manager.config.plugins import Plugin
 from acme_manager.config.schema import describe_misspelled_variable
 from acme_manager.errors import AcmeManagerError
 from acme_manager.ports.clock import Clock

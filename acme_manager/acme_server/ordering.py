@@ -47,11 +47,11 @@ from acme_manager.domain.keys import (
     requests_client_auth,
     validate_csr_names,
 )
+from acme_manager.domain.name_lists import format_truncated_name_list
 from acme_manager.domain.names import Identifier, IdentifierType, parse_identifier
 from acme_manager.domain.origin import CreatorRole
 from acme_manager.domain.rate_limits import ClientAuthSupport, get_ca_capabilities
 from acme_manager.domain.renewal_plan import MAX_LIFETIME_DAYS
-from acme_manager.domain.request import format_truncated_name_list
 from acme_manager.domain.restrictions import allows_issuer, list_disallowed_names
 from acme_manager.domain.sanitize import normalize_pasted_csr
 from acme_manager.domain.times import to_unix_milliseconds

@@ -39,8 +39,8 @@ from acme_manager.api.views.overview import (
 )
 from acme_manager.domain.alerts import Alert
 from acme_manager.domain.certificate import CertificateId
+from acme_manager.domain.name_lists import format_truncated_name_list
 from acme_manager.domain.names import normalize_for_search
-from acme_manager.domain.request import format_truncated_name_list
 from acme_manager.domain.runbook import find_runbook_entry
 from acme_manager.domain.search import matches_search_terms, parse_search_terms
 from acme_manager.domain.status_labels import get_condition_label

@@ -29,13 +29,8 @@ from acme_manager.api.tokens import revoke_tokens_with_audit
 from acme_manager.api.viewer import authenticate_api_caller
 from acme_manager.domain.bulk_operation import BulkOperation
 from acme_manager.domain.certificate import Certificate
-from acme_manager.domain.request import (
-    LockOutParams,
-    ReplaceKeyParams,
-    RevocationReason,
-    format_truncated_name_list,
-    parse_revocation_reason,
-)
+from acme_manager.domain.name_lists import format_truncated_name_list
+from acme_manager.domain.request import LockOutParams, ReplaceKeyParams, RevocationReason, parse_revocation_reason
 from acme_manager.domain.token import Scope
 from acme_manager.errors import CertificateNotFound, Conflict, InvalidRequest
 from acme_manager.services.access.host_access import LockOutPlan

@@ -13,6 +13,8 @@ import attrs
 
 from acme_manager.config import readers
 from acme_manager.config.readers import Duration
+from acme_manager.config.schema import register_required_keys, register_section
+from acme_manager.config.vault import SERVICE_ACCOUNT_PATH
 from acme_manager.domain.encoding import decode_base64_or_empty
 from acme_manager.domain.sanitize import clean_pasted_secret
 from acme_manager.util.files import convert_utf16_to_utf8, describe_read_error
@@ -21,12 +23,12 @@ SECRET_VARIABLE = "ACME_MANAGER_STORAGE_SECRET"  # noqa: S105 not a secret
 SECRET_CREDENTIAL = "storage-secret"  # noqa: S105 not a secret
 SERVER_ROLE = "manager"
 SOCKET_NAME = "api.sock"
-SERVICE_ACCOUNT_PATH = Path("/var/run/secrets/kubernetes.io/serviceaccount")
 MISSING_SECRET_MESSAGE = (
     f"is missing: set it to the file that contains the storage secret (or set the variable {SECRET_VARIABLE}, or "
     f"systemd's credential {SECRET_CREDENTIAL}, which only the service can read). For new storage, generate one "
     "secret for all nodes, and keep a backup copy: openssl rand -base64 32"
 )
+_SERVICE_HINT = "the full DNS name of the headless Service, like acme-manager-ring.default.svc.cluster.local"
 _SYSTEMD_CREDENTIALS_VARIABLE = "CREDENTIALS_DIRECTORY"  # systemd.exec(5)
 _SECRET_BYTES = 32
 _HOST_NAME = re.compile(r"[A-Za-z0-9]([A-Za-z0-9.-]*[A-Za-z0-9])?")
@@ -124,7 +126,7 @@ def _parse_member_hosts(value: Any) -> tuple[str, ...]:
 def _parse_service_host(value: Any) -> str:
     host = readers.read_string(value).lower()
     if not _SERVICE_HOST.fullmatch(host):
-        raise ValueError(f"'{host}' must be {REQUIRED_KEY_HINTS['service']}")
+        raise ValueError(f"'{host}' must be {_SERVICE_HINT}")
     return host
 
 
@@ -143,10 +145,8 @@ def _normalize_host(text: str) -> str:
     raise ValueError(f"'{text}' must be an IP address or a host name, without a port") from None
 
 
-REQUIRED_KEY_HINTS = {
-    "service": "the full DNS name of the headless Service, like acme-manager-ring.default.svc.cluster.local"
-}
-FIELDS_NOT_IN_FILE: Mapping[type, set[str]] = {EmbeddedConfig: {"secret", "previous_secret"}}
+register_required_keys({"service": _SERVICE_HINT})
+register_section(EmbeddedConfig, hidden_fields={"secret", "previous_secret"})
 
 
 def read_previous_secret(file: Path | None) -> StorageSecret | None:

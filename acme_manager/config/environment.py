@@ -1,4 +1,4 @@
-"""Settings from environment variables: `ACME_MANAGER_DNS_*`, `LEGO_DISABLE_CNAME_SUPPORT`, `BAO_*`, `VAULT_*`.
+"""Settings from environment variables, such as `BAO_*` and `VAULT_*`.
 
 Invalid values, which the Go original silently replaces by defaults, are errors here.
 """
@@ -12,54 +12,12 @@ from typing import Any, TypeVar
 import attrs
 
 from acme_manager.config import readers
-from acme_manager.config.model import DnsConfig, VaultConfig
-from acme_manager.config.readers import parse_dns_server_address, parse_port
+from acme_manager.config.vault import VaultConfig
 from acme_manager.errors import ValidationError
 from acme_manager.net.tls_files import check_ca_file
 from acme_manager.util.files import read_single_value_file
 
-_DNS_VARIABLE_PREFIX = "ACME_MANAGER_DNS_"
-
 T = TypeVar("T")
-
-
-def read_dns_config(environ: Mapping[str, str], errors: list[ValidationError]) -> DnsConfig:
-    """Read the DNS settings. An invalid value is added to `errors`, and replaced by its default."""
-    defaults = DnsConfig()
-    reader = _EnvironmentReader(environ, errors)
-    propagation_wait = reader.read_variable(
-        _DNS_VARIABLE_PREFIX + "PROPAGATIONWAIT", readers.make_seconds_reader(0, 3600), defaults.propagation_wait
-    )
-    disable_ans = reader.read_variable(
-        _DNS_VARIABLE_PREFIX + "PROPAGATIONDISABLEANS", readers.read_boolean, default=False
-    )
-    ask_resolvers = reader.read_variable(_DNS_VARIABLE_PREFIX + "PROPAGATIONRNS", readers.read_boolean, default=False)
-    if propagation_wait and (disable_ans or ask_resolvers):
-        errors.append(
-            ValidationError(
-                _DNS_VARIABLE_PREFIX + "PROPAGATIONWAIT",
-                "replaces the DNS propagation checks with a fixed delay. This conflicts with "
-                f"{_DNS_VARIABLE_PREFIX}PROPAGATIONDISABLEANS and {_DNS_VARIABLE_PREFIX}PROPAGATIONRNS, which "
-                "configure the checks. Remove either this variable or those two",
-            )
-        )
-    return DnsConfig(
-        resolvers=reader.read_variable(
-            _DNS_VARIABLE_PREFIX + "RESOLVERS", _parse_resolver_list, defaults.resolvers, allow_file=False
-        ),
-        timeout=reader.read_variable(
-            _DNS_VARIABLE_PREFIX + "TIMEOUT", readers.make_seconds_reader(1, 300), defaults.timeout
-        ),
-        propagation_wait=propagation_wait,
-        ask_authoritative=not disable_ans,
-        ask_resolvers=ask_resolvers,
-        follow_cname=not reader.read_variable(
-            "LEGO_DISABLE_CNAME_SUPPORT", readers.read_boolean, default=False, allow_file=False
-        ),
-        authoritative_port=reader.read_variable(
-            _DNS_VARIABLE_PREFIX + "AUTHORITATIVE_PORT", parse_port, defaults.authoritative_port
-        ),
-    )
 
 
 def validate_lego_ca_certificates(environ: Mapping[str, str]) -> Iterator[ValidationError]:
@@ -79,7 +37,7 @@ def with_vault_variables(
 
     def read_variable(name: str, parse: Callable[[str], T], default: T) -> T:
         only_warn = name.startswith("BAO_")
-        return _EnvironmentReader(environ, warnings if only_warn else errors).read_variable(
+        return EnvironmentReader(environ, warnings if only_warn else errors).read_variable(
             name, parse, default, allow_file=False
         )
 
@@ -109,7 +67,9 @@ def _parse_vault_namespace(text: str) -> str:
 
 
 @attrs.frozen
-class _EnvironmentReader:
+class EnvironmentReader:
+    """Parses variables, and appends their validation errors to `errors`."""
+
     environ: Mapping[str, str]
     errors: list[ValidationError]
 
@@ -131,8 +91,3 @@ def _read_value_file(path: str) -> str:
         return read_single_value_file(path)
     except ValueError as error:
         raise ValueError(f"specifies a file that can't be read: {error}") from None
-
-
-def _parse_resolver_list(text: str) -> tuple[tuple[str, int], ...]:
-    """Parse `address[:port]`, separated by commas; an IPv6 address with a port must be in brackets."""
-    return tuple(parse_dns_server_address(part.strip()) for part in text.split(",") if part.strip())

@@ -16,6 +16,7 @@ import attrs
 from acme_manager.config import readers
 from acme_manager.config.address import parse_server_address
 from acme_manager.config.readers import CertificateFile, Reader
+from acme_manager.config.schema import read_nested_section, register_required_keys
 from acme_manager.domain.http_challenge import STORED_BUILTIN
 
 MEMCACHED_PORT = 11211
@@ -136,9 +137,16 @@ def _read_s3_prefix(value: Any) -> str:
     return prefix
 
 
-REQUIRED_KEY_HINTS = {
-    "roots": "the document roots to write challenge responses to, like [/var/www/html]",
-    "servers": f"the memcached servers, like [127.0.0.1:{MEMCACHED_PORT}]",
-    "bucket": "the bucket's name",
-}
-"""What to set if a key is missing."""
+def read_http_store_config(challenge_and_config: tuple[object, Any]) -> HttpStoreConfig | None:
+    """Parse `http_challenge_config` as the section of the store that `http_challenge` selects."""
+    selected = select_http_store(*challenge_and_config)
+    return None if selected is None else read_nested_section(selected[1], STORES[selected[0]])
+
+
+register_required_keys(
+    {
+        "roots": "the document roots to write challenge responses to, like [/var/www/html]",
+        "servers": f"the memcached servers, like [127.0.0.1:{MEMCACHED_PORT}]",
+        "bucket": "the bucket's name",
+    }
+)

@@ -11,6 +11,7 @@ from typing import Any, TypeVar
 import attrs
 
 from acme_manager.config import dotenv, plugins, readers
+from acme_manager.config.dns_environment import read_dns_config
 from acme_manager.config.document import KeyPath, ParseContext, read_yaml_document
 from acme_manager.config.embedded import SECRET_VARIABLE as STORAGE_SECRET
 from acme_manager.config.embedded import (
@@ -20,12 +21,7 @@ from acme_manager.config.embedded import (
     load_storage_secret,
     read_previous_secret,
 )
-from acme_manager.config.environment import (
-    read_dns_config,
-    validate_lego_ca_certificates,
-    with_vault_address,
-    with_vault_variables,
-)
+from acme_manager.config.environment import validate_lego_ca_certificates, with_vault_address, with_vault_variables
 from acme_manager.config.flags import Flags
 from acme_manager.config.http_stores import REQUIRED_KEY_BY_STORE
 from acme_manager.config.model import (
@@ -48,13 +44,12 @@ from acme_manager.config.model import (
 from acme_manager.config.readers import describe_value_type, read_ca_file_path
 from acme_manager.config.schema import SettingError, format_unknown_key_error, parse_section
 from acme_manager.config.secret_references import resolve_secret_references
+from acme_manager.config.server_warnings import find_config_warnings, list_optional_ca_files
 from acme_manager.config.warnings import (
     SERVICE_GROUP,
-    find_config_warnings,
     find_world_readable_secret_files,
     has_secrets,
     is_in_typographic_quotes,
-    list_optional_ca_files,
 )
 from acme_manager.domain.confusables import format_did_you_mean
 from acme_manager.domain.encoding import decode_base64_or_empty

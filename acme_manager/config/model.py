@@ -7,7 +7,6 @@ default" has been replaced by the default. Secrets never appear in a repr.
 from __future__ import annotations
 
 import re
-import ssl
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Annotated, Any
@@ -16,9 +15,9 @@ from urllib.parse import urlsplit
 import attrs
 
 from acme_manager.config import readers
-from acme_manager.config.embedded import SERVICE_ACCOUNT_PATH, EmbeddedConfig
+from acme_manager.config.embedded import EmbeddedConfig
 from acme_manager.config.flags import Flags
-from acme_manager.config.http_stores import HttpStoreConfig
+from acme_manager.config.http_stores import HttpStoreConfig, read_http_store_config
 from acme_manager.config.plugins import Plugin
 from acme_manager.config.readers import (
     CertificateFile,
@@ -37,14 +36,21 @@ from acme_manager.config.readers import (
     VaultPath,
     parse_dns_server_address,
 )
+from acme_manager.config.schema import is_unset, register_required_keys, register_section
 from acme_manager.config.secret_references import SecretReference
 from acme_manager.config.ui import UiConfig
+from acme_manager.config.vault import VaultConfig
 from acme_manager.domain.encoding import decode_base64_or_empty
 from acme_manager.domain.http_challenge import to_stored_challenge_name
 from acme_manager.domain.names import clean_pasted_name, parse_identifier
-from acme_manager.domain.rate_limits import CaRateLimits, get_rate_limit_preset
+from acme_manager.domain.rate_limits import (
+    RATE_LIMIT_PRESETS,
+    CaRateLimits,
+    RateLimitKind,
+    RenewalExemption,
+    get_rate_limit_preset,
+)
 from acme_manager.errors import InvalidRequest, ValidationError
-from acme_manager.util.backoff import Backoff
 
 # DNS-01: the credentials for writing records, and the name servers to query.
 AUTO = "auto"
@@ -152,11 +158,7 @@ def read_secret_source(value: Any) -> SecretSource:
     raise ValueError(_INVALID_SOURCE_MESSAGE)
 
 
-DNS_REQUIRED_KEY_HINTS = {"provider": "the name of the DNS provider that these credentials are for, like cloudflare"}
-FIELDS_NOT_IN_FILE = {DnsCredentials: {"name"}, DnsZone: {"name"}}
-
-
-__all__ = ["EmbeddedConfig", "Flags", "Plugin", "UiConfig"]  # re-exported
+__all__ = ["EmbeddedConfig", "Flags", "Plugin", "UiConfig", "VaultConfig"]  # re-exported
 
 
 @attrs.frozen(kw_only=True)
@@ -259,59 +261,6 @@ class IssuerConfig:
         return tuple(part for part in parts if part)
 
 
-EMBEDDED_STORAGE_HOST = "embedded-storage"
-"""The host name under which embedded storage appears in the log."""
-
-
-@attrs.frozen(kw_only=True)
-class VaultConfig:
-    """`storage.vault`."""
-
-    url: Annotated[str, readers.read_vault_url]
-    role_id: NonEmptyString = attrs.field(default="", repr=False)
-    secret_id: NonEmptyString = attrs.field(default="", repr=False)
-    kubernetes_role: str = ""  # log in with the pod's service account, instead of `role_id` and `secret_id`
-    kubernetes_token_file: Path = SERVICE_ACCOUNT_PATH / "token"
-    secret_id_response_wrapping_path: VaultPath = ""  # if set, `secret_id` is a wrapping token, created at this path
-    secret_engine: VaultPath
-    certificate_prefix: VaultPath
-    token_prefix: VaultPath = "token"  # noqa: S105 a path, not a secret
-    mount_path: VaultPath = "approle"  # "kubernetes" by default with `kubernetes_role`
-    retry_max: Count = 3
-    retry_wait_min: RetryDelay = 1.0
-    retry_wait_max: RetryDelay = 10.0
-    ca_file: CertificateFile = None
-    allow_plain_http: bool = False  # accept an http URL of another host
-    namespace: str = ""  # from BAO_NAMESPACE or VAULT_NAMESPACE
-    socket: Path | None = None  # the Unix socket of embedded storage, used instead of `url`
-    member_tls: ssl.SSLContext | None = None  # for the embedded storage of another node, at `url`
-
-    @classmethod
-    def for_embedded_storage(cls, socket: Path | None, role_id: str, secret_id: str) -> VaultConfig:
-        """Return the settings with which an AppRole reaches this node's embedded storage.
-
-        The retries span a failover.
-        """
-        return cls(
-            url=f"http://{EMBEDDED_STORAGE_HOST}",
-            allow_plain_http=True,  # nothing leaves this host
-            socket=socket,
-            role_id=role_id,
-            secret_id=secret_id,
-            secret_engine="secret",  # noqa: S106 a path
-            certificate_prefix="certificates",
-            token_prefix="tokens",  # noqa: S106 a path
-            retry_max=7,  # within ten seconds
-            retry_wait_min=0.2,
-            retry_wait_max=2.0,
-        )
-
-    @property
-    def backoff(self) -> Backoff:
-        """The backoff between attempts."""
-        return Backoff(self.retry_wait_min, self.retry_wait_max)
-
-
 @attrs.frozen(kw_only=True)
 class DnsConfig:
     """How to query DNS: the `ACME_MANAGER_DNS_*` variables of the environment or `.env`, and `dns_zones`."""
@@ -369,6 +318,9 @@ ENV_REFERENCE_PREFIX = "env:"
 CRITICAL_ONLY = "critical"
 MIN_SEVERITIES = ("warning", CRITICAL_ONLY)
 CONTACT_PLACEHOLDER = "{contact}"
+_RECEIVER_URL_HINT = (
+    "an Apprise URL like mailtos://…, or a reference to the URL: env:NAME, file:/PATH or vault:PATH#FIELD"
+)
 _SOURCE_PREFIXES = ("file:", "vault:")
 
 
@@ -405,13 +357,8 @@ def _read_value_or_secret_source(value: Any) -> str | SecretSource:
 def _read_receiver_address(value: Any) -> str | SecretSource:
     address = _read_value_or_secret_source(value)
     if isinstance(address, str) and "://" not in address and not address.startswith(ENV_REFERENCE_PREFIX):
-        raise ValueError(f"must be {RECEIVER_REQUIRED_KEY_HINTS['to']}")
+        raise ValueError(f"must be {_RECEIVER_URL_HINT}")
     return address
-
-
-RECEIVER_REQUIRED_KEY_HINTS = {
-    "to": "an Apprise URL like mailtos://…, or a reference to the URL: env:NAME, file:/PATH or vault:PATH#FIELD"
-}
 
 
 _TLS_SECRET_DESCRIPTION = (
@@ -522,3 +469,53 @@ class Config:
             "common.api_keys",
             "is missing: nobody can log in as an administrator. Create an API key with `acme-manager-server api-key`",
         )
+
+
+def _read_issuer_section(raw: Any, read_section: Reader) -> Any:
+    """Read an issuer. `http_challenge_config` depends on `http_challenge`, so its reader gets both values."""
+    key = "http_challenge_config"
+    if isinstance(raw, dict) and not is_unset(raw.get(key)):
+        raw = {**raw, key: (raw.get("http_challenge"), raw[key])}
+    return read_section(raw)
+
+
+def _read_rate_limits_section(raw: Any, read_section: Reader) -> CaRateLimits:
+    """Read the name of a preset, or a mapping with a preset and figures that override it."""
+    if isinstance(raw, str):
+        return RATE_LIMIT_PRESETS[readers.make_choice_reader(RATE_LIMIT_PRESETS)(raw)]
+    if not isinstance(raw, dict):
+        raise ValueError(
+            f"must be a preset ({', '.join(RATE_LIMIT_PRESETS)}) or a mapping, not {readers.describe_value_type(raw)}"
+        )
+    limits = read_section(raw)
+    overrides = {name: getattr(limits, name) for name, value in raw.items() if not is_unset(value)}
+    return attrs.evolve(RATE_LIMIT_PRESETS[limits.preset], **overrides)
+
+
+register_section(DnsCredentials, hidden_fields={"name"})
+register_section(DnsZone, hidden_fields={"name"})
+register_section(NotificationReceiver, hidden_fields={"contact"})
+register_section(
+    IssuerConfig,
+    readers={"http_challenge_config": read_http_store_config},
+    hidden_fields={"name"},
+    wrapper=_read_issuer_section,
+)
+register_section(
+    CaRateLimits,
+    readers={
+        "preset": readers.make_choice_reader(RATE_LIMIT_PRESETS),
+        **dict.fromkeys(RateLimitKind, readers.read_rate_limit),
+        "renewals_exempt": readers.make_choice_reader(RenewalExemption),
+    },
+    wrapper=_read_rate_limits_section,
+)
+register_required_keys(
+    {
+        "hash": "the SHA-256 of the API key as 64 hex digits: printf %s KEY | sha256sum",
+        "purpose": "the holder or purpose of the API key, like 'Anna, laptop'",
+        "provider": "the name of the DNS provider that these credentials are for, like cloudflare",
+        "preset": f"the preset whose rate limits you want to adjust, one of {', '.join(RATE_LIMIT_PRESETS)}",
+        "to": _RECEIVER_URL_HINT,
+    }
+)

@@ -1,12 +1,13 @@
-"""Converts YAML's plain values to the classes of model.py: which keys exist, and how each value is parsed.
+"""Converts YAML's plain values to the classes of sections: which keys exist, and how each value is parsed.
 
 All errors in a value are found at once. A key that is absent, empty or zero means its default, as in the Go original.
+The module of a section registers the section's special rules, so that the agent doesn't load the server's sections.
 """
 
 from __future__ import annotations
 
 import difflib
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import cache, partial
 from itertools import product
 from pathlib import Path
@@ -23,82 +24,58 @@ from cattrs import (
 )
 from cattrs.gen import make_dict_structure_fn, override
 
-from acme_manager.config import embedded, http_stores, readers, ui
+from acme_manager.config import readers
 from acme_manager.config.document import KeyPath
-from acme_manager.config.model import (
-    DNS_REQUIRED_KEY_HINTS,
-    FIELDS_NOT_IN_FILE,
-    RECEIVER_REQUIRED_KEY_HINTS,
-    IssuerConfig,
-    NotificationReceiver,
-    VaultConfig,
-)
 from acme_manager.config.readers import Reader
-from acme_manager.domain.rate_limits import RATE_LIMIT_PRESETS, CaRateLimits, RateLimitKind, RenewalExemption
-from acme_manager.domain.session import OidcOwner
+from acme_manager.config.vault import VaultConfig
 
 T = TypeVar("T", bound=attrs.AttrsInstance)
 SettingError = tuple[KeyPath, str]
 """A validation error: the path of the key, and a message that says what would be valid."""
-
-
-def _read_http_store_config(challenge_and_config: tuple[object, Any]) -> http_stores.HttpStoreConfig | None:
-    selected = http_stores.select_http_store(*challenge_and_config)
-    return None if selected is None else _CONVERTER.structure(selected[1], http_stores.STORES[selected[0]])
+SectionWrapper = Callable[[Any, Reader], Any]
+"""Parses a section with dependent keys, from its raw value and the reader for a section of independent keys."""
 
 
 _MISSPELLING_SIMILARITY = 0.85  # a name that is more similar than this to a valid name counts as misspelled
-_READERS: dict[type, Mapping[str, Reader]] = {
-    IssuerConfig: {"http_challenge_config": _read_http_store_config},
-    CaRateLimits: {
-        "preset": readers.make_choice_reader(RATE_LIMIT_PRESETS),
-        **dict.fromkeys(RateLimitKind, readers.read_rate_limit),
-        "renewals_exempt": readers.make_choice_reader(RenewalExemption),
-    },
-    OidcOwner: ui.OWNER_READERS,
-}
-"""Readers of fields whose annotation can't name a reader: the reader needs this module, or the class is in a lower
-layer.
-"""
-_HIDDEN_FIELDS: dict[type, set[str]] = {
-    IssuerConfig: {"name"},
-    VaultConfig: {"namespace", "socket", "member_tls"},
-    NotificationReceiver: {"contact"},
-    **embedded.FIELDS_NOT_IN_FILE,
-    **FIELDS_NOT_IN_FILE,
-}
+_READERS: dict[type, Mapping[str, Reader]] = {}
+_HIDDEN_FIELDS: dict[type, set[str]] = {}
+_SECTION_WRAPPERS: dict[type, SectionWrapper] = {}
 _REQUIRED_KEY_HINTS = {
-    "hash": "the SHA-256 of the API key as 64 hex digits: printf %s KEY | sha256sum",
-    "purpose": "the holder or purpose of the API key, like 'Anna, laptop'",
     "name": "a unique name",
     "path": "the absolute path of the program",
-    **http_stores.REQUIRED_KEY_HINTS,
-    **RECEIVER_REQUIRED_KEY_HINTS,
-    "preset": f"the preset whose rate limits you want to adjust, one of {', '.join(RATE_LIMIT_PRESETS)}",
-    **DNS_REQUIRED_KEY_HINTS,
     "url": "the URL of Vault or OpenBao",
     "role_id": "the role ID of the AppRole",
     "secret_id": "a secret ID of the AppRole",
     "secret_engine": "the mount path of a KV version 2 engine, like secret",
     "certificate_prefix": "the path in the KV engine under which certificates are stored, like certificates",
-    **embedded.REQUIRED_KEY_HINTS,
-    **ui.REQUIRED_KEY_HINTS,
 }
 
 
 def register_section(
     section: type[attrs.AttrsInstance],
-    readers: Mapping[str, Reader],
-    required_key_hints: Mapping[str, str],
-    hidden_fields: Iterable[str],
+    *,
+    readers: Mapping[str, Reader] | None = None,
+    hidden_fields: Iterable[str] = (),
+    wrapper: SectionWrapper | None = None,
 ) -> None:
-    """Add a section of another program's file, whose class inherits fields from a lower layer.
+    """Register the rules of a section that the annotations of its class can't express.
 
-    `required_key_hints` describes the keys without a default. `hidden_fields` are fields that are not keys of the file.
+    `readers` are for fields from a lower layer. `hidden_fields` are fields that are not keys of the file.
     """
-    _READERS[section] = readers
-    _REQUIRED_KEY_HINTS.update(required_key_hints)
+    _READERS[section] = readers or {}
     _HIDDEN_FIELDS[section] = set(hidden_fields)
+    if wrapper is not None:
+        _SECTION_WRAPPERS[section] = wrapper
+
+
+def register_required_keys(hints: Mapping[str, str]) -> None:
+    """Register what to set for keys without a default. A key has the same hint in all sections."""
+    _REQUIRED_KEY_HINTS.update(hints)
+
+
+def read_nested_section(raw: Any, section: type[T]) -> T:
+    """Parse a section inside a reader. `parse_section` reports the errors."""
+    return _CONVERTER.structure(raw, section)
 
 
 def list_section_keys(section: type[attrs.AttrsInstance]) -> list[str]:
@@ -132,13 +109,13 @@ def parse_section(raw: Any, section: type[T], **context_fields: str) -> tuple[T 
 
 def _check_vault_login_keys(raw: Mapping[str, Any]) -> Iterator[SettingError]:
     """Yield errors unless `storage.vault` has the keys of exactly one login method."""
-    if _is_zero(raw.get("kubernetes_role")):
+    if is_unset(raw.get("kubernetes_role")):
         for key in ("role_id", "secret_id"):
-            if _is_zero(raw.get(key)):
+            if is_unset(raw.get(key)):
                 yield (key,), f"is missing: {_REQUIRED_KEY_HINTS[key]}"
         return
     for key in ("role_id", "secret_id", "secret_id_response_wrapping_path"):
-        if not _is_zero(raw.get(key)):
+        if not is_unset(raw.get(key)):
             yield (key,), "is for the AppRole login, and can't be used together with 'kubernetes_role': remove one key"
 
 
@@ -193,9 +170,6 @@ def _make_converter() -> Converter:
     converter.register_structure_hook(int, lambda value, _: readers.make_integer_reader(-(2**63), 2**63)(value))
     converter.register_structure_hook(Path, lambda value, _: readers.read_path(value))
     converter.register_structure_hook_factory(attrs.has, partial(_make_section_hook, converter))
-    converter.register_structure_hook(CaRateLimits, _make_limits_hook(converter))
-    converter.register_structure_hook(IssuerConfig, _make_issuer_hook(converter))
-    converter.register_structure_hook(VaultConfig, _make_vault_hook(converter))
     return converter
 
 
@@ -220,7 +194,7 @@ def _make_section_hook(converter: Converter, section: type[attrs.AttrsInstance])
                 overrides[field.name] = override(struct_hook=_make_container_hook(converter))
         return make_dict_structure_fn(section, converter, _cattrs_forbid_extra_keys=True, **overrides), type_names
 
-    def structure_section(raw: Any, _: Any) -> Any:
+    def read_section(raw: Any) -> Any:
         if not isinstance(raw, dict):
             raise ValueError(f"must be a mapping (lines of 'key: value'), not {readers.describe_value_type(raw)}")
         read, type_names = build_structure_function()
@@ -230,55 +204,19 @@ def _make_section_hook(converter: Converter, section: type[attrs.AttrsInstance])
                 type_names[key].startswith("bool") and value == 0 and value is not None
             ):  # `false`
                 return False
-            return _is_zero(value) or (value == "0" and type_names[key].startswith(("int", "float")))
+            return is_unset(value) or (value == "0" and type_names[key].startswith(("int", "float")))
 
         return read({key: value for key, value in raw.items() if not counts_as_absent(key, value)}, section)
 
-    return structure_section
+    wrapper = _SECTION_WRAPPERS.get(section)
+    return lambda raw, _: wrapper(raw, read_section) if wrapper else read_section(raw)
 
 
-def _make_issuer_hook(converter: Converter) -> Any:
-    """Return a hook that reads an issuer. `http_challenge_config` depends on `http_challenge`: its reader gets both."""
-    section = _make_section_hook(converter, IssuerConfig)
-
-    def structure_issuer(raw: Any, target_type: Any) -> Any:
-        key = "http_challenge_config"
-        if isinstance(raw, dict) and not _is_zero(raw.get(key)):
-            raw = {**raw, key: (raw.get("http_challenge"), raw[key])}
-        return section(raw, target_type)
-
-    return structure_issuer
-
-
-def _make_vault_hook(converter: Converter) -> Any:
-    """Return a hook that reads `storage.vault`, where the default of `mount_path` depends on the login method."""
-    section = _make_section_hook(converter, VaultConfig)
-
-    def structure_vault(raw: Any, target_type: Any) -> Any:
-        if isinstance(raw, dict) and not _is_zero(raw.get("kubernetes_role")) and _is_zero(raw.get("mount_path")):
-            raw = {**raw, "mount_path": "kubernetes"}
-        return section(raw, target_type)
-
-    return structure_vault
-
-
-def _make_limits_hook(converter: Converter) -> Any:
-    """Return a hook that reads the name of a preset, or a mapping with a preset and figures that override it."""
-    section = _make_section_hook(converter, CaRateLimits)
-
-    def structure_limits(raw: Any, target_type: Any) -> CaRateLimits:
-        if isinstance(raw, str):
-            return RATE_LIMIT_PRESETS[readers.make_choice_reader(RATE_LIMIT_PRESETS)(raw)]
-        if not isinstance(raw, dict):
-            raise ValueError(
-                f"must be a preset ({', '.join(RATE_LIMIT_PRESETS)}) or a mapping, not "
-                f"{readers.describe_value_type(raw)}"
-            )
-        limits = section(raw, target_type)
-        overrides = {name: getattr(limits, name) for name, value in raw.items() if not _is_zero(value)}
-        return attrs.evolve(RATE_LIMIT_PRESETS[limits.preset], **overrides)
-
-    return structure_limits
+def _read_vault_section(raw: Any, read_section: Reader) -> Any:
+    """Read `storage.vault`, where the default of `mount_path` depends on the login method."""
+    if isinstance(raw, dict) and not is_unset(raw.get("kubernetes_role")) and is_unset(raw.get("mount_path")):
+        raw = {**raw, "mount_path": "kubernetes"}
+    return read_section(raw)
 
 
 def _call_reader(reader: Reader, value: Any, _: Any) -> Any:
@@ -302,9 +240,10 @@ def _make_container_hook(converter: Converter) -> Any:
     return structure_container
 
 
-def _is_zero(value: Any) -> bool:
+def is_unset(value: Any) -> bool:
     """Return whether a value means the same as an absent key; `false` does not."""
     return value is None or (value in ("", 0) and not isinstance(value, bool))
 
 
 _CONVERTER = _make_converter()
+register_section(VaultConfig, hidden_fields={"namespace", "socket", "member_tls"}, wrapper=_read_vault_section)

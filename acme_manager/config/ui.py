@@ -9,11 +9,12 @@ from urllib.parse import urlsplit
 import attrs
 
 from acme_manager.config import readers
-from acme_manager.config.readers import CertificateFile, NonEmptyString, Reader, StringList, StrippedString
+from acme_manager.config.readers import CertificateFile, NonEmptyString, StringList, StrippedString
+from acme_manager.config.schema import register_required_keys, register_section
 from acme_manager.domain.certificate import SERVER_OWNER
+from acme_manager.domain.name_lists import format_truncated_name_list
 from acme_manager.domain.names import clean_pasted_patterns
 from acme_manager.domain.patterns import validate_name_pattern
-from acme_manager.domain.request import format_truncated_name_list
 from acme_manager.domain.session import (
     LoginPermissions,
     OidcIdentity,
@@ -123,19 +124,24 @@ def _read_name_patterns(value: Any) -> tuple[str, ...]:
     return names
 
 
-OWNER_READERS: Mapping[str, Reader] = {
-    "group": readers.read_nonempty_string,
-    "owner": _read_owner_name,
-    "scope": _read_nonempty_permission_scopes,
-    "names": _read_name_patterns,
-}
-REQUIRED_KEY_HINTS = {
-    "issuer_url": "the identity provider's issuer URL, like https://login.example.com/realms/main",
-    "client_id": "the client ID under which this server is registered with the identity provider",
-    "group": "the name of a group at the identity provider",
-    "owner": "the certificate owner that the group's members act as (the 'username' of that owner's tokens)",
-    "scope": f"the permissions of the group's members, any of {', '.join(Scope)}",
-}
+register_section(
+    OidcOwner,
+    readers={
+        "group": readers.read_nonempty_string,
+        "owner": _read_owner_name,
+        "scope": _read_nonempty_permission_scopes,
+        "names": _read_name_patterns,
+    },
+)
+register_required_keys(
+    {
+        "issuer_url": "the identity provider's issuer URL, like https://login.example.com/realms/main",
+        "client_id": "the client ID under which this server is registered with the identity provider",
+        "group": "the name of a group at the identity provider",
+        "owner": "the certificate owner that the group's members act as (the 'username' of that owner's tokens)",
+        "scope": f"the permissions of the group's members, any of {', '.join(Scope)}",
+    }
+)
 
 _ASK_FOR_GROUP = "Ask an ACME Manager administrator for access through a group that is listed in ui.oidc.owners."
 

@@ -1,7 +1,7 @@
 """Configuration warnings: values that `-config-check` rejects, but with which a server still starts, for compatibility.
 
 Each is a value that does not do what it seems to do. Other mistakes are errors: see schema.py and load.py. The agent's
-file has further warnings in agent/config/load.py.
+file has further warnings in agent/config/load.py, and the server's file in server_warnings.py.
 
 Files with secrets that every user of the host can read are reported, but never rejected.
 """
@@ -13,30 +13,15 @@ import os
 import re
 import shlex
 import stat
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator
 from contextlib import suppress
-from functools import reduce
-from operator import getitem
 from pathlib import Path
 from typing import Any
 from urllib.parse import urlsplit
 
 from acme_manager.config.document import KeyPath, YamlDocument
-from acme_manager.config.embedded import MISSING_SECRET_MESSAGE
-from acme_manager.config.http_stores import BUILTIN_RESPONDERS, STORES
-from acme_manager.config.model import (
-    CONTACT_PLACEHOLDER,
-    CommonConfig,
-    Config,
-    IssuerConfig,
-    NotificationReceiver,
-    VaultConfig,
-)
 from acme_manager.config.schema import SettingError
-from acme_manager.config.ui import UiConfig
-from acme_manager.domain.certificate import RESERVED_OWNER_MESSAGE, SERVER_OWNER
-from acme_manager.domain.confusables import format_did_you_mean
-from acme_manager.domain.http_challenge import to_display_challenge_name
+from acme_manager.config.vault import VaultConfig
 from acme_manager.errors import ValidationError
 from acme_manager.net.proxy_config import is_loopback
 from acme_manager.net.tls_files import check_ca_file
@@ -45,87 +30,12 @@ from acme_manager.sandbox.masking import is_location_variable
 _TYPOGRAPHIC_QUOTES = "\u201c\u201d\u201e\u00ab\u00bb\u2018\u2019\u201a"  # double, angle and single ones
 _PLACEHOLDER = re.compile(r"\S*\$\{\w[^}\s]*\}\S*|\{\{.+\}\}")
 """Matches a placeholder that Compose, Terraform or Ansible would replace."""
-_UNENCRYPTED_MAIL_URL = re.compile(r"mailto://[^:/?]*:[^/?]*@([^@:/?]+)(?!.*[?&]mode=)")
-
-
-def find_config_warnings(document: YamlDocument, config: Config) -> Iterator[SettingError]:
-    """Yield all warnings about a server's configuration."""
-    yield from find_syntax_warnings(document)
-    for name, issuer in config.issuers.items():
-        if not all(all(address.partition("@")[::2]) for address in issuer.contacts):
-            yield (
-                ("issuer", name, "contact"),
-                "must be an e-mail address, like admin@example.com: CAs reject other contacts",
-            )
-        if issuer.http_challenge and issuer.http_challenge not in (*BUILTIN_RESPONDERS, *STORES):
-            valid_names = [*map(to_display_challenge_name, BUILTIN_RESPONDERS), *STORES]
-            near = format_did_you_mean(issuer.http_challenge, valid_names)
-            yield ("issuer", name, "http_challenge"), f"must be one of {', '.join(valid_names)}{near}"
-    groups = config.ui.oidc.owners if config.ui.oidc else ()
-    for number, mapping in enumerate(groups):
-        if mapping.owner == SERVER_OWNER:
-            yield ("ui", "oidc", "owners", number, "owner"), RESERVED_OWNER_MESSAGE
-    restriction_paths: list[KeyPath] = [("ui", "oidc", "owners", number, "names") for number in range(len(groups))]
-    restriction_paths += [
-        ("common", "notifications", number, "owners") for number in range(len(config.common.notifications))
-    ]
-    restriction_paths += [("dns_credentials", name, "owners") for name in config.dns_credentials]
-    for *key_path, key in restriction_paths:
-        if not reduce(getitem, key_path, document.content).get(key, True):
-            yield (*key_path, key), "is empty, which means no restriction: add at least one entry, or remove this line"
-    yield from _find_ca_file_warnings(list_optional_ca_files(config.issuers, config.ui))
-    yield from _find_folder_and_plugin_warnings(document, config.common)
-    yield from _find_receiver_warnings(config.common.notifications)
-    yield from find_vault_warnings(config.vault)
-    if config.embedded and config.embedded.secret is None:
-        yield ("storage", "embedded", "secret_file"), MISSING_SECRET_MESSAGE
-    if config.embedded and config.embedded.previous_secret_file and not config.embedded.previous_secret:
-        message = (
-            "names a file that does not exist: remove this line, or restore the file if you are still rotating the "
-            "storage secret"
-        )
-        yield ("storage", "embedded", "previous_secret_file"), message
-
-
-def _find_folder_and_plugin_warnings(document: YamlDocument, common: CommonConfig) -> Iterator[SettingError]:
-    """Yield warnings about folders and plugins, including a checksum of zero, which like any zero means the default."""
-    for key in ("rootpath_account", "rootpath_certificate"):
-        folder: Path | None = getattr(common, key)
-        if folder is not None and (path_warning := describe_unexpanded_path(folder)):
-            yield ("common", key), path_warning
-    for number, plugin in enumerate(common.plugins):
-        if not plugin.checksum and document.content["common"]["plugins"][number].get("checksum") == 0:
-            message = "is 0, so the plugin's file is not verified: set the file's SHA-256 here (sha256sum FILE)"
-            yield ("common", "plugins", number, "checksum"), message
-
-
-def _find_receiver_warnings(receivers: Iterable[NotificationReceiver]) -> Iterator[SettingError]:
-    """Yield warnings about team receivers without a placeholder, and about mail passwords that are sent without TLS."""
-    for number, receiver in enumerate(receivers):
-        if (
-            receiver.teams
-            and isinstance(receiver.to, str)
-            and "://" in receiver.to
-            and CONTACT_PLACEHOLDER not in receiver.to
-        ):
-            yield (
-                ("common", "notifications", number, "to"),
-                f"must contain the placeholder {CONTACT_PLACEHOLDER}, which is replaced with each team's contact "
-                "address",
-            )
-        match = _UNENCRYPTED_MAIL_URL.match(receiver.to) if isinstance(receiver.to, str) else None
-        if match and not is_loopback(match[1]):
-            risk = "must begin with mailtos://, because the mail password can be intercepted without TLS"
-            yield (
-                ("common", "notifications", number, "to"),
-                f"{risk}. On a trusted network, you can add ?mode=insecure (or &mode=insecure) instead",
-            )
 
 
 def find_vault_warnings(vault: VaultConfig) -> Iterator[SettingError]:
     """Yield warnings about `storage.vault`: an unusable CA file, or plain HTTP that was not explicitly allowed."""
     if vault.ca_file:
-        yield from _find_ca_file_warnings([(("storage", "vault", "ca_file"), vault.ca_file)])
+        yield from find_ca_file_warnings([(("storage", "vault", "ca_file"), vault.ca_file)])
     url = urlsplit(vault.url)
     if url.scheme == "http" and not is_loopback(url.hostname or "") and not vault.allow_plain_http:
         risk = "must be an https URL: without TLS, tokens and private keys can be intercepted"
@@ -135,19 +45,7 @@ def find_vault_warnings(vault: VaultConfig) -> Iterator[SettingError]:
         )
 
 
-def list_optional_ca_files(issuers: Mapping[str, IssuerConfig], ui: UiConfig | None) -> Iterator[tuple[KeyPath, Path]]:
-    """Yield the key path and path of each CA file without which a server can still do part of its work."""
-    ca_files: list[tuple[KeyPath, Path | None]] = [
-        (("ui", "oidc", "ca_file"), ui.oidc.ca_file if ui and ui.oidc else None)
-    ]
-    for name, issuer in issuers.items():
-        ca_files.append((("issuer", name, "ca_bundle"), issuer.ca_bundle))
-        store = issuer.http_challenge_config
-        ca_files.append((("issuer", name, "http_challenge_config"), getattr(store, "ca_bundle", None)))
-    yield from ((key_path, file) for key_path, file in ca_files if file is not None)
-
-
-def _find_ca_file_warnings(files: Iterable[tuple[KeyPath, Path]]) -> Iterator[SettingError]:
+def find_ca_file_warnings(files: Iterable[tuple[KeyPath, Path]]) -> Iterator[SettingError]:
     """Yield a configuration warning for each file with CA certificates that can't be used."""
     for key_path, file in files:
         if problem := check_ca_file(file):

@@ -21,7 +21,7 @@ from acme_manager.domain.condition import (
     IssuanceAttempt,
 )
 from acme_manager.domain.host_report import HostDeploymentStatus, get_deployment_advice
-from acme_manager.domain.request import format_truncated_name_list
+from acme_manager.domain.name_lists import format_truncated_name_list
 from acme_manager.domain.runbook import load_runbook_entries
 from acme_manager.domain.severity import Severity
 from acme_manager.errors import LEADER_LOG_HINT

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+import re
 from datetime import datetime
 from typing import NamedTuple
 
 import attrs
 from cryptography import x509
 
-from acme_manager.domain.private_ca import CRL_PEM_BLOCK
+CRL_PEM_BLOCK = re.compile(r"-----BEGIN X509 CRL-----[^-]*+-----END X509 CRL-----\n?")
 
 
 class CrlSigner(NamedTuple):

@@ -13,8 +13,8 @@ from cryptography import x509
 from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.asymmetric import rsa
 
-from acme_manager.domain.crl_bundle import BundledCrl, parse_crl_bundle
-from acme_manager.domain.private_ca import CRL_PEM_BLOCK, split_ca_bundle
+from acme_manager.domain.crl_bundle import CRL_PEM_BLOCK, BundledCrl, parse_crl_bundle
+from acme_manager.domain.private_ca import split_ca_bundle
 from acme_manager.errors import InvalidRequest
 
 E = TypeVar("E", bound=x509.ExtensionType)

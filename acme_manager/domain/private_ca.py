@@ -16,6 +16,7 @@ from cryptography.exceptions import InvalidSignature
 from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.serialization import Encoding
 
+from acme_manager.domain.crl_bundle import CRL_PEM_BLOCK
 from acme_manager.domain.crl_location import build_crl_distribution_points
 from acme_manager.domain.keys import (
     CA_KEY_USAGE,
@@ -44,7 +45,6 @@ _CA_PEM_ENTRY = re.compile(
     re.DOTALL,
 )
 _END_CERTIFICATE_LINE = "-----END CERTIFICATE-----\n"
-CRL_PEM_BLOCK = re.compile(r"-----BEGIN X509 CRL-----[^-]*+-----END X509 CRL-----\n?")
 
 
 def split_ca_bundle(bundle: str) -> list[str]:

@@ -4,19 +4,18 @@ from __future__ import annotations
 
 import enum
 from collections.abc import Iterable
-from itertools import islice
 from typing import Any
 
 import attrs
 import msgspec
 
 from acme_manager.domain.certificate import CertificateId
+from acme_manager.domain.name_lists import format_truncated_name_list
 from acme_manager.domain.names import clean_pasted_name, clean_pasted_patterns
 from acme_manager.domain.sizes import MAX_SELECTED_SERIALS, MAX_SELECTION_BYTES, limited_list_field
 from acme_manager.errors import InvalidRequest
 
 MISTAKEN_NAMES_KEY = "mistakes"
-MAX_LISTED_NAMES = 10
 
 
 def _restriction_field(default: Any, *mistaken_names: str) -> Any:
@@ -245,18 +244,6 @@ def merge_results_by_name(results: Iterable[tuple[str, PreflightResult]]) -> lis
         msgspec.structs.replace(result, detail=f"{format_truncated_name_list(affected_names)}: {result.detail}")
         for result, affected_names in names.items()
     ]
-
-
-def format_truncated_name_list(names: Iterable[object], total: int | None = None) -> str:
-    """Return the first names, separated by commas, and the number of further names.
-
-    If the `total` number of names is given, only the listed names are read.
-    """
-    remaining = iter(names)
-    listed = [str(name) for name in islice(remaining, MAX_LISTED_NAMES)]
-    unlisted_count = sum(1 for _ in remaining) if total is None else total - len(listed)
-    more = f" and {unlisted_count} more" if unlisted_count else ""
-    return ", ".join(listed) + more
 
 
 class RevocationReason(enum.IntEnum):

@@ -9,9 +9,9 @@ from collections.abc import Iterable
 
 from acme_manager.domain.certificate import INTERNAL_TOKEN_HASH
 from acme_manager.domain.confusables import format_did_you_mean, format_did_you_mean_domain
+from acme_manager.domain.name_lists import format_truncated_name_list
 from acme_manager.domain.names import Identifier
 from acme_manager.domain.patterns import escape_glob_pattern, list_unmatched_names, matches_any_pattern
-from acme_manager.domain.request import format_truncated_name_list
 from acme_manager.domain.team import Team
 from acme_manager.domain.token import Scope, Token
 from acme_manager.errors import NameNotAllowed

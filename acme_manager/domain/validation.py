@@ -25,8 +25,8 @@ from acme_manager.domain.keys import (
     reject_hidden_csr_names,
     split_chain,
 )
+from acme_manager.domain.name_lists import format_truncated_name_list
 from acme_manager.domain.names import Identifier, IdentifierType, domain_to_unicode, normalize_name
-from acme_manager.domain.request import format_truncated_name_list
 from acme_manager.domain.sizes import truncate_text
 from acme_manager.errors import CertificateRejected, InvalidRequest
 

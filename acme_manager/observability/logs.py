@@ -48,7 +48,7 @@ _MASK = "***"
 _HEADER_ERROR_PATTERN = re.compile(r"""(header (?:value|line):? )(?:bytearray\()?b?(['"])(?:\\.|(?!\2)[^\\])*\2""")
 _LEADING_KEYS = ("ts", "caller", "level", "msg")
 _KEYS_OMITTED_FROM_DETAILS = frozenset({*_LEADING_KEYS, "request_id", "retry_in"})
-_NEEDS_QUOTES = re.compile(r'[\s="\\]|[^\x20-\x7e\xa1-\ud7ff\uf900-\ufffd\U00010000-\U0010fffd]')
+_NEEDS_QUOTES = re.compile(r'[\s="\\\x00-\x1f\x7f-\xa0\ud800-\uf8ff\ufffe\uffff\U0010fffe\U0010ffff]')
 _INVALID_KEY_CHARACTER = re.compile(r'[\s="]|[^\x21-\x7e]')
 
 LogFields = MutableMapping[str, Any]

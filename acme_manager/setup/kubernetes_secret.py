@@ -13,7 +13,7 @@ import httpx
 from cryptography.hazmat.primitives.serialization import Encoding
 
 from acme_manager.config.address import join_host_port
-from acme_manager.config.embedded import SERVICE_ACCOUNT_PATH
+from acme_manager.config.vault import SERVICE_ACCOUNT_PATH
 from acme_manager.domain.encoding import decode_base64_or_empty, parse_json_object_or_none
 from acme_manager.domain.server_identity import ServerIdentity
 from acme_manager.domain.token import hash_secret

@@ -8,7 +8,7 @@ from typing import Any
 import msgspec
 
 from acme_manager.build import locate_shipped_config_file
-from acme_manager.config.model import EMBEDDED_STORAGE_HOST
+from acme_manager.config.vault import EMBEDDED_STORAGE_HOST
 from acme_manager.errors import RecordTooLarge, StorageDenied, StorageUnavailable
 
 _MAX_RETRY_AFTER_SECONDS = 30.0

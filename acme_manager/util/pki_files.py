@@ -28,7 +28,7 @@ from cryptography import x509
 from cryptography.exceptions import InternalError, UnsupportedAlgorithm
 from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric.types import PrivateKeyTypes
-from cryptography.hazmat.primitives.serialization import pkcs7, pkcs12
+from cryptography.hazmat.primitives.serialization import pkcs12
 
 from acme_manager.util.files import convert_utf16_to_utf8
 
@@ -139,7 +139,7 @@ class PkiFile:
             if block.kind is PkiObjectKind.CERTIFICATE:
                 certificates += self._parse_block(block, x509.load_der_x509_certificate)
             else:
-                for bundle in self._parse_block(block, pkcs7.load_der_pkcs7_certificates):
+                for bundle in self._parse_block(block, _load_pkcs7_certificates):
                     certificates += sort_chain_leaf_first(bundle)
         for keystore in self._keystores:
             entries = [keystore.cert, *keystore.additional_certs]
@@ -441,3 +441,9 @@ def _detect_der_object_kind(der: bytes) -> PkiObjectKind | None:
             continue
         return kind
     return None
+
+
+def _load_pkcs7_certificates(der: bytes) -> list[x509.Certificate]:
+    from cryptography.hazmat.primitives.serialization import pkcs7  # noqa: PLC0415 slow to import, and rarely needed
+
+    return pkcs7.load_der_pkcs7_certificates(der)

@@ -35,13 +35,8 @@ from acme_manager.domain.bulk_operation import (
 from acme_manager.domain.certificate import Certificate, CertificateId
 from acme_manager.domain.key_labels import format_key_type
 from acme_manager.domain.labels import split_labels
-from acme_manager.domain.request import (
-    LabelParams,
-    OperationParams,
-    RevocationReason,
-    format_truncated_name_list,
-    parse_revocation_reason,
-)
+from acme_manager.domain.name_lists import format_truncated_name_list
+from acme_manager.domain.request import LabelParams, OperationParams, RevocationReason, parse_revocation_reason
 from acme_manager.domain.search import parse_pasted_serial
 from acme_manager.domain.times import format_rfc3339
 from acme_manager.domain.titles import format_certificate_title

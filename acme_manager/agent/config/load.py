@@ -55,9 +55,9 @@ from acme_manager.agent.files.permissions import FileOwnership
 from acme_manager.config import readers
 from acme_manager.config.document import PASTED_KEY_MESSAGE, KeyPath, ParseContext, YamlDocument, read_yaml_document
 from acme_manager.config.environment import with_vault_address, with_vault_variables
-from acme_manager.config.model import VaultConfig
 from acme_manager.config.plugins import validate_plugins
 from acme_manager.config.schema import SettingError, format_unknown_key_error, list_section_keys, parse_section
+from acme_manager.config.vault import VaultConfig
 from acme_manager.config.warnings import (
     describe_unexpanded_path,
     find_syntax_warnings,

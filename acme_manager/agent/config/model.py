@@ -19,8 +19,8 @@ from msgspec.structs import asdict
 
 from acme_manager.agent.verification.probe import parse_probe_target
 from acme_manager.config import readers
-from acme_manager.config.model import VaultConfig
-from acme_manager.config.schema import register_section
+from acme_manager.config.schema import register_required_keys, register_section
+from acme_manager.config.vault import VaultConfig
 from acme_manager.domain.certificate import AGENT_SETTINGS, Certificate, CertificateParams, certificate_from_json
 from acme_manager.domain.host_report import validate_host_name
 from acme_manager.domain.keys import parse_key_type
@@ -315,7 +315,7 @@ def _parse_http_error_statuses(value: Any) -> tuple[int, ...]:
 _parse_days = readers.make_integer_reader(0, 2**31 - 1)
 register_section(
     ConfiguredCertificate,
-    {
+    readers={
         "name": _parse_path_safe_name,
         "san": _parse_san_list,
         "days": _parse_days,
@@ -323,10 +323,12 @@ register_section(
         "key_type": _make_reader_from_api_parser(parse_key_type),
         "labels": _make_reader_from_api_parser(parse_labels),
     },
+    hidden_fields=attrs.fields_dict(CertificateParams).keys() - AGENT_SETTINGS,  # the agent creates its own CSRs
+)
+register_required_keys(
     {
         "domain": "the main domain name of the certificate",
         "issuer": "the name of an issuer on the server",
         "program": "the name of a built-in deployment program such as ssh, or the absolute path of your own program",
     },
-    attrs.fields_dict(CertificateParams).keys() - AGENT_SETTINGS,  # the agent creates its own CSRs
 )

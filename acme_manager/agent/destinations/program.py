@@ -28,7 +28,7 @@ from acme_manager.agent.config.model import (
 from acme_manager.agent.state.model import (
     DeliveryFailureCause,
 )
-from acme_manager.config.model import Plugin
+from acme_manager.config.plugins import Plugin
 from acme_manager.domain.chain import PemBundle
 from acme_manager.domain.keys import encryption_to_key_type, parse_csr, parse_leaf_certificate
 from acme_manager.domain.sanitize import normalize_pasted_csr

@@ -27,7 +27,7 @@ from acme_manager.agent.verification.probe import (
 )
 from acme_manager.domain import host_report
 from acme_manager.domain.certificate import Certificate
-from acme_manager.domain.request import format_truncated_name_list
+from acme_manager.domain.name_lists import format_truncated_name_list
 
 
 class DestinationStatus(msgspec.Struct, frozen=True, kw_only=True):

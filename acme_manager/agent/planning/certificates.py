@@ -34,7 +34,7 @@ from acme_manager.agent.planning.model import (
     StepAction,
 )
 from acme_manager.domain.certificate import Certificate
-from acme_manager.domain.request import format_truncated_name_list
+from acme_manager.domain.name_lists import format_truncated_name_list
 
 _OTHER_VERSION_REASON = "the server has a different version of the certificate"
 _NOT_ON_SERVER_REASON = (

@@ -14,9 +14,11 @@ from __future__ import annotations
 import enum
 import json
 from collections.abc import Collection, Mapping
+from contextlib import suppress
 from typing import Any, TypeVar
 
 import attrs
+import msgspec
 from cattrs import Converter
 
 from acme_manager.domain.clock_skew import should_wait_until
@@ -221,7 +223,10 @@ def serialize_state_file(state: AgentState) -> str:
         "host": state.host,
         "hosts": dict([*state.others.items()][-_MAX_HOSTS:]),
     }
-    return json.dumps(document, indent=2) + "\n"
+    text = json.dumps(document)  # with `indent`, json would use its much slower encoder that is written in Python
+    with suppress(msgspec.DecodeError):  # msgspec rejects the surrogates of a file name that is not UTF-8
+        text = msgspec.json.format(text, indent=2)
+    return text + "\n"
 
 
 DEPLOYMENT_BACKOFF = Backoff(240.0, 86400.0)  # at the default interval, the first delay ends before the next run

@@ -48,6 +48,8 @@ class AgentStateFile:
             [] if unwritten_changes is None else unwritten_changes
         )  # shared by all runs of this process
         self._lock = trio.Lock()
+        self._last_written_text: str | None = None
+        self._last_written_state = self.state  # saves parsing while no other agent has changed the file
 
     @property
     def entries(self) -> EntriesByIdentity:
@@ -93,7 +95,11 @@ class AgentStateFile:
             self.state = changed
 
     def _read_with_unwritten_changes(self, file: Path) -> AgentState:
-        state = parse_state_file(file.read_text(), get_reported_host_name())
+        text = file.read_text()
+        host = get_reported_host_name()
+        state = self._last_written_state
+        if text != self._last_written_text or host != state.host:
+            state = parse_state_file(text, host)
         for change in self._unwritten_changes:
             state = change(state)
         return state
@@ -107,7 +113,10 @@ class AgentStateFile:
                     state = change(self._read_with_unwritten_changes(file))
                 except (FileNotFoundError, ValueError):
                     state = fallback_state
-                write_text_atomically(file, serialize_state_file(state))
+                text = serialize_state_file(state)
+                write_text_atomically(file, text)
+                self._last_written_text = text
+                self._last_written_state = state
         except OSError as error:  # the error of a full disk names no file
             raise OSError(error.errno, error.strerror, error.filename or str(file)) from error
 

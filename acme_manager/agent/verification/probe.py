@@ -41,9 +41,9 @@ from acme_manager.agent.verification.starttls import (
     start_tls,
 )
 from acme_manager.domain.keys import hash_pem_text
+from acme_manager.domain.name_lists import format_truncated_name_list
 from acme_manager.domain.names import normalize_name
 from acme_manager.domain.pem_files import EXTENSION_PARSE_ERRORS
-from acme_manager.domain.request import format_truncated_name_list
 from acme_manager.domain.verification import (
     CertificateProperties,
     ServedNameStatus,

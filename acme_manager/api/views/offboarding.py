@@ -7,8 +7,8 @@ from http import HTTPStatus
 
 from acme_manager.api.request import build_audit_sender_fields, current_request, current_services
 from acme_manager.api.viewer import Viewer
+from acme_manager.domain.name_lists import format_truncated_name_list
 from acme_manager.domain.origin import Person
-from acme_manager.domain.request import format_truncated_name_list
 from acme_manager.errors import InvalidRequest
 from acme_manager.services.access.access_review import AccessReview
 from acme_manager.services.access.offboarding import InUseDecision, OffboardingRequest, OffboardingResult

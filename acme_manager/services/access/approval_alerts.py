@@ -8,7 +8,7 @@ from datetime import datetime, timedelta
 
 from acme_manager.domain.alerts import Alert
 from acme_manager.domain.approval import ApprovalRequest, ApprovalStatus
-from acme_manager.domain.request import format_truncated_name_list
+from acme_manager.domain.name_lists import format_truncated_name_list
 from acme_manager.domain.severity import Severity
 from acme_manager.domain.times import from_unix_milliseconds
 from acme_manager.services.access.approvals import Approvals

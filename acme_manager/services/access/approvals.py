@@ -22,9 +22,9 @@ from acme_manager.domain.approval import (
     ApprovalStatus,
 )
 from acme_manager.domain.certificate import Certificate
+from acme_manager.domain.name_lists import format_truncated_name_list
 from acme_manager.domain.names import collect_certificate_names
 from acme_manager.domain.origin import CreatorRole
-from acme_manager.domain.request import format_truncated_name_list
 from acme_manager.domain.times import from_unix_milliseconds, to_unix_milliseconds
 from acme_manager.domain.token import Token
 from acme_manager.errors import (

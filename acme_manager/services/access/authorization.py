@@ -20,9 +20,9 @@ from msgspec.structs import replace
 
 from acme_manager.domain.certificate import Certificate
 from acme_manager.domain.keys import csrs_have_same_key
+from acme_manager.domain.name_lists import format_truncated_name_list
 from acme_manager.domain.names import Identifier
 from acme_manager.domain.origin import CreatorRole
-from acme_manager.domain.request import format_truncated_name_list
 from acme_manager.domain.restrictions import (
     allows_issuer,
     check_token_restrictions,

@@ -8,8 +8,8 @@ from contextlib import suppress
 
 import attrs
 
+from acme_manager.domain.name_lists import format_truncated_name_list
 from acme_manager.domain.origin import UNKNOWN_ADMINISTRATOR, CredentialOrigin, Person
-from acme_manager.domain.request import format_truncated_name_list
 from acme_manager.domain.token import Token, has_token_expired, remove_creator_from_purpose
 from acme_manager.errors import AcmeManagerError, Conflict, InvalidRequest, NotFound, TokenNotFound
 from acme_manager.ports.acme_clients import AcmeClientAdministration

@@ -21,7 +21,7 @@ from msgspec.structs import replace
 
 from acme_manager.domain.alerts import Alert
 from acme_manager.domain.certificate import Certificate
-from acme_manager.domain.request import format_truncated_name_list
+from acme_manager.domain.name_lists import format_truncated_name_list
 from acme_manager.domain.runbook_alerts import build_runbook_alert
 from acme_manager.domain.severity import Severity
 from acme_manager.domain.times import to_unix_milliseconds

@@ -11,13 +11,13 @@ import trio
 from acme_manager.config.ui import OidcConfig, resolve_login_rights
 from acme_manager.domain import formats
 from acme_manager.domain.certificate import RESERVED_OWNER_MESSAGE, SERVER_OWNER
+from acme_manager.domain.name_lists import format_truncated_name_list
 from acme_manager.domain.patterns import (
     matches_any_pattern,
     validate_issuer_pattern,
     validate_name_pattern,
     validate_pattern_complexity,
 )
-from acme_manager.domain.request import format_truncated_name_list
 from acme_manager.domain.session import LoginPermissions, OidcIdentity
 from acme_manager.domain.sizes import validate_field_sizes
 from acme_manager.domain.team import Team

@@ -8,7 +8,7 @@ from datetime import UTC, datetime
 from acme_manager.domain.alerts import Alert
 from acme_manager.domain.forecast import PredictedOutage
 from acme_manager.domain.installed_crl import describe_expiry
-from acme_manager.domain.request import format_truncated_name_list
+from acme_manager.domain.name_lists import format_truncated_name_list
 from acme_manager.domain.runbook_alerts import build_runbook_alert
 from acme_manager.domain.severity import Severity
 from acme_manager.domain.titles import build_host_page_url

@@ -12,8 +12,8 @@ import msgspec
 from acme_manager.domain.alerts import Alert
 from acme_manager.domain.certificate import Certificate, CertificateId, is_server_certificate
 from acme_manager.domain.condition import CertificateCondition, ConditionCode
+from acme_manager.domain.name_lists import format_truncated_name_list
 from acme_manager.domain.names import guess_dns_zone
-from acme_manager.domain.request import format_truncated_name_list
 from acme_manager.domain.severity import Severity
 from acme_manager.domain.times import parse_go_time
 from acme_manager.domain.titles import format_certificate_title

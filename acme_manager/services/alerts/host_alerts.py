@@ -9,7 +9,7 @@ from operator import itemgetter
 from acme_manager.domain.alerts import Alert
 from acme_manager.domain.forecast import EMPTY_FORECAST, OutageForecast
 from acme_manager.domain.host_report import get_deployment_advice
-from acme_manager.domain.request import format_truncated_name_list
+from acme_manager.domain.name_lists import format_truncated_name_list
 from acme_manager.domain.runbook_alerts import build_runbook_alert
 from acme_manager.domain.titles import build_host_page_url, build_page_url
 from acme_manager.services.alerts.crl_expiry import build_crl_expiry_alert

@@ -16,8 +16,8 @@ from acme_manager.config.model import VAULT_PKI, IssuerConfig
 from acme_manager.domain.alerts import Alert
 from acme_manager.domain.budget import ACCOUNT_BUCKET, RateLimitBucket
 from acme_manager.domain.causes import PRIVATE_CA
+from acme_manager.domain.name_lists import format_truncated_name_list
 from acme_manager.domain.rate_limits import RateLimitKind
-from acme_manager.domain.request import format_truncated_name_list
 from acme_manager.domain.runbook import get_runbook_entry, load_runbook_entries
 from acme_manager.domain.runbook_alerts import build_runbook_alert, format_as_sentence
 from acme_manager.domain.severity import Severity

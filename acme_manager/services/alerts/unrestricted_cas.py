@@ -6,7 +6,7 @@ from collections.abc import Mapping
 
 from acme_manager.config.model import VAULT_PKI, IssuerConfig
 from acme_manager.domain.alerts import Alert
-from acme_manager.domain.request import format_truncated_name_list
+from acme_manager.domain.name_lists import format_truncated_name_list
 from acme_manager.domain.restrictions import allows_issuer
 from acme_manager.domain.runbook_alerts import build_runbook_alert
 from acme_manager.domain.token import Token, has_token_expired

@@ -29,12 +29,8 @@ from acme_manager.domain.certificate import (
 )
 from acme_manager.domain.confusables import format_did_you_mean
 from acme_manager.domain.keys import parse_key_type
-from acme_manager.domain.request import (
-    OperationParams,
-    RevocationReason,
-    format_truncated_name_list,
-    parse_revocation_reason,
-)
+from acme_manager.domain.name_lists import format_truncated_name_list
+from acme_manager.domain.request import OperationParams, RevocationReason, parse_revocation_reason
 from acme_manager.domain.search import parse_pasted_serial
 from acme_manager.domain.sizes import MAX_MAP_ENTRY_BYTES, validate_field_sizes
 from acme_manager.domain.times import to_unix_milliseconds

@@ -32,6 +32,7 @@ from acme_manager.domain.caa import CaaCheckResult
 from acme_manager.domain.certificate import Certificate
 from acme_manager.domain.confusables import format_did_you_mean
 from acme_manager.domain.http_challenge import to_display_challenge_name
+from acme_manager.domain.name_lists import format_truncated_name_list
 from acme_manager.domain.names import Identifier, guess_dns_zone
 from acme_manager.domain.rate_limits import (
     INITIAL_CONCURRENT_ORDERS,
@@ -39,7 +40,6 @@ from acme_manager.domain.rate_limits import (
     estimate_seconds_for_orders,
     get_ca_request_rates,
 )
-from acme_manager.domain.request import format_truncated_name_list
 from acme_manager.domain.times import to_unix_milliseconds
 from acme_manager.domain.token import Token
 from acme_manager.errors import IN_CONFIG_FILE_HINT, AcmeManagerError, InvalidRequest

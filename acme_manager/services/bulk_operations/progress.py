@@ -21,8 +21,9 @@ from acme_manager.domain.bulk_operation import (
 )
 from acme_manager.domain.certificate import Certificate
 from acme_manager.domain.issued import iter_previous_certificates, list_current_and_previous_serials
+from acme_manager.domain.name_lists import format_truncated_name_list
 from acme_manager.domain.renewal_plan import RenewalState
-from acme_manager.domain.request import RevocationReason, format_truncated_name_list
+from acme_manager.domain.request import RevocationReason
 from acme_manager.domain.restrictions import build_administrator_token
 from acme_manager.domain.times import from_unix_milliseconds, to_unix_milliseconds
 from acme_manager.domain.token import Scope, Token, parse_token_expiry

@@ -25,9 +25,9 @@ from acme_manager.domain.certificate import (
     stored_certificate_from_json,
     stored_certificate_to_json,
 )
+from acme_manager.domain.crl_bundle import CRL_PEM_BLOCK
 from acme_manager.domain.keys import UNREADABLE_X509, parse_leaf_certificate
-from acme_manager.domain.private_ca import CRL_PEM_BLOCK
-from acme_manager.domain.request import format_truncated_name_list
+from acme_manager.domain.name_lists import format_truncated_name_list
 from acme_manager.domain.validation import list_unrequested_identities
 from acme_manager.errors import AcmeManagerError, InvalidRequest
 from acme_manager.ports.cluster import SharedMap

@@ -19,7 +19,7 @@ from dns.rdtypes.tlsabase import TLSABase
 from acme_manager.domain.alerts import Alert
 from acme_manager.domain.certificate import Certificate
 from acme_manager.domain.labels import split_labels
-from acme_manager.domain.request import format_truncated_name_list
+from acme_manager.domain.name_lists import format_truncated_name_list
 from acme_manager.domain.runbook_alerts import build_runbook_alert
 from acme_manager.domain.severity import Severity
 from acme_manager.domain.titles import build_certificate_page_url, format_certificate_title

@@ -15,7 +15,7 @@ from pathlib import Path
 import trio
 
 from acme_manager.config.embedded import EmbeddedConfig
-from acme_manager.domain.request import format_truncated_name_list
+from acme_manager.domain.name_lists import format_truncated_name_list
 from acme_manager.domain.token import is_credential_expiring_soon
 from acme_manager.ports.clock import Clock
 from acme_manager.ports.cluster import Cluster

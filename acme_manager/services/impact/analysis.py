@@ -12,7 +12,7 @@ from msgspec.structs import asdict, replace
 from acme_manager.domain.access import CertificateAccessFilter
 from acme_manager.domain.bulk_operation import normalize_serial
 from acme_manager.domain.certificate import Certificate, CertificateId
-from acme_manager.domain.request import format_truncated_name_list
+from acme_manager.domain.name_lists import format_truncated_name_list
 from acme_manager.domain.times import from_unix_milliseconds
 from acme_manager.domain.token import Token, has_token_expired
 from acme_manager.ports.acme_clients import AcmeClientQueries

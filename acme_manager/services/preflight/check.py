@@ -18,9 +18,10 @@ from acme_manager.dns.challenge import DNS_PERSIST_01_TYPE, build_txt_record_nam
 from acme_manager.dns.lookup import DnsLookup
 from acme_manager.dns.solver import DnsSolverFactory
 from acme_manager.domain.certificate import Certificate, CertificateId, CertificateParams
+from acme_manager.domain.name_lists import format_truncated_name_list
 from acme_manager.domain.names import Identifier, IdentifierType
 from acme_manager.domain.rate_limits import get_ca_capabilities
-from acme_manager.domain.request import PreflightResult, format_truncated_name_list, merge_results_by_name
+from acme_manager.domain.request import PreflightResult, merge_results_by_name
 from acme_manager.domain.sizes import validate_field_sizes
 from acme_manager.domain.token import Scope, Token
 from acme_manager.errors import AcmeManagerError, CertificateExists, DnsFailed, InputRejected, RateLimited

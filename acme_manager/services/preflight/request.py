@@ -16,9 +16,10 @@ from acme_manager.domain.confusables import suggest_typo_correction
 from acme_manager.domain.keys import parse_csr, reject_hidden_csr_names, requests_client_auth
 from acme_manager.domain.labels import validate_labels
 from acme_manager.domain.lifetime import compute_lifetime_days_to_request
+from acme_manager.domain.name_lists import format_truncated_name_list
 from acme_manager.domain.names import Identifier, IdentifierType, get_registered_domain, parse_identifier
 from acme_manager.domain.rate_limits import ClientAuthSupport, get_ca_capabilities
-from acme_manager.domain.request import PreflightResult, format_truncated_name_list
+from acme_manager.domain.request import PreflightResult
 from acme_manager.domain.restrictions import check_token_restrictions
 from acme_manager.domain.runbook import get_runbook_entry
 from acme_manager.domain.token import Token

@@ -16,10 +16,10 @@ from acme_manager.domain import formats
 from acme_manager.domain.bulk_operation import normalize_serial
 from acme_manager.domain.ca_hierarchy import PrivateCaAuthority, is_issued_by
 from acme_manager.domain.certificate import Certificate, StoredCertificate
+from acme_manager.domain.name_lists import format_truncated_name_list
 from acme_manager.domain.pem_files import iter_certificates_in_text
 from acme_manager.domain.private_ca import get_newest_root
 from acme_manager.domain.renewal_plan import get_validity_period
-from acme_manager.domain.request import format_truncated_name_list
 from acme_manager.errors import Conflict, InvalidRequest, NotFound, Unavailable
 from acme_manager.issuance.vault_pki import PkiIssuer
 from acme_manager.ports.issuance import TrustBundle

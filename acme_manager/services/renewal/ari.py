@@ -24,9 +24,8 @@ from acme_manager.domain.bulk_operation import normalize_serial
 from acme_manager.domain.certificate import Certificate, StoredCertificate
 from acme_manager.domain.chain import describe_chain
 from acme_manager.domain.clock_skew import should_wait_until
-from acme_manager.domain.crl_bundle import parse_crl_bundle
+from acme_manager.domain.crl_bundle import CRL_PEM_BLOCK, parse_crl_bundle
 from acme_manager.domain.keys import compute_ari_certificate_id, encode_public_key_info
-from acme_manager.domain.private_ca import CRL_PEM_BLOCK
 from acme_manager.domain.renewal_plan import (
     AriRenewalWindow,
     RenewalState,

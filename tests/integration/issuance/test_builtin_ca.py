@@ -25,7 +25,8 @@ from acme_manager.agent.run import OK
 from acme_manager.config.embedded import EmbeddedConfig
 from acme_manager.config.model import VAULT_PKI, IssuerConfig
 from acme_manager.domain.certificate import Certificate, StoredCertificate
-from acme_manager.domain.private_ca import CRL_PEM_BLOCK, prepare_intermediate_csr
+from acme_manager.domain.crl_bundle import CRL_PEM_BLOCK
+from acme_manager.domain.private_ca import prepare_intermediate_csr
 from acme_manager.errors import IssuanceFailed
 from acme_manager.issuance.metrics import IssuanceMetrics
 from acme_manager.issuance.vault_pki import PkiIssuer

@@ -21,7 +21,7 @@ from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.serialization import Encoding
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
-from acme_manager.domain.private_ca import CRL_PEM_BLOCK
+from acme_manager.domain.crl_bundle import CRL_PEM_BLOCK
 from acme_manager.util.clock import SystemClock
 from scripts.manual import blocks
 from tests.integration.cluster.acme_recipes import run_client

@@ -10,7 +10,7 @@ import attrs
 import pytest
 import yaml
 
-from acme_manager.config import environment
+from acme_manager.config import dns_environment, environment
 from acme_manager.config.load import load_config
 from acme_manager.config.model import CommonConfig
 from acme_manager.config.schema import list_section_keys
@@ -41,7 +41,7 @@ def test_the_presets_of_limits_are_documented_with_their_figures(name: str) -> N
 
 
 def test_every_variable_is_documented() -> None:
-    source = inspect.getsource(environment)
+    source = inspect.getsource(environment) + inspect.getsource(dns_environment)
     names = {f"ACME_MANAGER_DNS_{name}" for name in re.findall(r'_PREFIX \+ "(\w+)"', source)}
     names |= set(re.findall(r'"(LEGO_\w+)"', source))
     names |= {f"VAULT_{name}" for name in re.findall(r'_vault_variable\("(\w+)"', source)}

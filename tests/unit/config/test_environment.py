@@ -5,12 +5,8 @@ from pathlib import Path
 import attrs
 import pytest
 
-from acme_manager.config.environment import (
-    read_dns_config,
-    validate_lego_ca_certificates,
-    with_vault_address,
-    with_vault_variables,
-)
+from acme_manager.config.dns_environment import read_dns_config
+from acme_manager.config.environment import validate_lego_ca_certificates, with_vault_address, with_vault_variables
 from acme_manager.config.model import DnsConfig, VaultConfig
 from acme_manager.errors import ValidationError
 from tests.parts.tls import server_files

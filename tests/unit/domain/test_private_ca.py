@@ -12,8 +12,8 @@ from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.serialization import Encoding
 from cryptography.x509.oid import NameOID
 
+from acme_manager.domain.crl_bundle import CRL_PEM_BLOCK
 from acme_manager.domain.private_ca import (
-    CRL_PEM_BLOCK,
     INTERMEDIATE_ACTIVATION_DELAY,
     import_signed_intermediate,
     prepare_intermediate_csr,

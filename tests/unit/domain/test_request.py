@@ -6,6 +6,7 @@ import pytest
 
 from acme_manager.api.bodies import decode_json_body
 from acme_manager.domain.certificate import CertificateId
+from acme_manager.domain.name_lists import format_truncated_name_list
 from acme_manager.domain.request import (
     LabelParams,
     OperationParams,
@@ -13,7 +14,6 @@ from acme_manager.domain.request import (
     RenewParams,
     RevocationReason,
     TokenParams,
-    format_truncated_name_list,
     merge_results_by_name,
     parse_revocation_reason,
 )

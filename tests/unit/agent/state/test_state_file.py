@@ -165,3 +165,10 @@ def as_written_by(release: dict[str, Any], text: str) -> str:
     for identity, entry in document["certificates"].items():
         document["certificates"][identity] = {name: value for name, value in entry.items() if name in fields}
     return json.dumps(document)
+
+
+async def test_state_file_keeps_a_file_name_that_is_not_utf8(tmp_path: Path) -> None:
+    common = CommonSection(certificate_dir=tmp_path)
+    entry = CertificateStateEntry(issuer="ca", domain="www.example.com", files=(os.fsdecode(b"caf\xe9.crt"),))
+    await (await open_state_file(common)).set_entry(NAME, entry)
+    assert (await open_state_file(common)).entries == {NAME: entry}
