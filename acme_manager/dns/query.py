@@ -130,9 +130,12 @@ async def has_route(server: DnsServer) -> bool:
 
 async def _send_query_once(server: DnsServer, query: Message, *, tcp: bool) -> Message:
     if not tcp:
-        with trio.socket.socket(dns.inet.af_for_address(server.address), socket.SOCK_DGRAM) as udp:
-            await udp.connect((server.address, server.port))
-            await udp.send(query.to_wire())
+        await trio.lowlevel.checkpoint_if_cancelled()
+        with socket.socket(dns.inet.af_for_address(server.address), socket.SOCK_DGRAM) as plain_socket:
+            udp = trio.socket.from_stdlib_socket(plain_socket)
+            # Neither call can block on a new UDP socket, so Trio's versions would only add task switches.
+            plain_socket.connect((server.address, server.port))
+            plain_socket.send(query.to_wire())
             response = None
             while response is None:
                 response = _parse_matching_response(await udp.recv(_MAX_DATAGRAM_BYTES), query)

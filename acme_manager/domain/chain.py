@@ -70,6 +70,24 @@ def describe_chain(pem: str) -> Sequence[ChainCertificate]:
         raise ValueError(f"the certificate can't be read: {error}") from error
 
 
+def is_leaf_unlogged(chain: str) -> bool:
+    """Return True if a PEM chain's leaf is from a public CA, but has no SCTs. False if the leaf can't be read."""
+    try:
+        return _is_unlogged(x509.load_pem_x509_certificate(chain.encode()))
+    except (ValueError, TypeError, *EXTENSION_PARSE_ERRORS):  # such a certificate may still be valid
+        return False
+
+
+def _is_unlogged(certificate: x509.Certificate) -> bool:
+    policies = find_x509_extension(certificate, x509.CertificatePolicies) or ()
+    if not any(_PUBLIC_TLS_POLICY.match(policy.policy_identifier.dotted_string) for policy in policies):
+        return False
+    constraints = find_x509_extension(certificate, x509.BasicConstraints)
+    if constraints is not None and constraints.ca:
+        return False
+    return not find_x509_extension(certificate, x509.PrecertificateSignedCertificateTimestamps)
+
+
 def _describe_chain_certificate(certificate: x509.Certificate) -> ChainCertificate:
     constraints = find_x509_extension(certificate, x509.BasicConstraints)
     subject_key_id = find_x509_extension(certificate, x509.SubjectKeyIdentifier)
@@ -81,10 +99,6 @@ def _describe_chain_certificate(certificate: x509.Certificate) -> ChainCertifica
         point.full_name or () for point in find_x509_extension(certificate, x509.CRLDistributionPoints) or ()
     ]
     timestamps = len(find_x509_extension(certificate, x509.PrecertificateSignedCertificateTimestamps) or ())
-    policies = (
-        policy.policy_identifier.dotted_string
-        for policy in find_x509_extension(certificate, x509.CertificatePolicies) or ()
-    )
     is_ca = constraints is not None and constraints.ca
     return ChainCertificate(
         subject=certificate.subject.rfc4514_string(),
@@ -110,7 +124,7 @@ def _describe_chain_certificate(certificate: x509.Certificate) -> ChainCertifica
         ocsp_urls=tuple(_extract_urls(access_locations[AuthorityInformationAccessOID.OCSP])),
         issuer_urls=tuple(_extract_urls(access_locations[AuthorityInformationAccessOID.CA_ISSUERS])),
         timestamps=timestamps,
-        unlogged=not (is_ca or timestamps) and any(map(_PUBLIC_TLS_POLICY.match, policies)),
+        unlogged=_is_unlogged(certificate),
     )
 
 

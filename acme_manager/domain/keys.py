@@ -25,7 +25,11 @@ from cryptography import x509
 from cryptography.exceptions import UnsupportedAlgorithm
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec, ed25519, rsa
-from cryptography.hazmat.primitives.asymmetric.types import CertificateIssuerPublicKeyTypes, PrivateKeyTypes
+from cryptography.hazmat.primitives.asymmetric.types import (
+    CertificateIssuerPublicKeyTypes,
+    PrivateKeyTypes,
+    PublicKeyTypes,
+)
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from acme_manager.domain.clock_skew import TOLERATED_CLOCK_SKEW_SECONDS
@@ -183,6 +187,7 @@ class ParsedCsr:
     """
 
     der: bytes = attrs.field(repr=False)
+    public_key_info: bytes = attrs.field(repr=False)  # as from `encode_public_key_info`
     key: str
     common_name: str
     names: tuple[Identifier, ...]
@@ -257,7 +262,12 @@ def _parse_and_validate_csr(text: str) -> ParsedCsr:
     non_ascii_name = next((text for text in spellings.values() if not text.isascii()), "")
     key_algorithm = describe_public_key(key).removesuffix("-0")
     return ParsedCsr(
-        der=der, key=key_algorithm, common_name=subject_name, names=tuple(spellings), non_ascii_name=non_ascii_name
+        der=der,
+        public_key_info=_encode_public_key(key),
+        key=key_algorithm,
+        common_name=subject_name,
+        names=tuple(spellings),
+        non_ascii_name=non_ascii_name,
     )
 
 
@@ -568,8 +578,7 @@ def leaf_matches_csr_key(chain: str, csr: bytes) -> bool:
 
 def csrs_have_same_key(csr: str, other_csr: str) -> bool:
     """Return whether two CSRs, as callers send them, are for the same key. Raises InvalidRequest."""
-    first, second = (load_der_csr(parse_csr(text).der) for text in (csr, other_csr))
-    return encode_public_key_info(first) == encode_public_key_info(second)
+    return parse_csr(csr).public_key_info == parse_csr(other_csr).public_key_info
 
 
 def extract_csr_public_key(csr: bytes) -> bytes:
@@ -582,9 +591,11 @@ def extract_csr_public_key(csr: bytes) -> bytes:
 
 def encode_public_key_info(key_holder: x509.Certificate | x509.CertificateSigningRequest | PrivateKeyTypes) -> bytes:
     """Return the SubjectPublicKeyInfo in DER, which is equal for a key and all of its CSRs and certificates."""
-    return key_holder.public_key().public_bytes(
-        serialization.Encoding.DER, serialization.PublicFormat.SubjectPublicKeyInfo
-    )
+    return _encode_public_key(key_holder.public_key())
+
+
+def _encode_public_key(key: PublicKeyTypes) -> bytes:
+    return key.public_bytes(serialization.Encoding.DER, serialization.PublicFormat.SubjectPublicKeyInfo)
 
 
 def compute_public_key_pin(public_key: bytes) -> str:

@@ -116,7 +116,7 @@ def format_go_time(at: datetime) -> str:
 
 def format_rfc3339(at: datetime) -> str:
     """Format an aware time like `2025-02-09T11:09:01Z`."""
-    return at.astimezone(UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
+    return at.astimezone(UTC).isoformat(timespec="seconds").replace("+00:00", "Z")
 
 
 def parse_go_time(text: str) -> datetime:

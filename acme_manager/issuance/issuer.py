@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
-from contextlib import asynccontextmanager, suppress
+from contextlib import asynccontextmanager
 from copy import copy
 from functools import lru_cache, partial
 from typing import Any, TypeVar
@@ -18,9 +18,9 @@ from prometheus_client import CollectorRegistry
 from typing_extensions import override
 
 from acme_manager.config.model import CommonConfig, Config, IssuerConfig
-from acme_manager.domain.chain import describe_chain
+from acme_manager.domain.chain import is_leaf_unlogged
 from acme_manager.domain.encoding import encode_base64url
-from acme_manager.domain.keys import read_private_key, split_chain
+from acme_manager.domain.keys import read_private_key
 from acme_manager.domain.order import CaOrder
 from acme_manager.domain.runbook import load_runbook_entries
 from acme_manager.errors import AcmeDirectoryUnavailable, AcmeManagerError, IssuanceFailed, OrderLost
@@ -128,10 +128,8 @@ class AcmeIssuer(ConcurrencyLimitedIssuer):
         issuer_name = find_missing_issuer(chain)
         if issuer_name is not None and not self._is_trusted_root(issuer_name):
             return issuer_name.rfc4514_string()
-        with suppress(ValueError):  # a certificate that can't be parsed here may still be valid
-            leaf = describe_chain(split_chain(chain)[0])[0]
-            if leaf.unlogged:
-                return "Certificate Transparency timestamps (SCTs)"
+        if is_leaf_unlogged(chain):
+            return "Certificate Transparency timestamps (SCTs)"
         return ""
 
     @override

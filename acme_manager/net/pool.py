@@ -413,7 +413,10 @@ def _serialize_request(http: h11.Connection, request: httpx.Request) -> bytes:
     if head is None:
         raise httpx.LocalProtocolError("a header has characters that can't be sent")
     try:
-        return http.send(head) + http.send(h11.Data(data=request.content)) + http.send(h11.EndOfMessage())
+        message = http.send(head)
+        if request.content:
+            message += http.send(h11.Data(data=request.content))
+        return message + http.send(h11.EndOfMessage())
     except h11.LocalProtocolError as error:
         raise httpx.LocalProtocolError(str(error)) from error
 

@@ -26,7 +26,6 @@ from acme_manager.domain.issued import parse_stored_previous_certificates
 from acme_manager.domain.keys import (
     compute_ari_certificate_id,
     encode_public_key_info,
-    load_der_csr,
     parse_csr,
     parse_leaf_certificate,
 )
@@ -106,11 +105,7 @@ class RevokedSerials:
 
     def reject_leaked_key(self, csr: str) -> None:
         """Raise InvalidRequest if the CSR uses the key of a certificate that was revoked because the key leaked."""
-        if (
-            csr
-            and self._shared.get(_entry_key_for_public_key(encode_public_key_info(load_der_csr(parse_csr(csr).der))))
-            is not None
-        ):
+        if csr and self._shared.get(_entry_key_for_public_key(parse_csr(csr).public_key_info)) is not None:
             problem = (
                 "the CSR uses the key of a certificate that was revoked for keyCompromise, or by the holder of the key"
             )
@@ -147,9 +142,7 @@ class RevokedSerials:
         """Raise InvalidRequest for a CSR with a key that `retire_key` has recorded."""
         if (
             csr
-            and self._shared.get(
-                _entry_key_for_public_key(encode_public_key_info(load_der_csr(parse_csr(csr).der)), _RETIRED_KEY_PREFIX)
-            )
+            and self._shared.get(_entry_key_for_public_key(parse_csr(csr).public_key_info, _RETIRED_KEY_PREFIX))
             is not None
         ):
             problem = "the CSR uses the key of a certificate that was revoked"
