@@ -72,7 +72,6 @@ class AgentStreams:
     open_count: int = attrs.field(default=0, init=False)
     _stream_opened: WakeupEvent = attrs.field(factory=WakeupEvent, init=False)
     _is_cut_off: bool = attrs.field(default=False, init=False)
-    _node_urls: frozenset[str] = attrs.field(default=frozenset(), init=False)
     _new_node_settles_at: float = attrs.field(default=-math.inf, init=False)
 
     async def generate_events(self, request: StreamRequest) -> AsyncGenerator[StreamEvent]:
@@ -107,18 +106,23 @@ class AgentStreams:
     async def monitor_node_forever(self) -> None:
         """Notice new nodes, and wake all streams when this node is cut off or has no list versions. Never returns."""
         had_list_versions = True
+        node_urls = self._list_node_urls()
         while True:
             if not self.open_count and not self._is_cut_off:
                 await self._stream_opened.wait()
+                node_urls = self._list_node_urls()
             await trio.sleep(_NODE_CHECK_INTERVAL_SECONDS)
             self._is_cut_off = self._isolation.explain_missing_leader() is not None
             if self._is_cut_off or (had_list_versions and not self._changes.has_list_versions):
                 self._changes.wake_all()
             had_list_versions = self._changes.has_list_versions
-            node_urls = frozenset(str(member.get("url", "")) for member in self._deps.ring.describe_members())
-            if node_urls - self._node_urls:
+            previous_urls = node_urls
+            node_urls = self._list_node_urls()
+            if node_urls - previous_urls:
                 self._new_node_settles_at = trio.current_time() + _NEW_NODE_SETTLE_SECONDS
-            self._node_urls = node_urls
+
+    def _list_node_urls(self) -> set[str]:
+        return {str(member.get("url", "")) for member in self._deps.ring.describe_members()}
 
     @property
     def _is_closed(self) -> bool:

@@ -168,8 +168,6 @@ async def test_stream_ends_after_a_node_has_joined_so_that_the_agent_learns_its_
     async with open_node() as node:
         node.nursery.start_soon(node.api.services.agent_streams.monitor_node_forever)
         headers = node.api.token()
-        await node.open_stream(headers)
-        await trio.sleep(20)
         stream = await node.open_stream(headers)
         await trio.sleep(100)
         assert not stream.has_ended
