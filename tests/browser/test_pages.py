@@ -210,6 +210,18 @@ def test_error_pages_have_no_violations(new_person: NewPerson, furniture: Sample
     assert {where: page_problems for where, page_problems in problems.items() if page_problems} == {}
 
 
+def test_gossip_counters_of_a_long_running_node_fit_a_phone(new_person, furniture):
+    person = new_person(viewport=ZOOMED)
+    person.log_in(API_KEY)
+    person.go("cluster")
+    overflow = person.page.evaluate("""() => {
+        document.querySelector('#diagnostics').open = true;
+        for (const cell of document.querySelectorAll('#gossip td.number')) cell.textContent = '123,456,789';
+        return document.documentElement.scrollWidth - innerWidth;
+    }""")
+    assert overflow <= 0
+
+
 def test_every_page_is_covered(furniture: SampleData) -> None:
     checked = {address.partition("?")[0] for address in admin_page_urls(furniture).values()}
     private_ca = {"private-ca", "private-ca-revoke", "root-add", "root-retire"}  # see test_private_ca.py
