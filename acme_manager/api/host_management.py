@@ -43,6 +43,7 @@ from acme_manager.api.views.hosts import (
     find_enrolled_machines,
     request_redeployment,
 )
+from acme_manager.build import is_older_version
 from acme_manager.domain.host_report import UnmanagedCertificate
 from acme_manager.domain.origin import CredentialOrigin
 from acme_manager.domain.request import RenewParams
@@ -188,7 +189,8 @@ async def search_hosts() -> Response:
         after=pager.request.after,
     )
     result = await current_services().hosts.query_hosts(viewer.read_access, host_query)
-    return pager.build_response(result, map(_convert_host, result.hosts))
+    newest_agent_version = current_services().hosts.read_newest_agent_version()
+    return pager.build_response(result, (_convert_host(host, newest_agent_version) for host in result.hosts))
 
 
 @routes.get("/<owner>/<name>")
@@ -199,7 +201,7 @@ async def get_host(owner: str, name: str) -> Response:
     host = current_services().hosts.get_host(viewer.read_access, owner, name)
     if host is None:
         raise NotFound(f"'{owner}' has no host '{name}' that you may see: GET /api/v1/hosts lists the hosts")
-    return json_response(_convert_host(host))
+    return json_response(_convert_host(host, current_services().hosts.read_newest_agent_version()))
 
 
 @routes.delete("/<owner>/<name>")
@@ -375,7 +377,7 @@ async def show_enrollment_progress() -> Response:
     )
 
 
-def _convert_host(host: HostStatus) -> HostResponse:
+def _convert_host(host: HostStatus, newest_agent_version: str) -> HostResponse:
     return HostResponse(
         owner=host.owner,
         name=host.name,
@@ -383,7 +385,7 @@ def _convert_host(host: HostStatus) -> HostResponse:
         severity=SEVERITY_LEVELS[host.severity],
         remedy=host.next_step,
         agent_version=host.version,
-        agent_outdated=current_services().hosts.has_outdated_agent(host),
+        agent_outdated=is_older_version(host.version, newest_agent_version),
         reported_at=format_rfc3339(host.reported),
         duplicate=host.doubled,
         removable=host.gone,

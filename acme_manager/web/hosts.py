@@ -21,7 +21,6 @@ import msgspec
 from msgspec.structs import replace
 from quart import Blueprint, Response
 
-from acme_manager import __version__
 from acme_manager.api.endpoint import (
     current_server_endpoint,
     make_command_unattended,
@@ -127,7 +126,7 @@ async def show_host_page() -> Response:
     host = current_services().hosts.get_host(viewer.read_access, query.owner or viewer.owner, name)
     if host is None:
         raise NotFound(f"there is no host '{name}' that you may see: check its name and owner on the Hosts page")
-    newest_agent_version = current_services().agent_packages.get_upgrade_version() or __version__
+    newest_agent_version = current_services().hosts.read_newest_agent_version()
     return await render_page_or_json(
         "hosts/detail.html",
         viewer,

@@ -132,12 +132,12 @@ class HostCatalogue:
             for host, installed in self._reports.hosts_with_certificate(certificate_id)
         ]
 
-    def has_outdated_agent(self, host: HostStatus) -> bool:
-        """Return True if a host's agent is older than the offered version, or else than this server."""
-        return bool(self._select_outdated_versions((host.version,)))
+    def read_newest_agent_version(self) -> str:
+        """Return the offered agent version, or else this server's version. Scans the package folder."""
+        return self._get_offered_version() or __version__
 
     def _select_outdated_versions(self, versions: Collection[str]) -> Collection[str]:
-        current_version = self._get_offered_version() or __version__
+        current_version = self.read_newest_agent_version()
         return {version for version in versions if is_older_version(version, current_version)}
 
     def can_view_installed_certificate(
