@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager, contextmanager
 from datetime import timedelta
+from functools import partial
 
 import httpx
 import pytest
@@ -29,6 +30,7 @@ from tests.parts.node import AS_ADMINISTRATOR
 
 # The steps that revoke every entry take the longest, and share the machine with other tests.
 STEP_TIMEOUT_SECONDS = 3 * 3600
+REVOCATIONS_PER_LOGIN = 5000  # a login expires after an hour
 TRUST_URL = f"/api/v1/issuers/{CLIENT_ISSUER}/trust"
 
 
@@ -56,20 +58,23 @@ async def fill_crl(site: MutualTls, entries: int) -> set[int]:
     now = SystemClock().now()
     async with storage_client(site) as storage:
         record = await storage.get("secret/data/certificates/.acme-manager/house-ca")
-        intermediate = select_signing_intermediate(record.json()["data"]["data"]["pem"], now)
-        key = read_private_key(intermediate)
-        issuer = x509.load_pem_x509_certificate(intermediate.encode()).subject
+    intermediate = select_signing_intermediate(record.json()["data"]["data"]["pem"], now)
+    key = read_private_key(intermediate)
+    issuer = x509.load_pem_x509_certificate(intermediate.encode()).subject
 
-        async def revoke(serial: int) -> None:
-            builder = x509.CertificateBuilder(
-                issuer, build_x509_name("w"), key.public_key(), serial, now, now + timedelta(30)
-            )
-            pem = certificate_to_pem(builder.sign(key, SHA256()))
-            (await storage.post("pki/revoke", json={"certificate": pem})).raise_for_status()
+    async def revoke(storage: httpx.AsyncClient, serial: int) -> None:
+        builder = x509.CertificateBuilder(
+            issuer, build_x509_name("w"), key.public_key(), serial, now, now + timedelta(30)
+        )
+        pem = certificate_to_pem(builder.sign(key, SHA256()))
+        (await storage.post("pki/revoke", json={"certificate": pem})).raise_for_status()
 
-        serials = {x509.random_serial_number() for _ in range(entries)}
-        await map_concurrently(revoke, serials, max_concurrency=8)
-    return serials
+    serials = [x509.random_serial_number() for _ in range(entries)]
+    for start in range(0, entries, REVOCATIONS_PER_LOGIN):
+        async with storage_client(site) as storage:
+            batch = serials[start : start + REVOCATIONS_PER_LOGIN]
+            await map_concurrently(partial(revoke, storage), batch, max_concurrency=8)
+    return set(serials)
 
 
 async def served_serials(site: MutualTls) -> set[int]:
