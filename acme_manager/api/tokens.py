@@ -209,7 +209,8 @@ async def replace_token() -> Response:
 
     Changes the token `id` and gives it a new secret. With `keep_secret`, the secret stays, and `token` in the response
     is empty. Omitted fields keep their values, and without `duration` the expiry date stays. To remove a restriction,
-    send the field with an empty value. Another `username` or `duration` is refused together with `keep_secret`.
+    send the field with an empty value. With `keep_secret`, the owner and the lifetime stay, and the response header
+    `Ignored-Fields` names the fields that would have changed them.
 
     With `If-Match`, the update fails with 412 unless the token still has that `ETag`. Of two concurrent requests, one
     gets 409. If storage does not confirm the new secret, the old secret stays valid. After 503 `outcome-unknown`, it is
@@ -226,7 +227,22 @@ async def replace_token() -> Response:
         end_acme_accounts=_should_end_acme_accounts(),
     )
     audit_token_change(token, old_token)
+    if params.keep_secret:
+        _report_fields_that_need_new_secret(params, token)
     return _add_token_etag(json_response(_build_token_with_secret_response(token, bearer)), token)
+
+
+def _report_fields_that_need_new_secret(params: TokenParams, token: Token) -> None:
+    """Add the fields that `keep_secret` has overridden to the header `Ignored-Fields`."""
+    request = current_request()
+    ignored_fields = [request.ignored_fields] if request.ignored_fields else []
+    if params.username and params.username != token.username:
+        ignored_fields.append("username")
+    if params.duration and params.duration != token.duration:
+        ignored_fields.append("duration")
+    if params.renewable_for:
+        ignored_fields.append("renewable_for")
+    request.ignored_fields = ", ".join(ignored_fields)
 
 
 @routes.post("/<token_id>/rotate")

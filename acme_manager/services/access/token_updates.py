@@ -19,7 +19,6 @@ from acme_manager.domain.token import (
     parse_host_purpose,
     parse_member_purpose,
 )
-from acme_manager.errors import InvalidRequest
 
 ALL_TOKEN_FIELDS = frozenset(field.name for field in attrs.fields(TokenParams))
 _STORED_FIELDS = ALL_TOKEN_FIELDS & {field.name for field in attrs.fields(Token)}
@@ -33,15 +32,6 @@ def token_to_params(token: Token) -> TokenParams:
 def fill_omitted_fields(params: TokenParams, sent_fields: Collection[str], token: Token) -> TokenParams:
     """Return `params` with the token's current value in every field that is not in `sent_fields`."""
     return attrs.evolve(params, **{name: getattr(token, name) for name in _STORED_FIELDS if name not in sent_fields})
-
-
-def reject_changes_that_need_new_secret(params: TokenParams, token: Token) -> None:
-    """Raise InvalidRequest if an update that keeps the secret names another owner or lifetime."""
-    advice = "requires a new secret. Leave this field unchanged, or replace the secret too (omit 'keep_secret')"
-    if params.username != token.username:
-        raise InvalidRequest(f"changing the owner ('username') of a token {advice}", "username")
-    if params.duration and params.duration != token.duration:
-        raise InvalidRequest(f"changing the lifetime ('duration') of a token {advice}", "duration")
 
 
 def keep_creating_member(purpose: str, token: Token) -> str:

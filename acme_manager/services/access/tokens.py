@@ -53,7 +53,6 @@ from acme_manager.services.access.token_updates import (
     derive_provenance,
     fill_omitted_fields,
     keep_creating_member,
-    reject_changes_that_need_new_secret,
 )
 from acme_manager.services.access.token_validation import (
     TokenValidity,
@@ -594,7 +593,6 @@ class Tokens:
             limits_reading = old is None or old.limits_reading or not old.write_access.is_restricted
             token = attrs.evolve(token, limits_reading=limits_reading)
         if params.keep_secret and old is not None:
-            reject_changes_that_need_new_secret(params, old)
             token = attrs.evolve(token, **{name: getattr(old, name) for name in _SECRET_BOUND_FIELDS})
             token = attrs.evolve(token, purpose=keep_creating_member(token.purpose, old))
             token = self._record_origin(token, old, old.origin, end_acme_accounts=end_acme_accounts)

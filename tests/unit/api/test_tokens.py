@@ -185,14 +185,15 @@ async def test_stale_update_cannot_undo_change_that_kept_secret() -> None:
             assert (await api.client.put(PATH, json=params, headers=ADMIN | {"If-Match": tag})).status_code == status
 
 
-async def test_update_that_keeps_the_secret_refuses_another_owner_or_lifetime() -> None:
+async def test_update_that_keeps_the_secret_reports_an_ignored_owner_or_lifetime() -> None:
     async with open_api() as api:
         token = api.services.tokens.get_token((await create_token(api))["id"])
         for field, value in (("username", "other"), ("duration", "17h")):
             body = {"id": token.id, "keep_secret": True, "purpose": "changed", field: value}
             response = await api.client.put(PATH, json=body, headers=ADMIN)
-            assert (response.status_code, field in await response.get_data(as_text=True)) == (400, True)
-        assert api.services.tokens.get_token(token.id) == token
+            assert (response.status_code, response.headers["Ignored-Fields"]) == (200, field)
+        updated = api.services.tokens.get_token(token.id)
+        assert (updated.username, updated.expires, updated.purpose) == (token.username, token.expires, "changed")
 
 
 async def create_token(api: Api, **fields: Any) -> dict[str, Any]:

@@ -84,13 +84,13 @@ async def test_validation_errors_appear_at_fields_and_input_is_kept(page: str) -
         before = store_token(api, "web")
         admin = await administrator(api)
         form = (await admin.get(page)).form(page.partition("?")[0])
-        response = await admin.submit(form, keep_secret="", **INVALID_VALUES)
+        response = await admin.submit(form, **INVALID_VALUES)
         assert response.status == 400
         assert set(response.wrong()) >= {"duration", "rate_limit_window", "rate_limit_max_requests"}
         again = response.form(form.action).values
         assert {name: again[name] for name in INVALID_VALUES} == INVALID_VALUES
         assert [token for _, token in api.world.state.tokens.items()] == [before]
-        nobody = await admin.submit(form, keep_secret="", username="")
+        nobody = await admin.submit(form, username="")
         assert (nobody.status, list(nobody.wrong())) == (400, ["username"])
 
 
