@@ -24,7 +24,7 @@ from acme_manager.domain.times import parse_go_time
 from acme_manager.errors import CertificateNotFound, InvalidRequest
 from acme_manager.services.certificate_store.versions import CertificateVersion
 from acme_manager.services.certificates.actions import CertificateService
-from acme_manager.util.concurrency import run_in_thread_if
+from acme_manager.util.concurrency import CooperativeIterator, run_in_thread_if
 from acme_manager.util.paging import build_invalid_cursor_error
 
 SORTABLE_FIELDS = list_fields_with_usage(FieldUsage.API_SORT)
@@ -204,7 +204,7 @@ class CertificateListRequest:
             else:
                 matches = await find_matches()
             start = bisect_left(matches, True, key=self._is_after_cursor) if self.after else self.offset
-            newest = self.after.newest if self.after else max(map(self._get_change_time, matches), default=0)
+            newest = self.after.newest if self.after else await self._find_newest_change_time(matches)
             page = CertificateListPage(matches[self._make_page_slice(start)], start, len(matches), newest)
         elif self.after:
             matches = service.list(access)
@@ -292,6 +292,12 @@ class CertificateListRequest:
         if self.sort:
             certificates.sort(key=self._get_sort_key, reverse=self.descending)
         return certificates
+
+    async def _find_newest_change_time(self, certificates: Sequence[Certificate]) -> int:
+        newest = 0
+        async for certificate in CooperativeIterator(certificates):
+            newest = max(newest, self._get_change_time(certificate))
+        return newest
 
     def _get_change_time(self, certificate: Certificate) -> int:
         return getattr(certificate, _CHANGE_TIME_FIELDS[self.sort]) if self.sort in _CHANGE_TIME_FIELDS else 0

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Callable, Iterable, Mapping
 from operator import attrgetter
 from typing import Any
@@ -109,5 +110,8 @@ _EXPORT_COLUMNS = (*COLUMNS.values(), *_EXPORT_ONLY_COLUMNS, DEPLOYMENT_COLUMN) 
 
 def make_certificates_csv(entries: Iterable[CatalogueEntry]) -> Response:
     """Return certificates as a CSV download with every column."""
-    rows = ([column.text(entry) for column in _EXPORT_COLUMNS] for entry in entries)
+    # Each entry is freed when it has been sent: freeing all entries at the end would block the event loop.
+    unsent = deque(entries)
+    drained = (unsent.popleft() for _ in range(len(unsent)))
+    rows = ([column.text(entry) for column in _EXPORT_COLUMNS] for entry in drained)
     return make_csv_download("certificates", [column.key for column in _EXPORT_COLUMNS], rows)
