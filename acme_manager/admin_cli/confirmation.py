@@ -61,10 +61,16 @@ def confirm_action(
 def confirm_update(
     session: Session, action: str, *, yes: bool, objects: Sequence[str], impacts: Sequence[JsonObject]
 ) -> None:
-    """Like `confirm_action`, but ask only on a terminal, and only if the update takes something away that is in use."""
+    """Like `confirm_action`, but ask only on a terminal, and only if the update takes something away that is in use.
+
+    The old values in `objects` are always shown, so that the user can undo a mistake.
+    """
     end_if_dry_run(session, action, objects=objects, impacts=impacts)
     if any(map(is_noteworthy, impacts)):
         confirm_action(session, action, yes=yes or not can_prompt(), objects=objects, impacts=impacts)
+    else:
+        for line in _describe_details(objects, impacts=()):
+            print_note(line)
 
 
 def end_if_dry_run(

@@ -45,6 +45,7 @@ class CertificateUpdateParams:
     """A certificate's ID, and all names that the certificate would have.
 
     - `key_type` or `csr`: the new value, if the update changes the key.
+    - `reuse_key`: the new value, if the update changes this setting.
     - `revocation_reason`: set this if the update revokes the old certificate.
     """
 
@@ -52,6 +53,7 @@ class CertificateUpdateParams:
     names: tuple[str, ...] = ()
     key_type: str = ""
     csr: str = limited_text_field(MAX_CSR_BYTES, converter=normalize_pasted_csr)
+    reuse_key: bool | None = None
     revocation_reason: str = ""
 
 
@@ -188,6 +190,7 @@ async def _analyze_certificate_update(viewer: Viewer, update: CertificateUpdateP
         names=update.names,
         key_type=parse_key_type(update.key_type) if update.key_type else "",
         csr=update.csr,
+        reuse_key=update.reuse_key,
         revoke=parse_revocation_reason(update.revocation_reason),
     )
 

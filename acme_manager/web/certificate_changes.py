@@ -350,6 +350,7 @@ async def _analyze_update(viewer: Viewer, current: Certificate, params: Certific
         names=[params.domain, params.san],
         key_type=params.key_type or DEFAULT_KEY_TYPE,
         csr=params.csr,
+        reuse_key=params.reuse_key,
         revoke=parse_revocation_reason(params.reason or "superseded") if params.revoke else None,
     )
 

@@ -154,7 +154,8 @@ def update_certificate(
     """Change the names or settings of a certificate.
 
     Settings that you omit stay as they are. The server orders a new certificate, unless only labels or renewal
-    settings change.
+    settings change. A list replaces the whole current list. To add or remove a single label, use
+    'acme-manager operation label'.
     """
     client = session.client
     reference = find_certificate(client, certificate, owner, issuer)
@@ -179,7 +180,7 @@ def update_certificate(
     current_settings = {name: stored[0][name] for name in _SETTING_FIELDS if name in stored[0] and name not in cleared}
     differences = describe_changes(stored[0], {**dict.fromkeys(cleared), **changes})
     impacts = []
-    if options["revoke_old"] or not {"domain", "san", "key_type", "csr"}.isdisjoint({*changes, *cleared}):
+    if options["revoke_old"] or not {"domain", "san", "key_type", "csr", "reuse_key"}.isdisjoint({*changes, *cleared}):
         update = _describe_update(
             reference, {"domain": stored[0]["domain"], **current_settings, **changes}, revoke=options["revoke_old"]
         )
@@ -231,11 +232,16 @@ def renew_certificate(session: Session, /, **selection: Any) -> int:
 
 def _describe_update(reference: CertificateRef, settings: JsonObject, *, revoke: bool) -> JsonObject:
     """Return a certificate's new settings, as the impact analysis takes them."""
-    update = {"id": reference.id, "names": [settings["domain"], *filter(None, settings.get("san", "").split(","))]}
+    update: JsonObject = {
+        "id": reference.id,
+        "names": [settings["domain"], *filter(None, settings.get("san", "").split(","))],
+    }
     if settings.get("csr"):
         update["csr"] = settings["csr"]
     else:
         update["key_type"] = settings.get("key_type") or DEFAULT_KEY_TYPE
+    if settings.get("reuse_key") is False:
+        update["reuse_key"] = False
     if revoke:
         update["revocation_reason"] = "superseded"
     return update

@@ -11,10 +11,10 @@ from acme_manager.admin_cli.command import Group
 from acme_manager.admin_cli.commands.access_review import print_access_review
 from acme_manager.admin_cli.confirmation import (
     confirm_action,
+    confirm_update,
     confirmation_options,
     describe_changes,
     dry_run_option,
-    end_if_dry_run,
     request_impacts,
 )
 from acme_manager.admin_cli.errors import CliError, InvalidInput
@@ -158,7 +158,7 @@ def update_team(session: Session, /, name: str, clear: tuple[str, ...], **settin
     client = session.admin_client
     path = build_path("team", name)
     team = client.get(path)
-    end_if_dry_run(session, f"Update the team '{name}'", objects=describe_changes(team, changes))
+    confirm_update(session, f"Update the team '{name}'", yes=True, objects=describe_changes(team, changes), impacts=())
     client.put(path, {**{field: team[field] for field in _EMPTY_SETTINGS}, **changes})  # PUT clears some omitted fields
     session.print_result(client.get(path), f"Updated the team '{name}'.")
 

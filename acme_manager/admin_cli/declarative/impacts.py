@@ -15,7 +15,10 @@ from acme_manager.admin_cli.output import print_note
 from acme_manager.admin_cli.text import format_count
 
 _STATUSES_OF_OLDER_SERVERS = {HTTPStatus.NOT_FOUND, HTTPStatus.METHOD_NOT_ALLOWED}
-_NARROWING_KEYS = {CERTIFICATE.noun: {"domain", "san", "key_type"}, TOKEN.noun: {"scope", "domains", "issuers"}}
+_NARROWING_KEYS = {
+    CERTIFICATE.noun: {"domain", "san", "key_type", "reuse_key"},
+    TOKEN.noun: {"scope", "domains", "issuers"},
+}
 
 
 def add_impacts(client: ApiClient, changes: Sequence[Change]) -> list[Change]:
@@ -85,9 +88,11 @@ def _get_analyzed_action(change: Change) -> str:
 def _describe_update(change: Change) -> JsonObject:
     settings = change.settings
     if change.kind is CERTIFICATE:
-        update = {"id": _get_object_id(change), "names": [settings["domain"], *settings.get("san", ())]}
+        update: JsonObject = {"id": _get_object_id(change), "names": [settings["domain"], *settings.get("san", ())]}
         if "key_type" in change.changed_keys:
             update["key_type"] = settings.get("key_type") or DEFAULT_KEY_TYPE
+        if "reuse_key" in change.changed_keys and not settings.get("reuse_key"):
+            update["reuse_key"] = False
         return update
     return {"id": _get_object_id(change), **{key: settings.get(key, []) for key in _NARROWING_KEYS[TOKEN.noun]}}
 

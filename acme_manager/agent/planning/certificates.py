@@ -236,8 +236,16 @@ def guard_against_config_mistakes(plan_input: PlanInput, step: PlannedStep) -> P
         return step.to_blocked_step(f"{step.reason}, but the certificate is not reissued, because {cost} and {doubt}")
     entry = plan_input.record.get(step.identity)
     disk = plan_input.disk.get(step.identity, NO_FILES)
+    was_installed = bool(entry and entry.fingerprint)
+    takeover_loss = _describe_takeover_loss(step, server_certificate, dropped_names)
+    if takeover_loss and not (disk.fingerprint == server_certificate.fingerprint or was_installed):
+        return step.to_blocked_step(
+            f"{step.reason}, but the certificate is not reissued, because it was requested on the server, is not "
+            f"installed on this host, and would lose {takeover_loss}. To get a separate certificate, give the entry "
+            "a different 'name'. To use the existing certificate, make the entry match it, or edit it on the server"
+        )
     revocation_skip_reason = doubt if common.revoke_on_update else ""
-    if common.certificate_deploy and not (disk.fingerprint or (entry and entry.fingerprint)):
+    if common.certificate_deploy and not (disk.fingerprint or was_installed):
         revocation_skip_reason = (
             "certificate_dir has no earlier version of the certificate, which may still be in use. Unless the "
             "certificate is new on this host, check that certificate_dir is the right directory and persists across "
@@ -247,6 +255,15 @@ def guard_against_config_mistakes(plan_input: PlanInput, step: PlannedStep) -> P
         dropped_names or (common.revoke_on_update and not revocation_skip_reason)
     )
     return replace(step, revocation_skip_reason=revocation_skip_reason, final=final)
+
+
+def _describe_takeover_loss(step: PlannedStep, server_certificate: Certificate, dropped_names: list[str]) -> str:
+    """Describe what a step takes from a certificate whose key the server generated; empty if nothing."""
+    if step.action is not StepAction.REISSUE or server_certificate.csr:
+        return ""
+    if dropped_names:
+        return format_truncated_name_list(dropped_names)
+    return "its pinned key" if server_certificate.reuse_key else ""
 
 
 def _plan_creation(

@@ -33,6 +33,13 @@ class BackupFile(msgspec.Struct, frozen=True, order=True):
     cluster: str
     path: Path
 
+    def has_content(self) -> bool:
+        """Return False if the file is empty, for example after a failed copy, or is gone. Raises OSError."""
+        try:
+            return self.path.stat().st_size > 0
+        except FileNotFoundError:  # another node's retention has just deleted the file
+            return False
+
     def is_dated_after(self, now: datetime) -> bool:
         """Return True if the backup's time is in the future by more than clocks may differ, so its age is unknown."""
         return is_recorded_in_future(self.made.timestamp(), now.timestamp())
@@ -60,15 +67,19 @@ class RetentionPolicy(msgspec.Struct, frozen=True, kw_only=True):
         """Return the backups to delete, oldest first.
 
         The new backup stays even if the clock was wrong, and counts towards `keep` only once it is written. Backups
-        that are dated in the future don't count, and stay: the clock that is wrong may be this host's.
+        that are dated in the future don't count, and stay: the clock that is wrong may be this host's. Empty files
+        don't count either. Raises OSError.
         """
-        others = sorted(
+        surplus = sorted(
             backup
             for backup in backups
             if backup != new_backup and self.covers(backup, new_backup) and not backup.is_dated_after(new_backup.made)
         )
-        kept_count = self.keep - 1 if is_written else self.keep
-        surplus = others[: max(0, len(others) - kept_count)]
+        kept_count = 1 if is_written else 0
+        while surplus and kept_count < self.keep:
+            newest = surplus.pop()
+            if newest.has_content():
+                kept_count += 1
         if not self.keep_for:
             return surplus
         return [backup for backup in surplus if new_backup.made - backup.made > self.keep_for]

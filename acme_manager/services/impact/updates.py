@@ -32,12 +32,14 @@ async def analyze_certificate_update(
     names: Sequence[str],
     key_type: str,
     csr: str,
+    reuse_key: bool | None,
     revoke: RevocationReason | None,
 ) -> Impact:
     """Return the impact of reissuing a certificate. Raises InvalidRequest for an unreadable CSR.
 
     `key_type` is that of a key which the server generates. If `key_type` and `csr` are empty, the key is not edited.
-    `revoke` is the reason for which the current certificate is revoked, if any.
+    `revoke` is the reason for which the current certificate is revoked, if any. If `reuse_key` is None, that setting
+    is not edited.
     """
     dependents = await _list_dependents_of_dropped_names(analyzer, certificate, names)
     warnings: list[str] = []
@@ -46,6 +48,11 @@ async def analyze_certificate_update(
         (warnings,) = await analyzer.side_effects.describe_revocation([[certificate]], access)
     if revoke is RevocationReason.keyCompromise or _changes_key(certificate, key_type, csr):
         warnings += await analyzer.side_effects.describe_key_replacement([certificate])
+    elif certificate.reuse_key and reuse_key is False:
+        warnings.append(
+            f"Without 'reuse_key', the pinned key of {certificate.key} is replaced when the certificate is reissued "
+            "or renewed. TLSA records and key pins that name the old key then stop matching."
+        )
     return replace(
         analyzer.summarize("certificate", certificate.key, dependents), serial=certificate.serial, warnings=warnings
     )

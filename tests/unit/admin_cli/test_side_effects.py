@@ -23,6 +23,8 @@ async def test_previews_warn_exactly_if_a_pinned_key_is_replaced():
             "certificate replace-key shop/mx": True,
             "certificate update shop/mx --key-type ec384": True,
             "certificate update shop/mx --key-type ec256": False,
+            "certificate update shop/mx --no-reuse-key": True,
+            "certificate update shop/mx --reuse-key": False,
             "certificate update shop/mx --days 30 --revoke-old": False,
             "operation replace --name mx --new-key-type ec384": True,
             "operation replace --name mx": False,
@@ -55,3 +57,20 @@ async def test_key_replacement_is_refused_while_the_certificate_is_on_hold():
         assert "will revoke this certificate" in await cli.text(command, expect=1)
         await services.restore_reviews.hold_names([services.certificates.get_metadata(MX)], ())
         assert "is on hold" in await cli.text(command, expect=1)
+
+
+async def test_a_plan_warns_if_the_file_omits_reuse_key(tmp_path):
+    async with open_cli() as cli:
+        await cli.run(REQUEST)
+        (tmp_path / "mx.yml").write_text(
+            "version: 1\ncertificates: [{owner: shop, name: mx, issuer: test, domain: mx.shop.example}]"
+        )
+        assert "pinned key of shop/mx" in await cli.text(f"apply -f {tmp_path}/mx.yml --dry-run")
+
+
+async def test_updates_show_the_lists_that_they_replace():
+    async with open_cli() as cli:
+        await cli.run(f"{REQUEST} --label tier=gold")
+        assert "tier=gold" in (await cli.run("certificate update shop/mx --label site=paris")).stderr
+        await cli.run("team update blog --protect-name old.blog.example")
+        assert "old.blog.example" in (await cli.run("team update blog --protect-name new.blog.example")).stderr

@@ -528,3 +528,17 @@ def test_a_version_that_has_expired_is_older_than_one_that_has_not() -> None:
         )
     assert not is_older_than_installed(from_server(OURS, 1), OURS, None, ISSUED + 90 * ONE_DAY)
     assert not is_older_than_installed(from_server(OURS, 1), "no certificate", None, ISSUED)
+
+
+@pytest.mark.parametrize(
+    ("present", "loss"), [({"san": "shop.example.com"}, "shop.example.com"), ({"reuse_key": True}, "its pinned key")]
+)
+@pytest.mark.parametrize("disk", [None, {"fingerprint": "of an unrelated certificate"}])
+def test_a_new_entry_takes_nothing_from_a_certificate_that_was_requested_on_the_server(
+    present: Changes, loss: str, disk: Changes
+) -> None:
+    collision = {"config_changes": ONE_MORE, "present": {**present, "quoted_csr": Certificate().quoted_csr}}
+    step = step_for(NAME, situation(**collision, disk=disk, entry=None))
+    assert in_short(step) == "keep blocked"
+    assert f"would lose {loss}" in step.reason
+    assert step_for(NAME, situation(**collision)).action is StepAction.REISSUE

@@ -206,3 +206,16 @@ async def test_retention_flags_that_would_have_no_effect_are_refused(commands, f
     with pytest.raises(ConfigInvalid):
         await commands.back_up(create_storage("a" * 16), **flags)
     assert not commands.list_files()
+
+
+async def test_an_empty_file_displaces_no_backup(commands):
+    storage = create_storage("a" * 16)
+    for _ in range(2):
+        commands.now += timedelta(days=1)
+        await commands.back_up(storage)
+    old_files = commands.list_files()
+    max(old_files).write_bytes(b"")
+    for remaining_files in (old_files, set()):
+        commands.now += timedelta(days=1)
+        await commands.back_up(storage, backup_keep=2)
+        assert commands.list_files() & old_files == remaining_files
