@@ -133,12 +133,7 @@ async def submit_replace_token(viewer: Viewer, form: Form) -> Response:
     if not viewer.admin:
         submitted_fields = (submitted_fields | {"purpose"}) - _ADMIN_ONLY_FIELDS
     params = _enforce_team_token_rules(viewer, _parse_token_form(viewer, form))
-<<<<<<< ours
-    if params.keep_secret:
-        submitted_fields -= {"username", "duration"}  # the form hides these fields, but a browser still sends them
     require_confirmed_impact(form, await _analyze_token_edit(old_token, params))
-=======
->>>>>>> theirs
     token, bearer = await current_services().tokens.replace_token(
         params, sent_fields=submitted_fields, expected_version=form["known"], origin=viewer.origin
     )
