@@ -21,6 +21,7 @@ from acme_manager.domain.names import SPIFFE_SCHEME, domain_to_unicode, is_plain
 from acme_manager.errors import InvalidRequest
 
 _MAX_COMPARISONS_PER_NAME = 100
+_SEARCHED_ELEMENTS_PER_COMPARISON = 8
 _GLOB_CHARACTER = re.compile(r"[*?\[\]]")
 _GLOB_WILDCARD = re.compile(r"\[!?[^\]]+\]|\?|\*")
 _ELEMENT = re.compile(r"\[!?[^\]]+\]|.")  # a character class, or any other character of a pattern
@@ -78,9 +79,13 @@ class _GlobPatternIndex:
             (len(head), len(tail)) for head, tail in (*self._single_star_affixes, *self._patterns_by_affixes)
         }
         literal_lookups = 1 if self._literals else 0
-        self.max_comparisons = (
-            literal_lookups + len(self._affix_lengths) + max(map(len, self._patterns_by_affixes.values()), default=0)
-        )
+        # For each pair of affix lengths, a text is compared with one group of patterns.
+        comparisons_by_lengths = dict.fromkeys(self._affix_lengths, 1)
+        for (head, tail), group in self._patterns_by_affixes.items():
+            lengths = len(head), len(tail)
+            comparisons = sum(_estimate_comparisons(pattern.removesuffix(tail)) for pattern in group)
+            comparisons_by_lengths[lengths] = max(comparisons_by_lengths[lengths], comparisons)
+        self.max_comparisons = literal_lookups + sum(comparisons_by_lengths.values())
 
     def matches_text(self, text: str) -> bool:
         return text in self._literals or any(
@@ -95,6 +100,12 @@ class _GlobPatternIndex:
         return affixes in self._single_star_affixes or any(
             fnmatchcase(text, pattern) for pattern in self._patterns_by_affixes.get(affixes, ())
         )
+
+
+def _estimate_comparisons(pattern: str) -> int:
+    """Return the cost of matching a pattern, in comparisons. The part after a `*` is tried at every position."""
+    searched_elements = _ELEMENT.findall(pattern.partition("*")[2])
+    return 1 + len(searched_elements) // _SEARCHED_ELEMENTS_PER_COMPARISON
 
 
 @functools.lru_cache(maxsize=1024)

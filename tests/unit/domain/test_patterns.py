@@ -158,6 +158,15 @@ def test_complexity_limit_allows_many_domains_but_not_many_wildcard_patterns() -
         validate_pattern_complexity(tuple(f"*ü{number}*" for number in range(5000)), "domains")
 
 
+def test_complexity_limit_counts_long_patterns_and_all_groups_that_one_name_reaches() -> None:
+    long_patterns = tuple(f"*{'[a-c]' * 40}x{number}*" for number in range(95))
+    nested_groups = tuple(f"{'a' * length}*x{number}*" for length in range(45) for number in range(45))
+    for patterns in (long_patterns, nested_groups):
+        with pytest.raises(InvalidRequest, match="too many different wildcard patterns"):
+            validate_pattern_complexity(patterns, "domains")
+    validate_pattern_complexity(tuple(f"web-*.*.customer{number}.example.com" for number in range(5000)), "domains")
+
+
 def test_issuer_pattern_must_be_valid_path_segment() -> None:
     for pattern in ("letsencrypt", "le-*", "Our CA"):
         validate_issuer_pattern(pattern, "issuers")
