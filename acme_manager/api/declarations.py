@@ -20,6 +20,7 @@ from acme_manager.domain.request import TokenParams
 from acme_manager.domain.team import Team
 from acme_manager.errors import InvalidRequest
 from acme_manager.services.certificates.declarations import DeclarationChecker, DeclarationResult
+from acme_manager.util.concurrency import PeriodicYielder
 
 routes = Blueprint("declarations", __name__, url_prefix="/api/v1/declarations")
 
@@ -144,22 +145,23 @@ async def check_declarations() -> Response:
     return json_response(
         DeclarationsCheckResponse(
             cluster_id=await checker.read_cluster_id(),
-            teams=_build_results(params.teams, teams, {**API_FIELD_NAMES, "username": "owner"}),
-            tokens=_build_results(params.tokens, tokens, {"owner": "username"}),
-            certificates=_build_results(params.certificates, certificates, {"username": "owner"}),
+            teams=await _build_results(params.teams, teams, {**API_FIELD_NAMES, "username": "owner"}),
+            tokens=await _build_results(params.tokens, tokens, {"owner": "username"}),
+            certificates=await _build_results(params.certificates, certificates, {"username": "owner"}),
         )
     )
 
 
-def _build_results(
+async def _build_results(
     declarations: Sequence[Any], results: Sequence[DeclarationResult], field_names: Mapping[str, str]
 ) -> list[DeclarationResultResponse]:
     """Return the results with the field names of the request, and with errors for secrets in the declarations."""
     responses = []
+    yielder = PeriodicYielder()
     for declaration, result in zip(declarations, results, strict=True):
         with result.collect_errors():
-            for field, value in attrs.asdict(declaration, recurse=False).items():
-                current_services().tokens.reject_embedded_credentials(value, field)
+            await current_services().tokens.reject_credentials_in_fields(attrs.asdict(declaration, recurse=False))
+        await yielder.yield_if_due()
         errors = []
         for error in result.errors:
             field = field_names.get(error.where, error.where)

@@ -63,7 +63,7 @@ from acme_manager.services.access.token_validation import (
 from acme_manager.services.access.token_writer import TokenPathListing, TokenWriter, is_same_token
 from acme_manager.services.runtime.dependencies import NodeDeps
 from acme_manager.storage import keys
-from acme_manager.util.concurrency import KeyedLocks, run_in_thread_if
+from acme_manager.util.concurrency import KeyedLocks, PeriodicYielder, run_in_thread_if
 
 _log = structlog.get_logger(__name__)
 _MAX_INLINE_PATTERNS = 200  # more domain patterns are validated in a thread
@@ -524,16 +524,27 @@ class Tokens:
             return False
         return self._state.token_index.has_secret_hash(hash_secret(secret))
 
-    def reject_embedded_credentials(self, value: object, field: str) -> None:
-        """Raise InvalidRequest if the value of a request field (a text or a tuple of texts) contains a credential."""
-        texts = value if isinstance(value, tuple) else (value,)
-        searched = [_PEM_CERTIFICATE.sub("", text) for text in texts if isinstance(text, str)]
-        if any(self.is_credential(word) for text in searched for word in _WORD.findall(text)):
+    def reject_embedded_credentials(self, text: str, field: str) -> None:
+        """Raise InvalidRequest if a short text, such as a query parameter, contains a credential."""
+        if any(map(self.is_credential, _list_possible_secrets(text))):
             reason = (
                 "the value contains an API key, a token or an enrollment code, which other users could read. Remove "
                 "the secret from the request, and rotate the secret if anyone has seen it"
             )
             raise InvalidRequest(f"invalid '{field}' parameter: {reason}", field)
+
+    async def reject_credentials_in_fields(self, fields: Mapping[str, object]) -> None:
+        """Raise InvalidRequest if a field of a request body (a text or a tuple of texts) contains a credential.
+
+        Yields to other tasks, because a body can have 60,000 words, and each word is hashed several times.
+        """
+        yielder = PeriodicYielder()
+        for field, value in fields.items():
+            for element in value if isinstance(value, tuple) else (value,):
+                if isinstance(element, str):
+                    for word in _list_possible_secrets(element):
+                        self.reject_embedded_credentials(word, field)
+                        await yielder.yield_if_due()
 
     async def validate_params(self, params: TokenParams, old: Token | None) -> TokenValidity:
         """Check the normalized request for a new token, or for a change of `old`. Raises InvalidRequest, Conflict."""
@@ -670,3 +681,8 @@ def get_token_audit_fields(token: Token) -> Mapping[str, Any]:
 
 def _merge_unique(existing: tuple[str, ...], added: tuple[str, ...]) -> tuple[str, ...]:
     return tuple(dict.fromkeys((*existing, *added)))
+
+
+def _list_possible_secrets(text: str) -> list[str]:
+    """Return the words of a text that have the form of a secret, except for the lines of PEM certificates."""
+    return _WORD.findall(_PEM_CERTIFICATE.sub("", text))

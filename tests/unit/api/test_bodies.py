@@ -7,6 +7,7 @@ from typing import Any
 
 import attrs
 import pytest
+import trio.testing
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -14,6 +15,8 @@ from acme_manager.api.bodies import decode_json_body
 from acme_manager.domain.certificate import CertificateParams
 from acme_manager.domain.request import TokenParams
 from acme_manager.errors import InvalidRequest
+from acme_manager.util import concurrency
+from tests.unit.services.world import open_world, token_params
 
 
 @pytest.mark.parametrize(
@@ -127,3 +130,12 @@ def test_other_unknown_fields_are_ignored(more: dict[str, Any]) -> None:
 
 def test_requests_without_such_limits_ignore_any_unknown_field() -> None:
     assert decode_json_body(b'{"domains": ["b"], "scopes": "x"}', CertificateParams) == CertificateParams()
+
+
+async def test_search_for_credentials_in_a_long_field_yields(monkeypatch: pytest.MonkeyPatch) -> None:
+    async with open_world() as world:
+        _, bearer = await world.tokens.create_token(token_params())
+        monkeypatch.setattr(concurrency, "_TIME_SLICE_SECONDS", -1)
+        words = " ".join(f"{number:020}" for number in range(100))
+        with trio.testing.assert_checkpoints(), pytest.raises(InvalidRequest, match=r"'text'.*contains an API key"):
+            await world.tokens.reject_credentials_in_fields({"days": 3, "text": f"{words} {bearer}"})
