@@ -80,6 +80,8 @@ MAX_NAMES_PER_ORDER = 100
 _CA_QUERY_TIMEOUT_SECONDS = 5.0
 _MAX_RATE_LIMIT_WAIT_SECONDS = 60.0  # an order that would wait longer is rejected
 _MAX_OPEN_ORDERS_PER_ACCOUNT = 300
+_MAX_OPEN_NAMES_PER_OWNER = 50_000  # every node holds the orders in memory, and a token can have thousands of accounts
+_OPEN_STATUSES = (AcmeOrderStatus.READY, AcmeOrderStatus.PROCESSING)
 _RETRY_TIMEOUT_SECONDS = 300.0  # while a CA or storage is unavailable: clients wait no longer
 _CLIENT_POLL_TIMEOUT_SECONDS = 30.0  # a waiting client polls its order within this time
 _MIN_RETRY_DELAY_SECONDS = 1.0
@@ -179,8 +181,7 @@ class AcmeOrderService:
         settings = self.services.settings
         issuer = issuer or settings.config.acme_server.issuer or settings.default_issuer_for(existing)
         self._check_token_restrictions(token, issuer, names)
-        open_statuses = {AcmeOrderStatus.READY, AcmeOrderStatus.PROCESSING}
-        open_orders = [other for other in self.orders.list_account_orders(account.id) if other.status in open_statuses]
+        open_orders = [other for other in self.orders.list_account_orders(account.id) if other.status in _OPEN_STATUSES]
         if len(open_orders) >= _MAX_OPEN_ORDERS_PER_ACCOUNT:
             raise AcmeProblem(
                 "rateLimited",
@@ -209,6 +210,7 @@ class AcmeOrderService:
         )
         self._authorize_certificate(token, certificate)
         await self._run_preflight_checks(token, certificate, facts)
+        self._check_open_names_limit(token.username, len(names))
         order = AcmeOrder(
             id=secrets.token_urlsafe(16),
             account=account.id,
@@ -284,6 +286,22 @@ class AcmeOrderService:
             if error.name == certificate.issuer:
                 raise AcmeProblem("unauthorized", str(error)) from error
             raise
+
+    def _check_open_names_limit(self, owner: str, added_names: int) -> None:
+        """Raise AcmeProblem if a new order would exceed the limit that all accounts of an owner share."""
+        key_prefix = f"{owner}/"
+        open_names = sum(
+            len(order.names)
+            for order in self.orders.records()
+            if order.status in _OPEN_STATUSES and order.certificate.startswith(key_prefix)
+        )
+        if open_names + added_names > _MAX_OPEN_NAMES_PER_OWNER:
+            raise AcmeProblem(
+                "rateLimited",
+                f"the owner '{owner}' has reached the limit of {_MAX_OPEN_NAMES_PER_OWNER} names in open orders: "
+                "finalize orders or let them expire, then try again",
+                retry_after=600,
+            )
 
     def _check_token_restrictions(self, token: Token, issuer: str, names: Sequence[Identifier]) -> None:
         """Raise AcmeProblem if the token does not allow the issuer or names, with a subproblem for each name."""

@@ -55,6 +55,7 @@ HOSTS_WORKER = "hosts"  # reads the stored reports at the start of a term
 REPORT_PREFIX = "report/"  # followed by owner and host
 _MAX_HOSTS_PER_OWNER = 10_000
 _MAX_TOTAL_BYTES = 32 * 1024 * 1024  # of all reports: every node holds them in memory
+_RESERVE_SHARE = 1 / 8  # of the total limit: extra room, so that one owner can't block the reports of the others
 _MAX_REPORT_BYTES = 512 * 1024  # enough for the maximum number of certificates
 _REFRESH_INTERVAL_MS = 3600 * 1000  # an unchanged report is stored only if the last one is older
 OFFLINE_AFTER = timedelta(days=7)  # without a report
@@ -145,6 +146,7 @@ class HostReportRegistry:
         self._cached_totals: dict[str, _CachedTotals] = {}  # by certificate key
         self._redelivery_requested: set[str] = set()
         self._total_bytes = 0
+        self._bytes_by_owner: Counter[str] = Counter()
         self._listeners: list[Callable[[str], None]] = []
         self._host_listeners: list[Callable[[str], None]] = []
         self._revocation_listeners: list[Callable[[str], None]] = []
@@ -481,10 +483,17 @@ class HostReportRegistry:
             self._evict_oldest_offline_host(
                 key, f"owner '{owner}' has reached the limit of {_MAX_HOSTS_PER_OWNER} reporting hosts", owner
             )
-        while self._total_bytes + added_bytes > _MAX_TOTAL_BYTES:
+        while not self._has_room_for(owner, added_bytes):
             self._evict_oldest_offline_host(
                 key, f"the reports of all hosts have reached the total limit of {_MAX_TOTAL_BYTES} bytes"
             )
+
+    def _has_room_for(self, owner: str, added_bytes: int) -> bool:
+        """Return True if an owner's reports may grow. Only owners with at most half of the limit get the reserve."""
+        limit = _MAX_TOTAL_BYTES
+        if self._bytes_by_owner[owner] + added_bytes <= _MAX_TOTAL_BYTES // 2:
+            limit += int(_MAX_TOTAL_BYTES * _RESERVE_SHARE)
+        return added_bytes <= 0 or self._total_bytes + added_bytes <= limit
 
     def _evict_oldest_offline_host(self, protected_key: str, reason: str, owner: str = "") -> None:
         candidates = (
@@ -543,6 +552,9 @@ class HostReportRegistry:
                 del self._keys_by_sender[sender]
                 self.sender_ids.remove(sender)
         self._total_bytes -= host.size
+        self._bytes_by_owner[host.owner] -= host.size
+        if not self._bytes_by_owner[host.owner]:
+            del self._bytes_by_owner[host.owner]
         for installed in host.report.certificates:
             certificate_key = installed.build_certificate_key(host.owner)
             installed_by_host = self._installed.get(certificate_key, {})
@@ -563,6 +575,7 @@ class HostReportRegistry:
             self._keys_by_sender.setdefault(sender, set()).add(key)
         self.sender_ids.update(host.senders)
         self._total_bytes += host.size
+        self._bytes_by_owner[host.owner] += host.size
         for installed in host.report.certificates:
             certificate_key = installed.build_certificate_key(host.owner)
             self._installed.setdefault(certificate_key, {})[key] = installed

@@ -118,6 +118,18 @@ async def test_unused_accounts_per_token_are_limited(monkeypatch: pytest.MonkeyP
         assert statuses == [201, 400, 201, 201]
 
 
+async def test_accounts_of_an_owner_share_a_limit_for_open_orders(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("acme_manager.acme_server.ordering._MAX_OPEN_NAMES_PER_OWNER", 3)
+    async with open_acme_test_server() as server:
+        first = await server.registered()
+        second = await server.registered()
+        await first.certificate("finished.example.com")
+        assert (await first.order("a.example.com", "b.example.com"))[0].status_code == 201
+        response, problem = await second.order("c.example.com", "d.example.com")
+        assert (response.status_code, problem_type(problem)) == (429, "rateLimited")
+        assert (await second.order("c.example.com"))[0].status_code == 201
+
+
 async def test_an_account_is_changed_and_deactivated() -> None:
     async with open_acme_test_server() as server:
         client = await server.registered()

@@ -218,6 +218,19 @@ def test_report_beyond_limits_is_refused_with_reason_and_retry_delay(
         shelf.reports.accept_report("bob", attrs.evolve(REPORT, version="3" * 200))
 
 
+def test_owner_that_fills_the_total_limit_does_not_block_other_owners(
+    shelf: Shelf, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for number in range(20):
+        shelf.reports.accept_report("alice", attrs.evolve(REPORT, host=f"web{number}", version="1"))
+    monkeypatch.setattr(module, "_MAX_TOTAL_BYTES", sum(host.size for host in shelf.reports.all_reports().values()))
+    with pytest.raises(InvalidRequest, match="total limit"):
+        shelf.reports.accept_report("alice", attrs.evolve(REPORT, host="another"))
+    shelf.reports.accept_report("bob", REPORT)
+    shelf.reports.accept_report("alice", attrs.evolve(REPORT, host="web0", version="2"))  # the size is the same
+    assert shelf.reports.online_host_counts() == {"alice": 20, "bob": 1}
+
+
 def test_longest_offline_host_is_evicted_first(shelf: Shelf, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(module, "_MAX_HOSTS_PER_OWNER", 2)
     for host in ("web1", "web2"):
