@@ -62,7 +62,7 @@ async def _encode_events(
     with suppress(NodeBusy), limiter.count_stream(request.token.username):
         async with aclosing(streams.generate_events(request)) as events:
             async for event in events:
-                yield encode_stream_event(event)
+                yield encode_stream_event(event)  # noqa: ASYNC119 Quart closes the body
 
 
 async def compute_list_version(access: CertificateAccessFilter, query: CertificateListQuery) -> str:

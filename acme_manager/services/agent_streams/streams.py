@@ -96,7 +96,8 @@ class AgentStreams:
                     now = trio.current_time()
                     has_new_node = opened_at < self._new_node_settles_at <= now  # the next response announces the node
                     is_final = sent.digest != request.digest or now >= ends_at or has_new_node
-                    yield self._build_event(request, token, sent, is_final=is_final)
+                    event = self._build_event(request, token, sent, is_final=is_final)
+                    yield event  # noqa: ASYNC119 the caller closes the generator
                     if is_final or sent.is_closed:
                         return
                     await self._wait_for_next_event(request, sent, ends_at)
