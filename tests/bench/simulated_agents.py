@@ -12,7 +12,7 @@ import random
 import ssl
 from collections import Counter
 from collections.abc import AsyncIterator, Callable, Sequence
-from contextlib import AbstractAsyncContextManager, asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager
 from typing import Any
 from urllib.parse import urlsplit
 
@@ -36,6 +36,7 @@ from tests.bench.parts import BenchFailed
 _TIMINGS = LongPollTimings()
 _LIST_INTERVAL_SECONDS = 300.0
 _REPORT_INTERVAL_SECONDS = 3600.0
+_MAX_CONCURRENT_HANDSHAKES = 128  # with more, this single process would cause its own timeouts
 REQUEST_ERRORS = (BenchFailed, OSError, trio.BrokenResourceError, trio.TooSlowError, h11.ProtocolError)
 
 
@@ -114,6 +115,7 @@ class Fleet:
     certificates: Sequence[Certificate]  # the certificate that each token may read
     digests: list[str] = attrs.field(factory=list)  # of the response of /events, for each token
     counts: Counter[str] = attrs.field(factory=Counter)
+    handshakes: trio.Semaphore = attrs.field(factory=lambda: trio.Semaphore(_MAX_CONCURRENT_HANDSHAKES))
 
     async def fetch_digests(self) -> None:
         """Fetch the digest with which the agents of each token wait for changes."""
@@ -172,9 +174,16 @@ class SimulatedAgent:
                 self._fleet.counts["failed checks"] += 1
             await trio.sleep(_LIST_INTERVAL_SECONDS)
 
-    def _connect(self) -> AbstractAsyncContextManager[Connection]:
-        self._fleet.counts["connections"] += 1
-        return connect(self._fleet.urls[self._node_index], self._fleet.tls, self._fleet.tokens[self._token_index])
+    @asynccontextmanager
+    async def _connect(self) -> AsyncIterator[Connection]:
+        fleet = self._fleet
+        fleet.counts["connections"] += 1
+        async with AsyncExitStack() as stack:
+            async with fleet.handshakes:
+                connection = await stack.enter_async_context(
+                    connect(fleet.urls[self._node_index], fleet.tls, fleet.tokens[self._token_index])
+                )
+            yield connection
 
     async def _wait_once(self, connection: Connection, poll_seconds: float, stream_seconds: float) -> None:
         self._last_event = None
