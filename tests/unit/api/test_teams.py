@@ -95,10 +95,10 @@ async def test_interrupted_deletion_keeps_the_limits_and_can_be_repeated(monkeyp
             await tokens.create_token(token_params(username="shop"))
         revoke = tokens.revoke_token
 
-        async def fail_on_last_token(token_id):
+        async def fail_on_last_token(token_id, **options):
             if len(tokens.list_tokens()) == 1:
                 raise StorageUnavailable("sealed")
-            await revoke(token_id)
+            await revoke(token_id, **options)
 
         with monkeypatch.context() as patch:
             patch.setattr(tokens, "revoke_token", fail_on_last_token)
