@@ -12,6 +12,7 @@ from tests.parts.faults import HangUp
 from tests.parts.mailbox import SECRET, mailbox
 from tests.parts.node import AS_ADMINISTRATOR
 
+RETRY_TIMEOUT_SECONDS = 180
 DOWN = {"Issuer pebble is unavailable": 1, "Issuer web is unavailable": 1}
 
 
@@ -25,6 +26,10 @@ async def test_each_alert_notifies_once_across_leader_crash(tmp_path: Path) -> N
             async def all_notified() -> bool:
                 return box.told("Issuer", leader.name) == [expected, expected]
 
+            async def is_repeated() -> bool:
+                titles_by_receiver = [[title for title, _ in sent] for sent in (box.mails, box.posts)]
+                return all(titles.count("Issuer pebble is unavailable") > 1 for titles in titles_by_receiver)
+
             with case("the leader is killed when messages have arrived, but before it hears of that"):
                 box.unheard = "Issuer"
                 cluster.to_ca.plan(HangUp(), times=10**6)
@@ -34,13 +39,9 @@ async def test_each_alert_notifies_once_across_leader_crash(tmp_path: Path) -> N
                 box.unheard = "-"
                 expected = {**DOWN, f"No contact with {leader.name}": 1}
                 await eventually(all_notified)
-                for sent in (box.mails, box.posts):  # what may have been lost came again, as the same message
-                    assert (
-                        len(
-                            [notification for notification in sent if notification[0] == "Issuer pebble is unavailable"]
-                        )
-                        > 1
-                    )
+                # If the old leader has replicated its failure, the new leader waits for the retry delay.
+                await eventually(is_repeated, within=RETRY_TIMEOUT_SECONDS)
+                assert await all_notified()  # the repetition has the same ID
 
             with case("it is over"):
                 cluster.to_ca.heal()
