@@ -130,8 +130,11 @@ class CertificateStore:
     async def write(self, stored: StoredCertificate, *, expected: int) -> StoredCertificate:
         """Write a new version, publish its metadata, and return the written record. Raises StaleVersion."""
         version, current = self._awaiting_write.pop(stored.certificate.key, (0, None))
+        # A deletion keeps the version number. The deleted certificate is no earlier version of its successor.
+        if version != expected or self.state.certificates.get(stored.certificate.key) is None:
+            current = None
         if expected:
-            stored = await self._attach_other_certificates(stored, expected, current if version == expected else None)
+            stored = await self._attach_other_certificates(stored, expected, current)
         previous = self.state.certificates.get(stored.certificate.key)
         if previous is None:
             if expected:

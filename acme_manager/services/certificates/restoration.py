@@ -159,7 +159,11 @@ class RestorationService:
         """Leave nothing under the former ID that could restore or revoke the certificate."""
         original = archived.stored.certificate
         versions = await self.revocations.read_all_versions(original.id)
-        own_versions = [version for version in versions if version.info.serial in archived.serials]
+        successor = self.deps.state.certificates.get(original.key)
+        own_serials = archived.serials
+        if successor is not None:  # records of earlier releases can list other certificates that had the ID
+            own_serials -= {normalize_serial(successor.serial)}
+        own_versions = [version for version in versions if version.info.serial in own_serials]
         await self.revocations.move_copies(own_versions, new_id, [normalize_serial(original.serial)])
         if is_at_former_path and not any(version.has_foreign_fields for version in versions):
             await self.store.purge(original.id)

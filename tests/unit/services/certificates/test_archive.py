@@ -16,6 +16,7 @@ from msgspec.structs import replace
 from acme_manager.domain import formats
 from acme_manager.domain.access import CertificateAccessFilter
 from acme_manager.domain.certificate import CertificateId, StoredCertificate
+from acme_manager.domain.issued import list_current_and_previous_serials
 from acme_manager.errors import (
     CertificateExists,
     CertificateNotFound,
@@ -130,6 +131,10 @@ class Model:
             assert (stored.cert, stored.private_key) == (expected.cert, expected.private_key)
         needed = [*self.current.values(), *(entry.stored for entry in self.deleted)]
         assert {cert for cert, _ in world.ca.revoked}.isdisjoint(stored.cert for stored in needed)
+        serials = {list_current_and_previous_serials(stored.certificate)[0] for stored in needed}
+        for certificate in map(world.certificates.get_metadata, self.current):
+            earlier_versions = list_current_and_previous_serials(certificate)[1:]
+            assert serials.isdisjoint(earlier_versions), "another certificate counts as an earlier version"
         assert len(await world.storage.list(ARCHIVE)) == len(self.deleted)
         for access in (
             CertificateAccessFilter(),
@@ -149,7 +154,9 @@ class Model:
         ]
 
 
-@pytest.mark.parametrize("seed", [0, 1, 2, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(3, 25))])
+@pytest.mark.parametrize(
+    "seed", [pytest.param(seed, marks=[] if seed % 9 == 0 else pytest.mark.long) for seed in range(25)]
+)
 async def test_deleted_certificates_agree_with_a_model(seed: int) -> None:
     clock = MovableClock()
     storage = MemoryStorage(clock, kept=3)
