@@ -132,6 +132,8 @@ async def test_rolling_upgrade_keeps_data_and_clients_working(tmp_path, earlier_
         revoked = set()
 
         await use_every_node("before", cluster, token, agents, revoked)
+        # An earlier release logs tracebacks if its storage starts slowly.
+        log_offsets = {node.name: len(node.program.log()) for node in cluster.nodes}
         for node in reversed(cluster.nodes):
             await node.program.stop()
             node.program.env = {"PYTHONPATH": str(ROOT)}
@@ -155,4 +157,4 @@ async def test_rolling_upgrade_keeps_data_and_clients_working(tmp_path, earlier_
             (await request(client, "approved.pay.example")).raise_for_status()
             assert [entry["name"] for entry in (await admin.get("/api/v1/question")).json()] == ["pending.pay.example"]
         for node in cluster.nodes:
-            assert "Traceback" not in node.program.log()
+            assert "Traceback" not in node.program.log()[log_offsets[node.name] :]
