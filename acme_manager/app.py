@@ -24,12 +24,7 @@ import trio
 
 from acme_manager.acme_server.clients import AcmeClientRegistry
 from acme_manager.acme_server.server import create_acme_server
-from acme_manager.api.app import ApiLimits
-from acme_manager.api.forward import ForwardingTimeouts, LeaderForwarder, open_leader_forwarder
-from acme_manager.api.server import build_ring_settings
-from acme_manager.api.server import run_http_server as serve_api
-from acme_manager.api.tls import ServerTlsManager
-from acme_manager.api.tls_order import ApiCertificateInstaller, register_tls_tasks
+from acme_manager.asgi import WebApplication
 from acme_manager.config.address import join_host_port, parse_listen_address
 from acme_manager.config.load import ConfigSources
 from acme_manager.config.model import VAULT_PKI, Config, Flags, IssuerConfig, VaultConfig
@@ -37,8 +32,14 @@ from acme_manager.dns.credentials import DnsCredentialsReader
 from acme_manager.dns.registry import DnsProviderRegistry, create_provider_sources
 from acme_manager.dns.solver import DnsSolverFactory
 from acme_manager.domain.audit import SYSTEM_ACTOR
-from acme_manager.domain.http_challenge import STORED_BUILTIN
+from acme_manager.domain.orders.http_challenge import STORED_BUILTIN
 from acme_manager.errors import make_flag_error
+from acme_manager.http_server.app import ApiLimits
+from acme_manager.http_server.forwarding.forward import ForwardingTimeouts, LeaderForwarder, open_leader_forwarder
+from acme_manager.http_server.listener.server import build_ring_settings
+from acme_manager.http_server.listener.server import run_http_server as serve_api
+from acme_manager.http_server.tls.certificate_order import ApiCertificateInstaller, register_tls_tasks
+from acme_manager.http_server.tls.contexts import ServerTlsManager
 from acme_manager.issuance.account_store import AccountStorageLocation
 from acme_manager.issuance.issuer import open_acme_issuer
 from acme_manager.issuance.metrics import IssuanceMetrics
@@ -75,7 +76,6 @@ from acme_manager.storage.markers import StorageMarkers
 from acme_manager.storage.packing import PackingStorage
 from acme_manager.storage.vault import VaultStorage, open_vault
 from acme_manager.util.concurrency import WakeupEvent, run_in_background
-from acme_manager.web.site import WebApplication
 from acme_manager.workers.config_watcher import register_config_watcher
 from acme_manager.workers.leader import register_leader_term
 from acme_manager.workers.process import handle_process_signals, register_process_tasks, report_status_to_systemd

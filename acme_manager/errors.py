@@ -1,7 +1,7 @@
 """Defines the errors that this program raises.
 
 Errors carry their details as attributes, and a human-readable message. They know nothing about HTTP statuses (see
-api/problem_kinds.py). Adapters translate every foreign exception into one of these errors.
+http_server/responses/problem_kinds.py). Adapters translate every foreign exception into one of these errors.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ class AcmeManagerError(Exception):
     """The seconds after which another attempt may succeed, if that is known."""
 
     runbook_key: ClassVar[str] = ""
-    """The runbook entry for this error, if it is more specific than the entry for its cause (domain/causes.py)."""
+    """The runbook entry for this error, if it is more specific than the entry for its cause."""
 
 
 class NotFound(AcmeManagerError):

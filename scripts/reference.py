@@ -15,7 +15,6 @@ from prometheus_client import CollectorRegistry
 
 from acme_manager.agent.config.devices import DEVICES, DeviceType
 from acme_manager.agent.config.model import CommonSection, ConfiguredCertificate, Destination
-from acme_manager.api.problem_kinds import ALL_PROBLEM_KINDS
 from acme_manager.cli.goflags import format_flag_value
 from acme_manager.config.embedded import KubernetesConfig
 from acme_manager.config.flag_types import FlagType
@@ -42,9 +41,10 @@ from acme_manager.dns.sources.builtin import BuiltInProviderSource
 from acme_manager.dns.sources.lego import LegoProviderSource
 from acme_manager.dns.sources.lexicon import LexiconProviderSource, load_lexicon_providers
 from acme_manager.dns.sources.shipped import ShippedPluginSource
+from acme_manager.domain.access.session import OidcOwner
 from acme_manager.domain.audit import AUDIT_ACTIONS
-from acme_manager.domain.rate_limits import CaRateLimits
-from acme_manager.domain.session import OidcOwner
+from acme_manager.domain.limits.rate_limits import CaRateLimits
+from acme_manager.http_server.responses.problem_kinds import ALL_PROBLEM_KINDS
 from acme_manager.plugin_runner import PluginMetrics, PluginRunner
 from acme_manager.util.clock import SystemClock
 from scripts import architecture

@@ -1,7 +1,7 @@
 """Generates the troubleshooting page, the Prometheus alert rules and the page about ACME clients.
 
-`python -m scripts.runbook` writes them. The sources are runbook.toml and client_guides.toml in acme_manager/domain, and
-alert_rules.toml and introductions/ in this directory.
+`python -m scripts.runbook` writes them. The sources are runbook.toml and client_guides.toml below acme_manager/domain,
+and alert_rules.toml and introductions/ in this directory.
 """
 
 from __future__ import annotations
@@ -15,8 +15,8 @@ from typing import Literal
 
 import msgspec
 
-from acme_manager.domain.client_guides import AcmeClientGuide, load_acme_client_guides
-from acme_manager.domain.runbook import RunbookEntry, load_runbook_entries, load_runbook_sections
+from acme_manager.domain.acme_server.client_guides import AcmeClientGuide, load_acme_client_guides
+from acme_manager.domain.alerts.runbook import RunbookEntry, load_runbook_entries, load_runbook_sections
 from scripts.manual import ROOT
 
 _COMMENT_COLUMNS = 120

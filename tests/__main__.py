@@ -48,7 +48,7 @@ def _without(*folders: str) -> tuple[str, ...]:
 # An integration test mostly waits. With more processes, two cores are so overloaded that leases expire, and the extra
 # elections and polling make the run longer.
 _INTEGRATION = Group(("tests/integration",), processes=4, late_processes=1)
-_NODE_INTERFACES = tuple(f"tests/unit/{folder}" for folder in ("acme_server", "api"))
+_NODE_INTERFACES = tuple(f"tests/unit/{folder}" for folder in ("acme_server", "api", "http_server"))
 _NODE_INTERNALS = tuple(f"tests/unit/{folder}" for folder in ("issuance", "ring", "services"))
 _NODE = (*_NODE_INTERFACES, *_NODE_INTERNALS)
 _VIRTUAL = ("tests/laws", "tests/simulation")
@@ -57,10 +57,11 @@ _WEB = ("tests/unit/web",)
 _OTHERS = ("tests", *_without("tests/integration", "tests/browser", *_NODE, *_VIRTUAL, *_AGENT, *_WEB))
 _SERVICES = tuple(f"tests/unit/{folder}" for folder in ("domain", "issuance", "ring", "services"))
 _SLOW = (  # whole applications, agents and programs, and clusters or fleets in virtual time
-    *_without(*(f"tests/unit/{path}" for path in ("acme_server", "api", "cli", "growth", "sandbox", "plugins", "web"))),
+    *_without(*_NODE_INTERFACES),
+    *_without(*(f"tests/unit/{path}" for path in ("cli", "growth", "sandbox", "plugins", "web"))),
     *_without(*(f"tests/unit/agent/{path}" for path in ("destinations", "files", "test_accidents.py", "test_run.py"))),
     *_without(*(f"tests/unit/services/{path}" for path in ("leader", "bulk_operations", "renewal"))),
-    *_without("tests/unit/domain/test_fields.py", "tests/unit/workers/test_event_loop.py"),
+    *_without("tests/unit/domain/certificates/test_fields.py", "tests/unit/workers/test_event_loop.py"),
     "--ignore-glob=tests/unit/ring/test_*.py",
 )
 SELECTIONS = {

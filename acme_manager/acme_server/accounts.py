@@ -19,7 +19,7 @@ from msgspec.structs import replace
 from acme_manager.acme_server.jws import compute_jwk_thumbprint
 from acme_manager.acme_server.problems import REGISTER_AGAIN_HINT, AcmeProblem
 from acme_manager.acme_server.records import AcmeAccount, AcmeAccountStatus
-from acme_manager.domain.throttle import get_client_network_key
+from acme_manager.domain.access.throttle import get_client_network_key
 from acme_manager.domain.times import to_unix_milliseconds
 from acme_manager.errors import NotFound, RateLimited, StaleVersion, StorageUnavailable, Unavailable
 from acme_manager.ports.acme_clients import AcmeAccountSummary

@@ -14,27 +14,32 @@ from acme_manager.acme_server.accounts import PendingAccount
 from acme_manager.acme_server.eab_key_id import EabKeyId
 from acme_manager.acme_server.middleware import current_acme_server
 from acme_manager.acme_server.registration import AcmeAccountActions
-from acme_manager.api.auth import describe_admin_route, has_bearer_authorization, require_api_key, require_token
-from acme_manager.api.bodies import read_json_body
-from acme_manager.api.forward import runs_on_leader
-from acme_manager.api.openapi import ANY_CALLER, API_KEY_SCHEME, BEARER_SCHEME, Nothing, describe_route
-from acme_manager.api.paging import PageQuery, paginate_as_json
-from acme_manager.api.request import current_request, current_services
-from acme_manager.api.responses import build_struct_from_attributes, json_response
-from acme_manager.api.schemas import CertificateReference, build_certificate_reference, format_optional_time
-from acme_manager.api.views.acme_accounts import (
+from acme_manager.actions.access.acme_accounts import (
     AcmeAccountUsage,
     ActiveAcmeAccount,
     list_acme_accounts_using_token,
     list_active_acme_accounts,
 )
-from acme_manager.domain import formats
-from acme_manager.domain.approval import parse_decision_reason
+from acme_manager.actions.schemas import CertificateReference, build_certificate_reference, format_optional_time
+from acme_manager.domain.access.approval import parse_decision_reason
+from acme_manager.domain.access.origin import CreatorRole, CredentialOrigin
+from acme_manager.domain.access.token import Token, remove_issuer_grants
 from acme_manager.domain.audit import describe_field_changes
-from acme_manager.domain.origin import CreatorRole, CredentialOrigin
+from acme_manager.domain.cluster import formats
 from acme_manager.domain.times import from_unix_milliseconds
-from acme_manager.domain.token import Token, remove_issuer_grants
 from acme_manager.errors import Conflict, InvalidRequest, NotFound
+from acme_manager.http_server.forwarding.forward import runs_on_leader
+from acme_manager.http_server.openapi import ANY_CALLER, API_KEY_SCHEME, BEARER_SCHEME, Nothing, describe_route
+from acme_manager.http_server.requests.auth import (
+    describe_admin_route,
+    has_bearer_authorization,
+    require_api_key,
+    require_token,
+)
+from acme_manager.http_server.requests.bodies import read_json_body
+from acme_manager.http_server.requests.request import current_request, current_services
+from acme_manager.http_server.responses.json import build_struct_from_attributes, json_response
+from acme_manager.http_server.responses.paging import PageQuery, paginate_as_json
 
 key_routes = Blueprint("acme_keys", __name__, url_prefix="/api/v1/token")
 account_routes = Blueprint("acme_accounts", __name__, url_prefix="/api/v1/acme-account")

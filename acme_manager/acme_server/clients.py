@@ -10,7 +10,7 @@ from typing_extensions import override
 from acme_manager.acme_server.accounts import AcmeClientAccountStore
 from acme_manager.acme_server.orders import AcmeOrderTable
 from acme_manager.acme_server.records import AcmeAccountStatus
-from acme_manager.domain.origin import CredentialOrigin
+from acme_manager.domain.access.origin import CredentialOrigin
 from acme_manager.ports.acme_clients import AcmeAccountSummary, AcmeClientAdministration
 from acme_manager.services.runtime.dependencies import NodeDeps
 

@@ -10,8 +10,8 @@ import re
 
 import msgspec
 
-from acme_manager.domain.origin import SSO_ACTOR_PREFIX, CreatorRole, CredentialOrigin
-from acme_manager.domain.token import Token
+from acme_manager.domain.access.origin import SSO_ACTOR_PREFIX, CreatorRole, CredentialOrigin
+from acme_manager.domain.access.token import Token
 
 _LETTER_BY_ROLE = {CreatorRole.ADMINISTRATOR: "a", CreatorRole.MEMBER: "m"}
 _PERSONAL_KEY_ID = re.compile(

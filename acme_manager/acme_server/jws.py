@@ -25,7 +25,7 @@ from joserfc.jwk import ECKey, OKPKey, RSAKey
 from joserfc.jws import JWSRegistry
 
 from acme_manager.acme_server.problems import AcmeProblem
-from acme_manager.domain.encoding import encode_base64url, parse_json_or_none
+from acme_manager.domain.text.encoding import encode_base64url, parse_json_or_none
 
 # For account keys and certificate keys. Excludes `none`, and MACs, which could be forged with a public key.
 _ALGORITHMS_BY_KEY_TYPE = {

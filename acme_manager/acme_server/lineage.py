@@ -22,16 +22,16 @@ from acme_manager.acme_server.accounts import AcmeClientAccountStore
 from acme_manager.acme_server.jws import decode_base64url
 from acme_manager.acme_server.problems import AcmeProblem
 from acme_manager.acme_server.records import AcmeAccount
-from acme_manager.domain.certificate import Certificate, CertificateId, StoredCertificate
-from acme_manager.domain.issued import (
+from acme_manager.domain.certificates.certificate import Certificate, CertificateId, StoredCertificate
+from acme_manager.domain.certificates.issued import (
     AcmeClientOrderIdentity,
     find_record_renewed_by_order,
     get_certificate_key_algorithm,
     parse_stored_previous_certificates,
 )
-from acme_manager.domain.keys import compute_ari_certificate_id as id_of
-from acme_manager.domain.names import Identifier, collect_certificate_names
-from acme_manager.domain.renewal_plan import compute_acme_client_due_time, get_validity_period
+from acme_manager.domain.certificates.keys import compute_ari_certificate_id as id_of
+from acme_manager.domain.certificates.names import Identifier, collect_certificate_names
+from acme_manager.domain.renewal.plan import compute_acme_client_due_time, get_validity_period
 from acme_manager.domain.times import to_unix_milliseconds
 from acme_manager.errors import CertificateNotFound, EditConflict, Unavailable
 from acme_manager.ports.clock import Clock

@@ -19,13 +19,9 @@ from acme_manager.acme_server.jws import UnverifiedJws, canonicalize_jwk, parse_
 from acme_manager.acme_server.problems import REGISTER_AGAIN_HINT, AcmeProblem, StoredAcmeProblem, to_acme_problem
 from acme_manager.acme_server.records import AcmeAccount
 from acme_manager.acme_server.server import APP_EXTENSION_KEY, AcmeServer
-from acme_manager.api.auth import RouteHandler
-from acme_manager.api.capacity import acquire_request_slot
-from acme_manager.api.forward import serve_on_leader
-from acme_manager.api.request import HOP_HEADER, current_request, current_services
-from acme_manager.domain import formats
-from acme_manager.domain.encoding import parse_json_or_none
-from acme_manager.domain.go_json import encode_go_json
+from acme_manager.domain.cluster import formats
+from acme_manager.domain.text.encoding import parse_json_or_none
+from acme_manager.domain.text.go_json import encode_go_json
 from acme_manager.errors import (
     AcmeManagerError,
     ApprovalPending,
@@ -38,6 +34,10 @@ from acme_manager.errors import (
     Unavailable,
     WrongStorage,
 )
+from acme_manager.http_server.forwarding.forward import serve_on_leader
+from acme_manager.http_server.listener.capacity import acquire_request_slot
+from acme_manager.http_server.requests.auth import RouteHandler
+from acme_manager.http_server.requests.request import HOP_HEADER, current_request, current_services
 from acme_manager.services.activity.fetches import product_from_user_agent
 
 _MAX_REQUEST_BYTES = 64 * 1024  # the largest request of a real client had 3.5 KB

@@ -38,8 +38,16 @@ from acme_manager.acme_server.records import (
     hash_csr_content,
 )
 from acme_manager.config.model import VAULT_PKI, IssuerConfig
-from acme_manager.domain.certificate import Certificate, CertificateId, CertificateParams, StoredCertificate
-from acme_manager.domain.keys import (
+from acme_manager.domain.access.origin import CreatorRole
+from acme_manager.domain.access.restrictions import allows_issuer, list_disallowed_names
+from acme_manager.domain.access.token import Scope, Token, parse_token_expiry, remove_issuer_grants
+from acme_manager.domain.certificates.certificate import (
+    Certificate,
+    CertificateId,
+    CertificateParams,
+    StoredCertificate,
+)
+from acme_manager.domain.certificates.keys import (
     ParsedCsr,
     leaf_matches_csr_key,
     load_der_csr,
@@ -47,16 +55,13 @@ from acme_manager.domain.keys import (
     requests_client_auth,
     validate_csr_names,
 )
-from acme_manager.domain.name_lists import format_truncated_name_list
-from acme_manager.domain.names import Identifier, IdentifierType, parse_identifier
-from acme_manager.domain.origin import CreatorRole
-from acme_manager.domain.rate_limits import ClientAuthSupport, get_ca_capabilities
-from acme_manager.domain.renewal_plan import MAX_LIFETIME_DAYS
-from acme_manager.domain.restrictions import allows_issuer, list_disallowed_names
-from acme_manager.domain.sanitize import normalize_pasted_csr
+from acme_manager.domain.certificates.names import Identifier, IdentifierType, parse_identifier
+from acme_manager.domain.certificates.validation import check_csr_for_private_ca
+from acme_manager.domain.limits.rate_limits import ClientAuthSupport, get_ca_capabilities
+from acme_manager.domain.renewal.plan import MAX_LIFETIME_DAYS
+from acme_manager.domain.text.name_lists import format_truncated_name_list
+from acme_manager.domain.text.sanitize import normalize_pasted_csr
 from acme_manager.domain.times import to_unix_milliseconds
-from acme_manager.domain.token import Scope, Token, parse_token_expiry, remove_issuer_grants
-from acme_manager.domain.validation import check_csr_for_private_ca
 from acme_manager.errors import (
     AcmeManagerError,
     InvalidRequest,

@@ -14,7 +14,7 @@ from msgspec.structs import replace
 from typing_extensions import override
 
 from acme_manager.acme_server.records import AcmeOrder, AcmeOrderStatus, reconstruct_order_from_certificate
-from acme_manager.domain.certificate import Certificate
+from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.times import to_unix_milliseconds
 from acme_manager.errors import Unavailable
 from acme_manager.ports.clock import Clock

@@ -9,7 +9,7 @@ from typing import Any
 import msgspec
 
 from acme_manager import errors
-from acme_manager.domain.sizes import truncate_text
+from acme_manager.domain.limits.sizes import truncate_text
 from acme_manager.errors import AcmeManagerError, InputRejected
 
 ACME_ERROR_PREFIX = "urn:ietf:params:acme:error:"

@@ -9,13 +9,13 @@ from datetime import datetime, timedelta
 import msgspec
 
 from acme_manager.acme_server.problems import StoredAcmeProblem
-from acme_manager.domain.certificate import Certificate
-from acme_manager.domain.keys import extract_csr_signed_content
-from acme_manager.domain.names import Identifier, parse_identifier
-from acme_manager.domain.origin import CredentialOrigin
-from acme_manager.domain.renewal_plan import get_validity_period
+from acme_manager.domain.access.origin import CredentialOrigin
+from acme_manager.domain.access.token import Token
+from acme_manager.domain.certificates.certificate import Certificate
+from acme_manager.domain.certificates.keys import extract_csr_signed_content
+from acme_manager.domain.certificates.names import Identifier, parse_identifier
+from acme_manager.domain.renewal.plan import get_validity_period
 from acme_manager.domain.times import to_unix_milliseconds
-from acme_manager.domain.token import Token
 
 READY_ORDER_RETENTION = timedelta(days=1)  # for the client to finalize an order
 FINALIZED_ORDER_RETENTION = timedelta(days=7)

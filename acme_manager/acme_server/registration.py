@@ -22,13 +22,13 @@ from acme_manager.acme_server.ordering import build_account_deactivated_problem
 from acme_manager.acme_server.problems import MANUAL_HINT, REGISTER_AGAIN_HINT, AcmeProblem
 from acme_manager.acme_server.records import AcmeAccount, AcmeAccountStatus
 from acme_manager.acme_server.server import AcmeServer
-from acme_manager.api.responses import build_struct_from_attributes
-from acme_manager.domain import formats
-from acme_manager.domain.origin import CredentialOrigin
-from acme_manager.domain.sizes import truncate_text
+from acme_manager.domain.access.origin import CredentialOrigin
+from acme_manager.domain.access.token import Token
+from acme_manager.domain.cluster import formats
+from acme_manager.domain.limits.sizes import truncate_text
 from acme_manager.domain.times import to_unix_milliseconds
-from acme_manager.domain.token import Token
 from acme_manager.errors import InvalidRequest, TokenNotFound
+from acme_manager.http_server.responses.json import build_struct_from_attributes
 
 _MAX_CONTACTS = 10
 _MAX_TEXT_LENGTH = 300

@@ -29,10 +29,18 @@ from acme_manager.acme_server.problems import AcmeProblem
 from acme_manager.acme_server.records import AcmeAccount, AcmeOrder, AcmeOrderStatus
 from acme_manager.acme_server.registration import AcmeAccountActions
 from acme_manager.acme_server.server import AcmeServer
-from acme_manager.api.forward import serve_on_leader
-from acme_manager.api.middleware import with_audit_action
-from acme_manager.api.problems import has_unstripped_proxy_prefix
-from acme_manager.api.request import (
+from acme_manager.build import locate_manual_page
+from acme_manager.domain.bulk_operations.operation import NO_REQUIREMENTS, BulkOperationRequirements
+from acme_manager.domain.certificates.certificate import CertificateId, StoredCertificate
+from acme_manager.domain.certificates.issued import get_metadata_for_serial
+from acme_manager.domain.certificates.names import Identifier, IdentifierType
+from acme_manager.domain.renewal.plan import EMPTY_RENEWAL_STATE, RenewalPlan, RenewalState
+from acme_manager.domain.text.encoding import encode_base64url, parse_json_or_none
+from acme_manager.domain.times import format_rfc3339, from_unix_milliseconds
+from acme_manager.errors import CertificateNotFound
+from acme_manager.http_server.forwarding.forward import serve_on_leader
+from acme_manager.http_server.middleware import with_audit_action
+from acme_manager.http_server.requests.request import (
     HOP_HEADER,
     current_request,
     current_services,
@@ -40,15 +48,7 @@ from acme_manager.api.request import (
     get_throttling_source,
     record_certificate_fetch,
 )
-from acme_manager.build import locate_manual_page
-from acme_manager.domain.bulk_operation import NO_REQUIREMENTS, BulkOperationRequirements
-from acme_manager.domain.certificate import CertificateId, StoredCertificate
-from acme_manager.domain.encoding import encode_base64url, parse_json_or_none
-from acme_manager.domain.issued import get_metadata_for_serial
-from acme_manager.domain.names import Identifier, IdentifierType
-from acme_manager.domain.renewal_plan import EMPTY_RENEWAL_STATE, RenewalPlan, RenewalState
-from acme_manager.domain.times import format_rfc3339, from_unix_milliseconds
-from acme_manager.errors import CertificateNotFound
+from acme_manager.http_server.responses.problems import has_unstripped_proxy_prefix
 from acme_manager.ports.issuance import IssuerMetadata
 from acme_manager.services.activity.fetches import product_from_user_agent
 from acme_manager.util.concurrency import wait_for_condition

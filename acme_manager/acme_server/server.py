@@ -34,22 +34,26 @@ from acme_manager.acme_server.lineage import (
 from acme_manager.acme_server.ordering import AcmeOrderProcessor, AcmeOrderService
 from acme_manager.acme_server.problems import AcmeProblem
 from acme_manager.acme_server.records import AcmeAccount, AcmeOrder
-from acme_manager.api.server import AdditionalTlsListener
-from acme_manager.api.tls import create_empty_server_ssl_context
 from acme_manager.config.model import AcmeServerConfig
-from acme_manager.domain.certificate import (
+from acme_manager.domain.access.token import Scope, Token
+from acme_manager.domain.certificates.certificate import (
     Certificate,
     CertificateId,
     CertificateParams,
     StoredCertificate,
     server_certificate_name,
 )
-from acme_manager.domain.encoding import decode_base64_or_empty, encode_base64url
-from acme_manager.domain.keys import compute_ari_certificate_id, encode_public_key_info, parse_leaf_certificate
-from acme_manager.domain.names import Identifier
-from acme_manager.domain.request import RevocationReason
-from acme_manager.domain.token import Scope, Token
+from acme_manager.domain.certificates.keys import (
+    compute_ari_certificate_id,
+    encode_public_key_info,
+    parse_leaf_certificate,
+)
+from acme_manager.domain.certificates.names import Identifier
+from acme_manager.domain.certificates.request import RevocationReason
+from acme_manager.domain.text.encoding import decode_base64_or_empty, encode_base64url
 from acme_manager.errors import AcmeManagerError, InvalidRequest, StorageDenied, StorageUnavailable
+from acme_manager.http_server.listener.server import AdditionalTlsListener
+from acme_manager.http_server.tls.contexts import create_empty_server_ssl_context
 from acme_manager.net.tls_files import load_certificate_and_key_from_pem
 from acme_manager.observability.deduplication import DeduplicatingErrorLogger
 from acme_manager.ports.clock import Clock

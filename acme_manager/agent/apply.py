@@ -43,10 +43,10 @@ from acme_manager.agent.server.client import build_request_from_config, build_re
 from acme_manager.agent.server.errors import KeyRefused, OrderFailed, ServerRejectedRequest
 from acme_manager.agent.server.report import list_other_hosts_using_certificate
 from acme_manager.agent.state.model import DEPLOYMENT_BACKOFF, CertificateStateEntry, LocalDeploymentState
-from acme_manager.domain.certificate import AGENT_EDITS, Certificate, StoredCertificate
-from acme_manager.domain.chain import PemBundle
+from acme_manager.domain.certificates.certificate import AGENT_EDITS, Certificate, StoredCertificate
+from acme_manager.domain.certificates.chain import PemBundle
+from acme_manager.domain.certificates.keys import hash_pem_text, parse_leaf_certificate
 from acme_manager.domain.clock_skew import should_wait_until
-from acme_manager.domain.keys import hash_pem_text, parse_leaf_certificate
 from acme_manager.domain.times import format_approximate_duration
 from acme_manager.errors import AcmeManagerError, OrderInProgress
 from acme_manager.plugin_runner import PluginRunner

@@ -6,7 +6,7 @@ from collections.abc import Iterable
 
 from prometheus_client import CollectorRegistry, Gauge
 
-from acme_manager.domain.installed_crl import InstalledCrl
+from acme_manager.domain.hosts.installed_crl import InstalledCrl
 from acme_manager.observability.metrics import METRIC_PREFIX
 
 

@@ -27,7 +27,7 @@ from acme_manager.agent.run import INVALID, UNREACHABLE, AgentRunner, AgentRunRe
 from acme_manager.agent.server.client import CertificateChangeEvent
 from acme_manager.agent.server.errors import ServerRejectedRequest
 from acme_manager.agent.server.list_tracker import ServerListTracker
-from acme_manager.domain.event_stream import HEARTBEAT_INTERVAL_SECONDS
+from acme_manager.domain.hosts.event_stream import HEARTBEAT_INTERVAL_SECONDS
 from acme_manager.errors import AcmeManagerError, ConfigInvalid
 from acme_manager.observability.logs import log_config_errors
 from acme_manager.util.backoff import Backoff

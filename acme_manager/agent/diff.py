@@ -9,10 +9,16 @@ import attrs
 
 from acme_manager.agent.config.model import CommonSection, ConfiguredCertificate
 from acme_manager.agent.state.model import CertificateStateEntry
-from acme_manager.domain.certificate import AGENT_EDITS, AGENT_SETTINGS, REISSUE_FIELDS, Certificate, StoredCertificate
+from acme_manager.domain.certificates.certificate import (
+    AGENT_EDITS,
+    AGENT_SETTINGS,
+    REISSUE_FIELDS,
+    Certificate,
+    StoredCertificate,
+)
+from acme_manager.domain.certificates.keys import hash_pem_text, parse_leaf_certificate
+from acme_manager.domain.certificates.names import parse_san_leniently
 from acme_manager.domain.clock_skew import is_recorded_in_future
-from acme_manager.domain.keys import hash_pem_text, parse_leaf_certificate
-from acme_manager.domain.names import parse_san_leniently
 
 DEFAULT_KEY_TYPE = "ec256"
 

@@ -35,8 +35,8 @@ from acme_manager.agent.state.model import (
     update_deployments_after_verification,
 )
 from acme_manager.agent.state.state_file import collecting_state_write_errors
-from acme_manager.domain.chain import PemBundle
-from acme_manager.domain.keys import hash_pem_text, parse_leaf_certificate
+from acme_manager.domain.certificates.chain import PemBundle
+from acme_manager.domain.certificates.keys import hash_pem_text, parse_leaf_certificate
 from acme_manager.errors import AcmeManagerError
 
 _log = structlog.get_logger(__name__)

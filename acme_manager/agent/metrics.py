@@ -22,8 +22,8 @@ from typing_extensions import override
 
 from acme_manager.agent.crl_metrics import CrlMetrics
 from acme_manager.agent.flags import AgentFlags
-from acme_manager.domain.certificate import Certificate
-from acme_manager.domain.labels import split_labels
+from acme_manager.domain.certificates.certificate import Certificate
+from acme_manager.domain.certificates.labels import split_labels
 from acme_manager.domain.times import parse_go_time
 from acme_manager.errors import AGENT_LOG_HINT, ConfigInvalid, make_setting_error
 from acme_manager.net.tls import create_server_tls_context

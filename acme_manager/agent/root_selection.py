@@ -13,7 +13,7 @@ import attrs
 from cryptography import x509
 from cryptography.hazmat.primitives.hashes import SHA256
 
-from acme_manager.domain.retired_root import RetiredRoot
+from acme_manager.domain.private_ca.retired_root import RetiredRoot
 
 
 @attrs.frozen(kw_only=True)

@@ -84,9 +84,9 @@ from acme_manager.agent.state.model import AgentState, CertificateStateEntry
 from acme_manager.agent.state.state_file import StateChange, collecting_state_write_errors, open_state_file
 from acme_manager.agent.trust_store import TrustFileUpdater
 from acme_manager.agent.verification.verifier import DeploymentVerificationResult, DeploymentVerifier
-from acme_manager.domain.certificate import Certificate
-from acme_manager.domain.host_report import MAX_UNDONE_ITEMS
-from acme_manager.domain.names import is_spiffe_id, normalize_name
+from acme_manager.domain.certificates.certificate import Certificate
+from acme_manager.domain.certificates.names import is_spiffe_id, normalize_name
+from acme_manager.domain.hosts.host_report import MAX_UNDONE_ITEMS
 from acme_manager.domain.times import format_approximate_duration
 from acme_manager.errors import ConfigInvalid
 from acme_manager.net.tls import get_trust_store_fingerprint

@@ -21,11 +21,11 @@ from acme_manager.agent.tables import StatusRow, build_status_row, days_until, p
 from acme_manager.agent.trust_store import find_most_urgent_crls, format_crl_expiry_warning, trust_files_identity
 from acme_manager.agent.verification.probe import LeafCertificate, TlsProbeResult
 from acme_manager.agent.verification.verifier import DeploymentVerificationResult
-from acme_manager.domain.certificate import Certificate
-from acme_manager.domain.installed_crl import InstalledCrl
-from acme_manager.domain.names import parse_identifier
-from acme_manager.domain.tlsa import SMTP_PORT, build_recommended_tlsa_record, list_tlsa_record_names, parse_check_ports
-from acme_manager.domain.verification import ServedNameStatus
+from acme_manager.domain.certificates.certificate import Certificate
+from acme_manager.domain.certificates.names import parse_identifier
+from acme_manager.domain.dane import SMTP_PORT, build_recommended_tlsa_record, list_tlsa_record_names, parse_check_ports
+from acme_manager.domain.hosts.installed_crl import InstalledCrl
+from acme_manager.domain.hosts.verification import ServedNameStatus
 from acme_manager.errors import InvalidRequest
 from acme_manager.util.pki_files import PkiFile
 

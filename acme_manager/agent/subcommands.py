@@ -45,9 +45,13 @@ from acme_manager.agent.tables import (
     print_table_or_json,
 )
 from acme_manager.agent.verification.service_config import find_config_file_referencing
-from acme_manager.domain.certificate import Certificate, stored_certificate_to_json
-from acme_manager.domain.client_guides import find_acme_client_guide, load_acme_client_guides, suggest_example_domain
-from acme_manager.domain.names import clean_pasted_name, parse_san_leniently
+from acme_manager.domain.acme_server.client_guides import (
+    find_acme_client_guide,
+    load_acme_client_guides,
+    suggest_example_domain,
+)
+from acme_manager.domain.certificates.certificate import Certificate, stored_certificate_to_json
+from acme_manager.domain.certificates.names import clean_pasted_name, parse_san_leniently
 from acme_manager.errors import AcmeManagerError, InputRejected, NotFound
 
 Names = Sequence[str]

@@ -16,7 +16,7 @@ from rich.table import Table
 from rich.text import Text
 
 from acme_manager.agent.planning.model import StepAction
-from acme_manager.domain.certificate import Certificate
+from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.times import parse_go_time
 
 _NON_TERMINAL_WIDTH = 1000  # columns, so that nothing is cut off or wrapped

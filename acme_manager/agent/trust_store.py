@@ -25,10 +25,10 @@ from acme_manager.agent.files.install import read_text_or_empty
 from acme_manager.agent.root_selection import select_roots
 from acme_manager.agent.server.errors import ServerRejectedRequest, ServerUnavailable
 from acme_manager.agent.state.model import AgentState, LocalDeploymentState
-from acme_manager.domain.crl_bundle import BundledCrl, parse_crl_bundle
-from acme_manager.domain.host_report import MAX_CRLS
-from acme_manager.domain.installed_crl import InstalledCrl, describe_expiry
-from acme_manager.domain.retired_root import RetiredRoot
+from acme_manager.domain.hosts.host_report import MAX_CRLS
+from acme_manager.domain.hosts.installed_crl import InstalledCrl, describe_expiry
+from acme_manager.domain.private_ca.crl_bundle import BundledCrl, parse_crl_bundle
+from acme_manager.domain.private_ca.retired_root import RetiredRoot
 from acme_manager.domain.times import format_rfc3339
 from acme_manager.util.files import open_for_atomic_replace
 

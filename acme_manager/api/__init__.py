@@ -1,1 +1,1 @@
-"""The HTTP API: short route handlers, authentication, problem documents, OpenAPI."""
+"""The routes of the HTTP API, by topic. A route parses the request, calls an action, and renders the result."""

@@ -11,23 +11,8 @@ from urllib.parse import urlencode
 import msgspec
 from quart import Blueprint, Response
 
-from acme_manager.api.forward import runs_on_leader
-from acme_manager.api.openapi import ANY_CALLER, describe_route
-from acme_manager.api.paging import PageQuery, paginate_as_json
-from acme_manager.api.query import SearchParameter, describe_choices, parse_query
-from acme_manager.api.request import current_services
-from acme_manager.api.responses import json_response
-from acme_manager.api.schemas import (
-    SEVERITY_LEVELS,
-    CertificateCountResponse,
-    CertificateReference,
-    SeverityLevel,
-    build_certificate_reference,
-    format_optional_time,
-)
-from acme_manager.api.viewer import Viewer, require_viewer
-from acme_manager.api.views.certificates import audit_and_require_scope
-from acme_manager.api.views.overview import (
+from acme_manager.actions.access.viewer import Viewer, require_viewer
+from acme_manager.actions.alerts import (
     MAX_GROUPED_CERTIFICATES,
     VisibleAlerts,
     build_group_page_url,
@@ -37,15 +22,30 @@ from acme_manager.api.views.overview import (
     find_group_outage_time,
     retry_failed_certificates,
 )
-from acme_manager.domain.alerts import Alert
-from acme_manager.domain.certificate import CertificateId
-from acme_manager.domain.name_lists import format_truncated_name_list
-from acme_manager.domain.names import normalize_for_search
-from acme_manager.domain.runbook import find_runbook_entry
-from acme_manager.domain.search import matches_search_terms, parse_search_terms
-from acme_manager.domain.status_labels import get_condition_label
-from acme_manager.domain.token import Scope
+from acme_manager.actions.certificates.details import audit_and_require_scope
+from acme_manager.actions.schemas import (
+    SEVERITY_LEVELS,
+    CertificateCountResponse,
+    CertificateReference,
+    SeverityLevel,
+    build_certificate_reference,
+    format_optional_time,
+)
+from acme_manager.domain.access.token import Scope
+from acme_manager.domain.alerts.runbook import find_runbook_entry
+from acme_manager.domain.certificates.certificate import CertificateId
+from acme_manager.domain.certificates.names import normalize_for_search
+from acme_manager.domain.health.status_labels import get_condition_label
+from acme_manager.domain.notifications.schedule import Alert
+from acme_manager.domain.text.name_lists import format_truncated_name_list
+from acme_manager.domain.text.search import matches_search_terms, parse_search_terms
 from acme_manager.errors import Conflict, NotFound
+from acme_manager.http_server.forwarding.forward import runs_on_leader
+from acme_manager.http_server.openapi import ANY_CALLER, describe_route
+from acme_manager.http_server.requests.query import SearchParameter, describe_choices, parse_query
+from acme_manager.http_server.requests.request import current_services
+from acme_manager.http_server.responses.json import json_response
+from acme_manager.http_server.responses.paging import PageQuery, paginate_as_json
 from acme_manager.services.alerts.grouping import CertificateProblemGroup
 from acme_manager.util.concurrency import CooperativeIterator
 from acme_manager.util.paging import SortKey

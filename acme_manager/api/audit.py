@@ -12,12 +12,8 @@ import trio
 from msgspec import Meta
 from quart import Blueprint, Response
 
-from acme_manager.api.auth import describe_admin_route, has_bearer_authorization, require_api_key, require_token
-from acme_manager.api.openapi import API_KEY_SCHEME, BEARER_SCHEME, Csv, Lines, describe_route
-from acme_manager.api.query import parse_query
-from acme_manager.api.request import current_request, current_services
-from acme_manager.api.responses import build_struct_from_attributes, json_response
-from acme_manager.domain.access import ALL_CERTIFICATES, CertificateAccessFilter
+from acme_manager.domain.access.filter import ALL_CERTIFICATES, CertificateAccessFilter
+from acme_manager.domain.access.token import Scope
 from acme_manager.domain.audit import (
     AuditChainBreak,
     AuditRecord,
@@ -25,13 +21,22 @@ from acme_manager.domain.audit import (
     audit_entry_to_json,
     parse_approval_decision,
 )
-from acme_manager.domain.bulk_operation import parse_rfc3339_to_milliseconds
-from acme_manager.domain.certificate import Certificate
-from acme_manager.domain.csv_text import encode_csv_rows, escape_csv_cell
-from acme_manager.domain.go_json import encode_go_json
+from acme_manager.domain.bulk_operations.operation import parse_rfc3339_to_milliseconds
+from acme_manager.domain.certificates.certificate import Certificate
+from acme_manager.domain.text.csv_text import encode_csv_rows, escape_csv_cell
+from acme_manager.domain.text.go_json import encode_go_json
 from acme_manager.domain.times import from_unix_milliseconds
-from acme_manager.domain.token import Scope
 from acme_manager.errors import StorageUnavailable, Unavailable
+from acme_manager.http_server.openapi import API_KEY_SCHEME, BEARER_SCHEME, Csv, Lines, describe_route
+from acme_manager.http_server.requests.auth import (
+    describe_admin_route,
+    has_bearer_authorization,
+    require_api_key,
+    require_token,
+)
+from acme_manager.http_server.requests.query import parse_query
+from acme_manager.http_server.requests.request import current_request, current_services
+from acme_manager.http_server.responses.json import build_struct_from_attributes, json_response
 from acme_manager.services.audit.log import AuditLog
 from acme_manager.services.audit.segments import AuditPage
 

@@ -10,19 +10,24 @@ import msgspec
 import trio
 from quart import Blueprint, Response
 
-from acme_manager.api.auth import describe_admin_route
-from acme_manager.api.bodies import read_json_body
-from acme_manager.api.forward import runs_on_leader
-from acme_manager.api.openapi import OWN_PREVIEW, WRITE_PROBLEMS
-from acme_manager.api.paging import PageQuery, Pager
-from acme_manager.api.request import build_audit_sender_fields, current_request, current_services
-from acme_manager.api.responses import build_struct_from_attributes, json_response
-from acme_manager.api.tokens import revoke_tokens_with_audit
+from acme_manager.api.access.tokens import revoke_tokens_with_audit
+from acme_manager.domain.access.token import Token
 from acme_manager.domain.audit import TRANSFER_TARGET_PREFIX, describe_field_changes, describe_list_change
-from acme_manager.domain.bulk_operation import BulkOperation, BulkOperationKind, BulkOperationState, DrillResult
-from acme_manager.domain.request import LabelParams, OperationParams
+from acme_manager.domain.bulk_operations.operation import (
+    BulkOperation,
+    BulkOperationKind,
+    BulkOperationState,
+    DrillResult,
+)
+from acme_manager.domain.certificates.request import LabelParams, OperationParams
 from acme_manager.domain.times import from_unix_milliseconds
-from acme_manager.domain.token import Token
+from acme_manager.http_server.forwarding.forward import runs_on_leader
+from acme_manager.http_server.openapi import OWN_PREVIEW, WRITE_PROBLEMS
+from acme_manager.http_server.requests.auth import describe_admin_route
+from acme_manager.http_server.requests.bodies import read_json_body
+from acme_manager.http_server.requests.request import build_audit_sender_fields, current_request, current_services
+from acme_manager.http_server.responses.json import build_struct_from_attributes, json_response
+from acme_manager.http_server.responses.paging import PageQuery, Pager
 from acme_manager.services.bulk_operations.actions import get_operation_sort_key
 from acme_manager.services.bulk_operations.metadata_changes import BulkChangeResult
 from acme_manager.services.bulk_operations.preview import ESTIMATE_EXPLANATION, KeyReaderToken

@@ -9,16 +9,16 @@ import attrs
 import msgspec
 from quart import Blueprint, Response
 
-from acme_manager.api.auth import require_api_key
-from acme_manager.api.bodies import read_json_body
-from acme_manager.api.openapi import API_KEY_SCHEME, describe_route
-from acme_manager.api.request import current_services
-from acme_manager.api.responses import json_response
-from acme_manager.api.teams import API_FIELD_NAMES
-from acme_manager.domain.certificate import CertificateParams
-from acme_manager.domain.request import TokenParams
-from acme_manager.domain.team import Team
+from acme_manager.api.access.teams import API_FIELD_NAMES
+from acme_manager.domain.access.team import Team
+from acme_manager.domain.certificates.certificate import CertificateParams
+from acme_manager.domain.certificates.request import TokenParams
 from acme_manager.errors import InvalidRequest
+from acme_manager.http_server.openapi import API_KEY_SCHEME, describe_route
+from acme_manager.http_server.requests.auth import require_api_key
+from acme_manager.http_server.requests.bodies import read_json_body
+from acme_manager.http_server.requests.request import current_services
+from acme_manager.http_server.responses.json import json_response
 from acme_manager.services.certificates.declarations import DeclarationChecker, DeclarationResult
 from acme_manager.util.concurrency import PeriodicYielder
 

@@ -15,22 +15,8 @@ import msgspec
 from msgspec import Meta
 from quart import Blueprint, Response
 
-from acme_manager.api.bodies import read_json_body
-from acme_manager.api.forward import runs_on_leader
-from acme_manager.api.openapi import ANY_CALLER, WRITE_PROBLEMS, Csv, describe_route
-from acme_manager.api.paging import PageQuery, Pager
-from acme_manager.api.query import SearchParameter, describe_choices, parse_query
-from acme_manager.api.request import current_services
-from acme_manager.api.responses import json_response
-from acme_manager.api.schemas import (
-    SEVERITY_LEVELS,
-    CertificateCountResponse,
-    CertificateReference,
-    SeverityLevel,
-    build_optional_reference,
-)
-from acme_manager.api.viewer import Viewer, authenticate_api_caller, require_viewer
-from acme_manager.api.views.discovery import (
+from acme_manager.actions.access.viewer import Viewer, authenticate_api_caller, require_viewer
+from acme_manager.actions.discovery import (
     DEFAULT_IGNORE_PERIOD,
     get_discovery_badge,
     ignore_discovered_certificate,
@@ -38,11 +24,25 @@ from acme_manager.api.views.discovery import (
     make_discovery_csv,
     search_discovered_certificates,
 )
-from acme_manager.domain.discovery import WEB_UI_REPORTER, DiscoveryStatus
-from acme_manager.domain.keys import encryption_to_key_type
-from acme_manager.domain.sizes import validate_field_sizes
+from acme_manager.actions.schemas import (
+    SEVERITY_LEVELS,
+    CertificateCountResponse,
+    CertificateReference,
+    SeverityLevel,
+    build_optional_reference,
+)
+from acme_manager.domain.certificates.keys import encryption_to_key_type
+from acme_manager.domain.discovery.discovered import WEB_UI_REPORTER, DiscoveryStatus
+from acme_manager.domain.limits.sizes import validate_field_sizes
 from acme_manager.domain.times import format_rfc3339, parse_timestamp
 from acme_manager.errors import InvalidRequest
+from acme_manager.http_server.forwarding.forward import runs_on_leader
+from acme_manager.http_server.openapi import ANY_CALLER, WRITE_PROBLEMS, Csv, describe_route
+from acme_manager.http_server.requests.bodies import read_json_body
+from acme_manager.http_server.requests.query import SearchParameter, describe_choices, parse_query
+from acme_manager.http_server.requests.request import current_services
+from acme_manager.http_server.responses.json import json_response
+from acme_manager.http_server.responses.paging import PageQuery, Pager
 from acme_manager.services.catalogue.weaknesses import list_weakness_codes
 from acme_manager.services.discovery.inventory import DiscoveryEntry
 from acme_manager.util.concurrency import CooperativeIterator

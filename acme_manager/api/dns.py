@@ -9,22 +9,26 @@ import msgspec
 from msgspec import Meta
 from quart import Blueprint, Response
 
-from acme_manager.api.auth import describe_admin_route
-from acme_manager.api.bodies import read_json_body
-from acme_manager.api.forward import LEADER_TIMEOUT_SECONDS, runs_on_leader, serve_on_leader_or_locally
-from acme_manager.api.openapi import ANY_CALLER, WRITE_PROBLEMS, describe_route
-from acme_manager.api.query import parse_query
-from acme_manager.api.responses import json_response
-from acme_manager.api.schemas import (
+from acme_manager.actions.access.viewer import Viewer, require_viewer
+from acme_manager.actions.dns import DnsTestResult, JsonObject, run_dns_provider_test, summarize_dns_setup
+from acme_manager.actions.schemas import (
     SEVERITY_LEVELS,
     CertificateReference,
     SeverityLevel,
     build_certificate_reference,
     format_optional_time,
 )
-from acme_manager.api.viewer import Viewer, require_viewer
-from acme_manager.api.views.dns import DnsTestResult, JsonObject, run_dns_provider_test, summarize_dns_setup
-from acme_manager.domain.sizes import validate_field_sizes
+from acme_manager.domain.limits.sizes import validate_field_sizes
+from acme_manager.http_server.forwarding.forward import (
+    LEADER_TIMEOUT_SECONDS,
+    runs_on_leader,
+    serve_on_leader_or_locally,
+)
+from acme_manager.http_server.openapi import ANY_CALLER, WRITE_PROBLEMS, describe_route
+from acme_manager.http_server.requests.auth import describe_admin_route
+from acme_manager.http_server.requests.bodies import read_json_body
+from acme_manager.http_server.requests.query import parse_query
+from acme_manager.http_server.responses.json import json_response
 from acme_manager.services.alerts.grouping import CertificateProblemGroup
 
 routes = Blueprint("dns", __name__, url_prefix="/api/v1/dns")

@@ -9,18 +9,18 @@ import attrs
 import msgspec
 from quart import Blueprint, Response
 
-from acme_manager.api.bodies import read_json_body
-from acme_manager.api.openapi import ANY_CALLER, describe_route
-from acme_manager.api.request import current_services
-from acme_manager.api.responses import json_response
-from acme_manager.api.viewer import Viewer, require_viewer
-from acme_manager.domain.certificate import CertificateId, CertificateParams
-from acme_manager.domain.keys import parse_key_type
-from acme_manager.domain.request import TokenParams, parse_revocation_reason
-from acme_manager.domain.sanitize import normalize_pasted_csr
-from acme_manager.domain.sizes import MAX_CSR_BYTES, limited_text_field, validate_field_sizes
-from acme_manager.domain.token import Scope
+from acme_manager.actions.access.viewer import Viewer, require_viewer
+from acme_manager.domain.access.token import Scope
+from acme_manager.domain.certificates.certificate import CertificateId, CertificateParams
+from acme_manager.domain.certificates.keys import parse_key_type
+from acme_manager.domain.certificates.request import TokenParams, parse_revocation_reason
+from acme_manager.domain.limits.sizes import MAX_CSR_BYTES, limited_text_field, validate_field_sizes
+from acme_manager.domain.text.sanitize import normalize_pasted_csr
 from acme_manager.errors import CertificateNotFound, InvalidRequest, TokenNotFound
+from acme_manager.http_server.openapi import ANY_CALLER, describe_route
+from acme_manager.http_server.requests.bodies import read_json_body
+from acme_manager.http_server.requests.request import current_services
+from acme_manager.http_server.responses.json import json_response
 from acme_manager.services.access.token_validation import check_token_params, normalize_token_params
 from acme_manager.services.impact.model import Impact, ImpactAction, build_missing_impact
 from acme_manager.services.impact.updates import analyze_certificate_update, analyze_new_rights

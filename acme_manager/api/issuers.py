@@ -9,16 +9,20 @@ from datetime import datetime
 import msgspec
 from quart import Blueprint, Response
 
-from acme_manager.api.auth import require_token_or_api_key
-from acme_manager.api.openapi import API_KEY_SCHEME, BEARER_SCHEME, File, Nothing, describe_route
-from acme_manager.api.request import current_services, is_browser_request, redirect_to_page
-from acme_manager.api.responses import TRANSFER_TIMEOUT_SECONDS, build_struct_from_attributes, json_response
 from acme_manager.config.model import IssuerConfig
-from acme_manager.domain.access import ALL_CERTIFICATES
-from acme_manager.domain.rate_limits import RateLimitKind
-from acme_manager.domain.restrictions import allows_issuer
+from acme_manager.domain.access.filter import ALL_CERTIFICATES
+from acme_manager.domain.access.restrictions import allows_issuer
+from acme_manager.domain.access.token import Token
+from acme_manager.domain.limits.rate_limits import RateLimitKind
 from acme_manager.domain.times import format_go_time
-from acme_manager.domain.token import Token
+from acme_manager.http_server.openapi import API_KEY_SCHEME, BEARER_SCHEME, File, Nothing, describe_route
+from acme_manager.http_server.requests.auth import require_token_or_api_key
+from acme_manager.http_server.requests.request import current_services, is_browser_request, redirect_to_page
+from acme_manager.http_server.responses.json import (
+    TRANSFER_TIMEOUT_SECONDS,
+    build_struct_from_attributes,
+    json_response,
+)
 from acme_manager.ports.issuance import IssuerMetadata, TrustBundle
 from acme_manager.services.limits.budgets import IssuerBudget, report_issuer_budgets
 from acme_manager.services.limits.rate_limits import Usage

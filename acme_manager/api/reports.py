@@ -7,17 +7,17 @@ from typing import Annotated, Literal
 import msgspec
 from quart import Blueprint, Response
 
-from acme_manager.api.auth import describe_admin_route
-from acme_manager.api.openapi import ANY_CALLER, Csv, CycloneDx, describe_route
-from acme_manager.api.query import describe_choices, parse_query
-from acme_manager.api.request import current_services
-from acme_manager.api.responses import build_struct_from_attributes, json_response
-from acme_manager.api.schemas import CertificateReference, build_certificate_reference
-from acme_manager.api.viewer import require_viewer
-from acme_manager.api.views.compliance import make_compliance_csv, make_cyclonedx_download
-from acme_manager.api.views.inventory import count_discovered_weaknesses, make_inventory_csv
-from acme_manager.domain.discovery import DiscoveryStatus
+from acme_manager.actions.access.viewer import require_viewer
+from acme_manager.actions.reports.compliance import make_compliance_csv, make_cyclonedx_download
+from acme_manager.actions.reports.inventory import count_discovered_weaknesses, make_inventory_csv
+from acme_manager.actions.schemas import CertificateReference, build_certificate_reference
+from acme_manager.domain.discovery.discovered import DiscoveryStatus
 from acme_manager.domain.times import format_rfc3339
+from acme_manager.http_server.openapi import ANY_CALLER, Csv, CycloneDx, describe_route
+from acme_manager.http_server.requests.auth import describe_admin_route
+from acme_manager.http_server.requests.query import describe_choices, parse_query
+from acme_manager.http_server.requests.request import current_services
+from acme_manager.http_server.responses.json import build_struct_from_attributes, json_response
 from acme_manager.services.catalogue.compliance import AUDIT_LOOKBACK_DAYS, ComplianceReport
 from acme_manager.services.catalogue.row import WEAKNESSES
 

@@ -9,21 +9,8 @@ import msgspec
 from quart import Blueprint, Response
 
 from acme_manager import __version__
-from acme_manager.api.cluster_status import ClusterHealth, build_cluster_health
-from acme_manager.api.openapi import ANY_CALLER, describe_route
-from acme_manager.api.request import current_services
-from acme_manager.api.responses import json_response
-from acme_manager.api.schemas import (
-    SEVERITY_LEVELS,
-    CertificateReference,
-    SeverityLevel,
-    build_certificate_reference,
-    build_optional_reference,
-    format_optional_time,
-)
-from acme_manager.api.viewer import Viewer, authenticate_api_caller, require_viewer
-from acme_manager.api.views.cluster import ClusterStatusView
-from acme_manager.api.views.overview import (
+from acme_manager.actions.access.viewer import Viewer, authenticate_api_caller, require_viewer
+from acme_manager.actions.alerts import (
     MAX_GROUPED_CERTIFICATES,
     FirstPredictedOutage,
     VisibleAlerts,
@@ -31,10 +18,23 @@ from acme_manager.api.views.overview import (
     compute_overall_severity,
     list_unfinished_operations,
 )
-from acme_manager.domain.bulk_operation import BulkOperationKind, BulkOperationState
-from acme_manager.domain.severity import Severity
+from acme_manager.actions.cluster import ClusterStatusView
+from acme_manager.actions.schemas import (
+    SEVERITY_LEVELS,
+    CertificateReference,
+    SeverityLevel,
+    build_certificate_reference,
+    build_optional_reference,
+    format_optional_time,
+)
+from acme_manager.api.cluster.status import ClusterHealth, build_cluster_health
+from acme_manager.domain.access.token import Scope
+from acme_manager.domain.alerts.severity import Severity
+from acme_manager.domain.bulk_operations.operation import BulkOperationKind, BulkOperationState
 from acme_manager.domain.times import format_rfc3339
-from acme_manager.domain.token import Scope
+from acme_manager.http_server.openapi import ANY_CALLER, describe_route
+from acme_manager.http_server.requests.request import current_services
+from acme_manager.http_server.responses.json import json_response
 from acme_manager.services.catalogue.views import IssuanceAttemptEntry
 
 routes = Blueprint("status", __name__, url_prefix="/api/v1")

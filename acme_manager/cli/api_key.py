@@ -27,9 +27,9 @@ from acme_manager.config.key_rotation import (
 )
 from acme_manager.config.load import load_config
 from acme_manager.config.model import ApiKey, Config
-from acme_manager.domain import formats
+from acme_manager.domain.access.token import hash_secret
+from acme_manager.domain.cluster import formats
 from acme_manager.domain.times import format_go_duration
-from acme_manager.domain.token import hash_secret
 from acme_manager.errors import Conflict, InvalidRequest, NotFound, Unavailable
 from acme_manager.ring.settings import list_remote_member_hosts
 from acme_manager.services.access.api_keys import DEFAULT_API_KEY_PURPOSE, ApiKeyRotationStore

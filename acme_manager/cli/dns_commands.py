@@ -22,7 +22,7 @@ from acme_manager.dns.preflight import ProgressPrinter, run_txt_record_write_tes
 from acme_manager.dns.providers import DnsProviderInfo, ProviderSupportTier
 from acme_manager.dns.registry import DnsProviderRegistry, create_provider_sources, get_provider_documentation_link
 from acme_manager.dns.solver import DnsSolverFactory
-from acme_manager.domain.names import clean_pasted_name, parse_identifier
+from acme_manager.domain.certificates.names import clean_pasted_name, parse_identifier
 from acme_manager.errors import ConfigInvalid, InputRejected, InvalidRequest, ValidationError
 from acme_manager.plugin_runner import PluginMetrics, PluginRunner
 from acme_manager.services.runtime.storage import open_storage

@@ -34,8 +34,8 @@ from acme_manager.config import dotenv
 from acme_manager.config.document import read_yaml_document
 from acme_manager.config.model import VAULT_PKI, Config, Flags, VaultConfig
 from acme_manager.dns.lookup import DnsLookup
-from acme_manager.domain.http_challenge import STORED_BUILTIN
-from acme_manager.domain.names import parse_identifier
+from acme_manager.domain.certificates.names import parse_identifier
+from acme_manager.domain.orders.http_challenge import STORED_BUILTIN
 from acme_manager.errors import AcmeManagerError, make_flag_error, make_setting_error
 from acme_manager.http01.reachability import check_http01_reachability
 from acme_manager.http01.store import HTTP01

@@ -19,8 +19,8 @@ from acme_manager.cli.prompts import NewKeyFlags, SettingPrompter, parse_flag_va
 from acme_manager.config import readers
 from acme_manager.config.flag_types import flag
 from acme_manager.config.model import VAULT_PKI, IssuerConfig, read_server_names
-from acme_manager.domain.confusables import format_did_you_mean
-from acme_manager.domain.http_challenge import BUILTIN
+from acme_manager.domain.certificates.confusables import format_did_you_mean
+from acme_manager.domain.orders.http_challenge import BUILTIN
 from acme_manager.errors import IN_CONFIG_FILE_HINT, ConfigInvalid, IssuanceFailed, IssuerUnavailable, make_flag_error
 from acme_manager.issuance.client import ca_requires_eab
 from acme_manager.net.proxy_config import get_proxy_variables

@@ -21,7 +21,7 @@ from acme_manager.config import dotenv
 from acme_manager.config.flag_types import flag
 from acme_manager.config.load import load_config
 from acme_manager.config.model import Config
-from acme_manager.domain.invitation_code import InvitationCode
+from acme_manager.domain.access.invitation_code import InvitationCode
 from acme_manager.ring.seeds import Seed, SeedLookup, parse_seed
 from acme_manager.ring.settings import list_remote_member_hosts
 from acme_manager.services.access.invitations import InvitationStore

@@ -18,7 +18,7 @@ from acme_manager.cli.init import offer_to_start_service
 from acme_manager.cli.prompts import SettingPrompter, prompt_until_valid, run_and_print_errors
 from acme_manager.config.flag_types import flag
 from acme_manager.config.model import Config
-from acme_manager.domain.invitation_code import InvitationCode
+from acme_manager.domain.access.invitation_code import InvitationCode
 from acme_manager.errors import ConfigInvalid, Conflict
 from acme_manager.ring.settings import list_local_member_addresses
 from acme_manager.setup.files import InstallationFlags, ServerInstallationPaths

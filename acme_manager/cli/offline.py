@@ -11,7 +11,7 @@ import structlog
 from prometheus_client import CollectorRegistry
 
 from acme_manager.config.model import ACME, Config, Flags
-from acme_manager.domain.confusables import format_did_you_mean
+from acme_manager.domain.certificates.confusables import format_did_you_mean
 from acme_manager.errors import IssuerUnavailable, make_flag_error
 from acme_manager.services.audit.outbox import AuditedCommand, audit_command
 from acme_manager.services.runtime.storage import open_storage
@@ -28,7 +28,7 @@ async def show_cleanup(config: Config, flags: Flags, _flag_value: bool) -> None:
     Needs storage, but not the cluster. The dry run therefore doesn't know which certificates were revoked by earlier
     cycles, are used by hosts, or are being processed.
     """
-    from acme_manager.domain.cleanup import CleanupAction, CleanupDecision
+    from acme_manager.domain.certificates.cleanup import CleanupAction, CleanupDecision
     from acme_manager.services.certificates.cleanup import (
         CleanupReport,
         CleanupScanner,

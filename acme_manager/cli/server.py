@@ -211,10 +211,14 @@ def _check_server_config(flags: Flags, process_environ: Mapping[str, str]) -> in
     """
     try:
         config = ConfigSources.from_flags(flags, process_environ).load_config()
-        from acme_manager.api.server import build_ring_settings
-        from acme_manager.api.tls import ServerTlsManager
-        from acme_manager.api.tls_order import UNENCRYPTED_API_REMEDY, UNENCRYPTED_API_RISK, is_api_exposed_without_tls
         from acme_manager.cli.dns_commands import find_broken_plugins, find_unavailable_dns_providers
+        from acme_manager.http_server.listener.server import build_ring_settings
+        from acme_manager.http_server.tls.certificate_order import (
+            UNENCRYPTED_API_REMEDY,
+            UNENCRYPTED_API_RISK,
+            is_api_exposed_without_tls,
+        )
+        from acme_manager.http_server.tls.contexts import ServerTlsManager
         from acme_manager.ring.settings import apply_ring_members_to_flags
         from acme_manager.services.runtime.storage_node import resolve_storage_node_address
         from acme_manager.storage.embedded.program import find_openbao_binary

@@ -24,8 +24,8 @@ from acme_manager.cli.goflags import exit_with_usage_error, parse_flags_or_exit
 from acme_manager.cli.installed import InstalledPackageDefaults
 from acme_manager.cli.prompts import SettingPrompter, parse_yes_or_no, run_and_print_errors
 from acme_manager.config.flag_types import flag
-from acme_manager.domain.invitation_code import InvitationCode
-from acme_manager.domain.service_snippets import NGINX
+from acme_manager.domain.access.invitation_code import InvitationCode
+from acme_manager.domain.hosts.service_snippets import NGINX
 from acme_manager.errors import AcmeManagerError, Conflict, NotAuthenticated
 from acme_manager.observability.metrics import create_metrics_registry
 from acme_manager.setup import certbot
@@ -67,7 +67,7 @@ _DISPLACED_NOTICE = (
 )
 AGENT_SERVICE = "acme-manager-client"
 """The name of the agent's systemd service, and of its package."""
-_INSTALLED_MARKER_FILE = "installed"  # created if web/install.sh installed the package
+_INSTALLED_MARKER_FILE = "installed"  # created if web/hosts/install.sh installed the package
 _PACKAGE_MANAGER_FLAGS = {"apt-get": "-qy", "dnf": "-qy", "zypper": "-nq", "yum": "-qy"}
 
 

@@ -26,8 +26,8 @@ from acme_manager.cli.storage_flags import DryRunFlags
 from acme_manager.cli.storage_status import StatusFlags, format_status_as_json, format_status_as_text
 from acme_manager.config.load import ConfigSources
 from acme_manager.config.model import Config, Flags, VaultConfig
-from acme_manager.domain.offline_root import validate_offline_root_import
-from acme_manager.domain.private_ca import import_signed_intermediate
+from acme_manager.domain.private_ca.builtin import import_signed_intermediate
+from acme_manager.domain.private_ca.offline_root import validate_offline_root_import
 from acme_manager.errors import AcmeManagerError, ConfigInvalid, Conflict, InvalidRequest, NotFound, ValidationError
 from acme_manager.ports.storage import Storage
 from acme_manager.ring.settings import apply_ring_members_to_flags, get_node_name

@@ -17,7 +17,7 @@ import attrs
 import yaml
 
 from acme_manager.config.readers import describe_value_type
-from acme_manager.domain.sanitize import contains_private_key
+from acme_manager.domain.text.sanitize import contains_private_key
 from acme_manager.errors import ConfigInvalid, ValidationError
 from acme_manager.util.files import convert_utf16_to_utf8, describe_read_error
 

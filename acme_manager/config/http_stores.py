@@ -17,7 +17,7 @@ from acme_manager.config import readers
 from acme_manager.config.address import parse_server_address
 from acme_manager.config.readers import CertificateFile, Reader
 from acme_manager.config.schema import read_nested_section, register_required_keys
-from acme_manager.domain.http_challenge import STORED_BUILTIN
+from acme_manager.domain.orders.http_challenge import STORED_BUILTIN
 
 MEMCACHED_PORT = 11211
 AWS_REGION = "us-east-1"

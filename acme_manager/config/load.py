@@ -51,8 +51,8 @@ from acme_manager.config.warnings import (
     has_secrets,
     is_in_typographic_quotes,
 )
-from acme_manager.domain.confusables import format_did_you_mean
-from acme_manager.domain.encoding import decode_base64_or_empty
+from acme_manager.domain.certificates.confusables import format_did_you_mean
+from acme_manager.domain.text.encoding import decode_base64_or_empty
 from acme_manager.errors import ConfigInvalid, ValidationError
 from acme_manager.util.files import describe_read_error
 

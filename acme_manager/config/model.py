@@ -40,16 +40,16 @@ from acme_manager.config.schema import is_unset, register_required_keys, registe
 from acme_manager.config.secret_references import SecretReference
 from acme_manager.config.ui import UiConfig
 from acme_manager.config.vault import VaultConfig
-from acme_manager.domain.encoding import decode_base64_or_empty
-from acme_manager.domain.http_challenge import to_stored_challenge_name
-from acme_manager.domain.names import clean_pasted_name, parse_identifier
-from acme_manager.domain.rate_limits import (
+from acme_manager.domain.certificates.names import clean_pasted_name, parse_identifier
+from acme_manager.domain.limits.rate_limits import (
     RATE_LIMIT_PRESETS,
     CaRateLimits,
     RateLimitKind,
     RenewalExemption,
     get_rate_limit_preset,
 )
+from acme_manager.domain.orders.http_challenge import to_stored_challenge_name
+from acme_manager.domain.text.encoding import decode_base64_or_empty
 from acme_manager.errors import InvalidRequest, ValidationError
 
 # DNS-01: the credentials for writing records, and the name servers to query.
@@ -181,7 +181,7 @@ class CommonConfig:
     api_keys: tuple[ApiKey, ...] = attrs.field(default=(), repr=False)  # for several administrators
     cert_days_renewal: Annotated[str, readers.read_renewal_window] = "20-30"
     cert_timeout: Timeout = 240.0  # limit for a whole issuance, in seconds
-    renewal_windows: Spans = ()  # when renewals are allowed (domain/calendar.py); empty: always
+    renewal_windows: Spans = ()  # when renewals are allowed (domain/renewal/calendar.py); empty: always
     renewal_freezes: Spans = ()  # when renewals are not allowed
     renewal_timezone: TimeZone = "UTC"  # for both
     rootpath_account: Folder = None
@@ -335,7 +335,7 @@ class NotificationReceiver:
     signing_secret: Annotated[str | SecretSource, _read_value_or_secret_source] = attrs.field(default="", repr=False)
     owners: StringList = ()  # globs of the owners whose alerts it receives; empty: the alerts for administrators
     min_severity: Annotated[str, readers.make_choice_reader(MIN_SEVERITIES)] = "warning"  # of the alerts it receives
-    quiet_hours: Spans = ()  # when it receives nothing (domain/calendar.py)
+    quiet_hours: Spans = ()  # when it receives nothing (domain/renewal/calendar.py)
     timezone: TimeZone = "UTC"  # of its quiet hours and of its digest
     after: Duration = 900.0  # seconds that an alert must stay active before it is sent
     digest: bool = False  # whether it gets a summary of each month

@@ -13,9 +13,9 @@ from pathlib import Path
 from typing import Annotated, Any
 from urllib.parse import urlsplit
 
-from acme_manager.domain.calendar import parse_time_span, parse_time_zone
-from acme_manager.domain.rate_limits import TokenBucketLimit
-from acme_manager.domain.renewal_plan import parse_renewal_window
+from acme_manager.domain.limits.rate_limits import TokenBucketLimit
+from acme_manager.domain.renewal.calendar import parse_time_span, parse_time_zone
+from acme_manager.domain.renewal.plan import parse_renewal_window
 from acme_manager.domain.times import parse_go_duration, parse_prometheus_duration
 from acme_manager.errors import InvalidRequest
 from acme_manager.net.proxy_config import is_loopback
@@ -181,7 +181,7 @@ def read_string_list(value: Any) -> tuple[str, ...]:
 
 
 def read_calendar_spans(value: Any) -> tuple[str, ...]:
-    """Read recurring times (domain/calendar.py)."""
+    """Read recurring times (domain/renewal/calendar.py)."""
     for number, span in enumerate(read_string_list(value), 1):
         try:
             parse_time_span(span)

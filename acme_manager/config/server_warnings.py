@@ -26,9 +26,9 @@ from acme_manager.config.warnings import (
     find_syntax_warnings,
     find_vault_warnings,
 )
-from acme_manager.domain.certificate import RESERVED_OWNER_MESSAGE, SERVER_OWNER
-from acme_manager.domain.confusables import format_did_you_mean
-from acme_manager.domain.http_challenge import to_display_challenge_name
+from acme_manager.domain.certificates.certificate import RESERVED_OWNER_MESSAGE, SERVER_OWNER
+from acme_manager.domain.certificates.confusables import format_did_you_mean
+from acme_manager.domain.orders.http_challenge import to_display_challenge_name
 from acme_manager.net.proxy_config import is_loopback
 
 _UNENCRYPTED_MAIL_URL = re.compile(r"mailto://[^:/?]*:[^/?]*@([^@:/?]+)(?!.*[?&]mode=)")

@@ -11,11 +11,8 @@ import attrs
 from acme_manager.config import readers
 from acme_manager.config.readers import CertificateFile, NonEmptyString, StringList, StrippedString
 from acme_manager.config.schema import register_required_keys, register_section
-from acme_manager.domain.certificate import SERVER_OWNER
-from acme_manager.domain.name_lists import format_truncated_name_list
-from acme_manager.domain.names import clean_pasted_patterns
-from acme_manager.domain.patterns import validate_name_pattern
-from acme_manager.domain.session import (
+from acme_manager.domain.access.patterns import validate_name_pattern
+from acme_manager.domain.access.session import (
     LoginPermissions,
     OidcIdentity,
     OidcOwner,
@@ -23,8 +20,11 @@ from acme_manager.domain.session import (
     map_groups_to_team_owners,
     merge_owner_grants,
 )
-from acme_manager.domain.team import Team
-from acme_manager.domain.token import Scope
+from acme_manager.domain.access.team import Team
+from acme_manager.domain.access.token import Scope
+from acme_manager.domain.certificates.certificate import SERVER_OWNER
+from acme_manager.domain.certificates.names import clean_pasted_patterns
+from acme_manager.domain.text.name_lists import format_truncated_name_list
 from acme_manager.errors import InvalidRequest, LoginDenied
 
 _OPENID = "openid"

@@ -27,7 +27,6 @@ import yaml
 from cryptography.hazmat.primitives.serialization import Encoding
 from prometheus_client import CollectorRegistry
 
-from acme_manager.api.tls import build_tls_credentials, create_peer_ssl_context
 from acme_manager.app import RunningServer, run_server_until_signal
 from acme_manager.config.load import ConfigSources, load_config
 from acme_manager.config.model import Config, Flags, TlsConfig, VaultConfig
@@ -41,10 +40,11 @@ from acme_manager.dev.folder import (
     reserve_tcp_port,
 )
 from acme_manager.dev.zone import run_dev_nameserver
-from acme_manager.domain.certificate import CertificateId
-from acme_manager.domain.chain import describe_chain
-from acme_manager.domain.token import hash_secret
+from acme_manager.domain.access.token import hash_secret
+from acme_manager.domain.certificates.certificate import CertificateId
+from acme_manager.domain.certificates.chain import describe_chain
 from acme_manager.errors import EmbeddedStorageFailed
+from acme_manager.http_server.tls.contexts import build_tls_credentials, create_peer_ssl_context
 from acme_manager.observability import logs
 from acme_manager.ports.issuance import IssuanceStep
 from acme_manager.storage.embedded.admin_client import BaoAdminClient

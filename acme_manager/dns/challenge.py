@@ -11,8 +11,8 @@ from base64 import b32encode
 import attrs
 import msgspec
 
-from acme_manager.domain.encoding import encode_base64url
-from acme_manager.domain.names import Identifier, IdentifierType
+from acme_manager.domain.certificates.names import Identifier, IdentifierType
+from acme_manager.domain.text.encoding import encode_base64url
 from acme_manager.errors import DnsFailed
 from acme_manager.ports.challenges import Challenge, ChallengeRecord
 

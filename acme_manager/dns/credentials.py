@@ -10,8 +10,8 @@ import trio
 
 from acme_manager.config.model import AUTO, Config, DnsCredentials, SecretSource
 from acme_manager.dns.challenge import is_within_zone, split_challenge_type_and_provider
-from acme_manager.domain.confusables import format_did_you_mean_domain
-from acme_manager.domain.patterns import list_unmatched_names
+from acme_manager.domain.access.patterns import list_unmatched_names
+from acme_manager.domain.certificates.confusables import format_did_you_mean_domain
 from acme_manager.errors import DnsFailed, Unavailable
 from acme_manager.ports.storage import Storage
 from acme_manager.util.cache import ExpiringCache

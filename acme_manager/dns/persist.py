@@ -16,8 +16,8 @@ from dns.rdatatype import TXT
 from acme_manager.dns.challenge import DNS_PERSIST_01_TYPE
 from acme_manager.dns.lookup import DnsLookup
 from acme_manager.dns.responses import decode_txt_values
-from acme_manager.domain.name_lists import format_truncated_name_list
-from acme_manager.domain.names import Identifier, IdentifierType
+from acme_manager.domain.certificates.names import Identifier, IdentifierType
+from acme_manager.domain.text.name_lists import format_truncated_name_list
 from acme_manager.errors import DnsFailed
 from acme_manager.ports.challenges import Challenge, ChallengeRecord
 from acme_manager.ports.clock import Clock

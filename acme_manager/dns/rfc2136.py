@@ -32,7 +32,7 @@ from acme_manager.dns.providers import ProviderVariableReader
 from acme_manager.dns.query import DnsServer
 from acme_manager.dns.responses import get_referral_zone, get_zone_from_soa
 from acme_manager.dns.tcp_pool import DnsTcpConnectionPool, StreamExchange
-from acme_manager.domain.encoding import decode_base64_or_empty
+from acme_manager.domain.text.encoding import decode_base64_or_empty
 from acme_manager.errors import DnsFailed
 from acme_manager.net.errors import describe_connection_error
 from acme_manager.util.cache import ExpiringCache

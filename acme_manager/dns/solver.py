@@ -52,7 +52,7 @@ from acme_manager.dns.record_state import SharedTxtRecordState, get_provider_bin
 from acme_manager.dns.registry import BUILT_IN_REGISTRY, DnsProviderRegistry
 from acme_manager.dns.rfc2136 import Rfc2136DnsProvider
 from acme_manager.dns.writer import DEFAULT_ORDER_TIMEOUT_SECONDS, MAX_CONCURRENT_CHANGES_PER_ORDER, TxtRecordWriter
-from acme_manager.domain.names import find_unregistered_domain
+from acme_manager.domain.certificates.names import find_unregistered_domain
 from acme_manager.errors import ConfigInvalid, DnsFailed, InputRejected, ValidationError
 from acme_manager.ports.challenges import Challenge, ChallengeRecord
 from acme_manager.ports.clock import Clock

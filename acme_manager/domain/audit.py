@@ -14,9 +14,9 @@ from typing import Any
 import attrs
 import msgspec
 
-from acme_manager.domain.names import normalize_for_search
-from acme_manager.domain.sanitize import remove_private_keys
-from acme_manager.domain.sizes import truncate_text
+from acme_manager.domain.certificates.names import normalize_for_search
+from acme_manager.domain.limits.sizes import truncate_text
+from acme_manager.domain.text.sanitize import remove_private_keys
 
 SYSTEM_ACTOR = "system"  # the actor of actions that no user requested
 ENROLLMENT_ACTOR = "enrollment token"  # a host that has no API token yet

@@ -12,10 +12,10 @@ import attrs
 import msgspec
 import structlog
 
-from acme_manager.domain import formats
-from acme_manager.domain.encoding import parse_json_or_none
-from acme_manager.domain.formats import RECORD_OWNER
-from acme_manager.domain.keys import KeyType, generate_private_key, key_to_pem
+from acme_manager.domain.certificates.keys import KeyType, generate_private_key, key_to_pem
+from acme_manager.domain.cluster import formats
+from acme_manager.domain.cluster.formats import RECORD_OWNER
+from acme_manager.domain.text.encoding import parse_json_or_none
 from acme_manager.errors import StaleVersion, StorageUnavailable
 from acme_manager.issuance.jws import AccountKey
 from acme_manager.ports.storage import Storage

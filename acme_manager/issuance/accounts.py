@@ -17,8 +17,8 @@ import trio
 from acme import messages
 
 from acme_manager.config.model import IssuerConfig
-from acme_manager.domain.encoding import parse_json_object_or_none
-from acme_manager.domain.rate_limits import get_ca_capabilities
+from acme_manager.domain.limits.rate_limits import get_ca_capabilities
+from acme_manager.domain.text.encoding import parse_json_object_or_none
 from acme_manager.domain.times import to_unix_milliseconds
 from acme_manager.errors import (
     IN_CONFIG_FILE_HINT,

@@ -19,8 +19,8 @@ from msgspec.structs import replace
 from prometheus_client import CollectorRegistry
 
 from acme_manager.config.model import CommonConfig, IssuerConfig
-from acme_manager.domain.causes import is_paused_names_problem
-from acme_manager.domain.encoding import parse_json_object_or_none
+from acme_manager.domain.orders.causes import is_paused_names_problem
+from acme_manager.domain.text.encoding import parse_json_object_or_none
 from acme_manager.errors import (
     IN_CONFIG_FILE_HINT,
     AcmeManagerError,

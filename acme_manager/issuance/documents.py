@@ -18,10 +18,10 @@ from cryptography import x509
 from cryptography.hazmat.primitives.serialization import Encoding
 from cryptography.x509.oid import NameOID
 
-from acme_manager.domain.encoding import parse_json_or_none
-from acme_manager.domain.keys import load_der_csr
-from acme_manager.domain.order import AcmeStatus, CaOrder
-from acme_manager.domain.sizes import truncate_keeping_final_link
+from acme_manager.domain.certificates.keys import load_der_csr
+from acme_manager.domain.limits.sizes import truncate_keeping_final_link
+from acme_manager.domain.orders.order import AcmeStatus, CaOrder
+from acme_manager.domain.text.encoding import parse_json_or_none
 from acme_manager.errors import (
     AcmeManagerError,
     AcmeProblemDocument,

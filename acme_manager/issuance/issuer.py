@@ -18,11 +18,11 @@ from prometheus_client import CollectorRegistry
 from typing_extensions import override
 
 from acme_manager.config.model import CommonConfig, Config, IssuerConfig
-from acme_manager.domain.chain import is_leaf_unlogged
-from acme_manager.domain.encoding import encode_base64url
-from acme_manager.domain.keys import read_private_key
-from acme_manager.domain.order import CaOrder
-from acme_manager.domain.runbook import load_runbook_entries
+from acme_manager.domain.alerts.runbook import load_runbook_entries
+from acme_manager.domain.certificates.chain import is_leaf_unlogged
+from acme_manager.domain.certificates.keys import read_private_key
+from acme_manager.domain.orders.order import CaOrder
+from acme_manager.domain.text.encoding import encode_base64url
 from acme_manager.errors import AcmeDirectoryUnavailable, AcmeManagerError, IssuanceFailed, OrderLost
 from acme_manager.issuance.account_store import AccountOrigin, AccountStorageLocation, CaAccountStore, LocalAccountFiles
 from acme_manager.issuance.accounts import CaAccountManager

@@ -21,8 +21,8 @@ from cryptography.hazmat.primitives.asymmetric.types import PrivateKeyTypes
 from josepy.jwa import ES256, ES384, ES512, HS256, RS256, JWASignature
 from josepy.jwk import JWK, JWKEC, JWKRSA
 
-from acme_manager.domain.encoding import encode_base64url
-from acme_manager.domain.keys import read_private_key
+from acme_manager.domain.certificates.keys import read_private_key
+from acme_manager.domain.text.encoding import encode_base64url
 
 _EC_ALGORITHMS = {"secp256r1": ES256, "secp384r1": ES384, "secp521r1": ES512}
 _MIN_HMAC_KEY_BYTES = 16

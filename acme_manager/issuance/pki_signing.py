@@ -14,11 +14,11 @@ from cryptography import x509
 from cryptography.hazmat.primitives.serialization import Encoding
 
 from acme_manager.config.model import IssuerConfig
-from acme_manager.domain.chain import describe_chain
-from acme_manager.domain.keys import load_der_csr, requests_client_auth
-from acme_manager.domain.private_ca import is_root_ca
-from acme_manager.domain.renewal_plan import MAX_LIFETIME_DAYS
-from acme_manager.domain.validation import check_csr_for_private_ca, validate_issued_certificate
+from acme_manager.domain.certificates.chain import describe_chain
+from acme_manager.domain.certificates.keys import load_der_csr, requests_client_auth
+from acme_manager.domain.certificates.validation import check_csr_for_private_ca, validate_issued_certificate
+from acme_manager.domain.private_ca.builtin import is_root_ca
+from acme_manager.domain.renewal.plan import MAX_LIFETIME_DAYS
 from acme_manager.errors import AccountRefused, CertificateRejected, IssuanceFailed, PrivateCaFault, PrivateCaRefused
 from acme_manager.issuance.pki_engine import PkiEngineApi
 from acme_manager.ports.clock import Clock

@@ -18,19 +18,19 @@ import trio
 from msgspec.structs import replace
 
 from acme_manager.config.model import IssuerConfig
-from acme_manager.domain.encoding import encode_base64url
-from acme_manager.domain.keys import compute_ari_certificate_id, requests_client_auth
-from acme_manager.domain.names import Identifier, IdentifierType
-from acme_manager.domain.order import (
+from acme_manager.domain.certificates.keys import compute_ari_certificate_id, requests_client_auth
+from acme_manager.domain.certificates.names import Identifier, IdentifierType
+from acme_manager.domain.certificates.validation import validate_issued_certificate
+from acme_manager.domain.limits.rate_limits import ClientAuthSupport, get_ca_capabilities
+from acme_manager.domain.orders.order import (
     AbandonOrderStep,
     AcmeStatus,
     CaOrder,
     choose_next_order_step,
     merge_order_response,
 )
-from acme_manager.domain.rate_limits import ClientAuthSupport, get_ca_capabilities
+from acme_manager.domain.text.encoding import encode_base64url
 from acme_manager.domain.times import format_rfc3339
-from acme_manager.domain.validation import validate_issued_certificate
 from acme_manager.errors import (
     AccountRefused,
     AcmeManagerError,

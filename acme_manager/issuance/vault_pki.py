@@ -14,8 +14,8 @@ from msgspec.structs import replace
 from typing_extensions import override
 
 from acme_manager.config.model import IssuerConfig
-from acme_manager.domain.keys import encode_public_key_info, read_private_key
-from acme_manager.domain.order import AcmeStatus, CaOrder
+from acme_manager.domain.certificates.keys import encode_public_key_info, read_private_key
+from acme_manager.domain.orders.order import AcmeStatus, CaOrder
 from acme_manager.errors import AcmeDirectoryUnavailable, IssuanceFailed, StorageUnavailable
 from acme_manager.issuance.base import ConcurrencyLimitedIssuer
 from acme_manager.issuance.metrics import IssuanceMetrics

@@ -32,7 +32,7 @@ from urllib.parse import parse_qsl
 
 import requests
 
-from acme_manager.domain.receiver_urls import ALLOWED_SCHEMES, are_options_allowed
+from acme_manager.domain.notifications.receiver_urls import ALLOWED_SCHEMES, are_options_allowed
 from acme_manager.net.errors import describe_error_with_system_trust_advice, iter_error_chain
 from acme_manager.net.proxy_config import is_loopback
 from acme_manager.net.tls import create_client_tls_context, normalize_verify_flags

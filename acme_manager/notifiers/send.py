@@ -20,9 +20,9 @@ import trio
 from msgspec.structs import replace
 
 from acme_manager import __version__
-from acme_manager.domain.alerts import Notification
-from acme_manager.domain.encoding import decode_base64_or_empty
-from acme_manager.domain.severity import Severity
+from acme_manager.domain.alerts.severity import Severity
+from acme_manager.domain.notifications.schedule import Notification
+from acme_manager.domain.text.encoding import decode_base64_or_empty
 from acme_manager.domain.times import format_rfc3339
 from acme_manager.errors import AcmeManagerError
 from acme_manager.net.errors import describe_error_with_system_trust_advice, iter_error_chain
@@ -112,7 +112,8 @@ async def send_via_apprise(
 
     `only_target` and `skipped_targets` are target IDs from an earlier report. `helo_name` is this server's name for
     mail servers, if the host has no fully qualified name. `restricted` is for URLs that are not from `config.yml`: only
-    allowed services and options work (domain/receiver_urls.py), and errors quote nothing that the service has sent.
+    allowed services and options work (domain/notifications/receiver_urls.py), and errors quote nothing that the service
+    has sent.
     """
     request = {
         "url": normalize_apprise_url(url),

@@ -9,7 +9,7 @@ from collections.abc import Mapping
 
 import attrs
 
-from acme_manager.domain.encoding import encode_base64url
+from acme_manager.domain.text.encoding import encode_base64url
 from acme_manager.errors import LoginFailed
 
 _MAX_QUOTED_ERROR_LENGTH = 200

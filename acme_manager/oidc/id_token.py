@@ -19,7 +19,7 @@ from joserfc.jwk import JWKRegistry, KeySet, RSAKey
 from joserfc.jws import JWSRegistry
 
 from acme_manager.config.ui import OidcConfig
-from acme_manager.domain.session import OidcIdentity
+from acme_manager.domain.access.session import OidcIdentity
 from acme_manager.errors import IdentityProviderUnavailable, LoginFailed
 from acme_manager.net.proxy_config import is_loopback
 

@@ -18,8 +18,8 @@ from joserfc.jwk import KeySet
 
 from acme_manager import __version__
 from acme_manager.config.ui import OidcConfig
-from acme_manager.domain.encoding import parse_json_object_or_none
-from acme_manager.domain.session import OidcIdentity
+from acme_manager.domain.access.session import OidcIdentity
+from acme_manager.domain.text.encoding import parse_json_object_or_none
 from acme_manager.errors import IdentityProviderUnavailable, LoginFailed
 from acme_manager.net.errors import (
     choose_untrusted_certificate_advice,

@@ -7,7 +7,7 @@ from typing import Protocol
 
 import msgspec
 
-from acme_manager.domain.origin import CredentialOrigin
+from acme_manager.domain.access.origin import CredentialOrigin
 
 
 class AcmeAccountSummary(msgspec.Struct, frozen=True, kw_only=True):

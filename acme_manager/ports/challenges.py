@@ -8,7 +8,7 @@ from typing import Protocol
 
 import attrs
 
-from acme_manager.domain.names import Identifier
+from acme_manager.domain.certificates.names import Identifier
 from acme_manager.errors import AcmeProblemDocument
 
 

@@ -155,7 +155,7 @@ class Cluster(Protocol):
         """Return this node's cluster statistics by name: the size of the map, queue lengths and counters."""
 
     def get_data_format(self) -> int:
-        """Return the format version in which to write stored and shared records (domain/formats.py).
+        """Return the format version in which to write stored and shared records (domain/cluster/formats.py).
 
         The leader raises the version permanently once every node can read a newer format.
         """

@@ -12,9 +12,9 @@ from typing import Protocol
 import attrs
 import msgspec
 
-from acme_manager.domain.names import Identifier
-from acme_manager.domain.order import CaOrder
-from acme_manager.domain.retired_root import RetiredRoot
+from acme_manager.domain.certificates.names import Identifier
+from acme_manager.domain.orders.order import CaOrder
+from acme_manager.domain.private_ca.retired_root import RetiredRoot
 from acme_manager.ports.challenges import Challenge, ChallengeRecord
 
 
@@ -155,7 +155,7 @@ class Issuer(Protocol):
         """
 
     async def download_certificate(self, order: CaOrder, request: OrderRequest, deadline: float) -> IssuedChain:
-        """Fetch the certificate and validate it with domain/validation.py. Raises OrderLost if validation fails."""
+        """Fetch the certificate and validate it against the request. Raises OrderLost if validation fails."""
 
     async def abandon_challenges(self, challenges: Sequence[Challenge]) -> None:
         """Tell the CA that the challenges will not be solved. Errors of the CA are ignored."""

@@ -13,7 +13,7 @@ from collections.abc import Callable, Collection
 
 import msgspec
 
-from acme_manager.domain import formats
+from acme_manager.domain.cluster import formats
 from acme_manager.ring.election.leases import majority_size
 from acme_manager.ring.interfaces import LeaderStatus, MapTransport
 from acme_manager.ring.replica import SharedMapReplica

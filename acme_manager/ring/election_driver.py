@@ -11,7 +11,7 @@ import structlog
 import trio
 from msgspec.structs import replace
 
-from acme_manager.domain import formats
+from acme_manager.domain.cluster import formats
 from acme_manager.errors import NotLeader, StorageUnavailable, Unavailable, WrongStorage
 from acme_manager.observability.deduplication import DeduplicatingErrorLogger
 from acme_manager.ports.clock import Clock

@@ -10,7 +10,7 @@ from typing import Annotated, Any
 import msgspec
 
 from acme_manager.config.address import join_host_port
-from acme_manager.domain import formats
+from acme_manager.domain.cluster import formats
 from acme_manager.ring.election.fence import ElectionPeer
 from acme_manager.ring.members.membership import SwimMembership
 from acme_manager.ring.protocol.meta import parse_meta_untrusted as parse_meta

@@ -23,7 +23,7 @@ from typing_extensions import override
 
 from acme_manager import __version__
 from acme_manager.config.address import join_host_port
-from acme_manager.domain.runbook import load_runbook_entries
+from acme_manager.domain.alerts.runbook import load_runbook_entries
 from acme_manager.errors import (
     ClusterNotReady,
     Conflict,

@@ -13,8 +13,8 @@ import msgspec
 
 from acme_manager.config.flags import MEMBERLIST_FLAG_PREFIX, MEMBERLIST_FLAGS, Flags
 from acme_manager.config.model import PLAINTEXT, Config
-from acme_manager.domain import formats
-from acme_manager.domain.encoding import decode_base64_or_empty
+from acme_manager.domain.cluster import formats
+from acme_manager.domain.text.encoding import decode_base64_or_empty
 from acme_manager.errors import make_flag_error, make_setting_error
 from acme_manager.ring.config import RingConfig
 from acme_manager.ring.election.leases import LeaseConfig

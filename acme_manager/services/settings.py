@@ -16,7 +16,7 @@ from typing_extensions import override
 
 from acme_manager.config.key_rotation import ApiKeyReplacements, list_valid_api_keys
 from acme_manager.config.model import ApiKey, Config
-from acme_manager.domain.certificate import Certificate
+from acme_manager.domain.certificates.certificate import Certificate
 
 
 class Settings:

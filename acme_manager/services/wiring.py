@@ -10,7 +10,7 @@ from prometheus_client import CollectorRegistry
 
 from acme_manager.build import AgentPackageRepository
 from acme_manager.dns.solver import DnsSolverFactory
-from acme_manager.domain.throttle import FailedAuthenticationThrottle
+from acme_manager.domain.access.throttle import FailedAuthenticationThrottle
 from acme_manager.errors import OutcomeUnknown, StaleVersion, Unavailable
 from acme_manager.oidc.providers import OidcClientCache
 from acme_manager.ports.acme_clients import AcmeClientAdministration, AcmeClientQueries

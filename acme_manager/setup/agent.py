@@ -20,14 +20,14 @@ from acme_manager.agent.config.load import load_agent_config
 from acme_manager.agent.config.model import CommonSection
 from acme_manager.config import dotenv
 from acme_manager.config.document import KeyPath
-from acme_manager.domain.sanitize import clean_pasted_secret
-from acme_manager.domain.service_snippets import (
+from acme_manager.domain.hosts.service_snippets import (
     AGENT_CERTIFICATE_FOLDER,
     WebServerSnippet,
     format_config_entry_as_yaml,
     get_entry_file_stem,
     list_certificate_file_paths,
 )
+from acme_manager.domain.text.sanitize import clean_pasted_secret
 from acme_manager.errors import Conflict, InvalidRequest
 from acme_manager.net.proxy_config import get_proxy_variables, select_proxy_for_url
 from acme_manager.setup.files import (

@@ -14,9 +14,9 @@ from cryptography.hazmat.primitives.serialization import Encoding
 
 from acme_manager.config.address import join_host_port
 from acme_manager.config.vault import SERVICE_ACCOUNT_PATH
-from acme_manager.domain.encoding import decode_base64_or_empty, parse_json_object_or_none
-from acme_manager.domain.server_identity import ServerIdentity
-from acme_manager.domain.token import hash_secret
+from acme_manager.domain.access.token import hash_secret
+from acme_manager.domain.cluster.server_identity import ServerIdentity
+from acme_manager.domain.text.encoding import decode_base64_or_empty, parse_json_object_or_none
 from acme_manager.errors import Conflict, Unavailable
 from acme_manager.net.errors import describe_connection_error
 from acme_manager.net.tls import create_client_tls_context

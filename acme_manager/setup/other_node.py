@@ -1,7 +1,7 @@
 """Contacts a cluster node from a new host, which has no key, no token and no trusted CA yet.
 
 TLS certificates are therefore not verified. Nothing secret is sent, and an invitation is encrypted and authenticated
-with its code, so only the holder of the code can read it (domain/invitation_code.py).
+with its code, so only the holder of the code can read it (domain/access/invitation_code.py).
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from acme_manager.config import dotenv
 from acme_manager.config.document import read_yaml_document
 from acme_manager.config.secret_references import list_secret_references
 from acme_manager.config.warnings import walk_strings
-from acme_manager.domain.encoding import parse_json_object_or_none
+from acme_manager.domain.text.encoding import parse_json_object_or_none
 from acme_manager.errors import AcmeManagerError, Conflict, InvalidRequest, Unavailable
 from acme_manager.setup.files import ServerInstallationPaths, select_cluster_wide_flags, write_config_file_atomically
 from acme_manager.util.files import read_text_file

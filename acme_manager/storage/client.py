@@ -14,7 +14,7 @@ import structlog
 import trio
 
 from acme_manager.config.model import VaultConfig
-from acme_manager.domain.runbook import load_runbook_entries
+from acme_manager.domain.alerts.runbook import load_runbook_entries
 from acme_manager.errors import StorageDenied, StorageUnavailable
 from acme_manager.storage.errors import (
     RequiredPermission,

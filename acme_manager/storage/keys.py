@@ -20,7 +20,7 @@ from __future__ import annotations
 
 import msgspec
 
-from acme_manager.domain.certificate import CertificateId
+from acme_manager.domain.certificates.certificate import CertificateId
 from acme_manager.errors import InvalidRequest
 
 _INTERNAL_FOLDER = ".acme-manager"

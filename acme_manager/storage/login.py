@@ -23,7 +23,7 @@ from hvac.api.auth_methods import AppRole, Kubernetes, Token
 
 from acme_manager.build import locate_manual_page
 from acme_manager.config.model import VaultConfig
-from acme_manager.domain.runbook import load_runbook_entries
+from acme_manager.domain.alerts.runbook import load_runbook_entries
 from acme_manager.errors import ConfigInvalid, StorageDenied, StorageLoginRefused, StorageUnavailable, ValidationError
 from acme_manager.storage.errors import (
     RequiredPermission,

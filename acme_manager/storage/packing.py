@@ -7,7 +7,7 @@ from typing import Any
 
 from typing_extensions import override
 
-from acme_manager.domain import formats
+from acme_manager.domain.cluster import formats
 from acme_manager.ports.storage import SecretVersionInfo, Storage, VersionedValue
 from acme_manager.storage.vault import VaultStorage
 
@@ -15,8 +15,8 @@ from acme_manager.storage.vault import VaultStorage
 class PackingStorage(Storage):
     """A view of Vault that writes records with many strings in packed form, which older releases can't read.
 
-    `storage_format` returns the format version to write (domain/formats.py). This is not part of `VaultStorage`,
-    because the cluster needs storage before it can determine that version.
+    `storage_format` returns the format version to write (domain/cluster/formats.py). This is not part of
+    `VaultStorage`, because the cluster needs storage before it can determine that version.
     """
 
     def __init__(self, vault: VaultStorage, storage_format: Callable[[], int]) -> None:

@@ -10,7 +10,7 @@ import attrs
 import httpx
 
 from acme_manager.build import locate_manual_page
-from acme_manager.domain.sizes import truncate_text
+from acme_manager.domain.limits.sizes import truncate_text
 from acme_manager.errors import AccountRefused, IssuanceFailed, PrivateCaFault, StorageDenied
 from acme_manager.storage.client import VaultClient
 from acme_manager.storage.errors import RequiredPermission, VaultResponseError

@@ -10,8 +10,8 @@ import attrs
 import msgspec
 import structlog
 
-from acme_manager.domain.certificate import CertificateId
-from acme_manager.domain.formats import RECORD_OWNER
+from acme_manager.domain.certificates.certificate import CertificateId
+from acme_manager.domain.cluster.formats import RECORD_OWNER
 from acme_manager.errors import StaleVersion, StorageDenied, StorageUnavailable
 from acme_manager.ports.clock import Clock
 from acme_manager.ports.storage import Storage

@@ -23,7 +23,7 @@ import trio
 from hvac.adapters import Adapter
 
 from acme_manager.config.model import VaultConfig
-from acme_manager.domain.encoding import parse_json_or_none
+from acme_manager.domain.text.encoding import parse_json_or_none
 from acme_manager.net.errors import (
     choose_untrusted_certificate_advice,
     find_certificate_verification_error,

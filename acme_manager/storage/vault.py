@@ -20,7 +20,7 @@ from prometheus_client import CollectorRegistry, Counter
 from typing_extensions import override
 
 from acme_manager.config.model import Config, VaultConfig
-from acme_manager.domain.runbook import load_runbook_entries
+from acme_manager.domain.alerts.runbook import load_runbook_entries
 from acme_manager.domain.times import parse_http_date
 from acme_manager.errors import StaleVersion, StorageDenied, StorageUnavailable
 from acme_manager.observability.metrics import initialize_counter_labels

@@ -15,42 +15,52 @@ import attrs
 import msgspec
 from quart import Blueprint, Response
 
+from acme_manager.actions.access.viewer import Viewer
 from acme_manager.api.bulk_operations import (
     build_bulk_operation_response,
     change_labels_with_audit,
     start_bulk_operation_with_audit,
     transfer_certificates_with_audit,
 )
-from acme_manager.api.query import parse_query
-from acme_manager.api.request import current_request, current_services
-from acme_manager.api.viewer import Viewer
-from acme_manager.domain.access import ALL_CERTIFICATES
-from acme_manager.domain.bulk_operation import (
+from acme_manager.domain.access.filter import ALL_CERTIFICATES
+from acme_manager.domain.bulk_operations.operation import (
     BulkOperationFailure,
     BulkOperationKind,
     BulkOperationState,
     CertificateSelector,
     normalize_serial,
 )
-from acme_manager.domain.certificate import Certificate, CertificateId
-from acme_manager.domain.key_labels import format_key_type
-from acme_manager.domain.labels import split_labels
-from acme_manager.domain.name_lists import format_truncated_name_list
-from acme_manager.domain.request import LabelParams, OperationParams, RevocationReason, parse_revocation_reason
-from acme_manager.domain.search import parse_pasted_serial
+from acme_manager.domain.certificates.certificate import Certificate, CertificateId
+from acme_manager.domain.certificates.key_labels import format_key_type
+from acme_manager.domain.certificates.labels import split_labels
+from acme_manager.domain.certificates.request import (
+    LabelParams,
+    OperationParams,
+    RevocationReason,
+    parse_revocation_reason,
+)
+from acme_manager.domain.certificates.titles import format_certificate_title
+from acme_manager.domain.text.name_lists import format_truncated_name_list
+from acme_manager.domain.text.search import parse_pasted_serial
 from acme_manager.domain.times import format_rfc3339
-from acme_manager.domain.titles import format_certificate_title
 from acme_manager.errors import InvalidRequest
+from acme_manager.http_server.requests.query import parse_query
+from acme_manager.http_server.requests.request import current_request, current_services
 from acme_manager.services.alerts.grouping import mask_names_and_numbers
 from acme_manager.services.bulk_operations.metadata_changes import BulkChangeResult
 from acme_manager.services.bulk_operations.preview import ESTIMATE_EXPLANATION
 from acme_manager.services.catalogue.views import CatalogueQuery
 from acme_manager.util.concurrency import PeriodicYielder
-from acme_manager.web.filters import OPERATION_KIND_TEXTS, REVOCATION_REASON_TEXTS, format_absolute_time, format_count
-from acme_manager.web.forms import Form, form_handler, form_page
-from acme_manager.web.hosts import EnrolledMachine
-from acme_manager.web.page import redirect_to, render_page, render_page_or_json, wait_for_replication
-from acme_manager.web.viewer import require_admin_or_auditor
+from acme_manager.web.access.viewer import require_admin_or_auditor
+from acme_manager.web.hosts.management import EnrolledMachine
+from acme_manager.web.rendering.filters import (
+    OPERATION_KIND_TEXTS,
+    REVOCATION_REASON_TEXTS,
+    format_absolute_time,
+    format_count,
+)
+from acme_manager.web.rendering.forms import Form, form_handler, form_page
+from acme_manager.web.rendering.page import redirect_to, render_page, render_page_or_json, wait_for_replication
 
 routes = Blueprint("ui_operations", __name__, url_prefix="/ui")
 

@@ -8,17 +8,17 @@ from collections.abc import Sequence
 import trio
 from quart import Blueprint, Response
 
-from acme_manager.api.cluster import build_cluster_nodes_json
-from acme_manager.api.request import current_request, current_services
-from acme_manager.api.responses import build_struct_from_attributes
-from acme_manager.api.system import WorkerRunResponse
-from acme_manager.api.viewer import Viewer
-from acme_manager.api.views.cluster import ClusterMemberRow, ClusterStatusView
-from acme_manager.domain.sizes import truncate_text
+from acme_manager.actions.access.viewer import Viewer
+from acme_manager.actions.cluster import ClusterMemberRow, ClusterStatusView
+from acme_manager.api.cluster.ring import build_cluster_nodes_json
+from acme_manager.api.cluster.system import WorkerRunResponse
+from acme_manager.domain.limits.sizes import truncate_text
 from acme_manager.errors import Conflict, NotFound
-from acme_manager.web.forms import Form, form_handler, form_page
-from acme_manager.web.page import redirect_to, render_page, render_page_or_json
-from acme_manager.web.viewer import get_current_viewer
+from acme_manager.http_server.requests.request import current_request, current_services
+from acme_manager.http_server.responses.json import build_struct_from_attributes
+from acme_manager.web.access.viewer import get_current_viewer
+from acme_manager.web.rendering.forms import Form, form_handler, form_page
+from acme_manager.web.rendering.page import redirect_to, render_page, render_page_or_json
 
 routes = Blueprint("ui_cluster", __name__, url_prefix="/ui")
 

@@ -10,11 +10,8 @@ from operator import attrgetter
 import msgspec
 from quart import Blueprint, Response
 
-from acme_manager.api.query import parse_query
-from acme_manager.api.request import current_services
-from acme_manager.api.responses import stream_json_list
-from acme_manager.api.viewer import Viewer
-from acme_manager.api.views.discovery import (
+from acme_manager.actions.access.viewer import Viewer
+from acme_manager.actions.discovery import (
     DEFAULT_IGNORE_PERIOD,
     VERDICT_BADGES,
     get_discovery_badge,
@@ -23,20 +20,23 @@ from acme_manager.api.views.discovery import (
     make_discovery_csv,
     search_discovered_certificates,
 )
-from acme_manager.domain.certificate import Certificate, CertificateId
-from acme_manager.domain.discovery import WEB_UI_REPORTER
-from acme_manager.domain.keys import encryption_to_key_type
-from acme_manager.domain.service_snippets import build_agent_config_entry, format_config_entry_as_yaml
-from acme_manager.domain.titles import build_page_url
-from acme_manager.domain.token import Scope
+from acme_manager.domain.access.token import Scope
+from acme_manager.domain.certificates.certificate import Certificate, CertificateId
+from acme_manager.domain.certificates.keys import encryption_to_key_type
+from acme_manager.domain.certificates.titles import build_page_url
+from acme_manager.domain.discovery.discovered import WEB_UI_REPORTER
+from acme_manager.domain.hosts.service_snippets import build_agent_config_entry, format_config_entry_as_yaml
+from acme_manager.http_server.requests.query import parse_query
+from acme_manager.http_server.requests.request import current_services
+from acme_manager.http_server.responses.json import stream_json_list
 from acme_manager.services.catalogue.row import WEAKNESSES
 from acme_manager.services.catalogue.weaknesses import list_weakness_codes
 from acme_manager.services.discovery.inventory import DiscoveryEntry
 from acme_manager.util.paging import select_page
-from acme_manager.web.forms import Form, form_page
-from acme_manager.web.page import redirect_to, render_page, wants_json
-from acme_manager.web.paging import parse_page_request
-from acme_manager.web.viewer import get_current_viewer
+from acme_manager.web.access.viewer import get_current_viewer
+from acme_manager.web.rendering.forms import Form, form_page
+from acme_manager.web.rendering.page import redirect_to, render_page, wants_json
+from acme_manager.web.rendering.paging import parse_page_request
 
 routes = Blueprint("ui_findings", __name__, url_prefix="/ui")
 

@@ -6,22 +6,22 @@ import msgspec
 import yaml
 from quart import Blueprint, Response
 
-from acme_manager.api.forward import LEADER_TIMEOUT_SECONDS, serve_on_leader_or_locally
-from acme_manager.api.query import parse_query
-from acme_manager.api.request import current_services
-from acme_manager.api.viewer import Viewer
-from acme_manager.api.views.certificates import get_effective_challenge
-from acme_manager.api.views.dns import run_dns_provider_test, summarize_dns_setup
+from acme_manager.actions.access.viewer import Viewer
+from acme_manager.actions.certificates.details import get_effective_challenge
+from acme_manager.actions.dns import run_dns_provider_test, summarize_dns_setup
 from acme_manager.config.model import VAULT_PKI
 from acme_manager.config.plugins import DNS
 from acme_manager.dns.challenge import split_challenge_type_and_provider
 from acme_manager.dns.providers import SUPPORT_TIER_LABELS, is_credential_variable
-from acme_manager.domain.names import guess_dns_zone
+from acme_manager.domain.certificates.names import guess_dns_zone
+from acme_manager.http_server.forwarding.forward import LEADER_TIMEOUT_SECONDS, serve_on_leader_or_locally
+from acme_manager.http_server.requests.query import parse_query
+from acme_manager.http_server.requests.request import current_services
 from acme_manager.services.alerts.grouping import CertificateProblemGroup
-from acme_manager.web.forms import Form, form_handler
-from acme_manager.web.page import CommonPageQuery, render_page, render_page_or_json
-from acme_manager.web.paging import paginate
-from acme_manager.web.viewer import get_current_viewer
+from acme_manager.web.access.viewer import get_current_viewer
+from acme_manager.web.rendering.forms import Form, form_handler
+from acme_manager.web.rendering.page import CommonPageQuery, render_page, render_page_or_json
+from acme_manager.web.rendering.paging import paginate
 
 routes = Blueprint("ui_dns", __name__, url_prefix="/ui")
 

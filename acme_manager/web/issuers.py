@@ -10,25 +10,25 @@ import msgspec
 from msgspec.structs import replace
 from quart import Blueprint, Response
 
+from acme_manager.actions.access.viewer import Viewer
+from acme_manager.actions.limits import search_rate_limit_windows
 from acme_manager.api.issuers import (
     IssuerResponse,
     build_issuer_responses,
     build_rate_limit_usage_response,
     make_issuer_filter,
 )
-from acme_manager.api.query import parse_query
-from acme_manager.api.request import current_services
-from acme_manager.api.viewer import Viewer
-from acme_manager.api.views.rate_limits import search_rate_limit_windows
 from acme_manager.config.model import VAULT_PKI, IssuerConfig
-from acme_manager.domain.http_challenge import to_display_challenge_name
+from acme_manager.domain.orders.http_challenge import to_display_challenge_name
 from acme_manager.errors import NotFound
+from acme_manager.http_server.requests.query import parse_query
+from acme_manager.http_server.requests.request import current_services
 from acme_manager.ports.issuance import IssuerMetadata
 from acme_manager.services.catalogue.views import CatalogueQuery
 from acme_manager.services.issuers.health import IssuerHealth
-from acme_manager.web.page import CommonPageQuery, render_page_or_json
-from acme_manager.web.paging import paginate
-from acme_manager.web.viewer import get_current_viewer
+from acme_manager.web.access.viewer import get_current_viewer
+from acme_manager.web.rendering.page import CommonPageQuery, render_page_or_json
+from acme_manager.web.rendering.paging import paginate
 
 routes = Blueprint("ui_issuers", __name__, url_prefix="/ui")
 

@@ -9,20 +9,20 @@ from urllib.parse import urlsplit
 
 from quart import Blueprint, Response
 
-from acme_manager.api.listing import LegacyCertificateListResponse
-from acme_manager.api.openapi import API_KEY_SCHEME, BEARER_SCHEME, Nothing, describe_route
-from acme_manager.api.request import (
+from acme_manager.actions.certificates.listing import LegacyCertificateListResponse
+from acme_manager.api.access.tokens import LegacyTokenMapResponse, token_to_json_without_hash
+from acme_manager.errors import AdministratorsOnly
+from acme_manager.http_server.openapi import API_KEY_SCHEME, BEARER_SCHEME, Nothing, describe_route
+from acme_manager.http_server.requests.request import (
     API_KEY_CHALLENGE,
     current_request,
     current_services,
     is_browser_request,
     redirect_to_page,
 )
-from acme_manager.api.responses import json_response, stream_encoded_json_list
-from acme_manager.api.tokens import LegacyTokenMapResponse, token_to_json_without_hash
-from acme_manager.errors import AdministratorsOnly
-from acme_manager.web.certificates import iter_legacy_certificate_records
-from acme_manager.web.viewer import get_current_viewer
+from acme_manager.http_server.responses.json import json_response, stream_encoded_json_list
+from acme_manager.web.access.viewer import get_current_viewer
+from acme_manager.web.certificates.table import iter_legacy_certificate_records
 
 routes = Blueprint("original", __name__)
 

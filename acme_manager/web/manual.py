@@ -17,10 +17,10 @@ import msgspec
 import trio
 from quart import Blueprint, Response
 
-from acme_manager.api.query import parse_query
-from acme_manager.api.request import current_request
 from acme_manager.build import find_manual_site_folder
-from acme_manager.web.page import redirect_to
+from acme_manager.http_server.requests.query import parse_query
+from acme_manager.http_server.requests.request import current_request
+from acme_manager.web.rendering.page import redirect_to
 
 routes = Blueprint("ui_manual", __name__, url_prefix="/ui/manual")
 

@@ -6,7 +6,8 @@ from collections.abc import Sequence
 
 from quart import Blueprint, Response
 
-from acme_manager.api.private_ca import (
+from acme_manager.actions.access.viewer import Viewer
+from acme_manager.api.private_ca.administration import (
     PrivateCaRevokeParams,
     RetireRootParams,
     RootCertificateResponse,
@@ -14,12 +15,11 @@ from acme_manager.api.private_ca import (
     retire_root_with_audit,
     revoke_private_ca_certificate,
 )
-from acme_manager.api.request import current_request, current_services
-from acme_manager.api.viewer import Viewer
 from acme_manager.errors import NotFound
-from acme_manager.web.forms import Form, form_page
+from acme_manager.http_server.requests.request import current_request, current_services
 from acme_manager.web.issuers import get_issuer_details
-from acme_manager.web.page import redirect_to, render_page
+from acme_manager.web.rendering.forms import Form, form_page
+from acme_manager.web.rendering.page import redirect_to, render_page
 
 routes = Blueprint("ui_private_ca", __name__, url_prefix="/ui")
 

@@ -8,28 +8,28 @@ import msgspec
 import trio
 from quart import Blueprint, Response
 
+from acme_manager.actions.access.viewer import Viewer
 from acme_manager.api.issuers import make_issuer_filter
-from acme_manager.api.query import parse_query
-from acme_manager.api.request import current_services
-from acme_manager.api.viewer import Viewer
-from acme_manager.domain.certificate import Certificate
-from acme_manager.domain.names import normalize_for_search
-from acme_manager.domain.search import matches_search_terms, parse_search_terms
-from acme_manager.domain.severity import Severity
-from acme_manager.domain.titles import (
+from acme_manager.domain.access.token import Token
+from acme_manager.domain.alerts.severity import Severity
+from acme_manager.domain.certificates.certificate import Certificate
+from acme_manager.domain.certificates.names import normalize_for_search
+from acme_manager.domain.certificates.titles import (
     build_certificate_page_url,
     build_page_url,
     format_certificate_subtitle,
     format_certificate_title,
 )
-from acme_manager.domain.token import Token
+from acme_manager.domain.text.search import matches_search_terms, parse_search_terms
+from acme_manager.http_server.requests.query import parse_query
+from acme_manager.http_server.requests.request import current_services
 from acme_manager.services.activity.host_reports import HostReport
 from acme_manager.services.catalogue.views import CatalogueEntry, correct_search_typos
 from acme_manager.util.concurrency import CooperativeIterator, PeriodicYielder
-from acme_manager.web.menu import list_navigation_sections, list_permitted_actions
-from acme_manager.web.page import CommonPageQuery, render_page_or_json
-from acme_manager.web.token_list import can_open_token_page
-from acme_manager.web.viewer import get_current_viewer
+from acme_manager.web.access.token_list import can_open_token_page
+from acme_manager.web.access.viewer import get_current_viewer
+from acme_manager.web.rendering.menu import list_navigation_sections, list_permitted_actions
+from acme_manager.web.rendering.page import CommonPageQuery, render_page_or_json
 
 routes = Blueprint("ui_find", __name__, url_prefix="/ui")
 

@@ -9,7 +9,7 @@ from functools import partial
 import structlog
 import trio
 
-from acme_manager.domain.names import load_public_suffixes
+from acme_manager.domain.certificates.names import load_public_suffixes
 from acme_manager.services.runtime.dependencies import NodeDeps
 from acme_manager.services.runtime.readiness import HealthResults, NodeHealthChecker
 from acme_manager.services.settings import Settings

@@ -15,10 +15,10 @@ import trio
 from msgspec.structs import replace
 
 from acme_manager.config.model import CommonConfig, Config, IssuerConfig, VaultConfig
-from acme_manager.domain.access import ALL_CERTIFICATES, CertificateAccessFilter
-from acme_manager.domain.certificate import Certificate, encode_quoted_text
-from acme_manager.domain.discovery import DiscoveredCertificate
-from acme_manager.domain.renewal_plan import RenewalState
+from acme_manager.domain.access.filter import ALL_CERTIFICATES, CertificateAccessFilter
+from acme_manager.domain.certificates.certificate import Certificate, encode_quoted_text
+from acme_manager.domain.discovery.discovered import DiscoveredCertificate
+from acme_manager.domain.renewal.plan import RenewalState
 from acme_manager.domain.times import format_go_time, to_unix_milliseconds
 from acme_manager.services.activity.host_reports import HostReportRegistry
 from acme_manager.services.catalogue.catalogue import CatalogueRowCache, CertificateCatalogue

@@ -23,9 +23,9 @@ import attrs
 import trio
 from msgspec.structs import replace
 
-from acme_manager.domain.certificate import Certificate, StoredCertificate, encode_quoted_text
-from acme_manager.domain.event_stream import HEARTBEAT_INTERVAL_SECONDS
-from acme_manager.domain.formats import RECORD_OWNER
+from acme_manager.domain.certificates.certificate import Certificate, StoredCertificate, encode_quoted_text
+from acme_manager.domain.cluster.formats import RECORD_OWNER
+from acme_manager.domain.hosts.event_stream import HEARTBEAT_INTERVAL_SECONDS
 from acme_manager.domain.times import format_go_time, to_unix_milliseconds
 from acme_manager.services.activity.host_reports import HostReport, encode_host_report
 from acme_manager.storage import keys

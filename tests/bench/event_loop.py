@@ -28,9 +28,9 @@ from prometheus_client import Counter
 from acme_manager import app
 from acme_manager.config.load import ConfigSources
 from acme_manager.config.model import CommonConfig, Config, Flags, IssuerConfig
-from acme_manager.domain.access import ALL_CERTIFICATES
-from acme_manager.domain.certificate import StoredCertificate, stored_certificate_to_json
-from acme_manager.domain.token import Scope, Token, encode_bearer_token, hash_secret, token_to_storage_record
+from acme_manager.domain.access.filter import ALL_CERTIFICATES
+from acme_manager.domain.access.token import Scope, Token, encode_bearer_token, hash_secret, token_to_storage_record
+from acme_manager.domain.certificates.certificate import StoredCertificate, stored_certificate_to_json
 from acme_manager.errors import AcmeManagerError, StorageUnavailable
 from acme_manager.ports.challenges import ChallengeSolver
 from acme_manager.ring.shared_map.store import TOMBSTONE_TTL_SECONDS

@@ -15,7 +15,7 @@ import attrs
 import httpx
 import trio
 
-from acme_manager.domain.token import Scope, Token, hash_secret, token_to_storage_record
+from acme_manager.domain.access.token import Scope, Token, hash_secret, token_to_storage_record
 from acme_manager.ring.config import RingConfig
 from acme_manager.storage.keys import build_token_path
 from acme_manager.util.concurrency import run_in_background

@@ -18,7 +18,7 @@ import attrs
 import httpx
 import trio
 
-from acme_manager.domain.keys import compute_ari_certificate_id
+from acme_manager.domain.certificates.keys import compute_ari_certificate_id
 from acme_manager.util.clock import SystemClock
 from acme_manager.util.concurrency import unwrap_single_exception
 from tests.bench import machine

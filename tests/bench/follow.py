@@ -24,9 +24,9 @@ import attrs
 import trio
 from msgspec.structs import replace
 
-from acme_manager.domain.certificate import encode_quoted_text
+from acme_manager.domain.access.token import Scope, Token, encode_bearer_token, hash_secret, token_to_storage_record
+from acme_manager.domain.certificates.certificate import encode_quoted_text
 from acme_manager.domain.times import format_go_time
-from acme_manager.domain.token import Scope, Token, encode_bearer_token, hash_secret, token_to_storage_record
 from acme_manager.storage.keys import build_token_path
 from acme_manager.util.clock import SystemClock
 from acme_manager.util.concurrency import map_concurrently

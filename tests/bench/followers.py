@@ -27,8 +27,8 @@ from acme_manager.agent.server.event_stream import EventStreamFollower
 from acme_manager.agent.server.list_cache import ServerListCache
 from acme_manager.agent.server.list_tracker import ServerListTracker
 from acme_manager.agent.server.report import HostReportSender
-from acme_manager.domain.certificate import Certificate
-from acme_manager.domain.host_report import AgentHostReport, InstalledCertificate
+from acme_manager.domain.certificates.certificate import Certificate
+from acme_manager.domain.hosts.host_report import AgentHostReport, InstalledCertificate
 from acme_manager.domain.times import format_rfc3339
 from acme_manager.errors import AcmeManagerError
 from acme_manager.util.clock import SystemClock

@@ -20,12 +20,12 @@ import attrs
 import trio
 from msgspec.structs import replace
 
-from acme_manager.domain.access import ALL_CERTIFICATES
-from acme_manager.domain.certificate import Certificate
-from acme_manager.domain.host_report import AgentHostReport, InstalledCertificate, ServedCertificateProbe
-from acme_manager.domain.installed_crl import InstalledCrl
+from acme_manager.domain.access.filter import ALL_CERTIFICATES
+from acme_manager.domain.access.token import Scope, Token, format_token_expiry
+from acme_manager.domain.certificates.certificate import Certificate
+from acme_manager.domain.hosts.host_report import AgentHostReport, InstalledCertificate, ServedCertificateProbe
+from acme_manager.domain.hosts.installed_crl import InstalledCrl
 from acme_manager.domain.times import format_go_time, format_rfc3339, parse_go_time
-from acme_manager.domain.token import Scope, Token, format_token_expiry
 from tests.bench.figures import say, table
 from tests.bench.large_requests import Holds
 from tests.bench.parts import BenchFailed

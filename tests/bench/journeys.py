@@ -11,7 +11,7 @@ from types import CodeType, FrameType
 from typing import Any
 
 import acme_manager
-from acme_manager.domain.certificate import CertificateId
+from acme_manager.domain.certificates.certificate import CertificateId
 from tests.bench.figures import say, table
 from tests.fakes.storage import MemoryStorage
 from tests.unit.issuance.bench import open_test_issuer

@@ -14,9 +14,10 @@ import attrs
 import httpx
 import trio
 
-from acme_manager.domain.access import ALL_CERTIFICATES
-from acme_manager.domain.names import load_public_suffixes
-from acme_manager.domain.sizes import (
+from acme_manager.domain.access.filter import ALL_CERTIFICATES
+from acme_manager.domain.access.token import Scope
+from acme_manager.domain.certificates.names import load_public_suffixes
+from acme_manager.domain.limits.sizes import (
     MAX_BODY_BYTES,
     MAX_LIST_BYTES,
     MAX_LIST_ELEMENTS,
@@ -24,7 +25,6 @@ from acme_manager.domain.sizes import (
     MAX_NAMES_PER_CERTIFICATE,
     MAX_SELECTED_SERIALS,
 )
-from acme_manager.domain.token import Scope
 from tests.bench import machine
 from tests.bench.figures import say, table
 from tests.bench.ui_server import seed

@@ -23,8 +23,8 @@ import trio
 from msgspec.structs import replace
 
 from acme_manager.app import RunningServer
-from acme_manager.domain.certificate import Certificate, StoredCertificate, stored_certificate_to_json
-from acme_manager.domain.renewal_plan import AriRenewalWindow, RenewalState, compute_renewal_date
+from acme_manager.domain.certificates.certificate import Certificate, StoredCertificate, stored_certificate_to_json
+from acme_manager.domain.renewal.plan import AriRenewalWindow, RenewalState, compute_renewal_date
 from acme_manager.domain.times import format_go_time, to_unix_milliseconds
 from acme_manager.errors import AcmeManagerError
 from acme_manager.ports.issuance import IssuanceStep

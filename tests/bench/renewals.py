@@ -10,8 +10,8 @@ from functools import partial
 import trio
 from trio.testing import MockClock
 
-from acme_manager.domain.certificate import Certificate
-from acme_manager.domain.renewal_plan import RenewalState, parse_renewal_window, pick_renewal_time
+from acme_manager.domain.certificates.certificate import Certificate
+from acme_manager.domain.renewal.plan import RenewalState, parse_renewal_window, pick_renewal_time
 from acme_manager.domain.times import format_go_time, to_unix_milliseconds
 from acme_manager.services.renewal.renewals import RenewalScheduler
 from acme_manager.services.state.state import ClusterState

@@ -23,9 +23,9 @@ import trio
 from acme_manager.agent.daemon import LongPollTimings
 from acme_manager.agent.server.client import _MAX_CONNECTION_AGE_SECONDS
 from acme_manager.agent.server.connection import CONNECT_TIMEOUT_SECONDS
-from acme_manager.domain.certificate import Certificate
-from acme_manager.domain.event_stream import MAX_STREAM_SECONDS, StreamEvent, parse_stream_line
-from acme_manager.domain.host_report import (
+from acme_manager.domain.certificates.certificate import Certificate
+from acme_manager.domain.hosts.event_stream import MAX_STREAM_SECONDS, StreamEvent, parse_stream_line
+from acme_manager.domain.hosts.host_report import (
     AgentHostReport,
     InstalledCertificate,
     ServedCertificateProbe,

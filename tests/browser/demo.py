@@ -13,7 +13,7 @@ from typing import Any
 import httpx
 import yaml
 
-from acme_manager.domain.certificate import CertificateId
+from acme_manager.domain.certificates.certificate import CertificateId
 from acme_manager.domain.times import format_go_time, to_unix_milliseconds
 from tests.browser.stage import Stage, open_stage
 from tests.fakes.secrets import DAY, pem, secret

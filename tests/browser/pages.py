@@ -8,10 +8,10 @@ from urllib.parse import urlencode
 import attrs
 import httpx
 
-from acme_manager.domain.discovery import extract_discovery_fields
+from acme_manager.domain.discovery.discovered import extract_discovery_fields
 from tests.browser.stage import Stage
 from tests.parts.node import AS_ADMINISTRATOR
-from tests.unit.domain.test_pem_files import make_certificate, pem
+from tests.unit.domain.discovery.test_pem_files import make_certificate, pem
 
 CERTIFICATES = "/api/v1/certificate"
 SHOP = {"owner": "alice", "issuer": "pebble", "domain": "www.example.test"}

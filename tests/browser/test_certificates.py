@@ -10,7 +10,7 @@ from urllib.parse import urlencode
 
 from playwright.sync_api import FilePayload, Page, Route, expect
 
-from acme_manager.web.templates import FLASH_MESSAGES
+from acme_manager.web.rendering.templates import FLASH_MESSAGES
 from tests.browser.axe import violations
 from tests.browser.backstage import Backstage
 from tests.browser.pages import CERTIFICATES, NOWHERE, SHOP, SampleData

@@ -11,15 +11,15 @@ import trio
 from msgspec.structs import replace
 from playwright.sync_api import Page, expect
 
-from acme_manager.domain.renewal_plan import RenewalState
+from acme_manager.domain.renewal.plan import RenewalState
 from acme_manager.domain.times import format_go_time
 from acme_manager.errors import IssuanceFailed
-from acme_manager.web.templates import FLASH_MESSAGES
+from acme_manager.web.rendering.templates import FLASH_MESSAGES
 from tests.browser.backstage import Backstage, backstage
 from tests.browser.conftest import NewPerson
 from tests.browser.person import PHONE, Person
+from tests.unit.api.audit.test_audit import audited
 from tests.unit.api.served import Server, open_server
-from tests.unit.api.test_audit import audited
 from tests.unit.services.world import ALICE, NOW, certificate_params
 
 MANY = 24

@@ -16,7 +16,7 @@ import pytest
 from playwright.sync_api import Route, ViewportSize, expect
 from quart import Quart
 
-from acme_manager.web.site import UI_BLUEPRINTS
+from acme_manager.web.routes import UI_BLUEPRINTS
 from tests.browser.axe import check_many, violations
 from tests.browser.backstage import Backstage
 from tests.browser.conftest import NewPerson

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from playwright.sync_api import expect
 
-from acme_manager.domain.ca_hierarchy import certificate_to_pem
-from acme_manager.web.templates import FLASH_MESSAGES
+from acme_manager.domain.private_ca.ca_hierarchy import certificate_to_pem
+from acme_manager.web.rendering.templates import FLASH_MESSAGES
 from tests.browser.axe import violations
 from tests.browser.backstage import backstage
 from tests.browser.test_pages import too_wide_for_phone

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 import pytest
 from playwright.sync_api import expect
 
-from acme_manager.web.templates import FLASH_MESSAGES
+from acme_manager.web.rendering.templates import FLASH_MESSAGES
 from tests.browser.backstage import Backstage, backstage
 from tests.browser.conftest import NewPerson
 from tests.browser.person import PHONE

@@ -5,7 +5,7 @@ from __future__ import annotations
 import httpx
 from playwright.sync_api import expect
 
-from acme_manager.web.templates import FLASH_MESSAGES
+from acme_manager.web.rendering.templates import FLASH_MESSAGES
 from tests.browser.axe import violations
 from tests.browser.backstage import Backstage
 from tests.browser.pages import OTHER_NAMES, SHOP, SampleData

@@ -6,7 +6,7 @@ import re
 
 from playwright.sync_api import expect
 
-from acme_manager.web.templates import FLASH_MESSAGES
+from acme_manager.web.rendering.templates import FLASH_MESSAGES
 from tests.browser.backstage import Backstage
 from tests.browser.conftest import NewPerson
 from tests.browser.slow_ca import hold_next_finalization

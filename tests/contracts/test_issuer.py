@@ -10,7 +10,7 @@ import attrs
 import pytest
 
 from acme_manager.config.model import VAULT_PKI, IssuerConfig
-from acme_manager.domain.keys import (
+from acme_manager.domain.certificates.keys import (
     KeyType,
     compute_ari_certificate_id,
     generate_private_key,

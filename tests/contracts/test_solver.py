@@ -17,7 +17,7 @@ from prometheus_client import CollectorRegistry
 from acme_manager.config.http_stores import HttpStoreConfig, MemcachedConfig, S3Config, WebrootConfig
 from acme_manager.dns.metrics import DnsMetrics
 from acme_manager.dns.solver import DnsSolverFactory
-from acme_manager.domain.names import parse_identifier
+from acme_manager.domain.certificates.names import parse_identifier
 from acme_manager.errors import ChallengeNotFound
 from acme_manager.ports.challenges import Challenge, ChallengeSolver
 from acme_manager.services.issuers.solvers import BuiltinHttpSolver, TlsAlpnSolver, build_store_solver

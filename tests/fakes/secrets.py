@@ -11,8 +11,8 @@ from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.serialization import Encoding
 
-from acme_manager.domain.certificate import Certificate, StoredCertificate, stored_certificate_to_json
-from acme_manager.domain.keys import parse_leaf_certificate
+from acme_manager.domain.certificates.certificate import Certificate, StoredCertificate, stored_certificate_to_json
+from acme_manager.domain.certificates.keys import parse_leaf_certificate
 from acme_manager.domain.times import format_go_time
 
 DAY = timedelta(days=1)

@@ -8,7 +8,7 @@ from typing import Any
 
 import trio
 
-from acme_manager.domain import formats
+from acme_manager.domain.cluster import formats
 from acme_manager.errors import Conflict, NotFound, NotLeader, Unavailable, WrongStorage
 from acme_manager.ring.shared_map.store import MapChangeCallback, PrefixWatchers
 

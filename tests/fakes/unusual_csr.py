@@ -9,7 +9,7 @@ from cryptography import x509
 from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.asymmetric import ec
 
-from acme_manager.domain.keys import encode_public_key_info
+from acme_manager.domain.certificates.keys import encode_public_key_info
 
 # Object identifiers, as the content of their DER encoding.
 CN = "550403"

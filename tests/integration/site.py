@@ -13,8 +13,8 @@ import trio
 from cryptography import x509
 from cryptography.hazmat.primitives.serialization import Encoding
 
-from acme_manager.domain.keys import KeyType, create_csr, generate_private_key
-from acme_manager.domain.names import parse_identifier
+from acme_manager.domain.certificates.keys import KeyType, create_csr, generate_private_key
+from acme_manager.domain.certificates.names import parse_identifier
 from tests.parts.bind import bind
 from tests.parts.dns_server import DnsServer
 from tests.parts.faults import FaultProxy, fault_proxy

@@ -10,7 +10,7 @@ from typing import Any
 
 import trio
 
-from acme_manager.domain.keys import parse_leaf_certificate
+from acme_manager.domain.certificates.keys import parse_leaf_certificate
 from tests.fakes.secrets import DAY, secret
 from tests.integration.site import eventually
 from tests.parts.node import AS_ADMINISTRATOR, Node, node

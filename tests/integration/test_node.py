@@ -10,7 +10,7 @@ import httpx
 import trio
 from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat, load_pem_private_key
 
-from acme_manager.domain.keys import KeyType
+from acme_manager.domain.certificates.keys import KeyType
 from tests.integration.site import Site, case, csr_for, eventually, leaf, names, nothing_left, open_site
 from tests.parts.program import LOOPBACK
 

@@ -20,13 +20,13 @@ import trio
 import yaml
 from markdown_it import MarkdownIt
 
-from acme_manager.domain.alerts import RESOLVED_ID_SUFFIX, Notification
-from acme_manager.domain.severity import Severity
+from acme_manager.domain.alerts.severity import Severity
+from acme_manager.domain.notifications.schedule import RESOLVED_ID_SUFFIX, Notification
 from acme_manager.notifiers import send
 from acme_manager.notifiers.send import NotificationFailed, send_via_apprise, send_webhook
 from acme_manager.services.notifications.stored_receiver import StoredReceiver, validate_receiver
-from acme_manager.web.forms import Form
-from acme_manager.web.receiver_form import parse_receiver_form
+from acme_manager.web.notifications.receiver_form import parse_receiver_form
+from acme_manager.web.rendering.forms import Form
 from tests.parts import tls
 from tests.parts.faults import Reply, Request, faulty_server
 from tests.parts.mailbox import SECRET, mailbox

@@ -9,7 +9,7 @@ import attrs
 import httpx
 from cryptography import x509
 
-from acme_manager.domain.keys import KeyType, generate_private_key
+from acme_manager.domain.certificates.keys import KeyType, generate_private_key
 from acme_manager.issuance.jws import AccountKey
 from tests.integration.site import Site, case, leaf, open_site
 from tests.parts.program import free_port

@@ -21,7 +21,7 @@ import httpx
 import trio
 import yaml
 
-from acme_manager.domain.runbook import RunbookEntry, get_runbook_entry
+from acme_manager.domain.alerts.runbook import RunbookEntry, get_runbook_entry
 from scripts import manual_site
 from tests.integration.site import Site, case, eventually, open_site
 from tests.parts.agent import agent_of

@@ -13,7 +13,7 @@ import pytest
 import trio
 
 from acme_manager.cli import server
-from acme_manager.domain.invitation_code import InvitationCode
+from acme_manager.domain.access.invitation_code import InvitationCode
 from tests.integration.site import RECORDS, ZONES, eventually
 from tests.parts.bind import bind
 from tests.parts.node import Node, dns_environment, dotenv, node_in

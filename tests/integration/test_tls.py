@@ -12,8 +12,8 @@ from pathlib import Path
 import trio
 from cryptography import x509
 
-from acme_manager.domain.certificate import API_CERTIFICATE_NAME, SERVER_OWNER
-from acme_manager.domain.server_identity import ServerIdentity
+from acme_manager.domain.certificates.certificate import API_CERTIFICATE_NAME, SERVER_OWNER
+from acme_manager.domain.cluster.server_identity import ServerIdentity
 from tests.integration.site import eventually, open_site
 from tests.parts.node import AS_ADMINISTRATOR, Node
 from tests.parts.tls import self_signed

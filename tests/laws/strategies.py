@@ -7,7 +7,7 @@ from datetime import UTC, datetime
 from hypothesis import settings
 from hypothesis import strategies as st
 
-from acme_manager.domain.calendar import parse_renewal_calendar
+from acme_manager.domain.renewal.calendar import parse_renewal_calendar
 
 
 def examples(times: float) -> settings:

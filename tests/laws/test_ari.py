@@ -8,7 +8,7 @@ from datetime import UTC, datetime, timedelta
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from acme_manager.domain.keys import encode_der_integer
+from acme_manager.domain.certificates.keys import encode_der_integer
 from acme_manager.issuance.documents import (
     MAX_ARI_POLL_SECONDS,
     MIN_ARI_POLL_SECONDS,

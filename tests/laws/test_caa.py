@@ -5,7 +5,7 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from acme_manager.domain.caa import CaaRecord, CaaRecordSet, CaIdentity, evaluate_caa, parse_caa_grant
+from acme_manager.domain.orders.caa import CaaRecord, CaaRecordSet, CaIdentity, evaluate_caa, parse_caa_grant
 
 labels = st.from_regex(r"[A-Za-z0-9](-*[A-Za-z0-9]){0,8}", fullmatch=True)
 domains = st.lists(labels, min_size=1, max_size=4).map(".".join)

@@ -7,7 +7,7 @@ from datetime import UTC, datetime, timedelta
 from hypothesis import given
 from hypothesis import strategies as st
 
-from acme_manager.domain.calendar import RenewalCalendar, parse_renewal_calendar
+from acme_manager.domain.renewal.calendar import RenewalCalendar, parse_renewal_calendar
 from tests.laws.strategies import calendars, instants
 
 

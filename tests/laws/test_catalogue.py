@@ -10,9 +10,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
-from acme_manager.domain.access import ALL_CERTIFICATES, CertificateAccessFilter
-from acme_manager.domain.condition import ConditionCode
-from acme_manager.domain.host_report import InstalledCertificate
+from acme_manager.domain.access.filter import ALL_CERTIFICATES, CertificateAccessFilter
+from acme_manager.domain.health.condition import ConditionCode
+from acme_manager.domain.hosts.host_report import InstalledCertificate
 from acme_manager.services.catalogue.catalogue import CertificateCatalogue
 from acme_manager.services.catalogue.row import SORT_KEYS
 from acme_manager.services.catalogue.views import CatalogueQuery

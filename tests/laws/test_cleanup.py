@@ -9,7 +9,7 @@ from hypothesis import event, given
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
-from acme_manager.domain.cleanup import (
+from acme_manager.domain.certificates.cleanup import (
     MAX_PUBLIC_LIFETIME,
     CleanupAction,
     CleanupRules,

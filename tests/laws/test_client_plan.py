@@ -35,7 +35,7 @@ from acme_manager.agent.state.model import (
     parse_state_file,
     serialize_state_file,
 )
-from acme_manager.domain.certificate import Certificate, encode_quoted_text
+from acme_manager.domain.certificates.certificate import Certificate, encode_quoted_text
 
 NAMES = ("a.example", "b.example", "*.c.example")
 ISSUERS = ("one", "two")

@@ -8,7 +8,7 @@ from itertools import pairwise, product
 from hypothesis import given
 from hypothesis import strategies as st
 
-from acme_manager.domain.condition import (
+from acme_manager.domain.health.condition import (
     CONDITION_CODES,
     SEVERITIES,
     CertificateCondition,
@@ -17,9 +17,9 @@ from acme_manager.domain.condition import (
     ConditionRemedy,
     IssuanceAttempt,
 )
-from acme_manager.domain.condition_rules import evaluate_condition
-from acme_manager.domain.host_report import HostDeploymentStatus
-from acme_manager.domain.renewal_plan import RenewalPlan, RenewalState, ValidityPeriod
+from acme_manager.domain.health.condition_rules import evaluate_condition
+from acme_manager.domain.hosts.host_report import HostDeploymentStatus
+from acme_manager.domain.renewal.plan import RenewalPlan, RenewalState, ValidityPeriod
 from acme_manager.services.catalogue.views import build_timeline
 from tests.laws.strategies import instants
 

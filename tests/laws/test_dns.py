@@ -21,7 +21,7 @@ from acme_manager.dns.challenge import (
     parse_txt_challenge_record,
 )
 from acme_manager.dns.responses import evaluate_txt_response
-from acme_manager.domain.names import Identifier, IdentifierType
+from acme_manager.domain.certificates.names import Identifier, IdentifierType
 from acme_manager.ports.challenges import Challenge
 
 labels = st.from_regex(r"[a-z0-9_]([a-z0-9-]{0,10}[a-z0-9])?", fullmatch=True)

@@ -8,8 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from acme_manager.domain.budget import INTERACTIVE_RESERVE_SHARE
-from acme_manager.domain.forecast import (
+from acme_manager.domain.alerts.forecast import (
     FORECAST_HORIZON_SECONDS,
     NEVER,
     CertificateRenewalCycle,
@@ -18,7 +17,8 @@ from acme_manager.domain.forecast import (
     can_renew_all_in_time,
     simulate_rate_limited_orders,
 )
-from acme_manager.domain.rate_limits import TokenBucketLimit
+from acme_manager.domain.limits.budget import INTERACTIVE_RESERVE_SHARE
+from acme_manager.domain.limits.rate_limits import TokenBucketLimit
 
 DAY = 86400.0
 ENDS = st.one_of(st.just(NEVER), st.floats(-5 * DAY, 100 * DAY))  # of what has to work; seen from now, which is 0

@@ -8,7 +8,7 @@ from typing import Any
 from hypothesis import given
 from hypothesis import strategies as st
 
-from acme_manager.domain.go_json import append_json_members, encode_go_json, stream_json_array
+from acme_manager.domain.text.go_json import append_json_members, encode_go_json, stream_json_array
 
 _TEXTS = st.text(max_size=3) | st.text("<>&é\u2028\u2029", max_size=3)
 _OBJECTS = st.dictionaries(_TEXTS, _TEXTS | st.integers(-9, 9), min_size=1, max_size=2)

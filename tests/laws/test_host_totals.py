@@ -12,17 +12,17 @@ import pytest
 from msgspec.structs import replace
 
 from acme_manager.config.model import CommonConfig
-from acme_manager.domain.access import ALL_CERTIFICATES, CertificateAccessFilter
-from acme_manager.domain.forecast import FORECAST_HORIZON_SECONDS, OutageForecast
-from acme_manager.domain.host_report import (
+from acme_manager.domain.access.filter import ALL_CERTIFICATES, CertificateAccessFilter
+from acme_manager.domain.access.token import Token
+from acme_manager.domain.alerts.forecast import FORECAST_HORIZON_SECONDS, OutageForecast
+from acme_manager.domain.hosts.host_report import (
     AgentHostReport,
     HostDeploymentStatus,
     InstalledCertificate,
     ServedCertificateProbe,
 )
-from acme_manager.domain.installed_crl import InstalledCrl
+from acme_manager.domain.hosts.installed_crl import InstalledCrl
 from acme_manager.domain.times import format_rfc3339, to_unix_milliseconds
-from acme_manager.domain.token import Token
 from acme_manager.services.activity.host_reports import HostReportRegistry
 from acme_manager.services.alerts.host_alerts import compute_host_alerts, summarize_host_alerts
 from acme_manager.services.catalogue.host_crl_samples import HostCrlSamples

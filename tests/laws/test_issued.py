@@ -15,8 +15,8 @@ import pytest
 import trustme
 from msgspec.structs import replace
 
-from acme_manager.domain.certificate import Certificate, CertificateId, StoredCertificate
-from acme_manager.domain.issued import (
+from acme_manager.domain.certificates.certificate import Certificate, CertificateId, StoredCertificate
+from acme_manager.domain.certificates.issued import (
     MAX_PREVIOUS_CERTIFICATES_BYTES,
     AcmeClientOrderIdentity,
     IssuedCertificate,
@@ -28,8 +28,8 @@ from acme_manager.domain.issued import (
     list_current_and_previous_serials,
     parse_stored_previous_certificates,
 )
-from acme_manager.domain.keys import parse_leaf_certificate
-from acme_manager.domain.names import collect_certificate_names
+from acme_manager.domain.certificates.keys import parse_leaf_certificate
+from acme_manager.domain.certificates.names import collect_certificate_names
 from acme_manager.domain.times import format_go_time, to_unix_milliseconds
 
 DAY = 86_400_000

@@ -5,7 +5,11 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from acme_manager.domain.confusables import ConfusableNameIndex, group_confusable_names, normalize_confusable_name
+from acme_manager.domain.certificates.confusables import (
+    ConfusableNameIndex,
+    group_confusable_names,
+    normalize_confusable_name,
+)
 
 _NAMES = ("web", "Web", "WEB ", "shop", "Shop")
 _KEYS = (*(f"{owner}/{name}" for owner in ("eve", "bob") for name in _NAMES), "eve/le/web", "eve/le/Web")

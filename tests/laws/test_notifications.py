@@ -7,7 +7,8 @@ from itertools import pairwise
 from hypothesis import given
 from hypothesis import strategies as st
 
-from acme_manager.domain.alerts import (
+from acme_manager.domain.alerts.severity import Severity
+from acme_manager.domain.notifications.schedule import (
     Alert,
     Notification,
     NotificationState,
@@ -16,7 +17,6 @@ from acme_manager.domain.alerts import (
     mark_notifications_attempted,
     track_active_alerts,
 )
-from acme_manager.domain.severity import Severity
 
 _DELAY_SECONDS = 900.0
 _ALERTS = {"x": Alert(key="x", severity=Severity.BAD, title="It is broken")}

@@ -12,7 +12,7 @@ from hypothesis import assume, given
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
-from acme_manager.domain.bulk_operation import (
+from acme_manager.domain.bulk_operations.operation import (
     BulkOperation,
     BulkOperationFailure,
     BulkOperationKind,
@@ -23,11 +23,11 @@ from acme_manager.domain.bulk_operation import (
     is_early_renewal_requested,
     validate_selector,
 )
-from acme_manager.domain.certificate import Certificate, encode_quoted_text
-from acme_manager.domain.rate_limits import TokenBucketLimit
-from acme_manager.domain.renewal_plan import AriRenewalWindow, RenewalState
-from acme_manager.domain.request import RevocationReason
-from acme_manager.domain.sizes import MAX_SELECTION_BYTES
+from acme_manager.domain.certificates.certificate import Certificate, encode_quoted_text
+from acme_manager.domain.certificates.request import RevocationReason
+from acme_manager.domain.limits.rate_limits import TokenBucketLimit
+from acme_manager.domain.limits.sizes import MAX_SELECTION_BYTES
+from acme_manager.domain.renewal.plan import AriRenewalWindow, RenewalState
 from acme_manager.domain.times import format_go_time
 from acme_manager.errors import InvalidRequest
 

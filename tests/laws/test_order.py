@@ -7,7 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
-from acme_manager.domain.order import (
+from acme_manager.domain.orders.order import (
     POLL_BACKOFF,
     AbandonOrderStep,
     AcmeStatus,

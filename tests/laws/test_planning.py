@@ -8,10 +8,10 @@ from hypothesis import given
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
-from acme_manager.domain.calendar import RenewalCalendar
-from acme_manager.domain.causes import compute_renewal_retry_delay
-from acme_manager.domain.certificate import Certificate
-from acme_manager.domain.renewal_plan import (
+from acme_manager.domain.certificates.certificate import Certificate
+from acme_manager.domain.orders.causes import compute_renewal_retry_delay
+from acme_manager.domain.renewal.calendar import RenewalCalendar
+from acme_manager.domain.renewal.plan import (
     AriRenewalWindow,
     RenewalPolicy,
     RenewalState,

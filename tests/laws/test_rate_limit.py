@@ -5,7 +5,7 @@ from datetime import UTC, datetime, timedelta
 from hypothesis import given
 from hypothesis import strategies as st
 
-from acme_manager.domain.certificate import CertificateId
+from acme_manager.domain.certificates.certificate import CertificateId
 from acme_manager.errors import RateLimited
 from acme_manager.services.limits.rate_limits import RequestLimit, Usage, count_order, refund_order
 

@@ -9,12 +9,12 @@ import trio
 from hypothesis import given
 from hypothesis import strategies as st
 
-from acme_manager.domain.access import ALL_CERTIFICATES
-from acme_manager.domain.certificate import Certificate
-from acme_manager.domain.condition import ConditionCode
-from acme_manager.domain.host_report import InstalledCertificate, ServedCertificateProbe
-from acme_manager.domain.renewal_plan import get_validity_period
-from acme_manager.domain.severity import Severity
+from acme_manager.domain.access.filter import ALL_CERTIFICATES
+from acme_manager.domain.alerts.severity import Severity
+from acme_manager.domain.certificates.certificate import Certificate
+from acme_manager.domain.health.condition import ConditionCode
+from acme_manager.domain.hosts.host_report import InstalledCertificate, ServedCertificateProbe
+from acme_manager.domain.renewal.plan import get_validity_period
 from acme_manager.domain.times import format_rfc3339
 from acme_manager.services.alerts.host_alerts import compute_host_alerts
 from tests.unit.services.cataloguing import DAY, NOW, CatalogueSetup, certificate, open_catalogue

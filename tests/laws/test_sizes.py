@@ -6,8 +6,8 @@ import attrs
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from acme_manager.domain import sizes
-from acme_manager.domain.sizes import (
+from acme_manager.domain.limits import sizes
+from acme_manager.domain.limits.sizes import (
     limited_list_field,
     limited_text_field,
     truncate_keeping_final_link,

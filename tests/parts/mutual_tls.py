@@ -27,9 +27,9 @@ from cryptography import x509
 from cryptography.hazmat.primitives.serialization import Encoding
 
 from acme_manager.agent.run import OK
-from acme_manager.domain.crl_bundle import CRL_PEM_BLOCK
-from acme_manager.domain.keys import KeyType, PrivateKey, create_csr, generate_private_key, key_to_pem
-from acme_manager.domain.names import parse_identifier
+from acme_manager.domain.certificates.keys import KeyType, PrivateKey, create_csr, generate_private_key, key_to_pem
+from acme_manager.domain.certificates.names import parse_identifier
+from acme_manager.domain.private_ca.crl_bundle import CRL_PEM_BLOCK
 from tests.parts.agent import Agent, agent_of
 from tests.parts.embedded import Embedded, open_embedded_cluster
 from tests.parts.nginx import nginx

@@ -6,8 +6,8 @@ from cryptography import x509
 from cryptography.hazmat.primitives.asymmetric import padding, rsa
 from cryptography.hazmat.primitives.hashes import SHA256
 
-from acme_manager.domain.keys import create_csr
-from acme_manager.domain.names import parse_identifier
+from acme_manager.domain.certificates.keys import create_csr
+from acme_manager.domain.certificates.names import parse_identifier
 
 
 def old_csr(*names: str) -> bytes:

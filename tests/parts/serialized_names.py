@@ -21,8 +21,8 @@ import msgspec
 from quart import Blueprint, Quart
 
 import acme_manager
-from acme_manager.api import openapi
 from acme_manager.domain.audit import AUDIT_ACTIONS
+from acme_manager.http_server import openapi
 
 SNAPSHOT = Path(__file__).parents[1] / "data" / "serialized-names.txt"
 UPDATE_COMMAND = ".venv/bin/python -m tests.parts.serialized_names"

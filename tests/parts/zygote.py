@@ -235,8 +235,8 @@ def _preload_programs(template_cache: str) -> Mapping[str, Callable[[Sequence[st
     from acme_manager.agent.verification import service_config  # noqa: PLC0415
     from acme_manager.cli import agent, server  # noqa: PLC0415
     from acme_manager.config.load import load_config  # noqa: PLC0415
-    from acme_manager.domain.names import load_public_suffixes  # noqa: PLC0415
-    from acme_manager.web import templates  # noqa: PLC0415
+    from acme_manager.domain.certificates.names import load_public_suffixes  # noqa: PLC0415
+    from acme_manager.web.rendering import templates  # noqa: PLC0415
 
     service_config._CONFIG_ROOT = NO_SERVICE_CONFIGS
     if template_cache:

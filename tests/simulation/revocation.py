@@ -21,9 +21,9 @@ import trio
 from prometheus_client import CollectorRegistry
 
 from acme_manager.config.model import CommonConfig, IssuerConfig
-from acme_manager.domain.certificate import stored_certificate_to_json
-from acme_manager.domain.keys import compute_ari_certificate_id
-from acme_manager.domain.order import CaOrder
+from acme_manager.domain.certificates.certificate import stored_certificate_to_json
+from acme_manager.domain.certificates.keys import compute_ari_certificate_id
+from acme_manager.domain.orders.order import CaOrder
 from acme_manager.issuance.client import AcmeClient, CaRetryPolicy
 from acme_manager.issuance.issuer import AcmeIssuer
 from acme_manager.issuance.metrics import IssuanceMetrics

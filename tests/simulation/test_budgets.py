@@ -12,9 +12,9 @@ from random import Random
 import attrs
 
 from acme_manager.config.model import CommonConfig, Config, IssuerConfig, VaultConfig
-from acme_manager.domain.budget import PlannedOrder
-from acme_manager.domain.names import Identifier, parse_identifier
-from acme_manager.domain.rate_limits import RATE_LIMIT_PRESETS
+from acme_manager.domain.certificates.names import Identifier, parse_identifier
+from acme_manager.domain.limits.budget import PlannedOrder
+from acme_manager.domain.limits.rate_limits import RATE_LIMIT_PRESETS
 from acme_manager.errors import AcmeProblemDocument, BudgetSpent, IssuanceFailed, IssuerRateLimited
 from acme_manager.services.limits.budgets import CaRateLimitBudgets
 from acme_manager.services.settings import Settings

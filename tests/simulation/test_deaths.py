@@ -15,7 +15,7 @@ import httpx
 import pytest
 import trio
 
-from acme_manager.domain.certificate import CertificateId
+from acme_manager.domain.certificates.certificate import CertificateId
 from acme_manager.errors import CertificateExists, CertificateNotFound, OrderInProgress
 from tests.fakes.clock import virtual_clock
 from tests.fakes.single_node import SingleNode

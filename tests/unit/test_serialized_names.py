@@ -4,7 +4,7 @@ import json
 
 import pytest
 
-from acme_manager.api import openapi
+from acme_manager.http_server import openapi
 from tests.parts.serialized_names import (
     UPDATE_COMMAND,
     explain_missing,

@@ -66,11 +66,11 @@ from acme_manager.config.warnings import (
     has_secrets,
     is_world_accessible,
 )
-from acme_manager.domain.keys import DEFAULT_KEY_TYPE
-from acme_manager.domain.labels import validate_labels
-from acme_manager.domain.names import derive_certificate_name
-from acme_manager.domain.renewal_plan import parse_renewal_window
-from acme_manager.domain.sanitize import contains_private_key
+from acme_manager.domain.certificates.keys import DEFAULT_KEY_TYPE
+from acme_manager.domain.certificates.labels import validate_labels
+from acme_manager.domain.certificates.names import derive_certificate_name
+from acme_manager.domain.renewal.plan import parse_renewal_window
+from acme_manager.domain.text.sanitize import contains_private_key
 from acme_manager.errors import ConfigInvalid, InvalidRequest, ValidationError
 from acme_manager.ports.clock import Clock
 

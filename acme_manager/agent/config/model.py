@@ -21,17 +21,22 @@ from acme_manager.agent.verification.probe import parse_probe_target
 from acme_manager.config import readers
 from acme_manager.config.schema import register_required_keys, register_section
 from acme_manager.config.vault import VaultConfig
-from acme_manager.domain.certificate import AGENT_SETTINGS, Certificate, CertificateParams, certificate_from_json
-from acme_manager.domain.host_report import validate_host_name
-from acme_manager.domain.keys import parse_key_type
-from acme_manager.domain.labels import parse_labels
-from acme_manager.domain.names import (
+from acme_manager.domain.certificates.certificate import (
+    AGENT_SETTINGS,
+    Certificate,
+    CertificateParams,
+    certificate_from_json,
+)
+from acme_manager.domain.certificates.keys import parse_key_type
+from acme_manager.domain.certificates.labels import parse_labels
+from acme_manager.domain.certificates.names import (
     clean_pasted_name,
     clean_pasted_names,
     parse_identifier,
     parse_san,
     parse_san_leniently,
 )
+from acme_manager.domain.hosts.host_report import validate_host_name
 from acme_manager.domain.times import parse_prometheus_duration
 from acme_manager.errors import InvalidRequest
 from acme_manager.plugin_runner import locate_shipped_plugin

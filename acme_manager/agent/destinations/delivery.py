@@ -49,8 +49,8 @@ from acme_manager.agent.verification.probe import (
     verify_served_certificate,
 )
 from acme_manager.agent.verification.verifier import CHECK_TIMEOUT_SECONDS, make_unverified_result
-from acme_manager.domain.chain import PemBundle
-from acme_manager.domain.keys import hash_pem_text, parse_leaf_certificate
+from acme_manager.domain.certificates.chain import PemBundle
+from acme_manager.domain.certificates.keys import hash_pem_text, parse_leaf_certificate
 from acme_manager.errors import AcmeManagerError, OrderInProgress
 from acme_manager.plugin_runner import (
     PluginRunner,

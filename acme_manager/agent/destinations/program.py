@@ -29,9 +29,9 @@ from acme_manager.agent.state.model import (
     DeliveryFailureCause,
 )
 from acme_manager.config.plugins import Plugin
-from acme_manager.domain.chain import PemBundle
-from acme_manager.domain.keys import encryption_to_key_type, parse_csr, parse_leaf_certificate
-from acme_manager.domain.sanitize import normalize_pasted_csr
+from acme_manager.domain.certificates.chain import PemBundle
+from acme_manager.domain.certificates.keys import encryption_to_key_type, parse_csr, parse_leaf_certificate
+from acme_manager.domain.text.sanitize import normalize_pasted_csr
 from acme_manager.errors import AGENT_LOG_HINT, AcmeManagerError, InvalidRequest, ValidationError
 from acme_manager.plugin_runner import (
     SHIPPED_PLUGIN_INTERPRETER,

@@ -25,9 +25,9 @@ from acme_manager.agent.state.model import (
 from acme_manager.agent.verification.probe import (
     TlsProbeResult,
 )
-from acme_manager.domain import host_report
-from acme_manager.domain.certificate import Certificate
-from acme_manager.domain.name_lists import format_truncated_name_list
+from acme_manager.domain.certificates.certificate import Certificate
+from acme_manager.domain.hosts import host_report
+from acme_manager.domain.text.name_lists import format_truncated_name_list
 
 
 class DestinationStatus(msgspec.Struct, frozen=True, kw_only=True):

@@ -12,8 +12,8 @@ from typing import Any
 import msgspec
 
 from acme_manager.agent.files.formats import key_matches_certificate, key_matches_csr
-from acme_manager.domain.certificate import Certificate, StoredCertificate
-from acme_manager.domain.keys import parse_leaf_certificate
+from acme_manager.domain.certificates.certificate import Certificate, StoredCertificate
+from acme_manager.domain.certificates.keys import parse_leaf_certificate
 from acme_manager.errors import AcmeManagerError, StaleVersion
 from acme_manager.ports.storage import Storage
 from acme_manager.storage import keys

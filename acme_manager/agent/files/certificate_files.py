@@ -71,9 +71,9 @@ from acme_manager.agent.files.retained_keys import (
 from acme_manager.agent.planning.model import CertificatePlanInput, FileState, InstalledFilesState
 from acme_manager.agent.state.model import CertificateStateEntry
 from acme_manager.agent.verification.service_config import find_config_file_referencing
-from acme_manager.domain.certificate import Certificate
-from acme_manager.domain.chain import PemBundle
-from acme_manager.domain.keys import hash_pem_text, parse_leaf_certificate
+from acme_manager.domain.certificates.certificate import Certificate
+from acme_manager.domain.certificates.chain import PemBundle
+from acme_manager.domain.certificates.keys import hash_pem_text, parse_leaf_certificate
 
 _log = structlog.get_logger(__name__)
 

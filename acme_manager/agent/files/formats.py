@@ -15,8 +15,8 @@ from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption,
 from cryptography.hazmat.primitives.serialization.pkcs12 import load_pkcs12
 
 from acme_manager.agent.config.model import CertificateFileFormat, ConfiguredCertificate, KeyFormat
-from acme_manager.domain.chain import PemBundle, build_pkcs12
-from acme_manager.domain.keys import (
+from acme_manager.domain.certificates.chain import PemBundle, build_pkcs12
+from acme_manager.domain.certificates.keys import (
     PrivateKey,
     create_csr,
     describe_public_key,
@@ -28,7 +28,7 @@ from acme_manager.domain.keys import (
     parse_key_type,
     read_private_key,
 )
-from acme_manager.domain.names import parse_identifier, parse_san
+from acme_manager.domain.certificates.names import parse_identifier, parse_san
 
 FORMATS_WITH_PRIVATE_KEY = frozenset(CertificateFileFormat) - {
     CertificateFileFormat.FULLCHAIN,

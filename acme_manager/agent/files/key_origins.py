@@ -19,7 +19,7 @@ from cryptography.hazmat.primitives.serialization import load_pem_private_key
 
 from acme_manager.agent.files.folders import write_text_atomically
 from acme_manager.agent.files.layout import CertificatePaths
-from acme_manager.domain.keys import encode_public_key_info
+from acme_manager.domain.certificates.keys import encode_public_key_info
 
 _PRIVATE_KEY_BLOCK = re.compile(rb"-----BEGIN ([A-Z ]*PRIVATE KEY)-----[ -~\s]+?-----END \1-----")
 _KEY_ID_CHARS = 16

@@ -29,7 +29,7 @@ from acme_manager.agent.files.install import (
 )
 from acme_manager.agent.files.layout import CertificatePaths
 from acme_manager.agent.files.permissions import apply_file_permissions, read_file_permissions
-from acme_manager.domain.keys import hash_pem_text
+from acme_manager.domain.certificates.keys import hash_pem_text
 
 
 class LinkDamage(msgspec.Struct, frozen=True, kw_only=True):

@@ -21,7 +21,7 @@ from acme_manager.agent.files.formats import key_matches_csr
 from acme_manager.agent.files.install import read_stored_key, read_text_or_empty, resolve_path_to_read
 from acme_manager.agent.files.key_origins import read_agent_keys, read_keys_by_id
 from acme_manager.agent.files.layout import RETAINED_KEYS_FOLDER_NAME, VERSIONS_FOLDER_NAME, CertificatePaths
-from acme_manager.domain.keys import parse_leaf_certificate
+from acme_manager.domain.certificates.keys import parse_leaf_certificate
 
 _GRACE_PERIOD = timedelta(days=30)
 _ASSUMED_LIFETIME = timedelta(days=398)  # if no stored certificate can be read

@@ -33,8 +33,8 @@ from acme_manager.agent.planning.model import (
     PlannedStep,
     StepAction,
 )
-from acme_manager.domain.certificate import Certificate
-from acme_manager.domain.name_lists import format_truncated_name_list
+from acme_manager.domain.certificates.certificate import Certificate
+from acme_manager.domain.text.name_lists import format_truncated_name_list
 
 _OTHER_VERSION_REASON = "the server has a different version of the certificate"
 _NOT_ON_SERVER_REASON = (

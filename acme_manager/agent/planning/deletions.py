@@ -22,9 +22,9 @@ from acme_manager.agent.planning.model import (
     StepAction,
 )
 from acme_manager.agent.state.model import CertificateStateEntry
-from acme_manager.domain.certificate import Certificate
-from acme_manager.domain.confusables import suggest_typo_correction
-from acme_manager.domain.names import parse_san_leniently
+from acme_manager.domain.certificates.certificate import Certificate
+from acme_manager.domain.certificates.confusables import suggest_typo_correction
+from acme_manager.domain.certificates.names import parse_san_leniently
 
 UNCONFIGURED_REASON = "the certificate is no longer in the configuration"
 NO_LONGER_ON_SERVER_REASON = (

@@ -14,7 +14,7 @@ from acme_manager.agent.config.model import (
     ConfiguredCertificate,
 )
 from acme_manager.agent.state.model import CertificateStateEntry, EntriesByIdentity
-from acme_manager.domain.certificate import Certificate
+from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.clock_skew import TOLERATED_CLOCK_SKEW_SECONDS
 
 

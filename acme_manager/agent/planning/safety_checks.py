@@ -28,7 +28,7 @@ from acme_manager.agent.planning.model import (
     StepAction,
 )
 from acme_manager.domain.clock_skew import should_wait_until
-from acme_manager.domain.name_lists import format_truncated_name_list
+from acme_manager.domain.text.name_lists import format_truncated_name_list
 
 ROLLBACK_RETRY_DELAY_SECONDS = 86400.0  # the command may have failed for a reason unrelated to the new version
 

@@ -47,12 +47,17 @@ from acme_manager.agent.server.errors import (
 from acme_manager.agent.server.key_refusal import is_key_rejection_problem
 from acme_manager.agent.server.offered_trust import OfferedTrust
 from acme_manager.agent.state.model import CertificateStateEntry
-from acme_manager.domain.certificate import AGENT_SETTINGS, Certificate, StoredCertificate, stored_certificate_from_json
-from acme_manager.domain.event_stream import EVENT_STREAM_MEDIA_TYPE, LIST_VERSION_HEADER
-from acme_manager.domain.host_report import HostDeploymentStatus
-from acme_manager.domain.names import quote_domain_for_api_path
-from acme_manager.domain.sanitize import refuse_private_keys
-from acme_manager.domain.service_snippets import UPGRADE_SCRIPT_PATH
+from acme_manager.domain.certificates.certificate import (
+    AGENT_SETTINGS,
+    Certificate,
+    StoredCertificate,
+    stored_certificate_from_json,
+)
+from acme_manager.domain.certificates.names import quote_domain_for_api_path
+from acme_manager.domain.hosts.event_stream import EVENT_STREAM_MEDIA_TYPE, LIST_VERSION_HEADER
+from acme_manager.domain.hosts.host_report import HostDeploymentStatus
+from acme_manager.domain.hosts.service_snippets import UPGRADE_SCRIPT_PATH
+from acme_manager.domain.text.sanitize import refuse_private_keys
 from acme_manager.domain.times import parse_http_date
 from acme_manager.errors import OrderInProgress
 from acme_manager.net.errors import (

@@ -35,8 +35,8 @@ from acme_manager.agent.server.client import ServerClient
 from acme_manager.agent.server.connection import ServerConnectionSettings
 from acme_manager.agent.server.errors import PIN_MISMATCH_VERIFY_CODE, ServerRejectedRequest, ServerUnavailable
 from acme_manager.config import readers
-from acme_manager.domain.keys import PIN_PREFIX, compute_public_key_pin, encode_public_key_info
-from acme_manager.domain.sanitize import clean_pasted_secret
+from acme_manager.domain.certificates.keys import PIN_PREFIX, compute_public_key_pin, encode_public_key_info
+from acme_manager.domain.text.sanitize import clean_pasted_secret
 from acme_manager.errors import ConfigInvalid, ValidationError, make_setting_error
 from acme_manager.net.proxy_config import ProxyUnusable, select_proxy_for_url
 from acme_manager.net.tls import create_client_tls_context, create_unverified_tls_context, get_trust_store_fingerprint

@@ -12,7 +12,7 @@ import httpx
 from acme_manager.agent.server.connection import (
     ServerConnectionSettings,
 )
-from acme_manager.domain.encoding import parse_json_object_or_none
+from acme_manager.domain.text.encoding import parse_json_object_or_none
 from acme_manager.errors import AcmeManagerError
 from acme_manager.net.errors import (
     CLIENT_CERTIFICATE_REQUIRED_MESSAGE,

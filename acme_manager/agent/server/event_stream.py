@@ -18,7 +18,7 @@ import trio
 from acme_manager.agent.server.client import CertificateChangeEvent, ServerClient, StreamOptions
 from acme_manager.agent.server.list_cache import ServerListCache
 from acme_manager.agent.server.list_tracker import ServerListTracker
-from acme_manager.domain.event_stream import MAX_STREAM_SECONDS, StreamEvent, parse_stream_line
+from acme_manager.domain.hosts.event_stream import MAX_STREAM_SECONDS, StreamEvent, parse_stream_line
 
 _log = structlog.get_logger(__name__)
 

@@ -6,7 +6,7 @@ import re
 from collections.abc import Mapping
 from typing import Any
 
-from acme_manager.domain.causes import is_key_refusal
+from acme_manager.domain.orders.causes import is_key_refusal
 
 # Servers of earlier releases have no code for this, so their wording is part of the protocol.
 _NEW_KEY_ADVICE = re.compile(r"create (another|a new) key")

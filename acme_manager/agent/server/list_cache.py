@@ -10,7 +10,7 @@ import trio
 
 from acme_manager.agent.config.model import ListedCertificate
 from acme_manager.agent.server.client import ServerClient
-from acme_manager.domain.event_stream import StreamEvent
+from acme_manager.domain.hosts.event_stream import StreamEvent
 
 
 @attrs.frozen

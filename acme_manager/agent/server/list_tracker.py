@@ -6,7 +6,7 @@ from collections.abc import Collection
 
 import trio
 
-from acme_manager.domain.certificate import Certificate, compute_certificates_digest
+from acme_manager.domain.certificates.certificate import Certificate, compute_certificates_digest
 
 _MAX_FOLLOWED_NAMES_CHARS = 3000  # in one request; proxies accept about 8000
 

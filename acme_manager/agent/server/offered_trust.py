@@ -8,7 +8,7 @@ from typing import Any
 
 import attrs
 
-from acme_manager.domain.retired_root import RetiredRoot
+from acme_manager.domain.private_ca.retired_root import RetiredRoot
 
 
 @attrs.frozen(kw_only=True)

@@ -17,10 +17,10 @@ from acme_manager.agent.server.client import ServerClient
 from acme_manager.agent.server.errors import ServerRejectedRequest
 from acme_manager.agent.state.model import CertificateStateEntry
 from acme_manager.agent.verification.probe import TlsProbeResult
-from acme_manager.domain import host_report
-from acme_manager.domain.certificate import Certificate
+from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.clock_skew import should_wait_until
-from acme_manager.domain.discovery import AGENT_SOURCE_TEMPLATE
+from acme_manager.domain.discovery.discovered import AGENT_SOURCE_TEMPLATE
+from acme_manager.domain.hosts import host_report
 from acme_manager.domain.times import format_rfc3339
 from acme_manager.errors import AcmeManagerError
 

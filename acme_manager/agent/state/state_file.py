@@ -23,7 +23,7 @@ from acme_manager.agent.state.model import (
     parse_state_file,
     serialize_state_file,
 )
-from acme_manager.domain.certificate import Certificate
+from acme_manager.domain.certificates.certificate import Certificate
 
 StateChange = Callable[[AgentState], AgentState]
 _log = structlog.get_logger(__name__)

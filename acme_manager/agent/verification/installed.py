@@ -9,7 +9,7 @@ from datetime import datetime
 import msgspec
 
 from acme_manager.agent.verification.probe import LeafCertificate, list_hostnames_to_probe
-from acme_manager.domain.verification import (
+from acme_manager.domain.hosts.verification import (
     ServedNameStatus,
     classify_served_certificate,
     find_closest_managed_certificate,

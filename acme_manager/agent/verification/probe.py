@@ -40,17 +40,17 @@ from acme_manager.agent.verification.starttls import (
     close_session_gracefully,
     start_tls,
 )
-from acme_manager.domain.keys import hash_pem_text
-from acme_manager.domain.name_lists import format_truncated_name_list
-from acme_manager.domain.names import normalize_name
-from acme_manager.domain.pem_files import EXTENSION_PARSE_ERRORS
-from acme_manager.domain.verification import (
+from acme_manager.domain.certificates.keys import hash_pem_text
+from acme_manager.domain.certificates.names import normalize_name
+from acme_manager.domain.discovery.pem_files import EXTENSION_PARSE_ERRORS
+from acme_manager.domain.hosts.verification import (
     CertificateProperties,
     ServedNameStatus,
     classify_served_certificate,
     is_name_covered,
     shares_name,
 )
+from acme_manager.domain.text.name_lists import format_truncated_name_list
 from acme_manager.errors import InvalidRequest
 from acme_manager.net.errors import describe_connection_error
 from acme_manager.net.tls import create_unverified_tls_context

@@ -26,9 +26,9 @@ from acme_manager.agent.verification.starttls import (
     TlsHandshakeRefused,
     TlsUnavailable,
 )
-from acme_manager.domain.host_report import MAX_NAMES_CHARACTERS, MAX_UNMANAGED_CERTIFICATES, UnmanagedCertificate
+from acme_manager.domain.hosts.host_report import MAX_NAMES_CHARACTERS, MAX_UNMANAGED_CERTIFICATES, UnmanagedCertificate
+from acme_manager.domain.hosts.verification import ServedNameStatus, is_name_covered, shares_name
 from acme_manager.domain.times import format_rfc3339
-from acme_manager.domain.verification import ServedNameStatus, is_name_covered, shares_name
 from acme_manager.util.concurrency import map_concurrently, run_folder_io_in_thread
 
 _STARTTLS_PROTOCOL_BY_PORT = {

@@ -34,8 +34,8 @@ from acme_manager.agent.verification.probe import (
 )
 from acme_manager.agent.verification.service_config import UnmanagedCertificateScanner
 from acme_manager.agent.verification.services import LocalServiceProber, ServedCertificateObservation
-from acme_manager.domain.name_lists import format_truncated_name_list
-from acme_manager.domain.verification import ServedNameStatus, is_name_covered
+from acme_manager.domain.hosts.verification import ServedNameStatus, is_name_covered
+from acme_manager.domain.text.name_lists import format_truncated_name_list
 from acme_manager.util.concurrency import map_concurrently, run_folder_io_in_thread
 
 _log = structlog.get_logger(__name__)

@@ -11,7 +11,7 @@ from typing import Annotated, Any
 import msgspec
 from msgspec import Meta
 
-from acme_manager.domain.formats import RECORD_OWNER
+from acme_manager.domain.cluster.formats import RECORD_OWNER
 from acme_manager.ring.types import MemberStatus
 
 _NodeName = Annotated[str, Meta(min_length=1)]

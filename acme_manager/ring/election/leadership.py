@@ -63,7 +63,7 @@ class ElectionStateMachine:
         self._takeover = TakeoverTracker(config=config)
         self._storage_was_replaced = False  # True if the last leader used a different storage
         self._newest_fence_version = 0  # the highest version that this node knows of
-        self.takeover_enabled = False  # True once all leaders are known to object to claims (domain/formats.py)
+        self.takeover_enabled = False  # True once all leaders are known to object to claims (domain/cluster/formats.py)
         self._scheduled_releases: list[tuple[float, SendElectionMessage]] | None = None  # not None after `resign`
         self._effects: list[Effect] = []
 

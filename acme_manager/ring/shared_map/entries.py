@@ -19,7 +19,7 @@ from typing import Annotated, TypeVar
 
 import msgspec
 
-from acme_manager.domain import sizes
+from acme_manager.domain.limits import sizes
 from acme_manager.ring.types import BadPacket
 
 MAX_KEY_BYTES = sizes.MAX_MAP_KEY_BYTES

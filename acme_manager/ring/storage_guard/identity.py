@@ -13,13 +13,13 @@ import msgspec
 from msgspec import Meta
 from msgspec.structs import replace
 
-from acme_manager.domain import formats
-from acme_manager.domain.formats import RECORD_OWNER
+from acme_manager.domain.cluster import formats
+from acme_manager.domain.cluster.formats import RECORD_OWNER
 from acme_manager.ring.election.fence import FenceRecord
 
 
 class StorageIdentity(msgspec.Struct, frozen=True, kw_only=True):
-    """The identity record. `id` is random and never changes; `format` only grows (domain/formats.py).
+    """The identity record. `id` is random and never changes; `format` only grows (domain/cluster/formats.py).
 
     `restoring` is the ID of a backup while that backup is being restored. No node may use storage meanwhile.
     """

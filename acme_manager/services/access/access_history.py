@@ -8,6 +8,7 @@ from collections.abc import Iterable
 import attrs
 import trio
 
+from acme_manager.domain.access.origin import Person
 from acme_manager.domain.audit import (
     RENAME_ACTION,
     RESTORE_ACTION,
@@ -16,7 +17,6 @@ from acme_manager.domain.audit import (
     AuditSearchCriteria,
     format_actor_name,
 )
-from acme_manager.domain.origin import Person
 from acme_manager.services.audit.log import AuditLog
 
 _SEARCH_TIMEOUT_SECONDS = 10.0

@@ -9,11 +9,11 @@ from itertools import chain
 import attrs
 from msgspec.structs import replace
 
-from acme_manager.domain.access import CertificateAccessFilter, normalize_primary_name
-from acme_manager.domain.certificate import Certificate
-from acme_manager.domain.origin import Person
-from acme_manager.domain.pattern_index import PatternIndex
-from acme_manager.domain.token import Scope, Token, has_token_expired
+from acme_manager.domain.access.filter import CertificateAccessFilter, normalize_primary_name
+from acme_manager.domain.access.origin import Person
+from acme_manager.domain.access.pattern_index import PatternIndex
+from acme_manager.domain.access.token import Scope, Token, has_token_expired
+from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.errors import NotFound
 from acme_manager.ports.acme_clients import AcmeAccountSummary, AcmeClientQueries
 from acme_manager.services.access.access_history import AccessHistory, read_access_history

@@ -6,8 +6,8 @@ from collections.abc import Mapping
 
 import attrs
 
-from acme_manager.domain.formats import RECORD_OWNER
-from acme_manager.domain.session import compute_truncated_sha256
+from acme_manager.domain.access.session import compute_truncated_sha256
+from acme_manager.domain.cluster.formats import RECORD_OWNER
 from acme_manager.services.access.api_keys import DEFAULT_API_KEY_PURPOSE, ApiKeyRotationStore
 from acme_manager.services.audit.log import AuditLog
 from acme_manager.services.runtime.dependencies import NodeDeps

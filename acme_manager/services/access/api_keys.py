@@ -12,7 +12,7 @@ from typing_extensions import override
 
 from acme_manager.config.key_rotation import ApiKeyReplacement, ApiKeyReplacements
 from acme_manager.config.model import Config
-from acme_manager.domain.formats import RECORD_OWNER
+from acme_manager.domain.cluster.formats import RECORD_OWNER
 from acme_manager.errors import Unavailable
 from acme_manager.ports.storage import Storage
 from acme_manager.services.settings import Reconfigurable, Settings

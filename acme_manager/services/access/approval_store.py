@@ -14,9 +14,9 @@ import attrs
 import msgspec
 from msgspec.structs import replace
 
-from acme_manager.domain.approval import ALL_ISSUERS, ApprovalRequest, ApprovalStatus, derive_approval_id
-from acme_manager.domain.certificate import SERVER_OWNER
-from acme_manager.domain.team import Team
+from acme_manager.domain.access.approval import ALL_ISSUERS, ApprovalRequest, ApprovalStatus, derive_approval_id
+from acme_manager.domain.access.team import Team
+from acme_manager.domain.certificates.certificate import SERVER_OWNER
 from acme_manager.services.access.teams import TeamStore
 from acme_manager.services.runtime.dependencies import NodeDeps
 from acme_manager.services.runtime.stored_entries import ReplicatedRecordStore

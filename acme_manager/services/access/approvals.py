@@ -14,19 +14,14 @@ from operator import attrgetter
 import trio
 from msgspec.structs import replace
 
-from acme_manager.domain import formats
-from acme_manager.domain.approval import (
-    ALL_ISSUERS,
-    ApprovalParticipant,
-    ApprovalRequest,
-    ApprovalStatus,
-)
-from acme_manager.domain.certificate import Certificate
-from acme_manager.domain.name_lists import format_truncated_name_list
-from acme_manager.domain.names import collect_certificate_names
-from acme_manager.domain.origin import CreatorRole
+from acme_manager.domain.access.approval import ALL_ISSUERS, ApprovalParticipant, ApprovalRequest, ApprovalStatus
+from acme_manager.domain.access.origin import CreatorRole
+from acme_manager.domain.access.token import Token
+from acme_manager.domain.certificates.certificate import Certificate
+from acme_manager.domain.certificates.names import collect_certificate_names
+from acme_manager.domain.cluster import formats
+from acme_manager.domain.text.name_lists import format_truncated_name_list
 from acme_manager.domain.times import from_unix_milliseconds, to_unix_milliseconds
-from acme_manager.domain.token import Token
 from acme_manager.errors import (
     REQUEST_APPROVAL_HINT,
     AccessDenied,

@@ -18,20 +18,20 @@ from contextlib import contextmanager
 import attrs
 from msgspec.structs import replace
 
-from acme_manager.domain.certificate import Certificate
-from acme_manager.domain.keys import csrs_have_same_key
-from acme_manager.domain.name_lists import format_truncated_name_list
-from acme_manager.domain.names import Identifier
-from acme_manager.domain.origin import CreatorRole
-from acme_manager.domain.restrictions import (
+from acme_manager.domain.access.origin import CreatorRole
+from acme_manager.domain.access.restrictions import (
     allows_issuer,
     check_token_restrictions,
     has_issuer_grant,
     list_disallowed_names,
     lists_issuer_literally,
 )
-from acme_manager.domain.team import Team
-from acme_manager.domain.token import Scope, Token
+from acme_manager.domain.access.team import Team
+from acme_manager.domain.access.token import Scope, Token
+from acme_manager.domain.certificates.certificate import Certificate
+from acme_manager.domain.certificates.keys import csrs_have_same_key
+from acme_manager.domain.certificates.names import Identifier
+from acme_manager.domain.text.name_lists import format_truncated_name_list
 from acme_manager.errors import InvalidRequest, NameNotAllowed
 from acme_manager.services.access.approvals import Approvals
 from acme_manager.services.runtime.dependencies import NodeDeps

@@ -16,13 +16,13 @@ import attrs
 import structlog
 from msgspec.structs import replace
 
-from acme_manager.domain.access import CertificateAccessFilter, normalize_primary_name
-from acme_manager.domain.certificate import SERVER_OWNER, Certificate, certificate_from_json
-from acme_manager.domain.invitation_code import InvitationCode
-from acme_manager.domain.origin import INSTALL_COMMAND_PARENT
-from acme_manager.domain.request import TokenParams
-from acme_manager.domain.session import compute_truncated_sha256
-from acme_manager.domain.token import HOST_PURPOSE_PREFIX, Scope, Token
+from acme_manager.domain.access.filter import CertificateAccessFilter, normalize_primary_name
+from acme_manager.domain.access.invitation_code import InvitationCode
+from acme_manager.domain.access.origin import INSTALL_COMMAND_PARENT
+from acme_manager.domain.access.session import compute_truncated_sha256
+from acme_manager.domain.access.token import HOST_PURPOSE_PREFIX, Scope, Token
+from acme_manager.domain.certificates.certificate import SERVER_OWNER, Certificate, certificate_from_json
+from acme_manager.domain.certificates.request import TokenParams
 from acme_manager.errors import (
     AcmeManagerError,
     Conflict,

@@ -19,7 +19,7 @@ from functools import partial
 
 import trio
 
-from acme_manager.domain.token import Token, decode_bearer_token
+from acme_manager.domain.access.token import Token, decode_bearer_token
 from acme_manager.errors import NotAuthenticated, StateNotCurrent, Unavailable
 from acme_manager.services.access.teams import TeamStore
 from acme_manager.services.access.tokens import Tokens

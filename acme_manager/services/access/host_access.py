@@ -6,8 +6,8 @@ from collections.abc import Sequence
 
 import attrs
 
-from acme_manager.domain.certificate import Certificate, CertificateId
-from acme_manager.domain.token import Token, has_token_expired
+from acme_manager.domain.access.token import Token, has_token_expired
+from acme_manager.domain.certificates.certificate import Certificate, CertificateId
 from acme_manager.errors import InvalidRequest, NotFound
 from acme_manager.ports.acme_clients import AcmeClientQueries
 from acme_manager.services.access.access_history import read_access_history

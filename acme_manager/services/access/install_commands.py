@@ -12,9 +12,9 @@ import attrs
 import msgspec
 from msgspec.structs import replace
 
-from acme_manager.domain.certificate import CertificateId
-from acme_manager.domain.origin import CredentialOrigin
-from acme_manager.domain.session import LoginSession, session_from_json, session_to_json
+from acme_manager.domain.access.origin import CredentialOrigin
+from acme_manager.domain.access.session import LoginSession, session_from_json, session_to_json
+from acme_manager.domain.certificates.certificate import CertificateId
 from acme_manager.errors import AccessDenied, Conflict, NotFound
 from acme_manager.services.access.invitations import Invitation, InvitationStore
 from acme_manager.services.access.sessions import WebSessions

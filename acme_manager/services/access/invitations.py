@@ -15,9 +15,9 @@ from datetime import datetime, timedelta
 import attrs
 import msgspec
 
+from acme_manager.domain.access.throttle import FailedAuthenticationThrottle
 from acme_manager.domain.clock_skew import should_wait_until
-from acme_manager.domain.formats import RECORD_OWNER
-from acme_manager.domain.throttle import FailedAuthenticationThrottle
+from acme_manager.domain.cluster.formats import RECORD_OWNER
 from acme_manager.domain.times import format_rfc3339
 from acme_manager.errors import Conflict, NotFound, StaleVersion, Unavailable
 from acme_manager.ports.clock import Clock

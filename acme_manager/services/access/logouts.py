@@ -11,11 +11,8 @@ import msgspec
 import structlog
 import trio
 
-from acme_manager.domain.formats import RECORD_OWNER
-from acme_manager.domain.session import (
-    LoginSession,
-    compute_truncated_sha256,
-)
+from acme_manager.domain.access.session import LoginSession, compute_truncated_sha256
+from acme_manager.domain.cluster.formats import RECORD_OWNER
 from acme_manager.domain.times import to_unix_milliseconds
 from acme_manager.errors import (
     OutcomeUnknown,

@@ -9,8 +9,8 @@ from operator import attrgetter
 import msgspec
 import trio
 
-from acme_manager.domain import formats
-from acme_manager.domain.session import compute_truncated_sha256
+from acme_manager.domain.access.session import compute_truncated_sha256
+from acme_manager.domain.cluster import formats
 from acme_manager.errors import AccessDenied, Conflict, NotFound
 from acme_manager.services.runtime.dependencies import NodeDeps
 from acme_manager.services.runtime.stored_entries import ReplicatedRecordStore

@@ -8,9 +8,9 @@ from contextlib import suppress
 
 import attrs
 
-from acme_manager.domain.name_lists import format_truncated_name_list
-from acme_manager.domain.origin import UNKNOWN_ADMINISTRATOR, CredentialOrigin, Person
-from acme_manager.domain.token import Token, has_token_expired, remove_creator_from_purpose
+from acme_manager.domain.access.origin import UNKNOWN_ADMINISTRATOR, CredentialOrigin, Person
+from acme_manager.domain.access.token import Token, has_token_expired, remove_creator_from_purpose
+from acme_manager.domain.text.name_lists import format_truncated_name_list
 from acme_manager.errors import AcmeManagerError, Conflict, InvalidRequest, NotFound, TokenNotFound
 from acme_manager.ports.acme_clients import AcmeClientAdministration
 from acme_manager.services.access.access_review import AccessReview, AccessReviewer, ObtainedCredentials

@@ -7,8 +7,12 @@ from collections.abc import Mapping, Sequence
 
 import attrs
 
-from acme_manager.domain.certificate import SERVER_OWNER
-from acme_manager.domain.confusables import find_confusable_name, group_confusable_names, normalize_confusable_name
+from acme_manager.domain.certificates.certificate import SERVER_OWNER
+from acme_manager.domain.certificates.confusables import (
+    find_confusable_name,
+    group_confusable_names,
+    normalize_confusable_name,
+)
 from acme_manager.errors import InvalidRequest
 from acme_manager.services.settings import Settings
 from acme_manager.services.state.state import ClusterState

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection
 
-from acme_manager.domain.approval import ApprovalRequest, ApprovalStatus
+from acme_manager.domain.access.approval import ApprovalRequest, ApprovalStatus
 from acme_manager.util.concurrency import PeriodicYielder
 
 

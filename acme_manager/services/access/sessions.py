@@ -25,8 +25,7 @@ import trio
 from cryptography.fernet import Fernet, InvalidToken
 
 from acme_manager.config.model import ApiKey
-from acme_manager.domain.clock_skew import is_recorded_in_future
-from acme_manager.domain.session import (
+from acme_manager.domain.access.session import (
     LoginMethod,
     LoginPermissions,
     LoginSession,
@@ -39,8 +38,9 @@ from acme_manager.domain.session import (
     session_from_json,
     session_to_json,
 )
-from acme_manager.domain.throttle import PerSourceTokenBuckets
-from acme_manager.domain.token import Token
+from acme_manager.domain.access.throttle import PerSourceTokenBuckets
+from acme_manager.domain.access.token import Token
+from acme_manager.domain.clock_skew import is_recorded_in_future
 from acme_manager.errors import (
     LoginDenied,
     NotAuthenticated,

@@ -6,7 +6,7 @@ from collections.abc import Callable, Sequence
 
 import attrs
 
-from acme_manager.domain.token import Token
+from acme_manager.domain.access.token import Token
 from acme_manager.errors import TokenNotFound
 from acme_manager.services.access.approvals import Approvals
 from acme_manager.services.access.install_commands import InstallCommands

@@ -1,4 +1,4 @@
-"""Stores teams (domain/team.py) and checks their limits."""
+"""Stores teams (domain/access/team.py) and checks their limits."""
 
 from __future__ import annotations
 
@@ -9,19 +9,19 @@ import attrs
 import trio
 
 from acme_manager.config.ui import OidcConfig, resolve_login_rights
-from acme_manager.domain import formats
-from acme_manager.domain.certificate import RESERVED_OWNER_MESSAGE, SERVER_OWNER
-from acme_manager.domain.name_lists import format_truncated_name_list
-from acme_manager.domain.patterns import (
+from acme_manager.domain.access.patterns import (
     matches_any_pattern,
     validate_issuer_pattern,
     validate_name_pattern,
     validate_pattern_complexity,
 )
-from acme_manager.domain.session import LoginPermissions, OidcIdentity
-from acme_manager.domain.sizes import validate_field_sizes
-from acme_manager.domain.team import Team
-from acme_manager.domain.validation_errors import ValidationErrorCollector
+from acme_manager.domain.access.session import LoginPermissions, OidcIdentity
+from acme_manager.domain.access.team import Team
+from acme_manager.domain.certificates.certificate import RESERVED_OWNER_MESSAGE, SERVER_OWNER
+from acme_manager.domain.cluster import formats
+from acme_manager.domain.limits.sizes import validate_field_sizes
+from acme_manager.domain.text.name_lists import format_truncated_name_list
+from acme_manager.domain.text.validation_errors import ValidationErrorCollector
 from acme_manager.errors import Conflict, InvalidRequest, LoginDenied, NotFound
 from acme_manager.services.access.owners import OwnerDirectory
 from acme_manager.services.runtime.dependencies import NodeDeps

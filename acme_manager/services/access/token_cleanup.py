@@ -7,10 +7,8 @@ from functools import partial
 import structlog
 from prometheus_client import CollectorRegistry, Counter, Gauge
 
-from acme_manager.domain.certificate import SERVER_OWNER
-from acme_manager.domain.token import (
-    Token,
-)
+from acme_manager.domain.access.token import Token
+from acme_manager.domain.certificates.certificate import SERVER_OWNER
 from acme_manager.errors import AcmeManagerError
 from acme_manager.ports.cluster import Cluster
 from acme_manager.services.access.token_writer import TokenPathListing

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from datetime import datetime, timedelta
 
-from acme_manager.domain.team import Team
-from acme_manager.domain.token import Token, compute_latest_token_expiry, parse_token_expiry
+from acme_manager.domain.access.team import Team
+from acme_manager.domain.access.token import Token, compute_latest_token_expiry, parse_token_expiry
 from acme_manager.errors import InvalidRequest
 
 

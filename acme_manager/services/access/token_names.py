@@ -7,7 +7,7 @@ from contextlib import asynccontextmanager
 
 import attrs
 
-from acme_manager.domain.token import Token
+from acme_manager.domain.access.token import Token
 from acme_manager.errors import Conflict
 from acme_manager.services.access.token_writer import TokenWriter
 from acme_manager.util.concurrency import KeyedLocks

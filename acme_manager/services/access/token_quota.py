@@ -6,8 +6,8 @@ from collections import Counter
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-from acme_manager.domain.sizes import MAX_TOKEN_PATTERNS_PER_OWNER, MAX_TOKENS_PER_OWNER
-from acme_manager.domain.token import Token, count_quota_patterns
+from acme_manager.domain.access.token import Token, count_quota_patterns
+from acme_manager.domain.limits.sizes import MAX_TOKEN_PATTERNS_PER_OWNER, MAX_TOKENS_PER_OWNER
 from acme_manager.errors import Conflict
 from acme_manager.services.state.token_index import TokenIndex
 

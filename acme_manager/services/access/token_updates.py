@@ -7,10 +7,8 @@ from collections.abc import Collection
 import attrs
 from msgspec.structs import replace
 
-from acme_manager.domain.origin import CreatorRole, CredentialOrigin
-from acme_manager.domain.request import TokenParams
-from acme_manager.domain.times import parse_prometheus_duration
-from acme_manager.domain.token import (
+from acme_manager.domain.access.origin import CreatorRole, CredentialOrigin
+from acme_manager.domain.access.token import (
     Token,
     TokenProvenance,
     append_creator_to_purpose,
@@ -19,6 +17,8 @@ from acme_manager.domain.token import (
     parse_host_purpose,
     parse_member_purpose,
 )
+from acme_manager.domain.certificates.request import TokenParams
+from acme_manager.domain.times import parse_prometheus_duration
 
 ALL_TOKEN_FIELDS = frozenset(field.name for field in attrs.fields(TokenParams))
 _STORED_FIELDS = ALL_TOKEN_FIELDS & {field.name for field in attrs.fields(Token)}

@@ -8,15 +8,17 @@ from datetime import timedelta
 import attrs
 import msgspec
 
-from acme_manager.domain.names import clean_pasted_patterns
-from acme_manager.domain.patterns import validate_issuer_pattern, validate_name_pattern, validate_pattern_complexity
-from acme_manager.domain.request import TokenParams
-from acme_manager.domain.sizes import validate_field_sizes
-from acme_manager.domain.times import parse_go_duration, parse_prometheus_duration
-from acme_manager.domain.token import (
-    Scope,
+from acme_manager.domain.access.patterns import (
+    validate_issuer_pattern,
+    validate_name_pattern,
+    validate_pattern_complexity,
 )
-from acme_manager.domain.validation_errors import ValidationErrorCollector
+from acme_manager.domain.access.token import Scope
+from acme_manager.domain.certificates.names import clean_pasted_patterns
+from acme_manager.domain.certificates.request import TokenParams
+from acme_manager.domain.limits.sizes import validate_field_sizes
+from acme_manager.domain.text.validation_errors import ValidationErrorCollector
+from acme_manager.domain.times import parse_go_duration, parse_prometheus_duration
 from acme_manager.errors import InvalidRequest
 from acme_manager.storage import keys
 

@@ -18,8 +18,8 @@ import msgspec
 import structlog
 import trio
 
-from acme_manager.domain import formats
-from acme_manager.domain.token import Token, token_from_json, token_to_storage_record
+from acme_manager.domain.access.token import Token, token_from_json, token_to_storage_record
+from acme_manager.domain.cluster import formats
 from acme_manager.errors import InvalidRequest, OutcomeUnknown, StaleVersion, StorageUnavailable, Unavailable
 from acme_manager.ports.storage import Storage
 from acme_manager.services.runtime.dependencies import NodeDeps

@@ -16,14 +16,9 @@ import trio
 from msgspec.structs import replace
 
 from acme_manager.config.model import ApiKey
-from acme_manager.domain import formats
-from acme_manager.domain.certificate import RESERVED_OWNER_MESSAGE, SERVER_OWNER, Certificate
-from acme_manager.domain.invitation_code import InvitationCode
-from acme_manager.domain.origin import UNKNOWN_ADMINISTRATOR, CredentialOrigin, Person
-from acme_manager.domain.request import TokenParams
-from acme_manager.domain.sanitize import clean_pasted_secret
-from acme_manager.domain.times import to_unix_milliseconds
-from acme_manager.domain.token import (
+from acme_manager.domain.access.invitation_code import InvitationCode
+from acme_manager.domain.access.origin import UNKNOWN_ADMINISTRATOR, CredentialOrigin, Person
+from acme_manager.domain.access.token import (
     NEVER_EXPIRES,
     Scope,
     Token,
@@ -42,6 +37,11 @@ from acme_manager.domain.token import (
     token_from_json,
     verify_token_secret,
 )
+from acme_manager.domain.certificates.certificate import RESERVED_OWNER_MESSAGE, SERVER_OWNER, Certificate
+from acme_manager.domain.certificates.request import TokenParams
+from acme_manager.domain.cluster import formats
+from acme_manager.domain.text.sanitize import clean_pasted_secret
+from acme_manager.domain.times import to_unix_milliseconds
 from acme_manager.errors import Conflict, InvalidRequest, NotAuthenticated, TokenNotFound
 from acme_manager.services.access.offboarded_users import OffboardedUsers
 from acme_manager.services.access.owners import OwnerDirectory
@@ -325,7 +325,7 @@ class Tokens:
             await self._writer.update_keeping_secret(attrs.evolve(token, **changes), version)
 
     async def renew_token(self, bearer: str) -> tuple[Token, str]:
-        """Advance a token to its next secret (domain/token.py), and return the token and its bearer value.
+        """Advance a token to its next secret (domain/access/token.py), and return the token and its bearer value.
 
         Both are unchanged if renewal is not due or not allowed. Raises NotAuthenticated, TokenNotFound,
         StorageUnavailable, StorageDenied, StaleVersion.
@@ -390,7 +390,7 @@ class Tokens:
             )
 
     def cluster_supports_format(self, format: int) -> bool:
-        """Return True if every node preserves the token fields of this record format (domain/formats.py)."""
+        """Return True if every node preserves the token fields of this record format (domain/cluster/formats.py)."""
         return self._cluster.get_data_format() >= format
 
     async def wait_for_field_support(self, *, purpose: bool = False, renewal: bool = False, name: bool = False) -> None:

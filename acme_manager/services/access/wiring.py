@@ -6,7 +6,7 @@ from functools import partial
 
 import attrs
 
-from acme_manager.domain.throttle import FailedAuthenticationThrottle
+from acme_manager.domain.access.throttle import FailedAuthenticationThrottle
 from acme_manager.oidc.providers import OidcClientCache
 from acme_manager.ports.acme_clients import AcmeClientAdministration
 from acme_manager.services.access.access_review import AccessReviewer

@@ -20,11 +20,16 @@ from typing_extensions import override
 
 from acme_manager.dns.challenge import TxtQueryResult, TxtRecord
 from acme_manager.dns.solver import Dns01Solver, DnsProgressObserver
-from acme_manager.domain.causes import classify_issuance_error
-from acme_manager.domain.certificate import Certificate, CertificateId, certificate_to_json, strip_pasted_private_keys
-from acme_manager.domain.condition import IssuanceAttempt, attempt_from_json
-from acme_manager.domain.renewal_plan import get_validity_period
-from acme_manager.domain.sizes import truncate_keeping_final_link, truncate_text
+from acme_manager.domain.certificates.certificate import (
+    Certificate,
+    CertificateId,
+    certificate_to_json,
+    strip_pasted_private_keys,
+)
+from acme_manager.domain.health.condition import IssuanceAttempt, attempt_from_json
+from acme_manager.domain.limits.sizes import truncate_keeping_final_link, truncate_text
+from acme_manager.domain.orders.causes import classify_issuance_error
+from acme_manager.domain.renewal.plan import get_validity_period
 from acme_manager.domain.times import format_rfc3339
 from acme_manager.errors import LEADER_LOG_HINT, AcmeManagerError, IssuanceFailed, Unavailable
 from acme_manager.ports.challenges import ChallengeSolver

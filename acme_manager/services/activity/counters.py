@@ -22,7 +22,7 @@ import msgspec
 import trio
 from msgspec.structs import replace
 
-from acme_manager.domain.certificate import CertificateId
+from acme_manager.domain.certificates.certificate import CertificateId
 from acme_manager.domain.times import to_unix_milliseconds
 from acme_manager.errors import Unavailable
 from acme_manager.ports.clock import Clock

@@ -7,7 +7,7 @@ from datetime import datetime
 
 import msgspec
 
-from acme_manager.domain.host_report import HostDeploymentStatus
+from acme_manager.domain.hosts.host_report import HostDeploymentStatus
 from acme_manager.util.sorted_groups import SortedGroups
 
 

@@ -20,7 +20,7 @@ import trio
 from msgspec.json import decode, encode
 from msgspec.structs import astuple
 
-from acme_manager.domain.certificate import CertificateId
+from acme_manager.domain.certificates.certificate import CertificateId
 from acme_manager.domain.times import from_unix_milliseconds, to_unix_milliseconds
 from acme_manager.errors import InvalidRequest, Unavailable
 from acme_manager.ports.clock import Clock

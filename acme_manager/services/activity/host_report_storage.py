@@ -10,7 +10,7 @@ import structlog
 import trio
 from msgspec.structs import replace
 
-from acme_manager.domain.host_report import AgentHostReport, InstalledCertificate
+from acme_manager.domain.hosts.host_report import AgentHostReport, InstalledCertificate
 from acme_manager.errors import InvalidRequest, RecordTooLarge, StorageDenied
 from acme_manager.services.activity.host_reports import (
     REPORT_PREFIX,

@@ -25,9 +25,11 @@ import structlog
 import trio
 from msgspec.structs import replace
 
-from acme_manager.domain.bulk_operation import normalize_serial
-from acme_manager.domain.certificate import Certificate, CertificateId
-from acme_manager.domain.host_report import (
+from acme_manager.domain.bulk_operations.operation import normalize_serial
+from acme_manager.domain.certificates.certificate import Certificate, CertificateId
+from acme_manager.domain.certificates.issued import find_previous_serials_in_use, iter_previous_certificates
+from acme_manager.domain.dane import HTTPS_PORT, SMTP_PORT, parse_check_ports
+from acme_manager.domain.hosts.host_report import (
     MAX_CRLS,
     AgentHostReport,
     HostDeploymentStatus,
@@ -35,10 +37,8 @@ from acme_manager.domain.host_report import (
     host_report_to_json,
     validate_host_report,
 )
-from acme_manager.domain.issued import find_previous_serials_in_use, iter_previous_certificates
-from acme_manager.domain.sizes import MAX_MAP_KEY_BYTES
+from acme_manager.domain.limits.sizes import MAX_MAP_KEY_BYTES
 from acme_manager.domain.times import from_unix_milliseconds, to_unix_milliseconds
-from acme_manager.domain.tlsa import HTTPS_PORT, SMTP_PORT, parse_check_ports
 from acme_manager.errors import InvalidRequest
 from acme_manager.ports.clock import Clock
 from acme_manager.ports.cluster import SharedMap

@@ -13,11 +13,11 @@ from contextlib import contextmanager
 import msgspec
 import trio
 
-from acme_manager.domain.access import CertificateAccessFilter, normalize_primary_name
-from acme_manager.domain.causes import REFUSED_KEY
-from acme_manager.domain.certificate import Certificate, compute_digest_term, format_certificates_digest
+from acme_manager.domain.access.filter import CertificateAccessFilter, normalize_primary_name
+from acme_manager.domain.access.token import NEVER_EXPIRES, Token
+from acme_manager.domain.certificates.certificate import Certificate, compute_digest_term, format_certificates_digest
+from acme_manager.domain.orders.causes import REFUSED_KEY
 from acme_manager.domain.times import parse_go_time
-from acme_manager.domain.token import NEVER_EXPIRES, Token
 from acme_manager.ports.clock import Clock
 from acme_manager.services.state.state import ClusterState
 from acme_manager.util.concurrency import BurstLimiter, ChangeWaiters, CooperativeIterator

@@ -11,7 +11,7 @@ from contextlib import suppress
 import msgspec
 import trio
 
-from acme_manager.domain.sizes import MAX_MAP_ENTRY_BYTES
+from acme_manager.domain.limits.sizes import MAX_MAP_ENTRY_BYTES
 from acme_manager.observability.recent_warnings import LoggedWarning, recent_warnings
 from acme_manager.ports.cluster import ClusterPort
 from acme_manager.services.settings import Settings

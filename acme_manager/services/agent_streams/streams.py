@@ -1,4 +1,4 @@
-"""Produces the event streams of waiting agents (domain/event_stream.py).
+"""Produces the event streams of waiting agents (domain/hosts/event_stream.py).
 
 Each event is authorized like a new request. If that fails, the stream just ends, and the agent's next request gets the
 reason.
@@ -15,9 +15,9 @@ from typing import NamedTuple
 import attrs
 import trio
 
-from acme_manager.domain.access import CertificateAccessFilter
-from acme_manager.domain.event_stream import HEARTBEAT_INTERVAL_SECONDS, StreamEvent
-from acme_manager.domain.token import Token
+from acme_manager.domain.access.filter import CertificateAccessFilter
+from acme_manager.domain.access.token import Token
+from acme_manager.domain.hosts.event_stream import HEARTBEAT_INTERVAL_SECONDS, StreamEvent
 from acme_manager.errors import NotAuthenticated, Unavailable
 from acme_manager.services.access.freshness import AccessFreshness
 from acme_manager.services.access.tokens import Tokens

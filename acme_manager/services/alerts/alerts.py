@@ -10,18 +10,18 @@ import attrs
 import msgspec
 from msgspec.structs import replace
 
-from acme_manager.domain.access import ALL_CERTIFICATES, CertificateAccessFilter
-from acme_manager.domain.alerts import Alert
-from acme_manager.domain.approval import ApprovalRequest
-from acme_manager.domain.bulk_operation import BulkOperation, BulkOperationState
-from acme_manager.domain.causes import FailureRecovery
-from acme_manager.domain.condition import ConditionCode
-from acme_manager.domain.condition_rules import EXPIRED_SENTENCE
-from acme_manager.domain.forecast import OutageForecast
-from acme_manager.domain.names import guess_dns_zone
-from acme_manager.domain.severity import Severity
+from acme_manager.domain.access.approval import ApprovalRequest
+from acme_manager.domain.access.filter import ALL_CERTIFICATES, CertificateAccessFilter
+from acme_manager.domain.alerts.forecast import OutageForecast
+from acme_manager.domain.alerts.severity import Severity
+from acme_manager.domain.bulk_operations.operation import BulkOperation, BulkOperationState
+from acme_manager.domain.certificates.names import guess_dns_zone
+from acme_manager.domain.certificates.titles import build_certificate_page_url, build_page_url
+from acme_manager.domain.health.condition import ConditionCode
+from acme_manager.domain.health.condition_rules import EXPIRED_SENTENCE
+from acme_manager.domain.notifications.schedule import Alert
+from acme_manager.domain.orders.causes import FailureRecovery
 from acme_manager.domain.times import from_unix_milliseconds
-from acme_manager.domain.titles import build_certificate_page_url, build_page_url
 from acme_manager.ports.acme_clients import AcmeClientQueries
 from acme_manager.services.access.approval_alerts import build_approval_alerts
 from acme_manager.services.access.approvals import Approvals

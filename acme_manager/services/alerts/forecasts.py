@@ -12,11 +12,8 @@ import attrs
 from msgspec.structs import replace
 
 from acme_manager.dns.challenge import split_challenge_type_and_provider
-from acme_manager.domain.access import ALL_CERTIFICATES, CertificateAccessFilter
-from acme_manager.domain.alerts import Alert
-from acme_manager.domain.budget import ACCOUNT_BUCKET, RateLimitBucket, get_pause_end, iter_buckets_for_names
-from acme_manager.domain.certificate import Certificate, CertificateId
-from acme_manager.domain.forecast import (
+from acme_manager.domain.access.filter import ALL_CERTIFICATES, CertificateAccessFilter
+from acme_manager.domain.alerts.forecast import (
     FORECAST_HORIZON_SECONDS,
     CertificateRenewalCycle,
     ForecastCertificate,
@@ -25,11 +22,14 @@ from acme_manager.domain.forecast import (
     can_renew_all_in_time,
     simulate_rate_limited_orders,
 )
-from acme_manager.domain.rate_limits import RateLimitKind, RenewalExemption, TokenBucketLimit
-from acme_manager.domain.renewal_plan import get_validity_period
-from acme_manager.domain.runbook_alerts import build_runbook_alert
-from acme_manager.domain.severity import Severity
-from acme_manager.domain.titles import build_certificate_page_url, build_host_page_url
+from acme_manager.domain.alerts.runbook_alerts import build_runbook_alert
+from acme_manager.domain.alerts.severity import Severity
+from acme_manager.domain.certificates.certificate import Certificate, CertificateId
+from acme_manager.domain.certificates.titles import build_certificate_page_url, build_host_page_url
+from acme_manager.domain.limits.budget import ACCOUNT_BUCKET, RateLimitBucket, get_pause_end, iter_buckets_for_names
+from acme_manager.domain.limits.rate_limits import RateLimitKind, RenewalExemption, TokenBucketLimit
+from acme_manager.domain.notifications.schedule import Alert
+from acme_manager.domain.renewal.plan import get_validity_period
 from acme_manager.errors import IN_CONFIG_FILE_HINT, InvalidRequest
 from acme_manager.services.activity.fetches import CertificateFetchLog
 from acme_manager.services.alerts.crl_expiry import explain_crl_outage

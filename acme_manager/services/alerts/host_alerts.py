@@ -6,12 +6,12 @@ from collections import defaultdict
 from collections.abc import Callable, Iterable, Mapping
 from operator import itemgetter
 
-from acme_manager.domain.alerts import Alert
-from acme_manager.domain.forecast import EMPTY_FORECAST, OutageForecast
-from acme_manager.domain.host_report import get_deployment_advice
-from acme_manager.domain.name_lists import format_truncated_name_list
-from acme_manager.domain.runbook_alerts import build_runbook_alert
-from acme_manager.domain.titles import build_host_page_url, build_page_url
+from acme_manager.domain.alerts.forecast import EMPTY_FORECAST, OutageForecast
+from acme_manager.domain.alerts.runbook_alerts import build_runbook_alert
+from acme_manager.domain.certificates.titles import build_host_page_url, build_page_url
+from acme_manager.domain.hosts.host_report import get_deployment_advice
+from acme_manager.domain.notifications.schedule import Alert
+from acme_manager.domain.text.name_lists import format_truncated_name_list
 from acme_manager.services.alerts.crl_expiry import build_crl_expiry_alert
 from acme_manager.services.alerts.grouping import worst_severity
 from acme_manager.services.catalogue.host_index import HostIndex, HostProblemGroup

@@ -13,15 +13,15 @@ import attrs
 from msgspec.structs import replace
 
 from acme_manager.config.model import VAULT_PKI, IssuerConfig
-from acme_manager.domain.alerts import Alert
-from acme_manager.domain.budget import ACCOUNT_BUCKET, RateLimitBucket
-from acme_manager.domain.causes import PRIVATE_CA
-from acme_manager.domain.name_lists import format_truncated_name_list
-from acme_manager.domain.rate_limits import RateLimitKind
-from acme_manager.domain.runbook import get_runbook_entry, load_runbook_entries
-from acme_manager.domain.runbook_alerts import build_runbook_alert, format_as_sentence
-from acme_manager.domain.severity import Severity
-from acme_manager.domain.titles import build_page_url
+from acme_manager.domain.alerts.runbook import get_runbook_entry, load_runbook_entries
+from acme_manager.domain.alerts.runbook_alerts import build_runbook_alert, format_as_sentence
+from acme_manager.domain.alerts.severity import Severity
+from acme_manager.domain.certificates.titles import build_page_url
+from acme_manager.domain.limits.budget import ACCOUNT_BUCKET, RateLimitBucket
+from acme_manager.domain.limits.rate_limits import RateLimitKind
+from acme_manager.domain.notifications.schedule import Alert
+from acme_manager.domain.orders.causes import PRIVATE_CA
+from acme_manager.domain.text.name_lists import format_truncated_name_list
 from acme_manager.errors import StorageUnavailable, WrongStorage
 from acme_manager.observability.recent_warnings import LoggedWarning
 from acme_manager.ports.clock import Clock

@@ -22,7 +22,6 @@ import structlog
 import trio
 from prometheus_client import CollectorRegistry, Counter, Gauge
 
-from acme_manager.domain import formats
 from acme_manager.domain.audit import (
     SYSTEM_ACTOR,
     AuditChainHead,
@@ -33,6 +32,7 @@ from acme_manager.domain.audit import (
     audit_entry_to_json,
     take_entries_fitting_segment,
 )
+from acme_manager.domain.cluster import formats
 from acme_manager.domain.times import to_unix_milliseconds
 from acme_manager.errors import AcmeManagerError, RecordTooLarge, Unavailable
 from acme_manager.observability.metrics import METRIC_PREFIX

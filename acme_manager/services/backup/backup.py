@@ -4,7 +4,8 @@
 |---|---|
 | first | `{"acme_manager_backup": 1, "id": …, "made": …, "cluster": …}` |
 | others | `{"below": "certificate_prefix", "key": "alice/letsencrypt/example.com", "versions": [{…}, …]}`: one secret |
-| last | `{"secrets": 1234, "format": 4}`: their number, and the version of records in storage (domain/formats.py) |
+| last | `{"secrets": 1234, "format": 4}`: their number, and the version of records in storage
+(domain/cluster/formats.py) |
 
 Keys are relative, so a backup can be restored below other prefixes. Versions are oldest first, and the newest is null
 if the secret was deleted.
@@ -28,9 +29,9 @@ from msgspec.structs import replace
 from prometheus_client import CollectorRegistry, Gauge
 
 from acme_manager.config.model import VaultConfig
-from acme_manager.domain import formats
-from acme_manager.domain.bulk_operation import BulkOperation, BulkOperationState
-from acme_manager.domain.formats import RECORD_OWNER
+from acme_manager.domain.bulk_operations.operation import BulkOperation, BulkOperationState
+from acme_manager.domain.cluster import formats
+from acme_manager.domain.cluster.formats import RECORD_OWNER
 from acme_manager.domain.times import format_rfc3339
 from acme_manager.errors import BackupInvalid, Conflict, StaleVersion, Unavailable
 from acme_manager.observability.metrics import METRIC_PREFIX

@@ -15,8 +15,8 @@ import msgspec
 import structlog
 import trio
 
-from acme_manager.domain import formats
-from acme_manager.domain.bulk_operation import (
+from acme_manager.domain.access.token import Token
+from acme_manager.domain.bulk_operations.operation import (
     BulkOperation,
     BulkOperationKind,
     BulkOperationState,
@@ -24,17 +24,15 @@ from acme_manager.domain.bulk_operation import (
     parse_rfc3339_to_milliseconds,
     validate_selector,
 )
-from acme_manager.domain.certificate import (
-    Certificate,
-)
-from acme_manager.domain.confusables import format_did_you_mean
-from acme_manager.domain.keys import parse_key_type
-from acme_manager.domain.name_lists import format_truncated_name_list
-from acme_manager.domain.request import OperationParams, RevocationReason, parse_revocation_reason
-from acme_manager.domain.search import parse_pasted_serial
-from acme_manager.domain.sizes import MAX_MAP_ENTRY_BYTES, validate_field_sizes
+from acme_manager.domain.certificates.certificate import Certificate
+from acme_manager.domain.certificates.confusables import format_did_you_mean
+from acme_manager.domain.certificates.keys import parse_key_type
+from acme_manager.domain.certificates.request import OperationParams, RevocationReason, parse_revocation_reason
+from acme_manager.domain.cluster import formats
+from acme_manager.domain.limits.sizes import MAX_MAP_ENTRY_BYTES, validate_field_sizes
+from acme_manager.domain.text.name_lists import format_truncated_name_list
+from acme_manager.domain.text.search import parse_pasted_serial
 from acme_manager.domain.times import to_unix_milliseconds
-from acme_manager.domain.token import Token
 from acme_manager.errors import (
     AcmeManagerError,
     BulkOperationNotFound,

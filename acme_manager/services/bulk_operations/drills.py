@@ -12,17 +12,17 @@ from datetime import datetime
 
 import attrs
 
-from acme_manager.domain.bulk_operation import (
+from acme_manager.domain.alerts.runbook import get_runbook_entry
+from acme_manager.domain.bulk_operations.operation import (
     MAX_RECORDED_FAILURES,
     BulkOperation,
     BulkOperationFailure,
     CertificateSelector,
     DrillResult,
 )
-from acme_manager.domain.certificate import Certificate, CertificateId
-from acme_manager.domain.host_report import HostDeploymentStatus
-from acme_manager.domain.renewal_plan import compute_jitter_fraction
-from acme_manager.domain.runbook import get_runbook_entry
+from acme_manager.domain.certificates.certificate import Certificate, CertificateId
+from acme_manager.domain.hosts.host_report import HostDeploymentStatus
+from acme_manager.domain.renewal.plan import compute_jitter_fraction
 from acme_manager.domain.times import from_unix_milliseconds, to_unix_milliseconds
 from acme_manager.ports.clock import Clock
 from acme_manager.services.activity.host_reports import HostReportRegistry

@@ -13,12 +13,17 @@ from datetime import timedelta
 import attrs
 from msgspec.structs import replace
 
-from acme_manager.domain import formats
-from acme_manager.domain.bulk_operation import BulkOperation, BulkOperationKind, BulkOperationState, CertificateSelector
-from acme_manager.domain.certificate import Certificate, StoredCertificate
-from acme_manager.domain.request import RevocationReason
+from acme_manager.domain.access.token import Token
+from acme_manager.domain.bulk_operations.operation import (
+    BulkOperation,
+    BulkOperationKind,
+    BulkOperationState,
+    CertificateSelector,
+)
+from acme_manager.domain.certificates.certificate import Certificate, StoredCertificate
+from acme_manager.domain.certificates.request import RevocationReason
+from acme_manager.domain.cluster import formats
 from acme_manager.domain.times import to_unix_milliseconds
-from acme_manager.domain.token import Token
 from acme_manager.errors import AcmeManagerError, Conflict, RateLimited
 from acme_manager.services.bulk_operations.actions import BulkOperations
 from acme_manager.services.bulk_operations.progress import BulkProgressTracker

@@ -13,15 +13,10 @@ import msgspec
 import trio
 from msgspec.structs import replace
 
-from acme_manager.domain.certificate import (
-    Certificate,
-)
-from acme_manager.domain.labels import apply_label_changes, validate_labels
-from acme_manager.domain.request import (
-    LabelParams,
-    OperationParams,
-)
-from acme_manager.domain.sizes import MAX_LABELS_PER_CERTIFICATE
+from acme_manager.domain.certificates.certificate import Certificate
+from acme_manager.domain.certificates.labels import apply_label_changes, validate_labels
+from acme_manager.domain.certificates.request import LabelParams, OperationParams
+from acme_manager.domain.limits.sizes import MAX_LABELS_PER_CERTIFICATE
 from acme_manager.errors import (
     AcmeManagerError,
     CertificateNotFound,

@@ -18,30 +18,30 @@ from msgspec.structs import replace
 
 from acme_manager.config.model import IssuerConfig
 from acme_manager.dns.lookup import DnsLookup
-from acme_manager.domain import budget
-from acme_manager.domain.access import ALL_CERTIFICATES
-from acme_manager.domain.budget import ACCOUNT_BUCKET, RateLimitBucket
-from acme_manager.domain.bulk_operation import (
+from acme_manager.domain.access.filter import ALL_CERTIFICATES
+from acme_manager.domain.access.token import Token
+from acme_manager.domain.bulk_operations.operation import (
     MAX_RECORDED_FAILURES,
     BulkOperation,
     BulkOperationFailure,
     BulkOperationKind,
     get_key_type,
 )
-from acme_manager.domain.caa import CaaCheckResult
-from acme_manager.domain.certificate import Certificate
-from acme_manager.domain.confusables import format_did_you_mean
-from acme_manager.domain.http_challenge import to_display_challenge_name
-from acme_manager.domain.name_lists import format_truncated_name_list
-from acme_manager.domain.names import Identifier, guess_dns_zone
-from acme_manager.domain.rate_limits import (
+from acme_manager.domain.certificates.certificate import Certificate
+from acme_manager.domain.certificates.confusables import format_did_you_mean
+from acme_manager.domain.certificates.names import Identifier, guess_dns_zone
+from acme_manager.domain.limits import budget
+from acme_manager.domain.limits.budget import ACCOUNT_BUCKET, RateLimitBucket
+from acme_manager.domain.limits.rate_limits import (
     INITIAL_CONCURRENT_ORDERS,
     CaRequestRates,
     estimate_seconds_for_orders,
     get_ca_request_rates,
 )
+from acme_manager.domain.orders.caa import CaaCheckResult
+from acme_manager.domain.orders.http_challenge import to_display_challenge_name
+from acme_manager.domain.text.name_lists import format_truncated_name_list
 from acme_manager.domain.times import to_unix_milliseconds
-from acme_manager.domain.token import Token
 from acme_manager.errors import IN_CONFIG_FILE_HINT, AcmeManagerError, InvalidRequest
 from acme_manager.services.access.authorization import CertificateAuthorizer
 from acme_manager.services.bulk_operations.progress import BulkProgressTracker

@@ -11,7 +11,9 @@ import attrs
 import msgspec
 import trio
 
-from acme_manager.domain.bulk_operation import (
+from acme_manager.domain.access.restrictions import build_administrator_token
+from acme_manager.domain.access.token import Scope, Token, parse_token_expiry
+from acme_manager.domain.bulk_operations.operation import (
     MAX_RECORDED_FAILURES,
     BulkOperation,
     BulkOperationFailure,
@@ -19,14 +21,12 @@ from acme_manager.domain.bulk_operation import (
     BulkOperationState,
     normalize_serial,
 )
-from acme_manager.domain.certificate import Certificate
-from acme_manager.domain.issued import iter_previous_certificates, list_current_and_previous_serials
-from acme_manager.domain.name_lists import format_truncated_name_list
-from acme_manager.domain.renewal_plan import RenewalState
-from acme_manager.domain.request import RevocationReason
-from acme_manager.domain.restrictions import build_administrator_token
+from acme_manager.domain.certificates.certificate import Certificate
+from acme_manager.domain.certificates.issued import iter_previous_certificates, list_current_and_previous_serials
+from acme_manager.domain.certificates.request import RevocationReason
+from acme_manager.domain.renewal.plan import RenewalState
+from acme_manager.domain.text.name_lists import format_truncated_name_list
 from acme_manager.domain.times import from_unix_milliseconds, to_unix_milliseconds
-from acme_manager.domain.token import Scope, Token, parse_token_expiry
 from acme_manager.errors import InvalidRequest, NameNotAllowed
 from acme_manager.ports.clock import Clock
 from acme_manager.services.access.authorization import CertificateAuthorizer

@@ -20,10 +20,10 @@ from msgspec.structs import replace
 from prometheus_client import CollectorRegistry, Gauge
 
 from acme_manager.config.model import VAULT_PKI
-from acme_manager.domain.bulk_operation import BulkOperation, BulkOperationKind, BulkOperationState
-from acme_manager.domain.causes import classify_issuance_error, clear_renewal_failures, record_renewal_failure
-from acme_manager.domain.certificate import Certificate
+from acme_manager.domain.bulk_operations.operation import BulkOperation, BulkOperationKind, BulkOperationState
+from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.clock_skew import should_wait_until
+from acme_manager.domain.orders.causes import classify_issuance_error, clear_renewal_failures, record_renewal_failure
 from acme_manager.domain.times import to_unix_milliseconds
 from acme_manager.errors import (
     LEADER_LOG_HINT,

@@ -7,16 +7,16 @@ from collections.abc import Iterable
 
 import msgspec
 
-from acme_manager.domain import formats
-from acme_manager.domain.bulk_operation import BulkOperation
-from acme_manager.domain.certificate import Certificate
-from acme_manager.domain.confirmed_selection import (
+from acme_manager.domain.bulk_operations.confirmed_selection import (
     MAX_CONFIRMED_BYTES,
     MAX_CONFIRMED_CERTIFICATES,
     MAX_SELECTOR_BYTES_WITH_DIGESTS,
     ConfirmedSelection,
     compute_certificate_digests,
 )
+from acme_manager.domain.bulk_operations.operation import BulkOperation
+from acme_manager.domain.certificates.certificate import Certificate
+from acme_manager.domain.cluster import formats
 from acme_manager.errors import Conflict
 from acme_manager.services.runtime.dependencies import NodeDeps
 from acme_manager.util.concurrency import CooperativeIterator

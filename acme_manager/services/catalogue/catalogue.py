@@ -14,24 +14,24 @@ import trio
 from msgspec.structs import replace
 
 from acme_manager.config.model import Config
-from acme_manager.domain.access import ALL_CERTIFICATES, CertificateAccessFilter
-from acme_manager.domain.certificate import Certificate, CertificateId, is_server_certificate
-from acme_manager.domain.certificate_status import (
+from acme_manager.domain.access.filter import ALL_CERTIFICATES, CertificateAccessFilter
+from acme_manager.domain.alerts.forecast import NEVER, ForecastCertificate
+from acme_manager.domain.certificates.certificate import Certificate, CertificateId, is_server_certificate
+from acme_manager.domain.health.certificate_status import (
     evaluate_certificate_status,
     evaluate_deployment_state,
     summarize_deployment,
 )
-from acme_manager.domain.condition import (
+from acme_manager.domain.health.condition import (
     CONDITION_CODES,
     FAILED_REQUEST_RETENTION,
     ConditionCode,
     ConditionInputs,
     ConditionRemedy,
 )
-from acme_manager.domain.condition_rules import evaluate_condition, evaluate_failed_request
-from acme_manager.domain.forecast import NEVER, ForecastCertificate
-from acme_manager.domain.host_report import HostDeploymentStatus
-from acme_manager.domain.renewal_plan import get_validity_period
+from acme_manager.domain.health.condition_rules import evaluate_condition, evaluate_failed_request
+from acme_manager.domain.hosts.host_report import HostDeploymentStatus
+from acme_manager.domain.renewal.plan import get_validity_period
 from acme_manager.errors import CertificateNotFound
 from acme_manager.services.activity.attempts import REMOVED, make_unsuccessful_attempts_table
 from acme_manager.services.activity.host_reports import HostReportRegistry

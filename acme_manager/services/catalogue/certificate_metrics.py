@@ -22,11 +22,12 @@ from typing import Literal
 import msgspec
 import trio
 
-from acme_manager.domain.certificate import Certificate
-from acme_manager.domain.condition import ConditionInputs
-from acme_manager.domain.forecast import ForecastCertificate, OutageForecast
-from acme_manager.domain.labels import split_labels
-from acme_manager.domain.renewal_plan import (
+from acme_manager.domain.access.token import EXPIRY_NOTICE, NEVER_EXPIRES, Token
+from acme_manager.domain.alerts.forecast import ForecastCertificate, OutageForecast
+from acme_manager.domain.certificates.certificate import Certificate
+from acme_manager.domain.certificates.labels import split_labels
+from acme_manager.domain.health.condition import ConditionInputs
+from acme_manager.domain.renewal.plan import (
     EMPTY_RENEWAL_STATE,
     RenewalPlan,
     RenewalPolicy,
@@ -35,7 +36,6 @@ from acme_manager.domain.renewal_plan import (
     plan_renewal,
 )
 from acme_manager.domain.times import parse_go_time
-from acme_manager.domain.token import EXPIRY_NOTICE, NEVER_EXPIRES, Token
 from acme_manager.ports.clock import Clock
 from acme_manager.ports.cluster import Cluster
 from acme_manager.services.activity.counters import (

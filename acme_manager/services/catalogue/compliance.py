@@ -17,16 +17,16 @@ import msgspec
 import trio
 
 from acme_manager.config.model import ACME, IssuerConfig
-from acme_manager.domain import budget
-from acme_manager.domain.access import ALL_CERTIFICATES
+from acme_manager.domain.access.filter import ALL_CERTIFICATES
+from acme_manager.domain.access.token import HOST_PURPOSE_PREFIX
 from acme_manager.domain.audit import AUDIT_ACTIONS, SYSTEM_ACTOR, AuditSearchCriteria
-from acme_manager.domain.budget import RateLimitBucket
-from acme_manager.domain.certificate import Certificate
-from acme_manager.domain.chain import describe_chain
-from acme_manager.domain.discovery import DiscoveredCertificate, DiscoveryStatus
-from acme_manager.domain.renewal_plan import get_validity_period, parse_renewal_window, pick_renewal_time
+from acme_manager.domain.certificates.certificate import Certificate
+from acme_manager.domain.certificates.chain import describe_chain
+from acme_manager.domain.discovery.discovered import DiscoveredCertificate, DiscoveryStatus
+from acme_manager.domain.limits import budget
+from acme_manager.domain.limits.budget import RateLimitBucket
+from acme_manager.domain.renewal.plan import get_validity_period, parse_renewal_window, pick_renewal_time
 from acme_manager.domain.times import to_unix_milliseconds
-from acme_manager.domain.token import HOST_PURPOSE_PREFIX
 from acme_manager.errors import InvalidRequest
 from acme_manager.services.activity.wiring import ActivityServices
 from acme_manager.services.audit.log import AuditLog
@@ -63,7 +63,7 @@ _MANUAL_ACTIONS = (
 
 
 class LeafCertificateDetails(msgspec.Struct, frozen=True, kw_only=True, gc=False):
-    """The properties parsed from a leaf certificate (domain/chain.py). `purposes` are its extended key usages."""
+    """The properties parsed from a leaf certificate. `purposes` are its extended key usages."""
 
     subject: str
     issuer: str
@@ -106,9 +106,9 @@ class ComplianceReport(msgspec.Struct, frozen=True, kw_only=True):
     """The compliance report.
 
     `counts` has certificates by property, then value; each property covers all certificates that were read. `elsewhere`
-    counts discovered certificates that are unmanaged or ignored (domain/discovery.py). `by_hand` counts manual actions
-    of the last AUDIT_LOOKBACK_DAYS days, by audit action; `all_counted` is True if the audit log was read that far
-    back. `unread` certificates could not be read in time: the next report continues with them.
+    counts discovered certificates that are unmanaged or ignored (domain/discovery/discovered.py). `by_hand` counts
+    manual actions of the last AUDIT_LOOKBACK_DAYS days, by audit action; `all_counted` is True if the audit log was
+    read that far back. `unread` certificates could not be read in time: the next report continues with them.
     """
 
     at: datetime

@@ -8,7 +8,7 @@ from datetime import datetime, timedelta
 
 import msgspec
 
-from acme_manager.domain.forecast import NEVER
+from acme_manager.domain.alerts.forecast import NEVER
 from acme_manager.services.catalogue.row import CatalogueRow, iter_row_batches
 
 EXPIRING_SOON_DAYS = 30

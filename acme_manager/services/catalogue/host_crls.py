@@ -7,7 +7,7 @@ from datetime import datetime
 
 import msgspec
 
-from acme_manager.domain.installed_crl import InstalledCrl
+from acme_manager.domain.hosts.installed_crl import InstalledCrl
 from acme_manager.domain.times import to_unix_milliseconds
 from acme_manager.services.activity.host_reports import UNVERIFIED_AFTER, HostReport
 

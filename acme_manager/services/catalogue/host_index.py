@@ -8,10 +8,10 @@ from typing import Any
 import msgspec
 import structlog
 
-from acme_manager.domain.access import CertificateAccessFilter
-from acme_manager.domain.forecast import FORECAST_HORIZON_SECONDS, NEVER, PredictedOutage
-from acme_manager.domain.host_report import HostDeploymentStatus
-from acme_manager.domain.name_lists import MAX_LISTED_NAMES
+from acme_manager.domain.access.filter import CertificateAccessFilter
+from acme_manager.domain.alerts.forecast import FORECAST_HORIZON_SECONDS, NEVER, PredictedOutage
+from acme_manager.domain.hosts.host_report import HostDeploymentStatus
+from acme_manager.domain.text.name_lists import MAX_LISTED_NAMES
 from acme_manager.services.catalogue.host_outages import OutagePhase
 from acme_manager.services.catalogue.host_problems import HostProblemKind
 from acme_manager.services.catalogue.host_row import Dependency, HostRow, Input, build_host_row

@@ -6,7 +6,7 @@ from collections.abc import Collection
 
 import trio
 
-from acme_manager.domain.access import CertificateAccessFilter
+from acme_manager.domain.access.filter import CertificateAccessFilter
 from acme_manager.services.catalogue.host_index import HostIndex
 from acme_manager.services.catalogue.host_row import Input, remove_owner_from_key
 from acme_manager.services.catalogue.host_status import HostEvaluator

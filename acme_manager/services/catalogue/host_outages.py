@@ -9,13 +9,13 @@ from datetime import UTC, datetime
 import msgspec
 from msgspec.structs import replace
 
-from acme_manager.domain.access import CertificateAccessFilter
-from acme_manager.domain.bulk_operation import normalize_serial
-from acme_manager.domain.certificate import Certificate
-from acme_manager.domain.condition import ConditionInputs
-from acme_manager.domain.forecast import PredictedOutage
-from acme_manager.domain.host_report import HostDeploymentStatus, InstalledCertificate
-from acme_manager.domain.issued import iter_previous_certificates
+from acme_manager.domain.access.filter import CertificateAccessFilter
+from acme_manager.domain.alerts.forecast import PredictedOutage
+from acme_manager.domain.bulk_operations.operation import normalize_serial
+from acme_manager.domain.certificates.certificate import Certificate
+from acme_manager.domain.certificates.issued import iter_previous_certificates
+from acme_manager.domain.health.condition import ConditionInputs
+from acme_manager.domain.hosts.host_report import HostDeploymentStatus, InstalledCertificate
 from acme_manager.domain.times import from_unix_milliseconds, to_unix_milliseconds
 from acme_manager.services.activity.host_reports import UNVERIFIED_AFTER, HostReport
 from acme_manager.services.catalogue.host_crls import is_crl_update_stuck

@@ -8,12 +8,12 @@ from datetime import datetime
 
 import msgspec
 
-from acme_manager.domain.access import CertificateAccessFilter
-from acme_manager.domain.bulk_operation import normalize_serial
-from acme_manager.domain.host_report import InstalledCertificate
-from acme_manager.domain.names import normalize_for_search
-from acme_manager.domain.severity import Severity
-from acme_manager.domain.status_labels import HOST_USE_LABELS
+from acme_manager.domain.access.filter import CertificateAccessFilter
+from acme_manager.domain.alerts.severity import Severity
+from acme_manager.domain.bulk_operations.operation import normalize_serial
+from acme_manager.domain.certificates.names import normalize_for_search
+from acme_manager.domain.health.status_labels import HOST_USE_LABELS
+from acme_manager.domain.hosts.host_report import InstalledCertificate
 from acme_manager.services.activity.host_reports import HostReport
 from acme_manager.services.catalogue.host_crls import iter_crl_transition_times
 from acme_manager.services.catalogue.host_outages import HostOutage, HostOutagePredictor

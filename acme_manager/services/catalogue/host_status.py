@@ -12,17 +12,17 @@ import attrs
 import msgspec
 from msgspec.structs import replace
 
-from acme_manager.domain.access import CertificateAccessFilter
-from acme_manager.domain.bulk_operation import normalize_serial
-from acme_manager.domain.certificate import Certificate, CertificateId
-from acme_manager.domain.condition import ConditionInputs
-from acme_manager.domain.host_report import HostDeploymentStatus, InstalledCertificate, UnmanagedCertificate
-from acme_manager.domain.issued import list_current_and_previous_serials
-from acme_manager.domain.renewal_plan import ValidityPeriod, get_validity_period
-from acme_manager.domain.runbook import load_runbook_entries
-from acme_manager.domain.severity import Severity
+from acme_manager.domain.access.filter import CertificateAccessFilter
+from acme_manager.domain.alerts.runbook import load_runbook_entries
+from acme_manager.domain.alerts.severity import Severity
+from acme_manager.domain.bulk_operations.operation import normalize_serial
+from acme_manager.domain.certificates.certificate import Certificate, CertificateId
+from acme_manager.domain.certificates.issued import list_current_and_previous_serials
+from acme_manager.domain.certificates.titles import format_certificate_title
+from acme_manager.domain.health.condition import ConditionInputs
+from acme_manager.domain.hosts.host_report import HostDeploymentStatus, InstalledCertificate, UnmanagedCertificate
+from acme_manager.domain.renewal.plan import ValidityPeriod, get_validity_period
 from acme_manager.domain.times import from_unix_milliseconds
-from acme_manager.domain.titles import format_certificate_title
 from acme_manager.ports.clock import Clock
 from acme_manager.services.activity.host_reports import HostReport, HostReportRegistry, iter_deployment_transition_times
 from acme_manager.services.catalogue.host_crls import HostCrl, list_most_urgent_crls

@@ -8,10 +8,10 @@ from operator import attrgetter
 
 from acme_manager import __version__
 from acme_manager.build import is_older_version
-from acme_manager.domain.access import ALL_CERTIFICATES, CertificateAccessFilter
-from acme_manager.domain.certificate import Certificate, CertificateId
-from acme_manager.domain.host_report import HostDeploymentStatus, InstalledCertificate
-from acme_manager.domain.search import parse_search_terms
+from acme_manager.domain.access.filter import ALL_CERTIFICATES, CertificateAccessFilter
+from acme_manager.domain.certificates.certificate import Certificate, CertificateId
+from acme_manager.domain.hosts.host_report import HostDeploymentStatus, InstalledCertificate
+from acme_manager.domain.text.search import parse_search_terms
 from acme_manager.services.activity.host_reports import HostReport
 from acme_manager.services.catalogue.host_index import HostIndex
 from acme_manager.services.catalogue.host_indexes import HostIndexes

@@ -13,22 +13,22 @@ import msgspec
 import trio
 
 from acme_manager.config.model import IssuerConfig
-from acme_manager.domain.bulk_operation import get_key_type
-from acme_manager.domain.certificate import Certificate, FieldUsage, list_fields_with_usage
-from acme_manager.domain.certificate_status import DeploymentState
-from acme_manager.domain.condition import (
+from acme_manager.domain.alerts.forecast import NEVER, ForecastCertificate
+from acme_manager.domain.alerts.severity import Severity
+from acme_manager.domain.bulk_operations.operation import get_key_type
+from acme_manager.domain.certificates.certificate import Certificate, FieldUsage, list_fields_with_usage
+from acme_manager.domain.certificates.key_labels import build_key_search_text
+from acme_manager.domain.certificates.labels import split_labels
+from acme_manager.domain.certificates.names import normalize_for_search
+from acme_manager.domain.health.certificate_status import DeploymentState
+from acme_manager.domain.health.condition import (
     CONDITION_CODES,
     SEVERITIES,
     CertificateCondition,
     ConditionCode,
     ConditionInputs,
 )
-from acme_manager.domain.forecast import NEVER, ForecastCertificate
-from acme_manager.domain.key_labels import build_key_search_text
-from acme_manager.domain.labels import split_labels
-from acme_manager.domain.names import normalize_for_search
-from acme_manager.domain.renewal_plan import get_validity_period
-from acme_manager.domain.severity import Severity
+from acme_manager.domain.renewal.plan import get_validity_period
 from acme_manager.util.concurrency import CooperativeIterator
 from acme_manager.util.paging import MAX_SORT_TEXT_LENGTH, SortKey
 

@@ -9,15 +9,15 @@ from datetime import UTC, date, datetime, timedelta
 
 import msgspec
 
-from acme_manager.domain.access import normalize_primary_name
-from acme_manager.domain.certificate import Certificate, CertificateId
-from acme_manager.domain.certificate_status import CertificateStatus, DeploymentSummary
-from acme_manager.domain.condition import CertificateCondition, ConditionCode, IssuanceAttempt
-from acme_manager.domain.confusables import suggest_typo_correction
-from acme_manager.domain.labels import LabelFilter, matches_label_filter
-from acme_manager.domain.names import normalize_for_search
-from acme_manager.domain.renewal_plan import RenewalPlan, ValidityPeriod
-from acme_manager.domain.search import matches_search_terms, parse_search_terms
+from acme_manager.domain.access.filter import normalize_primary_name
+from acme_manager.domain.certificates.certificate import Certificate, CertificateId
+from acme_manager.domain.certificates.confusables import suggest_typo_correction
+from acme_manager.domain.certificates.labels import LabelFilter, matches_label_filter
+from acme_manager.domain.certificates.names import normalize_for_search
+from acme_manager.domain.health.certificate_status import CertificateStatus, DeploymentSummary
+from acme_manager.domain.health.condition import CertificateCondition, ConditionCode, IssuanceAttempt
+from acme_manager.domain.renewal.plan import RenewalPlan, ValidityPeriod
+from acme_manager.domain.text.search import matches_search_terms, parse_search_terms
 from acme_manager.services.catalogue.row import (
     EMPTY_FILTER_VALUE,
     FILTER_PROPERTIES,

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterable, Mapping
 
-from acme_manager.domain.discovery import DAY_SECONDS, DiscoveryStatus
-from acme_manager.domain.keys import encryption_to_key_type
+from acme_manager.domain.certificates.keys import encryption_to_key_type
+from acme_manager.domain.discovery.discovered import DAY_SECONDS, DiscoveryStatus
 from acme_manager.services.catalogue.row import is_long_lifetime, is_short_rsa_key
 from acme_manager.services.discovery.inventory import DiscoveryEntry
 from acme_manager.util.concurrency import CooperativeIterator

@@ -15,16 +15,16 @@ from typing import Any
 
 import msgspec
 
-from acme_manager.domain.certificate import (
+from acme_manager.domain.certificates.certificate import (
     Certificate,
     CertificateId,
     StoredCertificate,
     stored_certificate_from_json,
     stored_certificate_to_json,
 )
-from acme_manager.domain.cleanup import compute_earliest_destruction_time
-from acme_manager.domain.issued import list_current_and_previous_serials
-from acme_manager.domain.keys import parse_leaf_certificate
+from acme_manager.domain.certificates.cleanup import compute_earliest_destruction_time
+from acme_manager.domain.certificates.issued import list_current_and_previous_serials
+from acme_manager.domain.certificates.keys import parse_leaf_certificate
 from acme_manager.domain.times import to_unix_milliseconds
 from acme_manager.ports.storage import Storage
 from acme_manager.storage import keys

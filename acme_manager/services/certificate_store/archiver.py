@@ -9,9 +9,9 @@ import attrs
 import structlog
 import trio
 
-from acme_manager.domain import formats
-from acme_manager.domain.bulk_operation import normalize_serial
-from acme_manager.domain.certificate import Certificate, CertificateId
+from acme_manager.domain.bulk_operations.operation import normalize_serial
+from acme_manager.domain.certificates.certificate import Certificate, CertificateId
+from acme_manager.domain.cluster import formats
 from acme_manager.errors import StorageDenied
 from acme_manager.ports.storage import SecretVersionInfo
 from acme_manager.services.certificate_store.archive import ArchivedCertificate, CertificateArchive, Deletion

@@ -9,7 +9,7 @@ import attrs
 import structlog
 import trio
 
-from acme_manager.domain.certificate import (
+from acme_manager.domain.certificates.certificate import (
     Certificate,
     CertificateId,
     StoredCertificate,

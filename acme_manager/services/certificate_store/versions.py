@@ -16,14 +16,14 @@ import structlog
 from cryptography import x509
 from msgspec.structs import replace
 
-from acme_manager.domain.certificate import (
+from acme_manager.domain.certificates.certificate import (
     CertificateId,
     StoredCertificate,
     list_unknown_secret_fields,
     stored_certificate_from_json,
 )
-from acme_manager.domain.issued import parse_stored_previous_certificates
-from acme_manager.domain.keys import (
+from acme_manager.domain.certificates.issued import parse_stored_previous_certificates
+from acme_manager.domain.certificates.keys import (
     compute_ari_certificate_id,
     encode_public_key_info,
     parse_csr,

@@ -13,8 +13,8 @@ from typing import Any
 import attrs
 import trio
 
-from acme_manager.domain.certificate import Certificate, CertificateId
-from acme_manager.domain.condition import MAX_ATTEMPT_DURATION, REVOKE_AND_DELETE_REASON
+from acme_manager.domain.certificates.certificate import Certificate, CertificateId
+from acme_manager.domain.health.condition import MAX_ATTEMPT_DURATION, REVOKE_AND_DELETE_REASON
 from acme_manager.domain.times import from_unix_milliseconds, parse_timestamp
 from acme_manager.errors import AcmeManagerError
 from acme_manager.ports.issuance import IssuanceStep

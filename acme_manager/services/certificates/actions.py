@@ -17,15 +17,9 @@ import attrs
 from msgspec.structs import replace
 
 from acme_manager.config.model import CommonConfig
-from acme_manager.domain import formats
-from acme_manager.domain.bulk_operation import NO_REQUIREMENTS
-from acme_manager.domain.causes import (
-    REFUSED_KEY,
-    classify_issuance_error,
-    clear_renewal_failures,
-    record_renewal_failure,
-)
-from acme_manager.domain.certificate import (
+from acme_manager.domain.access.token import Scope, Token
+from acme_manager.domain.bulk_operations.operation import NO_REQUIREMENTS
+from acme_manager.domain.certificates.certificate import (
     INTERNAL_TOKEN_HASH,
     RESERVED_OWNER_MESSAGE,
     SERVER_OWNER,
@@ -35,12 +29,18 @@ from acme_manager.domain.certificate import (
     StoredCertificate,
     is_server_certificate,
 )
-from acme_manager.domain.labels import apply_label_changes
-from acme_manager.domain.renewal_plan import compute_renewal_date, get_validity_period
-from acme_manager.domain.request import RenewParams, RevocationReason, parse_revocation_reason
-from acme_manager.domain.sizes import MAX_LABELS_PER_CERTIFICATE, validate_field_sizes
+from acme_manager.domain.certificates.labels import apply_label_changes
+from acme_manager.domain.certificates.request import RenewParams, RevocationReason, parse_revocation_reason
+from acme_manager.domain.cluster import formats
+from acme_manager.domain.limits.sizes import MAX_LABELS_PER_CERTIFICATE, validate_field_sizes
+from acme_manager.domain.orders.causes import (
+    REFUSED_KEY,
+    classify_issuance_error,
+    clear_renewal_failures,
+    record_renewal_failure,
+)
+from acme_manager.domain.renewal.plan import compute_renewal_date, get_validity_period
 from acme_manager.domain.times import to_unix_milliseconds
-from acme_manager.domain.token import Scope, Token
 from acme_manager.errors import (
     AcmeManagerError,
     CertificateExists,
@@ -79,7 +79,7 @@ def _ignore_change_summary(_summary: str) -> None: ...
 
 
 class CertificateService(CertificateReader):
-    """Requests, updates and renews certificates for callers. Scopes are checked earlier, in api/auth.py."""
+    """Requests, updates and renews certificates for callers. The HTTP server has checked their scopes."""
 
     def __init__(
         self,

@@ -12,8 +12,8 @@ from acme_manager.config.http_stores import BUILTIN_RESPONDERS
 from acme_manager.config.model import AUTO, IssuerConfig
 from acme_manager.dns.providers import ProviderSupportTier, is_credential_variable
 from acme_manager.dns.solver import DnsSolverFactory
-from acme_manager.domain.http_challenge import to_display_challenge_name
-from acme_manager.domain.token import Token
+from acme_manager.domain.access.token import Token
+from acme_manager.domain.orders.http_challenge import to_display_challenge_name
 from acme_manager.services.access.authorization import CertificateAuthorizer
 from acme_manager.services.access.owners import OwnerDirectory
 from acme_manager.services.limits.budgets import CaRateLimitBudgets, IssuerBudget, report_issuer_budgets

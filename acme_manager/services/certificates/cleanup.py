@@ -1,6 +1,6 @@
 """Storage cleanup: the leader's periodic pass over all secrets, and its preview.
 
-domain/cleanup.py decides which action applies to each version.
+domain/certificates/cleanup.py decides which action applies to each version.
 """
 
 from __future__ import annotations
@@ -21,14 +21,14 @@ from msgspec.structs import replace
 from prometheus_client import CollectorRegistry, Counter
 
 from acme_manager.config.model import Flags
-from acme_manager.domain.bulk_operation import normalize_serial
-from acme_manager.domain.certificate import (
+from acme_manager.domain.bulk_operations.operation import normalize_serial
+from acme_manager.domain.certificates.certificate import (
     CertificateId,
     StoredCertificate,
     list_unknown_secret_fields,
     stored_certificate_from_json,
 )
-from acme_manager.domain.cleanup import (
+from acme_manager.domain.certificates.cleanup import (
     CleanupAction,
     CleanupDecision,
     CleanupRules,
@@ -39,7 +39,7 @@ from acme_manager.domain.cleanup import (
     find_serials_used_by_acme_clients,
     plan_version_cleanup,
 )
-from acme_manager.domain.keys import parse_leaf_certificate
+from acme_manager.domain.certificates.keys import parse_leaf_certificate
 from acme_manager.domain.times import parse_go_time, to_unix_milliseconds
 from acme_manager.errors import (
     AcmeManagerError,

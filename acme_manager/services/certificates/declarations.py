@@ -13,7 +13,10 @@ import attrs
 import trio
 from msgspec.structs import replace
 
-from acme_manager.domain.certificate import (
+from acme_manager.domain.access.restrictions import build_administrator_token
+from acme_manager.domain.access.team import Team
+from acme_manager.domain.access.token import Token, format_token_expiry, has_token_expired, set_token_renewal_period
+from acme_manager.domain.certificates.certificate import (
     METADATA_ONLY_FIELDS,
     REQUEST_FIELDS,
     RESERVED_OWNER_MESSAGE,
@@ -22,12 +25,9 @@ from acme_manager.domain.certificate import (
     CertificateId,
     CertificateParams,
 )
-from acme_manager.domain.confusables import format_did_you_mean, normalize_confusable_name
-from acme_manager.domain.labels import split_labels
-from acme_manager.domain.request import TokenParams
-from acme_manager.domain.restrictions import build_administrator_token
-from acme_manager.domain.team import Team
-from acme_manager.domain.token import Token, format_token_expiry, has_token_expired, set_token_renewal_period
+from acme_manager.domain.certificates.confusables import format_did_you_mean, normalize_confusable_name
+from acme_manager.domain.certificates.labels import split_labels
+from acme_manager.domain.certificates.request import TokenParams
 from acme_manager.errors import AccessDenied, Conflict, InputRejected, InvalidRequest, Unavailable, ValidationError
 from acme_manager.ring.storage_guard.identity import identity_from_json
 from acme_manager.services.access.teams import TeamStore

@@ -15,7 +15,7 @@ from typing import Literal
 import attrs
 import msgspec
 
-from acme_manager.domain.access import CertificateAccessFilter
+from acme_manager.domain.access.filter import CertificateAccessFilter
 from acme_manager.domain.audit import (
     DELETE_ACTION,
     RESTORE_ACTION,
@@ -24,10 +24,10 @@ from acme_manager.domain.audit import (
     AuditSearchCriteria,
     sanitize_audit_text,
 )
-from acme_manager.domain.certificate import Certificate, CertificateId
-from acme_manager.domain.cleanup import compute_earliest_destruction_time
-from acme_manager.domain.names import normalize_for_search
-from acme_manager.domain.search import SearchTerms, matches_search_terms
+from acme_manager.domain.certificates.certificate import Certificate, CertificateId
+from acme_manager.domain.certificates.cleanup import compute_earliest_destruction_time
+from acme_manager.domain.certificates.names import normalize_for_search
+from acme_manager.domain.text.search import SearchTerms, matches_search_terms
 from acme_manager.domain.times import to_unix_milliseconds
 from acme_manager.errors import StorageUnavailable
 from acme_manager.ports.storage import SecretVersionInfo

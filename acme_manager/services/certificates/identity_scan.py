@@ -17,18 +17,18 @@ import structlog
 import trio
 from cryptography import x509
 
-from acme_manager.domain import formats
-from acme_manager.domain.certificate import (
+from acme_manager.domain.certificates.certificate import (
     Certificate,
     CertificateId,
     StoredCertificate,
     stored_certificate_from_json,
     stored_certificate_to_json,
 )
-from acme_manager.domain.crl_bundle import CRL_PEM_BLOCK
-from acme_manager.domain.keys import UNREADABLE_X509, parse_leaf_certificate
-from acme_manager.domain.name_lists import format_truncated_name_list
-from acme_manager.domain.validation import list_unrequested_identities
+from acme_manager.domain.certificates.keys import UNREADABLE_X509, parse_leaf_certificate
+from acme_manager.domain.certificates.validation import list_unrequested_identities
+from acme_manager.domain.cluster import formats
+from acme_manager.domain.private_ca.crl_bundle import CRL_PEM_BLOCK
+from acme_manager.domain.text.name_lists import format_truncated_name_list
 from acme_manager.errors import AcmeManagerError, InvalidRequest
 from acme_manager.ports.cluster import SharedMap
 from acme_manager.services.revocation.revocation import RevocationService

@@ -9,16 +9,16 @@ from functools import partial
 import attrs
 from msgspec.structs import replace
 
-from acme_manager.domain.certificate import (
+from acme_manager.domain.access.restrictions import build_administrator_token
+from acme_manager.domain.certificates.certificate import (
     RESERVED_OWNER_MESSAGE,
     SERVER_OWNER,
     Certificate,
     CertificateId,
     is_server_certificate,
 )
-from acme_manager.domain.confusables import format_did_you_mean
-from acme_manager.domain.issued import list_current_and_previous_serials
-from acme_manager.domain.restrictions import build_administrator_token
+from acme_manager.domain.certificates.confusables import format_did_you_mean
+from acme_manager.domain.certificates.issued import list_current_and_previous_serials
 from acme_manager.domain.times import to_unix_milliseconds
 from acme_manager.errors import CertificateNotFound, Conflict, EditConflict, InvalidRequest, OperationInProgress
 from acme_manager.services.access.owners import OwnerDirectory

@@ -1,7 +1,8 @@
 """Removes private keys that users pasted into requests, and that the first release stored with the certificates.
 
 Anyone allowed to list a certificate could read such a key, so the certificate is flagged until it has a new key. New
-nodes strip the keys from everything that they read (domain/certificate.py). Here the leader removes them from storage:
+nodes strip the keys from everything that they read (domain/certificates/certificate.py). Here the leader removes them
+from storage:
 
 - from a certificate's secret and its versions, as soon as reconciliation finds a key, whichever node wrote it;
 - from older versions of all other certificates in one scan, once no node that accepts such keys can become leader.
@@ -16,9 +17,9 @@ from typing import Any
 import attrs
 import structlog
 
-from acme_manager.domain import formats
-from acme_manager.domain.certificate import CertificateId, certificate_from_json, strip_pasted_private_keys
-from acme_manager.domain.disclosure import KeyDisclosure, derive_key_identifier
+from acme_manager.domain.certificates.certificate import CertificateId, certificate_from_json, strip_pasted_private_keys
+from acme_manager.domain.certificates.disclosure import KeyDisclosure, derive_key_identifier
+from acme_manager.domain.cluster import formats
 from acme_manager.domain.times import to_unix_milliseconds
 from acme_manager.errors import OperationInProgress, StaleVersion, StorageDenied
 from acme_manager.services.audit.log import AuditLog

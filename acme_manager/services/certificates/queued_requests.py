@@ -16,18 +16,23 @@ import msgspec
 import trio
 from msgspec.structs import replace
 
-from acme_manager.domain import formats
-from acme_manager.domain.approval import ApprovalStatus
-from acme_manager.domain.certificate import (
+from acme_manager.domain.access.approval import ApprovalStatus
+from acme_manager.domain.access.session import (
+    LoginSession,
+    compute_truncated_sha256,
+    session_from_json,
+    session_to_json,
+)
+from acme_manager.domain.access.token import Scope, Token, has_token_expired, token_from_json, token_to_json
+from acme_manager.domain.certificates.certificate import (
     Certificate,
     CertificateId,
     CertificateParams,
     certificate_from_json,
     certificate_to_json,
 )
-from acme_manager.domain.session import LoginSession, compute_truncated_sha256, session_from_json, session_to_json
+from acme_manager.domain.cluster import formats
 from acme_manager.domain.times import from_unix_milliseconds, to_unix_milliseconds
-from acme_manager.domain.token import Scope, Token, has_token_expired, token_from_json, token_to_json
 from acme_manager.errors import (
     AccessDenied,
     AcmeManagerError,

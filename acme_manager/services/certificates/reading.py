@@ -9,13 +9,18 @@ from typing import Any
 import trio
 from msgspec.structs import replace
 
-from acme_manager.domain import formats
-from acme_manager.domain.access import ALL_CERTIFICATES, CertificateAccessFilter
-from acme_manager.domain.certificate import Certificate, CertificateId, StoredCertificate
-from acme_manager.domain.chain import ChainCertificate, PemBundle, describe_chain
-from acme_manager.domain.condition import attempt_from_json
-from acme_manager.domain.keys import has_wrong_version, parse_csr
-from acme_manager.domain.names import Identifier, clean_pasted_name, collect_certificate_names, normalize_name
+from acme_manager.domain.access.filter import ALL_CERTIFICATES, CertificateAccessFilter
+from acme_manager.domain.certificates.certificate import Certificate, CertificateId, StoredCertificate
+from acme_manager.domain.certificates.chain import ChainCertificate, PemBundle, describe_chain
+from acme_manager.domain.certificates.keys import has_wrong_version, parse_csr
+from acme_manager.domain.certificates.names import (
+    Identifier,
+    clean_pasted_name,
+    collect_certificate_names,
+    normalize_name,
+)
+from acme_manager.domain.cluster import formats
+from acme_manager.domain.health.condition import attempt_from_json
 from acme_manager.errors import CertificateNotFound, InvalidRequest, StorageUnavailable, Unavailable
 from acme_manager.services.activity.attempts import IssuanceAttemptLog
 from acme_manager.services.certificate_store.store import CertificateStore

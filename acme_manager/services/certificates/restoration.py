@@ -8,10 +8,15 @@ from functools import partial
 import attrs
 from msgspec.structs import replace
 
-from acme_manager.domain.bulk_operation import normalize_serial
-from acme_manager.domain.certificate import Certificate, CertificateId, StoredCertificate, is_server_certificate
+from acme_manager.domain.access.token import Token
+from acme_manager.domain.bulk_operations.operation import normalize_serial
+from acme_manager.domain.certificates.certificate import (
+    Certificate,
+    CertificateId,
+    StoredCertificate,
+    is_server_certificate,
+)
 from acme_manager.domain.times import to_unix_milliseconds
-from acme_manager.domain.token import Token
 from acme_manager.errors import CertificateExists, CertificateNotFound, InputRejected, InvalidRequest, Unavailable
 from acme_manager.services.access.restore_review import RestoreReviews
 from acme_manager.services.certificate_store.archive import ArchivedCertificate

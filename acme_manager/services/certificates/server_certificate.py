@@ -9,8 +9,7 @@ import attrs
 import structlog
 import trio
 
-from acme_manager.domain.causes import compute_renewal_retry_delay
-from acme_manager.domain.certificate import (
+from acme_manager.domain.certificates.certificate import (
     METADATA_ONLY_FIELDS,
     SERVER_OWNER,
     Certificate,
@@ -18,8 +17,9 @@ from acme_manager.domain.certificate import (
     CertificateParams,
     StoredCertificate,
 )
-from acme_manager.domain.keys import csrs_have_same_key
-from acme_manager.domain.names import parse_identifier, parse_san
+from acme_manager.domain.certificates.keys import csrs_have_same_key
+from acme_manager.domain.certificates.names import parse_identifier, parse_san
+from acme_manager.domain.orders.causes import compute_renewal_retry_delay
 from acme_manager.errors import AcmeManagerError, IssuanceFailed
 from acme_manager.observability.deduplication import DeduplicatingErrorLogger
 from acme_manager.services.certificates.actions import SERVER_CALLER, CertificateService

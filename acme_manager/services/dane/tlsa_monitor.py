@@ -16,14 +16,12 @@ import trio
 from cryptography import x509
 from dns.rdtypes.tlsabase import TLSABase
 
-from acme_manager.domain.alerts import Alert
-from acme_manager.domain.certificate import Certificate
-from acme_manager.domain.labels import split_labels
-from acme_manager.domain.name_lists import format_truncated_name_list
-from acme_manager.domain.runbook_alerts import build_runbook_alert
-from acme_manager.domain.severity import Severity
-from acme_manager.domain.titles import build_certificate_page_url, format_certificate_title
-from acme_manager.domain.tlsa import (
+from acme_manager.domain.alerts.runbook_alerts import build_runbook_alert
+from acme_manager.domain.alerts.severity import Severity
+from acme_manager.domain.certificates.certificate import Certificate
+from acme_manager.domain.certificates.labels import split_labels
+from acme_manager.domain.certificates.titles import build_certificate_page_url, format_certificate_title
+from acme_manager.domain.dane import (
     HTTPS_PORT,
     SMTP_PORT,
     TlsaRecord,
@@ -32,6 +30,8 @@ from acme_manager.domain.tlsa import (
     evaluate_tlsa_records,
     list_tlsa_record_names,
 )
+from acme_manager.domain.notifications.schedule import Alert
+from acme_manager.domain.text.name_lists import format_truncated_name_list
 from acme_manager.errors import CertificateNotFound, DnsFailed, InvalidRequest
 from acme_manager.services.activity.host_reports import HostReportRegistry
 from acme_manager.services.certificate_store.store import CertificateStore

@@ -17,10 +17,11 @@ import msgspec
 import trio
 from msgspec.structs import replace
 
-from acme_manager.domain import formats
-from acme_manager.domain.access import CertificateAccessFilter
-from acme_manager.domain.certificate import Certificate
-from acme_manager.domain.discovery import (
+from acme_manager.domain.access.filter import CertificateAccessFilter
+from acme_manager.domain.certificates.certificate import Certificate
+from acme_manager.domain.certificates.names import collect_certificate_names, guess_dns_zone
+from acme_manager.domain.cluster import formats
+from acme_manager.domain.discovery.discovered import (
     AGENT_SOURCE_TEMPLATE,
     DAY_SECONDS,
     WEB_UI_REPORTER,
@@ -35,8 +36,7 @@ from acme_manager.domain.discovery import (
     find_managed_successor,
     parse_discovery_report,
 )
-from acme_manager.domain.names import collect_certificate_names, guess_dns_zone
-from acme_manager.domain.verification import get_covering_wildcard
+from acme_manager.domain.hosts.verification import get_covering_wildcard
 from acme_manager.errors import Conflict, InvalidRequest, NotFound, RateLimited
 from acme_manager.services.discovery.ownership import OwnedNames, find_other_protecting_teams
 from acme_manager.services.runtime.background_tasks import Loop, run_and_save_on_shutdown

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterable
 from collections.abc import Set as AbstractSet
 
-from acme_manager.domain.patterns import NamePatternMatcher
-from acme_manager.domain.team import Team
+from acme_manager.domain.access.patterns import NamePatternMatcher
+from acme_manager.domain.access.team import Team
 from acme_manager.services.state.team_index import TeamIndex
 
 

@@ -16,7 +16,7 @@ from prometheus_client import CollectorRegistry, Gauge
 
 from acme_manager.config.model import Config, Flags
 from acme_manager.config.server_warnings import list_optional_ca_files
-from acme_manager.domain.token import EXPIRY_NOTICE, is_credential_expiring_soon
+from acme_manager.domain.access.token import EXPIRY_NOTICE, is_credential_expiring_soon
 from acme_manager.ports.clock import Clock
 from acme_manager.services.runtime.readiness import HealthResults
 from acme_manager.services.settings import Settings

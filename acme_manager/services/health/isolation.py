@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import trio
 
-from acme_manager.domain.runbook import get_runbook_entry
+from acme_manager.domain.alerts.runbook import get_runbook_entry
 from acme_manager.errors import NoQuorum
 from acme_manager.ports.cluster import ClusterPort
 from acme_manager.services.runtime.readiness import HealthProbe, HealthResults

@@ -14,7 +14,7 @@ import structlog
 import trio
 from msgspec.structs import replace
 
-from acme_manager.domain.keys import find_limiting_issuer_expiry
+from acme_manager.domain.certificates.keys import find_limiting_issuer_expiry
 from acme_manager.domain.times import from_unix_milliseconds, to_unix_milliseconds
 from acme_manager.errors import AcmeDirectoryUnavailable, AcmeManagerError, StorageUnavailable
 from acme_manager.ports.issuance import Issuer

@@ -15,8 +15,8 @@ from pathlib import Path
 import trio
 
 from acme_manager.config.embedded import EmbeddedConfig
-from acme_manager.domain.name_lists import format_truncated_name_list
-from acme_manager.domain.token import is_credential_expiring_soon
+from acme_manager.domain.access.token import is_credential_expiring_soon
+from acme_manager.domain.text.name_lists import format_truncated_name_list
 from acme_manager.ports.clock import Clock
 from acme_manager.ports.cluster import Cluster
 from acme_manager.ring.seeds import SeedLookup, parse_seed

@@ -9,12 +9,12 @@ from datetime import datetime
 import attrs
 from msgspec.structs import asdict, replace
 
-from acme_manager.domain.access import CertificateAccessFilter
-from acme_manager.domain.bulk_operation import normalize_serial
-from acme_manager.domain.certificate import Certificate, CertificateId
-from acme_manager.domain.name_lists import format_truncated_name_list
+from acme_manager.domain.access.filter import CertificateAccessFilter
+from acme_manager.domain.access.token import Token, has_token_expired
+from acme_manager.domain.bulk_operations.operation import normalize_serial
+from acme_manager.domain.certificates.certificate import Certificate, CertificateId
+from acme_manager.domain.text.name_lists import format_truncated_name_list
 from acme_manager.domain.times import from_unix_milliseconds
-from acme_manager.domain.token import Token, has_token_expired
 from acme_manager.ports.acme_clients import AcmeClientQueries
 from acme_manager.services.activity.fetches import CertificateFetchLog
 from acme_manager.services.activity.host_reports import HostReport, HostReportRegistry

@@ -8,13 +8,13 @@ from datetime import datetime
 import attrs
 import msgspec
 
-from acme_manager.domain.bulk_operation import normalize_serial
-from acme_manager.domain.certificate import Certificate
-from acme_manager.domain.host_report import InstalledCertificate
-from acme_manager.domain.issued import find_previous_serials_in_use, iter_previous_certificates
-from acme_manager.domain.renewal_plan import get_validity_period
+from acme_manager.domain.access.token import Scope, Token
+from acme_manager.domain.bulk_operations.operation import normalize_serial
+from acme_manager.domain.certificates.certificate import Certificate
+from acme_manager.domain.certificates.issued import find_previous_serials_in_use, iter_previous_certificates
+from acme_manager.domain.hosts.host_report import InstalledCertificate
+from acme_manager.domain.renewal.plan import get_validity_period
 from acme_manager.domain.times import from_unix_milliseconds, to_unix_milliseconds
-from acme_manager.domain.token import Scope, Token
 from acme_manager.services.access.authorization import CertificateAuthorizer
 from acme_manager.services.access.host_access import HostAccessInspector
 from acme_manager.services.activity.fetches import CertificateFetch, CertificateFetchLog

@@ -8,7 +8,7 @@ from datetime import datetime
 
 import msgspec
 
-from acme_manager.domain.name_lists import format_truncated_name_list
+from acme_manager.domain.text.name_lists import format_truncated_name_list
 
 MAX_LISTED_DEPENDENTS = 100
 _NOT_IN_USE_SUMMARY = "No host, ACME client or API client is known to depend on it."

@@ -12,10 +12,10 @@ import trio
 from cryptography import x509
 from cryptography.exceptions import UnsupportedAlgorithm
 
-from acme_manager.domain.access import CertificateAccessFilter
-from acme_manager.domain.certificate import Certificate
-from acme_manager.domain.keys import encode_public_key_info, load_der_csr, parse_csr
-from acme_manager.domain.name_lists import format_truncated_name_list
+from acme_manager.domain.access.filter import CertificateAccessFilter
+from acme_manager.domain.certificates.certificate import Certificate
+from acme_manager.domain.certificates.keys import encode_public_key_info, load_der_csr, parse_csr
+from acme_manager.domain.text.name_lists import format_truncated_name_list
 from acme_manager.errors import InvalidRequest, Unavailable
 from acme_manager.services.certificate_store.archive import CertificateArchive, compute_deletion_id, compute_id_digest
 from acme_manager.services.certificate_store.versions import CertificateVersionStore

@@ -8,14 +8,14 @@ from collections.abc import Sequence
 import attrs
 from msgspec.structs import replace
 
-from acme_manager.domain.access import CertificateAccessFilter
-from acme_manager.domain.bulk_operation import get_key_type
-from acme_manager.domain.certificate import Certificate
-from acme_manager.domain.keys import csrs_have_same_key
-from acme_manager.domain.name_lists import format_truncated_name_list
-from acme_manager.domain.names import parse_san_leniently
-from acme_manager.domain.request import RevocationReason
-from acme_manager.domain.token import Scope, Token
+from acme_manager.domain.access.filter import CertificateAccessFilter
+from acme_manager.domain.access.token import Scope, Token
+from acme_manager.domain.bulk_operations.operation import get_key_type
+from acme_manager.domain.certificates.certificate import Certificate
+from acme_manager.domain.certificates.keys import csrs_have_same_key
+from acme_manager.domain.certificates.names import parse_san_leniently
+from acme_manager.domain.certificates.request import RevocationReason
+from acme_manager.domain.text.name_lists import format_truncated_name_list
 from acme_manager.services.impact.analysis import ImpactAnalyzer
 from acme_manager.services.impact.holders import Holder
 from acme_manager.services.impact.model import Dependent, DependentKind, Impact, ImpactAction

@@ -10,7 +10,7 @@ from typing import Any
 import msgspec
 from prometheus_client import CollectorRegistry, Gauge
 
-from acme_manager.domain.causes import PRIVATE_CA, classify_issuance_error
+from acme_manager.domain.orders.causes import PRIVATE_CA, classify_issuance_error
 from acme_manager.errors import AcmeDirectoryUnavailable, AcmeManagerError, PrivateCaFault
 from acme_manager.ports.clock import Clock
 

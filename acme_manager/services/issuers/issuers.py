@@ -13,9 +13,9 @@ import trio
 from acme_manager.config.http_stores import HttpStoreConfig
 from acme_manager.config.model import VAULT_PKI, Config, IssuerConfig
 from acme_manager.dns.challenge import build_txt_record_name
-from acme_manager.domain.certificate import Certificate
-from acme_manager.domain.confusables import format_did_you_mean
-from acme_manager.domain.names import validate_names_share_challenge_type
+from acme_manager.domain.certificates.certificate import Certificate
+from acme_manager.domain.certificates.confusables import format_did_you_mean
+from acme_manager.domain.certificates.names import validate_names_share_challenge_type
 from acme_manager.errors import (
     AcmeManagerError,
     ConfigInvalid,

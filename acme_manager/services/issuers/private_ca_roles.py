@@ -9,8 +9,8 @@ import structlog
 from cryptography import x509
 
 from acme_manager.config.model import IssuerConfig
-from acme_manager.domain.crl_location import build_crl_url
-from acme_manager.domain.private_ca import MAX_LEAF_DAYS, can_sign_crls
+from acme_manager.domain.private_ca.builtin import MAX_LEAF_DAYS, can_sign_crls
+from acme_manager.domain.private_ca.crl_location import build_crl_url
 from acme_manager.errors import IssuanceFailed
 from acme_manager.issuance.pki_engine import PkiEngineApi
 

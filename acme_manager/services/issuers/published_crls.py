@@ -8,7 +8,7 @@ from functools import lru_cache
 import trio
 from cryptography.hazmat.primitives.serialization import Encoding
 
-from acme_manager.domain.crl_bundle import parse_crl_bundle
+from acme_manager.domain.private_ca.crl_bundle import parse_crl_bundle
 from acme_manager.errors import AcmeManagerError, NotFound
 from acme_manager.services.issuers.issuers import IssuerRegistry
 

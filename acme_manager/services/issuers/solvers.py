@@ -25,10 +25,10 @@ from acme_manager.config.http_stores import (
 )
 from acme_manager.dns.challenge import DNS_01_TYPE, DNS_PERSIST_01_TYPE, split_challenge_type_and_provider
 from acme_manager.dns.solver import DnsSolverFactory
-from acme_manager.domain.confusables import format_did_you_mean
-from acme_manager.domain.http_challenge import BUILTIN, to_display_challenge_name
-from acme_manager.domain.keys import identifier_to_general_name, key_to_pem
-from acme_manager.domain.names import Identifier, IdentifierType, parse_identifier
+from acme_manager.domain.certificates.confusables import format_did_you_mean
+from acme_manager.domain.certificates.keys import identifier_to_general_name, key_to_pem
+from acme_manager.domain.certificates.names import Identifier, IdentifierType, parse_identifier
+from acme_manager.domain.orders.http_challenge import BUILTIN, to_display_challenge_name
 from acme_manager.errors import ChallengeFailed, ChallengeNotFound, InvalidRequest, Unavailable
 from acme_manager.http01.memcached import MemcachedChallengeStore
 from acme_manager.http01.s3 import S3ChallengeStore, apply_s3_defaults

@@ -11,7 +11,7 @@ import msgspec
 import structlog
 import trio
 
-from acme_manager.domain.sizes import MAX_SECRET_BYTES
+from acme_manager.domain.limits.sizes import MAX_SECRET_BYTES
 from acme_manager.errors import (
     StaleVersion,
 )

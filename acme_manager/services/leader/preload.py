@@ -9,11 +9,7 @@ import attrs
 import structlog
 import trio
 
-from acme_manager.domain.certificate import (
-    Certificate,
-    certificate_from_json,
-    decode_certificate_record,
-)
+from acme_manager.domain.certificates.certificate import Certificate, certificate_from_json, decode_certificate_record
 from acme_manager.errors import (
     AcmeManagerError,
     ClusterNotReady,

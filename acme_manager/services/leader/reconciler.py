@@ -12,7 +12,7 @@ import msgspec
 import structlog
 import trio
 
-from acme_manager.domain.certificate import (
+from acme_manager.domain.certificates.certificate import (
     Certificate,
     StoredCertificate,
     stored_certificate_from_json,

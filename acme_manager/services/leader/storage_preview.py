@@ -5,7 +5,7 @@ from __future__ import annotations
 import attrs
 import trio
 
-from acme_manager.domain.certificate import Certificate, certificate_from_json
+from acme_manager.domain.certificates.certificate import Certificate, certificate_from_json
 from acme_manager.errors import AcmeManagerError
 from acme_manager.services.access.token_writer import is_same_token
 from acme_manager.services.leader.differences import StorageResyncResult

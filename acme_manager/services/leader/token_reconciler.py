@@ -9,7 +9,7 @@ from contextlib import suppress
 import attrs
 import structlog
 
-from acme_manager.domain.token import Token, token_from_json, token_to_storage_record
+from acme_manager.domain.access.token import Token, token_from_json, token_to_storage_record
 from acme_manager.errors import (
     InvalidRequest,
     StaleVersion,

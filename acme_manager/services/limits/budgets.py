@@ -18,8 +18,9 @@ from prometheus_client.core import GaugeMetricFamily, Metric
 from prometheus_client.registry import Collector
 
 from acme_manager.config.model import Config
-from acme_manager.domain import budget
-from acme_manager.domain.budget import (
+from acme_manager.domain.certificates.names import Identifier
+from acme_manager.domain.limits import budget
+from acme_manager.domain.limits.budget import (
     ACCOUNT_BUCKET,
     BudgetLedger,
     PlannedOrder,
@@ -28,9 +29,8 @@ from acme_manager.domain.budget import (
     infer_exhausted_buckets,
     list_failed_identifiers,
 )
-from acme_manager.domain.causes import is_paused_names_problem
-from acme_manager.domain.names import Identifier
-from acme_manager.domain.rate_limits import RATE_LIMIT_PRESETS, CaRateLimits, RateLimitKind
+from acme_manager.domain.limits.rate_limits import RATE_LIMIT_PRESETS, CaRateLimits, RateLimitKind
+from acme_manager.domain.orders.causes import is_paused_names_problem
 from acme_manager.errors import AcmeManagerError, BudgetSpent, IssuanceFailed, IssuerRateLimited, Unavailable
 from acme_manager.observability.metrics import METRIC_PREFIX
 from acme_manager.ports.clock import Clock

@@ -16,12 +16,12 @@ import msgspec
 from msgspec.structs import replace
 from prometheus_client import Counter
 
-from acme_manager.domain.access import ALL_CERTIFICATES, CertificateAccessFilter
-from acme_manager.domain.causes import REFUSED_KEY
-from acme_manager.domain.certificate import Certificate, CertificateId
+from acme_manager.domain.access.filter import ALL_CERTIFICATES, CertificateAccessFilter
+from acme_manager.domain.access.token import Token
+from acme_manager.domain.certificates.certificate import Certificate, CertificateId
 from acme_manager.domain.clock_skew import is_recorded_in_future
+from acme_manager.domain.orders.causes import REFUSED_KEY
 from acme_manager.domain.times import from_unix_milliseconds, parse_go_duration, to_unix_milliseconds
-from acme_manager.domain.token import Token
 from acme_manager.errors import IssuanceFailed, RateLimited, Unavailable
 from acme_manager.ports.cluster import SharedMap
 from acme_manager.ports.issuance import IssuanceStep

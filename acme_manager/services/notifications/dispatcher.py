@@ -1,8 +1,8 @@
 """Sends notifications about alerts: from the leader, or without a leader from the first node that can.
 
-The leader stores which notifications were sent (domain/alerts.py). Without a leader no node can write to storage, so
-each node keeps its own state and publishes it: the nodes take turns, and a node that sees another's notification stays
-silent. The next leader adopts that state, and reports that the cluster has recovered.
+The leader stores which notifications were sent (domain/notifications/schedule.py). Without a leader no node can write
+to storage, so each node keeps its own state and publishes it: the nodes take turns, and a node that sees another's
+notification stays silent. The next leader adopts that state, and reports that the cluster has recovered.
 """
 
 from __future__ import annotations
@@ -19,8 +19,12 @@ import trio
 from msgspec.structs import replace
 
 from acme_manager.config.model import CRITICAL_ONLY, NotificationReceiver
-from acme_manager.domain import formats
-from acme_manager.domain.alerts import (
+from acme_manager.domain.access.patterns import NamePatternMatcher
+from acme_manager.domain.alerts.severity import Severity
+from acme_manager.domain.certificates.titles import format_certificate_title
+from acme_manager.domain.cluster import formats
+from acme_manager.domain.cluster.formats import RECORD_OWNER
+from acme_manager.domain.notifications.schedule import (
     DIGEST_KEY,
     Alert,
     Notification,
@@ -40,12 +44,8 @@ from acme_manager.domain.alerts import (
     prune_lagging_targets,
     track_active_alerts,
 )
-from acme_manager.domain.calendar import RenewalCalendar, parse_renewal_calendar
-from acme_manager.domain.formats import RECORD_OWNER
-from acme_manager.domain.patterns import NamePatternMatcher
-from acme_manager.domain.renewal_plan import get_validity_period
-from acme_manager.domain.severity import Severity
-from acme_manager.domain.titles import format_certificate_title
+from acme_manager.domain.renewal.calendar import RenewalCalendar, parse_renewal_calendar
+from acme_manager.domain.renewal.plan import get_validity_period
 from acme_manager.services.alerts.alerts import AlertCollector, AlertSnapshot, OwnerFilter, merge_node_alerts
 from acme_manager.services.alerts.server_url import server_url
 from acme_manager.services.alerts.system import (

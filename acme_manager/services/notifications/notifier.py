@@ -15,12 +15,17 @@ from prometheus_client import CollectorRegistry, Counter
 
 from acme_manager.config.model import CONTACT_PLACEHOLDER, ENV_REFERENCE_PREFIX, NotificationReceiver
 from acme_manager.dns.credentials import DnsCredentialsReader
-from acme_manager.domain.alerts import RESOLVED_ID_SUFFIX, Notification, NotificationSendResult, build_test_notification
-from acme_manager.domain.name_lists import format_truncated_name_list
-from acme_manager.domain.patterns import NamePatternMatcher, escape_glob_pattern
-from acme_manager.domain.session import compute_truncated_sha256
-from acme_manager.domain.severity import Severity
-from acme_manager.domain.team import Team
+from acme_manager.domain.access.patterns import NamePatternMatcher, escape_glob_pattern
+from acme_manager.domain.access.session import compute_truncated_sha256
+from acme_manager.domain.access.team import Team
+from acme_manager.domain.alerts.severity import Severity
+from acme_manager.domain.notifications.schedule import (
+    RESOLVED_ID_SUFFIX,
+    Notification,
+    NotificationSendResult,
+    build_test_notification,
+)
+from acme_manager.domain.text.name_lists import format_truncated_name_list
 from acme_manager.errors import DnsFailed, NotFound
 from acme_manager.notifiers.send import (
     NotificationDeliveryReport,

@@ -17,7 +17,7 @@ import msgspec
 import structlog
 import trio
 
-from acme_manager.domain import formats
+from acme_manager.domain.cluster import formats
 from acme_manager.errors import Conflict, InvalidRequest, NotFound, StorageDenied, Unavailable
 from acme_manager.services.notifications.stored_receiver import (
     StoredReceiver,

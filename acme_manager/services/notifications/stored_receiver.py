@@ -10,11 +10,11 @@ import attrs
 import msgspec
 
 from acme_manager.config.model import NotificationReceiver
-from acme_manager.domain.calendar import parse_time_span, parse_time_zone
-from acme_manager.domain.encoding import decode_base64_or_empty
-from acme_manager.domain.patterns import validate_pattern_complexity
-from acme_manager.domain.receiver_urls import ReceiverType, validate_receiver_url
-from acme_manager.domain.validation_errors import ValidationErrorCollector
+from acme_manager.domain.access.patterns import validate_pattern_complexity
+from acme_manager.domain.notifications.receiver_urls import ReceiverType, validate_receiver_url
+from acme_manager.domain.renewal.calendar import parse_time_span, parse_time_zone
+from acme_manager.domain.text.encoding import decode_base64_or_empty
+from acme_manager.domain.text.validation_errors import ValidationErrorCollector
 from acme_manager.errors import InvalidRequest
 from acme_manager.notifiers.send import SIGNING_SECRET_PREFIX, normalize_apprise_url
 

@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-from acme_manager.domain.alerts import (
-    Notification,
-)
+from acme_manager.domain.notifications.schedule import Notification
 from acme_manager.services.alerts.alerts import AlertCollector
 from acme_manager.services.audit.log import AuditLog
 from acme_manager.services.catalogue.host_status import HOST_ALERT_PREFIX

@@ -8,15 +8,15 @@ from typing import Any
 from msgspec.structs import replace
 
 from acme_manager.domain.audit import describe_field_changes
-from acme_manager.domain.bulk_operation import BulkOperationRequirements
-from acme_manager.domain.certificate import (
+from acme_manager.domain.bulk_operations.operation import BulkOperationRequirements
+from acme_manager.domain.certificates.certificate import (
     METADATA_ONLY_FIELDS,
     REISSUE_FIELDS,
     REQUEST_FIELDS,
     Certificate,
     encode_quoted_text,
 )
-from acme_manager.domain.keys import DEFAULT_KEY_TYPE, csrs_have_same_key, extract_csr_signed_content
+from acme_manager.domain.certificates.keys import DEFAULT_KEY_TYPE, csrs_have_same_key, extract_csr_signed_content
 from acme_manager.errors import ChangedField
 
 _USER_SETTABLE_FIELDS = ("domain", *REISSUE_FIELDS, "san", "key_type", *METADATA_ONLY_FIELDS)

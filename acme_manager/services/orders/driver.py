@@ -14,10 +14,10 @@ import structlog
 import trio
 from msgspec.structs import replace
 
-from acme_manager.domain.certificate import StoredCertificate
-from acme_manager.domain.keys import reject_hidden_csr_names
-from acme_manager.domain.lifetime import compute_lifetime_days_to_request
-from acme_manager.domain.order import (
+from acme_manager.domain.certificates.certificate import StoredCertificate
+from acme_manager.domain.certificates.keys import reject_hidden_csr_names
+from acme_manager.domain.certificates.lifetime import compute_lifetime_days_to_request
+from acme_manager.domain.orders.order import (
     AnswerChallengesStep,
     CaOrder,
     FinalizeOrderStep,

@@ -1,6 +1,6 @@
 """CA failover: picks a fallback CA (`issuer.<name>.fallback`) when the certificate's own CA can't issue.
 
-It applies to failures that another CA can fix (domain/causes.py), and only if CAA records allow that CA. The
+It applies to failures that another CA can fix (domain/orders/causes.py), and only if CAA records allow that CA. The
 certificate keeps its identity, and its next renewal tries its own issuer first. If a user has moved the certificate to
 another issuer, that issuer is its own from then on.
 """
@@ -17,9 +17,9 @@ from msgspec.structs import replace
 
 from acme_manager.dns.challenge import build_txt_record_name
 from acme_manager.dns.lookup import DnsLookup
-from acme_manager.domain.causes import CAA, CHALLENGE, classify_issuance_error
-from acme_manager.domain.certificate import Certificate
-from acme_manager.domain.rate_limits import get_ca_capabilities
+from acme_manager.domain.certificates.certificate import Certificate
+from acme_manager.domain.limits.rate_limits import get_ca_capabilities
+from acme_manager.domain.orders.causes import CAA, CHALLENGE, classify_issuance_error
 from acme_manager.errors import AcmeManagerError, IssuanceFailed, IssuerUnavailable
 from acme_manager.ports.issuance import IssuerMetadata
 from acme_manager.services.preflight.dns import check_challenge_addresses, evaluate_caa_for_names

@@ -19,8 +19,8 @@ from msgspec.structs import replace
 
 from acme_manager.config.plugins import HOOK
 from acme_manager.dns.solver import Dns01Solver
-from acme_manager.domain.certificate import Certificate, CertificateId, StoredCertificate
-from acme_manager.domain.keys import (
+from acme_manager.domain.certificates.certificate import Certificate, CertificateId, StoredCertificate
+from acme_manager.domain.certificates.keys import (
     compute_effective_expiry,
     create_csr,
     find_limiting_issuer_expiry,
@@ -31,12 +31,12 @@ from acme_manager.domain.keys import (
     parse_leaf_certificate,
     split_chain,
 )
-from acme_manager.domain.lifetime import describe_shortened_lifetime
-from acme_manager.domain.names import Identifier
-from acme_manager.domain.renewal_plan import compute_renewal_date, get_validity_period
-from acme_manager.domain.request import RevocationReason
+from acme_manager.domain.certificates.lifetime import describe_shortened_lifetime
+from acme_manager.domain.certificates.names import Identifier
+from acme_manager.domain.certificates.request import RevocationReason
+from acme_manager.domain.certificates.validation import validate_issued_certificate
+from acme_manager.domain.renewal.plan import compute_renewal_date, get_validity_period
 from acme_manager.domain.times import format_go_time, to_unix_milliseconds
-from acme_manager.domain.validation import validate_issued_certificate
 from acme_manager.errors import (
     LEADER_LOG_HINT,
     AcmeManagerError,

@@ -7,9 +7,8 @@ import msgspec
 import structlog
 import trio
 
-from acme_manager.domain.causes import REFUSED_KEY
-from acme_manager.domain.certificate import Certificate, StoredCertificate
-from acme_manager.domain.keys import (
+from acme_manager.domain.certificates.certificate import Certificate, StoredCertificate
+from acme_manager.domain.certificates.keys import (
     DEFAULT_KEY_TYPE,
     PrivateKey,
     encryption_to_key_type,
@@ -17,7 +16,8 @@ from acme_manager.domain.keys import (
     parse_key_type,
     read_private_key,
 )
-from acme_manager.domain.request import RevocationReason
+from acme_manager.domain.certificates.request import RevocationReason
+from acme_manager.domain.orders.causes import REFUSED_KEY
 from acme_manager.services.activity.host_reports import HostReportRegistry
 from acme_manager.services.certificate_store.versions import RevokedSerials
 from acme_manager.services.state.state import ClusterState

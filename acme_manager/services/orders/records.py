@@ -4,9 +4,9 @@ A record has the order's URL, the CSR, the private key if the server created it,
 such as DNS records. It is stored below the certificate prefix, where the Go original's policy allows writes; that
 program sees a secret without a certificate.
 
-From format 2 on (domain/formats.py), a record has no duplicate data, so that an order with the maximum number of names
-fits into storage. It omits the caller's own CSR and the replaced leaf, and has only the fields in which the request to
-a fallback issuer differs.
+From format 2 on (domain/cluster/formats.py), a record has no duplicate data, so that an order with the maximum number
+of names fits into storage. It omits the caller's own CSR and the replaced leaf, and has only the fields in which the
+request to a fallback issuer differs.
 """
 
 from __future__ import annotations
@@ -23,17 +23,17 @@ import attrs
 import structlog
 from msgspec.structs import replace
 
-from acme_manager.domain import formats
-from acme_manager.domain.certificate import (
+from acme_manager.domain.certificates.certificate import (
     Certificate,
     CertificateId,
     certificate_from_json,
     certificate_to_json,
     strip_pasted_private_keys,
 )
-from acme_manager.domain.keys import parse_csr
-from acme_manager.domain.names import domain_to_file_name
-from acme_manager.domain.request import RevocationReason
+from acme_manager.domain.certificates.keys import parse_csr
+from acme_manager.domain.certificates.names import domain_to_file_name
+from acme_manager.domain.certificates.request import RevocationReason
+from acme_manager.domain.cluster import formats
 from acme_manager.domain.times import from_unix_milliseconds
 from acme_manager.errors import RecordTooLarge, StorageDenied
 from acme_manager.ports.challenges import ChallengeRecord

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import enum
 
-from acme_manager.domain.certificate import Certificate, StoredCertificate
-from acme_manager.domain.keys import split_chain
+from acme_manager.domain.certificates.certificate import Certificate, StoredCertificate
+from acme_manager.domain.certificates.keys import split_chain
 from acme_manager.errors import AcmeManagerError
 from acme_manager.services.orders import changes
 from acme_manager.services.orders.records import OrderRecord

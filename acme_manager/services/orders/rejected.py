@@ -5,8 +5,8 @@ from __future__ import annotations
 import structlog
 from msgspec.structs import replace
 
-from acme_manager.domain.certificate import StoredCertificate
-from acme_manager.domain.keys import split_chain
+from acme_manager.domain.certificates.certificate import StoredCertificate
+from acme_manager.domain.certificates.keys import split_chain
 from acme_manager.errors import AcmeManagerError, StorageUnavailable
 from acme_manager.services.certificate_store.versions import CertificateVersion, LoadedVersion, with_certificate_details
 from acme_manager.services.orders.records import OrderRecord

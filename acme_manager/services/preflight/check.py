@@ -17,13 +17,13 @@ from msgspec.structs import replace
 from acme_manager.dns.challenge import DNS_PERSIST_01_TYPE, build_txt_record_name
 from acme_manager.dns.lookup import DnsLookup
 from acme_manager.dns.solver import DnsSolverFactory
-from acme_manager.domain.certificate import Certificate, CertificateId, CertificateParams
-from acme_manager.domain.name_lists import format_truncated_name_list
-from acme_manager.domain.names import Identifier, IdentifierType
-from acme_manager.domain.rate_limits import get_ca_capabilities
-from acme_manager.domain.request import PreflightResult, merge_results_by_name
-from acme_manager.domain.sizes import validate_field_sizes
-from acme_manager.domain.token import Scope, Token
+from acme_manager.domain.access.token import Scope, Token
+from acme_manager.domain.certificates.certificate import Certificate, CertificateId, CertificateParams
+from acme_manager.domain.certificates.names import Identifier, IdentifierType
+from acme_manager.domain.certificates.request import PreflightResult, merge_results_by_name
+from acme_manager.domain.limits.rate_limits import get_ca_capabilities
+from acme_manager.domain.limits.sizes import validate_field_sizes
+from acme_manager.domain.text.name_lists import format_truncated_name_list
 from acme_manager.errors import AcmeManagerError, CertificateExists, DnsFailed, InputRejected, RateLimited
 from acme_manager.http01.reachability import ReachabilityCheck, check_http01_reachability
 from acme_manager.ports.issuance import IssuanceStep

@@ -21,11 +21,11 @@ from acme_manager.dns.challenge import (
 from acme_manager.dns.lookup import DnsLookup, ResolvedRecords
 from acme_manager.dns.preflight import check_dns01_prerequisites, check_dns_persist_records
 from acme_manager.dns.solver import DnsSolverFactory
-from acme_manager.domain.caa import CaaCheckResult, CaaRecord, CaaRecordSet, CaIdentity, evaluate_caa
-from acme_manager.domain.certificate import Certificate
-from acme_manager.domain.http_challenge import to_display_challenge_name
-from acme_manager.domain.names import Identifier, IdentifierType
-from acme_manager.domain.request import PreflightResult, merge_results_by_name
+from acme_manager.domain.certificates.certificate import Certificate
+from acme_manager.domain.certificates.names import Identifier, IdentifierType
+from acme_manager.domain.certificates.request import PreflightResult, merge_results_by_name
+from acme_manager.domain.orders.caa import CaaCheckResult, CaaRecord, CaaRecordSet, CaIdentity, evaluate_caa
+from acme_manager.domain.orders.http_challenge import to_display_challenge_name
 from acme_manager.errors import DnsFailed, InputRejected, InvalidRequest
 from acme_manager.http01.reachability import ReachabilityCheck
 from acme_manager.ports.clock import Clock

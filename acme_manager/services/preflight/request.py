@@ -10,20 +10,20 @@ import trio
 from msgspec.structs import replace
 
 from acme_manager.config.model import CommonConfig
-from acme_manager.domain.causes import PRIVATE_CA
-from acme_manager.domain.certificate import Certificate, CertificateParams
-from acme_manager.domain.confusables import suggest_typo_correction
-from acme_manager.domain.keys import parse_csr, reject_hidden_csr_names, requests_client_auth
-from acme_manager.domain.labels import validate_labels
-from acme_manager.domain.lifetime import compute_lifetime_days_to_request
-from acme_manager.domain.name_lists import format_truncated_name_list
-from acme_manager.domain.names import Identifier, IdentifierType, get_registered_domain, parse_identifier
-from acme_manager.domain.rate_limits import ClientAuthSupport, get_ca_capabilities
-from acme_manager.domain.request import PreflightResult
-from acme_manager.domain.restrictions import check_token_restrictions
-from acme_manager.domain.runbook import get_runbook_entry
-from acme_manager.domain.token import Token
-from acme_manager.domain.validation import check_csr_for_private_ca
+from acme_manager.domain.access.restrictions import check_token_restrictions
+from acme_manager.domain.access.token import Token
+from acme_manager.domain.alerts.runbook import get_runbook_entry
+from acme_manager.domain.certificates.certificate import Certificate, CertificateParams
+from acme_manager.domain.certificates.confusables import suggest_typo_correction
+from acme_manager.domain.certificates.keys import parse_csr, reject_hidden_csr_names, requests_client_auth
+from acme_manager.domain.certificates.labels import validate_labels
+from acme_manager.domain.certificates.lifetime import compute_lifetime_days_to_request
+from acme_manager.domain.certificates.names import Identifier, IdentifierType, get_registered_domain, parse_identifier
+from acme_manager.domain.certificates.request import PreflightResult
+from acme_manager.domain.certificates.validation import check_csr_for_private_ca
+from acme_manager.domain.limits.rate_limits import ClientAuthSupport, get_ca_capabilities
+from acme_manager.domain.orders.causes import PRIVATE_CA
+from acme_manager.domain.text.name_lists import format_truncated_name_list
 from acme_manager.errors import (
     IN_CONFIG_FILE_HINT,
     REQUEST_APPROVAL_HINT,

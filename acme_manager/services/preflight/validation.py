@@ -13,17 +13,25 @@ import trio
 from msgspec.structs import replace
 
 from acme_manager.config.model import CommonConfig
-from acme_manager.domain.bulk_operation import BulkOperationRequirements
-from acme_manager.domain.certificate import (
+from acme_manager.domain.access.restrictions import check_token_restrictions
+from acme_manager.domain.access.token import Token
+from acme_manager.domain.bulk_operations.operation import BulkOperationRequirements
+from acme_manager.domain.certificates.certificate import (
     REQUEST_FIELDS,
     Certificate,
     CertificateId,
     CertificateParams,
     encode_quoted_text,
 )
-from acme_manager.domain.keys import DEFAULT_KEY_TYPE, csrs_have_same_key, parse_csr, parse_key_type, validate_csr_names
-from acme_manager.domain.labels import parse_labels, validate_labels
-from acme_manager.domain.names import (
+from acme_manager.domain.certificates.keys import (
+    DEFAULT_KEY_TYPE,
+    csrs_have_same_key,
+    parse_csr,
+    parse_key_type,
+    validate_csr_names,
+)
+from acme_manager.domain.certificates.labels import parse_labels, validate_labels
+from acme_manager.domain.certificates.names import (
     SPIFFE_SCHEME,
     Identifier,
     IdentifierType,
@@ -32,10 +40,9 @@ from acme_manager.domain.names import (
     parse_san,
     validate_names_share_challenge_type,
 )
-from acme_manager.domain.renewal_plan import parse_renewal_window
-from acme_manager.domain.request import RevocationReason
-from acme_manager.domain.restrictions import check_token_restrictions
-from acme_manager.domain.sizes import (
+from acme_manager.domain.certificates.request import RevocationReason
+from acme_manager.domain.certificates.validation import check_csr_for_private_ca
+from acme_manager.domain.limits.sizes import (
     KIB,
     MAX_CERTIFICATE_KEY_BYTES,
     MAX_CSR_BYTES,
@@ -43,9 +50,8 @@ from acme_manager.domain.sizes import (
     count_utf8_bytes,
     validate_field_sizes,
 )
-from acme_manager.domain.token import Token
-from acme_manager.domain.validation import check_csr_for_private_ca
-from acme_manager.domain.validation_errors import ValidationErrorCollector
+from acme_manager.domain.renewal.plan import parse_renewal_window
+from acme_manager.domain.text.validation_errors import ValidationErrorCollector
 from acme_manager.errors import CertificateNotFound, InvalidRequest
 from acme_manager.services.issuers.issuers import IssuerRegistry
 from acme_manager.storage.keys import validate_certificate_id

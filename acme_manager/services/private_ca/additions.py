@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from datetime import datetime
 
-from acme_manager.domain.ca_hierarchy import PrivateCaAuthority, SignedCrl
+from acme_manager.domain.private_ca.ca_hierarchy import PrivateCaAuthority, SignedCrl
 from acme_manager.errors import IssuanceFailed
 from acme_manager.issuance.pki_engine import PkiEngineApi, format_serial_number
 from acme_manager.services.private_ca.records import CrlAddition, PrivateCaRecords

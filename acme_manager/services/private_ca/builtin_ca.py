@@ -16,8 +16,8 @@ import trio
 from cryptography import x509
 
 from acme_manager.config.model import VAULT_PKI
-from acme_manager.domain.offline_root import validate_offline_root_import
-from acme_manager.domain.private_ca import (
+from acme_manager.domain.access.token import is_credential_expiring_soon
+from acme_manager.domain.private_ca.builtin import (
     add_new_root_to_bundle,
     import_signed_intermediate,
     prepare_intermediate_csr,
@@ -25,7 +25,7 @@ from acme_manager.domain.private_ca import (
     select_signing_intermediate,
     split_ca_bundle,
 )
-from acme_manager.domain.token import is_credential_expiring_soon
+from acme_manager.domain.private_ca.offline_root import validate_offline_root_import
 from acme_manager.errors import IssuanceFailed
 from acme_manager.ports.storage import Storage
 from acme_manager.services.issuers.private_ca_roles import set_distribution_point, write_roles
@@ -123,7 +123,7 @@ class BuiltinCaMaintainer:
 
 
 def builtin_ca_record(storage: Storage, prefix: str) -> RecordStore[str]:
-    """Return the storage record of the built-in CA, which holds the PEM bundle of domain/private_ca.py."""
+    """Return the storage record of the built-in CA, which holds the PEM bundle of domain/private_ca/builtin.py."""
     return RecordStore(storage, prefix, PRIVATE_CA, lambda record: str(record["pem"]), lambda pem: {"pem": pem})
 
 

@@ -11,8 +11,8 @@ from typing import Generic, TypeVar
 import msgspec
 from cryptography import x509
 
-from acme_manager.domain.ca_hierarchy import certificate_to_pem, is_crl_signed_by
-from acme_manager.domain.crl_bundle import CRL_PEM_BLOCK
+from acme_manager.domain.private_ca.ca_hierarchy import certificate_to_pem, is_crl_signed_by
+from acme_manager.domain.private_ca.crl_bundle import CRL_PEM_BLOCK
 from acme_manager.errors import StaleVersion
 from acme_manager.ports.storage import Storage
 from acme_manager.storage import keys

@@ -12,10 +12,10 @@ from datetime import datetime, timedelta
 import attrs
 from cryptography import x509
 
-from acme_manager.domain.bulk_operation import normalize_serial
-from acme_manager.domain.certificate import Certificate, CertificateId, StoredCertificate
-from acme_manager.domain.issued import list_current_and_previous_serials
-from acme_manager.domain.keys import encode_public_key_info
+from acme_manager.domain.bulk_operations.operation import normalize_serial
+from acme_manager.domain.certificates.certificate import Certificate, CertificateId, StoredCertificate
+from acme_manager.domain.certificates.issued import list_current_and_previous_serials
+from acme_manager.domain.certificates.keys import encode_public_key_info
 from acme_manager.domain.times import from_unix_milliseconds
 from acme_manager.services.access.restore_review import RestoreReviews
 from acme_manager.services.certificate_store.take_over import CertificateTakeOver

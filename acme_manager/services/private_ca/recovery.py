@@ -16,7 +16,7 @@ import structlog
 import trio
 from cryptography import x509
 
-from acme_manager.domain.ca_hierarchy import PrivateCaAuthority, is_crl_signed_by
+from acme_manager.domain.private_ca.ca_hierarchy import PrivateCaAuthority, is_crl_signed_by
 from acme_manager.errors import InvalidRequest, Unavailable
 from acme_manager.issuance.pki_engine import PkiEngineApi
 from acme_manager.ports.clock import Clock

@@ -9,8 +9,8 @@ import attrs
 import trio
 from cryptography import x509
 
-from acme_manager.domain import formats
-from acme_manager.domain.ca_hierarchy import PrivateCaAuthority, certificate_to_pem
+from acme_manager.domain.cluster import formats
+from acme_manager.domain.private_ca.ca_hierarchy import PrivateCaAuthority, certificate_to_pem
 from acme_manager.errors import AccountRefused, Conflict, IssuanceFailed, RevocationFailed
 from acme_manager.issuance.pki_engine import PkiEngineApi
 from acme_manager.ports.clock import Clock

@@ -9,10 +9,10 @@ from itertools import compress
 import attrs
 from cryptography import x509
 
-from acme_manager.domain.bulk_operation import normalize_serial
-from acme_manager.domain.ca_hierarchy import PrivateCaAuthority, find_root_certificates
-from acme_manager.domain.certificate import Certificate, StoredCertificate
-from acme_manager.domain.pem_files import iter_certificates_in_text
+from acme_manager.domain.bulk_operations.operation import normalize_serial
+from acme_manager.domain.certificates.certificate import Certificate, StoredCertificate
+from acme_manager.domain.discovery.pem_files import iter_certificates_in_text
+from acme_manager.domain.private_ca.ca_hierarchy import PrivateCaAuthority, find_root_certificates
 from acme_manager.services.certificate_store.store import CertificateStore
 from acme_manager.services.impact.analysis import ImpactAnalyzer
 from acme_manager.services.impact.holders import UNKNOWN_SERIAL

@@ -1,5 +1,5 @@
 """Renewal scheduling: when each certificate is due, and the leader's loop that renews it.
 
-Start with the loop in `renewals.py`. Two pure modules make its decisions: `domain/renewal_plan.py` computes when a
-certificate is due, and `domain/causes.py` how soon a failed renewal is retried (`backoff`).
+Start with the loop in `renewals.py`. Two pure modules make its decisions: `domain/renewal/plan.py` computes when a
+certificate is due, and `domain/orders/causes.py` how soon a failed renewal is retried (`backoff`).
 """

@@ -20,13 +20,13 @@ from msgspec.structs import replace
 from prometheus_client import CollectorRegistry, Counter
 
 from acme_manager.config.model import VAULT_PKI, IssuerConfig
-from acme_manager.domain.bulk_operation import normalize_serial
-from acme_manager.domain.certificate import Certificate, StoredCertificate
-from acme_manager.domain.chain import describe_chain
+from acme_manager.domain.bulk_operations.operation import normalize_serial
+from acme_manager.domain.certificates.certificate import Certificate, StoredCertificate
+from acme_manager.domain.certificates.chain import describe_chain
+from acme_manager.domain.certificates.keys import compute_ari_certificate_id, encode_public_key_info
 from acme_manager.domain.clock_skew import should_wait_until
-from acme_manager.domain.crl_bundle import CRL_PEM_BLOCK, parse_crl_bundle
-from acme_manager.domain.keys import compute_ari_certificate_id, encode_public_key_info
-from acme_manager.domain.renewal_plan import (
+from acme_manager.domain.private_ca.crl_bundle import CRL_PEM_BLOCK, parse_crl_bundle
+from acme_manager.domain.renewal.plan import (
     AriRenewalWindow,
     RenewalState,
     compute_jitter_fraction,

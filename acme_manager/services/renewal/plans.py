@@ -11,12 +11,12 @@ import msgspec
 from msgspec.structs import replace
 
 from acme_manager.config.model import Config
-from acme_manager.domain.bulk_operation import BulkOperation, BulkOperationRequirements
-from acme_manager.domain.calendar import parse_renewal_calendar
-from acme_manager.domain.causes import REFUSED_KEY
-from acme_manager.domain.certificate import Certificate
-from acme_manager.domain.go_json import JsonFragments, encode_go_json
-from acme_manager.domain.renewal_plan import EMPTY_RENEWAL_STATE, RenewalPlan, RenewalPolicy, RenewalState, plan_renewal
+from acme_manager.domain.bulk_operations.operation import BulkOperation, BulkOperationRequirements
+from acme_manager.domain.certificates.certificate import Certificate
+from acme_manager.domain.orders.causes import REFUSED_KEY
+from acme_manager.domain.renewal.calendar import parse_renewal_calendar
+from acme_manager.domain.renewal.plan import EMPTY_RENEWAL_STATE, RenewalPlan, RenewalPolicy, RenewalState, plan_renewal
+from acme_manager.domain.text.go_json import JsonFragments, encode_go_json
 from acme_manager.domain.times import format_rfc3339, from_unix_milliseconds
 from acme_manager.ports.clock import Clock
 from acme_manager.services.settings import Settings

@@ -19,16 +19,16 @@ import trio
 from msgspec.structs import replace
 from prometheus_client import CollectorRegistry, Counter, Gauge
 
-from acme_manager.domain.causes import (
+from acme_manager.domain.certificates.certificate import Certificate
+from acme_manager.domain.clock_skew import ClockJumpDetector
+from acme_manager.domain.orders.causes import (
     FailureRecovery,
     IssuanceFailureCause,
     classify_issuance_error,
     compute_renewal_retry_delay,
     record_renewal_failure,
 )
-from acme_manager.domain.certificate import Certificate
-from acme_manager.domain.clock_skew import ClockJumpDetector
-from acme_manager.domain.renewal_plan import (
+from acme_manager.domain.renewal.plan import (
     EMPTY_RENEWAL_STATE,
     RenewalPlan,
     RenewalPolicy,

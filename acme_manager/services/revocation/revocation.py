@@ -17,18 +17,18 @@ import trio
 from msgspec.structs import replace
 from prometheus_client import Gauge
 
-from acme_manager.domain import formats
-from acme_manager.domain.bulk_operation import normalize_serial
-from acme_manager.domain.certificate import (
+from acme_manager.domain.bulk_operations.operation import normalize_serial
+from acme_manager.domain.certificates.certificate import (
     Certificate,
     CertificateId,
     StoredCertificate,
     stored_certificate_from_json,
     stored_certificate_to_json,
 )
-from acme_manager.domain.issued import IssuedCertificate, attach_previous_certificates
-from acme_manager.domain.keys import parse_leaf_certificate
-from acme_manager.domain.request import RevocationReason
+from acme_manager.domain.certificates.issued import IssuedCertificate, attach_previous_certificates
+from acme_manager.domain.certificates.keys import parse_leaf_certificate
+from acme_manager.domain.certificates.request import RevocationReason
+from acme_manager.domain.cluster import formats
 from acme_manager.errors import (
     AcmeManagerError,
     InputRejected,

@@ -10,8 +10,8 @@ import attrs
 import msgspec
 from cryptography import x509
 
-from acme_manager.domain.certificate import Certificate, StoredCertificate, stored_certificate_from_json
-from acme_manager.domain.keys import encode_public_key_info
+from acme_manager.domain.certificates.certificate import Certificate, StoredCertificate, stored_certificate_from_json
+from acme_manager.domain.certificates.keys import encode_public_key_info
 from acme_manager.services.certificate_store.versions import CertificateVersionStore
 from acme_manager.services.runtime.dependencies import NodeDeps
 from acme_manager.storage import keys

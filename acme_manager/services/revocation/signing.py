@@ -10,8 +10,8 @@ from __future__ import annotations
 import attrs
 import structlog
 
-from acme_manager.domain.certificate import StoredCertificate
-from acme_manager.domain.request import RevocationReason
+from acme_manager.domain.certificates.certificate import StoredCertificate
+from acme_manager.domain.certificates.request import RevocationReason
 from acme_manager.errors import IssuanceFailed, IssuerRateLimited, StorageDenied
 from acme_manager.ports.issuance import Issuer
 from acme_manager.services.revocation.shared_keys import SharedKeyFinder

@@ -16,8 +16,8 @@ import msgspec
 import structlog
 import trio
 
-from acme_manager.domain.certificate import CertificateId
-from acme_manager.domain.condition import MAX_ATTEMPT_DURATION
+from acme_manager.domain.certificates.certificate import CertificateId
+from acme_manager.domain.health.condition import MAX_ATTEMPT_DURATION
 from acme_manager.errors import (
     AcmeManagerError,
     NotLeader,

@@ -9,7 +9,7 @@ import structlog
 import trio
 from prometheus_client import CollectorRegistry, Gauge
 
-from acme_manager.domain.runbook import get_runbook_entry
+from acme_manager.domain.alerts.runbook import get_runbook_entry
 from acme_manager.errors import ClusterNotReady, StorageDenied, Unavailable, WrongStorage
 from acme_manager.ports.cluster import Cluster
 

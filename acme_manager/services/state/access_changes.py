@@ -25,8 +25,8 @@ import structlog
 import trio
 from msgspec.structs import replace
 
-from acme_manager.domain import formats
-from acme_manager.domain.formats import RECORD_OWNER
+from acme_manager.domain.cluster import formats
+from acme_manager.domain.cluster.formats import RECORD_OWNER
 from acme_manager.errors import StaleVersion, StorageDenied, Unavailable
 from acme_manager.ports.cluster import ClusterPort
 from acme_manager.ports.storage import Storage, VersionedValue

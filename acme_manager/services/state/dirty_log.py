@@ -11,7 +11,7 @@ from contextlib import asynccontextmanager, suppress
 import structlog
 import trio
 
-from acme_manager.domain.formats import RECORD_OWNER
+from acme_manager.domain.cluster.formats import RECORD_OWNER
 from acme_manager.errors import AcmeManagerError, StaleVersion, StorageDenied
 from acme_manager.ports.storage import Storage
 from acme_manager.storage import keys

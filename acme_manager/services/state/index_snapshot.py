@@ -19,8 +19,8 @@ import msgspec
 import structlog
 import trio
 
-from acme_manager.domain import formats
-from acme_manager.domain.formats import RECORD_OWNER
+from acme_manager.domain.cluster import formats
+from acme_manager.domain.cluster.formats import RECORD_OWNER
 from acme_manager.errors import AcmeManagerError, StaleVersion, StorageDenied
 from acme_manager.ports.cluster import Cluster
 from acme_manager.ports.storage import Storage

@@ -17,8 +17,9 @@ import msgspec
 import trio
 from msgspec.structs import replace
 
-from acme_manager.domain.budget import PlannedOrder
-from acme_manager.domain.bulk_operation import (
+from acme_manager.domain.access.team import Team
+from acme_manager.domain.access.token import Token, token_from_json, token_to_json
+from acme_manager.domain.bulk_operations.operation import (
     NO_REQUIREMENTS,
     BulkOperation,
     BulkOperationKind,
@@ -27,26 +28,25 @@ from acme_manager.domain.bulk_operation import (
     compute_effective_issue_time,
     find_required_revocation_reason,
 )
-from acme_manager.domain.certificate import (
+from acme_manager.domain.certificates.certificate import (
     Certificate,
     certificate_to_json,
     decode_certificate_record,
     parse_json_object,
 )
-from acme_manager.domain.confusables import ConfusableNameIndex
-from acme_manager.domain.disclosure import KeyDisclosure
-from acme_manager.domain.go_json import encode_go_json
-from acme_manager.domain.issued import list_current_and_previous_serials
-from acme_manager.domain.names import Identifier
-from acme_manager.domain.renewal_plan import (
+from acme_manager.domain.certificates.confusables import ConfusableNameIndex
+from acme_manager.domain.certificates.disclosure import KeyDisclosure
+from acme_manager.domain.certificates.issued import list_current_and_previous_serials
+from acme_manager.domain.certificates.names import Identifier
+from acme_manager.domain.certificates.request import RevocationReason
+from acme_manager.domain.limits.budget import PlannedOrder
+from acme_manager.domain.renewal.plan import (
     EMPTY_RENEWAL_STATE,
     RenewalState,
     renewal_state_from_json,
     renewal_state_to_json,
 )
-from acme_manager.domain.request import RevocationReason
-from acme_manager.domain.team import Team
-from acme_manager.domain.token import Token, token_from_json, token_to_json
+from acme_manager.domain.text.go_json import encode_go_json
 from acme_manager.errors import StillStarting
 from acme_manager.ports.cluster import Cluster, SharedMap
 from acme_manager.services.state.loading import CertificateLoadProgress
@@ -254,7 +254,7 @@ class ClusterState:
     def effective_issue_time(
         self, new: Certificate, now: int, applied_operation_ids: Collection[str], *, is_first_version: bool
     ) -> int:
-        """Return when a new certificate counts as issued, for operations (domain/bulk_operation.py)."""
+        """Return when a new certificate counts as issued, for operations (domain/bulk_operations/operation.py)."""
         previous = self.certificates.get(new.key)
         operations = []
         for operation in self.open_operations:

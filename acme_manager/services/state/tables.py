@@ -13,8 +13,8 @@ import msgspec
 import structlog
 import trio
 
-from acme_manager.domain.access import CertificateAccessFilter, normalize_primary_name
-from acme_manager.domain.certificate import Certificate
+from acme_manager.domain.access.filter import CertificateAccessFilter, normalize_primary_name
+from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.errors import OutcomeUnknown, Unavailable
 from acme_manager.ports.cluster import ClusterPort, SharedMap
 from acme_manager.util.concurrency import CooperativeIterator, PeriodicYielder, sort_cooperatively, temporarily_append

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Mapping
 from collections.abc import Set as AbstractSet
 
-from acme_manager.domain.pattern_index import PatternIndex
-from acme_manager.domain.team import Team
+from acme_manager.domain.access.pattern_index import PatternIndex
+from acme_manager.domain.access.team import Team
 from acme_manager.services.state.tables import ObservableTable
 
 

@@ -9,7 +9,7 @@ from datetime import datetime
 
 import msgspec
 
-from acme_manager.domain.token import Scope, Token, count_quota_patterns, parse_token_expiry
+from acme_manager.domain.access.token import Scope, Token, count_quota_patterns, parse_token_expiry
 from acme_manager.services.state.tables import ObservableTable
 from acme_manager.util.sorted_groups import SortedGroups
 

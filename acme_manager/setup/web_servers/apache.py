@@ -9,7 +9,7 @@ from pathlib import Path
 
 import msgspec
 
-from acme_manager.domain.service_snippets import APACHE
+from acme_manager.domain.hosts.service_snippets import APACHE
 from acme_manager.setup.host_commands import HostCommandFailed, find_executable, run_host_command
 from acme_manager.setup.web_servers.change import (
     WebServerConfigChange,

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import msgspec
 
-from acme_manager.domain.service_snippets import WebServerSnippet
+from acme_manager.domain.hosts.service_snippets import WebServerSnippet
 from acme_manager.errors import AcmeManagerError
 from acme_manager.setup.files import write_config_file_atomically
 from acme_manager.setup.host_commands import SYSTEMD_RUNTIME_DIR, find_executable, run_host_command

@@ -6,7 +6,7 @@ import re
 from collections.abc import Sequence
 from pathlib import Path
 
-from acme_manager.domain.service_snippets import HAPROXY
+from acme_manager.domain.hosts.service_snippets import HAPROXY
 from acme_manager.setup.web_servers.change import (
     WebServerConfigChange,
     WebServerDriver,

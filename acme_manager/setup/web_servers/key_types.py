@@ -8,7 +8,7 @@ from pathlib import Path
 
 import msgspec
 
-from acme_manager.domain.keys import LeafCertificateInfo, parse_leaf_certificate
+from acme_manager.domain.certificates.keys import LeafCertificateInfo, parse_leaf_certificate
 
 
 class SiteCertificate(msgspec.Struct, frozen=True, kw_only=True):

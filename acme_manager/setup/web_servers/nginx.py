@@ -8,7 +8,7 @@ from pathlib import Path
 
 import msgspec
 
-from acme_manager.domain.service_snippets import NGINX
+from acme_manager.domain.hosts.service_snippets import NGINX
 from acme_manager.setup.certbot import get_certbot_lineage_dir, strip_certbot_comments
 from acme_manager.setup.host_commands import run_host_command
 from acme_manager.setup.web_servers.change import (

@@ -27,7 +27,7 @@ from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 from cryptography.x509.oid import ExtendedKeyUsageOID
 
-from acme_manager.domain.keys import CA_KEY_USAGE, add_tls_extensions, build_x509_name
+from acme_manager.domain.certificates.keys import CA_KEY_USAGE, add_tls_extensions, build_x509_name
 from acme_manager.storage.embedded.admin_client import BaoAdminClient
 
 SERVER_NAME = "storage.acme-manager.internal"  # in every node's certificate, so that addresses may change

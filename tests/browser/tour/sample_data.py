@@ -9,12 +9,12 @@ import attrs
 import httpx
 import yaml
 
-from acme_manager.domain.discovery import extract_discovery_fields
+from acme_manager.domain.discovery.discovered import extract_discovery_fields
 from tests.bench.acme_client import AcmeClient
 from tests.browser.stage import EVERYTHING, Stage
 from tests.integration.site import eventually
 from tests.parts.node import AS_ADMINISTRATOR
-from tests.unit.domain.test_pem_files import make_certificate, pem
+from tests.unit.domain.discovery.test_pem_files import make_certificate, pem
 
 _CERTIFICATES = "/api/v1/certificate"
 

@@ -13,7 +13,7 @@ from prometheus_client import CollectorRegistry
 
 from acme_manager.agent.files.backup import VaultKeyBackup
 from acme_manager.agent.files.formats import build_base64_csr, generate_private_key_pem, parse_rsa_or_ecdsa_key
-from acme_manager.domain.certificate import (
+from acme_manager.domain.certificates.certificate import (
     Certificate,
     StoredCertificate,
     encode_quoted_text,

@@ -18,7 +18,7 @@ from httpx import URL
 
 from acme_manager.agent.verification import services
 from acme_manager.agent.verification.listeners import find_tcp_listeners
-from acme_manager.domain.keys import key_to_pem
+from acme_manager.domain.certificates.keys import key_to_pem
 from tests.integration.agent.test_adopt import SERVER, certbot, serve
 from tests.integration.agent.test_install_command import ADDRESS, TLS, Administrator, served_certificate, web_host
 from tests.integration.site import eventually, leaf
@@ -28,7 +28,7 @@ from tests.parts.node import API_KEY, node
 from tests.parts.openbao import openbao
 from tests.parts.pebble import pebble
 from tests.parts.program import LOOPBACK, free_port
-from tests.unit.domain.test_pem_files import KEY, make_certificate, pem
+from tests.unit.domain.discovery.test_pem_files import KEY, make_certificate, pem
 
 NAMES = ("www.example.test", "shop.example.test", "old.example.test")
 

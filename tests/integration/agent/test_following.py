@@ -15,7 +15,7 @@ from acme_manager.agent.server.client import open_server_client
 from acme_manager.agent.server.connection import ServerConnectionSettings
 from acme_manager.agent.server.errors import ServerRejectedRequest, ServerUnavailable
 from acme_manager.agent.server.list_tracker import ServerListTracker
-from acme_manager.domain.certificate import CertificateId, compute_certificates_digest
+from acme_manager.domain.certificates.certificate import CertificateId, compute_certificates_digest
 from acme_manager.util.concurrency import run_in_background
 from tests.integration.site import eventually
 from tests.unit.api.served import SOON, Recorder, Server, open_server, serving

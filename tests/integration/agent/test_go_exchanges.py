@@ -19,7 +19,7 @@ import pytest
 import trio
 
 from acme_manager.config.model import CommonConfig
-from acme_manager.domain.token import Scope, Token
+from acme_manager.domain.access.token import Scope, Token
 from acme_manager.errors import AcmeProblemDocument, IssuanceFailed
 from tests.integration.site import csr_for
 from tests.unit.api.served import SOON, Server, open_server

@@ -8,10 +8,10 @@ from pathlib import Path
 import pytest
 import trio
 
-from acme_manager.api.endpoint import ServerEndpoint
-from acme_manager.domain.certificate import Certificate
-from acme_manager.domain.chain import PemBundle
-from acme_manager.web.guides import build_installation_guides
+from acme_manager.domain.certificates.certificate import Certificate
+from acme_manager.domain.certificates.chain import PemBundle
+from acme_manager.http_server.endpoint import ServerEndpoint
+from acme_manager.web.hosts.guides import build_installation_guides
 from tests.parts.nginx import nginx
 from tests.parts.program import LOOPBACK, free_port
 from tests.parts.tls import authority, client_context

@@ -30,7 +30,7 @@ systemctl daemon-reload
 printf '\\nfrontend web\\n\\tbind *:80\\n' >>/etc/haproxy/haproxy.cfg
 cp -a /etc /srv/etc
 mkdir -p /etc/acme-manager/set-ups
-touch /etc/acme-manager/set-ups/installed # as web/install.sh does
+touch /etc/acme-manager/set-ups/installed # as web/hosts/install.sh does
 timeout 60 sh -c "until grep 'Press Ctrl-C' /srv/server; do sleep 0.1; done"
 """
 # An administrator who uses the web UI.

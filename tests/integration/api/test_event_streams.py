@@ -15,13 +15,13 @@ from acme_manager.agent.server.connection import ServerConnectionSettings
 from acme_manager.agent.server.event_stream import EventStreamFollower
 from acme_manager.agent.server.list_cache import ServerListCache
 from acme_manager.agent.server.list_tracker import ServerListTracker
-from acme_manager.api.hypercorn_connection import ConnectionTimeouts
+from acme_manager.http_server.listener.hypercorn_connection import ConnectionTimeouts
 from acme_manager.util.concurrency import run_in_background
 from tests.integration.api.test_behind_proxies import open_documented_proxy
 from tests.parts.tls import client_context
+from tests.unit.api.hosts.test_long_polls import EVENTS, NOTHING, store_certificate
 from tests.unit.api.served import SOON, open_server
-from tests.unit.api.test_capacity import head
-from tests.unit.api.test_hosts_events import EVENTS, NOTHING, store_certificate
+from tests.unit.http_server.listener.test_capacity import head
 
 BUFFERING = {"gzip off;": "proxy_buffering on; proxy_ignore_headers X-Accel-Buffering;"}
 SO_ATTACH_FILTER = 26

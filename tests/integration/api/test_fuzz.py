@@ -18,9 +18,9 @@ from schemathesis import GenerationMode, checks
 from schemathesis.core.result import Ok
 from schemathesis.specs.openapi import checks as openapi_checks
 
-from acme_manager.api.server import run_http_server
-from acme_manager.api.tls import ServerTlsManager
 from acme_manager.config.model import Flags
+from acme_manager.http_server.listener.server import run_http_server
+from acme_manager.http_server.tls.contexts import ServerTlsManager
 from tests.fakes.dns import MemoryLookup
 from tests.parts.program import PATIENCE
 from tests.unit.api.served import reject_challenge_lookup

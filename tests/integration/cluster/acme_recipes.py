@@ -19,8 +19,8 @@ import attrs
 import httpx
 import trio
 
-from acme_manager.domain.client_guides import AcmeClientGuide, load_acme_client_guides
-from acme_manager.domain.service_snippets import SetupStep
+from acme_manager.domain.acme_server.client_guides import AcmeClientGuide, load_acme_client_guides
+from acme_manager.domain.hosts.service_snippets import SetupStep
 from tests.integration.site import eventually
 from tests.parts.mounts import may_mount
 from tests.parts.node import AS_ADMINISTRATOR

@@ -12,7 +12,7 @@ import attrs
 from cryptography import x509
 from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 
-from acme_manager.domain.keys import parse_csr
+from acme_manager.domain.certificates.keys import parse_csr
 from tests.integration.cluster.history import Order
 from tests.parts.faults import FaultProxy, Reply, Request
 

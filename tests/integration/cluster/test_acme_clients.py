@@ -21,7 +21,7 @@ import pytest
 import trio
 from cryptography import x509
 
-from acme_manager.domain.keys import compute_ari_certificate_id
+from acme_manager.domain.certificates.keys import compute_ari_certificate_id
 from tests.integration.cluster.acme_recipes import LARGE, Recipes, run_client
 from tests.integration.site import case, eventually
 from tests.parts.agent import agent_of

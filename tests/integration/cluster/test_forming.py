@@ -9,7 +9,7 @@ from pathlib import Path
 import httpx
 import trio
 
-from acme_manager.domain.token import decode_bearer_token
+from acme_manager.domain.access.token import decode_bearer_token
 from tests.integration.cluster.asking import STAMP, certificate_request, path_of, tokens_shown_by
 from tests.integration.site import case, eventually, names
 from tests.parts.cluster import Cluster, leader_told_by, members_told_by, open_cluster

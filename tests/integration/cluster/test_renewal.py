@@ -17,7 +17,7 @@ import attrs
 import httpx
 import trio
 
-from acme_manager.domain.renewal_plan import compute_jitter_fraction
+from acme_manager.domain.renewal.plan import compute_jitter_fraction
 from acme_manager.util.concurrency import run_in_background
 from tests.integration.cluster.asking import certificate_request, metadata, no_order_is_left, path_of
 from tests.integration.cluster.clients import OWNER, Reader

@@ -16,7 +16,7 @@ import trio
 import yaml
 
 from acme_manager.agent.server.credentials import build_pinned_tls_context
-from acme_manager.domain.server_identity import ServerIdentity
+from acme_manager.domain.cluster.server_identity import ServerIdentity
 from tests.integration.site import eventually
 from tests.parts.cluster import Cluster, members_told_by, open_cluster
 from tests.parts.node import AS_ADMINISTRATOR, Node

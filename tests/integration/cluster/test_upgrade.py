@@ -11,7 +11,7 @@ import pytest
 import trio
 from cryptography import x509
 
-from acme_manager.domain.crl_bundle import CRL_PEM_BLOCK
+from acme_manager.domain.private_ca.crl_bundle import CRL_PEM_BLOCK
 from tests.fakes import unusual_csr as csrs
 from tests.integration.site import case, eventually, leaf
 from tests.parts.agent import agent_of

@@ -9,7 +9,7 @@ import attrs
 import pytest
 
 from acme_manager.dns.lookup import DnsLookup
-from acme_manager.domain.caa import CaaRecord, CaaRecordSet
+from acme_manager.domain.orders.caa import CaaRecord, CaaRecordSet
 from acme_manager.errors import DnsFailed
 from acme_manager.services.preflight.dns import resolve_caa_sets
 from tests.integration.dns.servers import config

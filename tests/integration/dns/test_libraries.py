@@ -19,7 +19,7 @@ from acme_manager.dns.solver import Dns01Solver, DnsSolverFactory
 from acme_manager.dns.sources.base import VERIFIED_LIBRARY_PROVIDERS
 from acme_manager.dns.sources.lego import LegoProviderSource
 from acme_manager.dns.sources.lexicon import LexiconProviderSource
-from acme_manager.domain.names import parse_identifier
+from acme_manager.domain.certificates.names import parse_identifier
 from acme_manager.errors import DnsFailed
 from acme_manager.issuance.issuer import AcmeIssuer
 from acme_manager.ports.challenges import Challenge

@@ -9,9 +9,9 @@ from prometheus_client import CollectorRegistry
 from acme_manager.dns.lookup import DnsLookup
 from acme_manager.dns.metrics import DnsMetrics
 from acme_manager.dns.solver import DnsSolverFactory
-from acme_manager.domain.certificate import CertificateParams
-from acme_manager.domain.request import PreflightResult
-from acme_manager.domain.token import Token
+from acme_manager.domain.access.token import Token
+from acme_manager.domain.certificates.certificate import CertificateParams
+from acme_manager.domain.certificates.request import PreflightResult
 from acme_manager.services.issuers.issuers import IssuerRegistry
 from acme_manager.services.issuers.solvers import BuiltinHttpSolver
 from acme_manager.services.preflight.check import check_name_servers

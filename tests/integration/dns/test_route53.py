@@ -13,7 +13,7 @@ from acme_manager.dns.metrics import DnsMetrics
 from acme_manager.dns.registry import DnsProviderRegistry
 from acme_manager.dns.solver import DnsSolverFactory
 from acme_manager.dns.sources.lego import LegoProviderSource
-from acme_manager.domain.names import parse_identifier
+from acme_manager.domain.certificates.names import parse_identifier
 from acme_manager.ports.challenges import Challenge
 from tests.integration.dns.shipped import runner
 from tests.parts.faults import Answer, fault_proxy

@@ -16,7 +16,7 @@ from trio.testing import MockClock
 from acme_manager.dns.metrics import DnsMetrics
 from acme_manager.dns.registry import DnsProviderRegistry
 from acme_manager.dns.solver import Dns01Solver, DnsSolverFactory
-from acme_manager.domain.keys import parse_leaf_certificate
+from acme_manager.domain.certificates.keys import parse_leaf_certificate
 from acme_manager.errors import DnsFailed
 from acme_manager.issuance.issuer import AcmeIssuer
 from tests.fakes.order import obtain

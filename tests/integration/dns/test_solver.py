@@ -25,7 +25,7 @@ from acme_manager.dns.metrics import DnsMetrics
 from acme_manager.dns.query import DnsServer as Server
 from acme_manager.dns.query import send_dns_query
 from acme_manager.dns.solver import Dns01Solver, DnsSolverFactory
-from acme_manager.domain.names import parse_identifier
+from acme_manager.domain.certificates.names import parse_identifier
 from acme_manager.errors import DnsFailed
 from acme_manager.ports.challenges import Challenge, ChallengeRecord
 from tests.integration.dns.servers import TimeoutSkippingObserver, config, environ, reply, scripted

@@ -14,7 +14,7 @@ from acme_manager.dns.challenge import TxtQueryResult, TxtRecord
 from acme_manager.dns.metrics import DnsMetrics
 from acme_manager.dns.query import DnsServer
 from acme_manager.dns.solver import DnsSolverFactory
-from acme_manager.domain.names import parse_identifier
+from acme_manager.domain.certificates.names import parse_identifier
 from acme_manager.errors import DnsFailed
 from acme_manager.ports.challenges import Challenge
 from tests.integration.dns.servers import TimeoutSkippingObserver, environ

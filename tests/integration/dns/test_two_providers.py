@@ -16,8 +16,8 @@ from acme_manager.dns.metrics import DnsMetrics
 from acme_manager.dns.registry import DnsProviderRegistry
 from acme_manager.dns.solver import Dns01Solver, DnsSolverFactory
 from acme_manager.dns.sources.builtin import BuiltInProviderSource
-from acme_manager.domain.certificate import CertificateParams
-from acme_manager.domain.names import parse_identifier
+from acme_manager.domain.certificates.certificate import CertificateParams
+from acme_manager.domain.certificates.names import parse_identifier
 from acme_manager.errors import DnsFailed
 from acme_manager.ports.challenges import Challenge
 from acme_manager.services.issuers.issuers import IssuerRegistry

@@ -18,9 +18,9 @@ from cryptography.hazmat.primitives.serialization import Encoding
 from prometheus_client import CollectorRegistry
 
 from acme_manager.config.model import CommonConfig, IssuerConfig
-from acme_manager.domain import formats
-from acme_manager.domain.keys import KeyType, PrivateKey, create_csr, generate_private_key
-from acme_manager.domain.names import parse_identifier
+from acme_manager.domain.certificates.keys import KeyType, PrivateKey, create_csr, generate_private_key
+from acme_manager.domain.certificates.names import parse_identifier
+from acme_manager.domain.cluster import formats
 from acme_manager.issuance.account_store import AccountStorageLocation
 from acme_manager.issuance.issuer import AcmeIssuer, open_acme_issuer
 from acme_manager.ports.challenges import Challenge, ChallengeRecord, ChallengeSolver

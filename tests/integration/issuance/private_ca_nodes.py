@@ -14,7 +14,7 @@ from prometheus_client import CollectorRegistry
 
 from acme_manager.config.embedded import EmbeddedConfig
 from acme_manager.config.model import VaultConfig
-from acme_manager.domain.crl_bundle import parse_crl_bundle
+from acme_manager.domain.private_ca.crl_bundle import parse_crl_bundle
 from acme_manager.services.private_ca.builtin_ca import BuiltinCaMaintainer
 from acme_manager.services.private_ca.engine_ca import EnginePrivateCa
 from acme_manager.storage.vault import VaultStorage, open_vault

@@ -14,8 +14,8 @@ from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric import ec, ed25519, rsa
 from structlog.testing import capture_logs
 
-from acme_manager.domain import formats
-from acme_manager.domain.keys import parse_leaf_certificate
+from acme_manager.domain.certificates.keys import parse_leaf_certificate
+from acme_manager.domain.cluster import formats
 from acme_manager.errors import AccountRefused, IssuanceFailed, IssuerUnavailable
 from acme_manager.issuance.account_store import generate_account_key
 from acme_manager.issuance.issuer import AcmeIssuer

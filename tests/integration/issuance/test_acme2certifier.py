@@ -9,7 +9,11 @@ from datetime import timedelta
 from pathlib import Path
 from typing import Any
 
-from acme_manager.domain.keys import compute_ari_certificate_id, leaf_matches_csr_key, parse_leaf_certificate
+from acme_manager.domain.certificates.keys import (
+    compute_ari_certificate_id,
+    leaf_matches_csr_key,
+    parse_leaf_certificate,
+)
 from acme_manager.issuance.documents import MIN_ARI_POLL_SECONDS
 from tests.fakes.storage import MemoryStorage
 from tests.integration.issuance.helpers import DnsSolver, SystemClock, issue, make_foreign_leaf, make_request, opened

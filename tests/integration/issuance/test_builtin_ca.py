@@ -24,9 +24,9 @@ from prometheus_client import CollectorRegistry
 from acme_manager.agent.run import OK
 from acme_manager.config.embedded import EmbeddedConfig
 from acme_manager.config.model import VAULT_PKI, IssuerConfig
-from acme_manager.domain.certificate import Certificate, StoredCertificate
-from acme_manager.domain.crl_bundle import CRL_PEM_BLOCK
-from acme_manager.domain.private_ca import prepare_intermediate_csr
+from acme_manager.domain.certificates.certificate import Certificate, StoredCertificate
+from acme_manager.domain.private_ca.builtin import prepare_intermediate_csr
+from acme_manager.domain.private_ca.crl_bundle import CRL_PEM_BLOCK
 from acme_manager.errors import IssuanceFailed
 from acme_manager.issuance.metrics import IssuanceMetrics
 from acme_manager.issuance.vault_pki import PkiIssuer
@@ -50,7 +50,7 @@ from tests.parts.openbao import openbao
 from tests.parts.program import PATIENCE, free_ports
 from tests.parts.reverse_proxies import apache, haproxy
 from tests.parts.zygote import completed
-from tests.unit.domain.test_private_ca import new_root, sign
+from tests.unit.domain.private_ca.test_builtin import new_root, sign
 from tests.unit.services.world import MovableClock, open_world
 
 PURPOSES = {"private-server": ExtendedKeyUsageOID.SERVER_AUTH, "private-client": ExtendedKeyUsageOID.CLIENT_AUTH}

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from acme_manager.domain.keys import parse_leaf_certificate
+from acme_manager.domain.certificates.keys import parse_leaf_certificate
 from acme_manager.errors import IssuanceFailed
 from tests.integration.issuance.helpers import HttpSolver, issue, make_foreign_leaf, make_request, opened
 from tests.parts.caddy import caddy

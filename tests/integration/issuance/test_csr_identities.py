@@ -14,8 +14,8 @@ from cryptography import x509
 from cryptography.x509.oid import ExtendedKeyUsageOID
 from msgspec.structs import replace
 
-from acme_manager.domain.certificate import CertificateId
-from acme_manager.domain.encoding import encode_base64url
+from acme_manager.domain.certificates.certificate import CertificateId
+from acme_manager.domain.text.encoding import encode_base64url
 from acme_manager.errors import AcmeManagerError
 from tests.fakes import unusual_csr as csrs
 from tests.integration.issuance.pki_site import open_pki_site

@@ -9,8 +9,8 @@ import pytest
 from acme_manager.config.model import DnsConfig
 from acme_manager.dns.lookup import DnsLookup
 from acme_manager.dns.persist import DnsPersistGrant, DnsPersistSolver, get_persist_record_name
-from acme_manager.domain.keys import leaf_matches_csr_key
-from acme_manager.domain.names import parse_identifier
+from acme_manager.domain.certificates.keys import leaf_matches_csr_key
+from acme_manager.domain.certificates.names import parse_identifier
 from acme_manager.errors import DnsFailed
 from tests.integration.issuance.helpers import SystemClock, issue, make_request, opened
 from tests.parts.acme2certifier import acme2certifier

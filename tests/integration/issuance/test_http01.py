@@ -9,7 +9,7 @@ from tempfile import TemporaryDirectory
 import pytest
 
 from acme_manager.config.http_stores import HttpStoreConfig, MemcachedConfig, S3Config, WebrootConfig
-from acme_manager.domain.keys import leaf_matches_csr_key
+from acme_manager.domain.certificates.keys import leaf_matches_csr_key
 from acme_manager.services.issuers.solvers import build_store_solver
 from tests.integration.issuance.helpers import SystemClock, issue, make_request, opened
 from tests.parts.challtestsrv import challtestsrv

@@ -7,9 +7,9 @@ from contextlib import contextmanager
 import pytest
 from structlog.testing import capture_logs
 
-from acme_manager.domain import formats
-from acme_manager.domain.certificate import CertificateId
-from acme_manager.domain.runbook import get_runbook_entry
+from acme_manager.domain.alerts.runbook import get_runbook_entry
+from acme_manager.domain.certificates.certificate import CertificateId
+from acme_manager.domain.cluster import formats
 from acme_manager.errors import StorageUnavailable
 from acme_manager.services.certificates import identity_scan
 from acme_manager.services.certificates.identity_scan import IdentityScan

@@ -8,7 +8,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from acme_manager.config.load import load_config
-from acme_manager.domain.server_identity import ServerIdentity
+from acme_manager.domain.cluster.server_identity import ServerIdentity
 from scripts.manual import Block, blocks
 from tests.integration.site import eventually
 from tests.parts.embedded import open_embedded_cluster

@@ -8,8 +8,8 @@ import pytest
 from cryptography import x509
 
 from acme_manager.config.model import IssuerConfig
-from acme_manager.domain.chain import describe_chain
-from acme_manager.domain.keys import KeyType, encode_public_key_info, parse_leaf_certificate
+from acme_manager.domain.certificates.chain import describe_chain
+from acme_manager.domain.certificates.keys import KeyType, encode_public_key_info, parse_leaf_certificate
 from acme_manager.errors import IssuanceFailed
 from acme_manager.issuance.crl import fetch_crl, find_revoked_serials
 from acme_manager.util.clock import SystemClock

@@ -11,7 +11,7 @@ from cryptography import x509
 from prometheus_client import CollectorRegistry
 from structlog.testing import capture_logs
 
-from acme_manager.domain.keys import (
+from acme_manager.domain.certificates.keys import (
     KeyType,
     generate_private_key,
     key_to_pem,

@@ -13,10 +13,16 @@ from cryptography.x509.oid import NameOID
 from structlog.testing import capture_logs
 
 from acme_manager.config.model import VAULT_PKI, IssuerConfig
-from acme_manager.domain.causes import classify_issuance_error
-from acme_manager.domain.certificate import CertificateId
-from acme_manager.domain.keys import CA_KEY_USAGE, KeyType, build_x509_name, generate_private_key, key_to_pem
-from acme_manager.domain.runbook import get_runbook_entry
+from acme_manager.domain.alerts.runbook import get_runbook_entry
+from acme_manager.domain.certificates.certificate import CertificateId
+from acme_manager.domain.certificates.keys import (
+    CA_KEY_USAGE,
+    KeyType,
+    build_x509_name,
+    generate_private_key,
+    key_to_pem,
+)
+from acme_manager.domain.orders.causes import classify_issuance_error
 from acme_manager.errors import CertificateRejected, PrivateCaFault
 from acme_manager.services.alerts.system import compute_system_alerts
 from acme_manager.services.health.issuers import IssuerHealthChecker

@@ -20,10 +20,10 @@ from prometheus_client import CollectorRegistry
 
 from acme_manager.config.embedded import EmbeddedConfig
 from acme_manager.config.model import VAULT_PKI, IssuerConfig
-from acme_manager.domain.keys import KeyType, create_csr, generate_private_key, read_private_key
-from acme_manager.domain.names import parse_identifier
-from acme_manager.domain.offline_root import validate_offline_root_import
-from acme_manager.domain.private_ca import prepare_intermediate_csr
+from acme_manager.domain.certificates.keys import KeyType, create_csr, generate_private_key, read_private_key
+from acme_manager.domain.certificates.names import parse_identifier
+from acme_manager.domain.private_ca.builtin import prepare_intermediate_csr
+from acme_manager.domain.private_ca.offline_root import validate_offline_root_import
 from acme_manager.services.private_ca.builtin_ca import BuiltinCaMaintainer
 from acme_manager.storage.vault import open_vault
 from acme_manager.util.clock import SystemClock

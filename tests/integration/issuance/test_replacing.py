@@ -14,8 +14,8 @@ from cryptography.hazmat.primitives.asymmetric.ec import EllipticCurvePublicKey
 from cryptography.hazmat.primitives.asymmetric.rsa import RSAPublicKey
 from cryptography.hazmat.primitives.serialization import load_pem_private_key
 
-from acme_manager.domain.keys import compute_ari_certificate_id
-from acme_manager.domain.runbook import get_runbook_entry
+from acme_manager.domain.alerts.runbook import get_runbook_entry
+from acme_manager.domain.certificates.keys import compute_ari_certificate_id
 from tests.integration.site import Site, case, eventually, leaf, open_site
 from tests.parts.agent import agent_of
 from tests.parts.ari import ari_front

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 import trio
 
-from acme_manager.domain.keys import leaf_matches_csr_key
+from acme_manager.domain.certificates.keys import leaf_matches_csr_key
 from acme_manager.errors import IssuanceFailed
 from acme_manager.issuance.issuer import AcmeIssuer
 from acme_manager.ports.issuance import IssuanceStep, OrderRequest, PlacedOrder

@@ -10,10 +10,10 @@ from cryptography import x509
 from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.serialization import Encoding
 
-from acme_manager.domain.ca_hierarchy import certificate_to_pem
-from acme_manager.domain.crl_bundle import parse_crl_bundle
-from acme_manager.domain.keys import KeyType, build_x509_name, generate_private_key, key_to_pem
-from acme_manager.domain.token import Scope
+from acme_manager.domain.access.token import Scope
+from acme_manager.domain.certificates.keys import KeyType, build_x509_name, generate_private_key, key_to_pem
+from acme_manager.domain.private_ca.ca_hierarchy import certificate_to_pem
+from acme_manager.domain.private_ca.crl_bundle import parse_crl_bundle
 from acme_manager.util.concurrency import map_concurrently
 from scripts.manual import blocks
 from tests.fakes.crl_ca import CrlCa
@@ -23,7 +23,7 @@ from tests.integration.storage.roles import make_role, set_policy
 from tests.parts.faults import Answer, fault_proxy
 from tests.parts.mutual_tls import CLIENT_ISSUER, create_private_ca
 from tests.parts.openbao import OpenBao, openbao
-from tests.unit.api.test_audit import audited, entries
+from tests.unit.api.audit.test_audit import audited, entries
 from tests.unit.api.world import ADMIN
 from tests.unit.web.browser import administrator
 

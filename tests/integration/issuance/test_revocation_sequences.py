@@ -22,7 +22,7 @@ from prometheus_client import CollectorRegistry
 from acme_manager.agent.run import OK, AgentRunResult
 from acme_manager.agent.trust_store import find_most_urgent_crls, format_crl_expiry_warning
 from acme_manager.config.model import VaultConfig
-from acme_manager.domain.ca_hierarchy import certificate_to_pem
+from acme_manager.domain.private_ca.ca_hierarchy import certificate_to_pem
 from acme_manager.services.backup.backup import (
     BackupCreator,
     BackupHeader,

@@ -9,7 +9,7 @@ import attrs
 import pytest
 import trio
 
-from acme_manager.domain.keys import leaf_matches_csr_key
+from acme_manager.domain.certificates.keys import leaf_matches_csr_key
 from acme_manager.errors import IssuerUnavailable
 from tests.integration.issuance.helpers import DnsSolver, Record, issue, make_request, opened
 from tests.parts.challtestsrv import challtestsrv

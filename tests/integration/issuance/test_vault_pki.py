@@ -21,7 +21,7 @@ from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.serialization import Encoding
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
-from acme_manager.domain.crl_bundle import CRL_PEM_BLOCK
+from acme_manager.domain.private_ca.crl_bundle import CRL_PEM_BLOCK
 from acme_manager.util.clock import SystemClock
 from scripts.manual import blocks
 from tests.integration.cluster.acme_recipes import run_client
@@ -30,7 +30,7 @@ from tests.parts.node import Node, node
 from tests.parts.openbao import OpenBao, openbao, product
 from tests.parts.program import PATIENCE, free_port
 from tests.parts.zygote import completed
-from tests.unit.domain.test_private_ca import new_root, revoked_by
+from tests.unit.domain.private_ca.test_builtin import new_root, revoked_by
 
 PAGE = list(blocks("docs/certificates/private-ca.md"))
 SET_UP = next(block.text for block in PAGE if "secrets enable" in block.text)

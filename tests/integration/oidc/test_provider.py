@@ -12,7 +12,7 @@ import httpx
 import pytest
 
 from acme_manager.config.ui import OidcConfig
-from acme_manager.domain.session import OidcIdentity
+from acme_manager.domain.access.session import OidcIdentity
 from acme_manager.errors import IdentityProviderUnavailable, LoginFailed
 from acme_manager.oidc.attempt import OidcLoginAttempt, extract_authorization_code, generate_login_attempt
 from acme_manager.oidc.provider import OidcClient

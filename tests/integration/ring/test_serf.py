@@ -14,7 +14,7 @@ import attrs
 import pytest
 import trio
 
-from acme_manager.domain.encoding import decode_base64_or_empty
+from acme_manager.domain.text.encoding import decode_base64_or_empty
 from acme_manager.ring.config import RingConfig
 from acme_manager.ring.node import Ring, open_ring
 from acme_manager.ring.protocol.envelope import GossipEnvelope, Keyring

@@ -12,7 +12,7 @@ from prometheus_client import CollectorRegistry
 from structlog.testing import capture_logs
 
 from acme_manager.config.model import VaultConfig
-from acme_manager.domain import formats
+from acme_manager.domain.cluster import formats
 from acme_manager.errors import RecordTooLarge, StaleVersion, StorageUnavailable
 from acme_manager.ports.storage import VersionedValue
 from acme_manager.storage.packing import PackingStorage

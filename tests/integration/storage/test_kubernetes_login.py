@@ -11,7 +11,7 @@ from prometheus_client import CollectorRegistry
 
 from acme_manager.config.model import VaultConfig
 from acme_manager.config.schema import parse_section
-from acme_manager.domain.encoding import encode_base64url
+from acme_manager.domain.text.encoding import encode_base64url
 from acme_manager.errors import StorageLoginRefused
 from acme_manager.storage.vault import open_vault
 from tests.integration.storage.roles import SHIPPED_POLICY, set_policy

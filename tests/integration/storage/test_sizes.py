@@ -14,11 +14,11 @@ from msgspec.structs import replace
 from prometheus_client import CollectorRegistry
 
 from acme_manager.config.model import VaultConfig
-from acme_manager.domain.bulk_operation import BulkOperationKind
-from acme_manager.domain.certificate import Certificate
-from acme_manager.domain.keys import parse_csr
-from acme_manager.domain.request import OperationParams
-from acme_manager.domain.sizes import (
+from acme_manager.domain.bulk_operations.operation import BulkOperationKind
+from acme_manager.domain.certificates.certificate import Certificate
+from acme_manager.domain.certificates.keys import parse_csr
+from acme_manager.domain.certificates.request import OperationParams
+from acme_manager.domain.limits.sizes import (
     MAX_CSR_BYTES,
     MAX_LABELS_BYTES,
     MAX_LIST_BYTES,

@@ -31,9 +31,9 @@ from trio._core import _run as scheduler
 from trio.testing import MockClock
 
 from acme_manager import app
-from acme_manager.api.hypercorn_connection import ConnectionTimeouts
 from acme_manager.config.load import ConfigSources
 from acme_manager.config.model import Flags
+from acme_manager.http_server.listener.hypercorn_connection import ConnectionTimeouts
 from acme_manager.services.runtime.dependencies import NodeContext
 from acme_manager.util.clock import SystemClock
 from acme_manager.util.concurrency import WakeupEvent, run_in_background

@@ -9,7 +9,7 @@ import pytest
 import trio
 
 from acme_manager.config.ui import OidcConfig
-from acme_manager.domain.session import LoginPermissions
+from acme_manager.domain.access.session import LoginPermissions
 from acme_manager.services.certificate_store.versions import LEAKED_KEY_PREFIX
 from acme_manager.storage import keys
 from tests.simulation.full_stack.cluster import API_KEY, ISSUER, run_concurrently, run_scenario

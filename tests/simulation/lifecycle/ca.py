@@ -13,9 +13,9 @@ from cryptography.hazmat.primitives.asymmetric import ed25519
 from cryptography.hazmat.primitives.serialization import Encoding
 from msgspec.structs import replace
 
-from acme_manager.domain.keys import compute_ari_certificate_id, hash_pem_text, split_chain
-from acme_manager.domain.names import Identifier
-from acme_manager.domain.order import AcmeStatus, CaOrder
+from acme_manager.domain.certificates.keys import compute_ari_certificate_id, hash_pem_text, split_chain
+from acme_manager.domain.certificates.names import Identifier
+from acme_manager.domain.orders.order import AcmeStatus, CaOrder
 from acme_manager.errors import AcmeProblemDocument, IssuanceFailed, IssuerUnavailable
 from acme_manager.ports.challenges import Challenge
 from acme_manager.ports.clock import Clock

@@ -7,7 +7,7 @@ from random import Random
 
 import attrs
 
-from acme_manager.domain.certificate import CertificateParams
+from acme_manager.domain.certificates.certificate import CertificateParams
 from tests.unit.services.world import NOW
 
 DAY = timedelta(days=1)

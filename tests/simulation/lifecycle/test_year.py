@@ -133,13 +133,13 @@ BROKEN: Mapping[str, tuple[str, Any, Mapping[str, Any], str]] = {
         "refused by a CA: too many certificates",
     ),
     "the windows of a CA do not count": (
-        "domain.renewal_plan._apply_ari_window",
+        "domain.renewal.plan._apply_ari_window",
         lambda planned, *_: planned,
         _SHORT_LIVED | {"certificates": 5, "length": 10 * DAY},
         r"its window \(ari\)",
     ),
     "all draw the same instant": (
-        "domain.renewal_plan.compute_jitter_fraction",
+        "domain.renewal.plan.compute_jitter_fraction",
         lambda _key: 0.0,
         _SHORT_LIVED | {"length": 15 * DAY},
         "renewals by ari are not even",
@@ -151,7 +151,7 @@ BROKEN: Mapping[str, tuple[str, Any, Mapping[str, Any], str]] = {
         "no error was forecast",
     ),
     "what failed is left alone": (
-        "domain.causes.compute_renewal_retry_delay",
+        "domain.orders.causes.compute_renewal_retry_delay",
         lambda *_: 1e7,
         {"certificates": 20, "crowd": 5, "length": 60 * DAY},
         "expired",

@@ -19,10 +19,10 @@ import trio
 from cryptography.hazmat.primitives.asymmetric import ec
 from trio._core import _run as scheduler
 
-from acme_manager.domain import formats
-from acme_manager.domain.certificate import CertificateId
-from acme_manager.domain.forecast import ForecastCertificate, OutageForecast
-from acme_manager.domain.keys import PrivateKey, hash_pem_text
+from acme_manager.domain.alerts.forecast import ForecastCertificate, OutageForecast
+from acme_manager.domain.certificates.certificate import CertificateId
+from acme_manager.domain.certificates.keys import PrivateKey, hash_pem_text
+from acme_manager.domain.cluster import formats
 from acme_manager.errors import AcmeManagerError, BudgetSpent, CertificateExists, Unavailable
 from acme_manager.ring.storage_guard.identity import StorageIdentity, identity_to_json
 from acme_manager.services.wiring import Services

@@ -4,19 +4,19 @@ from __future__ import annotations
 
 from contextlib import suppress
 
-from acme_manager.domain.bulk_operation import BulkOperationKind
-from acme_manager.domain.certificate import Certificate
-from acme_manager.domain.discovery import DiscoveryReport, DiscoveryReportItem
-from acme_manager.domain.host_report import AgentHostReport, InstalledCertificate
-from acme_manager.domain.request import OperationParams
-from acme_manager.domain.team import Team
-from acme_manager.domain.token import Scope, Token, hash_secret
+from acme_manager.domain.access.team import Team
+from acme_manager.domain.access.token import Scope, Token, hash_secret
+from acme_manager.domain.bulk_operations.operation import BulkOperationKind
+from acme_manager.domain.certificates.certificate import Certificate
+from acme_manager.domain.certificates.request import OperationParams
+from acme_manager.domain.discovery.discovered import DiscoveryReport, DiscoveryReportItem
+from acme_manager.domain.hosts.host_report import AgentHostReport, InstalledCertificate
 from acme_manager.errors import ApprovalPending
 from acme_manager.services.access.install_commands import InstallCommandCreator
 from acme_manager.services.notifications.stored_receiver import StoredReceiver
 from tests.unit.access.principals import Principal
 from tests.unit.access.scene import DOMAIN, HOST, Scene, given_restore
-from tests.unit.domain.test_pem_files import make_certificate, pem
+from tests.unit.domain.discovery.test_pem_files import make_certificate, pem
 from tests.unit.services.cataloguing import certificate
 from tests.unit.services.world import certificate_params
 

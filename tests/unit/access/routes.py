@@ -30,7 +30,7 @@ from tests.unit.access.principals import (
 )
 from tests.unit.access.private_cas import ROOT
 from tests.unit.access.scene import ACME_DOMAIN, DOMAIN, HOST, LABEL, PROTECTED_DOMAIN, PURPOSE, Scene
-from tests.unit.domain.test_pem_files import make_certificate, pem
+from tests.unit.domain.discovery.test_pem_files import make_certificate, pem
 
 NO_BODY: Any = object()
 

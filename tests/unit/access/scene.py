@@ -22,23 +22,23 @@ import trio.testing
 from acme_manager.acme_server.eab_key_id import EabKeyId
 from acme_manager.config.model import ApiKey, Flags, NotificationReceiver, SecretSource
 from acme_manager.config.ui import OidcConfig, UiConfig
-from acme_manager.domain.bulk_operation import BulkOperationKind
-from acme_manager.domain.certificate import Certificate
-from acme_manager.domain.crl_bundle import parse_crl_bundle
-from acme_manager.domain.discovery import DiscoveryReport, DiscoveryReportItem, extract_discovery_fields
-from acme_manager.domain.host_report import AgentHostReport, InstalledCertificate
-from acme_manager.domain.keys import compute_ari_certificate_id
-from acme_manager.domain.request import OperationParams, RenewParams, TokenParams
-from acme_manager.domain.session import OidcIdentity
-from acme_manager.domain.team import Team
-from acme_manager.domain.token import FULL_ACCESS_SCOPES, Scope, Token, encode_bearer_token, hash_secret
+from acme_manager.domain.access.session import OidcIdentity
+from acme_manager.domain.access.team import Team
+from acme_manager.domain.access.token import FULL_ACCESS_SCOPES, Scope, Token, encode_bearer_token, hash_secret
+from acme_manager.domain.bulk_operations.operation import BulkOperationKind
+from acme_manager.domain.certificates.certificate import Certificate
+from acme_manager.domain.certificates.keys import compute_ari_certificate_id
+from acme_manager.domain.certificates.request import OperationParams, RenewParams, TokenParams
+from acme_manager.domain.discovery.discovered import DiscoveryReport, DiscoveryReportItem, extract_discovery_fields
+from acme_manager.domain.hosts.host_report import AgentHostReport, InstalledCertificate
+from acme_manager.domain.private_ca.crl_bundle import parse_crl_bundle
 from acme_manager.errors import IssuanceFailed
 from acme_manager.ports.issuance import TrustBundle
 from acme_manager.services.access.install_commands import InstallCommandCreator
 from acme_manager.services.access.tokens import compute_secret_version
 from acme_manager.services.activity.host_reports import HOSTS_WORKER
 from acme_manager.services.notifications.stored_receiver import StoredReceiver
-from acme_manager.web.viewer import SESSION_COOKIE
+from acme_manager.web.access.viewer import SESSION_COOKIE
 from tests.fakes.ca import MemoryCa
 from tests.fakes.crl_ca import CrlCa
 from tests.fakes.dns import MemoryLookup
@@ -46,8 +46,8 @@ from tests.fakes.single_node import SingleNode
 from tests.unit.access.principals import ACME_ACCOUNTS, MEMBERS, OVERSEERS, Principal
 from tests.unit.access.private_cas import RecordingPrivateCas
 from tests.unit.acme_server.world import URL, AcmeTestServer, Client, csr_for, der, key_change, open_acme_test_server
-from tests.unit.api.test_audit import audited
-from tests.unit.domain.test_pem_files import make_certificate, pem
+from tests.unit.api.audit.test_audit import audited
+from tests.unit.domain.discovery.test_pem_files import make_certificate, pem
 from tests.unit.services.world import NOW, MovableClock, certificate_params
 
 DOMAIN = "store.shop.example"

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from acme_manager.api.openapi import build_openapi_document
+from acme_manager.http_server.openapi import build_openapi_document
 from tests.unit.access.api_parity import API_EQUIVALENTS, BROWSER_ONLY
 from tests.unit.access.scene import open_scene
 

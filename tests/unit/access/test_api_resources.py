@@ -12,14 +12,14 @@ import trio.testing
 from cryptography.hazmat.primitives.serialization import Encoding, pkcs12
 
 from acme_manager import __version__
-from acme_manager.domain.discovery import DiscoveryReport, DiscoveryReportItem
-from acme_manager.domain.host_report import AgentHostReport, InstalledCertificate
+from acme_manager.domain.discovery.discovered import DiscoveryReport, DiscoveryReportItem
+from acme_manager.domain.hosts.host_report import AgentHostReport, InstalledCertificate
 from acme_manager.errors import IssuanceFailed
 from tests.unit.access import scene as given
 from tests.unit.access.principals import ADMINISTRATOR, Principal
 from tests.unit.access.scene import DOMAIN, HOST, LABEL, PROTECTED_DOMAIN, open_scene
-from tests.unit.api.test_audit import audited
-from tests.unit.domain.test_pem_files import make_certificate, pem
+from tests.unit.api.audit.test_audit import audited
+from tests.unit.domain.discovery.test_pem_files import make_certificate, pem
 from tests.unit.services.world import certificate_params
 
 CERTIFICATE = {"issuer": "test", "domain": DOMAIN}

@@ -13,19 +13,19 @@ import attrs
 import pytest
 
 from acme_manager.config.ui import OidcConfig
-from acme_manager.domain.session import LoginPermissions
-from acme_manager.domain.token import FULL_ACCESS_SCOPES
-from acme_manager.web.viewer import SESSION_COOKIE
+from acme_manager.domain.access.session import LoginPermissions
+from acme_manager.domain.access.token import FULL_ACCESS_SCOPES
+from acme_manager.web.access.viewer import SESSION_COOKIE
 from tests.fakes.storage import MemoryStorage
 from tests.unit.acme_server.world import Client, open_acme_test_server
 from tests.unit.api.world import ADMIN, Api
 from tests.unit.services.backup.test_content import restore, saved
 from tests.unit.services.certificates.test_actions import csr_for
 from tests.unit.services.world import FixedClock
+from tests.unit.web.access.test_eab_credentials import copyable_texts
+from tests.unit.web.access.test_login import configure
+from tests.unit.web.access.test_tokens import secret_of
 from tests.unit.web.browser import Browser
-from tests.unit.web.test_acme_key import copyable_texts
-from tests.unit.web.test_login import configure
-from tests.unit.web.test_tokens import secret_of
 
 ISSUER = "test"
 TEAM = "shop"

@@ -13,10 +13,10 @@ import trio
 import trio.testing
 
 from acme_manager.config.model import ApiKey
-from acme_manager.domain import formats
-from acme_manager.domain.approval import ApprovalParticipant
-from acme_manager.domain.origin import CredentialOrigin
-from acme_manager.domain.token import hash_secret
+from acme_manager.domain.access.approval import ApprovalParticipant
+from acme_manager.domain.access.origin import CredentialOrigin
+from acme_manager.domain.access.token import hash_secret
+from acme_manager.domain.cluster import formats
 from acme_manager.errors import AccessDenied, LoginDenied, StorageUnavailable
 from acme_manager.storage import keys
 from acme_manager.util.concurrency import run_in_background
@@ -31,8 +31,8 @@ from tests.unit.access.test_credential_model import (
     get_account_id,
 )
 from tests.unit.acme_server.world import open_acme_test_server
+from tests.unit.api.audit.test_audit import audited, entries
 from tests.unit.api.served import serving
-from tests.unit.api.test_audit import audited, entries
 from tests.unit.api.world import ADMIN
 from tests.unit.services.certificates.test_actions import csr_for
 from tests.unit.services.world import NOW, token_params

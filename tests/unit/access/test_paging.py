@@ -13,11 +13,11 @@ from typing import NamedTuple
 
 import pytest
 
-from acme_manager.api import list_snapshots
-from acme_manager.api.openapi import build_openapi_document
-from acme_manager.api.page_cursor import PageCursor, encode_cursor
+from acme_manager.http_server.openapi import build_openapi_document
+from acme_manager.http_server.responses import list_snapshots
+from acme_manager.http_server.responses.page_cursor import PageCursor, encode_cursor
 from acme_manager.services.catalogue.row import SORT_KEYS
-from acme_manager.web import paging as web_paging
+from acme_manager.web.rendering import paging as web_paging
 from tests.unit.access import paged_rows as rows
 from tests.unit.access.principals import Principal
 from tests.unit.access.scene import DOMAIN, HOST, Scene, open_scene

@@ -9,7 +9,7 @@ import pytest
 from cryptography.hazmat.primitives.asymmetric import ec, ed25519, rsa
 
 from acme_manager.acme_server.accounts import AcmeClientAccountStore
-from acme_manager.domain.keys import KeyType, generate_private_key
+from acme_manager.domain.certificates.keys import KeyType, generate_private_key
 from acme_manager.errors import StorageUnavailable
 from acme_manager.issuance.jws import AccountKey
 from acme_manager.storage import keys

@@ -11,9 +11,9 @@ from quart import Response
 
 from acme_manager.acme_server.accounts import PendingAccount, choose_account_to_evict
 from acme_manager.acme_server.problems import AcmeProblem
-from acme_manager.api.problem_kinds import get_problem_kind
-from acme_manager.domain.keys import KeyType, generate_private_key
+from acme_manager.domain.certificates.keys import KeyType, generate_private_key
 from acme_manager.errors import StorageUnavailable
+from acme_manager.http_server.responses.problem_kinds import get_problem_kind
 from acme_manager.issuance.jws import AccountKey
 from tests.unit.acme_server.test_audit import ADMIN, entries, open_audited
 from tests.unit.acme_server.test_refusals import problem_type

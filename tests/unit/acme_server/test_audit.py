@@ -12,8 +12,8 @@ from cryptography.hazmat.primitives.serialization import Encoding
 from cryptography.x509 import load_pem_x509_certificate
 
 from acme_manager.domain.audit import AuditRecord, AuditSearchCriteria
-from acme_manager.domain.encoding import encode_base64url
-from acme_manager.domain.keys import KeyType, generate_private_key
+from acme_manager.domain.certificates.keys import KeyType, generate_private_key
+from acme_manager.domain.text.encoding import encode_base64url
 from acme_manager.issuance.jws import AccountKey
 from acme_manager.ports.clock import Clock
 from acme_manager.util.concurrency import run_in_background

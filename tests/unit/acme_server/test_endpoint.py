@@ -8,9 +8,9 @@ import trio
 from cryptography import x509
 
 from acme_manager.acme_server.server import AcmeTlsEndpoint
-from acme_manager.api.tls import perform_in_memory_handshake
 from acme_manager.config.model import CommonConfig
-from acme_manager.domain.certificate import SERVER_OWNER
+from acme_manager.domain.certificates.certificate import SERVER_OWNER
+from acme_manager.http_server.tls.contexts import perform_in_memory_handshake
 from tests.parts.program import PATIENCE
 from tests.unit.acme_server.world import open_acme_test_server
 

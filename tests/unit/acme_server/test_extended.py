@@ -6,7 +6,7 @@ from datetime import timedelta
 
 import pytest
 
-from acme_manager.domain.keys import KeyType, generate_private_key
+from acme_manager.domain.certificates.keys import KeyType, generate_private_key
 from tests.unit.acme_server.test_revocation import revoke, valid
 from tests.unit.acme_server.world import AcmeTestServer, csr_for, open_acme_test_server
 from tests.unit.services.world import MovableClock

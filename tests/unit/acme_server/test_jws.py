@@ -17,8 +17,8 @@ from acme_manager.acme_server.jws import (
     verify_jws_signature,
 )
 from acme_manager.acme_server.problems import AcmeProblem
-from acme_manager.domain.encoding import encode_base64url
-from acme_manager.domain.keys import KeyType, generate_private_key
+from acme_manager.domain.certificates.keys import KeyType, generate_private_key
+from acme_manager.domain.text.encoding import encode_base64url
 from acme_manager.issuance.jws import AccountKey
 
 EC: dict[str, Any] = JWKEC(key=ec.generate_private_key(ec.SECP256R1()).public_key()).to_json()

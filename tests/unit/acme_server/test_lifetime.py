@@ -7,8 +7,8 @@ from datetime import timedelta
 import attrs
 import pytest
 
-from acme_manager.domain import formats
-from acme_manager.domain.certificate import certificate_to_json
+from acme_manager.domain.certificates.certificate import certificate_to_json
+from acme_manager.domain.cluster import formats
 from tests.unit.acme_server.world import open_acme_test_server
 from tests.unit.services.world import NOW
 

@@ -6,7 +6,7 @@ from typing import Any
 
 import attrs
 
-from acme_manager.domain.keys import KeyType, generate_private_key
+from acme_manager.domain.certificates.keys import KeyType, generate_private_key
 from acme_manager.issuance.jws import AccountKey
 from tests.unit.acme_server.world import csr_for, der, open_acme_test_server
 

@@ -10,11 +10,17 @@ from quart import Response
 
 from acme_manager.acme_server.jws import decode_base64url
 from acme_manager.acme_server.records import AcmeOrderStatus
-from acme_manager.api.forward import FORWARDER_EXTENSION as FORWARDER
-from acme_manager.domain.certificate import CertificateId
-from acme_manager.domain.encoding import encode_base64url
-from acme_manager.domain.keys import KeyType, encode_der_integer, generate_private_key, leaf_matches_csr_key, parse_csr
+from acme_manager.domain.certificates.certificate import CertificateId
+from acme_manager.domain.certificates.keys import (
+    KeyType,
+    encode_der_integer,
+    generate_private_key,
+    leaf_matches_csr_key,
+    parse_csr,
+)
+from acme_manager.domain.text.encoding import encode_base64url
 from acme_manager.errors import StorageUnavailable
+from acme_manager.http_server.forwarding.forward import FORWARDER_EXTENSION as FORWARDER
 from acme_manager.ports.issuance import IssuerMetadata
 from acme_manager.services.issuers.issuers import ConfiguredIssuer
 from acme_manager.services.orders.records import OrderRecord

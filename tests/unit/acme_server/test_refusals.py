@@ -19,20 +19,20 @@ from cryptography.x509.oid import NameOID
 
 from acme_manager.acme_server.jws import NONCE_LIFETIME_SECONDS, ReplayNonceManager
 from acme_manager.acme_server.problems import AcmeProblem
-from acme_manager.api.capacity import ConnectionLimits
 from acme_manager.config.model import AcmeServerConfig, CommonConfig
-from acme_manager.domain import formats
-from acme_manager.domain.approval import ApprovalParticipant
-from acme_manager.domain.budget import PlannedOrder
-from acme_manager.domain.bulk_operation import BulkOperationKind
-from acme_manager.domain.encoding import encode_base64url
-from acme_manager.domain.keys import KeyType, generate_private_key, parse_csr
-from acme_manager.domain.names import parse_identifier
-from acme_manager.domain.renewal_plan import AriRenewalWindow, RenewalState
-from acme_manager.domain.request import OperationParams
-from acme_manager.domain.team import Team
-from acme_manager.domain.token import Scope
+from acme_manager.domain.access.approval import ApprovalParticipant
+from acme_manager.domain.access.team import Team
+from acme_manager.domain.access.token import Scope
+from acme_manager.domain.bulk_operations.operation import BulkOperationKind
+from acme_manager.domain.certificates.keys import KeyType, generate_private_key, parse_csr
+from acme_manager.domain.certificates.names import parse_identifier
+from acme_manager.domain.certificates.request import OperationParams
+from acme_manager.domain.cluster import formats
+from acme_manager.domain.limits.budget import PlannedOrder
+from acme_manager.domain.renewal.plan import AriRenewalWindow, RenewalState
+from acme_manager.domain.text.encoding import encode_base64url
 from acme_manager.errors import AcmeDirectoryUnavailable, AcmeProblemDocument, BudgetSpent, IssuerRateLimited
+from acme_manager.http_server.listener.capacity import ConnectionLimits
 from acme_manager.issuance.jws import AccountKey
 from acme_manager.ports.issuance import IssuerMetadata
 from tests.fakes.ca import MemoryCa

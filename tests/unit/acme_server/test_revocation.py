@@ -19,14 +19,19 @@ from cryptography.hazmat.primitives.serialization import Encoding, load_pem_priv
 from structlog.testing import capture_logs
 
 from acme_manager.acme_server.jws import decode_base64url
-from acme_manager.domain.access import CertificateAccessFilter
-from acme_manager.domain.bulk_operation import BulkOperationKind
-from acme_manager.domain.certificate import CertificateId
-from acme_manager.domain.condition import ConditionCode
-from acme_manager.domain.encoding import encode_base64url
-from acme_manager.domain.keys import KeyType, compute_ari_certificate_id, encode_der_integer, generate_private_key
-from acme_manager.domain.request import OperationParams
-from acme_manager.domain.token import Scope
+from acme_manager.domain.access.filter import CertificateAccessFilter
+from acme_manager.domain.access.token import Scope
+from acme_manager.domain.bulk_operations.operation import BulkOperationKind
+from acme_manager.domain.certificates.certificate import CertificateId
+from acme_manager.domain.certificates.keys import (
+    KeyType,
+    compute_ari_certificate_id,
+    encode_der_integer,
+    generate_private_key,
+)
+from acme_manager.domain.certificates.request import OperationParams
+from acme_manager.domain.health.condition import ConditionCode
+from acme_manager.domain.text.encoding import encode_base64url
 from acme_manager.issuance.jws import AccountKey
 from acme_manager.util.concurrency import run_in_background
 from tests.fakes.ca import MemoryCa

@@ -7,9 +7,9 @@ from datetime import timedelta
 import attrs
 import pytest
 
-from acme_manager.domain.access import ALL_CERTIFICATES
-from acme_manager.domain.certificate import CertificateParams
-from acme_manager.domain.condition import ConditionCode
+from acme_manager.domain.access.filter import ALL_CERTIFICATES
+from acme_manager.domain.certificates.certificate import CertificateParams
+from acme_manager.domain.health.condition import ConditionCode
 from acme_manager.errors import InvalidRequest
 from acme_manager.services.catalogue.views import CatalogueQuery
 from tests.unit.acme_server.world import AcmeTestServer, Client, open_acme_test_server

@@ -15,15 +15,15 @@ from quart import Response
 from quart_trio.testing import TrioClient
 
 from acme_manager.acme_server.server import AcmeServer
-from acme_manager.api.app import ApiLimits
-from acme_manager.api.forward import open_leader_forwarder
-from acme_manager.api.tls import ServerTlsManager
 from acme_manager.config.model import AcmeServerConfig, Flags
-from acme_manager.domain.encoding import encode_base64url
-from acme_manager.domain.keys import KeyType, create_csr, generate_private_key
-from acme_manager.domain.names import parse_identifier
-from acme_manager.domain.request import TokenParams
-from acme_manager.domain.token import Scope, Token
+from acme_manager.domain.access.token import Scope, Token
+from acme_manager.domain.certificates.keys import KeyType, create_csr, generate_private_key
+from acme_manager.domain.certificates.names import parse_identifier
+from acme_manager.domain.certificates.request import TokenParams
+from acme_manager.domain.text.encoding import encode_base64url
+from acme_manager.http_server.app import ApiLimits
+from acme_manager.http_server.forwarding.forward import open_leader_forwarder
+from acme_manager.http_server.tls.contexts import ServerTlsManager
 from acme_manager.issuance.jws import AccountKey, build_external_account_binding
 from acme_manager.services.issuers.issuers import ConfiguredIssuer
 from tests.fakes.site import build_site

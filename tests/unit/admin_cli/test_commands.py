@@ -17,16 +17,16 @@ from cryptography.hazmat.primitives.serialization import Encoding, load_pem_priv
 from structlog.testing import capture_logs
 
 from acme_manager.admin_cli import client
-from acme_manager.domain.names import derive_certificate_name
+from acme_manager.domain.certificates.names import derive_certificate_name
 from acme_manager.errors import IssuanceFailed
 from tests.integration.site import case
 from tests.parts.admin_cli import CliResult, run_cli
 from tests.unit.access import scene as scenes
 from tests.unit.access.principals import Principal
 from tests.unit.access.scene import DOMAIN, HOST, PROTECTED_DOMAIN, Scene, open_scene
+from tests.unit.api.audit.test_audit import audited
 from tests.unit.api.served import serving
-from tests.unit.api.test_audit import audited
-from tests.unit.domain.test_pem_files import make_certificate, pem
+from tests.unit.domain.discovery.test_pem_files import make_certificate, pem
 
 ADMIN = Principal.ADMINISTRATOR
 SHOP = Principal.PLAIN_TOKEN

@@ -24,7 +24,7 @@ from acme_manager.admin_cli.connection import compute_public_key_pin
 from acme_manager.admin_cli.contexts import locate_config_folder, parse_server_urls
 from acme_manager.admin_cli.errors import InvalidInput
 from acme_manager.config.model import Flags
-from acme_manager.domain import keys
+from acme_manager.domain.certificates import keys
 from tests.integration.site import case
 from tests.parts.admin_cli import run_cli
 from tests.parts.program import PATIENCE, free_port

@@ -12,8 +12,8 @@ import trio.testing
 from structlog.testing import capture_logs
 
 from acme_manager.admin_cli.main import root
-from acme_manager.domain.certificate import CertificateId
-from acme_manager.domain.team import Team
+from acme_manager.domain.access.team import Team
+from acme_manager.domain.certificates.certificate import CertificateId
 from acme_manager.suggestions import suggest_name
 from tests.parts.admin_cli import run_cli
 from tests.unit.access import scene as scenes

@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 from acme_manager.admin_cli import impact
-from acme_manager.domain.bulk_operation import BulkOperationKind
-from acme_manager.domain.certificate import CertificateId
-from acme_manager.domain.keys import DEFAULT_KEY_TYPE, read_private_key
-from acme_manager.domain.request import OperationParams
+from acme_manager.domain.bulk_operations.operation import BulkOperationKind
+from acme_manager.domain.certificates.certificate import CertificateId
+from acme_manager.domain.certificates.keys import DEFAULT_KEY_TYPE, read_private_key
+from acme_manager.domain.certificates.request import OperationParams
 from tests.unit.admin_cli.test_commands import SHOP, open_cli, work_in_empty_folder  # noqa: F401 an autouse fixture
 from tests.unit.services.certificates.test_actions import csr_for
 from tests.unit.services.world import ALICE, certificate_params

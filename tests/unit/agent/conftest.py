@@ -5,7 +5,7 @@ import os
 import pytest
 
 from acme_manager.agent.verification import services
-from acme_manager.domain import chain
+from acme_manager.domain.certificates import chain
 
 
 @pytest.fixture(autouse=True)

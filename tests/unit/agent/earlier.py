@@ -7,7 +7,7 @@ import json
 from pathlib import Path
 from typing import Any
 
-from acme_manager.domain.certificate import StoredCertificate, certificate_from_json
+from acme_manager.domain.certificates.certificate import StoredCertificate, certificate_from_json
 from tests.unit.agent.world import Host
 
 FOLDER = json.loads((Path(__file__).parents[2] / "data/agent-folder-1.json").read_text())

@@ -40,8 +40,8 @@ from acme_manager.agent.planning.model import CertificatePlanInput, FailedServer
 from acme_manager.agent.planning.planner import plan_steps
 from acme_manager.agent.run import INVALID, OK, UNREACHABLE, AgentRunner
 from acme_manager.agent.state.state_file import AgentStateFile
-from acme_manager.domain.certificate import Certificate
-from acme_manager.domain.keys import hash_pem_text
+from acme_manager.domain.certificates.certificate import Certificate
+from acme_manager.domain.certificates.keys import hash_pem_text
 
 NOW = datetime(2026, 11, 24, tzinfo=UTC)
 ROOT_KEY, CA_KEY, KEY, OTHER_KEY = (generate_private_key_pem("ec256") for _ in range(4))

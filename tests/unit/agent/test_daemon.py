@@ -19,7 +19,7 @@ from acme_manager.agent import daemon as client_agent
 from acme_manager.agent.daemon import AgentService, run_agent_service
 from acme_manager.agent.files.layout import STATE_FILE_NAME
 from acme_manager.agent.run import INCOMPLETE, OK, AgentRunner, AgentRunResult
-from acme_manager.domain.certificate import encode_quoted_text
+from acme_manager.domain.certificates.certificate import encode_quoted_text
 from acme_manager.errors import ConfigInvalid
 from acme_manager.sandbox.run import become_subreaper
 from acme_manager.util.systemd import SystemdNotifier

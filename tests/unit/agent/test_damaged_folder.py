@@ -17,7 +17,7 @@ from structlog.testing import capture_logs
 from acme_manager.agent.files.formats import build_base64_csr, generate_private_key_pem
 from acme_manager.agent.run import OK, UNREACHABLE
 from acme_manager.agent.subcommands import AgentSubcommands
-from acme_manager.domain.certificate import certificate_from_json, certificate_to_json
+from acme_manager.domain.certificates.certificate import certificate_from_json, certificate_to_json
 from tests.unit.agent.world import Host, host
 
 __all__ = ["host"]

@@ -20,7 +20,7 @@ from acme_manager.agent.hooks import HookRunner
 from acme_manager.agent.planning.model import StepAction
 from acme_manager.agent.run import COMMAND_FAILED, INCOMPLETE, OK, UNREACHABLE
 from acme_manager.agent.server.errors import ServerUnavailable
-from acme_manager.domain.keys import hash_pem_text
+from acme_manager.domain.certificates.keys import hash_pem_text
 from tests.unit.agent.world import Host, Server, fill, host
 
 __all__ = ["host"]

@@ -33,8 +33,8 @@ from acme_manager.agent.planning.model import (
 )
 from acme_manager.agent.planning.planner import plan_steps
 from acme_manager.agent.state.model import CertificateStateEntry, ImportRecord
-from acme_manager.domain.certificate import Certificate, StoredCertificate, encode_quoted_text
-from acme_manager.domain.keys import hash_pem_text
+from acme_manager.domain.certificates.certificate import Certificate, StoredCertificate, encode_quoted_text
+from acme_manager.domain.certificates.keys import hash_pem_text
 from tests.fakes.secrets import pem
 
 NOW, DAY = 1_000_000_000.0, 86400.0

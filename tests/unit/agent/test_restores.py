@@ -11,7 +11,7 @@ import pytest
 from msgspec.structs import replace
 
 from acme_manager.agent.run import INCOMPLETE, OK
-from acme_manager.domain.keys import hash_pem_text
+from acme_manager.domain.certificates.keys import hash_pem_text
 from tests.unit.agent.test_run import NAME, WWW, installed
 from tests.unit.agent.world import Host, host
 

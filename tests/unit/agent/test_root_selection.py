@@ -13,8 +13,8 @@ from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.serialization import Encoding
 
 from acme_manager.agent.run import INCOMPLETE, OK
-from acme_manager.domain.crl_bundle import parse_crl_bundle
-from acme_manager.domain.retired_root import RetiredRoot
+from acme_manager.domain.private_ca.crl_bundle import parse_crl_bundle
+from acme_manager.domain.private_ca.retired_root import RetiredRoot
 from tests.unit.agent.world import host
 
 __all__ = ["host"]

@@ -29,7 +29,7 @@ from acme_manager.agent.files.formats import (
 from acme_manager.agent.files.install import validate_key_and_chain
 from acme_manager.agent.run import COMMAND_FAILED, INCOMPLETE, OK, UNREACHABLE
 from acme_manager.agent.subcommands import AgentSubcommands
-from acme_manager.domain.keys import hash_pem_text, parse_leaf_certificate
+from acme_manager.domain.certificates.keys import hash_pem_text, parse_leaf_certificate
 from acme_manager.errors import StorageUnavailable
 from acme_manager.storage.keys import build_private_key_backup_path
 from tests.unit.agent.files.test_formats import read_jks

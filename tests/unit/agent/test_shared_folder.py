@@ -14,7 +14,7 @@ from acme_manager.agent.apply import PlanExecutor
 from acme_manager.agent.context import RunContext
 from acme_manager.agent.files.certificate_files import CertificateFiles
 from acme_manager.agent.run import COMMAND_FAILED, INCOMPLETE, OK
-from acme_manager.domain.chain import PemBundle
+from acme_manager.domain.certificates.chain import PemBundle
 from tests.fakes.crl_ca import CrlCa
 from tests.unit.agent.world import Host, host
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from acme_manager.agent.run import has_unsafe_file_name
-from acme_manager.domain.certificate import Certificate
+from acme_manager.domain.certificates.certificate import Certificate
 
 
 @pytest.mark.parametrize(

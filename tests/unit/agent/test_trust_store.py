@@ -17,7 +17,7 @@ from acme_manager.agent.run import INCOMPLETE, OK, UNREACHABLE
 from acme_manager.agent.server.errors import ServerRejectedRequest, ServerUnavailable
 from acme_manager.agent.state.state_file import AgentStateFile
 from acme_manager.agent.subcommands import AgentSubcommands
-from acme_manager.domain.retired_root import RetiredRoot
+from acme_manager.domain.private_ca.retired_root import RetiredRoot
 from acme_manager.domain.times import format_rfc3339
 from tests.fakes.crl_ca import CrlCa
 from tests.unit.agent.world import Host, Server, host

@@ -30,11 +30,16 @@ from acme_manager.agent.server.client import EabCredentials
 from acme_manager.agent.server.errors import OrderFailed, ServerRejectedRequest, ServerUnavailable
 from acme_manager.agent.server.offered_trust import OfferedTrust
 from acme_manager.agent.state.model import AgentState, CertificateStateEntry, serialize_state_file
-from acme_manager.domain.certificate import Certificate, StoredCertificate, certificate_from_json, certificate_to_json
-from acme_manager.domain.keys import hash_pem_text, parse_leaf_certificate
-from acme_manager.domain.retired_root import RetiredRoot
+from acme_manager.domain.access.token import encode_bearer_token
+from acme_manager.domain.certificates.certificate import (
+    Certificate,
+    StoredCertificate,
+    certificate_from_json,
+    certificate_to_json,
+)
+from acme_manager.domain.certificates.keys import hash_pem_text, parse_leaf_certificate
+from acme_manager.domain.private_ca.retired_root import RetiredRoot
 from acme_manager.domain.times import format_go_time
-from acme_manager.domain.token import encode_bearer_token
 from acme_manager.errors import OrderInProgress
 from acme_manager.storage import vault
 from tests.fakes.storage import MemoryStorage

@@ -13,13 +13,13 @@ import trio
 from quart import Response, request
 from quart_trio import QuartTrio
 
-from acme_manager.api.acme_tls import ChallengeCertificateLookup
-from acme_manager.api.app import ApiLimits, ShieldedResponseConnection
-from acme_manager.api.hypercorn_connection import ConnectionTimeouts
-from acme_manager.api.server import AdditionalTlsListener, run_http_server
-from acme_manager.api.tls import ServerTlsManager
 from acme_manager.config.model import Flags
 from acme_manager.errors import ChallengeNotFound, NotLeader, Unavailable
+from acme_manager.http_server.app import ApiLimits, ShieldedResponseConnection
+from acme_manager.http_server.listener.hypercorn_connection import ConnectionTimeouts
+from acme_manager.http_server.listener.server import AdditionalTlsListener, run_http_server
+from acme_manager.http_server.tls.alpn_challenge import ChallengeCertificateLookup
+from acme_manager.http_server.tls.contexts import ServerTlsManager
 from tests.fakes.single_node import SingleNode
 from tests.unit.api.world import Api, open_api
 

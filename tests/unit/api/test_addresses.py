@@ -13,7 +13,7 @@ import httpx
 import pytest
 
 from acme_manager.config.ui import UiConfig
-from acme_manager.domain.certificate import CertificateParams
+from acme_manager.domain.certificates.certificate import CertificateParams
 from tests.unit.api.served import SOON, Server, open_server
 from tests.unit.api.world import ADMIN
 from tests.unit.services.world import ALICE, MovableClock

@@ -8,7 +8,7 @@ from urllib.parse import urlencode
 import attrs
 import pytest
 
-from acme_manager.api.openapi import OWN_PREVIEW, format_route_pattern, get_route_description
+from acme_manager.http_server.openapi import OWN_PREVIEW, format_route_pattern, get_route_description
 from tests.unit.access.principals import Principal
 from tests.unit.access.routes import NO_BODY, ROUTES
 from tests.unit.access.scene import open_scene

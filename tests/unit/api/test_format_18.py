@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 from pathlib import Path
 
-from acme_manager.domain import formats
+from acme_manager.domain.cluster import formats
 from tests.unit.api.world import ADMIN, open_api
 from tests.unit.services.test_formats import holding
 

@@ -16,7 +16,7 @@ from typing import Any
 
 import attrs
 
-from acme_manager.domain.token import encode_bearer_token
+from acme_manager.domain.access.token import encode_bearer_token
 from acme_manager.services.issuers.issuers import ConfiguredIssuer
 from tests.integration.site import csr_for
 from tests.unit.api.world import ADMIN, Api, open_api

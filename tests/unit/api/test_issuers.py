@@ -3,8 +3,8 @@ from __future__ import annotations
 import trio
 from trio.testing import MockClock
 
-from acme_manager.domain.budget import PlannedOrder
-from acme_manager.domain.names import parse_identifier
+from acme_manager.domain.certificates.names import parse_identifier
+from acme_manager.domain.limits.budget import PlannedOrder
 from acme_manager.errors import AcmeDirectoryUnavailable, AcmeProblemDocument, IssuerRateLimited, IssuerUnavailable
 from tests.unit.api.world import ADMIN, open_api
 from tests.unit.services.world import with_limits

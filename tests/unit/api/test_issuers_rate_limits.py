@@ -7,7 +7,7 @@ import pytest
 
 from acme_manager.api.issuers import _format_remaining_time
 from acme_manager.config.model import CommonConfig
-from acme_manager.domain.certificate import Certificate
+from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.ports.issuance import IssuanceStep
 from tests.unit.api.world import ADMIN, open_api
 from tests.unit.services.world import ALICE

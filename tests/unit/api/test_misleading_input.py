@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from acme_manager.domain.team import Team
-from acme_manager.domain.token import Scope
+from acme_manager.domain.access.team import Team
+from acme_manager.domain.access.token import Scope
 from tests.unit.api.world import ADMIN, open_api
 
 

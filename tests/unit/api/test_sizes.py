@@ -10,13 +10,13 @@ import attrs
 import pytest
 from msgspec.structs import replace
 
-from acme_manager.domain.certificate import (
+from acme_manager.domain.certificates.certificate import (
     Certificate,
     StoredCertificate,
     certificate_to_json,
     stored_certificate_to_json,
 )
-from acme_manager.domain.sizes import (
+from acme_manager.domain.limits.sizes import (
     KIB,
     MAX_BODY_BYTES,
     MAX_CERTIFICATE_KEY_BYTES,

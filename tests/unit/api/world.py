@@ -11,11 +11,11 @@ import trio.testing
 from quart_trio import QuartTrio
 from quart_trio.testing import TrioClient
 
-from acme_manager.api.app import ApiLimits
-from acme_manager.api.forward import ForwardingTimeouts, open_leader_forwarder
-from acme_manager.api.tls import ServerTlsManager
 from acme_manager.config.model import Flags
-from acme_manager.domain.token import Scope, Token, encode_bearer_token, hash_secret
+from acme_manager.domain.access.token import Scope, Token, encode_bearer_token, hash_secret
+from acme_manager.http_server.app import ApiLimits
+from acme_manager.http_server.forwarding.forward import ForwardingTimeouts, open_leader_forwarder
+from acme_manager.http_server.tls.contexts import ServerTlsManager
 from acme_manager.services.wiring import Services
 from tests.fakes.site import build_site
 from tests.unit.services.world import World, open_world

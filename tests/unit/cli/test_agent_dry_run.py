@@ -13,7 +13,7 @@ from acme_manager.agent.server.client import HostEnrollment
 from acme_manager.cli import setup_host, upgrade_agent
 from acme_manager.cli.agent import main
 from acme_manager.cli.agent_commands import AGENT
-from acme_manager.domain.token import encode_bearer_token
+from acme_manager.domain.access.token import encode_bearer_token
 from acme_manager.setup.agent import AgentInstallation, HostSetupMetadata, record_changes_for_undo
 from tests.unit.agent.conftest import cheap_files, no_services
 from tests.unit.agent.world import Host, Server, host

@@ -10,7 +10,7 @@ import pytest
 import yaml
 
 from acme_manager.cli import api_key
-from acme_manager.domain.token import hash_secret
+from acme_manager.domain.access.token import hash_secret
 
 CONFIG = """
 common:

@@ -13,7 +13,7 @@ from cryptography.hazmat.primitives.asymmetric import ed25519, rsa
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 
 from acme_manager.cli import output_file, safety_copy
-from acme_manager.domain import formats
+from acme_manager.domain.cluster import formats
 from acme_manager.errors import Conflict
 from acme_manager.ring.storage_guard.identity import StorageIdentity, identity_to_json
 from acme_manager.services.backup.encryption import derive_recipient_keys, parse_private_keys

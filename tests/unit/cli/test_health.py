@@ -16,9 +16,9 @@ import trio
 import trustme
 from structlog.testing import capture_logs
 
-from acme_manager.api.tls import ServerTlsManager
 from acme_manager.cli.health import check_server_health
 from acme_manager.config.model import Flags, TlsConfig
+from acme_manager.http_server.tls.contexts import ServerTlsManager
 from tests.parts.program import free_port
 from tests.unit.api.served import open_server, serving
 from tests.unit.api.world import open_api

@@ -18,7 +18,7 @@ import yaml
 from acme_manager.cli import init
 from acme_manager.cli.init import ServerConfigWriter
 from acme_manager.config import dotenv
-from acme_manager.domain.server_identity import ServerIdentity
+from acme_manager.domain.cluster.server_identity import ServerIdentity
 from acme_manager.setup.files import ServerInstallationPaths
 from tests.fakes.dns import MemoryLookup
 from tests.unit.services.world import fake_http01_probe

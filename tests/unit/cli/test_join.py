@@ -10,7 +10,7 @@ import pytest
 
 from acme_manager.cli import join
 from acme_manager.config import dotenv
-from acme_manager.domain.invitation_code import InvitationCode
+from acme_manager.domain.access.invitation_code import InvitationCode
 from acme_manager.setup.files import ServerInstallationPaths
 from acme_manager.setup.other_node import NodeConfigBundle
 

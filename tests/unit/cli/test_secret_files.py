@@ -12,7 +12,7 @@ import yaml
 from acme_manager.cli import api_key, init, invite, join
 from acme_manager.config.secret_references import find_secret_settings
 from acme_manager.config.warnings import has_secrets
-from acme_manager.domain.token import hash_secret
+from acme_manager.domain.access.token import hash_secret
 from acme_manager.errors import Conflict
 from acme_manager.setup.files import ServerInstallationPaths
 from acme_manager.setup.installed_config import load_installed_config

@@ -71,5 +71,11 @@ def test_closed_output_pipe_is_handled(name: str, flag: str, buffered: bool) -> 
 def test_agent_starts_without_the_models_of_the_server() -> None:
     command = [sys.executable, "-c", "import sys, acme_manager.cli.agent; print(*sys.modules)"]
     modules = subprocess.run(command, capture_output=True, text=True, timeout=120, check=True).stdout.split()
-    server_modules = ("config.model", "config.flags", "domain.request", "domain.token", "domain.private_ca")
+    server_modules = (
+        "config.model",
+        "config.flags",
+        "domain.certificates.request",
+        "domain.access.token",
+        "domain.private_ca.builtin",
+    )
     assert [name for name in server_modules if f"acme_manager.{name}" in modules] == []

@@ -9,8 +9,8 @@ import yaml
 from acme_manager.config.load import load_config
 from acme_manager.config.model import Config
 from acme_manager.config.ui import OidcConfig, UiConfig
-from acme_manager.domain.session import OidcOwner
-from acme_manager.domain.token import Scope
+from acme_manager.domain.access.session import OidcOwner
+from acme_manager.domain.access.token import Scope
 from acme_manager.errors import ConfigInvalid
 from acme_manager.workers.config_watcher import diff_configs
 

@@ -7,7 +7,7 @@ import yaml
 
 from acme_manager.dev.folder import DevDataFolder, PersistedDevState
 from acme_manager.dev.run import RunningOpenBao, build_dev_config, build_dev_environment
-from acme_manager.domain.token import secret_matches_hash
+from acme_manager.domain.access.token import secret_matches_hash
 
 STATE = PersistedDevState()
 NAMESERVER = ("127.0.0.1", 5300)

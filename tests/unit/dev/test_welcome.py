@@ -21,7 +21,7 @@ from acme_manager.dev.run import (
     format_certificate_summary,
     format_welcome_banner,
 )
-from acme_manager.domain.certificate import CertificateId
+from acme_manager.domain.certificates.certificate import CertificateId
 from acme_manager.ports.issuance import IssuanceStep
 
 OURS = CertificateId("dev", "dev", "demo.example.test")

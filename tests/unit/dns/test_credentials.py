@@ -27,8 +27,8 @@ from acme_manager.dns.providers import DnsProviderWithTiming
 from acme_manager.dns.registry import DnsProviderRegistry
 from acme_manager.dns.solver import DnsSolverFactory
 from acme_manager.dns.sources.builtin import BuiltInProviderSource
-from acme_manager.domain.causes import classify_issuance_error
-from acme_manager.domain.names import parse_identifier
+from acme_manager.domain.certificates.names import parse_identifier
+from acme_manager.domain.orders.causes import classify_issuance_error
 from acme_manager.errors import ConfigInvalid, DnsFailed, InvalidRequest
 from acme_manager.ports.challenges import Challenge
 from acme_manager.ports.storage import VersionedValue

@@ -12,7 +12,7 @@ from msgspec.structs import replace
 
 from acme_manager.dns.challenge import get_challenge_record_name, split_challenge_type_and_provider
 from acme_manager.dns.persist import DnsPersistGrant, DnsPersistSolver
-from acme_manager.domain.names import parse_identifier
+from acme_manager.domain.certificates.names import parse_identifier
 from acme_manager.errors import DnsFailed
 from acme_manager.ports.challenges import Challenge
 from tests.fakes.dns import MemoryLookup

@@ -27,7 +27,7 @@ from acme_manager.dns.propagation import PropagationTiming
 from acme_manager.dns.registry import DnsProviderRegistry, create_provider_sources
 from acme_manager.dns.solver import DnsSolverFactory
 from acme_manager.dns.sources.builtin import BuiltInProviderSource
-from acme_manager.domain.causes import classify_issuance_error
+from acme_manager.domain.orders.causes import classify_issuance_error
 from acme_manager.errors import LEADER_LOG_HINT, ConfigInvalid, DnsFailed, InvalidRequest
 from acme_manager.plugin_runner import parse_masked_json_object
 from acme_manager.sandbox.masking import SecretMasker

@@ -22,7 +22,7 @@ from acme_manager.dns.solver import (
     DnsSolverFactory,
 )
 from acme_manager.dns.sources.builtin import BuiltInProviderSource
-from acme_manager.domain.names import parse_identifier
+from acme_manager.domain.certificates.names import parse_identifier
 from acme_manager.errors import DnsFailed, InvalidRequest
 from acme_manager.ports.challenges import Challenge
 from tests.fakes.zones import ServedLookup

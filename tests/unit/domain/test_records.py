@@ -5,18 +5,18 @@ from __future__ import annotations
 from collections.abc import Iterator
 from importlib import import_module
 from itertools import chain
-from pkgutil import iter_modules
+from pkgutil import walk_packages
 
 import attrs
 import msgspec
 
 from acme_manager import domain
-from acme_manager.domain import formats
-from acme_manager.domain.request import RevocationReason
+from acme_manager.domain.certificates.request import RevocationReason
+from acme_manager.domain.cluster import formats
 
 
 def iter_domain_classes() -> Iterator[type]:
-    modules = [import_module(module_info.name) for module_info in iter_modules(domain.__path__, f"{domain.__name__}.")]
+    modules = [import_module(module_info.name) for module_info in walk_packages(domain.__path__, f"{domain.__name__}.")]
     for kind in chain(*(vars(module).values() for module in modules)):
         if isinstance(kind, type) and kind.__module__.startswith(domain.__name__):
             yield kind

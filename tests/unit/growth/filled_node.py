@@ -11,13 +11,9 @@ from typing import Any
 import attrs
 import pytest
 
-from acme_manager.domain.approval import ApprovalParticipant
-from acme_manager.domain.certificate import StoredCertificate, stored_certificate_to_json
-from acme_manager.domain.discovery import DiscoveryReport, DiscoveryReportItem
-from acme_manager.domain.host_report import AgentHostReport, InstalledCertificate, ServedCertificateProbe
-from acme_manager.domain.renewal_plan import RenewalState
-from acme_manager.domain.team import Team
-from acme_manager.domain.token import (
+from acme_manager.domain.access.approval import ApprovalParticipant
+from acme_manager.domain.access.team import Team
+from acme_manager.domain.access.token import (
     Scope,
     Token,
     encode_bearer_token,
@@ -25,11 +21,15 @@ from acme_manager.domain.token import (
     hash_secret,
     token_to_storage_record,
 )
+from acme_manager.domain.certificates.certificate import StoredCertificate, stored_certificate_to_json
+from acme_manager.domain.discovery.discovered import DiscoveryReport, DiscoveryReportItem
+from acme_manager.domain.hosts.host_report import AgentHostReport, InstalledCertificate, ServedCertificateProbe
+from acme_manager.domain.renewal.plan import RenewalState
 from acme_manager.errors import ApprovalPending
 from acme_manager.services.runtime.background_tasks import WorkerGroup
 from tests.fakes.dns import MemoryLookup
 from tests.unit.api.world import Api
-from tests.unit.domain.test_pem_files import make_certificate, pem
+from tests.unit.domain.discovery.test_pem_files import make_certificate, pem
 from tests.unit.services.cataloguing import certificate
 from tests.unit.services.world import NOW
 from tests.unit.web.browser import Browser, administrator

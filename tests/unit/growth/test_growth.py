@@ -16,7 +16,7 @@ import attrs
 import pytest
 import structlog
 
-from acme_manager.domain.sizes import KIB, MAX_BODY_BYTES
+from acme_manager.domain.limits.sizes import KIB, MAX_BODY_BYTES
 from acme_manager.errors import Unavailable
 from acme_manager.services.notifications.notifier import Notifier
 from acme_manager.services.state import access_changes

@@ -20,7 +20,7 @@ from josepy.b64 import b64encode
 from josepy.jwa import JWASignature
 from josepy.jwk import JWK
 
-from acme_manager.domain.keys import describe_public_key
+from acme_manager.domain.certificates.keys import describe_public_key
 from acme_manager.domain.times import format_rfc3339
 from acme_manager.errors import IssuerRateLimited
 from tests.fakes.clock import elapsed

@@ -14,7 +14,7 @@ from cryptography.hazmat.primitives.serialization import Encoding
 from structlog.testing import capture_logs
 from trio.testing import MockClock
 
-from acme_manager.domain.keys import compute_ari_certificate_id
+from acme_manager.domain.certificates.keys import compute_ari_certificate_id
 from acme_manager.errors import IssuanceFailed, IssuerRateLimited, IssuerUnavailable
 from acme_manager.issuance.documents import UnreadableResponse, parse_renewal_info
 from acme_manager.ports.issuance import RenewalInfo

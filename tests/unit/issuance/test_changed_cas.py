@@ -8,7 +8,7 @@ import pytest
 from josepy.b64 import b64encode
 from trio.testing import MockClock
 
-from acme_manager.domain import formats
+from acme_manager.domain.cluster import formats
 from acme_manager.domain.times import to_unix_milliseconds
 from acme_manager.errors import AccountRefused
 from acme_manager.issuance.account_store import (

@@ -11,7 +11,7 @@ from cryptography.hazmat.primitives.asymmetric import ec, ed25519, rsa
 from cryptography.hazmat.primitives.serialization import Encoding
 
 from acme_manager.config.model import IssuerConfig
-from acme_manager.domain.keys import encode_public_key_info
+from acme_manager.domain.certificates.keys import encode_public_key_info
 from acme_manager.errors import IssuerUnavailable
 from acme_manager.issuance import crl
 

@@ -17,7 +17,7 @@ from structlog.testing import capture_logs
 from trio.testing import MockClock
 
 from acme_manager.config.model import CommonConfig
-from acme_manager.domain.keys import leaf_matches_csr_key, split_chain
+from acme_manager.domain.certificates.keys import leaf_matches_csr_key, split_chain
 from acme_manager.errors import (
     AcmeDirectoryUnavailable,
     AcmeManagerError,

@@ -10,7 +10,7 @@ from acme.jws import JWS
 from cryptography.hazmat.primitives.asymmetric import dsa, ec, ed25519, rsa
 from josepy.jwk import JWK, JWKOct
 
-from acme_manager.domain.encoding import encode_base64url
+from acme_manager.domain.text.encoding import encode_base64url
 from acme_manager.issuance.jws import AccountKey, build_external_account_binding
 
 KEYS = {

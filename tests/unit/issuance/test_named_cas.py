@@ -13,9 +13,9 @@ from cryptography.hazmat.primitives.serialization import Encoding
 from structlog.testing import capture_logs
 from trio.testing import MockClock
 
-from acme_manager.domain.causes import FailureRecovery, classify_issuance_error
-from acme_manager.domain.keys import compute_ari_certificate_id, leaf_matches_csr_key
-from acme_manager.domain.rate_limits import get_ca_request_rates
+from acme_manager.domain.certificates.keys import compute_ari_certificate_id, leaf_matches_csr_key
+from acme_manager.domain.limits.rate_limits import get_ca_request_rates
+from acme_manager.domain.orders.causes import FailureRecovery, classify_issuance_error
 from acme_manager.errors import AccountRefused, AcmeManagerError, IssuanceFailed, IssuerRateLimited, IssuerUnavailable
 from tests.fakes.csr import for_clients
 from tests.fakes.storage import MemoryStorage

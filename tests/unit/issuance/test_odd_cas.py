@@ -17,7 +17,7 @@ from prometheus_client import CollectorRegistry
 from structlog.testing import capture_logs
 from trio.testing import MockClock
 
-from acme_manager.domain.keys import KeyType, generate_private_key, leaf_matches_csr_key, split_chain
+from acme_manager.domain.certificates.keys import KeyType, generate_private_key, leaf_matches_csr_key, split_chain
 from acme_manager.errors import IssuanceFailed, IssuerUnavailable
 from acme_manager.ports.issuance import PlacedOrder
 from tests.fakes.clock import elapsed

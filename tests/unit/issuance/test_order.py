@@ -13,7 +13,7 @@ from prometheus_client import CollectorRegistry
 from structlog.testing import capture_logs
 from trio.testing import MockClock
 
-from acme_manager.domain.keys import KeyType, generate_private_key, key_to_pem, leaf_matches_csr_key
+from acme_manager.domain.certificates.keys import KeyType, generate_private_key, key_to_pem, leaf_matches_csr_key
 from acme_manager.errors import AccountRefused, DnsFailed, IssuanceFailed, IssuerRateLimited, IssuerUnavailable
 from acme_manager.ports.issuance import IssuerMetadata, PlacedOrder
 from tests.unit.issuance.bench import MemorySolver, issue, make_request, open_test_issuer

@@ -16,8 +16,8 @@ from prometheus_client import CollectorRegistry
 from structlog.testing import capture_logs
 
 from acme_manager.config.model import VAULT_PKI, IssuerConfig
-from acme_manager.domain.keys import KeyType, create_csr, generate_private_key, identifier_to_general_name
-from acme_manager.domain.names import parse_san
+from acme_manager.domain.certificates.keys import KeyType, create_csr, generate_private_key, identifier_to_general_name
+from acme_manager.domain.certificates.names import parse_san
 from acme_manager.errors import IssuanceFailed
 from acme_manager.issuance.metrics import IssuanceMetrics
 from acme_manager.issuance.vault_pki import PkiIssuer

@@ -19,10 +19,10 @@ from structlog.testing import capture_logs
 
 from acme_manager.agent.flags import AgentFlags
 from acme_manager.agent.server.credentials import build_connection_settings
-from acme_manager.api.tls import create_empty_server_ssl_context, perform_in_memory_handshake
 from acme_manager.config.model import IssuerConfig
 from acme_manager.config.ui import OidcConfig
 from acme_manager.http01 import s3
+from acme_manager.http_server.tls.contexts import create_empty_server_ssl_context, perform_in_memory_handshake
 from acme_manager.issuance.transport import create_ca_tls_context
 from acme_manager.net.tls import create_client_tls_context
 from acme_manager.oidc import provider

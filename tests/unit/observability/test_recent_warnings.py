@@ -65,7 +65,7 @@ def test_warnings_are_sanitized_for_serialization() -> None:
 def test_alerted_warnings_are_flagged_and_resolved_warnings_removed(level: str) -> None:
     out = io.BytesIO()
     logs.configure_logging(level, "logfmt", out)
-    log = structlog.get_logger("acme_manager.api.tls")
+    log = structlog.get_logger("acme_manager.http_server.tls.contexts")
     other = structlog.get_logger("acme_manager.x")
     log.warning("certificate not loaded", token="secret", error=ValueError("a\nb"), request_id=1)
     other.warning("part does not work", alerted_as="part")

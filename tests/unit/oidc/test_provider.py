@@ -15,7 +15,7 @@ from joserfc.jwk import ECKey, OctKey, OKPKey, RSAKey
 from trio.testing import MockClock
 
 from acme_manager.config.ui import OidcConfig
-from acme_manager.domain.session import OidcIdentity
+from acme_manager.domain.access.session import OidcIdentity
 from acme_manager.errors import IdentityProviderUnavailable, LoginFailed
 from acme_manager.oidc.attempt import OidcLoginAttempt, generate_login_attempt
 from acme_manager.oidc.provider import OidcClient, create_provider_tls_context

@@ -14,7 +14,7 @@ from msgspec.structs import replace
 from prometheus_client import generate_latest
 from structlog.testing import capture_logs
 
-from acme_manager.domain import formats
+from acme_manager.domain.cluster import formats
 from acme_manager.errors import Conflict, InvalidRequest, NoQuorum, NotFound, NotLeader, StorageDenied, Unavailable
 from acme_manager.ring.config import RingConfig
 from acme_manager.ring.node import Ring, open_ring

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 import trio
 
-from acme_manager.domain import formats
+from acme_manager.domain.cluster import formats
 from acme_manager.errors import NoQuorum, NotLeader
 from tests.unit.ring.world import World, until, virtually
 

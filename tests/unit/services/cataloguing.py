@@ -11,10 +11,10 @@ from typing import Any
 import attrs
 
 from acme_manager.config.model import CommonConfig, IssuerConfig
-from acme_manager.domain.access import ALL_CERTIFICATES, CertificateAccessFilter
-from acme_manager.domain.certificate import Certificate, certificate_from_json
-from acme_manager.domain.host_report import AgentHostReport, InstalledCertificate
-from acme_manager.domain.renewal_plan import EMPTY_RENEWAL_STATE, RenewalState
+from acme_manager.domain.access.filter import ALL_CERTIFICATES, CertificateAccessFilter
+from acme_manager.domain.certificates.certificate import Certificate, certificate_from_json
+from acme_manager.domain.hosts.host_report import AgentHostReport, InstalledCertificate
+from acme_manager.domain.renewal.plan import EMPTY_RENEWAL_STATE, RenewalState
 from acme_manager.domain.times import format_go_time, format_rfc3339, to_unix_milliseconds
 from acme_manager.services.activity.host_reports import HostReportRegistry
 from acme_manager.services.catalogue.catalogue import CatalogueRowCache, CertificateCatalogue

@@ -11,8 +11,8 @@ import attrs
 import trio
 
 from acme_manager.config.model import Flags
-from acme_manager.domain.cleanup import CleanupAction, CleanupDecision
-from acme_manager.domain.keys import parse_leaf_certificate
+from acme_manager.domain.certificates.cleanup import CleanupAction, CleanupDecision
+from acme_manager.domain.certificates.keys import parse_leaf_certificate
 from acme_manager.services.certificates.cleanup import ScannedSecret, StorageCleanup
 from tests.fakes import secrets
 from tests.fakes.storage import MemoryStorage

@@ -1,4 +1,4 @@
-"""Records of every version that nodes have written (domain/formats.py)."""
+"""Records of every version that nodes have written (domain/cluster/formats.py)."""
 
 from __future__ import annotations
 
@@ -11,16 +11,16 @@ import pytest
 from msgspec.structs import replace
 
 from acme_manager.acme_server.accounts import AcmeClientAccountStore
-from acme_manager.domain import formats
-from acme_manager.domain.certificate import (
+from acme_manager.domain.access.token import token_to_storage_record
+from acme_manager.domain.certificates.certificate import (
     Certificate,
     encode_quoted_text,
     stored_certificate_from_json,
     stored_certificate_to_json,
 )
-from acme_manager.domain.keys import parse_csr
-from acme_manager.domain.request import RevocationReason
-from acme_manager.domain.token import token_to_storage_record
+from acme_manager.domain.certificates.keys import parse_csr
+from acme_manager.domain.certificates.request import RevocationReason
+from acme_manager.domain.cluster import formats
 from acme_manager.errors import RecordTooLarge
 from acme_manager.ports.issuance import PlacedOrder
 from acme_manager.ring.storage_guard.identity import identity_from_json

@@ -6,8 +6,8 @@ from typing import Any
 import pytest
 import trio
 
-from acme_manager.domain.access import CertificateAccessFilter
-from acme_manager.domain.certificate import Certificate
+from acme_manager.domain.access.filter import CertificateAccessFilter
+from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.services.state import tables
 from acme_manager.services.state.state import ClusterState
 from acme_manager.util import concurrency

@@ -10,10 +10,10 @@ import trio
 import trio.testing
 
 from acme_manager.config.model import CommonConfig
-from acme_manager.domain.access import ALL_CERTIFICATES, CertificateAccessFilter
-from acme_manager.domain.certificate import CertificateId
-from acme_manager.domain.request import RevocationReason
-from acme_manager.domain.token import Scope, Token, hash_secret
+from acme_manager.domain.access.filter import ALL_CERTIFICATES, CertificateAccessFilter
+from acme_manager.domain.access.token import Scope, Token, hash_secret
+from acme_manager.domain.certificates.certificate import CertificateId
+from acme_manager.domain.certificates.request import RevocationReason
 from acme_manager.errors import (
     CertificateExists,
     CertificateNotFound,

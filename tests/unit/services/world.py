@@ -19,10 +19,10 @@ from acme_manager.config.model import CommonConfig, Config, DnsConfig, Flags, Is
 from acme_manager.dns.metrics import DnsMetrics
 from acme_manager.dns.plugin import DnsPluginDescriptionCache
 from acme_manager.dns.solver import DnsSolverFactory
-from acme_manager.domain.certificate import CertificateParams
-from acme_manager.domain.rate_limits import RATE_LIMIT_PRESETS
-from acme_manager.domain.request import TokenParams
-from acme_manager.domain.token import Scope, Token, hash_secret
+from acme_manager.domain.access.token import Scope, Token, hash_secret
+from acme_manager.domain.certificates.certificate import CertificateParams
+from acme_manager.domain.certificates.request import TokenParams
+from acme_manager.domain.limits.rate_limits import RATE_LIMIT_PRESETS
 from acme_manager.plugin_runner import PluginMetrics, PluginRunner
 from acme_manager.ports.clock import Clock
 from acme_manager.ports.storage import Storage

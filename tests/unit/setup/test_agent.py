@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 import yaml
 
-from acme_manager.domain.service_snippets import CADDY, HAPROXY, NGINX
+from acme_manager.domain.hosts.service_snippets import CADDY, HAPROXY, NGINX
 from acme_manager.setup.agent import AgentInstallation
 from acme_manager.util.files import read_text_file
 

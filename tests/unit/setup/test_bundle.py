@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from acme_manager.domain.invitation_code import InvitationCode
+from acme_manager.domain.access.invitation_code import InvitationCode
 from acme_manager.errors import Conflict, InvalidRequest
 from acme_manager.setup.files import ServerInstallationPaths
 from acme_manager.setup.other_node import NodeConfigBundle

@@ -12,7 +12,7 @@ import pytest
 
 from acme_manager.cli import kubernetes_secret
 from acme_manager.config.embedded import StorageSecret
-from acme_manager.domain.server_identity import ServerIdentity
+from acme_manager.domain.cluster.server_identity import ServerIdentity
 from acme_manager.errors import Conflict, Unavailable
 from acme_manager.setup.kubernetes_secret import ensure_cluster_secret
 

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from acme_manager.domain.server_identity import ServerIdentity
+from acme_manager.domain.cluster.server_identity import ServerIdentity
 from acme_manager.setup.host_commands import find_executable
 from acme_manager.setup.web_servers import apache, caddy, change, haproxy, nginx
 from acme_manager.setup.web_servers.change import WebServerConfigChange, WebServerRefused

@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from acme_manager.domain.certificate import CertificateId
+from acme_manager.domain.certificates.certificate import CertificateId
 from acme_manager.errors import InvalidRequest
 from acme_manager.storage import keys
 

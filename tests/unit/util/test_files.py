@@ -15,7 +15,7 @@ from pyrage import x25519
 from acme_manager.config import dotenv
 from acme_manager.config.document import read_yaml_document
 from acme_manager.config.embedded import StorageSecret
-from acme_manager.domain.keys import KeyType, generate_private_key, key_to_pem
+from acme_manager.domain.certificates.keys import KeyType, generate_private_key, key_to_pem
 from acme_manager.issuance.account_store import LocalAccountFiles
 from acme_manager.services.backup.encryption import parse_private_keys
 from acme_manager.util.files import (

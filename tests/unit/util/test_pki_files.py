@@ -29,17 +29,17 @@ from acme_manager.agent import metrics as agent_metrics
 from acme_manager.agent.adopt import scan_for_certificates
 from acme_manager.agent.flags import AgentFlags
 from acme_manager.agent.server.credentials import build_connection_settings
-from acme_manager.api import tls as server_tls
 from acme_manager.config import readers
 from acme_manager.config.flags import Flags
 from acme_manager.config.model import IssuerConfig, TlsConfig
 from acme_manager.config.ui import OidcConfig
-from acme_manager.domain.discovery import build_discovery_report_from_file
-from acme_manager.domain.keys import create_csr, parse_csr
-from acme_manager.domain.names import parse_san
-from acme_manager.domain.pem_files import find_leaf_certificates
-from acme_manager.domain.sanitize import normalize_pasted_csr
+from acme_manager.domain.certificates.keys import create_csr, parse_csr
+from acme_manager.domain.certificates.names import parse_san
+from acme_manager.domain.discovery.discovered import build_discovery_report_from_file
+from acme_manager.domain.discovery.pem_files import find_leaf_certificates
+from acme_manager.domain.text.sanitize import normalize_pasted_csr
 from acme_manager.errors import ConfigInvalid, InvalidRequest
+from acme_manager.http_server.tls import contexts as server_tls
 from acme_manager.issuance import transport
 from acme_manager.net.tls import create_client_tls_context, create_unverified_tls_context
 from acme_manager.net.tls_files import UnusableTlsFile, load_certificate_and_key

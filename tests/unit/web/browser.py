@@ -13,7 +13,7 @@ import attrs
 from quart import Response
 from werkzeug.datastructures import Headers
 
-from acme_manager.domain.token import Scope
+from acme_manager.domain.access.token import Scope
 from tests.unit.api.world import Api
 
 API_KEY = "admin"

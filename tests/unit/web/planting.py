@@ -15,19 +15,19 @@ from cryptography import x509
 from msgspec.structs import replace
 
 from acme_manager.config.model import CommonConfig, DnsCredentials, Plugin
-from acme_manager.domain.bulk_operation import BulkOperationKind
-from acme_manager.domain.certificate import Certificate, CertificateId
-from acme_manager.domain.discovery import DiscoveryReport, DiscoveryReportItem, extract_discovery_fields
-from acme_manager.domain.host_report import AgentHostReport, InstalledCertificate, ServedCertificateProbe
-from acme_manager.domain.renewal_plan import AriRenewalWindow, RenewalState
-from acme_manager.domain.request import OperationParams
+from acme_manager.domain.access.token import Scope, Token, hash_secret
+from acme_manager.domain.bulk_operations.operation import BulkOperationKind
+from acme_manager.domain.certificates.certificate import Certificate, CertificateId
+from acme_manager.domain.certificates.request import OperationParams
+from acme_manager.domain.discovery.discovered import DiscoveryReport, DiscoveryReportItem, extract_discovery_fields
+from acme_manager.domain.hosts.host_report import AgentHostReport, InstalledCertificate, ServedCertificateProbe
+from acme_manager.domain.renewal.plan import AriRenewalWindow, RenewalState
 from acme_manager.domain.times import format_rfc3339
-from acme_manager.domain.token import Scope, Token, hash_secret
 from acme_manager.services.notifications.stored_receiver import StoredReceiver
 from tests.fakes.pki_engine import RootOnlyEngine, add_private_ca
-from tests.unit.api.test_audit import audited
+from tests.unit.api.audit.test_audit import audited
 from tests.unit.api.world import Api, open_api
-from tests.unit.domain.test_pem_files import make_certificate, pem
+from tests.unit.domain.discovery.test_pem_files import make_certificate, pem
 from tests.unit.services.cataloguing import certificate
 from tests.unit.services.world import NOW, certificate_params, with_limits
 

@@ -8,11 +8,11 @@ import attrs
 import pytest
 from msgspec.structs import replace
 
-from acme_manager.domain.bulk_operation import BulkOperationFailure
-from acme_manager.domain.request import OperationParams
-from acme_manager.domain.token import Scope
+from acme_manager.domain.access.token import Scope
+from acme_manager.domain.bulk_operations.operation import BulkOperationFailure
+from acme_manager.domain.certificates.request import OperationParams
 from acme_manager.web.bulk_operations import BulkOperationDraft, group_failures_by_cause
-from acme_manager.web.forms import Form
+from acme_manager.web.rendering.forms import Form
 from tests.unit.api.world import Api, open_api
 from tests.unit.services.orders.test_fallback import second_ca
 from tests.unit.services.world import ALICE, NOW, MovableClock, certificate_params

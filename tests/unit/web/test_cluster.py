@@ -5,7 +5,7 @@ from __future__ import annotations
 from datetime import timedelta
 from typing import Any, cast
 
-from acme_manager.domain.token import Scope
+from acme_manager.domain.access.token import Scope
 from acme_manager.errors import Conflict, NoQuorum, NotFound
 from acme_manager.services.activity.node_status import NodeStatusExchange
 from acme_manager.services.alerts.system import compute_system_alerts

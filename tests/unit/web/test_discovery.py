@@ -5,11 +5,11 @@ from __future__ import annotations
 from datetime import timedelta
 from urllib.parse import parse_qs
 
-from acme_manager.domain.keys import key_to_pem
-from acme_manager.domain.team import Team
-from acme_manager.domain.token import Scope
+from acme_manager.domain.access.team import Team
+from acme_manager.domain.access.token import Scope
+from acme_manager.domain.certificates.keys import key_to_pem
 from tests.unit.api.world import open_api
-from tests.unit.domain.test_pem_files import KEY, LEAF, make_certificate, pem, scan
+from tests.unit.domain.discovery.test_pem_files import KEY, LEAF, make_certificate, pem, scan
 from tests.unit.services.world import ALICE, NOW, certificate_params
 from tests.unit.web.browser import administrator, owner
 

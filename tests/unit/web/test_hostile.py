@@ -7,8 +7,8 @@ from contextlib import suppress
 from typing import Any
 
 from acme_manager.dns.plugin import DnsPluginDescription
-from acme_manager.domain.team import Team
-from acme_manager.domain.token import Scope
+from acme_manager.domain.access.team import Team
+from acme_manager.domain.access.token import Scope
 from acme_manager.errors import IssuerUnavailable, StorageUnavailable
 from tests.fakes.single_node import SingleNode
 from tests.unit.api.world import Api

@@ -5,11 +5,11 @@ from __future__ import annotations
 import attrs
 import pytest
 
-from acme_manager.api.private_ca import RootCertificateResponse
+from acme_manager.api.private_ca.administration import RootCertificateResponse
 from acme_manager.config.model import VAULT_PKI
 from acme_manager.config.ui import UiConfig
-from acme_manager.domain.budget import PlannedOrder
-from acme_manager.domain.names import parse_identifier
+from acme_manager.domain.certificates.names import parse_identifier
+from acme_manager.domain.limits.budget import PlannedOrder
 from acme_manager.errors import AcmeDirectoryUnavailable, AcmeProblemDocument, IssuerRateLimited
 from acme_manager.services.settings import Settings
 from acme_manager.web.private_ca import find_required_root

@@ -7,7 +7,7 @@ from codecs import BOM_UTF8
 import attrs
 import pytest
 
-from acme_manager.domain.token import Scope
+from acme_manager.domain.access.token import Scope
 from tests.unit.api.world import ADMIN, Api, open_api
 from tests.unit.services.world import ALICE, certificate_params
 

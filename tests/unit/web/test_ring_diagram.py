@@ -4,7 +4,7 @@ import math
 
 import pytest
 
-from acme_manager.api.views.cluster import ClusterMemberRow
+from acme_manager.actions.cluster import ClusterMemberRow
 from acme_manager.web.cluster import ClusterDiagram, describe_cluster_diagram
 
 

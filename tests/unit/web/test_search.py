@@ -4,9 +4,9 @@ import pytest
 from cryptography import x509
 from cryptography.hazmat.primitives import hashes
 
-from acme_manager.domain.host_report import AgentHostReport, InstalledCertificate
-from acme_manager.domain.titles import build_certificate_page_url
-from acme_manager.domain.token import Scope
+from acme_manager.domain.access.token import Scope
+from acme_manager.domain.certificates.titles import build_certificate_page_url
+from acme_manager.domain.hosts.host_report import AgentHostReport, InstalledCertificate
 from tests.unit.api.world import Api, open_api
 from tests.unit.services.cataloguing import certificate
 from tests.unit.services.world import ALICE, certificate_params

@@ -14,14 +14,14 @@ from urllib.parse import urlencode
 
 import pytest
 
-from acme_manager.api import query as query_decoder
-from acme_manager.web.forms import Form
-from acme_manager.web.site import SECURITY_HEADERS
+from acme_manager.asgi import SECURITY_HEADERS
+from acme_manager.http_server.requests import query as query_decoder
+from acme_manager.web.rendering.forms import Form
 from tests.unit.api.world import ADMIN
+from tests.unit.web.access.test_isolation import NOBODYS, snapshot
 from tests.unit.web.browser import Browser, Element, Page, administrator, owner
 from tests.unit.web.planting import ALICE, open_planted
 from tests.unit.web.routes import Role, address_of, fill_placeholders, get_routes, post_routes
-from tests.unit.web.test_isolation import NOBODYS, snapshot
 
 POLICY = {
     "default-src": "'none'",
@@ -91,7 +91,7 @@ async def test_pages_have_security_headers_and_no_inline_code() -> None:
         for viewer in viewers:
             for path, route in get_routes(api):
                 if path == "events":
-                    continue  # tests/unit/web/test_live.py
+                    continue  # tests/unit/web/rendering/test_live.py
                 for places in (ALICE.place, NOBODYS):
                     page = await viewer.get(address_of(path, route, places))
                     check_headers(page)

@@ -8,7 +8,7 @@ import attrs
 from structlog.testing import capture_logs
 
 from acme_manager.config.model import ApiKey, CommonConfig
-from acme_manager.domain.token import hash_secret
+from acme_manager.domain.access.token import hash_secret
 from tests.parts.admin_cli import run_cli
 from tests.unit.api.served import Server, open_server
 

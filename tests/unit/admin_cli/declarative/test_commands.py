@@ -12,7 +12,7 @@ import yaml
 
 from acme_manager.admin_cli.declarative import server_check
 from acme_manager.admin_cli.declarative.schema import build_json_schema
-from acme_manager.domain.certificate import Certificate, encode_quoted_text
+from acme_manager.domain.certificates.certificate import Certificate, encode_quoted_text
 from acme_manager.errors import IssuanceFailed
 from tests.unit.admin_cli.declarative.site import open_site
 from tests.unit.services.world import MovableClock, token_params

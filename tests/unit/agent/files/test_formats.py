@@ -13,8 +13,8 @@ from cryptography.hazmat.primitives.serialization import Encoding, load_der_priv
 
 from acme_manager.agent.config.model import CertificateFileFormat, ConfiguredCertificate
 from acme_manager.agent.files.formats import DEFAULT_JKS_PASSWORD, encode_certificate_file
-from acme_manager.domain.chain import PemBundle
-from acme_manager.domain.keys import KeyType, generate_private_key, key_to_pem
+from acme_manager.domain.certificates.chain import PemBundle
+from acme_manager.domain.certificates.keys import KeyType, generate_private_key, key_to_pem
 from tests.unit.agent.files.test_install import _signed
 
 NOW = datetime(2026, 11, 24, tzinfo=UTC)

@@ -29,7 +29,7 @@ from acme_manager.agent.files.install import (
 )
 from acme_manager.agent.files.layout import CertificatePaths, get_certificate_paths
 from acme_manager.agent.files.permissions import FileOwnership
-from acme_manager.domain.keys import KeyType, generate_private_key, key_to_pem
+from acme_manager.domain.certificates.keys import KeyType, generate_private_key, key_to_pem
 
 
 def paths(folder: Path, identity: str = "ca/example.com", *, plain: bool = False) -> CertificatePaths:

@@ -16,7 +16,7 @@ from acme_manager.agent.server.client import ServerClient
 from acme_manager.agent.server.connection import PreferredServerSelector, ServerConnectionSettings
 from acme_manager.agent.server.errors import ServerRejectedRequest, ServerUnavailable
 from acme_manager.agent.state.model import CertificateStateEntry
-from acme_manager.domain.certificate import Certificate
+from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.errors import OrderInProgress
 
 FIRST_URL, SECOND_URL = "http://one.test/api/v1", "http://two.test/api/v1"

@@ -19,17 +19,17 @@ from acme_manager.agent.flags import AgentFlags
 from acme_manager.agent.server.connection import ServerConnectionSettings
 from acme_manager.agent.server.credentials import TOKEN_CREDENTIAL_NAME, build_connection_settings
 from acme_manager.agent.server.errors import describe_connection_error
-from acme_manager.api.tls import ServerTlsManager
 from acme_manager.config.model import Flags, TlsConfig
-from acme_manager.domain.server_identity import ServerIdentity
-from acme_manager.domain.token import encode_bearer_token
+from acme_manager.domain.access.token import encode_bearer_token
+from acme_manager.domain.cluster.server_identity import ServerIdentity
 from acme_manager.errors import ConfigInvalid
+from acme_manager.http_server.tls.contexts import ServerTlsManager
 from acme_manager.net.errors import CLIENT_CERTIFICATE_REQUIRED_MESSAGE
 from acme_manager.net.pool import ProxyAwareHttpTransport
 from tests.parts.program import LOOPBACK
 from tests.parts.tls import authority, client_context, server_files
 from tests.unit.api.served import Recorder, serving
-from tests.unit.domain.test_sanitize import DAMAGE, SECRET
+from tests.unit.domain.text.test_sanitize import DAMAGE, SECRET
 
 TOKEN = encode_bearer_token("id", "secret")
 

@@ -20,11 +20,11 @@ from acme_manager.agent.server.errors import ServerUnavailable
 from acme_manager.agent.server.event_stream import EventStreamFollower
 from acme_manager.agent.server.list_cache import ServerListCache
 from acme_manager.agent.server.list_tracker import ServerListTracker
-from acme_manager.domain.certificate import CertificateId
+from acme_manager.domain.certificates.certificate import CertificateId
 from acme_manager.util.concurrency import run_in_background
 from tests.parts.agent import agent_of
 from tests.simulation.full_stack.cluster import _run_without_thread
-from tests.unit.api.test_event_stream import EVENTS, LIST, open_node
+from tests.unit.api.hosts.test_event_stream import EVENTS, LIST, open_node
 from tests.unit.api.world import ADMIN
 
 CERTIFICATE = CertificateId("alice", "test", "example.com")

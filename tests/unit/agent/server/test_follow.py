@@ -12,7 +12,7 @@ from acme_manager.agent.daemon import LongPollTimings, watch_server_for_changes
 from acme_manager.agent.server.client import CertificateChangeEvent
 from acme_manager.agent.server.errors import ServerRejectedRequest, ServerUnavailable
 from acme_manager.agent.server.list_tracker import ServerListTracker
-from acme_manager.domain.certificate import Certificate, compute_certificates_digest
+from acme_manager.domain.certificates.certificate import Certificate, compute_certificates_digest
 
 OLD, NEW = (
     [Certificate(owner="alice", issuer="le", domain="a.example", fingerprint=fingerprint)]

@@ -17,8 +17,8 @@ from acme_manager.agent.server.errors import ServerRejectedRequest, ServerUnavai
 from acme_manager.agent.server.report import HostReportSender, build_host_report, get_reported_host_name
 from acme_manager.agent.state.model import CertificateStateEntry
 from acme_manager.agent.verification.probe import TlsProbeResult
-from acme_manager.domain import host_report as told
-from acme_manager.domain.certificate import Certificate
+from acme_manager.domain.certificates.certificate import Certificate
+from acme_manager.domain.hosts import host_report as told
 
 HERE = InstalledFilesState(
     certificate=FileState.PRESENT, key=FileState.PRESENT, chain=FileState.PRESENT, fingerprint="new"

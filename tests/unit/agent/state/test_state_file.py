@@ -17,7 +17,7 @@ from acme_manager.agent.config.model import CommonSection
 from acme_manager.agent.run import INCOMPLETE, OK
 from acme_manager.agent.state.model import CertificateStateEntry, LocalDeploymentState, parse_state_file
 from acme_manager.agent.state.state_file import collecting_state_write_errors, lock_folder, open_state_file
-from acme_manager.domain.certificate import Certificate
+from acme_manager.domain.certificates.certificate import Certificate
 from tests.parts.program import PATIENCE
 from tests.unit.agent.earlier import FOLDER, move_in
 from tests.unit.agent.world import Host, host

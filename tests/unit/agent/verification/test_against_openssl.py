@@ -29,8 +29,8 @@ from acme_manager.agent.verification.probe import (
     list_hostnames_to_probe,
     verify_served_certificate,
 )
-from acme_manager.domain.keys import build_x509_name, key_to_pem
-from acme_manager.domain.verification import ServedNameStatus, classify_served_certificate
+from acme_manager.domain.certificates.keys import build_x509_name, key_to_pem
+from acme_manager.domain.hosts.verification import ServedNameStatus, classify_served_certificate
 from acme_manager.util.clock import SystemClock
 from tests.unit.agent.verification.test_probe import no_haste, server
 

@@ -17,7 +17,7 @@ from acme_manager.agent.verification.listeners import LocalServiceId, TcpListene
 from acme_manager.agent.verification.probe import LeafCertificate
 from tests.unit.agent.verification.test_probe import context, server
 from tests.unit.agent.world import Host, host
-from tests.unit.domain.test_pem_files import make_certificate
+from tests.unit.domain.discovery.test_pem_files import make_certificate
 
 __all__ = ["host"]
 

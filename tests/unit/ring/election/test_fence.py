@@ -6,7 +6,7 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from acme_manager.domain.certificate import certificate_from_json
+from acme_manager.domain.certificates.certificate import certificate_from_json
 from acme_manager.errors import InvalidRequest
 from acme_manager.ring.election.fence import (
     ElectionPeer,

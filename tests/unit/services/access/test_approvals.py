@@ -10,10 +10,10 @@ import msgspec
 import pytest
 import trio
 
-from acme_manager.domain.approval import ApprovalParticipant, ApprovalStatus
-from acme_manager.domain.team import Team
+from acme_manager.domain.access.approval import ApprovalParticipant, ApprovalStatus
+from acme_manager.domain.access.team import Team
+from acme_manager.domain.access.token import Scope
 from acme_manager.domain.times import to_unix_milliseconds
-from acme_manager.domain.token import Scope
 from acme_manager.errors import AccessDenied, ApprovalPending, Conflict, NameNotAllowed, NotFound
 from acme_manager.services.access import approvals as approvals_module
 from acme_manager.services.access.approval_alerts import build_approval_alerts

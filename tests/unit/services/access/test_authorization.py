@@ -10,11 +10,11 @@ import pytest
 import trio
 import trio.testing
 
-from acme_manager.domain.bulk_operation import BulkOperationKind
-from acme_manager.domain.request import OperationParams, RenewParams
-from acme_manager.domain.restrictions import build_administrator_token
-from acme_manager.domain.team import Team
-from acme_manager.domain.token import append_creator_to_purpose
+from acme_manager.domain.access.restrictions import build_administrator_token
+from acme_manager.domain.access.team import Team
+from acme_manager.domain.access.token import append_creator_to_purpose
+from acme_manager.domain.bulk_operations.operation import BulkOperationKind
+from acme_manager.domain.certificates.request import OperationParams, RenewParams
 from acme_manager.errors import IssuanceFailed, NameNotAllowed
 from acme_manager.services.certificates.actions import SERVER_CALLER
 from tests.fakes.ca import MemoryCa

@@ -12,7 +12,7 @@ from msgspec.structs import replace
 from trio.testing import MockClock
 
 from acme_manager.config.model import CommonConfig
-from acme_manager.domain.session import LoginMethod, LoginSession, compute_truncated_sha256
+from acme_manager.domain.access.session import LoginMethod, LoginSession, compute_truncated_sha256
 from acme_manager.domain.times import to_unix_milliseconds
 from acme_manager.errors import StorageDenied, StorageUnavailable
 from acme_manager.services.access.sessions import RevokedSessions

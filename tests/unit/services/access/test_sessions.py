@@ -13,9 +13,9 @@ from trio.testing import MockClock
 
 from acme_manager.config.model import ApiKey, CommonConfig
 from acme_manager.config.ui import OidcConfig, UiConfig
-from acme_manager.domain.session import LoginMethod, LoginPermissions, session_to_json
+from acme_manager.domain.access.session import LoginMethod, LoginPermissions, session_to_json
+from acme_manager.domain.access.token import Scope, encode_bearer_token, hash_secret
 from acme_manager.domain.times import format_go_time
-from acme_manager.domain.token import Scope, encode_bearer_token, hash_secret
 from acme_manager.errors import (
     LoginDenied,
     NotAuthenticated,

@@ -12,10 +12,10 @@ import pytest
 import trio
 import trio.testing
 
-from acme_manager.domain.bulk_operation import BulkOperationKind
-from acme_manager.domain.request import OperationParams, RenewParams
-from acme_manager.domain.team import Team
-from acme_manager.domain.token import Scope
+from acme_manager.domain.access.team import Team
+from acme_manager.domain.access.token import Scope
+from acme_manager.domain.bulk_operations.operation import BulkOperationKind
+from acme_manager.domain.certificates.request import OperationParams, RenewParams
 from acme_manager.errors import CertificateExists, InvalidRequest, NameNotAllowed, RateLimited
 from tests.fakes.ca import MemoryCa
 from tests.fakes.storage import MemoryStorage

@@ -12,7 +12,7 @@ import trio
 import trio.testing
 from prometheus_client import CollectorRegistry
 
-from acme_manager.domain.token import Scope, Token
+from acme_manager.domain.access.token import Scope, Token
 from acme_manager.errors import NotAuthenticated, StorageDenied, StorageUnavailable, TokenNotFound
 from acme_manager.services.access.token_cleanup import ExpiredTokenCleaner
 from tests.fakes.storage import MemoryStorage

@@ -7,8 +7,8 @@ from datetime import timedelta
 import attrs
 import pytest
 
-from acme_manager.domain import formats
-from acme_manager.domain.token import Token, encode_bearer_token, hash_secret, token_to_storage_record
+from acme_manager.domain.access.token import Token, encode_bearer_token, hash_secret, token_to_storage_record
+from acme_manager.domain.cluster import formats
 from acme_manager.errors import Conflict, InvalidRequest, NotAuthenticated, StorageUnavailable, TokenNotFound
 from acme_manager.services.alerts.system import Alert
 from tests.fakes.storage import MemoryStorage

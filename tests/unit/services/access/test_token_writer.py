@@ -11,7 +11,7 @@ import pytest
 import trio
 import trio.testing
 
-from acme_manager.domain.token import Token, token_to_storage_record
+from acme_manager.domain.access.token import Token, token_to_storage_record
 from acme_manager.errors import Conflict, InvalidRequest, NotAuthenticated, OutcomeUnknown, StorageUnavailable
 from tests.unit.services.world import World, open_world, token_params
 

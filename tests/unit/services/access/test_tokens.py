@@ -8,8 +8,8 @@ from typing import Any
 import pytest
 import trio
 
-from acme_manager.domain import formats
-from acme_manager.domain.token import Scope, decode_bearer_token, hash_secret
+from acme_manager.domain.access.token import Scope, decode_bearer_token, hash_secret
+from acme_manager.domain.cluster import formats
 from acme_manager.errors import Conflict, InvalidRequest, NotAuthenticated, StorageUnavailable, TokenNotFound
 from tests.fakes.clock import elapsed
 from tests.fakes.storage import MemoryStorage

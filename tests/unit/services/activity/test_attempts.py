@@ -9,7 +9,7 @@ from trio.testing import MockClock
 
 from acme_manager.dns.challenge import TxtQueryResult, TxtRecord
 from acme_manager.dns.query import DnsServer
-from acme_manager.domain.certificate import CertificateId
+from acme_manager.domain.certificates.certificate import CertificateId
 from acme_manager.errors import AcmeProblemDocument, DnsFailed, IssuanceFailed
 from acme_manager.ports.issuance import IssuanceStep
 from acme_manager.services.activity.attempts import IssuanceAttemptLog, IssuanceStepPublisher

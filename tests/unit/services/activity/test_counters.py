@@ -10,7 +10,7 @@ import trio
 import trio.testing
 from msgspec.structs import replace
 
-from acme_manager.domain.certificate import Certificate, CertificateId
+from acme_manager.domain.certificates.certificate import Certificate, CertificateId
 from acme_manager.ports.issuance import IssuanceStep
 from acme_manager.services.activity.attempts import IssuanceStepPublisher
 from acme_manager.services.activity.counters import CREATED, EVENTS, RENEWED, REVOKED, CertificateEventCounter, Labels

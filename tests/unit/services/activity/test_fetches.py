@@ -5,7 +5,7 @@ from datetime import timedelta
 
 from trio.testing import MockClock
 
-from acme_manager.domain.certificate import Certificate, CertificateId
+from acme_manager.domain.certificates.certificate import Certificate, CertificateId
 from acme_manager.services.activity.fetches import CertificateFetchLog
 from acme_manager.services.state.state import ClusterState
 from tests.fakes.single_node import Seat, SingleNode

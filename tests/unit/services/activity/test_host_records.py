@@ -9,7 +9,7 @@ import pytest
 import structlog.testing
 
 from acme_manager.config.model import CommonConfig
-from acme_manager.domain.host_report import AgentHostReport, InstalledCertificate
+from acme_manager.domain.hosts.host_report import AgentHostReport, InstalledCertificate
 from acme_manager.errors import StorageUnavailable
 from acme_manager.services.activity.host_report_storage import HostReportPersister
 from acme_manager.services.activity.host_reports import HostReportRegistry

@@ -9,8 +9,8 @@ import pytest
 import structlog.testing
 from msgspec.structs import replace
 
-from acme_manager.domain.certificate import Certificate, CertificateId
-from acme_manager.domain.host_report import (
+from acme_manager.domain.certificates.certificate import Certificate, CertificateId
+from acme_manager.domain.hosts.host_report import (
     AgentHostReport,
     HostDeploymentStatus,
     InstalledCertificate,

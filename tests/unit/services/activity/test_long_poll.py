@@ -12,10 +12,10 @@ import trio
 from msgspec.structs import replace
 from trio.testing import MockClock, wait_all_tasks_blocked
 
-from acme_manager.domain.access import CertificateAccessFilter
-from acme_manager.domain.certificate import Certificate, compute_certificates_digest
+from acme_manager.domain.access.filter import CertificateAccessFilter
+from acme_manager.domain.access.token import Token
+from acme_manager.domain.certificates.certificate import Certificate, compute_certificates_digest
 from acme_manager.domain.times import format_go_time
-from acme_manager.domain.token import Token
 from acme_manager.services.activity.long_poll import CertificateLongPoll
 from acme_manager.services.state.state import ClusterState
 from acme_manager.util import concurrency

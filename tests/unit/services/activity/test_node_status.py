@@ -8,7 +8,7 @@ import attrs
 import trio
 from trio.testing import MockClock
 
-from acme_manager.domain.sizes import MAX_MAP_ENTRY_BYTES
+from acme_manager.domain.limits.sizes import MAX_MAP_ENTRY_BYTES
 from acme_manager.services.activity.node_status import NodeStatusExchange
 from acme_manager.services.settings import Settings
 from acme_manager.util.concurrency import run_in_background

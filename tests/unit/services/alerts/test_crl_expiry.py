@@ -6,14 +6,14 @@ from datetime import timedelta
 
 import pytest
 
-from acme_manager.domain.host_report import AgentHostReport, InstalledCertificate
-from acme_manager.domain.installed_crl import InstalledCrl
-from acme_manager.domain.runbook import get_runbook_entry
-from acme_manager.domain.severity import Severity
+from acme_manager.domain.alerts.runbook import get_runbook_entry
+from acme_manager.domain.alerts.severity import Severity
+from acme_manager.domain.hosts.host_report import AgentHostReport, InstalledCertificate
+from acme_manager.domain.hosts.installed_crl import InstalledCrl
 from acme_manager.domain.times import format_rfc3339
 from acme_manager.errors import InvalidRequest, IssuerUnavailable
 from acme_manager.services.activity.host_reports import decode_host_report, encode_host_report
-from tests.unit.api.test_forecast import api, clock, forecast, read_days_until_outage
+from tests.unit.api.cluster.test_forecast import api, clock, forecast, read_days_until_outage
 from tests.unit.services.world import NOW
 from tests.unit.web.browser import administrator
 

@@ -7,15 +7,15 @@ import attrs
 import pytest
 from msgspec.structs import replace
 
-from acme_manager.domain.access import ALL_CERTIFICATES, CertificateAccessFilter
-from acme_manager.domain.host_report import (
+from acme_manager.domain.access.filter import ALL_CERTIFICATES, CertificateAccessFilter
+from acme_manager.domain.alerts.runbook import get_runbook_entry
+from acme_manager.domain.alerts.severity import Severity
+from acme_manager.domain.hosts.host_report import (
     AgentHostReport,
     HostDeploymentStatus,
     InstalledCertificate,
     ServedCertificateProbe,
 )
-from acme_manager.domain.runbook import get_runbook_entry
-from acme_manager.domain.severity import Severity
 from acme_manager.domain.times import to_unix_milliseconds
 from acme_manager.services.alerts.host_alerts import compute_host_alerts
 from tests.unit.services.cataloguing import DAY, CatalogueSetup, certificate, open_catalogue

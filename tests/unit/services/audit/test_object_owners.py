@@ -5,7 +5,7 @@ from __future__ import annotations
 import attrs
 import pytest
 
-from acme_manager.domain.bulk_operation import BulkOperation, BulkOperationKind, CertificateSelector
+from acme_manager.domain.bulk_operations.operation import BulkOperation, BulkOperationKind, CertificateSelector
 from acme_manager.services.audit.log import AuditObjectOwnerResolver
 from tests.unit.services.world import ALICE, World, certificate_params, open_world, token_params
 

@@ -11,7 +11,7 @@ import trio
 from prometheus_client import CollectorRegistry
 from trio.testing import MockClock
 
-from acme_manager.domain import formats
+from acme_manager.domain.cluster import formats
 from acme_manager.errors import BackupInvalid, Conflict, StorageUnavailable
 from acme_manager.ports.storage import VersionedValue
 from acme_manager.ring.storage_guard.identity import StorageIdentity, identity_from_json, identity_to_json

@@ -6,12 +6,12 @@ import msgspec
 import pytest
 import trio
 
-from acme_manager.domain import formats
-from acme_manager.domain.bulk_operation import BulkOperationKind
-from acme_manager.domain.certificate import CertificateId
-from acme_manager.domain.confirmed_selection import MAX_CONFIRMED_BYTES, MAX_SELECTOR_BYTES_WITH_DIGESTS
-from acme_manager.domain.request import OperationParams
-from acme_manager.domain.sizes import KIB, MAX_SECRET_BYTES
+from acme_manager.domain.bulk_operations.confirmed_selection import MAX_CONFIRMED_BYTES, MAX_SELECTOR_BYTES_WITH_DIGESTS
+from acme_manager.domain.bulk_operations.operation import BulkOperationKind
+from acme_manager.domain.certificates.certificate import CertificateId
+from acme_manager.domain.certificates.request import OperationParams
+from acme_manager.domain.cluster import formats
+from acme_manager.domain.limits.sizes import KIB, MAX_SECRET_BYTES
 from acme_manager.services.bulk_operations import selection
 from tests.unit.services.operating import open_operating
 from tests.unit.services.world import ALICE

@@ -11,12 +11,12 @@ from msgspec.structs import replace
 from structlog.testing import capture_logs
 from trio.testing import MockClock
 
-from acme_manager.domain.access import ALL_CERTIFICATES, CertificateAccessFilter
-from acme_manager.domain.bulk_operation import BulkOperation, BulkOperationKind, CertificateSelector
-from acme_manager.domain.certificate import CertificateId
-from acme_manager.domain.condition import ConditionCode
-from acme_manager.domain.condition_rules import evaluate_condition
-from acme_manager.domain.host_report import InstalledCertificate, ServedCertificateProbe
+from acme_manager.domain.access.filter import ALL_CERTIFICATES, CertificateAccessFilter
+from acme_manager.domain.bulk_operations.operation import BulkOperation, BulkOperationKind, CertificateSelector
+from acme_manager.domain.certificates.certificate import CertificateId
+from acme_manager.domain.health.condition import ConditionCode
+from acme_manager.domain.health.condition_rules import evaluate_condition
+from acme_manager.domain.hosts.host_report import InstalledCertificate, ServedCertificateProbe
 from acme_manager.errors import CertificateNotFound, StorageUnavailable
 from acme_manager.services.catalogue.row import ROWS_PER_BATCH, SORT_KEYS
 from acme_manager.services.catalogue.views import CatalogueQuery

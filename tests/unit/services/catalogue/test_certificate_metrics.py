@@ -12,10 +12,10 @@ from prometheus_client.parser import text_string_to_metric_families
 from trio.testing import MockClock
 
 from acme_manager.config.model import CommonConfig
-from acme_manager.domain.certificate import Certificate, certificate_from_json
-from acme_manager.domain.renewal_plan import AriRenewalWindow, RenewalState
+from acme_manager.domain.access.token import Scope, Token
+from acme_manager.domain.certificates.certificate import Certificate, certificate_from_json
+from acme_manager.domain.renewal.plan import AriRenewalWindow, RenewalState
 from acme_manager.domain.times import format_go_time
-from acme_manager.domain.token import Scope, Token
 from acme_manager.services.activity.attempts import IssuanceStepPublisher
 from acme_manager.services.activity.counters import CertificateEventCounter
 from acme_manager.services.activity.host_reports import HostReportRegistry

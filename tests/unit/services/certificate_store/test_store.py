@@ -8,8 +8,8 @@ import trio
 from msgspec.structs import replace
 from trio.testing import MockClock
 
-from acme_manager.domain.certificate import CertificateId, StoredCertificate
-from acme_manager.domain.keys import parse_leaf_certificate
+from acme_manager.domain.certificates.certificate import CertificateId, StoredCertificate
+from acme_manager.domain.certificates.keys import parse_leaf_certificate
 from acme_manager.errors import CertificateNotFound, StorageUnavailable
 from acme_manager.services.certificate_store.store import CertificateStore
 from tests.unit.services.world import ALICE, NOW, MovableClock, World, certificate_params, open_world

@@ -17,9 +17,9 @@ from msgspec.structs import replace
 from structlog.testing import capture_logs
 
 from acme_manager.config.model import CommonConfig
-from acme_manager.domain.access import ALL_CERTIFICATES, CertificateAccessFilter
-from acme_manager.domain.certificate import Certificate, CertificateId, StoredCertificate
-from acme_manager.domain.keys import (
+from acme_manager.domain.access.filter import ALL_CERTIFICATES, CertificateAccessFilter
+from acme_manager.domain.certificates.certificate import Certificate, CertificateId, StoredCertificate
+from acme_manager.domain.certificates.keys import (
     KeyType,
     PrivateKey,
     create_csr,
@@ -27,8 +27,8 @@ from acme_manager.domain.keys import (
     leaf_matches_csr_key,
     split_chain,
 )
-from acme_manager.domain.names import parse_identifier
-from acme_manager.domain.request import RevocationReason
+from acme_manager.domain.certificates.names import parse_identifier
+from acme_manager.domain.certificates.request import RevocationReason
 from acme_manager.errors import (
     AcmeProblemDocument,
     CertificateExists,

@@ -13,10 +13,10 @@ import pytest
 import trio
 from msgspec.structs import replace
 
-from acme_manager.domain import formats
-from acme_manager.domain.access import CertificateAccessFilter
-from acme_manager.domain.certificate import CertificateId, StoredCertificate
-from acme_manager.domain.issued import list_current_and_previous_serials
+from acme_manager.domain.access.filter import CertificateAccessFilter
+from acme_manager.domain.certificates.certificate import CertificateId, StoredCertificate
+from acme_manager.domain.certificates.issued import list_current_and_previous_serials
+from acme_manager.domain.cluster import formats
 from acme_manager.errors import (
     CertificateExists,
     CertificateNotFound,

@@ -10,9 +10,9 @@ import pytest
 import trio
 import trio.testing
 
-from acme_manager.domain.access import ALL_CERTIFICATES
-from acme_manager.domain.certificate import CertificateId
-from acme_manager.domain.request import RevocationReason
+from acme_manager.domain.access.filter import ALL_CERTIFICATES
+from acme_manager.domain.certificates.certificate import CertificateId
+from acme_manager.domain.certificates.request import RevocationReason
 from acme_manager.domain.times import to_unix_milliseconds
 from acme_manager.errors import (
     CertificateExists,

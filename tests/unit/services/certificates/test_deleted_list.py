@@ -7,8 +7,8 @@ from datetime import timedelta
 import pytest
 
 from acme_manager.config.model import Flags
-from acme_manager.domain.access import ALL_CERTIFICATES
-from acme_manager.domain.search import parse_search_terms
+from acme_manager.domain.access.filter import ALL_CERTIFICATES
+from acme_manager.domain.text.search import parse_search_terms
 from acme_manager.util.paging import PageRequest
 from tests.fakes.storage import MemoryStorage
 from tests.unit.services.certificates.test_actions import csr_for

@@ -16,13 +16,13 @@ import pytest
 import trio
 from cryptography import x509
 
-from acme_manager.domain.access import ALL_CERTIFICATES
-from acme_manager.domain.approval import ApprovalParticipant
-from acme_manager.domain.bulk_operation import BulkOperationKind, BulkOperationState
-from acme_manager.domain.certificate import CertificateId
-from acme_manager.domain.request import OperationParams, RenewParams, RevocationReason
-from acme_manager.domain.team import Team
-from acme_manager.domain.token import Scope
+from acme_manager.domain.access.approval import ApprovalParticipant
+from acme_manager.domain.access.filter import ALL_CERTIFICATES
+from acme_manager.domain.access.team import Team
+from acme_manager.domain.access.token import Scope
+from acme_manager.domain.bulk_operations.operation import BulkOperationKind, BulkOperationState
+from acme_manager.domain.certificates.certificate import CertificateId
+from acme_manager.domain.certificates.request import OperationParams, RenewParams, RevocationReason
 from acme_manager.errors import ApprovalPending, IssuanceFailed, StorageUnavailable
 from acme_manager.services.alerts.grouping import group_overview_problems
 from tests.fakes.ca import MemoryCa

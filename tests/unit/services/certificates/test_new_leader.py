@@ -10,12 +10,12 @@ from typing import Any
 import pytest
 import trio
 
-from acme_manager.domain.bulk_operation import BulkOperationKind, BulkOperationState
-from acme_manager.domain.certificate import CertificateId
-from acme_manager.domain.disclosure import KeyDisclosure
-from acme_manager.domain.keys import leaf_matches_csr_key, parse_csr
-from acme_manager.domain.request import LabelParams, OperationParams
-from acme_manager.domain.team import Team
+from acme_manager.domain.access.team import Team
+from acme_manager.domain.bulk_operations.operation import BulkOperationKind, BulkOperationState
+from acme_manager.domain.certificates.certificate import CertificateId
+from acme_manager.domain.certificates.disclosure import KeyDisclosure
+from acme_manager.domain.certificates.keys import leaf_matches_csr_key, parse_csr
+from acme_manager.domain.certificates.request import LabelParams, OperationParams
 from acme_manager.errors import (
     CertificateExists,
     EditConflict,

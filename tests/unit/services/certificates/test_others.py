@@ -8,9 +8,9 @@ from typing import Any
 
 import pytest
 
-from acme_manager.domain import formats
-from acme_manager.domain.certificate import CertificateId
-from acme_manager.domain.issued import list_current_and_previous_serials
+from acme_manager.domain.certificates.certificate import CertificateId
+from acme_manager.domain.certificates.issued import list_current_and_previous_serials
+from acme_manager.domain.cluster import formats
 from acme_manager.ports.storage import VersionedValue
 from tests.fakes.single_node import SingleNode
 from tests.fakes.storage import MemoryStorage

@@ -14,8 +14,8 @@ import pytest
 import structlog.testing
 import trio.testing
 
-from acme_manager.domain import formats
-from acme_manager.domain.certificate import CertificateId
+from acme_manager.domain.certificates.certificate import CertificateId
+from acme_manager.domain.cluster import formats
 from acme_manager.errors import StorageDenied, StorageUnavailable
 from acme_manager.services.runtime.jobs import Job
 from tests.fakes.single_node import SingleNode

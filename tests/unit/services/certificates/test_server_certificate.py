@@ -4,7 +4,7 @@ import attrs
 import trio
 from trio.testing import MockClock
 
-from acme_manager.domain.team import Team
+from acme_manager.domain.access.team import Team
 from acme_manager.errors import AcmeProblemDocument, IssuanceFailed
 from acme_manager.services.certificates.server_certificate import ManagedServerCertificate
 from tests.fakes.ca import MemoryCa

@@ -5,8 +5,8 @@ from __future__ import annotations
 import attrs
 import pytest
 
-from acme_manager.domain.certificate import Certificate
-from acme_manager.domain.names import derive_certificate_name
+from acme_manager.domain.certificates.certificate import Certificate
+from acme_manager.domain.certificates.names import derive_certificate_name
 from acme_manager.errors import InvalidRequest
 from acme_manager.services.preflight.validation import check_certificate_name, check_spiffe_ids
 from tests.unit.services.world import ALICE, certificate_params, open_world, preflight

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from datetime import timedelta
 
-from acme_manager.domain.certificate import CertificateId
-from acme_manager.domain.host_report import AgentHostReport, InstalledCertificate
+from acme_manager.domain.certificates.certificate import CertificateId
+from acme_manager.domain.hosts.host_report import AgentHostReport, InstalledCertificate
 from tests.unit.services.cleaning import open_cleaning
 from tests.unit.services.revocation.test_signing import Boulder
 from tests.unit.services.world import ALICE, NOW, certificate_params

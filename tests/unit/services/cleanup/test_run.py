@@ -10,10 +10,10 @@ import trio.testing
 from msgspec.structs import replace
 from structlog.testing import capture_logs
 
-from acme_manager.domain.cleanup import CleanupAction
-from acme_manager.domain.host_report import AgentHostReport, InstalledCertificate, ServedCertificateProbe
-from acme_manager.domain.keys import parse_leaf_certificate
-from acme_manager.domain.token import token_to_storage_record
+from acme_manager.domain.access.token import token_to_storage_record
+from acme_manager.domain.certificates.cleanup import CleanupAction
+from acme_manager.domain.certificates.keys import parse_leaf_certificate
+from acme_manager.domain.hosts.host_report import AgentHostReport, InstalledCertificate, ServedCertificateProbe
 from acme_manager.errors import InvalidRequest, IssuerUnavailable, NotLeader, StorageDenied, StorageUnavailable
 from acme_manager.ports.storage import SecretVersionInfo, VersionedValue
 from acme_manager.services.runtime.jobs import Job

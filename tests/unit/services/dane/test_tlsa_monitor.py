@@ -11,15 +11,15 @@ from cryptography import x509
 from cryptography.hazmat.primitives.serialization import Encoding
 
 from acme_manager.config.model import CommonConfig
-from acme_manager.domain.host_report import AgentHostReport, InstalledCertificate
-from acme_manager.domain.runbook import get_runbook_entry
-from acme_manager.domain.tlsa import (
+from acme_manager.domain.alerts.runbook import get_runbook_entry
+from acme_manager.domain.dane import (
     TlsaRecord,
     TlsaStatus,
     build_recommended_tlsa_record,
     evaluate_tlsa_records,
     parse_check_ports,
 )
+from acme_manager.domain.hosts.host_report import AgentHostReport, InstalledCertificate
 from tests.fakes.dns import MemoryLookup
 from tests.unit.api.world import open_api
 from tests.unit.services.world import ALICE, certificate_params

@@ -10,8 +10,10 @@ import pytest
 from cryptography import x509
 from msgspec.structs import replace
 
-from acme_manager.domain.access import ALL_CERTIFICATES, CertificateAccessFilter
-from acme_manager.domain.discovery import (
+from acme_manager.domain.access.filter import ALL_CERTIFICATES, CertificateAccessFilter
+from acme_manager.domain.access.team import Team
+from acme_manager.domain.cluster.formats import SCHEDULED_BULK_OPERATIONS
+from acme_manager.domain.discovery.discovered import (
     DAY_SECONDS,
     WEB_UI_REPORTER,
     DiscoveryReport,
@@ -19,14 +21,12 @@ from acme_manager.domain.discovery import (
     DiscoveryStatus,
     classify_discovered_certificate,
 )
-from acme_manager.domain.formats import SCHEDULED_BULK_OPERATIONS
-from acme_manager.domain.host_report import AgentHostReport
-from acme_manager.domain.team import Team
+from acme_manager.domain.hosts.host_report import AgentHostReport
 from acme_manager.errors import Conflict, InvalidRequest, RateLimited, StillStarting
 from acme_manager.services.discovery import inventory as room
 from acme_manager.services.discovery.inventory import DiscoveryInventory
 from tests.fakes.storage import MemoryStorage
-from tests.unit.domain.test_pem_files import END, LEAF, make_certificate, pem
+from tests.unit.domain.discovery.test_pem_files import END, LEAF, make_certificate, pem
 from tests.unit.services.cataloguing import certificate
 from tests.unit.services.world import ALICE, MovableClock, World, certificate_params, open_world, token_params
 

@@ -9,7 +9,7 @@ from msgspec.structs import replace
 from prometheus_client import CollectorRegistry
 from structlog.testing import capture_logs
 
-from acme_manager.domain.certificate import Certificate
+from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.errors import AcmeDirectoryUnavailable, AcmeManagerError, IssuanceFailed, StorageUnavailable
 from acme_manager.services.health.issuers import IssuerHealthChecker
 from acme_manager.services.issuers.health import IssuerHealth, IssuerHealthRegistry

@@ -126,7 +126,12 @@ async def test_storage_log_errors_are_shared_cluster_wide_and_notified_if_persis
         ring.put("member/b/warned", msgspec.json.encode(recent_warnings.list_newest_first()))
         ring.put("member/c/warned", b"[{}]")  # of another version
         recent_warnings.record_warning(
-            NOW, "api.problems", "error", "request failed unexpectedly", "", is_alerted_elsewhere=False
+            NOW,
+            "http_server.responses.problems",
+            "error",
+            "request failed unexpectedly",
+            "",
+            is_alerted_elsewhere=False,
         )
         recent_warnings.record_warning(NOW, "dns.writer", "warn", "has passed", "", is_alerted_elsewhere=False)
         recent_warnings.record_warning(

@@ -8,7 +8,7 @@ from datetime import datetime, timedelta
 import attrs
 import pytest
 
-from acme_manager.domain.team import Team
+from acme_manager.domain.access.team import Team
 from acme_manager.domain.times import parse_go_time
 from tests.unit.api.world import ADMIN, open_api
 from tests.unit.services.world import MovableClock, token_params

@@ -7,8 +7,8 @@ import trio
 import trio.testing
 from structlog.testing import capture_logs
 
-from acme_manager.domain.access import CertificateAccessFilter
-from acme_manager.domain.team import Team
+from acme_manager.domain.access.filter import CertificateAccessFilter
+from acme_manager.domain.access.team import Team
 from acme_manager.errors import (
     CertificateNotFound,
     InvalidRequest,

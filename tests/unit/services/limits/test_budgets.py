@@ -8,9 +8,9 @@ import attrs
 import pytest
 
 from acme_manager.config.model import CommonConfig, Config, IssuerConfig, VaultConfig
-from acme_manager.domain.budget import PlannedOrder
-from acme_manager.domain.names import Identifier, parse_identifier
-from acme_manager.domain.rate_limits import RATE_LIMIT_PRESETS, CaRateLimits, RenewalExemption, TokenBucketLimit
+from acme_manager.domain.certificates.names import Identifier, parse_identifier
+from acme_manager.domain.limits.budget import PlannedOrder
+from acme_manager.domain.limits.rate_limits import RATE_LIMIT_PRESETS, CaRateLimits, RenewalExemption, TokenBucketLimit
 from acme_manager.errors import (
     AcmeProblemDocument,
     BudgetSpent,

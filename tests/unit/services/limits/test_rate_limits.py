@@ -9,8 +9,8 @@ import pytest
 from msgspec.structs import replace
 
 from acme_manager.config.model import CommonConfig
-from acme_manager.domain.access import CertificateAccessFilter
-from acme_manager.domain.certificate import Certificate
+from acme_manager.domain.access.filter import CertificateAccessFilter
+from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.errors import (
     AcmeProblemDocument,
     CertificateExists,

@@ -16,11 +16,11 @@ import pytest
 from structlog.testing import capture_logs
 
 from acme_manager.config.model import CommonConfig, NotificationReceiver, SecretSource
-from acme_manager.domain import formats
-from acme_manager.domain.alerts import Notification
-from acme_manager.domain.host_report import AgentHostReport, InstalledCertificate
-from acme_manager.domain.runbook_alerts import build_runbook_alert
-from acme_manager.domain.token import Token
+from acme_manager.domain.access.token import Token
+from acme_manager.domain.alerts.runbook_alerts import build_runbook_alert
+from acme_manager.domain.cluster import formats
+from acme_manager.domain.hosts.host_report import AgentHostReport, InstalledCertificate
+from acme_manager.domain.notifications.schedule import Notification
 from acme_manager.errors import NoQuorum
 from acme_manager.notifiers.send import NotificationDeliveryReport, RecipientDeliveryFailure
 from acme_manager.services.notifications import notifier

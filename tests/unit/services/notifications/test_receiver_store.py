@@ -8,9 +8,9 @@ import attrs
 import pytest
 
 from acme_manager.config.model import CommonConfig
-from acme_manager.domain import formats
-from acme_manager.domain.host_report import AgentHostReport, InstalledCertificate, ServedCertificateProbe
-from acme_manager.domain.receiver_urls import ReceiverType
+from acme_manager.domain.cluster import formats
+from acme_manager.domain.hosts.host_report import AgentHostReport, InstalledCertificate, ServedCertificateProbe
+from acme_manager.domain.notifications.receiver_urls import ReceiverType
 from acme_manager.domain.times import format_rfc3339
 from acme_manager.errors import Conflict, InvalidRequest, StorageUnavailable
 from acme_manager.services.notifications.receiver_store import ReceiverStore

@@ -9,7 +9,7 @@ import trio
 from trio.testing import MockClock
 
 from acme_manager.config.model import CommonConfig
-from acme_manager.domain.renewal_plan import AriRenewalWindow, RenewalState
+from acme_manager.domain.renewal.plan import AriRenewalWindow, RenewalState
 from acme_manager.errors import (
     AcmeProblemDocument,
     BudgetSpent,

@@ -7,8 +7,8 @@ from contextlib import suppress
 import attrs
 import pytest
 
-from acme_manager.domain.causes import REFUSED_KEY, classify_issuance_error
-from acme_manager.domain.certificate import CertificateId
+from acme_manager.domain.certificates.certificate import CertificateId
+from acme_manager.domain.orders.causes import REFUSED_KEY, classify_issuance_error
 from acme_manager.errors import CertificateRejected, InvalidRequest, IssuerUnavailable
 from tests.fakes.ca import MemoryCa
 from tests.fakes.storage import MemoryStorage
@@ -76,7 +76,7 @@ async def test_csr_may_repeat_requested_names():
 
 def accept_hidden_names(patch):
     """Behave like the releases without the check."""
-    for module in ("domain.keys", "services.orders.driver"):
+    for module in ("domain.certificates.keys", "services.orders.driver"):
         patch.setattr(f"acme_manager.{module}.reject_hidden_csr_names", lambda *_: None)
 
 

@@ -10,9 +10,9 @@ from structlog.testing import capture_logs
 
 from acme_manager.agent.files.formats import build_base64_csr
 from acme_manager.config.model import CommonConfig, DnsConfig
-from acme_manager.domain.certificate import Certificate, CertificateId
-from acme_manager.domain.keys import KeyType, generate_private_key, key_to_pem
-from acme_manager.domain.order import CaOrder
+from acme_manager.domain.certificates.certificate import Certificate, CertificateId
+from acme_manager.domain.certificates.keys import KeyType, generate_private_key, key_to_pem
+from acme_manager.domain.orders.order import CaOrder
 from acme_manager.errors import (
     AccountRefused,
     AcmeManagerError,

@@ -3,7 +3,7 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
-from acme_manager.domain.certificate import Certificate, StoredCertificate
+from acme_manager.domain.certificates.certificate import Certificate, StoredCertificate
 from acme_manager.ports.issuance import PlacedOrder
 from acme_manager.services.orders.records import OrderRecord
 from acme_manager.services.orders.recovery import RecoveryAction, choose_recovery_action, find_replaced_leaf

@@ -16,9 +16,9 @@ from structlog.testing import capture_logs
 from trio.testing import MockClock
 
 from acme_manager.agent.files.formats import build_base64_csr
-from acme_manager.domain.certificate import CertificateId
-from acme_manager.domain.keys import KeyType, generate_private_key, key_to_pem
-from acme_manager.domain.order import AcmeStatus, CaOrder
+from acme_manager.domain.certificates.certificate import CertificateId
+from acme_manager.domain.certificates.keys import KeyType, generate_private_key, key_to_pem
+from acme_manager.domain.orders.order import AcmeStatus, CaOrder
 from acme_manager.errors import (
     AcmeProblemDocument,
     IssuerUnavailable,

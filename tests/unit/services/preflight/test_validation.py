@@ -8,8 +8,8 @@ import pytest
 from structlog.testing import capture_logs
 
 from acme_manager.config.model import CommonConfig, Plugin
-from acme_manager.domain.causes import FailureRecovery, classify_issuance_error
-from acme_manager.domain.certificate import CertificateId
+from acme_manager.domain.certificates.certificate import CertificateId
+from acme_manager.domain.orders.causes import FailureRecovery, classify_issuance_error
 from acme_manager.errors import LEADER_LOG_HINT, IssuerUnavailable, OrderRejectedByHook
 from tests.fakes.ca import MemoryCa
 from tests.fakes.plugins import plugin

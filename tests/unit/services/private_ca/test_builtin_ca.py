@@ -8,7 +8,7 @@ import attrs
 
 from acme_manager.config.model import VAULT_PKI
 from acme_manager.services.private_ca.builtin_ca import check_offline_root_crl_expiry, import_from_offline_root
-from tests.unit.domain.test_private_ca import new_root, revoked_by
+from tests.unit.domain.private_ca.test_builtin import new_root, revoked_by
 from tests.unit.services.world import NOW, MovableClock, open_world
 
 

@@ -9,10 +9,15 @@ from random import Random
 import trio
 from msgspec.structs import replace
 
-from acme_manager.domain.alerts import Notification, NotificationState, list_due_notifications, track_active_alerts
-from acme_manager.domain.encoding import encode_base64url
-from acme_manager.domain.keys import encode_der_integer
-from acme_manager.domain.renewal_plan import AriRenewalWindow, RenewalState
+from acme_manager.domain.certificates.keys import encode_der_integer
+from acme_manager.domain.notifications.schedule import (
+    Notification,
+    NotificationState,
+    list_due_notifications,
+    track_active_alerts,
+)
+from acme_manager.domain.renewal.plan import AriRenewalWindow, RenewalState
+from acme_manager.domain.text.encoding import encode_base64url
 from acme_manager.ports.issuance import RenewalInfo
 from acme_manager.services.notifications.dispatcher import NotificationDispatcher
 from acme_manager.services.renewal.ari import moved_window_entries

@@ -11,9 +11,9 @@ from msgspec.structs import replace
 from structlog.testing import capture_logs
 
 from acme_manager.config.model import CommonConfig
-from acme_manager.domain.certificate import Certificate, CertificateId
-from acme_manager.domain.keys import split_chain
-from acme_manager.domain.renewal_plan import AriRenewalWindow, RenewalState
+from acme_manager.domain.certificates.certificate import Certificate, CertificateId
+from acme_manager.domain.certificates.keys import split_chain
+from acme_manager.domain.renewal.plan import AriRenewalWindow, RenewalState
 from acme_manager.domain.times import parse_go_time
 from acme_manager.errors import AcmeProblemDocument, BudgetSpent, IssuanceFailed, IssuerRateLimited, IssuerUnavailable
 from acme_manager.ports.issuance import IssuerMetadata, RenewalInfo

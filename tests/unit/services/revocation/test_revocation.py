@@ -12,9 +12,9 @@ import pytest
 import trio
 import trio.testing
 
-from acme_manager.domain.access import ALL_CERTIFICATES
-from acme_manager.domain.certificate import CertificateId, StoredCertificate
-from acme_manager.domain.request import RevocationReason
+from acme_manager.domain.access.filter import ALL_CERTIFICATES
+from acme_manager.domain.certificates.certificate import CertificateId, StoredCertificate
+from acme_manager.domain.certificates.request import RevocationReason
 from acme_manager.errors import (
     AcmeProblemDocument,
     CertificateNotFound,

@@ -14,8 +14,8 @@ from cryptography import x509
 from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.serialization import Encoding, load_pem_private_key
 
-from acme_manager.domain.certificate import CertificateId
-from acme_manager.domain.request import RevocationReason
+from acme_manager.domain.certificates.certificate import CertificateId
+from acme_manager.domain.certificates.request import RevocationReason
 from acme_manager.errors import AcmeProblemDocument, InvalidRequest, IssuanceFailed
 from tests.fakes.ca import MemoryCa
 from tests.unit.services.certificates.test_actions import csr_for

@@ -10,8 +10,8 @@ import pytest
 import trio
 import trio.testing
 
-from acme_manager.domain import formats
-from acme_manager.domain.team import Team
+from acme_manager.domain.access.team import Team
+from acme_manager.domain.cluster import formats
 from acme_manager.errors import NotAuthenticated, NotLeader, StaleVersion, StorageDenied
 from acme_manager.storage import keys
 from acme_manager.util.concurrency import run_in_background

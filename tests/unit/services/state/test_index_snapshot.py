@@ -10,8 +10,8 @@ import trio
 import trio.testing
 from structlog.testing import capture_logs
 
-from acme_manager.domain import formats
-from acme_manager.domain.certificate import CertificateId
+from acme_manager.domain.certificates.certificate import CertificateId
+from acme_manager.domain.cluster import formats
 from acme_manager.errors import (
     CertificateNotFound,
     IssuerUnavailable,

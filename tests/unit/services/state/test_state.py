@@ -5,10 +5,10 @@ import trio
 import trio.testing
 from msgspec.structs import replace
 
-from acme_manager.domain.access import CertificateAccessFilter
-from acme_manager.domain.certificate import Certificate
-from acme_manager.domain.renewal_plan import RenewalState
-from acme_manager.domain.request import TokenParams
+from acme_manager.domain.access.filter import CertificateAccessFilter
+from acme_manager.domain.certificates.certificate import Certificate
+from acme_manager.domain.certificates.request import TokenParams
+from acme_manager.domain.renewal.plan import RenewalState
 from acme_manager.errors import NotLeader, OutcomeUnknown, StillStarting
 from acme_manager.services.state.state import ClusterState
 from acme_manager.workers.leader import LeaderTermRunner

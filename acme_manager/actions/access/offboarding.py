@@ -1,0 +1,97 @@
+"""The access reviews, the offboarding and the review of a restore, as the API and the web UI share them."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from http import HTTPStatus
+
+from acme_manager.actions.access.viewer import Viewer
+from acme_manager.domain.access.origin import Person
+from acme_manager.domain.text.name_lists import format_truncated_name_list
+from acme_manager.errors import InvalidRequest
+from acme_manager.http_server.requests.request import build_audit_sender_fields, current_request, current_services
+from acme_manager.services.access.access_review import AccessReview
+from acme_manager.services.access.offboarding import InUseDecision, OffboardingRequest, OffboardingResult
+
+_MAX_NAME_CHARACTERS = 200
+
+
+def parse_person(user: str, api_key: str) -> Person:
+    """Return the person that one of the two fields names. Raises InvalidRequest."""
+    if bool(user.strip()) == bool(api_key.strip()):
+        raise InvalidRequest("give either 'user' (an SSO username) or 'api_key' (the name of an admin API key)", "user")
+    field = "user" if user.strip() else "api_key"
+    name = user.strip() or api_key.strip()
+    if len(name) > _MAX_NAME_CHARACTERS or not name.isprintable():
+        raise InvalidRequest(f"'{field}' must have at most {_MAX_NAME_CHARACTERS} printable characters", field)
+    current_services().tokens.reject_embedded_credentials(name, field)
+    return Person(name, has_api_key=field == "api_key")
+
+
+async def review_access(viewer: Viewer, *, user: str, api_key: str, token: str, team: str) -> AccessReview:
+    """Review the person, token or team that one of the arguments names. Raises InvalidRequest, NotFound."""
+    viewer.require_admin_or_auditor()
+    if sum(map(bool, (user, api_key, token, team))) != 1:
+        raise InvalidRequest("give exactly one of 'user', 'api_key', 'token' and 'team'", "user")
+    services = current_services()
+    await services.freshness.catch_up_with_storage()  # any node may have created an install command
+    reviewer = services.offboarding.reviewer
+    if token:
+        return await reviewer.review_token(token)
+    if team:
+        return await reviewer.review_team(team)
+    return await reviewer.review_person(parse_person(user, api_key))
+
+
+async def offboard_person(
+    viewer: Viewer, person: Person, *, hand_over: Collection[str], in_use: str, force: bool
+) -> OffboardingResult:
+    """Offboard a person, with an audit entry for each credential. Raises the errors of `Offboarding.offboard`."""
+    request = current_request()
+    services = current_services()
+    request.audit_object = person.name
+    viewer.require_admin()
+    try:
+        decision = InUseDecision(in_use or InUseDecision.REFUSE)
+    except ValueError:
+        raise InvalidRequest("'in_use' must be 'hand_over', 'end' or 'refuse'", "in_use") from None
+
+    def record_step(action: str, object: str, owner: str) -> None:
+        services.audit.record_action(
+            **build_audit_sender_fields(request, services.cluster),
+            action=action,
+            object=object,
+            owner=owner,
+            status=HTTPStatus.OK.value,
+            detail=f"offboarding of {person.name}",
+        )
+
+    # A new leader must see every host and certificate, or it would take credentials for unused.
+    await services.certificates.take_over.wait_until_loaded()
+    await services.host_records.load_reports()
+    await services.freshness.catch_up_with_storage()
+    offboarding_request = OffboardingRequest(
+        person=person, successor=viewer.origin, hand_over=hand_over, in_use=decision, force=force
+    )
+    result = await services.offboarding.offboard(offboarding_request, record_step)
+    request.set_audit_detail(f"ended: {len(result.ended)}; handed over: {len(result.handed_over)}")
+    request.failure = result.error
+    return result
+
+
+async def readmit_user(viewer: Viewer, name: str) -> None:
+    """Let an offboarded user log in again. Raises AdministratorsOnly, InvalidRequest, NotFound, storage errors."""
+    viewer.require_admin()
+    person = parse_person(name, "")
+    current_request().audit_object = person.name
+    await current_services().offboarding.users.readmit(person.name, viewer.origin.creator)
+
+
+async def complete_restore_review(viewer: Viewer) -> None:
+    """Complete the review of a restore, and renew what was on hold. Raises AdministratorsOnly, NotFound."""
+    viewer.require_admin()
+    services = current_services()
+    released = await services.restore_reviews.complete_review()
+    current_request().set_audit_detail(format_truncated_name_list(certificate.key for certificate in released))
+    # An agent learns from its certificate's failure that it has to generate a new key, so that failure stays.
+    services.certificates.retry_failed_renewals(certificate.id for certificate in released if not certificate.csr)

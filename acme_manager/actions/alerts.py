@@ -1,0 +1,221 @@
+"""Collects the alerts that a viewer may see, and carries out the actions that they offer."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from datetime import UTC, datetime
+
+import msgspec
+from msgspec.structs import replace
+
+from acme_manager.actions.access.approvals import list_visible_approval_requests
+from acme_manager.actions.access.viewer import Viewer
+from acme_manager.actions.certificates.details import get_last_requested_settings
+from acme_manager.domain.access.token import Scope
+from acme_manager.domain.alerts.forecast import NEVER, OutageForecast, PredictedOutage
+from acme_manager.domain.alerts.severity import Severity
+from acme_manager.domain.bulk_operations.operation import BulkOperation
+from acme_manager.domain.certificates.certificate import REQUEST_FIELDS, CertificateId, CertificateParams
+from acme_manager.domain.certificates.titles import build_certificate_page_url, build_page_url
+from acme_manager.domain.health.condition import ConditionCode, ConditionRemedy
+from acme_manager.domain.notifications.schedule import Alert
+from acme_manager.errors import AcmeManagerError, CertificateExists, CertificateNotFound, OperationInProgress
+from acme_manager.http_server.requests.request import build_audit_sender_fields, current_request, current_services
+from acme_manager.services.access.approval_alerts import build_approval_alerts
+from acme_manager.services.alerts.grouping import (
+    CertificateProblem,
+    CertificateProblemGroup,
+    discovered_certificate_alerts,
+    group_overview_problems,
+    worst_severity,
+)
+from acme_manager.services.alerts.system import compute_system_alerts
+from acme_manager.services.alerts.unrestricted_cas import unrestricted_ca_alerts
+from acme_manager.services.bulk_operations.progress import BulkOperationProgress
+from acme_manager.services.catalogue.host_status import parse_host_alert_owner
+from acme_manager.services.catalogue.views import DashboardOverview
+from acme_manager.services.discovery.inventory import DiscoveryNotifications
+from acme_manager.services.limits.budgets import IssuerBudget, report_issuer_budgets
+from acme_manager.util.concurrency import map_concurrently
+
+MAX_GROUPED_CERTIFICATES = 10_000  # failing certificates that are searched for a common cause
+_RETRYABLE_REMEDIES = frozenset({ConditionRemedy.RENEW, ConditionRemedy.DNS, ConditionRemedy.CHANGE})
+_NOT_RETRYABLE_CODES = frozenset({ConditionCode.REQUEST_FAILED, ConditionCode.REMOVED})
+
+
+class VisibleAlerts(msgspec.Struct, frozen=True, kw_only=True):
+    """All that needs a viewer's attention: `alerts`, and `groups` of certificates that fail for the same reason."""
+
+    alerts: Sequence[Alert]
+    groups: Sequence[CertificateProblemGroup]
+    forecast: OutageForecast
+    budgets: Mapping[str, IssuerBudget]
+
+
+async def collect_visible_alerts(viewer: Viewer, overview: DashboardOverview) -> VisibleAlerts:
+    """Return the alerts that the viewer may see. `overview` has the viewer's certificates."""
+    app_services = current_services()
+    budgets = report_issuer_budgets(app_services.budgets)
+    if not viewer.sees_all:  # the names may be other owners' domains
+        budgets = {name: budget.without_names() for name, budget in budgets.items()}
+    forecast = await app_services.forecasts.forecast_visible_certificates(viewer.read_access)
+    alerts = compute_system_alerts(
+        app_services.surroundings, budgets, sees_all=viewer.sees_all, is_admin=viewer.oversees
+    )
+    alert_keys = {alert.key for alert in alerts}  # the server's own certificates already have system alerts
+    groups = [
+        group
+        for group in group_overview_problems(overview)
+        if not (group.of_server and f"certificate {group.first.domain}" in alert_keys)
+    ]
+    alerts = [replace(alert, by=forecast.find_first_outage_time([alert.key])) for alert in alerts]
+    alerts += app_services.shared_names.list_alerts(
+        lambda key: app_services.certificates.is_visible(viewer.read_access, key)
+    )
+    alerts += app_services.tlsa.build_mismatch_alerts(viewer.read_access.covers)
+    owner_filter = None if viewer.sees_all else viewer.owner.__eq__
+    discovered = await _restrict_notifications(app_services.discovery.get_notifications(owner_filter), viewer)
+    alerts += [replace(alert, until=None) for alert in discovered_certificate_alerts(discovered, overview.at)]
+    alerts += await build_approval_alerts(
+        app_services.approvals, await list_visible_approval_requests(viewer), owner_filter, overview.at
+    )
+    if viewer.oversees:
+        alerts += await unrestricted_ca_alerts(app_services.alerts.deps)
+        alerts += _build_pending_acme_client_alerts()
+    alerts += await app_services.alerts.summarize_host_alerts(viewer.read_access, forecast)
+    return VisibleAlerts(alerts=alerts, groups=groups, forecast=forecast, budgets=budgets)
+
+
+async def _restrict_notifications(notifications: DiscoveryNotifications, viewer: Viewer) -> DiscoveryNotifications:
+    """Remove the owner's discovered certificates that a restricted viewer may not see."""
+    if not (viewer.read_access.is_restricted and (notifications.new or notifications.expiring)):
+        return notifications
+    entries = await current_services().discovery.list_visible_certificates(viewer.read_access)
+    visible_ids = {entry.about.certificate for entry in entries}
+    return DiscoveryNotifications(
+        new=[entry for entry in notifications.new if entry.about.certificate in visible_ids],
+        expiring=[entry for entry in notifications.expiring if entry.about.certificate in visible_ids],
+    )
+
+
+def _build_pending_acme_client_alerts() -> list[Alert]:
+    count = current_services().acme_clients.count_accounts_awaiting_approval()
+    if not count:
+        return []
+    title = "1 ACME client is pending approval" if count == 1 else f"{count:,} ACME clients are pending approval"
+    return [Alert(key="ACME clients", severity=Severity.WARN, title=title, page="acme-clients", action="Review")]
+
+
+def compute_overall_severity(overview: DashboardOverview, visible: VisibleAlerts) -> Severity:
+    """Return the worst severity. Without alerts, it is GOOD only if all deployments are verified."""
+    deployment_severity = Severity.GOOD if overview.seen == overview.total else Severity.QUIET
+    group_severities = (group.condition.severity for group in visible.groups)
+    return worst_severity([deployment_severity, *group_severities, *(alert.severity for alert in visible.alerts)])
+
+
+async def list_unfinished_operations(viewer: Viewer) -> list[tuple[BulkOperation, BulkOperationProgress]]:
+    """Return the running and paused bulk operations with their progress; none for a single owner."""
+    service = current_services().operations
+    operations = service.list_operations() if viewer.sees_all else ()
+    return [
+        (operation, await service.get_progress(operation)) for operation in operations if not operation.state.is_final
+    ]
+
+
+async def retry_failed_certificates(viewer: Viewer, cases: Sequence[CertificateProblem]) -> int:
+    """Retry the failed renewals and requests that the viewer may change, and return how many were retried."""
+    request = current_request()
+    renewed = [
+        case.id for case in cases if case.has_certificate and viewer.can_change_certificate(Scope.UPDATE, case.id)
+    ]
+    current_services().certificates.retry_failed_renewals(renewed)
+    if renewed:
+        request.audit_object = renewed[0].key
+        request.set_audit_detail(
+            f"and {len(renewed) - 1:,} more that failed for the same reason" if renewed[1:] else ""
+        )
+    else:
+        request.audit_action = None
+    retried = set(renewed)
+    for case in cases:
+        if case.condition.code is ConditionCode.REQUEST_FAILED and viewer.can_change_certificate(Scope.CREATE, case.id):
+            with suppress(AcmeManagerError):  # it stays on the list
+                await _repeat_failed_request(viewer, case.id)
+                retried.add(case.id)
+    return len(retried)
+
+
+async def _repeat_failed_request(viewer: Viewer, certificate_id: CertificateId) -> None:
+    settings = get_last_requested_settings(certificate_id)
+    fields = {name: getattr(settings, name) for name in REQUEST_FIELDS}
+    if settings.csr:
+        fields |= {"csr": settings.csr, "key_type": ""}
+    caller = viewer.get_acting_token(certificate_id.owner)
+    await current_services().certificates.begin_request(caller, CertificateParams(**fields))
+    current_services().audit.record_action(
+        action="certificate.request",
+        object=certificate_id.key,
+        owner=certificate_id.owner,
+        status=202,
+        **build_audit_sender_fields(current_request(), current_services().cluster),
+    )
+
+
+async def dismiss_failed_requests(viewer: Viewer, cases: Sequence[CertificateProblem]) -> int:
+    """Dismiss the failed requests and removed certificates that the viewer may change, and return their number."""
+
+    async def dismiss_case(case: CertificateProblem) -> bool:
+        with suppress(CertificateExists, CertificateNotFound, OperationInProgress):  # its state has changed meanwhile
+            await current_services().removal.dismiss_failed_request(case.id, viewer.write_access)
+            return True
+        return False
+
+    allowed = [
+        case for case in cases if not case.has_certificate and viewer.can_change_certificate(Scope.CREATE, case.id)
+    ]
+    return sum(await map_concurrently(dismiss_case, allowed))
+
+
+class FirstPredictedOutage:
+    """The first outage that occurs if nobody intervenes: its time, certificate, host and cause.
+
+    If the outage has `begun`, `following` is the start of the next one. The attribute names are keys of the page's
+    JSON.
+    """
+
+    def __init__(self, forecast: OutageForecast, outage: PredictedOutage, cause: Alert) -> None:
+        outage_times = (*forecast.obstacles.values(), *forecast.certificates.values())
+        next_outage_time = min((at for at in outage_times if at > forecast.at), default=None)
+        self.at = datetime.fromtimestamp(outage.at, UTC)
+        self.begun = outage.at <= forecast.at
+        self.following = None if next_outage_time is None else datetime.fromtimestamp(next_outage_time, UTC)
+        self.certificate = CertificateId.from_key(outage.certificate) if outage.certificate else None
+        self.crl_issuer = outage.crl_issuer
+        self.host = outage.host
+        self.host_owner = parse_host_alert_owner(outage.obstacle)
+        self.why = cause
+
+
+def rank_alert_urgency(outage_at: datetime | None, severity: Severity) -> tuple[float, int]:
+    """Return the sort key of an alert: the earliest outage first, then the worst severity."""
+    return outage_at.timestamp() if outage_at else NEVER, severity.rank
+
+
+def find_group_outage_time(group: CertificateProblemGroup, forecast: OutageForecast) -> datetime | None:
+    """Return when the first certificate of a group causes an outage, if one is predicted."""
+    return forecast.find_first_outage_time((), (case.id.key for case in group.cases))
+
+
+def build_group_page_url(group: CertificateProblemGroup) -> str:
+    """Return the page of a group's certificate, or the filtered list if the group has several."""
+    if len(group.certificate_cases) > 1:
+        return build_page_url("certificates", condition=list(group.codes), issuer=group.issuer, q=group.zone)
+    return build_certificate_page_url(group.first.id)
+
+
+def can_be_fixed_by_renewal(case: CertificateProblem) -> bool:
+    """Return True if renewing the certificate now may solve its problem."""
+    condition = case.condition
+    is_retryable = condition.remedy in _RETRYABLE_REMEDIES and condition.code not in _NOT_RETRYABLE_CODES
+    return case.has_certificate and is_retryable and not condition.under_way

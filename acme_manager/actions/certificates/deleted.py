@@ -1,0 +1,44 @@
+"""Lists and restores deleted certificates, for the API and the web UI."""
+
+from __future__ import annotations
+
+from acme_manager.actions.access.viewer import Viewer
+from acme_manager.domain.access.filter import CertificateAccessFilter
+from acme_manager.domain.access.token import Scope
+from acme_manager.domain.audit import TRANSFER_TARGET_PREFIX
+from acme_manager.domain.certificates.certificate import Certificate, CertificateId, StoredCertificate
+from acme_manager.domain.text.search import parse_search_terms
+from acme_manager.http_server.requests.request import current_request, current_services
+from acme_manager.services.certificates.deleted_list import DeletedCertificate
+from acme_manager.util.paging import Page, PageSelector
+
+
+async def list_deleted_certificates(
+    viewer: Viewer, *, owner: str, search: str, select_page: PageSelector
+) -> Page[DeletedCertificate]:
+    """Return a page of the deleted certificates that the viewer may see. `owner` narrows an administrator's list.
+
+    Raises NotAuthenticated, MissingScope, StorageUnavailable, StorageDenied.
+    """
+    viewer.require_scope(Scope.READ, viewer.owner, "")
+    access = CertificateAccessFilter(owner, own=True) if owner and viewer.sees_all else viewer.read_access
+    return await current_services().deleted_certificates.read_page(access, parse_search_terms(search), select_page)
+
+
+def may_restore_certificate(viewer: Viewer, owner: str, certificate: Certificate | None) -> bool:
+    """Return whether the viewer may restore a deleted certificate. `certificate` is None if its content is unknown."""
+    access = viewer.write_access
+    is_covered = not access.is_restricted if certificate is None else access.covers(certificate)
+    return viewer.has_scope(Scope.DELETE, owner) and is_covered
+
+
+async def restore_deleted_certificate(
+    viewer: Viewer, certificate_id: CertificateId, *, deletion_id: str, new_name: str
+) -> StoredCertificate:
+    """Restore a certificate, and note a new name in the audit log. The caller has checked the viewer's scope."""
+    stored = await current_services().restoration.restore(
+        certificate_id, viewer.get_acting_token(certificate_id.owner), deletion_id=deletion_id, new_name=new_name
+    )
+    if new_name:
+        current_request().set_audit_detail(TRANSFER_TARGET_PREFIX + stored.certificate.key)
+    return stored

@@ -1,0 +1,90 @@
+"""The state of the cluster and its members, as this node sees it."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+import msgspec
+
+from acme_manager.domain.alerts.severity import Severity
+from acme_manager.http_server.requests.request import current_services
+from acme_manager.services.runtime.readiness import get_write_unavailable_error
+
+_SEVERITIES_BY_STATE = {
+    "alive": Severity.GOOD,
+    "joining": Severity.BUSY,
+    "suspect": Severity.WARN,
+    "left": Severity.WARN,
+}
+
+
+class ClusterMemberRow(msgspec.Struct, frozen=True, kw_only=True):
+    """A member, or a voter whose address is unknown (`missing`). `facts` is the member's entry in `/ring`."""
+
+    name: str
+    state: str  # alive, joining, suspect, dead, left, missing
+    voter: bool = True
+    leads: bool = False
+    configuration: str = ""
+    facts: Mapping[str, Any] = {}
+
+    @property
+    def severity(self) -> Severity:
+        """The severity of the member's state."""
+        return _SEVERITIES_BY_STATE.get(self.state, Severity.BAD)
+
+    @property
+    def gone(self) -> bool:
+        """Whether the member is down, and so can be removed from the cluster."""
+        return self.state in {"dead", "left", "missing"}
+
+
+class ClusterStatusView:
+    """The cluster as this node sees it now.
+
+    Of `votes` voters, `needed` are a majority, and `there` are alive. The attribute names are keys of the Overview
+    page's JSON.
+    """
+
+    def __init__(self) -> None:
+        cluster = current_services().cluster
+        watch = current_services().node_watch
+        members = cluster.describe_members()
+        statistics = cluster.get_statistics()
+        write_error = get_write_unavailable_error(cluster)
+        self.leader = cluster.get_leader_name()
+        self.why_not = "" if write_error is None else str(write_error)  # why nothing can be written
+        self.term = statistics.get("leader_term") or 0
+        self.since = (statistics.get("leader_since") or "") if self.leader else ""
+        voters = set(statistics.get("voters") or (member["name"] for member in members))
+        rows = [
+            ClusterMemberRow(
+                name=member["name"],
+                state=_derive_member_state(member),
+                voter=member["name"] in voters,
+                leads=member["name"] == self.leader,
+                configuration=watch.config_digest_of_member(member["name"]),
+                facts=member,
+            )
+            for member in members
+        ]
+        missing_voters = voters - {row.name for row in rows}
+        rows += [ClusterMemberRow(name=name, state="missing") for name in sorted(missing_voters)]
+        self.votes = len(voters)
+        self.there = sum(row.voter and row.state == "alive" for row in rows)
+        self.needed = len(voters) // 2 + 1
+        self.members = rows
+
+    @property
+    def configurations_differ(self) -> bool:
+        """Whether the running members use different configurations."""
+        return len({member.configuration for member in self.members if member.configuration and not member.gone}) > 1
+
+
+def _derive_member_state(member: Mapping[str, Any]) -> str:
+    """Return a member's state in one word: its status, or `joining` if it is alive but not ready."""
+    ring_state = member.get("state")
+    fallback = {"ACTIVE": "alive", "JOINING": "alive", "LEAVING": "left"}.get(str(ring_state), "dead")
+    status = member.get("status") or fallback
+    return "joining" if status == "alive" and ring_state == "JOINING" else str(status)

@@ -1,0 +1,122 @@
+"""Searches, exports, ignores and imports discovered certificates for a viewer."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from datetime import UTC, datetime, timedelta
+
+from quart import Response
+
+from acme_manager.actions.access.viewer import Viewer
+from acme_manager.domain.access.filter import CertificateAccessFilter
+from acme_manager.domain.access.token import Scope
+from acme_manager.domain.alerts.severity import Severity
+from acme_manager.domain.certificates.key_labels import build_key_search_text
+from acme_manager.domain.certificates.names import normalize_for_search
+from acme_manager.domain.discovery.discovered import DiscoveryStatus, build_discovery_report_from_file
+from acme_manager.domain.text.search import matches_search_terms, parse_search_terms
+from acme_manager.domain.times import format_rfc3339, parse_timestamp
+from acme_manager.http_server.requests.request import current_request, current_services
+from acme_manager.http_server.responses.downloads import make_csv_download
+from acme_manager.services.catalogue.weaknesses import list_weakness_codes
+from acme_manager.services.discovery.inventory import DiscoveryEntry
+from acme_manager.util.concurrency import CooperativeIterator
+from acme_manager.util.pki_files import PkiFile
+
+DEFAULT_IGNORE_PERIOD = timedelta(days=365)
+_CSV_COLUMNS = ("names", "state", "key", "weaknesses", "issuer", "serial", "not_before", "not_after", "seen_at")
+VERDICT_BADGES = {
+    DiscoveryStatus.UNMANAGED: (Severity.WARN, "Unmanaged"),
+    DiscoveryStatus.REPLACED: (Severity.WARN, "Outdated on host"),
+    DiscoveryStatus.IGNORED: (Severity.QUIET, "Ignored"),
+    DiscoveryStatus.MANAGED: (Severity.GOOD, "Managed or replaced"),
+}
+
+
+def get_discovery_badge(certificate: DiscoveryEntry) -> tuple[Severity, str]:
+    """Return a discovered certificate's severity and label. Managed and replaced certificates share one verdict."""
+    if certificate.verdict is not DiscoveryStatus.MANAGED:
+        return VERDICT_BADGES[certificate.verdict]
+    return (Severity.QUIET, "Replaced") if certificate.replaced else (Severity.GOOD, "Managed")
+
+
+async def search_discovered_certificates(viewer: Viewer, text: str, weakness: str) -> Sequence[DiscoveryEntry]:
+    """Return the visible certificates that match a search text, and have the `weakness` if one is given."""
+    viewer.require_login()
+    words = parse_search_terms(text)
+    certificates = await current_services().discovery.list_visible_certificates(viewer.read_access)
+    if words:
+        certificates = [
+            certificate
+            async for certificate in CooperativeIterator(certificates)
+            if matches_search_terms(words, _build_discovery_search_text(certificate))
+        ]
+    if weakness:
+        certificates = [
+            certificate
+            async for certificate in CooperativeIterator(certificates)
+            if weakness in list_weakness_codes(certificate)
+        ]
+    return certificates
+
+
+def _build_discovery_search_text(certificate: DiscoveryEntry) -> str:
+    places = (f"{location.place} {location.file} {location.program} {location.by}" for location in certificate.seen)
+    key = build_key_search_text(certificate.about.encryption)
+    return normalize_for_search(
+        " ".join((certificate.about.names, certificate.about.issuer, certificate.about.serial, key, *places))
+    )
+
+
+def _build_discovery_csv_row(certificate: DiscoveryEntry) -> tuple[str, ...]:
+    facts = certificate.about
+    return (
+        facts.names,
+        get_discovery_badge(certificate)[1],
+        facts.encryption,
+        " ".join(list_weakness_codes(certificate)),
+        facts.issuer,
+        facts.serial,
+        format_rfc3339(datetime.fromtimestamp(facts.begins, UTC)),
+        format_rfc3339(datetime.fromtimestamp(facts.ends, UTC)),
+        " ".join(location.place or location.file for location in certificate.seen),
+    )
+
+
+async def make_discovery_csv(viewer: Viewer, certificates: Iterable[DiscoveryEntry]) -> Response:
+    """Return discovered certificates as a CSV download."""
+    rows = [
+        _build_discovery_csv_row(current_services().discovery.reclassify_for_viewer(certificate, viewer.read_access))
+        async for certificate in CooperativeIterator(certificates)
+    ]
+    return make_csv_download("discovered-certificates", _CSV_COLUMNS, rows)
+
+
+async def ignore_discovered_certificate(viewer: Viewer, certificate_id: str, reason: str, until: str) -> None:
+    """Ignore a discovered certificate until a date or time. Raises NotFound, MissingScope, InvalidRequest."""
+    is_member = viewer.auditor and viewer.owner  # sees everything, but acts only for the owner
+    access = CertificateAccessFilter(viewer.owner, viewer.names) if is_member else viewer.read_access
+    discovered = await current_services().discovery.get_discovered_certificate(access, certificate_id)
+    request = current_request()
+    end = parse_timestamp(until, UTC)
+    request.audit_object = discovered.about.names
+    viewer.require_scope(Scope.UPDATE, viewer.owner, discovered.about.names)
+    request.set_audit_detail(f"{reason}, until {until}")
+    await current_services().discovery.ignore_certificate(
+        discovered, reason, request.actor_display_name, int(end.timestamp()) if end else 0
+    )
+
+
+async def import_discovered_certificates(
+    viewer: Viewer, content: bytes, *, reporter: str, subject: str = "the file"
+) -> int:
+    """Import the certificates in a file, and return their number.
+
+    Raises MissingScope, and InvalidRequest, whose message calls the content `subject`.
+    """
+    viewer.require_scope(Scope.REPORT, viewer.owner, "")
+    report = build_discovery_report_from_file(
+        PkiFile(content, decrypt=False), current_services().clock.now(), subject=subject
+    )
+    await current_services().discovery.record_submission(viewer.owner, report, reporter=reporter)
+    return len(report.found)

@@ -1,0 +1,1 @@
+"""Actions and views for hosts and their enrollment."""

@@ -1,0 +1,163 @@
+"""Creates the enrollment token with which a host installs a certificate, and reports the progress of the setup."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from datetime import datetime
+from itertools import islice
+
+import msgspec
+from msgspec.structs import replace
+
+from acme_manager.actions.access.viewer import Viewer
+from acme_manager.domain.access.invitation_code import InvitationCode
+from acme_manager.domain.access.session import build_api_key_login
+from acme_manager.domain.access.token import Token
+from acme_manager.domain.alerts.severity import Severity
+from acme_manager.domain.certificates.certificate import Certificate, CertificateId
+from acme_manager.domain.hosts.host_report import InstalledCertificate
+from acme_manager.domain.times import format_approximate_duration, from_unix_milliseconds
+from acme_manager.errors import NotFound
+from acme_manager.http_server.endpoint import build_install_command
+from acme_manager.http_server.requests.request import current_request, current_services
+from acme_manager.services.access.install_commands import InstallCommandCreator, OpenInstallCommand
+from acme_manager.services.activity.host_reports import UNVERIFIED_AFTER
+from acme_manager.util.concurrency import CooperativeIterator
+
+_MAX_SETUP_STATUSES = 10
+_RERUN_ADVICE = "Fix the problem, then run the same install command again."
+_CHECK_LOG_ADVICE = (
+    "If the status does not change, check the agent's log on the host: `journalctl -u acme-manager-client`"
+)
+_UNKNOWN_HOST_ADVICE = (
+    "If you don't recognise this host, the install command was used without permission: "
+    "remove the host on the Hosts page."
+)
+
+
+class HostSetupStatus(msgspec.Struct, frozen=True, kw_only=True):
+    """The progress of a host's setup, with advice if the setup is blocked."""
+
+    host: str
+    severity: Severity
+    state: str
+    advice: str = ""
+
+
+class Enrollment(msgspec.Struct, frozen=True, kw_only=True):
+    """A new enrollment token, and the install command that contains it."""
+
+    certificate: Certificate
+    code: InvitationCode
+    command: str
+    expires: datetime
+
+
+async def create_enrollment(viewer: Viewer, certificate_id: CertificateId) -> Enrollment:
+    """Create an enrollment token. Any node can do this, because the command has that node's address and key pin.
+
+    Raises AdministratorsOnly, CertificateNotFound, NameNotAllowed, InvalidRequest.
+    """
+    viewer.require_token_manager(viewer.owner)
+    await current_services().freshness.confirm_team(certificate_id.owner, strict=True)
+    certificate = current_services().certificates.get_metadata(certificate_id, viewer.read_access)
+    current_request().audit_object = certificate.key
+    current_services().authorization.authorize_certificate(viewer.get_acting_token(certificate.owner), certificate)
+    login = viewer.session
+    if viewer.api_key is not None:
+        login = build_api_key_login(viewer.api_key.hash, current_services().clock.now())
+    creator = InstallCommandCreator(actor=viewer.actor, actor_purpose=viewer.purpose, login=login)
+    code, expires = await current_services().host_codes.create_enrollment_code(certificate, creator)
+    return Enrollment(certificate=certificate, code=code, command=build_install_command(code), expires=expires)
+
+
+async def list_open_install_commands(viewer: Viewer) -> list[OpenInstallCommand]:
+    """Return the open install commands that the viewer may see. Raises AdministratorsOnly and storage errors."""
+    if not viewer.oversees:
+        viewer.require_token_manager(viewer.owner)
+    await current_services().freshness.catch_up_with_storage()  # any node may have created a command
+    commands = await current_services().host_codes.commands.list_open_commands()
+    return [command for command in commands if viewer.can_see_owner(command.certificate.owner)]
+
+
+async def cancel_install_command(viewer: Viewer, command_id: str) -> None:
+    """Cancel an install command. Raises AdministratorsOnly, NotFound, Conflict and storage errors."""
+    viewer.require_token_manager(viewer.owner)
+    commands = await list_open_install_commands(viewer)
+    command = next((command for command in commands if command.id == command_id), None)
+    if command is None or not viewer.can_manage_tokens(command.certificate.owner):
+        raise NotFound(
+            "there is no open install command with this ID. If the command was used, and you don't know the host, "
+            "lock out the host on the Hosts page"
+        )
+    request = current_request()
+    request.owner = command.certificate.owner
+    request.audit_object = command.certificate.key
+    request.audit_detail = f"created by {command.origin.creator}"
+    await current_services().invitations.cancel_invitation(command.id, request.actor_display_name)
+
+
+async def list_host_setup_statuses(certificate: Certificate, enrollment_id: str) -> list[HostSetupStatus]:
+    """Return the progress of a certificate's latest hosts, led by the error that the enrolling host has reported."""
+    waiting_tokens = await _list_tokens_awaiting_certificate(certificate)
+    statuses = list(islice(_iter_host_setup_statuses(certificate, waiting_tokens), _MAX_SETUP_STATUSES))
+    if enrollment_id:
+        host, setup_error = await current_services().host_codes.get_enrollment_error(enrollment_id)
+        if setup_error:
+            statuses.insert(
+                0, HostSetupStatus(host=host, severity=Severity.WARN, state=setup_error, advice=_RERUN_ADVICE)
+            )
+    return statuses
+
+
+async def _list_tokens_awaiting_certificate(certificate: Certificate) -> list[Token]:
+    """Return the tokens of the hosts that are enrolled for a certificate, but have not reported the certificate."""
+    services = current_services()
+    reporting_ids = set[str]()
+    async for report, _ in CooperativeIterator(tuple(services.reports.hosts_with_certificate(certificate.id))):
+        reporting_ids.update(token.id for token in services.host_codes.find_host_tokens(report))
+    return [
+        token
+        async for token in CooperativeIterator(services.tokens.list_tokens())
+        if token.username == certificate.owner
+        and token.id not in reporting_ids
+        and token.host
+        and token.write_access.covers(certificate)
+    ]
+
+
+def _iter_host_setup_statuses(certificate: Certificate, waiting_tokens: list[Token]) -> Iterator[HostSetupStatus]:
+    """Yield the status of each host that has the certificate or is about to get it, latest first."""
+    reports = current_services().reports.hosts_with_certificate(certificate.id)
+    for token in waiting_tokens:
+        advice = f"{_UNKNOWN_HOST_ADVICE} {_CHECK_LOG_ADVICE}"
+        state = "agent installed, fetching the certificate"
+        yield HostSetupStatus(host=token.host, severity=Severity.BUSY, state=state, advice=advice)
+    online_reports = (entry for entry in reports if not current_services().reports.is_offline(entry[0], entry[1:]))
+    for report, installed in sorted(online_reports, key=lambda entry: -entry[0].at):
+        status = _describe_host_setup(report.report.host, installed, certificate)
+        report_age = current_services().clock.now() - from_unix_milliseconds(report.last_reported_at(installed))
+        if report_age > UNVERIFIED_AFTER:
+            state = f"last seen {format_approximate_duration(report_age.total_seconds())} ago: {status.state}"
+            status = replace(status, severity=Severity.QUIET, state=state, advice=_CHECK_LOG_ADVICE)
+        yield status
+
+
+def _describe_host_setup(host: str, installed: InstalledCertificate, certificate: Certificate) -> HostSetupStatus:
+    served = installed.served
+    if installed.fingerprint != certificate.fingerprint:
+        return HostSetupStatus(
+            host=host, severity=Severity.BUSY, state="outdated, fetching the new certificate", advice=_CHECK_LOG_ADVICE
+        )
+    if served is None:
+        advice = installed.unseen or "The agent has found no service on this host that uses the certificate."
+        return HostSetupStatus(host=host, severity=Severity.QUIET, state="installed", advice=advice)
+    if served.ok:
+        port = installed.check.partition("/")[0].rpartition(":")[2]
+        return HostSetupStatus(host=host, severity=Severity.GOOD, state=f"installed · serving{port and f' on :{port}'}")
+    advice = (
+        "Check that the web server is running and uses the certificate's files, and that the firewall port is open."
+    )
+    return HostSetupStatus(
+        host=host, severity=Severity.WARN, state=f"installed, but not served: {served.why}", advice=advice
+    )

@@ -1,0 +1,105 @@
+"""The actions on hosts that a viewer may take, and the notice about outdated agents."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+
+import msgspec
+
+from acme_manager import __version__
+from acme_manager.actions.access.viewer import Viewer
+from acme_manager.build import is_older_version
+from acme_manager.domain.access.token import Scope, Token
+from acme_manager.errors import InvalidRequest, NotFound
+from acme_manager.http_server.endpoint import build_upgrade_command
+from acme_manager.http_server.requests.request import current_request, current_services
+
+
+class AgentUpgradeAdvice(msgspec.Struct, frozen=True, kw_only=True):
+    """The agent upgrade notice on the Hosts page. `command` is empty if this server can't offer an upgrade."""
+
+    outdated_hosts: int
+    version: str
+    command: str
+    packages_are_outdated: bool
+
+
+def build_upgrade_advice(outdated_hosts: int, offered_version: str) -> AgentUpgradeAdvice:
+    """Return the upgrade notice. `offered_version` is that of this server's agent packages; empty without any."""
+    command = ""
+    if offered_version:
+        with suppress(InvalidRequest):  # there is no TLS
+            command = build_upgrade_command()
+    return AgentUpgradeAdvice(
+        outdated_hosts=outdated_hosts,
+        version=offered_version or __version__,
+        command=command,
+        packages_are_outdated=is_older_version(offered_version, __version__),
+    )
+
+
+def can_change_hosts(viewer: Viewer, owner: str) -> bool:
+    """Return whether the viewer may change an owner's hosts, which requires access to all of its certificates."""
+    return viewer.has_scope(Scope.UPDATE, owner) and not viewer.write_access.is_restricted
+
+
+async def dismiss_offline_hosts(viewer: Viewer, owner: str = "", name: str = "") -> int:
+    """Remove one offline host from the list, or without a `name` all offline hosts. Return how many were removed.
+
+    Raises NotFound, MissingScope, and InvalidRequest for a host that still reports.
+    """
+    reports = current_services().reports
+    current_request().audit_object = f"{owner}/{name}" if name else "silent hosts"
+    if name and viewer.can_see_owner(owner):
+        viewer.require_scope(Scope.UPDATE, owner, current_request().audit_object)
+    host_reports = (
+        reports.reports_of_host(owner, name)
+        if name
+        else list(filter(current_services().hosts.can_dismiss_host, reports.offline_hosts()))
+    )
+    host_reports = [report for report in host_reports if can_change_hosts(viewer, report.owner)]
+    if not host_reports:
+        raise NotFound(f"there is no host '{name}' that you may remove" if name else "no hosts are offline")
+    if not all(map(current_services().hosts.can_dismiss_host, host_reports)):
+        raise InvalidRequest(
+            f"host '{name}' can't be removed from the list until it has been offline for 7 days, or its token has been"
+            " revoked",
+            "host",
+        )
+    await current_services().host_records.remove_hosts(host_reports)
+    return len(host_reports)
+
+
+def request_redeployment(viewer: Viewer, owner: str, name: str) -> None:
+    """Make the agent redeploy a deployment target's certificates. Raises NotFound, MissingScope."""
+    current_request().audit_object = f"{owner}/{name}"
+    if viewer.can_see_owner(owner):
+        viewer.require_scope(Scope.UPDATE, owner, current_request().audit_object)
+    reports = [report for report in current_services().reports.reports_of_host(owner, name) if report.report.redelivers]
+    if not (reports and can_change_hosts(viewer, owner)):
+        raise NotFound(
+            f"there is no deployment target '{name}' that you may redeploy to: check its name on the Hosts page"
+        )
+    current_services().reports.request_redelivery(*reports)
+
+
+def find_enrolled_machines(viewer: Viewer, owner: str, host: str, token_id: str = "") -> list[Token]:
+    """Return the tokens of the machines that report as a host, and the host token with `token_id` if that is given.
+
+    Raises AdministratorsOnly, and NotFound if there is no such token that the viewer may revoke.
+    """
+    viewer.require_token_manager(viewer.owner)
+    tokens = []
+    if token_id:
+        token = current_services().tokens.get_token(token_id)
+        if token.host:
+            tokens.append(token)
+    for report in current_services().reports.reports_of_host(owner, host):
+        tokens += current_services().host_codes.find_host_tokens(report)
+    if not (tokens and all(viewer.can_manage_tokens(token.username) for token in tokens)):
+        subject = f"host '{host}'" if host or not token_id else f"the host with the token '{token_id}'"
+        raise NotFound(
+            f"{subject} is unknown, or was not enrolled with the install command. To remove a host that was set "
+            "up manually, revoke its token on the Tokens page"
+        )
+    return tokens

@@ -1,0 +1,1 @@
+"""Routes for tokens, teams, approvals and offboarding."""

@@ -1,0 +1,1 @@
+"""Routes that request, find, change and delete certificates."""

@@ -1,0 +1,286 @@
+"""Routes for a leaked key and for a host that must lose its access. The web UI uses the same two actions."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Sequence
+from contextlib import suppress
+from functools import partial
+from typing import Literal
+
+import msgspec
+from quart import Blueprint, Response
+
+from acme_manager.actions.access.viewer import authenticate_api_caller
+from acme_manager.api.access.tokens import revoke_tokens_with_audit
+from acme_manager.api.certificates.lookup import OwnerQuery, parse_optional_owner
+from acme_manager.domain.access.token import Scope
+from acme_manager.domain.bulk_operations.operation import BulkOperation
+from acme_manager.domain.certificates.certificate import Certificate
+from acme_manager.domain.certificates.request import (
+    LockOutParams,
+    ReplaceKeyParams,
+    RevocationReason,
+    parse_revocation_reason,
+)
+from acme_manager.domain.text.name_lists import format_truncated_name_list
+from acme_manager.errors import CertificateNotFound, Conflict, InvalidRequest
+from acme_manager.http_server.forwarding.forward import runs_on_leader
+from acme_manager.http_server.openapi import (
+    API_KEY_SCHEME,
+    BEARER_SCHEME,
+    IMPACT_PREVIEW,
+    OWN_PREVIEW,
+    WRITE_PROBLEMS,
+    describe_route,
+)
+from acme_manager.http_server.requests.auth import describe_admin_route, require_scope, require_token_or_api_key
+from acme_manager.http_server.requests.bodies import read_json_body
+from acme_manager.http_server.requests.query import parse_query
+from acme_manager.http_server.requests.request import current_request, current_services
+from acme_manager.http_server.responses.json import json_response
+from acme_manager.services.access.host_access import LockOutPlan
+from acme_manager.services.bulk_operations.preview import KeyReaderToken, check_tokens_to_revoke
+
+routes = Blueprint("emergencies", __name__, url_prefix="/api/v1")
+
+_NON_PERMANENT_REASONS = frozenset({RevocationReason.certificateHold, RevocationReason.removeFromCRL})
+
+
+class KeyReplacementResponse(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """A key replacement that has started.
+
+    - `operation`: the ID of the bulk operation that replaces the key.
+    - `old_serial`: the serial number that will be revoked.
+    - `key_generated_by`: who generates the new key. For `host`, a host without an agent must send a new CSR.
+    - `readers`: the tokens that can read a new server-generated key. Only shown to the admin API key.
+    """
+
+    operation: str
+    old_serial: str
+    key_generated_by: Literal["server", "host", "acme_client"]
+    readers: list[KeyReaderToken] = []
+
+
+class LockedOutToken(msgspec.Struct, frozen=True, kw_only=True):
+    """A token that the lock-out of a host revokes. `shared_with` lists other hosts that use the same token."""
+
+    id: str
+    purpose: str
+    shared_with: list[str]
+
+
+class LockedOutCertificate(msgspec.Struct, frozen=True, kw_only=True):
+    """A certificate that the lock-out of a host revokes. `shared_with` lists other hosts that use it.
+
+    With the `action` `revoke`, the certificate is also deleted. With `replace`, the other hosts first get a new
+    certificate with a new key. `deleted` is true for a certificate that was deleted earlier, and is still valid.
+    """
+
+    key: str
+    serial: str
+    action: Literal["revoke", "replace"]
+    deleted: bool
+    shared_with: list[str]
+
+
+class HostLockOutResponse(msgspec.Struct, frozen=True, kw_only=True):
+    """The tokens and certificates that the lock-out of a host revokes.
+
+    `operations` are the IDs of the bulk operations that revoke the certificates. `not_revoked` has the keys of other
+    valid certificates that the tokens have requested, and that no host reports.
+    """
+
+    tokens: list[LockedOutToken]
+    certificates: list[LockedOutCertificate]
+    operations: list[str]
+    not_revoked: list[str]
+
+
+@routes.post("/certificate/replace-key")
+@describe_route(
+    {202: KeyReplacementResponse},
+    body=ReplaceKeyParams,
+    query=OwnerQuery,
+    security=(BEARER_SCHEME, API_KEY_SCHEME),
+    problems=(*WRITE_PROBLEMS, 403, 404, 409, 429),
+    preview=IMPACT_PREVIEW,
+)
+@runs_on_leader("certificate.replace_key")
+async def replace_key() -> Response:
+    """Replace the private key of a certificate.
+
+    Reissues the certificate with a new key, then revokes the old certificate and its predecessors from earlier
+    renewals. If an agent generated the old key, the agent generates the new key. The token's rate limit does not apply,
+    but with a token, each certificate's key can be replaced at most five times a day. Requires the scope `update`, or
+    the admin API key.
+    """
+    caller = require_token_or_api_key()
+    params = await read_json_body(ReplaceKeyParams, strict=True)
+    query_owner = parse_optional_owner(authenticate_api_caller()) if parse_query(OwnerQuery).owner else ""
+    if query_owner and params.owner not in {"", query_owner}:
+        raise InvalidRequest("the query string and the body name different owners: remove one 'owner'", "owner")
+    owner = caller.username if caller else params.owner or query_owner
+    if not owner:
+        raise InvalidRequest(
+            "missing 'owner': with the admin API key, set 'owner' to the owner of the certificate", "owner"
+        )
+    id = params.to_certificate_id(owner)
+    current_request().audit_object = id.key
+    if caller is not None:
+        require_scope(caller, Scope.UPDATE)
+        if params.end_tokens or params.owner not in {"", caller.username}:
+            field = "end_tokens" if params.end_tokens else "owner"
+            raise InvalidRequest(
+                f"'{field}' requires the admin API key: remove the field, or authenticate with X-API-Key", field
+            )
+    await current_services().certificates.wait_until_current(id)
+    certificate = current_services().certificates.get_for_change(id, caller)
+    reason = parse_permanent_revocation_reason(params.reason)
+    operation = await start_key_replacement(certificate, reason, params.end_tokens, is_rate_limited=caller is not None)
+    readers = await current_services().emergencies.list_tokens_reading_new_key(certificate) if caller is None else ()
+    body = KeyReplacementResponse(
+        operation=operation.id,
+        old_serial=certificate.serial,
+        key_generated_by=determine_who_generates_key(certificate),
+        readers=[KeyReaderToken.from_token(token) for token in readers],
+    )
+    return json_response(body, 202)
+
+
+@routes.post("/hosts/lock-out")
+@runs_on_leader("host.lock_out")
+@describe_admin_route(
+    {200: HostLockOutResponse, 202: HostLockOutResponse},
+    body=LockOutParams,
+    problems=(*WRITE_PROBLEMS, 403, 404, 409),
+    preview=OWN_PREVIEW,
+)
+async def lock_out_host() -> Response:
+    """Lock out a compromised host.
+
+    Revokes the tokens that the host's agent has used, then starts revoking the host's certificates. If other hosts use
+    one of these tokens, the response is 409 unless `revoke_shared_tokens` is true. With `preview`, nothing is changed,
+    and the response lists the tokens and certificates that would be revoked.
+    """
+    params = await read_json_body(LockOutParams, strict=True)
+    request = current_request()
+    request.audit_object = f"{params.owner}/{params.host}"
+    reason = parse_permanent_revocation_reason(params.reason)
+    await wait_for_lock_out_data()
+    plan = await current_services().host_access.plan_lock_out(params.owner, params.host)
+    if params.preview:
+        request.audit_action = None
+        return json_response(await _build_lock_out_response(plan, ()))
+    if plan.hosts_sharing_tokens and not params.revoke_shared_tokens:
+        raise Conflict(
+            f"nothing was revoked: '{params.host}' shares its token with "
+            f"{format_truncated_name_list(plan.hosts_sharing_tokens)}, which would lose access too. Send "
+            "'revoke_shared_tokens': true to revoke the token anyway, then give a new token to the other hosts that "
+            "used it"
+        )
+    operations = await execute_host_lock_out(plan, reason)
+    return json_response(await _build_lock_out_response(plan, operations), 202)
+
+
+def parse_permanent_revocation_reason(text: str) -> RevocationReason:
+    """Parse the reason of a permanent revocation. Raises InvalidRequest."""
+    reason = parse_revocation_reason(text)
+    if reason is None or reason in _NON_PERMANENT_REASONS:
+        raise InvalidRequest(
+            "'reason' must be a permanent revocation reason, such as keyCompromise or superseded", "reason"
+        )
+    return reason
+
+
+def determine_who_generates_key(certificate: Certificate) -> Literal["server", "host", "acme_client"]:
+    """Return who generates the key of a certificate."""
+    if certificate.acme_account:
+        return "acme_client"
+    return "host" if certificate.csr else "server"
+
+
+async def start_key_replacement(
+    certificate: Certificate, reason: RevocationReason, end_tokens: Collection[str], *, is_rate_limited: bool
+) -> BulkOperation:
+    """Revoke the tokens with the IDs in `end_tokens`, start replacing the key, and record both for the audit log.
+
+    Raises InvalidRequest for a token that can't read the key, and the errors of `reject_order_on_hold` and
+    `replace_keys`.
+    """
+    current_services().certificates.reject_order_on_hold(None, certificate)
+    request = current_request()
+    emergencies = current_services().emergencies
+    readers = await emergencies.list_tokens_reading_new_key(certificate) if end_tokens else ()
+    check_tokens_to_revoke(end_tokens, readers)
+    selected_ids = set(end_tokens)
+    revoke_tokens = partial(revoke_tokens_with_audit, [token for token in readers if token.id in selected_ids])
+    operation = await emergencies.replace_keys(
+        [certificate], reason, request.actor_display_name, enforce_limits=is_rate_limited, before_start=revoke_tokens
+    )
+    request.owner = certificate.owner
+    request.audit_detail = f"reason: {reason.name}; bulk operation {operation.id}"
+    return operation
+
+
+async def wait_for_lock_out_data() -> None:
+    """On a new leader, wait for all certificates and host reports: a lock-out must see every host that it affects."""
+    await current_services().certificates.take_over.wait_until_loaded()
+    await current_services().host_records.load_reports()
+
+
+async def execute_host_lock_out(plan: LockOutPlan, reason: RevocationReason) -> Sequence[BulkOperation]:
+    """Revoke a host's tokens and certificates, record that for the audit log, and return the started operations.
+
+    The tokens are revoked first: otherwise the agent would obtain a new certificate. The host's report is removed last,
+    so that the same request can be repeated after a failure. Raises Conflict, NotLeader, StorageUnavailable.
+    """
+    request = current_request()
+    emergencies = current_services().emergencies
+    if not plan.report.senders and not plan.tokens:
+        raise Conflict(
+            f"the server does not know which token the host '{plan.report.report.host}' uses, because the host has "
+            "not reported since the server was upgraded. Find out which token the agent on that host is configured "
+            "with, and revoke that token on the Tokens page. Then revoke the host's certificates"
+        )
+    await revoke_tokens_with_audit([used.token for used in plan.tokens], dismiss_hosts=False)
+    revoked = [used.certificate for used in plan.certificates if not (used.needs_key_replacement or used.is_deleted)]
+    replaced = [used.certificate for used in plan.certificates if used.needs_key_replacement]
+    operations = []
+    if revoked:
+        operations.append(await emergencies.revoke_certificates(revoked, reason, request.actor_display_name))
+    if replaced:
+        operations.append(await emergencies.replace_keys(replaced, reason, request.actor_display_name))
+    for used in plan.certificates:
+        if used.is_deleted:  # bulk operations select only existing certificates
+            with suppress(CertificateNotFound):  # revoked by another request
+                await current_services().removal.delete(used.certificate.id, revoke=True, reason=reason)
+    await current_services().host_records.remove_hosts([plan.report])
+    tokens = format_truncated_name_list(used.token.id for used in plan.tokens) or "none"
+    certificates = format_truncated_name_list(used.certificate.key for used in plan.certificates) or "none"
+    request.owner = plan.report.owner
+    request.audit_detail = f"reason: {reason.name}; tokens: {tokens}; certificates: {certificates}"
+    return operations
+
+
+async def _build_lock_out_response(plan: LockOutPlan, operations: Sequence[BulkOperation]) -> HostLockOutResponse:
+    tokens = [
+        LockedOutToken(id=used.token.id, purpose=used.token.purpose, shared_with=list(used.shared_with))
+        for used in plan.tokens
+    ]
+    certificates = [
+        LockedOutCertificate(
+            key=used.certificate.key,
+            serial=used.certificate.serial,
+            action="replace" if used.needs_key_replacement else "revoke",
+            deleted=used.is_deleted,
+            shared_with=list(used.shared_with),
+        )
+        for used in plan.certificates
+    ]
+    not_revoked = await current_services().host_access.list_other_requested_certificates(plan)
+    return HostLockOutResponse(
+        tokens=tokens,
+        certificates=certificates,
+        operations=[operation.id for operation in operations],
+        not_revoked=[certificate.key for certificate in not_revoked],
+    )

@@ -1,0 +1,548 @@
+"""`/api/v1/certificate`: check a request, and request, update, read and delete certificates.
+
+Administrators act for any owner, which they name in the query parameter `owner`. They never get a private key.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from contextlib import suppress
+from typing import TypeVar
+
+import attrs
+from quart import Blueprint, Response
+
+from acme_manager.actions.access.viewer import Viewer, authenticate_api_caller
+from acme_manager.actions.certificates.deleted import restore_deleted_certificate
+from acme_manager.actions.certificates.details import (
+    can_download_private_key,
+    check_owner_of_new_certificate,
+    confirm_private_key_access,
+)
+from acme_manager.actions.certificates.listing import (
+    CertificateListQuery,
+    CertificateListRequest,
+    CertificateListResponse,
+    CertificateLookupQuery,
+    encode_certificate_metadata,
+)
+from acme_manager.api.access.queued_requests import (
+    QueuedRequestResponse,
+    QueueQuery,
+    parse_queue_purpose,
+    queue_or_refuse,
+)
+from acme_manager.api.certificates.lookup import (
+    OwnerQuery,
+    authorize_owner,
+    parse_certificate_lookup,
+    parse_optional_owner,
+)
+from acme_manager.api.certificates.schemas import (
+    CertificateNameQuery,
+    CertificateResponse,
+    CreateCertificateQuery,
+    DeleteCertificateByNameQuery,
+    DeleteCertificateQuery,
+    OrderAttemptListResponse,
+    PreflightCheckResponse,
+    PreflightReportResponse,
+)
+from acme_manager.api.hosts.agent_exchange import compute_list_version, format_cluster_nodes_header
+from acme_manager.domain.access.filter import CertificateAccessFilter
+from acme_manager.domain.access.token import Scope, Token
+from acme_manager.domain.audit import KEY_READ_ACTION
+from acme_manager.domain.certificates.certificate import (
+    Certificate,
+    CertificateId,
+    CertificateParams,
+    StoredCertificate,
+    stored_certificate_to_json,
+)
+from acme_manager.domain.certificates.confusables import format_did_you_mean
+from acme_manager.domain.certificates.lifetime import describe_shortened_lifetime
+from acme_manager.domain.certificates.request import (
+    PreflightResult,
+    RenewParams,
+    RestoreParams,
+    parse_revocation_reason,
+)
+from acme_manager.domain.hosts.event_stream import LIST_VERSION_HEADER
+from acme_manager.domain.text.go_json import append_json_members
+from acme_manager.errors import (
+    AccessDenied,
+    ApprovalPending,
+    CertificateNotFound,
+    InvalidRequest,
+    NotAuthenticated,
+    OutcomeUnknown,
+    Unavailable,
+)
+from acme_manager.http_server.forwarding.forward import runs_on_leader
+from acme_manager.http_server.openapi import ANY_CALLER, IMPACT_PREVIEW, WRITE_PROBLEMS, Nothing, describe_route
+from acme_manager.http_server.requests.bodies import read_json_body
+from acme_manager.http_server.requests.query import parse_query
+from acme_manager.http_server.requests.request import current_request, current_services, record_certificate_fetch
+from acme_manager.http_server.responses.json import (
+    build_struct_from_attributes,
+    json_response,
+    stream_encoded_json_list,
+)
+from acme_manager.services.certificate_store.versions import CertificateVersion
+
+routes = Blueprint("certificates", __name__, url_prefix="/api/v1/certificate")
+P = TypeVar("P", CertificateParams, RenewParams, RestoreParams)
+check_routes = Blueprint("check", __name__, url_prefix="/api/v1/certificate")
+
+
+@routes.post("")
+@describe_route(
+    {201: CertificateResponse, 202: QueuedRequestResponse},
+    body=CertificateParams,
+    query=CreateCertificateQuery,
+    security=ANY_CALLER,
+    problems=(*WRITE_PROBLEMS, 403, 409, 429, 500),
+)
+@runs_on_leader("certificate.request")
+async def create_certificate() -> Response:
+    """Request a certificate.
+
+    Waits until the CA has issued the certificate. Issuance continues if the caller disconnects. Meanwhile, an identical
+    request waits for the same result, and a different request for the same certificate gets 429. Requires the scope
+    `create`.
+    """
+    viewer, caller, params = await _authorize_and_read_params(CertificateParams, Scope.CREATE)
+    if parse_query(CreateCertificateQuery).refuse_revoked_key:
+        current_services().certificates.reject_revoked_key(params.csr)
+    purpose = parse_queue_purpose()
+    if viewer.admin:
+        check_owner_of_new_certificate(caller.username)
+    try:
+        stored = await current_services().certificates.request(caller, params)
+    except ApprovalPending as pending:
+        return await queue_or_refuse(viewer, caller, params, pending, purpose=purpose)
+    return await _build_write_response(stored, viewer, 201)
+
+
+@routes.put("")
+@describe_route(
+    {200: CertificateResponse, 202: QueuedRequestResponse},
+    body=CertificateParams,
+    query=QueueQuery,
+    security=ANY_CALLER,
+    problems=(*WRITE_PROBLEMS, 403, 404, 409, 412, 429, 500),
+)
+@runs_on_leader("certificate.update")
+async def update_certificate() -> Response:
+    """Update a certificate.
+
+    The certificate is reissued if the names, the issuer, the CSR or another part of its content changes. Otherwise only
+    labels and renewal settings are updated. With `revoke`, the old certificate and all its still-valid predecessors are
+    revoked after the new certificate is stored. With `If-Match`, the update fails with 412 unless the certificate still
+    has that `ETag`. Requires the scope `update`.
+    """
+    viewer, caller, params = await _authorize_and_read_params(CertificateParams, Scope.UPDATE)
+    purpose = parse_queue_purpose()
+    try:
+        updated = await current_services().certificates.update(
+            caller, params, versions=current_request().if_match_versions, on_changes=current_request().set_audit_detail
+        )
+    except ApprovalPending as pending:
+        certificate_id = CertificateId(caller.username, params.issuer, params.domain, params.name)
+        edited = current_services().certificates.get_metadata(certificate_id)
+        return await queue_or_refuse(viewer, caller, params, pending, purpose=purpose, edited=edited)
+    earlier_versions = await _list_valid_earlier_versions(updated.certificate)
+    return await _build_write_response(
+        updated, viewer, 200, _format_still_valid_notice(earlier_versions, "earlier version", '"revoke": true')
+    )
+
+
+@routes.post("/renew")
+@describe_route(
+    {200: CertificateResponse},
+    body=RenewParams,
+    query=OwnerQuery,
+    security=ANY_CALLER,
+    problems=(*WRITE_PROBLEMS, 403, 404, 412, 429, 500),
+)
+@runs_on_leader("certificate.renew")
+async def renew_certificate() -> Response:
+    """Renew a certificate now.
+
+    Reissues the certificate with the same settings, and waits for the result. A certificate that was requested with a
+    CSR is renewed with that CSR. Otherwise the server generates a new key, unless the key is reused (`reuse_key`). The
+    old certificate stays valid. Send the certificate's `ETag` in `If-Match` so that a repeated request does not renew
+    twice. Requires the scope `update`.
+    """
+    viewer, caller, params = await _authorize_and_read_params(RenewParams, Scope.UPDATE)
+    certificates = current_services().certificates
+    versions = current_request().if_match_versions
+    if viewer.admin:
+        renewed = await certificates.renew_for_administrator(
+            params.to_certificate_id(caller.username), versions=versions
+        )
+    else:
+        renewed = await certificates.renew_for_caller(caller, params, versions=versions)
+    return await _build_write_response(renewed, viewer, 200)
+
+
+@routes.post("/restore")
+@describe_route(
+    {200: CertificateResponse},
+    body=RestoreParams,
+    query=OwnerQuery,
+    security=ANY_CALLER,
+    problems=(*WRITE_PROBLEMS, 403, 404, 409, 429, 500),
+)
+@runs_on_leader("certificate.restore")
+async def restore_certificate() -> Response:
+    """Restore a deleted certificate.
+
+    Restores the private key too, if the server generated the key. The server never had the key of a certificate that
+    was requested with a CSR. A deleted certificate can be restored until the storage cleanup permanently removes it. A
+    revoked certificate can't be restored. Returns 409 if another certificate has taken the ID: send `new_name`.
+    Requires the scope `delete`.
+    """
+    viewer, caller, params = await _authorize_and_read_params(RestoreParams, Scope.DELETE)
+    stored = await restore_deleted_certificate(
+        viewer, params.to_certificate_id(caller.username), deletion_id=params.deletion_id, new_name=params.new_name
+    )
+    return await _build_write_response(stored, viewer, 200)
+
+
+@routes.post("/revoke-earlier")
+@describe_route(
+    {204: Nothing},
+    body=RenewParams,
+    query=OwnerQuery,
+    security=ANY_CALLER,
+    problems=(*WRITE_PROBLEMS, 403, 404, 429, 500),
+    preview=IMPACT_PREVIEW,
+)
+@runs_on_leader("certificate.revoke")
+async def revoke_earlier_versions() -> Response:
+    """Revoke the earlier versions of a certificate.
+
+    Revokes the still-valid certificates that renewals and updates have replaced, with the reason `superseded`. The
+    current certificate stays valid. The response header `Still-Valid`, if present, counts the versions that the CA has
+    not revoked yet. Requires the scope `update`.
+    """
+    viewer, caller, params = await _authorize_and_read_params(RenewParams, Scope.UPDATE)
+    certificate_id = params.to_certificate_id(caller.username)
+    await current_services().removal.revoke_replaced_versions(certificate_id, viewer.token)
+    response = Response(b"", 204)
+    remaining_versions = await _list_valid_earlier_versions(
+        current_services().certificates.get_metadata(certificate_id)
+    )
+    failed_versions = [version for version in remaining_versions if version.unrevoked]
+    if failed_versions:
+        notice = _format_still_valid_notice(failed_versions, "earlier version", "")
+        response.headers["Still-Valid"] = notice
+    return response
+
+
+@routes.post("/dismiss")
+@describe_route(
+    {204: Nothing},
+    body=RenewParams,
+    query=OwnerQuery,
+    security=ANY_CALLER,
+    problems=(*WRITE_PROBLEMS, 403, 404, 409, 429),
+)
+@runs_on_leader("certificate.dismiss")
+async def dismiss_failed_request() -> Response:
+    """Dismiss a failed request.
+
+    Removes the request's attempts and its alert. Returns 409 if the certificate exists. Requires the scope `create`.
+    """
+    viewer, caller, params = await _authorize_and_read_params(RenewParams, Scope.CREATE)
+    certificate_id = params.to_certificate_id(caller.username)
+    await current_services().removal.dismiss_failed_request(certificate_id, viewer.write_access)
+    return Response(b"", 204)
+
+
+@routes.get("/metadata")
+@describe_route(
+    {200: CertificateListResponse}, query=CertificateListQuery, security=ANY_CALLER, problems=(400, 401, 403, 404, 503)
+)
+async def list_certificates() -> Response:
+    """List certificates.
+
+    Returns the metadata, without PEM data, of the certificates that the token can see. `renewal` says when and why each
+    certificate will be renewed. With both `issuer` and `domain`, the request looks up one certificate, and returns 404
+    if it does not exist. `versions=true` adds each certificate's stored history in `versions`, for at most 100
+    certificates per request. The admin API key sees the certificates of all owners, unless `owner` is set.
+
+    The response header `X-Total-Count` is the number of matches, and the header `Link` has the URLs of
+    other pages (RFC 8288). Follow the `next` link, so that additions and deletions during paging don't make you skip a
+    certificate. If you sort by a field that changes on renewal, such as the expiry date, a certificate that is renewed
+    while you are paging can be missing from the results.
+
+    The header `Cluster-Nodes` lists the URLs of all nodes. This header is empty if the server is behind a proxy, or if
+    `ui.external_url` is set. A token's request without query parameters also gets the header `List-Version`: see
+    GET `/api/v1/events`.
+    """
+    viewer = authenticate_api_caller()  # an agent that only reports discovered certificates needs its empty list
+    owner = parse_optional_owner(viewer)
+    access = CertificateAccessFilter(owner, own=True) if owner and viewer.sees_all else viewer.read_access
+    parameters = parse_query(CertificateListQuery)
+    query = CertificateListRequest(parameters)
+    list_version = await compute_list_version(access, parameters)
+    page = await query.select_page(current_services().certificates, access)
+    lines = encode_certificate_metadata(page.certificates, access)
+    if query.versions:
+        versions = await current_services().certificates.list_versions_of_many(
+            [certificate.id for certificate in page.certificates]
+        )
+        lines = (
+            append_json_members(line, {"versions": history}) for line, history in zip(lines, versions, strict=True)
+        )
+    response = stream_encoded_json_list(lines)
+    response.headers["X-Total-Count"] = str(page.total)
+    response.headers["Cluster-Nodes"] = format_cluster_nodes_header()
+    if list_version and list_version == await compute_list_version(access, parameters):  # no change in between
+        response.headers[LIST_VERSION_HEADER] = list_version
+    links = query.format_link_header(page)
+    if links:
+        response.headers["Link"] = links
+    return response
+
+
+@routes.get("/attempts")
+@describe_route(
+    {200: OrderAttemptListResponse},
+    query=CertificateLookupQuery,
+    security=ANY_CALLER,
+    problems=(400, 401, 403, 404, 503),
+)
+async def list_attempts() -> Response:
+    """Show the order history of a certificate.
+
+    Specify `issuer` and `domain`, or `name`. Returns up to three of the most recent attempts to order the certificate
+    within the last two weeks, newest first. An attempt in progress is included. Requires the scope `read`.
+    """
+    query = parse_query(CertificateLookupQuery)
+    _set_request_certificate_names(query.issuer, query.domain, query.name)
+    viewer = authenticate_api_caller()
+    certificate_id = parse_certificate_lookup(authorize_owner(viewer, Scope.READ))
+    return json_response(current_services().certificates.get_attempts(certificate_id, viewer.read_access))
+
+
+@routes.get("/<issuer>/<domain>")
+@describe_route(
+    {200: CertificateResponse}, query=CertificateNameQuery, security=ANY_CALLER, problems=(400, 401, 403, 404, 500, 503)
+)
+async def read_certificate(issuer: str, domain: str) -> Response:
+    """Read a certificate by issuer and domain.
+
+    If the query parameter `name` is set, the certificate is looked up by that name instead. Requires the scope `read`.
+    """
+    return await _read_certificate_response(issuer, domain, parse_query(CertificateNameQuery).name)
+
+
+@routes.get("/<name>")
+@describe_route(
+    {200: CertificateResponse}, query=OwnerQuery, security=ANY_CALLER, problems=(400, 401, 403, 404, 500, 503)
+)
+async def read_named_certificate(name: str) -> Response:
+    """Read a certificate by name.
+
+    Requires the scope `read`.
+    """
+    return await _read_certificate_response("", "", name)
+
+
+@routes.delete("/<issuer>/<domain>")
+@describe_route(
+    {204: Nothing},
+    query=DeleteCertificateByNameQuery,
+    security=ANY_CALLER,
+    problems=(*WRITE_PROBLEMS, 403, 404, 412, 429, 500),
+    preview=IMPACT_PREVIEW,
+)
+@runs_on_leader("certificate.delete")
+async def delete_certificate(issuer: str, domain: str) -> Response:
+    """Delete a certificate by issuer and domain.
+
+    If the query parameter `name` is set, the certificate is looked up by that name instead. With `revoke=true`, the
+    certificate and its still-valid predecessors (from earlier renewals) are revoked first, with the optional revocation
+    `reason`. The response header `Still-Valid`, if present, counts the certificates among these that were not revoked
+    and have not expired. Requires the scope `delete`.
+    """
+    return await _handle_certificate_deletion(issuer, domain, parse_query(CertificateNameQuery).name)
+
+
+@routes.delete("/<name>")
+@describe_route(
+    {204: Nothing},
+    query=DeleteCertificateQuery,
+    security=ANY_CALLER,
+    problems=(*WRITE_PROBLEMS, 403, 404, 412, 429, 500),
+    preview=IMPACT_PREVIEW,
+)
+@runs_on_leader("certificate.delete")
+async def delete_named_certificate(name: str) -> Response:
+    """Delete a certificate by name.
+
+    With `revoke=true`, the certificate and its still-valid predecessors (from earlier renewals) are revoked first, with
+    the optional revocation `reason`. The response header `Still-Valid`, if present, counts the certificates among these
+    that were not revoked and have not expired. Requires the scope `delete`.
+    """
+    return await _handle_certificate_deletion("", "", name)
+
+
+async def _read_certificate_response(issuer: str, domain: str, name: str) -> Response:
+    _set_request_certificate_names(issuer, domain, name)
+    viewer = authenticate_api_caller()
+    owner = authorize_owner(viewer, Scope.READ)
+    stored = await current_services().certificates.get(CertificateId(owner, issuer, domain, name), viewer.read_access)
+    stored = await _authorize_private_key(stored, viewer)
+    request = current_request()
+    record_certificate_fetch(stored.certificate.id, by=request.actor)
+    if stored.private_key and request.method != "HEAD" and current_services().settings.common.audit_key_reads:
+        request.audit_action = KEY_READ_ACTION
+        request.audit_object = stored.certificate.id.key
+    return _build_json_response(stored, 200)
+
+
+async def _handle_certificate_deletion(issuer: str, domain: str, name: str) -> Response:
+    _set_request_certificate_names(issuer, domain, name)
+    viewer = authenticate_api_caller()
+    caller = viewer.get_acting_token(authorize_owner(viewer, Scope.DELETE))
+    query = parse_query(DeleteCertificateQuery)
+    revoke = query.revoke
+    reason = parse_revocation_reason(query.reason)
+    if revoke:
+        current_request().audit_action = "certificate.revoke"
+    if reason is not None and not revoke:
+        raise InvalidRequest("'reason' is a revocation reason: add 'revoke=true', or remove 'reason'", "reason")
+    id = CertificateId(caller.username, issuer, domain, name)
+    certificates = current_services().certificates
+    versions_before: Sequence[CertificateVersion] = ()
+    if not revoke:
+        await certificates.wait_until_current(id)
+        with suppress(CertificateNotFound):  # the deletion reports the reason
+            stored_id = certificates.get_metadata(id, viewer.read_access).id
+            versions_before = await certificates.list_valid_versions(stored_id)  # the deletion hides the newest version
+    await current_services().removal.delete(
+        id,
+        revoke=revoke,
+        reason=reason,
+        versions=current_request().if_match_versions,
+        caller=caller,
+        actor=current_request().actor,
+        purpose=current_request().purpose,
+    )
+    response = Response(b"", 204)
+    remaining_versions = versions_before or await certificates.list_valid_versions(id)
+    notice = _format_still_valid_notice(remaining_versions, "version", "revoke=true")
+    if notice:
+        response.headers["Still-Valid"] = notice
+    return response
+
+
+async def _list_valid_earlier_versions(certificate: Certificate) -> list[CertificateVersion]:
+    valid_versions = await current_services().certificates.list_valid_versions(certificate.id)
+    return [version for version in valid_versions if version.fingerprint != certificate.fingerprint]
+
+
+def _format_still_valid_notice(versions: Sequence[CertificateVersion], noun: str, revoke_option: str) -> str:
+    """Return a sentence about versions that are still valid, and how to revoke them; empty if there are none."""
+    if not versions:
+        return ""
+    subject = f"1 {noun} is" if len(versions) == 1 else f"{len(versions)} {noun}s are"
+    advice = f"the same request with {revoke_option} revokes them"
+    if all(version.unrevoked for version in versions):
+        advice = "the server keeps retrying the revocation"
+    return f"{subject} still valid at the CA; {advice}"
+
+
+async def _authorize_and_read_params(params_class: type[P], scope: Scope) -> tuple[Viewer, Token, P]:
+    """Return the caller, the token with which it acts for the owner, and the request body.
+
+    If the caller lacks the scope, the error names the certificate.
+    """
+    viewer = authenticate_api_caller()
+    params = await read_json_body(params_class)
+    _set_request_certificate_names(
+        params.issuer, params.domain, params.name, include_empty=params_class is CertificateParams
+    )
+    return viewer, viewer.get_acting_token(authorize_owner(viewer, scope)), params
+
+
+def _set_request_certificate_names(issuer: str, domain: str, name: str, *, include_empty: bool = False) -> None:
+    by_name = {"name": name}
+    current_request().certificate_names = (
+        {"issuer": issuer, "domain": domain, **by_name} if issuer or include_empty else by_name
+    )
+
+
+async def _authorize_private_key(stored: StoredCertificate, viewer: Viewer) -> StoredCertificate:
+    """Return the certificate, with its private key only for the owner. Raises as `confirm_private_key_access` does."""
+    if not (stored.private_key and can_download_private_key(viewer, stored.certificate.owner)):
+        return attrs.evolve(stored, private_key="")
+    await confirm_private_key_access(viewer, stored.certificate)
+    return stored
+
+
+async def _build_write_response(
+    stored: StoredCertificate, viewer: Viewer, status: int, still_valid: str = ""
+) -> Response:
+    """Return the result of a write. A token that has lost its rights during the write gets no private key."""
+    try:
+        stored = await _authorize_private_key(stored, viewer)
+    except (NotAuthenticated, AccessDenied):
+        stored = attrs.evolve(stored, private_key="")
+    except Unavailable as error:
+        raise OutcomeUnknown(
+            f"the certificate was stored, but its private key can't be returned: {error}. Download the certificate "
+            "instead of repeating the request"
+        ) from error
+    return _build_json_response(stored, status, still_valid)
+
+
+def _build_json_response(stored: StoredCertificate, status: int, still_valid: str = "") -> Response:
+    notices = {"still_valid": still_valid, "lifetime_notice": describe_shortened_lifetime(stored.certificate)}
+    response = json_response(
+        stored_certificate_to_json(stored) | {name: text for name, text in notices.items() if text}, status
+    )
+    response.set_etag(stored.certificate.version)
+    return response
+
+
+@check_routes.post("/check")
+@describe_route(
+    {200: PreflightReportResponse},
+    body=CertificateParams,
+    query=OwnerQuery,
+    security=ANY_CALLER,
+    problems=(400, 401, 403, 408, 413, 500),
+    is_dry_run=True,
+)
+async def check_certificate() -> Response:
+    """Check a certificate request without ordering a certificate (dry run).
+
+    The status is 200 even if checks fail: see `ok` in the response. The node that receives the request runs the checks,
+    and changes nothing. Requires the scope `create`. The checks cover:
+
+    - the request: the names (including likely typos), the CSR, and the token's permissions;
+    - the CA: availability, profiles, and remaining rate limits;
+    - the challenge: the DNS zone of each record and its provider, unresponsive name servers, CAA records, and DNSSEC
+      errors.
+
+    For `rfc2136`, the server sends a query signed with the TSIG key, which does not prove that the key may update the
+    zone. The checks run in parallel, take at most 8 s each, and look up at most 100 names in DNS.
+    """
+    _, caller, params = await _authorize_and_read_params(CertificateParams, Scope.CREATE)
+    findings = await current_services().preflight.check_request(caller, params)
+    for key in filter(None, current_request().ignored_fields.split(", ")):
+        suggestion = format_did_you_mean(key, attrs.fields_dict(CertificateParams))
+        findings.append(
+            PreflightResult(check="request", ok=None, detail=f"unknown field '{key}' will be ignored{suggestion}")
+        )
+    ok = all(finding.ok is not False for finding in findings)
+    return json_response(
+        PreflightReportResponse(
+            ok=ok, findings=[build_struct_from_attributes(PreflightCheckResponse, finding) for finding in findings]
+        )
+    )

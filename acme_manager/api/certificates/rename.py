@@ -1,0 +1,78 @@
+"""`/api/v1/certificate/rename`: give a certificate another name or owner."""
+
+from __future__ import annotations
+
+import attrs
+import msgspec
+from quart import Blueprint, Response
+
+from acme_manager.domain.audit import RENAME_ACTION, TRANSFER_TARGET_PREFIX
+from acme_manager.domain.certificates.certificate import CertificateId
+from acme_manager.errors import InvalidRequest
+from acme_manager.http_server.forwarding.forward import runs_on_leader
+from acme_manager.http_server.openapi import OWN_PREVIEW, WRITE_PROBLEMS
+from acme_manager.http_server.requests.auth import describe_admin_route
+from acme_manager.http_server.requests.bodies import read_json_body
+from acme_manager.http_server.requests.request import build_audit_sender_fields, current_request, current_services
+from acme_manager.http_server.responses.json import json_response
+
+routes = Blueprint("certificate_rename", __name__, url_prefix="/api/v1/certificate")
+
+
+@attrs.frozen(kw_only=True)
+class RenameParams:
+    """The body of POST `/api/v1/certificate/rename`. An ID is `OWNER/NAME`, or `OWNER/ISSUER/DOMAIN` without a name.
+
+    - `id`: the current ID.
+    - `new_id`: the new ID. An ID without a name must have the certificate's current issuer and domain.
+    - `preview`: only check the request.
+    """
+
+    id: str = ""
+    new_id: str = ""
+    preview: bool = False
+
+
+class RenameResponse(msgspec.Struct, frozen=True, kw_only=True):
+    """The new ID of a certificate. `version` is the certificate's `ETag`, without quotes."""
+
+    id: str
+    version: str
+
+
+@routes.post("/rename")
+@runs_on_leader(RENAME_ACTION)
+@describe_admin_route(
+    {200: RenameResponse}, body=RenameParams, problems=(*WRITE_PROBLEMS, 403, 404, 409, 412, 429), preview=OWN_PREVIEW
+)
+async def rename_certificate() -> Response:
+    """Rename a certificate, or move it to another owner.
+
+    The certificate keeps its server-generated key, and is not reissued. The old ID stops working at once, also for
+    hosts. A certificate that a host uses can't get another owner. With `If-Match`, the request fails with 412 unless
+    the certificate still has that `ETag`. After an interruption, both IDs may exist: repeat the request.
+    """
+    request = current_request()
+    services = current_services()
+    params = await read_json_body(RenameParams, strict=True)
+    request.audit_object = params.id
+    if params.preview:
+        request.audit_action = None
+    old_id = _parse_id(params.id, "id")
+    moved = await services.certificate_moves.rename(
+        old_id, _parse_id(params.new_id, "new_id"), versions=request.if_match_versions, preview=params.preview
+    )
+    if not params.preview:
+        old_key = services.certificates.resolve_id(old_id).key
+        sender = build_audit_sender_fields(request, services.cluster)
+        for key, detail in ((old_key, TRANSFER_TARGET_PREFIX + moved.key), (moved.key, f"before {old_key}")):
+            services.audit.record_action(action=RENAME_ACTION, object=key, detail=detail, status=200, **sender)
+        request.audit_action = None
+    return json_response(RenameResponse(id=moved.key, version=moved.version))
+
+
+def _parse_id(text: str, field: str) -> CertificateId:
+    certificate_id = CertificateId.from_key(text)
+    if not certificate_id.owner or not (certificate_id.name or (certificate_id.issuer and certificate_id.domain)):
+        raise InvalidRequest(f"invalid '{field}' parameter: write OWNER/NAME or OWNER/ISSUER/DOMAIN", field)
+    return certificate_id

@@ -1,0 +1,1 @@
+"""Routes for agents, and for the people who manage hosts."""

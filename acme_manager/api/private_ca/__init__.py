@@ -1,0 +1,1 @@
+"""Routes for the revocations, roots and CRLs of private CAs."""

@@ -1,0 +1,72 @@
+"""All routes of the API, in the order of the OpenAPI document."""
+
+from __future__ import annotations
+
+from acme_manager.api import (
+    alerts,
+    audit,
+    bulk_operations,
+    declarations,
+    discovery,
+    dns,
+    impact,
+    issuers,
+    limits,
+    notifications,
+    reports,
+    status,
+)
+from acme_manager.api.access import approvals, offboarding, queued_requests, restore_review, teams, tokens
+from acme_manager.api.certificates import deleted, key_compromise, lifecycle, rename, search
+from acme_manager.api.cluster import ring, system
+from acme_manager.api.cluster import status as cluster_status
+from acme_manager.api.hosts import agents, management
+from acme_manager.api.private_ca import administration, crls
+
+API_BLUEPRINTS = (
+    status.routes,
+    alerts.routes,
+    lifecycle.routes,
+    search.routes,
+    deleted.routes,
+    rename.routes,
+    lifecycle.check_routes,
+    key_compromise.routes,
+    agents.event_routes,
+    agents.discovery_routes,
+    agents.finding_routes,
+    agents.routes,
+    management.routes,
+    management.enrollment_routes,
+    discovery.routes,
+    reports.routes,
+    bulk_operations.routes,
+    bulk_operations.cleanup_routes,
+    ring.resync_routes,
+    agents.invitation_routes,
+    issuers.routes,
+    crls.routes,
+    administration.routes,
+    system.forecast_routes,
+    issuers.rate_limit_routes,
+    limits.routes,
+    dns.routes,
+    tokens.routes,
+    teams.routes,
+    offboarding.routes,
+    restore_review.routes,
+    notifications.routes,
+    declarations.routes,
+    impact.routes,
+    approvals.routes,
+    queued_requests.routes,
+    approvals.question_routes,
+    system.plugin_routes,
+    audit.routes,
+    system.worker_routes,
+    ring.routes,
+    cluster_status.routes,
+    system.routes,
+    agents.package_routes,
+    system.swagger_routes,
+)

@@ -1,0 +1,93 @@
+"""The access filter, which decides which certificates a caller may see or change."""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Callable, Collection
+
+import attrs
+
+from acme_manager.domain.access.patterns import get_pattern_literal_suffix, list_unmatched_names, matches_any_pattern
+from acme_manager.domain.certificates.certificate import SERVER_OWNER, Certificate, is_server_certificate
+from acme_manager.domain.certificates.names import is_plain_ascii_domain, parse_identifier, parse_san
+from acme_manager.errors import InvalidRequest
+
+_MAX_CACHED_MATCHES = 20_000  # per list of patterns
+
+
+@functools.lru_cache(maxsize=256)
+def _build_cached_name_matcher(patterns: tuple[str, ...]) -> Callable[[str, str], bool]:
+    """Return a function that checks whether the patterns cover all names in a certificate's `domain` and `san`.
+
+    Results are cached, because certificate lists are filtered often.
+    """
+
+    @functools.lru_cache(_MAX_CACHED_MATCHES)
+    def covers_all_names(domain: str, san: str) -> bool:
+        try:
+            values = [identifier.value for identifier in (parse_identifier(domain), *parse_san(san))]
+        except InvalidRequest:  # written by another program: no pattern covers invalid names
+            values = [""]
+        return not list_unmatched_names(values, patterns)
+
+    return covers_all_names
+
+
+@attrs.frozen
+class CertificateAccessFilter:
+    """Selects the certificates of one owner, or of all owners if `owner` is None.
+
+    With patterns, a certificate is included only if they cover all of its names. This server's own certificates are
+    included only if `own` is set. With `keys`, exactly the certificates with these keys are included, whatever their
+    current names are.
+    """
+
+    owner: str | None = None
+    domains: tuple[str, ...] = ()  # each of the certificate's names must match one
+    issuers: tuple[str, ...] = ()
+    own: bool = False
+    keys: tuple[str, ...] = ()
+    _covers_names: Callable[[str, str], bool] = attrs.field(
+        default=attrs.Factory(lambda self: _build_cached_name_matcher(self.domains), takes_self=True),
+        init=False,
+        eq=False,
+        repr=False,
+    )
+
+    @property
+    def is_restricted(self) -> bool:
+        """Whether the filter may exclude some certificates of its owner."""
+        return bool(self.domains or self.issuers or self.keys) or self._excludes_server_certificates
+
+    @property
+    def _excludes_server_certificates(self) -> bool:
+        return self.owner == SERVER_OWNER and not self.own
+
+    @property
+    def domain_suffixes(self) -> Collection[str]:
+        """The suffixes of which each included primary name has one. A suffix may be empty. Does not apply to `keys`."""
+        return set(map(get_pattern_literal_suffix, self.domains)) or {""}
+
+    def covers(self, certificate: Certificate) -> bool:
+        """Return True if the filter includes the certificate."""
+        if self.keys:
+            return certificate.key in self.keys
+        return (
+            (self.owner is None or certificate.owner == self.owner)
+            and (not self.issuers or matches_any_pattern(certificate.issuer, self.issuers))
+            and (not self.domains or self._covers_names(certificate.domain, certificate.san))
+            and not (self._excludes_server_certificates and is_server_certificate(certificate))
+        )
+
+
+ALL_CERTIFICATES = CertificateAccessFilter()
+
+
+def normalize_primary_name(certificate: Certificate) -> str:
+    """Return the primary name in the form that patterns are compared with; empty if the name is invalid."""
+    if is_plain_ascii_domain(certificate.domain):
+        return certificate.domain.lower()
+    try:
+        return parse_identifier(certificate.domain).value.lower()
+    except InvalidRequest:
+        return ""

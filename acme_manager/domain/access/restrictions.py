@@ -1,0 +1,68 @@
+"""The issuers and names that a token's own restrictions allow, and the grants for restricted issuers.
+
+These are the pure rules. services/access/authorization.py combines them with team limits, quotas and approvals.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from acme_manager.domain.access.patterns import escape_glob_pattern, list_unmatched_names, matches_any_pattern
+from acme_manager.domain.access.team import Team
+from acme_manager.domain.access.token import Scope, Token
+from acme_manager.domain.certificates.certificate import INTERNAL_TOKEN_HASH
+from acme_manager.domain.certificates.confusables import format_did_you_mean, format_did_you_mean_domain
+from acme_manager.domain.certificates.names import Identifier
+from acme_manager.domain.text.name_lists import format_truncated_name_list
+from acme_manager.errors import NameNotAllowed
+
+_MAX_COMPARED_NAMES = 100  # when looking for a similar name to suggest
+_ISSUER_ADVICE = "; your access is limited to other issuers. Choose one of those, or ask an administrator for access"
+_NAMES_ADVICE = "; your access is limited to other names. Remove the listed names, or ask an administrator for access"
+
+
+def build_administrator_token(owner: str, actor: str = "administrator") -> Token:
+    """Return the principal of an administrator who acts for an owner. `actor` identifies the administrator."""
+    return Token(id=actor, token_hash=INTERNAL_TOKEN_HASH, username=owner, scope=tuple(Scope))
+
+
+def allows_issuer(patterns: tuple[str, ...], issuer: str) -> bool:
+    """Return True if the `issuers` of a token or team cover an issuer. An empty list covers all."""
+    return not patterns or matches_any_pattern(issuer, patterns)
+
+
+def list_disallowed_names(patterns: tuple[str, ...], identifiers: Iterable[Identifier]) -> list[str]:
+    """Return the names that the name patterns of a token or team don't cover. An empty list covers all."""
+    if not patterns:
+        return []
+    return list_unmatched_names((identifier.value for identifier in identifiers), patterns)
+
+
+def check_token_restrictions(token: Token, issuer: str, identifiers: Iterable[Identifier]) -> None:
+    """Raise NameNotAllowed if the token's `issuers` or `domains` don't cover a certificate."""
+    if not allows_issuer(token.issuers, issuer):
+        advice = format_did_you_mean(issuer, token.issuers) or _ISSUER_ADVICE
+        raise NameNotAllowed(f"you may not use issuer '{issuer}'{advice}", issuer)
+    refused = list_disallowed_names(token.domains, identifiers)
+    if refused:
+        suggestion = format_did_you_mean_domain(refused[:_MAX_COMPARED_NAMES], token.domains[:_MAX_COMPARED_NAMES])
+        raise NameNotAllowed(
+            f"you may not request: {format_truncated_name_list(refused)}{suggestion or _NAMES_ADVICE}", refused[0]
+        )
+
+
+def has_issuer_grant(token: Token, team: Team, issuer: str) -> bool:
+    """Return True if an administrator has named an issuer for a token, or for the team of the token's owner.
+
+    Administrators and the server itself need no grant. An issuer that a team member has listed in a token is no
+    grant, because members would otherwise authorize themselves.
+    """
+    if token.token_hash == INTERNAL_TOKEN_HASH or lists_issuer_literally(team.issuers, issuer):
+        return True
+    return lists_issuer_literally(token.provenance.granted_issuers, issuer)
+
+
+def lists_issuer_literally(patterns: Iterable[str], issuer: str) -> bool:
+    """Return True if a list has the issuer's own name. A pattern such as `*` that merely covers it doesn't count."""
+    literal = escape_glob_pattern(issuer).lower()
+    return any(pattern.lower() == literal for pattern in patterns)

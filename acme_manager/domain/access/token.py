@@ -1,0 +1,534 @@
+"""API tokens: their permissions, and the verification and renewal of their secrets.
+
+A bearer value is base64(`id:secret`); only the SHA-256 of the secret is stored.
+"""
+
+from __future__ import annotations
+
+import base64
+import binascii
+import enum
+import hashlib
+import hmac
+import math
+import secrets
+from collections.abc import Collection, Iterator, Mapping
+from contextlib import suppress
+from datetime import UTC, datetime, timedelta
+from typing import Any
+
+import attrs
+import msgspec
+
+from acme_manager.domain.access.filter import CertificateAccessFilter
+from acme_manager.domain.access.origin import INSTALL_COMMAND_PARENT, CredentialOrigin
+from acme_manager.domain.certificates.certificate import INTERNAL_TOKEN_HASH
+from acme_manager.domain.text.encoding import encode_base64url
+from acme_manager.domain.text.sanitize import clean_pasted_secret
+from acme_manager.domain.times import (
+    format_go_time,
+    from_unix_milliseconds,
+    parse_go_time,
+    parse_prometheus_duration,
+    to_unix_milliseconds,
+)
+from acme_manager.errors import NotAuthenticated
+
+NEVER_EXPIRES = "Never"
+_CREATOR_PREFIX = "made by "
+HOST_PURPOSE_PREFIX = "host "
+"""The start of a host token's purpose. The host name follows."""
+_FREE_NAMES_PER_HOST = 100
+_CHARACTERS_PER_PATTERN = 64
+EXPIRY_NOTICE = timedelta(days=14)
+_MIN_LIFETIME_FOR_NOTICE = timedelta(days=3)
+
+
+class Scope(enum.StrEnum):
+    """A permission of an API token."""
+
+    CREATE = "create"
+    READ = "read"
+    UPDATE = "update"
+    DELETE = "delete"
+    REPORT = "report"  # submit discovered certificates; implied by every other scope
+
+    def is_granted_by(self, scopes: Collection[Scope]) -> bool:
+        """Return True if these scopes include or imply this scope. All interfaces use this check."""
+        return self in scopes or (self is Scope.REPORT and bool(scopes))
+
+
+FULL_ACCESS_SCOPES = (Scope.CREATE, Scope.READ, Scope.UPDATE, Scope.DELETE)
+"""The scopes that together grant all permissions."""
+
+
+@attrs.frozen(kw_only=True)
+class TokenRenewalState:
+    """The state with which a token's holder renews its secret, for as long as an administrator allows.
+
+    A lost response, a full disk or cloned hosts must not lock a holder out. So all holders of a secret get the same
+    next secret, however often they ask, and each secret stays valid until its own expiry. A secret is replaced only in
+    the second half of its lifetime, so at most two are valid at a time.
+
+    Times have the format of `Token.expires`; empty means not set.
+    """
+
+    until: str  # the end of the renewal period, and the latest expiry
+    key: str = attrs.field(repr=False)
+    hash: str = attrs.field(default="", repr=False)  # of the newest secret; empty: never renewed
+    earlier_hash: str = attrs.field(default="", repr=False)  # of the previous secret, valid until its expiry
+    earlier_expires: str = ""
+    period: str = ""  # `renewable_for` as it was requested; empty in records of earlier releases
+
+
+class TokenProvenance(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """Who obtained a token's secret, and what follows from that. Requests can't set these fields.
+
+    `granted_issuers` are those of the token's `issuers` that an administrator has chosen. `host` is the host that the
+    token was created for. ACME accounts of an earlier `account_generation` have ended. `enrolled_by` are further
+    people whose install commands were run on the host: to add a certificate, or before a rotation changed `origin`.
+    """
+
+    origin: CredentialOrigin
+    granted_issuers: tuple[str, ...] = ()
+    host: str = ""
+    account_generation: int = 0
+    enrolled_by: tuple[str, ...] = ()
+
+
+@attrs.frozen(kw_only=True)
+class Token:
+    """A stored API token. `expires` is a time in Go's text format, or `Never`; `duration` is stored as requested.
+
+    `token_hash` is the hash of the secret that an administrator handed out, even after renewals. `updated_at` is when
+    the newest secret was created (Unix milliseconds; 0: unknown).
+
+    `domains` and `issuers` are patterns; empty allows all. They limit which certificates the token can change and see.
+    In the first release they did not limit reading: tokens of that release lack `limits_reading`.
+
+    `certificates` has the keys of the certificates that a host token was created for. The token can access these
+    however they are changed, and no others. Earlier releases use the names and issuers that the certificates had, and
+    drop the keys when they write the token; services/access/enrollment.py restores them.
+
+    `created_by` is the person or API key that obtained the secret: by creating, replacing or rotating the token, or by
+    creating the install command that a host enrolled with.
+
+    `stored_provenance` is None in records from before format 20. Such a record is migrated at its next change.
+    """
+
+    id: str
+    token_hash: str = attrs.field(repr=False)
+    username: str
+    scope: tuple[Scope, ...] = ()
+    expires: str = NEVER_EXPIRES
+    duration: str = ""
+    updated_at: int = 0
+    deleted_at: int = 0
+    rate_limit_window: str = ""
+    rate_limit_max_requests: int = 0
+    domains: tuple[str, ...] = ()
+    issuers: tuple[str, ...] = ()
+    limits_reading: bool = False
+    purpose: str = ""  # a free-text description, such as `Anna, laptop`
+    renewal: TokenRenewalState | None = None
+    certificates: tuple[str, ...] = ()
+    created_by: str = ""
+    token_name: str = ""  # unique among the tokens of the owner
+    stored_provenance: TokenProvenance | None = None
+
+    @property
+    def provenance(self) -> TokenProvenance:
+        """The token's origin and grants."""
+        return self.stored_provenance or _infer_legacy_provenance(self)
+
+    @property
+    def origin(self) -> CredentialOrigin:
+        """Who obtained the secret."""
+        return self.provenance.origin
+
+    @property
+    def creator(self) -> str:
+        """Who obtained the secret, as in the audit log; empty if unknown."""
+        return self.origin.creator
+
+    @property
+    def host(self) -> str:
+        """The name of the host that the token was created for; empty if it is not a host token."""
+        return self.stored_provenance.host if self.stored_provenance else parse_host_purpose(self.purpose)
+
+    @property
+    def was_issued_to_host(self) -> bool:
+        """Whether the secret went directly to a host that ran an install command, and was shown to nobody."""
+        return self.origin.parent.startswith(INSTALL_COMMAND_PARENT)
+
+    @property
+    def actor_label(self) -> str:
+        """The text that identifies the token in the audit log and in approvals; empty if it has only an ID."""
+        return self.purpose or self.token_name
+
+    @property
+    def is_report_only(self) -> bool:
+        """Whether the token may only submit discovered certificates."""
+        return set(self.scope) == {Scope.REPORT}
+
+    @property
+    def secret_hashes(self) -> Iterator[str]:
+        """The hashes of all secrets that may still be valid."""
+        renewal = self.renewal
+        if renewal:
+            yield from filter(None, (renewal.hash, renewal.earlier_hash))
+        yield self.token_hash
+
+    @property
+    def has_eab_credentials(self) -> bool:
+        """Whether ACME clients can order with the token's permissions."""
+        return bool(self.domains) and Scope.CREATE in self.scope
+
+    @property
+    def write_access(self) -> CertificateAccessFilter:
+        """The certificates that the token can change, as far as its scopes allow."""
+        is_internal = self.token_hash == INTERNAL_TOKEN_HASH
+        return CertificateAccessFilter(
+            self.username, self.domains, self.issuers, own=is_internal, keys=self.certificates
+        )
+
+    @property
+    def read_access(self) -> CertificateAccessFilter:
+        """The certificates that the token can see."""
+        if self.is_report_only:
+            return CertificateAccessFilter(self.username, keys=("",))
+        return (
+            self.write_access
+            if self.limits_reading
+            else CertificateAccessFilter(self.username, own=self.write_access.own)
+        )
+
+    @property
+    def reads_beyond_write_access(self) -> bool:
+        """Whether the token sees certificates that it can't change."""
+        return not self.is_report_only and self.read_access != self.write_access
+
+
+def append_creator_to_purpose(purpose: str, member: str) -> str:
+    """Return a purpose that ends with the team member who obtained the secret, instead of any earlier member."""
+    text = remove_creator_from_purpose(purpose)
+    suffix = f"{_CREATOR_PREFIX}{member}"
+    return f"{text}, {suffix}" if text else suffix
+
+
+def remove_creator_from_purpose(purpose: str) -> str:
+    """Return a purpose without the team member that `append_creator_to_purpose` has added."""
+    return purpose.partition(_CREATOR_PREFIX)[0].strip().removesuffix(",")
+
+
+def parse_member_purpose(purpose: str) -> str:
+    """Return the team member that a purpose names; empty if it names none."""
+    return purpose.rpartition(_CREATOR_PREFIX)[2] if _CREATOR_PREFIX in purpose else ""
+
+
+def parse_host_purpose(purpose: str) -> str:
+    """Return the host that a purpose names; empty if it names none."""
+    return purpose.removeprefix(HOST_PURPOSE_PREFIX) if purpose.startswith(HOST_PURPOSE_PREFIX) else ""
+
+
+def _infer_legacy_provenance(token: Token) -> TokenProvenance:
+    """Read a record from before format 20, which marks the tokens of members and of hosts only in the purpose."""
+    member = parse_member_purpose(token.purpose)
+    if not member:
+        origin = CredentialOrigin.for_administrator(token.created_by)
+        if token.host and token.certificates:
+            origin = origin.with_parent(INSTALL_COMMAND_PARENT)
+        return TokenProvenance(origin=origin, granted_issuers=token.issuers, host=token.host)
+    origin = CredentialOrigin.for_member(member, token.username)
+    if token.created_by not in {"", origin.creator}:  # an administrator has rotated the member's token
+        origin = CredentialOrigin.for_administrator(token.created_by)
+    return TokenProvenance(origin=origin, host=token.host)
+
+
+def remove_issuer_grants(token: Token) -> Token:
+    """Return a token as it applies to a credential that a team member has derived from it."""
+    return attrs.evolve(token, stored_provenance=msgspec.structs.replace(token.provenance, granted_issuers=()))
+
+
+def hash_secret(secret: str) -> str:
+    """Return the SHA-256 in lower-case hex, the only form in which a secret is stored."""
+    return hashlib.sha256(secret.encode()).hexdigest()
+
+
+def secret_matches_hash(secret: str, stored_hash: str) -> bool:
+    """Compare in constant time. A hash of 40 digits is a SHA-1 from an early Go version, and still accepted."""
+    digest = (
+        hashlib.sha1(secret.encode(), usedforsecurity=False)
+        if len(stored_hash) == 40
+        else hashlib.sha256(secret.encode())
+    )
+    return hmac.compare_digest(digest.hexdigest().encode(), stored_hash.lower().encode())
+
+
+def generate_token_secret() -> str:
+    """Return 32 random bytes as base64url without padding: 43 characters."""
+    return secrets.token_urlsafe(32)
+
+
+def encode_bearer_token(token_id: str, secret: str) -> str:
+    """Return what follows `Authorization: Bearer `."""
+    return base64.b64encode(f"{token_id}:{secret}".encode()).decode()
+
+
+def decode_bearer_token(value: str) -> tuple[str, str]:
+    """Split a pasted bearer value into ID and secret. Raises NotAuthenticated.
+
+    Padding is optional, because a double click selects the value without the final `=`.
+    """
+    text = clean_pasted_secret(value)
+    try:
+        token_id, colon, secret = base64.b64decode(text + "=" * (-len(text) % 4), validate=True).decode().partition(":")
+    except (binascii.Error, ValueError) as error:
+        raise NotAuthenticated("invalid token format") from error
+    if not colon:
+        raise NotAuthenticated("invalid token format")
+    return token_id, secret
+
+
+def verify_token_secret(token: Token, secret: str, now: datetime) -> None:
+    """Raise NotAuthenticated unless the secret is correct and has not expired."""
+    matching_hash = next(
+        (secret_hash for secret_hash in token.secret_hashes if secret_matches_hash(secret, secret_hash)), None
+    )
+    if matching_hash is None:
+        raise NotAuthenticated("invalid token")
+    try:
+        expired = _is_expiry_reached(_get_secret_expiry(token, matching_hash), now)
+    except ValueError as error:
+        raise NotAuthenticated(
+            "could not parse token expiration time: the value stored on the server is invalid. Ask an administrator "
+            "for a new token"
+        ) from error
+    if expired:
+        raise NotAuthenticated("token expired")
+
+
+def _get_secret_expiry(token: Token, secret_hash: str) -> str:
+    """Return when the secret with this hash expires, in the form of `Token.expires`."""
+    renewal = token.renewal
+    if renewal is None or secret_hash == (renewal.hash or token.token_hash):
+        return token.expires
+    return renewal.earlier_expires if secret_hash == renewal.earlier_hash else ""
+
+
+def has_token_expired(token: Token, now: datetime) -> bool:
+    """Return True if a token has certainly expired; False if its expiry can't be read."""
+    with suppress(ValueError):
+        return _is_expiry_reached(token.expires, now)
+    return False
+
+
+def _is_expiry_reached(expires: str, now: datetime) -> bool:
+    return expires != NEVER_EXPIRES and (not expires or parse_go_time(expires) <= now)
+
+
+def count_quota_patterns(token: Token) -> int:
+    """Return how many patterns a token adds to its owner's total. A long pattern counts several times.
+
+    The token of an enrolled host repeats the names of its certificates, so its first names are free.
+    """
+    domains = token.domains[_FREE_NAMES_PER_HOST:] if token.certificates else token.domains
+    return sum(1 + len(pattern) // _CHARACTERS_PER_PATTERN for pattern in (*domains, *token.issuers))
+
+
+def parse_token_expiry(expires: str) -> datetime:
+    """Parse `Token.expires`. An unreadable value yields a time in the past."""
+    try:
+        return datetime.max.replace(tzinfo=UTC) if expires == NEVER_EXPIRES else parse_go_time(expires)
+    except ValueError:
+        return datetime.min.replace(tzinfo=UTC)
+
+
+def estimate_secret_creation_time(token: Token, expires_at: datetime) -> datetime:
+    """Return when the newest secret of a token with this expiry was created.
+
+    Up to format 10 (domain/cluster/formats.py), storage lacks this time, so it is computed from the duration. A rotated
+    secret keeps the expiry date, so its validity counts from the start of the secret that it replaced.
+    """
+    candidates = [from_unix_milliseconds(token.updated_at)] if token.updated_at else []
+    with suppress(ValueError, OverflowError):
+        candidates.append(expires_at - parse_token_lifetime(token))
+    return min(candidates, default=datetime.min.replace(tzinfo=UTC))
+
+
+def parse_token_lifetime(token: Token) -> timedelta:
+    """Return how long a secret of a token is valid. Raises ValueError, OverflowError."""
+    return timedelta(seconds=parse_prometheus_duration(token.duration))
+
+
+def is_credential_expiring_soon(
+    created_at: datetime, expires_at: datetime, now: datetime, notice: timedelta = EXPIRY_NOTICE
+) -> bool:
+    """Return True if a credential is within both the `notice` period and the last quarter of its lifetime.
+
+    A credential that is valid for less than three days is meant to expire, and never counts.
+    """
+    return expires_at - created_at >= _MIN_LIFETIME_FOR_NOTICE and now < expires_at < now + min(
+        notice, (expires_at - created_at) / 4
+    )
+
+
+def format_token_expiry(until: datetime | None) -> str:
+    """Return the value of `Token.expires` for a time; None means that the token never expires."""
+    return NEVER_EXPIRES if until is None else format_go_time(until)
+
+
+_JSON_NAMES = {"token_hash": "tokenHash", "stored_provenance": "provenance"}
+
+
+def token_to_json(token: Token) -> dict[str, Any]:
+    """Return the record for the shared map: without zero values, and without the ID."""
+    values = {
+        _JSON_NAMES.get(field.name, field.name): getattr(token, field.name)
+        for field in attrs.fields(Token)
+        if field.name != "id"
+    }
+    if token.stored_provenance is not None:
+        values["provenance"] = msgspec.json.decode(msgspec.json.encode(token.stored_provenance))  # without tuples
+    if token.renewal is not None:
+        values["renewal"] = {name: value for name, value in attrs.asdict(token.renewal).items() if value}
+    return {name: list(value) if isinstance(value, tuple) else value for name, value in values.items() if value}
+
+
+def token_to_storage_record(token: Token, *, include_updated_at: bool = True) -> dict[str, Any]:
+    """Return the secret for storage: the Go original's fields, without the plaintext bearer value it also stores.
+
+    Up to format 10 (domain/cluster/formats.py), the record has no creation time: `include_updated_at` must then be
+    False.
+    """
+    defaults = {"id": token.id, "duration": "", "rate_limit_window": "", "rate_limit_max_requests": 0}
+    record = defaults | token_to_json(token)
+    left_out = {"deleted_at"} if include_updated_at else {"deleted_at", "updated_at"}
+    return {name: value for name, value in record.items() if name not in left_out}
+
+
+def token_from_json(token_id: str, record: Mapping[str, Any]) -> Token:
+    """Parse a record that we or the Go original wrote. Raises ValueError."""
+    if not record.get("tokenHash") or not record.get("username"):
+        raise ValueError(f"token {token_id}: tokenHash or username is missing")
+    renewal = record.get("renewal")
+    if isinstance(renewal, Mapping) and renewal.get("key"):
+        renewal = TokenRenewalState(
+            **{field.name: str(renewal.get(field.name) or "") for field in attrs.fields(TokenRenewalState)}
+        )
+    else:
+        renewal = None
+    values: dict[str, Any] = {
+        name: str(record.get(name) or "") for name in ("duration", "rate_limit_window", "purpose", "token_name")
+    }
+    values["created_by"] = str(record.get("created_by") or "")
+    values |= {name: int(record.get(name) or 0) for name in ("updated_at", "deleted_at", "rate_limit_max_requests")}
+    values |= {name: tuple(map(str, record.get(name) or ())) for name in ("domains", "issuers", "certificates")}
+    return Token(
+        id=token_id,
+        token_hash=str(record["tokenHash"]),
+        username=str(record["username"]),
+        scope=tuple(Scope(name) for name in record.get("scope") or ()),
+        expires=str(record.get("expires") or NEVER_EXPIRES),
+        limits_reading=record.get("limits_reading") is True,
+        renewal=renewal,
+        stored_provenance=msgspec.convert(record.get("provenance"), TokenProvenance | None),
+        **values,
+    )
+
+
+def set_token_renewal_period(token: Token, until: datetime | None, period: str = "") -> Token:
+    """Return the token as renewable until this time, or as not renewable (None). Its secrets stay valid.
+
+    `period` is the duration from which the time was computed.
+    """
+    renewal = token.renewal
+    if until is None:
+        return attrs.evolve(
+            token, renewal=attrs.evolve(renewal, until="", period="") if renewal and renewal.hash else None
+        )
+    renewal = renewal or TokenRenewalState(until="", key=generate_token_secret())
+    return attrs.evolve(token, renewal=attrs.evolve(renewal, until=format_go_time(until), period=period))
+
+
+def copy_token_validity(token: Token, old_token: Token) -> Token:
+    """Return a token that expires when the old one does, and can be renewed for as long.
+
+    The renewal key is new, so that no secret of the old token stays valid or leads to a valid one.
+    """
+    old_renewal = old_token.renewal
+    renewal = None
+    if old_renewal and old_renewal.until:
+        renewal = TokenRenewalState(until=old_renewal.until, key=generate_token_secret(), period=old_renewal.period)
+    return attrs.evolve(token, expires=old_token.expires, renewal=renewal)
+
+
+def compute_latest_token_expiry(token: Token) -> datetime:
+    """Return when a token expires at the latest, if its holder renews it as often as allowed."""
+    expires = parse_token_expiry(token.expires)
+    if token.renewal is None or not token.renewal.until:
+        return expires
+    return max(expires, parse_token_expiry(token.renewal.until))
+
+
+def get_requested_renewal_period(token: Token) -> str:
+    """Return the `renewable_for` of a token; empty if it is unknown, or would not be valid for a new token."""
+    period = token.renewal.period if token.renewal else ""
+    with suppress(ValueError):
+        if parse_prometheus_duration(period) > parse_prometheus_duration(token.duration):
+            return period
+    return ""
+
+
+def estimate_renewal_period(token: Token) -> str:
+    """Return the `renewable_for` that describes a token; empty if the token can't be renewed.
+
+    Earlier releases stored only the end of the period. The period then counts from the creation of the newest secret.
+    """
+    requested_period = get_requested_renewal_period(token)
+    if requested_period:
+        return requested_period
+    extension = compute_latest_token_expiry(token) - parse_token_expiry(token.expires)
+    with suppress(ValueError, OverflowError):
+        if extension:
+            return f"{math.ceil((parse_token_lifetime(token) + extension) / timedelta(days=1))}d"
+    return ""
+
+
+def is_token_renewal_due(token: Token, secret: str, now: datetime) -> bool:
+    """Return True if the holder of this valid secret should renew the token now."""
+    renewal = token.renewal
+    if renewal is None or token.expires == NEVER_EXPIRES:
+        return False
+    if renewal.hash and not secret_matches_hash(
+        secret, renewal.hash
+    ):  # another holder has renewed, or a response was lost
+        return True
+    if not renewal.until or (renewal.earlier_expires and parse_go_time(renewal.earlier_expires) > now):
+        return False
+    end = parse_go_time(token.expires)
+    return end < parse_go_time(renewal.until) and now >= end - (end - estimate_secret_creation_time(token, end)) / 2
+
+
+def renew_token_if_due(token: Token, secret: str, now: datetime) -> tuple[Token, str]:
+    """Return the renewed token and its new secret, or the current token and secret if it is too early.
+
+    `secret` must be valid.
+    """
+    renewal = token.renewal
+    if renewal is None or not is_token_renewal_due(token, secret, now):
+        return token, secret
+    # The next secret can't be derived without both the renewal key and the current secret.
+    next_secret = encode_base64url(hmac.new(renewal.key.encode(), secret.encode(), hashlib.sha256).digest())
+    if renewal.hash and not secret_matches_hash(secret, renewal.hash):
+        return token, next_secret
+    end = min(now + parse_token_lifetime(token), parse_go_time(renewal.until))
+    next_renewal = attrs.evolve(
+        renewal,
+        hash=hash_secret(next_secret),
+        earlier_hash=renewal.hash or token.token_hash,
+        earlier_expires=token.expires,
+    )
+    return attrs.evolve(
+        token, expires=format_go_time(end), updated_at=to_unix_milliseconds(now), renewal=next_renewal
+    ), next_secret

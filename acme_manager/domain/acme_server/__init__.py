@@ -1,0 +1,1 @@
+"""Rules and texts for the users of the ACME server."""

@@ -1,0 +1,1 @@
+"""Alerts: their severities, their runbook entries, and the forecast of outages."""

@@ -1,0 +1,103 @@
+"""The runbook: what to do about each kind of alert or failure. The entries are in runbook.toml.
+
+Code that raises an error or an alert only says what is wrong. Error pages, `/ready`, the web UI and notifications add
+the advice from here, and scripts/manuals generates docs/operations/alert-runbooks.md and config/alerts.yml from the
+same entries.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping, Sequence
+from functools import cache
+from importlib.resources import files
+
+import msgspec
+
+MANUAL_PAGE = "manual/operations/alert-runbooks.html"
+"""The address of the troubleshooting page, relative to `/ui/`."""
+_NAME_PLACEHOLDER = "…"
+
+
+class RunbookEntry(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """The advice for one kind of alert or failure."""
+
+    title: str  # of the alert, with placeholders for names
+    advice: str  # for administrators, or for everybody if there is no `user_advice`
+    user_advice: str = ""  # for users who can't fix the cause themselves
+    clears: str = ""  # when the alert disappears, if that takes more than a few seconds after the fix
+    heading: str = ""  # on the troubleshooting page; the title by default
+    see: str = ""  # a Markdown link to further reading, for the troubleshooting page
+
+    @property
+    def alert_advice(self) -> str:
+        """The advice in an active alert, followed by when the alert clears."""
+        return f"{self.advice} {self.clears}".rstrip()
+
+    @property
+    def combined_advice(self) -> str:
+        """The advice for a reader who may be a user or an administrator."""
+        return f"{self.user_advice} {self.operator_advice}" if self.user_advice else self.advice
+
+    @property
+    def operator_advice(self) -> str:
+        """The advice for administrators, marked as such because it follows a text for users."""
+        return f"For administrators: {self.advice}"
+
+    @property
+    def anchor(self) -> str:
+        """The ID of the entry's heading, as both GitHub and the web UI derive it."""
+        heading = self.heading or self.title
+        return re.sub(r"[^\w\- ]", "", heading.lower()).replace(" ", "-")
+
+    def format_title(self, *names: str) -> str:
+        """Return the title, with the names in place of its placeholders. Surplus names are ignored."""
+        first, *rest = self.title.split(_NAME_PLACEHOLDER)
+        return first + "".join(name + text for name, text in zip(names, rest, strict=False))
+
+
+class RunbookSection(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """A section of the troubleshooting page, with its entries by key."""
+
+    title: str
+    entries: Mapping[str, RunbookEntry]
+
+
+class _RunbookFile(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    sections: Sequence[RunbookSection]
+
+
+@cache
+def load_runbook_sections() -> Sequence[RunbookSection]:
+    """Return the sections in the order of the troubleshooting page."""
+    content = files(__package__).joinpath("runbook.toml").read_bytes()
+    return msgspec.toml.decode(content, type=_RunbookFile).sections
+
+
+@cache
+def load_runbook_entries() -> Mapping[str, RunbookEntry]:
+    """Return all entries by key: the cause of a failure (causes.py), a part of `/ready`, or another name."""
+    return {key: entry for section in load_runbook_sections() for key, entry in section.entries.items()}
+
+
+def find_runbook_entry(key: str) -> RunbookEntry | None:
+    """Return the entry for a key, or for a part of `/ready` that contains a name, such as `dns route53`.
+
+    Returns None for an unknown key, which may come from a node that runs a later release.
+    """
+    first_word = key.partition(" ")[0]
+    return load_runbook_entries().get(key) or load_runbook_entries().get(f"{first_word} {_NAME_PLACEHOLDER}")
+
+
+def get_runbook_entry(key: str) -> RunbookEntry:
+    """Return the entry as `find_runbook_entry` does. Raises KeyError if there is none."""
+    entry = find_runbook_entry(key)
+    if entry is None:
+        raise KeyError(key)
+    return entry
+
+
+def build_runbook_link(key: str) -> str:
+    """Return the address of an entry in the manual, relative to `/ui/`; empty if there is no such entry."""
+    entry = find_runbook_entry(key)
+    return f"{MANUAL_PAGE}#{entry.anchor}" if entry else ""

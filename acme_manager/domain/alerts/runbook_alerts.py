@@ -1,0 +1,46 @@
+"""Builds alerts from the entries of the runbook."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from acme_manager.domain.alerts.runbook import get_runbook_entry
+from acme_manager.domain.alerts.severity import Severity
+from acme_manager.domain.notifications.schedule import Alert
+
+
+def build_runbook_alert(
+    key: str,
+    runbook_key: str,
+    *names: str,
+    reason: object = "",
+    severity: Severity = Severity.WARN,
+    for_owner: bool = False,
+    **alert_fields: Any,
+) -> Alert:
+    """Return an alert with the title and advice of a runbook entry.
+
+    `names` go into the title, and `reason` precedes the advice. With `for_owner`, the entry's advice for users is used,
+    if it has any.
+    """
+    entry = get_runbook_entry(runbook_key)
+    advice = entry.user_advice if for_owner and entry.user_advice else entry.alert_advice
+    detail = f"{format_as_sentence(reason)} {advice}".strip()
+    return Alert(
+        key=key,
+        severity=severity,
+        title=entry.format_title(*names),
+        detail=detail,
+        runbook_key=runbook_key,
+        **alert_fields,
+    )
+
+
+def format_as_sentence(text: object) -> str:
+    """Return a text with a capital first letter and final punctuation; empty text stays empty."""
+    sentence = str(text).strip()
+    if not sentence:
+        return ""
+    first_word = sentence.partition(" ")[0]
+    sentence = sentence[0].upper() + sentence[1:] if first_word.isalpha() else sentence
+    return sentence if sentence.endswith((".", "!", "?")) else f"{sentence}."

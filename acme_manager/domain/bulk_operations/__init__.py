@@ -1,0 +1,1 @@
+"""Bulk operations, and the certificates that they select."""

@@ -1,0 +1,1 @@
+"""Certificates: their records, requests, names, keys and chains."""

@@ -1,0 +1,40 @@
+"""Tracks certificates whose private key may be exposed because it was pasted into a request."""
+
+from __future__ import annotations
+
+import base64
+import hashlib
+from functools import lru_cache
+
+import msgspec
+
+from acme_manager.domain.certificates.certificate import Certificate
+from acme_manager.domain.certificates.keys import extract_csr_public_key
+
+
+class KeyDisclosure(msgspec.Struct, frozen=True, kw_only=True):
+    """A certificate's disclosed key. `key` comes from `derive_key_identifier`; `found_at` is in Unix milliseconds."""
+
+    certificate: str  # CertificateId.key
+    key: str
+    found_at: int
+
+    def applies_to(self, certificate: Certificate) -> bool:
+        """Return True if the certificate still has the disclosed key."""
+        return self.key == derive_key_identifier(certificate)
+
+
+def derive_key_identifier(certificate: Certificate) -> str:
+    """Return an identifier of a certificate's key, as far as the metadata determines the key.
+
+    A host's key is in its CSR. The server creates a new key for each certificate, so the fingerprint suffices there.
+    """
+    return _hash_csr_public_key(certificate.csr) if certificate.csr else certificate.fingerprint
+
+
+@lru_cache(1024)
+def _hash_csr_public_key(csr: str) -> str:
+    try:
+        return hashlib.sha256(extract_csr_public_key(base64.b64decode(csr))).hexdigest()
+    except ValueError:  # a record of another program
+        return hashlib.sha256(csr.encode()).hexdigest()

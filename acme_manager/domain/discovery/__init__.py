@@ -1,0 +1,1 @@
+"""Certificates that were found on hosts, by scans or in CT logs."""

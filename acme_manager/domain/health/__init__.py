@@ -1,0 +1,1 @@
+"""The condition and the status of a certificate."""

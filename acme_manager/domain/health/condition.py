@@ -1,0 +1,266 @@
+"""The condition of a certificate: a code, a message, a remedy, and the inputs from which they are computed.
+
+The rules are in condition_rules.py.
+"""
+
+from __future__ import annotations
+
+import enum
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from datetime import UTC, datetime, timedelta
+from itertools import product
+from typing import Any
+
+import msgspec
+
+from acme_manager.domain.alerts.runbook import build_runbook_link
+from acme_manager.domain.alerts.severity import Severity
+from acme_manager.domain.certificates.certificate import Certificate, certificate_from_json
+from acme_manager.domain.hosts.host_report import HostDeploymentStatus
+from acme_manager.domain.renewal.plan import (
+    EMPTY_RENEWAL_STATE,
+    RenewalPlan,
+    RenewalState,
+    ValidityPeriod,
+    compute_acme_client_overdue_time,
+)
+
+# Allows time for an order, and for hosts that check only periodically; see ConditionInputs.grace.
+_MAX_GRACE_PERIOD = timedelta(hours=1)
+FAILED_REQUEST_RETENTION = timedelta(days=3)  # how long a failed request is shown
+MAX_ATTEMPT_DURATION = timedelta(hours=1)
+"""An attempt that has run this long counts as ended, whatever its record says: its node has died."""
+REVOKE_AND_DELETE_REASON = "revocation and deletion"  # the `reason` of the only attempts that order nothing
+
+
+class IssuanceAttempt(msgspec.Struct, frozen=True, kw_only=True):
+    """An issuance attempt, or a manual removal from storage. services/activity/attempts.py writes `outcome`.
+
+    `steps` has the name and time of each step, oldest first.
+    """
+
+    outcome: str
+    began: datetime
+    ended: datetime | None = None
+    reason: str = ""
+    issuer: str = ""
+    error: str = ""
+    cause: str = ""  # of a failure (domain/orders/causes.py)
+    runbook_key: str = ""  # of the advice for a failure; empty: the same as `cause`
+    problem: str = ""  # the CA's error message
+    steps: tuple[tuple[str, datetime], ...] = ()
+    request: Certificate | None = None  # the requested settings, until a certificate has them
+
+    @property
+    def running(self) -> bool:
+        """Whether the attempt has no result yet: it is in progress, or its node has died."""
+        return self.outcome == "running"
+
+    def is_in_progress(self, now: datetime) -> bool:
+        """Return True if the attempt is running and has not exceeded MAX_ATTEMPT_DURATION."""
+        return self.running and now < self.began + MAX_ATTEMPT_DURATION
+
+    @property
+    def failed_at(self) -> datetime | None:
+        """When the attempt failed, or will count as failed if it is still running then; None if it succeeded."""
+        if self.running:
+            return self.began + MAX_ATTEMPT_DURATION
+        if self.outcome in {"failed", "interrupted", "removed"}:
+            return self.ended or self.began
+        return None
+
+
+_ATTEMPT_TEXT_FIELDS = ("reason", "issuer", "error", "cause", "runbook_key", "problem")
+
+
+def attempt_from_json(record: Mapping[str, Any]) -> IssuanceAttempt:
+    """Parse an attempt from the shared map. Raises ValueError."""
+    try:
+        return IssuanceAttempt(
+            outcome=str(record["outcome"]),
+            began=_parse_iso_time_as_utc(record["began"]),
+            ended=_parse_iso_time_as_utc(record["ended"]) if record.get("ended") else None,
+            **{name: str(record.get(name, "")) for name in _ATTEMPT_TEXT_FIELDS},
+            steps=tuple((str(step["step"]), _parse_iso_time_as_utc(step["at"])) for step in record.get("steps", ())),
+            request=certificate_from_json(record["request"]) if record.get("request") else None,
+        )
+    except (KeyError, TypeError, AttributeError, ValueError) as error:
+        raise ValueError(f"invalid attempt: {error!r}") from error
+
+
+def _parse_iso_time_as_utc(text: str) -> datetime:
+    return datetime.fromisoformat(text).astimezone(UTC)
+
+
+class ConditionCode(enum.StrEnum):
+    """The machine-readable condition of a certificate, most urgent first."""
+
+    EXPIRED = "expired"
+    REVOKED = "revoked"  # by a holder of the private key, or because the key is compromised
+    FAILING = "failing"  # the renewal fails
+    LATE = "late"  # past its renewal window, for no known reason
+    KEY_DISCLOSED = "key_disclosed"  # the private key may have been exposed
+    NO_ISSUER = "no_issuer"
+    NOT_SERVED = "not_served"  # this and the next two codes mirror the hosts' deployment status
+    OLD_SERVED = "old_served"
+    NOT_INSTALLED = "not_installed"
+    REQUEST_FAILED = "request_failed"  # a request to create or edit the certificate has failed
+    REMOVED = "removed"  # removed from storage externally; no existing certificate has this code
+    HELD = "held"  # on hold for a bulk operation
+    UNKNOWN = "unknown"  # no readable expiry date
+    WAITING = "waiting"  # for a rate limit of its CA, or for an allowed time
+    DUE = "due"
+    RENEWING = "renewing"
+    ARRIVING = "arriving"  # recently issued, and being deployed to its hosts
+    ISSUED = "issued"  # recently issued, and no host has reported it
+    UNSEEN = "unseen"  # the deployment has not been verified recently
+    FINE = "fine"  # the deployment has been verified
+
+
+class ConditionRemedy(enum.StrEnum):
+    """The kind of action that fixes a condition, if any."""
+
+    NONE = "none"  # the condition resolves itself, or a third party has to act
+    RENEW = "renew"
+    CHANGE = "change"  # edit the certificate: its names, issuer or key
+    DNS = "dns"  # records, or the credentials for writing them
+    ISSUER = "issuer"  # its configuration, or the account there
+    OPERATION = "operation"
+    HOSTS = "hosts"
+
+
+CONDITION_CODES = tuple(ConditionCode)
+SEVERITIES = tuple(Severity)
+_URGENCY_RANKS = {pair: rank for rank, pair in enumerate(product(SEVERITIES, CONDITION_CODES))}
+
+
+def compute_urgency_rank(severity: Severity, code: ConditionCode) -> int:
+    """Return the sort key by severity, then by code: the smaller, the more urgent."""
+    return _URGENCY_RANKS[severity, code]
+
+
+class CertificateCondition(msgspec.Struct, frozen=True, kw_only=True, gc=False):
+    """The condition of one certificate. It does not change before `until`, unless its inputs do."""
+
+    code: ConditionCode
+    severity: Severity = msgspec.field(name="tone")
+    sentence: str
+    remedy: ConditionRemedy = ConditionRemedy.NONE
+    advice: str = ""  # a sentence with the recommended action
+    runbook_key: str = ""  # of the runbook entry with that advice, if there is one
+    cause: str = ""  # of a failure (domain/orders/causes.py)
+    cure: str = ""
+    error: str = ""  # of the last failure, which `sentence` quotes
+    failures: int = 0  # consecutive
+    next_try: datetime | None = None
+    under_way: bool = False  # an attempt is in progress
+    until: datetime | None = None
+
+    @property
+    def urgency(self) -> int:
+        """The sort key; see `compute_urgency_rank`."""
+        return compute_urgency_rank(self.severity, self.code)
+
+    @property
+    def runbook_link(self) -> str:
+        """The URL of the condition's troubleshooting entry, relative to `/ui/`; empty if there is none."""
+        return build_runbook_link(self.runbook_key)
+
+
+class ConditionInputs(msgspec.Struct, frozen=True, kw_only=True):
+    """Everything that the condition of a certificate depends on, except the time."""
+
+    validity: ValidityPeriod | None  # None if the record has no readable expiry date
+    plan: RenewalPlan | None = None
+    renewal: RenewalState = EMPTY_RENEWAL_STATE  # of this exact certificate
+    issuer: str = ""
+    is_issuer_configured: bool = True
+    has_acme_client: bool = False  # an ACME client renews the certificate, not the server
+    hold_reason: str = ""  # why a bulk operation has put the renewal on hold
+    revoked: bool = False  # because the private key may be compromised
+    disclosed: bool = False  # the private key was pasted into a request
+    host_key: bool = False  # the host generated the key, not the server
+    hosts: Mapping[HostDeploymentStatus, Sequence[str]] = {}  # host names by deployment status
+    predecessor_end: datetime | None = None  # the earliest expiry of the predecessors that hosts serve
+    never_delivered: Collection[str] = ()  # destinations whose first delivery failed: they have no predecessor
+    attempt: IssuanceAttempt | None = None  # the latest attempt, unless it succeeded
+
+    @property
+    def grace(self) -> timedelta:
+        """How long a renewal or deployment may take before it is reported: an hour, or 1/20 of a short lifetime."""
+        return _MAX_GRACE_PERIOD if self.validity is None else min(_MAX_GRACE_PERIOD, self.validity.length / 20)
+
+    @property
+    def window_end(self) -> datetime | None:
+        """The end of the renewal window; without a plan, the last safe time to renew."""
+        if self.plan is not None:
+            return self.plan.end
+        return self.validity.calendar_deadline if self.validity is not None else None
+
+    @property
+    def overdue_at(self) -> datetime | None:
+        """When the renewal is overdue: its window is over, and the planned time has passed by more than `grace`."""
+        if self.plan is None:
+            return None
+        if self.has_acme_client and self.validity is not None:
+            return compute_acme_client_overdue_time(self.validity, self.plan)
+        return max(self.plan.end, self.plan.due + self.grace)
+
+    @property
+    def deployment_deadline(self) -> datetime | None:
+        """When hosts should have installed the certificate. The grace period ends if a served predecessor expires."""
+        if self.validity is None:
+            return None
+        grace_end = self.validity.start + self.grace
+        return grace_end if self.predecessor_end is None else min(grace_end, self.predecessor_end)
+
+    @property
+    def predecessor_expires_at(self) -> datetime | None:
+        """The expiry of the previous certificate, as reported by hosts or else estimated.
+
+        The estimate assumes that the previous certificate was renewed at the start of a similar renewal window.
+        """
+        if self.predecessor_end is not None:
+            return self.predecessor_end
+        if self.validity is None or self.plan is None:
+            return None
+        return self.validity.start + (
+            self.validity.end - min(max(self.plan.start, self.validity.start), self.validity.end)
+        )
+
+    @property
+    def is_deployment_verified(self) -> bool:
+        """Whether the certificate was recently verified wherever it should be served."""
+        return HostDeploymentStatus.CURRENT in self.hosts and not any(
+            use.needs_attention or use is HostDeploymentStatus.UNSEEN for use in self.hosts
+        )
+
+    def is_past_deployment_deadline(self, now: datetime) -> bool:
+        """Return True if the hosts have had enough time to install the certificate."""
+        deadline = self.deployment_deadline
+        return deadline is None or now >= deadline
+
+    def is_deployment_overdue(self, status: HostDeploymentStatus, now: datetime) -> bool:
+        """Return True if a host with this status is overdue. Only a pending installation gets a grace period."""
+        return status.needs_attention and (
+            status is not HostDeploymentStatus.NOT_INSTALLED or self.is_past_deployment_deadline(now)
+        )
+
+    def compute_outdated_host_severity(self, now: datetime) -> Severity:
+        """Return the severity of a host that still has the previous certificate."""
+        expires_at = self.predecessor_expires_at
+        return Severity.BAD if expires_at is not None and now >= expires_at else Severity.WARN
+
+    def has_attempt_in_progress(self, now: datetime) -> bool:
+        """Return whether an attempt is in progress."""
+        return self.attempt is not None and self.attempt.is_in_progress(now)
+
+    def iter_transition_times(self) -> Iterator[datetime | None]:
+        """Yield every time at which the condition can change although the inputs don't."""
+        yield from (self.window_end, self.overdue_at, self.deployment_deadline, self.predecessor_expires_at)
+        if self.validity is not None:
+            yield self.validity.end
+        if self.plan is not None:
+            yield self.plan.due
+        if self.attempt is not None and self.attempt.failed_at is not None:
+            yield from (self.attempt.failed_at, self.attempt.failed_at + FAILED_REQUEST_RETENTION)

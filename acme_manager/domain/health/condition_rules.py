@@ -1,0 +1,398 @@
+"""The rules that determine a certificate's condition (condition.py), most urgent first.
+
+No rule has a fixed number of days: what is early or late depends on the renewal window, so that the rules work for
+lifetimes of 6 days and of 398.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Sequence
+from datetime import datetime
+
+from msgspec.structs import replace
+
+from acme_manager.domain.alerts.runbook import load_runbook_entries
+from acme_manager.domain.alerts.severity import Severity
+from acme_manager.domain.health.condition import (
+    FAILED_REQUEST_RETENTION,
+    REVOKE_AND_DELETE_REASON,
+    CertificateCondition,
+    ConditionCode,
+    ConditionInputs,
+    ConditionRemedy,
+    IssuanceAttempt,
+)
+from acme_manager.domain.hosts.host_report import HostDeploymentStatus, get_deployment_advice
+from acme_manager.domain.text.name_lists import format_truncated_name_list
+from acme_manager.errors import LEADER_LOG_HINT
+
+
+def evaluate_condition(inputs: ConditionInputs, now: datetime) -> CertificateCondition:
+    """Return the most urgent condition that applies."""
+    candidates = (rule(inputs, now) for rule in _RULES)
+    result = next(candidate for candidate in candidates if candidate is not None)
+    if inputs.validity is not None and inputs.validity.end <= now:
+        result = _build_expired_condition(result, renewable=not inputs.has_acme_client)
+    until = min((at for at in inputs.iter_transition_times() if at is not None and at > now), default=None)
+    return replace(result, until=until, under_way=inputs.has_attempt_in_progress(now))
+
+
+def evaluate_failed_request(attempt: IssuanceAttempt, now: datetime) -> CertificateCondition | None:
+    """Return the condition after a failed request, with or without a certificate; None if the failure is too old.
+
+    A manual removal from storage counts too, because the certificate may have to be requested again.
+    """
+    failed_at = attempt.failed_at
+    if failed_at is None or not failed_at <= now < failed_at + FAILED_REQUEST_RETENTION:
+        return None
+    if attempt.outcome == "removed":
+        return _REMOVED_CONDITION
+    runbook_key = _choose_runbook_key(attempt.runbook_key, attempt.cause)
+    if attempt.outcome == "failed":
+        sentence = attempt.error or LEADER_LOG_HINT
+        advice = _get_failed_request_advice(runbook_key)
+    elif attempt.reason == REVOKE_AND_DELETE_REASON:
+        sentence = "the revocation was interrupted because a node stopped"
+        advice = "Revoke and delete the certificate again."
+    else:
+        sentence = "it was interrupted because a node stopped"
+        advice = "Request the certificate again."
+    return CertificateCondition(
+        code=ConditionCode.REQUEST_FAILED,
+        severity=Severity.WARN,
+        sentence=f"The last request failed: {sentence}",
+        remedy=ConditionRemedy.DNS
+        if _get_remedy_for_cause(attempt.cause) is ConditionRemedy.DNS
+        else ConditionRemedy.CHANGE,
+        advice=advice,
+        runbook_key=runbook_key,
+        cause=attempt.cause,
+        error=attempt.error,
+    )
+
+
+def _choose_runbook_key(specific_key: str, cause: str) -> str:
+    """Return the key of the entry with the advice for a failure. A later release may have recorded unknown keys."""
+    return next((key for key in (specific_key, cause) if key in load_runbook_entries()), "")
+
+
+def _get_failed_request_advice(runbook_key: str) -> str:
+    """Return the advice for a failed request, which is not retried automatically."""
+    entry = load_runbook_entries().get(runbook_key)
+    if entry is None:
+        return "Try again."
+    return entry.combined_advice if entry.user_advice else f"{entry.advice} Then try again."
+
+
+def _get_remedy_for_cause(cause: str) -> ConditionRemedy:
+    return _REMEDY_BY_CAUSE.get(
+        cause, ConditionRemedy.CHANGE if cause in load_runbook_entries() else ConditionRemedy.RENEW
+    )
+
+
+def _build_expired_condition(underlying: CertificateCondition, *, renewable: bool) -> CertificateCondition:
+    is_unexplained = underlying.code in {
+        ConditionCode.LATE,
+        ConditionCode.ARRIVING,
+        ConditionCode.ISSUED,
+        ConditionCode.UNSEEN,
+        ConditionCode.FINE,
+    }
+    if renewable and (is_unexplained or underlying.code is ConditionCode.DUE):
+        underlying = replace(underlying, advice=underlying.advice or _RENEW_NOW_ADVICE, remedy=ConditionRemedy.RENEW)
+    sentence = EXPIRED_SENTENCE if is_unexplained else f"{EXPIRED_SENTENCE} {underlying.sentence}"
+    return replace(underlying, code=ConditionCode.EXPIRED, severity=Severity.BAD, sentence=sentence)
+
+
+def _check_renewal_failing(inputs: ConditionInputs, now: datetime) -> CertificateCondition | None:
+    renewal = inputs.renewal
+    if not renewal.error:
+        return None
+    advice = _RENEW_NOW_ADVICE
+    runbook_key = _choose_runbook_key(renewal.runbook_key, renewal.cause)
+    if runbook_key:
+        entry = load_runbook_entries()[runbook_key]
+        advice = f"The renewal is retried automatically. {entry.operator_advice}" if entry.user_advice else entry.advice
+    summary = "The renewal could not be attempted" if not renewal.failures else "The renewal is failing"
+    rate_limit_note = f"The renewal is waiting for a CA rate limit: {renewal.waits_for}. " if renewal.waits_for else ""
+    return CertificateCondition(
+        code=ConditionCode.FAILING,
+        severity=_compute_blocked_renewal_severity(inputs, now),
+        sentence=f"{rate_limit_note}{summary}: {renewal.error}",
+        remedy=_get_remedy_for_cause(renewal.cause),
+        advice=advice,
+        runbook_key=runbook_key,
+        cause=renewal.cause,
+        cure=renewal.cure,
+        error=renewal.error,
+        failures=renewal.failures,
+        next_try=renewal.retry_at,
+    )
+
+
+def _check_issuer_missing(inputs: ConditionInputs, now: datetime) -> CertificateCondition | None:
+    if inputs.is_issuer_configured:
+        return None
+    due = inputs.plan is not None and inputs.plan.due <= now
+    return CertificateCondition(
+        code=ConditionCode.NO_ISSUER,
+        severity=Severity.BAD if due else Severity.WARN,
+        sentence=f"The issuer '{inputs.issuer}' is not configured, so the certificate will not be renewed.",
+        remedy=ConditionRemedy.ISSUER,
+        advice="Ask an administrator to add the issuer to `config.yml` on all nodes, or to move its certificates to "
+        "another issuer on the Bulk operations page.",
+    )
+
+
+def _check_renewal_in_progress(inputs: ConditionInputs, now: datetime) -> CertificateCondition | None:
+    if inputs.attempt is None or not inputs.has_attempt_in_progress(now):
+        return None
+    return CertificateCondition(
+        code=ConditionCode.RENEWING,
+        severity=Severity.BUSY,
+        sentence=f"An order is in progress ({inputs.attempt.reason or 'requested'}).",
+    )
+
+
+def _check_certificate_revoked(inputs: ConditionInputs, _now: datetime) -> CertificateCondition | None:
+    if not inputs.revoked:
+        return None
+    sentence = "The certificate was revoked because its private key may be compromised. It needs a new key."
+    return _build_new_key_required_condition(ConditionCode.REVOKED, sentence, inputs)
+
+
+def _check_key_disclosed(inputs: ConditionInputs, _now: datetime) -> CertificateCondition | None:
+    if not inputs.disclosed:
+        return None
+    sentence = "The certificate's private key was pasted into a request, where others could read it."
+    return _build_new_key_required_condition(ConditionCode.KEY_DISCLOSED, sentence, inputs)
+
+
+def _build_new_key_required_condition(
+    code: ConditionCode, sentence: str, inputs: ConditionInputs
+) -> CertificateCondition:
+    remedy = ConditionRemedy.RENEW
+    advice = load_runbook_entries()["disclosed"].advice
+    if inputs.has_acme_client:
+        remedy = ConditionRemedy.HOSTS
+        advice = (
+            "Make the ACME client order a new certificate with a new key, or delete the certificate if it is unused."
+        )
+    elif inputs.host_key:
+        remedy = ConditionRemedy.CHANGE
+        advice = _NEW_KEY_AFTER_REVOCATION if inputs.revoked else _NEW_KEY_AFTER_EXPOSURE
+    return CertificateCondition(
+        code=code, severity=Severity.BAD, sentence=sentence, remedy=remedy, advice=advice, runbook_key="disclosed"
+    )
+
+
+def _check_renewal_waiting(inputs: ConditionInputs, now: datetime) -> CertificateCondition | None:
+    plan = inputs.plan
+    limit = inputs.renewal.waits_for
+    if plan is None or inputs.has_acme_client:  # the server's rate limits and calendar don't delay an ACME client
+        return None
+    if limit and plan.due <= now:
+        return CertificateCondition(
+            code=ConditionCode.WAITING,
+            severity=Severity.BAD if now >= plan.end else Severity.BUSY,
+            sentence=f"The renewal is due, and is waiting for a CA rate limit: {limit}.",
+        )
+    if plan.code == "calendar" and plan.end <= now < plan.due:
+        sentence = "The renewal window has passed. The renewal is waiting until the renewal calendar allows it."
+        return CertificateCondition(
+            code=ConditionCode.WAITING,
+            severity=Severity.WARN,
+            sentence=sentence,
+            remedy=ConditionRemedy.RENEW,
+            advice=_RENEW_NOW_ADVICE,
+        )
+    return None
+
+
+def _check_renewal_overdue(inputs: ConditionInputs, now: datetime) -> CertificateCondition | None:
+    if inputs.overdue_at is None or now < inputs.overdue_at:
+        return None
+    sentence = "The renewal window has passed, but the certificate has not been renewed."
+    remedy = ConditionRemedy.RENEW
+    advice = "Renew the certificate now, and ask an administrator to check the Cluster page for a failing worker."
+    if inputs.has_acme_client:
+        sentence = "The renewal window has passed, but the ACME client has not renewed the certificate."
+        remedy = ConditionRemedy.HOSTS
+        advice = load_runbook_entries()["client"].advice
+    runbook_key = "client" if inputs.has_acme_client else "late"
+    return CertificateCondition(
+        code=ConditionCode.LATE,
+        severity=Severity.BAD,
+        sentence=sentence,
+        remedy=remedy,
+        advice=advice,
+        runbook_key=runbook_key,
+    )
+
+
+def _check_deployment_overdue(inputs: ConditionInputs, now: datetime) -> CertificateCondition | None:
+    overdue = {status: names for status, names in inputs.hosts.items() if inputs.is_deployment_overdue(status, now)}
+    if not overdue:
+        return None
+    outdated_hosts = _format_host_names(
+        [names for status, names in overdue.items() if status.is_outdated], excluded=set(inputs.never_delivered)
+    )
+    unserved_hosts = _format_host_names([overdue.get(HostDeploymentStatus.NOT_SERVED, ()), inputs.never_delivered])
+    expired = inputs.predecessor_end is not None and inputs.predecessor_end <= now
+    sentences = (
+        f"The previous certificate is still served by {outdated_hosts}." if outdated_hosts else "",
+        f"The outdated certificate expired on {inputs.predecessor_end:%Y-%m-%d %H:%M} UTC." if expired else "",
+        f"The certificate is not served by {unserved_hosts}." if unserved_hosts else "",
+    )
+    if HostDeploymentStatus.OLD_SERVED in overdue:
+        code = ConditionCode.OLD_SERVED
+    elif outdated_hosts:
+        code = ConditionCode.NOT_INSTALLED
+    else:
+        code = ConditionCode.NOT_SERVED
+    return CertificateCondition(
+        code=code,
+        severity=inputs.compute_outdated_host_severity(now),
+        sentence=" ".join(filter(None, sentences)),
+        remedy=ConditionRemedy.HOSTS,
+        advice=get_deployment_advice(overdue),
+        runbook_key=next(status.value for status in HostDeploymentStatus if status in overdue),
+    )
+
+
+def _format_host_names(groups: Sequence[Collection[str]], excluded: Collection[str] = ()) -> str:
+    """Return the first names in the groups, without reading thousands. `excluded` names must be in the groups."""
+    names = (name for group in groups for name in group if name not in excluded)
+    return format_truncated_name_list(names, sum(map(len, groups)) - len(excluded))
+
+
+def _check_request_failed(inputs: ConditionInputs, now: datetime) -> CertificateCondition | None:
+    due = (
+        inputs.plan is not None and inputs.plan.due <= now and not inputs.has_acme_client
+    )  # then it is retried automatically
+    restored = inputs.attempt is not None and inputs.attempt.outcome == "removed"
+    return None if inputs.attempt is None or due or restored else evaluate_failed_request(inputs.attempt, now)
+
+
+def _check_renewal_on_hold(inputs: ConditionInputs, now: datetime) -> CertificateCondition | None:
+    if not inputs.hold_reason:
+        return None
+    sentence = f"Automatic renewal is on hold: {inputs.hold_reason}."
+    advice = (
+        "Wait for the bulk operation to finish. An administrator can resume or abort it on the Bulk operations page."
+    )
+    return CertificateCondition(
+        code=ConditionCode.HELD,
+        severity=_compute_blocked_renewal_severity(inputs, now),
+        sentence=sentence,
+        remedy=ConditionRemedy.OPERATION,
+        advice=advice,
+    )
+
+
+def _check_renewal_due(inputs: ConditionInputs, now: datetime) -> CertificateCondition | None:
+    if inputs.plan is None or inputs.plan.due > now:
+        return None
+    sentence = "The renewal is due and about to start."
+    if inputs.has_acme_client:
+        sentence = "The renewal is due. The ACME client should renew the certificate at one of its next runs."
+    return CertificateCondition(code=ConditionCode.DUE, severity=Severity.BUSY, sentence=sentence)
+
+
+def _check_expiry_unknown(inputs: ConditionInputs, _now: datetime) -> CertificateCondition | None:
+    if inputs.validity is not None:
+        return None
+    sentence = "The certificate's stored record has no readable expiry date, so it is not renewed automatically."
+    advice = "Renew the certificate manually once to repair the record."
+    return CertificateCondition(
+        code=ConditionCode.UNKNOWN,
+        severity=Severity.WARN,
+        sentence=sentence,
+        remedy=ConditionRemedy.RENEW,
+        advice=advice,
+    )
+
+
+def _check_deployment_in_progress(inputs: ConditionInputs, now: datetime) -> CertificateCondition | None:
+    if inputs.is_deployment_verified or inputs.deployment_deadline is None or inputs.is_past_deployment_deadline(now):
+        return None
+    if not inputs.hosts:
+        return CertificateCondition(
+            code=ConditionCode.ISSUED,
+            severity=Severity.QUIET,
+            sentence="The certificate is new, and no host has reported installing it yet.",
+        )
+    pending_hosts = [names for status, names in inputs.hosts.items() if status.needs_attention]
+    hosts = _format_host_names(pending_hosts) or "its hosts"
+    sentence = (
+        f"The certificate is being deployed to {hosts}. This should finish by "
+        f"{inputs.deployment_deadline:%Y-%m-%d %H:%M} UTC."
+    )
+    return CertificateCondition(code=ConditionCode.ARRIVING, severity=Severity.BUSY, sentence=sentence)
+
+
+def _build_healthy_condition(inputs: ConditionInputs, _now: datetime) -> CertificateCondition:
+    renewal_note = (
+        "An ACME client renews this certificate." if inputs.has_acme_client else "It will be renewed automatically."
+    )
+    if inputs.is_deployment_verified:
+        return CertificateCondition(
+            code=ConditionCode.FINE, severity=Severity.GOOD, sentence=f"The certificate is deployed. {renewal_note}"
+        )
+    if inputs.has_acme_client:  # agents report only the certificates that they manage
+        return CertificateCondition(code=ConditionCode.UNSEEN, severity=Severity.QUIET, sentence=renewal_note)
+    sentence = f"No agent has verified in the last 24 hours that the certificate is being served. {renewal_note}"
+    return CertificateCondition(
+        code=ConditionCode.UNSEEN, severity=Severity.QUIET, sentence=sentence, advice=_VERIFY_DEPLOYMENT_ADVICE
+    )
+
+
+_RULES: tuple[Callable[[ConditionInputs, datetime], CertificateCondition | None], ...] = (
+    _check_certificate_revoked,
+    _check_renewal_failing,
+    _check_issuer_missing,
+    _check_renewal_in_progress,
+    _check_key_disclosed,
+    _check_renewal_waiting,
+    _check_renewal_overdue,
+    _check_deployment_overdue,
+    _check_request_failed,
+    _check_renewal_on_hold,
+    _check_renewal_due,
+    _check_expiry_unknown,
+    _check_deployment_in_progress,
+    _build_healthy_condition,
+)
+
+_REMOVED_CONDITION = CertificateCondition(
+    code=ConditionCode.REMOVED,
+    severity=Severity.WARN,
+    sentence="The certificate is missing from storage, but was not deleted through this server.",
+    remedy=ConditionRemedy.CHANGE,
+    advice="If the certificate is still needed, restore its secret in Vault, or request the certificate again.",
+)
+_REMEDY_BY_CAUSE = {
+    **dict.fromkeys(("caa", "dns", "credentials", "unknown_zone", "challenge"), ConditionRemedy.DNS),
+    **dict.fromkeys(("rate_limit", "storage", "cluster"), ConditionRemedy.NONE),
+    **dict.fromkeys(("ca_unavailable", "timeout", "paused", "internal"), ConditionRemedy.RENEW),
+    **dict.fromkeys(("account", "private_ca"), ConditionRemedy.ISSUER),
+    "wrong_certificate": ConditionRemedy.RENEW,
+}
+_VERIFY_DEPLOYMENT_ADVICE = (
+    "To verify the deployment, run an agent on the host. If the certificate is served on another address, set 'check' "
+    "in the agent's configuration to that address."
+)
+_NEW_KEY_AFTER_REVOCATION = (
+    "If an agent manages the key, it generates a new key at its next run. Otherwise, generate a new key on the host, "
+    "then edit the certificate and paste the new CSR."
+)
+_NEW_KEY_AFTER_EXPOSURE = (
+    "If an agent manages the key, choose Replace key. Otherwise, generate a new key on the host, then edit the "
+    "certificate, paste the new CSR, and choose to revoke the previous certificate."
+)
+EXPIRED_SENTENCE = "The certificate has expired."
+_RENEW_NOW_ADVICE = "Renew the certificate now, or wait for the next automatic attempt."
+
+
+def _compute_blocked_renewal_severity(inputs: ConditionInputs, now: datetime) -> Severity:
+    return Severity.BAD if inputs.window_end is not None and now >= inputs.window_end else Severity.WARN

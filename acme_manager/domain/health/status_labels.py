@@ -1,0 +1,51 @@
+"""The labels that people see for the states of certificates and their deployments."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+from acme_manager.domain.alerts.severity import Severity
+from acme_manager.domain.health.condition import ConditionCode
+from acme_manager.domain.hosts.host_report import HostDeploymentStatus
+
+CONDITION_BADGES: Mapping[ConditionCode, tuple[Severity, str]] = {
+    ConditionCode.EXPIRED: (Severity.BAD, "Expired"),
+    ConditionCode.REVOKED: (Severity.BAD, "Revoked"),
+    ConditionCode.FAILING: (Severity.BAD, "Renewal failed"),
+    ConditionCode.LATE: (Severity.BAD, "Renewal overdue"),
+    ConditionCode.KEY_DISCLOSED: (Severity.BAD, "Key exposed"),
+    ConditionCode.NO_ISSUER: (Severity.WARN, "Issuer missing"),
+    ConditionCode.NOT_SERVED: (Severity.WARN, "Not deployed"),
+    ConditionCode.OLD_SERVED: (Severity.WARN, "Outdated on host"),
+    ConditionCode.NOT_INSTALLED: (Severity.WARN, "Outdated on host"),
+    ConditionCode.REQUEST_FAILED: (Severity.WARN, "Request failed"),
+    ConditionCode.REMOVED: (Severity.WARN, "Removed from storage"),
+    ConditionCode.HELD: (Severity.WARN, "Renewal on hold"),
+    ConditionCode.UNKNOWN: (Severity.WARN, "Unknown expiry"),
+    ConditionCode.WAITING: (Severity.BUSY, "Renewal waiting"),
+    ConditionCode.DUE: (Severity.BUSY, "Renewal due"),
+    ConditionCode.RENEWING: (Severity.BUSY, "In progress"),
+    ConditionCode.ARRIVING: (Severity.BUSY, "Deploying"),
+    ConditionCode.ISSUED: (Severity.QUIET, "Issued"),
+    ConditionCode.UNSEEN: (Severity.QUIET, "Not verified"),
+    ConditionCode.FINE: (Severity.GOOD, "Deployed"),
+}
+"""The label of each condition, and its severity in summaries of many certificates."""
+HOST_USE_LABELS: Mapping[HostDeploymentStatus, str] = {
+    **dict.fromkeys(
+        (HostDeploymentStatus.REFUSED, HostDeploymentStatus.OLD_SERVED, HostDeploymentStatus.NOT_INSTALLED),
+        "Outdated on host",
+    ),
+    HostDeploymentStatus.NOT_SERVED: "Not deployed",
+    HostDeploymentStatus.DELETED: "Deleted, still in use",
+    **dict.fromkeys((HostDeploymentStatus.UNSEEN, HostDeploymentStatus.INSTALLED), "Not verified"),
+    HostDeploymentStatus.ARRIVING: "Deploying",
+    HostDeploymentStatus.GONE: "Deleted",
+    HostDeploymentStatus.CURRENT: "Deployed",
+}
+"""The label of a certificate's state on one host. It matches the certificate's label if all hosts agree."""
+
+
+def get_condition_label(code: ConditionCode) -> str:
+    """Return the label of a condition, one or two words."""
+    return CONDITION_BADGES[code][1]

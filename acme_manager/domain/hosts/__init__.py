@@ -1,0 +1,1 @@
+"""What agents and the server exchange about the certificates on a host."""

@@ -1,0 +1,306 @@
+"""An agent's report about the certificates that are installed on a host, and that the host's services serve."""
+
+from __future__ import annotations
+
+import enum
+import re
+from collections.abc import Collection, Iterable, Mapping
+from datetime import UTC, datetime
+from typing import Any
+
+import attrs
+from cattrs import Converter
+from cattrs.gen import make_dict_unstructure_fn
+
+from acme_manager.domain.alerts.runbook import load_runbook_entries
+from acme_manager.domain.hosts.installed_crl import InstalledCrl
+from acme_manager.errors import InvalidRequest, ValidationError, raise_validation_errors
+
+MAX_REPORTED_CERTIFICATES = 1000
+MAX_REASON_CHARACTERS = 500
+MAX_UNMANAGED_CERTIFICATES = 100
+MAX_NAMES_CHARACTERS = 1000
+MAX_UNDONE_ITEMS = 10
+MAX_CRLS = 100
+_HOST_NAME = re.compile(r"[A-Za-z0-9._:-]{1,253}")
+_MAX_FIELD_CHARACTERS = 253
+_TIME_FIELDS = frozenset({"installed_at", "at", "not_after", "this_update", "next_update"})
+_EARLIEST_CRL_TIME = datetime(1950, 1, 1, tzinfo=UTC)  # X.509 has no earlier times
+_LATEST_TIME = datetime.max.replace(tzinfo=UTC)
+_INVALID_HOST_MESSAGE = "'host' must be a name of 1 to 253 letters, digits and the characters '.', '_', ':', '-'"
+
+
+ReportComparisonKey = tuple[object, ...]
+
+
+@attrs.frozen(kw_only=True)
+class ServedCertificateProbe:
+    """The certificate that a service presented to the agent's TLS probe. If `ok` is false, `why` is the error.
+
+    `at` is the time of the probe, and `not_after` is the certificate's expiry, both in RFC 3339.
+    """
+
+    ok: bool = False
+    why: str = ""
+    serial: str = ""
+    fingerprint: str = ""
+    at: str = ""
+    not_after: str = ""
+
+    @property
+    def shown(self) -> bool:
+        """Whether the service presented a certificate that came from this server."""
+        return self.ok or bool(self.serial or self.fingerprint)
+
+    @property
+    def end(self) -> datetime | None:
+        """When the presented certificate expires; None if unknown."""
+        return datetime.fromisoformat(self.not_after) if self.not_after else None
+
+
+@attrs.frozen(kw_only=True)
+class InstalledCertificate:
+    """A certificate that is installed on a host, with the result of the deployment verification.
+
+    - `fingerprint`: the `fingerprint` from the certificate's metadata on the server.
+    - `installed_at`: the time of installation, in RFC 3339.
+    - `check`: the endpoint that the agent probes: `host:port` or `host:port/protocol`.
+    - `served`: the result of the probe.
+    - `unseen`: why the agent could not verify the deployment; replaces `served`.
+    - `listed`: true if the certificate is in the agent's configuration, so the agent would request it again.
+    - `keep_key`: true if the agent's configuration asks to keep the private key at renewals.
+    """
+
+    issuer: str = ""
+    domain: str = ""
+    name: str = ""
+    fingerprint: str = ""
+    serial: str = ""
+    installed_at: str = ""
+    check: str = ""
+    served: ServedCertificateProbe | None = None
+    unseen: str = ""
+    listed: bool = False
+    keep_key: bool = False
+
+    @property
+    def never_delivered(self) -> bool:
+        """Whether this is a destination that has neither received nor served any version of the certificate."""
+        return not self.fingerprint and not (self.served is not None and self.served.shown)
+
+    def build_certificate_key(self, owner: str) -> str:
+        """Return the certificate's key (CertificateId.key)."""
+        return f"{owner}/{self.name}" if self.name else f"{owner}/{self.issuer}/{self.domain}"
+
+
+@attrs.frozen(kw_only=True)
+class UnmanagedCertificate:
+    """An unmanaged certificate: a service on the host presents it, but the host's agent does not manage it.
+
+    `names` are separated by commas. `not_after` is the expiry, in RFC 3339. `service` is the service's name and port.
+    """
+
+    names: str = ""
+    serial: str = ""
+    not_after: str = ""
+    service: str = ""
+
+
+@attrs.frozen(kw_only=True)
+class AgentHostReport:
+    """An agent's report about the certificates on one host.
+
+    - `version`: the agent's version.
+    - `redelivers`: true for a destination whose agent delivers the certificates again when `/api/v1/events` asks for
+      it.
+    - `undone`: work that the agent has left for an administrator to do manually, with the reason.
+    - `crls`: the CRLs that the agent has installed.
+    """
+
+    host: str = ""
+    version: str = ""
+    redelivers: bool = False
+    certificates: tuple[InstalledCertificate, ...] = ()
+    foreign: tuple[UnmanagedCertificate, ...] = ()
+    undone: tuple[str, ...] = ()
+    crls: tuple[InstalledCrl, ...] = ()
+
+    @property
+    def facts(self) -> ReportComparisonKey:
+        """The contents without the times of probes, to detect whether a report has changed."""
+        certificates = tuple(map(_build_comparison_key, self.certificates))
+        return self.host, self.version, self.redelivers, certificates, self.foreign, self.undone, self.crls
+
+
+_converter = Converter()
+for _report_class in (
+    ServedCertificateProbe,
+    InstalledCertificate,
+    UnmanagedCertificate,
+    InstalledCrl,
+    AgentHostReport,
+):
+    _converter.register_unstructure_hook(
+        _report_class, make_dict_unstructure_fn(_report_class, _converter, _cattrs_omit_if_default=True)
+    )
+
+
+def host_report_to_json(report: AgentHostReport) -> dict[str, Any]:
+    """Return the report without fields that have their zero value."""
+    record: dict[str, Any] = _converter.unstructure(report)
+    return record
+
+
+def validate_host_name(host: str) -> None:
+    """Raise InvalidRequest if the host name is invalid."""
+    if not _HOST_NAME.fullmatch(host):
+        raise InvalidRequest(_INVALID_HOST_MESSAGE, "host")
+
+
+def validate_host_report(report: AgentHostReport) -> None:
+    """Raise InvalidRequest with all validation errors of the report, if it has any."""
+    errors: list[ValidationError] = []
+    if not _HOST_NAME.fullmatch(report.host):
+        errors.append(ValidationError("host", _INVALID_HOST_MESSAGE))
+    errors += _validate_text_fields("", {"version": report.version})
+    if len(report.certificates) > MAX_REPORTED_CERTIFICATES:
+        count = len(report.certificates)
+        errors.append(
+            ValidationError(
+                "certificates", f"'certificates' has {count} elements; at most {MAX_REPORTED_CERTIFICATES} are allowed"
+            )
+        )
+    else:
+        for index, installed in enumerate(report.certificates):
+            errors += _validate_installed_certificate(installed, f"certificates/{index}/")
+    if len(report.foreign) > MAX_UNMANAGED_CERTIFICATES:
+        errors.append(
+            ValidationError(
+                "foreign",
+                f"'foreign' has more than {MAX_UNMANAGED_CERTIFICATES} elements: an agent's report may list at most "
+                f"{MAX_UNMANAGED_CERTIFICATES} unmanaged certificates, so send fewer",
+            )
+        )
+    for index, unmanaged in enumerate(report.foreign[:MAX_UNMANAGED_CERTIFICATES]):
+        errors += _validate_text_fields(f"foreign/{index}/", attrs.asdict(unmanaged))
+    if len(report.undone) > MAX_UNDONE_ITEMS:
+        errors.append(
+            ValidationError(
+                "undone",
+                f"'undone' has more than {MAX_UNDONE_ITEMS} elements: an agent's report may list at most "
+                f"{MAX_UNDONE_ITEMS} rolled-back installations, so send fewer",
+            )
+        )
+    for index, reason in enumerate(report.undone[:MAX_UNDONE_ITEMS]):
+        errors += _validate_text_fields(f"undone/{index}/", {"why": reason})
+    if len(report.crls) > MAX_CRLS:
+        errors.append(
+            ValidationError(
+                "crls",
+                f"'crls' has more than {MAX_CRLS} elements: an agent's report may list at most {MAX_CRLS} "
+                "installed CRLs, so send only those that expire first",
+            )
+        )
+    for index, crl in enumerate(report.crls[:MAX_CRLS]):
+        errors += _validate_installed_crl(crl, f"crls/{index}/")
+    raise_validation_errors(errors)
+
+
+def _validate_installed_crl(crl: InstalledCrl, path: str) -> Iterable[ValidationError]:
+    texts = {"issuer": crl.issuer, "this_update": crl.this_update, "next_update": crl.next_update}
+    for field, text in texts.items():
+        if not text:
+            yield ValidationError(path + field, f"'{path}{field}' is missing")
+    yield from _validate_text_fields(path, texts)
+    if (
+        _is_rfc3339_time(crl.next_update)
+        and not _EARLIEST_CRL_TIME <= datetime.fromisoformat(crl.next_update) <= _LATEST_TIME
+    ):
+        yield ValidationError(f"{path}next_update", f"'{path}next_update' must be in the years 1950 to 9999")
+
+
+def _validate_installed_certificate(installed: InstalledCertificate, path: str) -> Iterable[ValidationError]:
+    if not installed.name and not (installed.issuer and installed.domain):
+        missing = "domain" if installed.issuer else "issuer"
+        yield ValidationError(path + missing, f"'{path}{missing}' is missing: specify 'issuer' and 'domain', or 'name'")
+    texts = attrs.asdict(installed, filter=lambda field, _: field.name not in {"served", "listed", "keep_key"})
+    yield from _validate_text_fields(path, texts)
+    if installed.served is not None:
+        texts = attrs.asdict(installed.served, filter=lambda field, _: field.name != "ok")
+        yield from _validate_text_fields(f"{path}served/", texts)
+
+
+def _validate_text_fields(path: str, texts: Mapping[str, str]) -> Iterable[ValidationError]:
+    for field, text in texts.items():
+        max_length = {"why": MAX_REASON_CHARACTERS, "unseen": MAX_REASON_CHARACTERS, "names": MAX_NAMES_CHARACTERS}.get(
+            field, _MAX_FIELD_CHARACTERS
+        )
+        if len(text) > max_length or not text.isprintable():
+            yield ValidationError(path + field, f"'{path}{field}' must have at most {max_length} printable characters")
+        elif text and field in _TIME_FIELDS and not _is_rfc3339_time(text):
+            yield ValidationError(
+                path + field, f"'{path}{field}' must be a time like '2026-11-24T12:00:00Z' (RFC 3339)"
+            )
+
+
+def _is_rfc3339_time(text: str) -> bool:
+    try:
+        return datetime.fromisoformat(text).tzinfo is not None
+    except ValueError:
+        return False
+
+
+def _build_comparison_key(installed: InstalledCertificate) -> tuple[object, ...]:
+    # Written out, because a host may have a thousand certificates.
+    served = installed.served
+    probe = None if served is None else (served.ok, served.why, served.serial, served.fingerprint)
+    version = installed.fingerprint, installed.serial, installed.installed_at
+    return (
+        installed.issuer,
+        installed.domain,
+        installed.name,
+        version,
+        installed.check,
+        probe,
+        installed.unseen,
+        installed.listed,
+        installed.keep_key,
+    )
+
+
+class HostDeploymentStatus(enum.StrEnum):
+    """The deployment status of a certificate on a host, ordered from worst to best."""
+
+    REFUSED = "refused"  # the delivery of the current certificate has failed
+    OLD_SERVED = "old_served"  # the current certificate is installed, but a service serves another
+    NOT_INSTALLED = "not_installed"  # an old certificate is installed
+    NOT_SERVED = "not_served"  # the service serves no certificate, or one for other names
+    DELETED = "deleted"  # the service serves a certificate that this server no longer has
+    ARRIVING = "arriving"  # the current certificate is so new that the host may still be deploying it
+    UNSEEN = "unseen"  # the deployment should be verified, but can't be, or has not been for long
+    GONE = "gone"  # this server has no such certificate
+    INSTALLED = "installed"  # the current certificate is installed, but no known service serves it
+    CURRENT = "current"  # the service serves the current certificate
+
+    @property
+    def is_outdated(self) -> bool:
+        """Whether an old certificate is in use."""
+        return self in _OUTDATED_STATUSES
+
+    @property
+    def needs_attention(self) -> bool:
+        """Whether an operator should investigate."""
+        return self in _PROBLEM_STATUSES
+
+
+_OUTDATED_STATUSES = {HostDeploymentStatus.REFUSED, HostDeploymentStatus.OLD_SERVED, HostDeploymentStatus.NOT_INSTALLED}
+_PROBLEM_STATUSES = {*_OUTDATED_STATUSES, HostDeploymentStatus.NOT_SERVED}
+
+
+def get_deployment_advice(statuses: Collection[HostDeploymentStatus]) -> str:
+    """Return the runbook advice for hosts with these deployment statuses."""
+    return " ".join(
+        load_runbook_entries()[status].advice
+        for status in HostDeploymentStatus
+        if status.needs_attention and status in statuses
+    )

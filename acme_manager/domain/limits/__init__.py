@@ -1,0 +1,1 @@
+"""The rate limits of CAs, and the size limits of requests and records."""

@@ -1,0 +1,329 @@
+"""Rate limit budgets: how many orders a CA still accepts under its rate limits (domain/limits/rate_limits.py).
+
+Each token bucket is stored as a single time: when it is full again.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import re
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from datetime import datetime, timedelta
+
+import msgspec
+
+from acme_manager.domain.certificates.names import Identifier, get_registered_domain
+from acme_manager.domain.clock_skew import is_recorded_in_future, should_wait_until
+from acme_manager.domain.limits.rate_limits import CaRateLimits, RateLimitKind, RenewalExemption, TokenBucketLimit
+from acme_manager.errors import AcmeProblemDocument
+
+# Problem types of a failed validation. `unauthorized` counts only with a name: CAs also use it for untrusted accounts.
+_VALIDATION_PROBLEM_CODES = frozenset({"caa", "connection", "dns", "dnssec", "incorrectResponse", "tls"})
+_PER_NAME_PROBLEM_CODES = _VALIDATION_PROBLEM_CODES | {"malformed", "unauthorized"}
+# prefixes of keys in a BudgetLedger
+_PAUSE_KEY_PREFIX = "paused/"
+_RECORDED_AT_KEY_PREFIX = "noted/"
+
+
+class RateLimitBucket(msgspec.Struct, frozen=True):
+    """A token bucket. `about` is a domain, a set of names or a name, or empty for the account."""
+
+    kind: RateLimitKind
+    about: str = ""
+
+    @property
+    def key(self) -> str:
+        """The bucket's key in a BudgetLedger."""
+        return f"{self.kind}/{self.about}"
+
+    @property
+    def pause_key(self) -> str:
+        """The ledger key of the time until which the CA asked this server to wait."""
+        return f"{_PAUSE_KEY_PREFIX}{self.key}"
+
+    @property
+    def pause_recorded_key(self) -> str:
+        """The ledger key of the time at which the CA asked for the pause. Older nodes neither write nor read it."""
+        return f"{_RECORDED_AT_KEY_PREFIX}{self.pause_key}"
+
+    @property
+    def display_name(self) -> str:
+        """`about` without the hash that distinguishes sets with the same first name."""
+        return self.about.partition(" #")[0]
+
+    @classmethod
+    def from_key(cls, key: str) -> RateLimitBucket | None:
+        """Return the bucket with this ledger key; None if the key is not a bucket's."""
+        kind, _, subject = key.partition("/")
+        return cls(RateLimitKind(kind), subject) if kind in set(RateLimitKind) else None
+
+    @classmethod
+    def from_pause_key(cls, key: str) -> RateLimitBucket | None:
+        """Return the bucket with this pause key; None if the key is not a pause key."""
+        return cls.from_key(key.removeprefix(_PAUSE_KEY_PREFIX)) if key.startswith(_PAUSE_KEY_PREFIX) else None
+
+    def describe_limit(self, limit: TokenBucketLimit) -> str:
+        """Describe the bucket's limit for display."""
+        unit, scope = {
+            RateLimitKind.ORDERS: ("new orders", "for this account"),
+            RateLimitKind.DOMAIN: ("certificates", f"for names under {self.about}"),
+            RateLimitKind.SET: ("certificates", f"for this exact set of names ({self.display_name})"),
+            RateLimitKind.FAILURES: ("failed validations", f"for {self.about}"),
+            RateLimitKind.CONSECUTIVE_FAILURES: ("consecutive failed validations", f"for {self.about}"),
+        }[self.kind]
+        if limit.count == 1:
+            unit = unit.removesuffix("s")
+        return f"{limit.count} {unit} per {limit.period_text} {scope}"
+
+
+MAX_CA_PAUSE_SECONDS = 7 * 86400.0  # applies even if a CA asks for more
+ACCOUNT_BUCKET = RateLimitBucket(RateLimitKind.ORDERS)
+BudgetLedger = Mapping[str, datetime]
+"""The budget at one CA: when buckets are full again and when pauses end. A past time equals a missing entry."""
+
+
+class PlannedOrder(msgspec.Struct, frozen=True, kw_only=True):
+    """An order that is about to be placed.
+
+    - `renewal`: this CA has issued a certificate with exactly these names.
+    - `ari`: the order replaces a certificate within the CA's ARI window.
+    - `can_wait`: the order is not urgent, so it leaves a share of the account's bucket to other orders.
+    """
+
+    identifiers: tuple[Identifier, ...]
+    renewal: bool = False
+    ari: bool = False
+    can_wait: bool = False
+
+
+INTERACTIVE_RESERVE_SHARE = 0.1
+
+
+def compute_order_delay(
+    limits: CaRateLimits, ledger: BudgetLedger, order: PlannedOrder, now: datetime
+) -> tuple[timedelta, str]:
+    """Return how long until the CA accepts this order, and the reason, which is empty if there is no delay."""
+    buckets = _list_checked_buckets(limits, order) if ledger else []
+    delay, reason = compute_batch_delay(limits, ledger, dict.fromkeys(buckets, 1), now, can_wait=order.can_wait)
+    for bucket in buckets:
+        pause_left = get_pause_end(ledger, bucket, now) - now
+        if pause_left > delay:
+            delay = pause_left
+            reason = (
+                "the CA asked this server to wait before ordering "
+                f"again{f' ({bucket.display_name})' if bucket.about else ''}"
+            )
+    return delay, reason
+
+
+def record_ca_pause(buckets: Iterable[RateLimitBucket], seconds: float, now: datetime) -> dict[str, datetime]:
+    """Return the ledger changes after a CA has asked to delay orders that draw from these buckets."""
+    until = now + timedelta(seconds=seconds)
+    return {
+        key: date for bucket in buckets for key, date in ((bucket.pause_key, until), (bucket.pause_recorded_key, now))
+    }
+
+
+def get_pause_end(ledger: BudgetLedger, bucket: RateLimitBucket, now: datetime) -> datetime:
+    """Return the end of a pause that the CA asked for; `now` if there is none, or a fast clock recorded it."""
+    until = ledger.get(bucket.pause_key)
+    if until is None:
+        return now
+    timestamp = now.timestamp()
+    recorded_at = ledger.get(bucket.pause_recorded_key, now)
+    return (
+        until
+        if should_wait_until(until.timestamp(), timestamp, MAX_CA_PAUSE_SECONDS)
+        and not is_recorded_in_future(recorded_at.timestamp(), timestamp)
+        else now
+    )
+
+
+def list_expired_ledger_keys(ledger: BudgetLedger, now: datetime) -> list[str]:
+    """Return the keys of ledger entries that no longer have an effect."""
+    return [key for key in ledger if ledger.get(key.removeprefix(_RECORDED_AT_KEY_PREFIX), now) <= now]
+
+
+def list_required_buckets(limits: CaRateLimits, order: PlannedOrder) -> list[RateLimitBucket]:
+    """Return the buckets that an order draws from and has to wait for."""
+    return [] if _is_exempt_by_ari(limits, order) else _list_charged_buckets(limits, order)
+
+
+def compute_batch_delay(
+    limits: CaRateLimits,
+    ledger: BudgetLedger,
+    orders: Mapping[RateLimitBucket, int],
+    now: datetime,
+    *,
+    can_wait: bool = True,
+) -> tuple[timedelta, str]:
+    """Return how long until a CA has accepted all orders, which are counted by bucket, and the reason for the delay."""
+    delay = get_pause_end(ledger, ACCOUNT_BUCKET, now) - now
+    reason = "the CA asked this server to wait before ordering again"
+    for bucket, count in orders.items():
+        limit = limits.get_limit(bucket.kind)
+        if limit is not None:
+            reserve = INTERACTIVE_RESERVE_SHARE if can_wait and bucket == ACCOUNT_BUCKET else 0
+            bucket_delay = limit.compute_wait_for_tokens(ledger.get(bucket.key, now), now, count, reserve=reserve)
+            if bucket_delay > delay:
+                delay = bucket_delay
+                reason = bucket.describe_limit(limit)
+    return delay, reason if delay else ""
+
+
+def charge_order(limits: CaRateLimits, ledger: BudgetLedger, order: PlannedOrder, now: datetime) -> dict[str, datetime]:
+    """Return the ledger changes after this order is placed."""
+    return _draw_from_buckets(limits, ledger, _list_charged_buckets(limits, order), now)
+
+
+def list_refundable_buckets(
+    limits: CaRateLimits, ledger: BudgetLedger, order: PlannedOrder, now: datetime
+) -> list[RateLimitBucket]:
+    """Return the buckets that get their token back if this order, about to be placed, fails.
+
+    ARI renewals don't wait for tokens, so they take none from an empty bucket.
+    """
+    always_takes_token = not _is_exempt_by_ari(limits, order)
+    limited = (
+        (bucket, limits.get_limit(bucket.kind))
+        for bucket in _list_charged_buckets(limits, order)
+        if bucket != ACCOUNT_BUCKET
+    )
+    return [
+        bucket
+        for bucket, limit in limited
+        if limit and (always_takes_token or not limit.compute_wait_for_tokens(ledger.get(bucket.key, now), now))
+    ]
+
+
+def refund_failed_order(
+    limits: CaRateLimits, ledger: BudgetLedger, buckets: Iterable[RateLimitBucket], spent_at: datetime, now: datetime
+) -> dict[str, datetime]:
+    """Return the ledger changes after an order has failed: the CA counts only the certificates that it issues.
+
+    Tokens that have been refilled since `spent_at` are not refunded.
+    """
+    limited = ((bucket.key, limits.get_limit(bucket.kind)) for bucket in buckets if bucket.key in ledger)
+    elapsed = max(timedelta(), now - spent_at)
+    return {
+        key: ledger[key] - (limit.interval - elapsed) for key, limit in limited if limit and elapsed < limit.interval
+    }
+
+
+def charge_failed_validations(
+    limits: CaRateLimits, ledger: BudgetLedger, identifiers: Iterable[Identifier], now: datetime
+) -> dict[str, datetime]:
+    """Return the ledger changes after the validation of these names has failed."""
+    return _draw_from_buckets(limits, ledger, _list_failure_buckets(identifiers), now)
+
+
+def list_keys_reset_by_validation(ledger: BudgetLedger, identifiers: Iterable[Identifier]) -> list[str]:
+    """Return the keys to remove from the ledger once these names have been validated."""
+    buckets = (RateLimitBucket(RateLimitKind.CONSECUTIVE_FAILURES, identifier.base) for identifier in identifiers)
+    return [bucket.key for bucket in buckets if bucket.key in ledger]
+
+
+def iter_buckets_for_names(kind: RateLimitKind, identifiers: Iterable[Identifier]) -> Iterator[RateLimitBucket]:
+    """Yield the buckets of a kind that certificates for these names count towards."""
+    match kind:
+        case RateLimitKind.ORDERS:
+            yield ACCOUNT_BUCKET
+        case RateLimitKind.DOMAIN:
+            yield from dict.fromkeys(
+                RateLimitBucket(kind, get_registered_domain(identifier)) for identifier in identifiers
+            )
+        case RateLimitKind.SET:
+            names = sorted({identifier.value for identifier in identifiers})
+            more = f" and {len(names) - 1} more" if len(names) > 1 else ""
+            digest = hashlib.sha256("\n".join(names).encode()).hexdigest()
+            yield RateLimitBucket(kind, f"{names[0]}{more} #{digest[:16]}")
+        case _:
+            yield from dict.fromkeys(RateLimitBucket(kind, identifier.base) for identifier in identifiers)
+
+
+def _list_checked_buckets(limits: CaRateLimits, order: PlannedOrder) -> list[RateLimitBucket]:
+    """Return the buckets that the CA checks before it accepts an order. Blocked names are blocked for renewals too."""
+    blocking = list(iter_buckets_for_names(RateLimitKind.CONSECUTIVE_FAILURES, order.identifiers))
+    if _is_exempt_by_ari(limits, order):
+        return blocking
+    return [
+        *_list_charged_buckets(limits, order),
+        *iter_buckets_for_names(RateLimitKind.FAILURES, order.identifiers),
+        *blocking,
+    ]
+
+
+def _list_charged_buckets(limits: CaRateLimits, order: PlannedOrder) -> list[RateLimitBucket]:
+    """Return the buckets that an order and its certificate count towards. Exempt orders also count towards the set."""
+    kinds = [RateLimitKind.ORDERS, RateLimitKind.DOMAIN, RateLimitKind.SET]
+    if _is_exempt_by_ari(limits, order) or (limits.renewals_exempt is RenewalExemption.ALL and order.renewal):
+        kinds = [RateLimitKind.SET]
+    return [bucket for kind in kinds for bucket in iter_buckets_for_names(kind, order.identifiers)]
+
+
+def _is_exempt_by_ari(limits: CaRateLimits, order: PlannedOrder) -> bool:
+    return order.ari and limits.renewals_exempt is not RenewalExemption.NONE
+
+
+def _list_failure_buckets(identifiers: Iterable[Identifier]) -> list[RateLimitBucket]:
+    names = list(identifiers)
+    return [
+        bucket
+        for kind in (RateLimitKind.FAILURES, RateLimitKind.CONSECUTIVE_FAILURES)
+        for bucket in iter_buckets_for_names(kind, names)
+    ]
+
+
+def _draw_from_buckets(
+    limits: CaRateLimits, ledger: BudgetLedger, buckets: Iterable[RateLimitBucket], now: datetime
+) -> dict[str, datetime]:
+    limited = ((bucket, limits.get_limit(bucket.kind)) for bucket in buckets)
+    return {
+        bucket.key: limit.spend_token(ledger.get(bucket.key, now), now)
+        for bucket, limit in limited
+        if limit is not None
+    }
+
+
+def infer_exhausted_buckets(
+    problem: AcmeProblemDocument | None, identifiers: Sequence[Identifier]
+) -> list[RateLimitBucket]:
+    """Return the buckets that a `rateLimited` problem refers to; the account's bucket if that is unclear.
+
+    RFC 8555 has no field for this, so the wording of Let's Encrypt and of CAs that follow it is matched.
+    """
+    if problem is None:
+        return [ACCOUNT_BUCKET]
+    reported_names = {part.identifier.removeprefix("*.") for part in _iter_problem_and_subproblems(problem)}
+    named = [
+        RateLimitBucket(RateLimitKind.CONSECUTIVE_FAILURES, identifier.base)
+        for identifier in identifiers
+        if identifier.base in reported_names
+    ]
+    if named:
+        return list(dict.fromkeys(named))
+    detail = re.sub(r"https?://\S+", "", problem.detail.lower())
+    if "exact set" in detail:
+        return list(iter_buckets_for_names(RateLimitKind.SET, identifiers))
+    kind = (
+        RateLimitKind.CONSECUTIVE_FAILURES
+        if "authorization" in detail or "prevented" in detail
+        else RateLimitKind.DOMAIN
+    )
+    words = {word.strip("\"'.,:;()").removeprefix("*.") for word in detail.split()}
+    return [bucket for bucket in iter_buckets_for_names(kind, identifiers) if bucket.about in words] or [ACCOUNT_BUCKET]
+
+
+def list_failed_identifiers(problem: AcmeProblemDocument, identifiers: Sequence[Identifier]) -> list[Identifier]:
+    """Return the names whose validation failed; if the problem does not say which, all names of the order."""
+    parts = list(_iter_problem_and_subproblems(problem))
+    reported_names = {part.identifier.removeprefix("*.") for part in parts if part.code in _PER_NAME_PROBLEM_CODES}
+    if any(reported_names):
+        return [identifier for identifier in identifiers if identifier.base in reported_names]
+    return list(identifiers) if any(part.code in _VALIDATION_PROBLEM_CODES for part in parts) else []
+
+
+def _iter_problem_and_subproblems(problem: AcmeProblemDocument) -> Iterator[AcmeProblemDocument]:
+    yield problem
+    for subproblem in problem.subproblems:
+        yield from _iter_problem_and_subproblems(subproblem)

@@ -1,0 +1,1 @@
+"""Notifications: when they are due, and where they may be sent."""

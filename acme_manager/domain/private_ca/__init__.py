@@ -1,0 +1,1 @@
+"""Private CAs: their roots, intermediates and CRLs."""

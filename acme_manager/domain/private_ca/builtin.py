@@ -1,0 +1,244 @@
+"""The built-in private CA: a root, and a succession of intermediates that issue certificates.
+
+The whole CA is one PEM bundle, as Vault's PKI engine imports it: the current root, then earlier roots, then the
+intermediates from oldest to newest. Each certificate follows its private key. An offline root has only its certificate
+and its CRL. A key at the end of the bundle is waiting for the offline root to certify it.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Collection
+from datetime import datetime, timedelta
+
+from cryptography import x509
+from cryptography.exceptions import InvalidSignature
+from cryptography.hazmat.primitives.hashes import SHA256
+from cryptography.hazmat.primitives.serialization import Encoding
+
+from acme_manager.domain.certificates.keys import (
+    CA_KEY_USAGE,
+    KeyType,
+    PrivateKey,
+    build_x509_name,
+    encode_public_key_info,
+    generate_private_key,
+    key_to_pem,
+    read_private_key,
+)
+from acme_manager.domain.discovery.pem_files import is_ca_certificate
+from acme_manager.domain.private_ca.crl_bundle import CRL_PEM_BLOCK
+from acme_manager.domain.private_ca.crl_location import build_crl_distribution_points
+from acme_manager.errors import Conflict, InvalidRequest
+
+INTERMEDIATE_ACTIVATION_DELAY = timedelta(days=7)
+"""How long a new intermediate waits until it signs. By then, hosts have its certificate and its CRL."""
+_ROOT_LIFETIME = timedelta(days=7300)
+_INTERMEDIATE_LIFETIME = timedelta(days=1095)
+MAX_LEAF_DAYS = 365
+# An intermediate is rotated with this much time left, so that it outlives the last certificate that it signs.
+_INTERMEDIATE_ROTATION_MARGIN = timedelta(days=MAX_LEAF_DAYS + 1) + INTERMEDIATE_ACTIVATION_DELAY
+_BACKDATING = timedelta(hours=1)  # for clocks that are behind
+_CA_PEM_ENTRY = re.compile(
+    r"(?:-----BEGIN (?:EC |RSA )?PRIVATE KEY-----.*?-----END (?:EC |RSA )?PRIVATE KEY-----\s+)?"
+    r"-----BEGIN CERTIFICATE-----.*?-----END CERTIFICATE-----\n?",
+    re.DOTALL,
+)
+_END_CERTIFICATE_LINE = "-----END CERTIFICATE-----\n"
+
+
+def split_ca_bundle(bundle: str) -> list[str]:
+    """Return the PEM text of each root and intermediate, with its key."""
+    return _CA_PEM_ENTRY.findall(bundle)
+
+
+def rotate_ca_bundle_if_due(bundle: str, now: datetime, crl_base_url: str = "") -> str:
+    """Return the bundle with a new root or intermediate if one is missing or will be needed soon.
+
+    With `crl_base_url`, a new intermediate names the CRL of its root.
+    """
+    entries = split_ca_bundle(bundle)
+    if CRL_PEM_BLOCK.sub("", bundle) and not (entries and "PRIVATE KEY" in entries[0]):
+        return bundle
+    if not entries or _load_ca_certificate(entries[0]).not_valid_after_utc - now < _INTERMEDIATE_LIFETIME:
+        entries.insert(0, _create_ca_certificate("root", None, now - _BACKDATING, _ROOT_LIFETIME))
+    later_certificates = map(_load_ca_certificate, entries[1:])
+    # A certificate that is not valid yet was created by a clock that was ahead.
+    newest = [certificate for certificate in later_certificates if certificate.not_valid_before_utc <= now][-1:]
+    if len(entries) == 1 or (newest and newest[0].not_valid_after_utc - now < _INTERMEDIATE_ROTATION_MARGIN):
+        entries.append(
+            _create_ca_certificate("CA", entries[0], now - _BACKDATING, _INTERMEDIATE_LIFETIME, crl_base_url)
+        )
+    return "".join(entries)
+
+
+def add_new_root_to_bundle(bundle: str, now: datetime, crl_base_url: str = "") -> str:
+    """Return the bundle with a new root, and an intermediate under that root. Raises Conflict."""
+    entries = split_ca_bundle(bundle)
+    if not entries or "PRIVATE KEY" not in entries[0]:
+        raise Conflict(
+            "the root of this private CA can't be rotated here, because the root key is offline. On this server, run "
+            "'acme-manager-server storage ca-request'. On the offline machine, create a new root and sign the request "
+            "with it. Then import the result on this server with 'acme-manager-server storage ca-signed FILE'"
+        )
+    root = _create_ca_certificate("root", None, now - _BACKDATING, _ROOT_LIFETIME)
+    intermediate = _create_ca_certificate("CA", root, now - _BACKDATING, _INTERMEDIATE_LIFETIME, crl_base_url)
+    certified, end, waiting_key = bundle.rpartition(_END_CERTIFICATE_LINE)
+    return root + certified + end + intermediate + waiting_key
+
+
+def get_newest_root(bundle: str) -> x509.Certificate:
+    """Return the root that will sign the next intermediate."""
+    return _load_ca_certificate(split_ca_bundle(bundle)[0])
+
+
+def select_signing_intermediate(bundle: str, now: datetime, retired_roots: Collection[x509.Certificate] = ()) -> str:
+    """Return the intermediate that signs: the newest one whose activation delay has passed, or else the first.
+
+    Intermediates of retired roots don't count, unless there is no other.
+    """
+    intermediates = [pem for pem in split_ca_bundle(bundle) if not is_root_ca(pem)]
+    retired_names = {root.subject for root in retired_roots}
+    candidates = [
+        pem for pem in intermediates if _load_ca_certificate(pem).issuer not in retired_names
+    ] or intermediates
+    signer, *successors = [
+        pem for pem in candidates if can_sign_crls(_load_ca_certificate(pem))
+    ] or candidates  # prefer CRL signers
+    for successor in successors:
+        since = _load_ca_certificate(successor).not_valid_before_utc
+        end = _load_ca_certificate(signer).not_valid_after_utc
+        if (
+            since + min(INTERMEDIATE_ACTIVATION_DELAY, (end - since) / 2) <= now
+        ):  # an administrator may have imported it late
+            signer = successor
+    return signer
+
+
+def is_root_ca(ca_pem: str) -> bool:
+    """Return True if a CA's certificate is self-issued."""
+    certificate = _load_ca_certificate(ca_pem)
+    return certificate.issuer == certificate.subject
+
+
+def can_sign_crls(certificate: x509.Certificate) -> bool:
+    """Return True if OpenBao can create a CRL with this CA."""
+    extension_types = {
+        type(extension.value) for extension in certificate.extensions if getattr(extension.value, "crl_sign", True)
+    }
+    return extension_types >= {x509.KeyUsage, x509.SubjectKeyIdentifier}
+
+
+def prepare_intermediate_csr(bundle: str) -> tuple[str, str]:
+    """Return the bundle with a key for the next intermediate, and the PEM CSR for that key.
+
+    A pending key is reused, because the offline root may be signing an earlier copy of the CSR.
+    """
+    certified, end, pending_key = bundle.rpartition(_END_CERTIFICATE_LINE)
+    key = _load_ca_private_key(pending_key) if "PRIVATE KEY" in pending_key else generate_private_key(KeyType.EC256)
+    key_id = x509.SubjectKeyIdentifier.from_public_key(key.public_key())
+    request = (
+        x509.CertificateSigningRequestBuilder(_build_ca_subject("CA", key_id))
+        .add_extension(x509.BasicConstraints(ca=True, path_length=0), critical=True)
+        .add_extension(CA_KEY_USAGE, critical=True)
+        .add_extension(key_id, critical=False)
+        .sign(key, SHA256())
+    )
+    return certified + end + key_to_pem(key), request.public_bytes(Encoding.PEM).decode()
+
+
+def import_signed_intermediate(bundle: str, signed: str) -> str:
+    """Return the bundle with the intermediate for the pending key. Raises InvalidRequest.
+
+    `signed` has the intermediate, its root, and the root's CRL. If `signed` has only CRLs, only these are replaced.
+    """
+    if CRL_PEM_BLOCK.search(signed) and not CRL_PEM_BLOCK.sub("", signed).strip():
+        return merge_root_crls(bundle, signed)
+    pending_key = bundle.rpartition(_END_CERTIFICATE_LINE)[2]
+    try:
+        pending_spki = encode_public_key_info(_load_ca_private_key(pending_key))
+        cas = [*filter(is_ca_certificate, x509.load_pem_x509_certificates(signed.encode()))]
+        # Each unpacking raises ValueError unless the expected number of items match.
+        [intermediate] = (ca for ca in cas if encode_public_key_info(ca) == pending_spki and can_sign_crls(ca))
+        [root] = (ca for ca in cas if ca.issuer == ca.subject)
+        intermediate.verify_directly_issued_by(root)
+        crls = map(x509.load_pem_x509_crl, map(str.encode, CRL_PEM_BLOCK.findall(bundle + signed)))
+        [_, *_] = (crl for crl in crls if crl.is_signature_valid(root.public_key()))  # type: ignore[arg-type]
+    except (ValueError, TypeError, InvalidSignature) as error:
+        expected = (
+            "the intermediate certificate for the latest ca-request (a CA certificate with keyUsage keyCertSign and "
+            "cRLSign, and a subjectKeyIdentifier)"
+        )
+        raise InvalidRequest(
+            f"the file must contain, in PEM: {expected}, the root certificate, and the root's CRL"
+        ) from error
+    root_pem, intermediate_pem = (
+        certificate.public_bytes(Encoding.PEM).decode() for certificate in (root, intermediate)
+    )
+    updated = "".join(
+        [root_pem, *(pem for pem in split_ca_bundle(bundle) if pem != root_pem), pending_key, intermediate_pem]
+    )
+    return merge_root_crls(updated, bundle + signed)
+
+
+def merge_root_crls(bundle: str, crls_pem: str) -> str:
+    """Return the bundle with the last CRL of each offline root. Raises InvalidRequest."""
+    latest = list[tuple[x509.Name, bytes | None, str]]()
+    try:
+        for pem in CRL_PEM_BLOCK.findall(bundle + crls_pem):
+            crl = x509.load_pem_x509_crl(pem.encode())
+            key_ids = (getattr(extension.value, "key_identifier", None) for extension in crl.extensions)
+            key_id = next(filter(None, key_ids), None)
+            # A CRL replaces earlier CRLs of the same issuer, unless both have key IDs and these differ.
+            latest = [
+                (issuer, earlier_key_id, earlier_pem)
+                for issuer, earlier_key_id, earlier_pem in latest
+                if issuer != crl.issuer or (earlier_key_id != key_id and earlier_key_id and key_id)
+            ]
+            latest.append((crl.issuer, key_id, pem))
+    except ValueError as error:
+        raise InvalidRequest(f"a CRL in the file can't be read: {error}. Export the CRL again in PEM format") from error
+    return "".join(pem for _, _, pem in latest) + CRL_PEM_BLOCK.sub("", bundle)
+
+
+def _build_ca_subject(kind: str, key_id: x509.SubjectKeyIdentifier) -> x509.Name:
+    return build_x509_name(f"ACME Manager {kind} {key_id.digest.hex()[:8]}")
+
+
+def _create_ca_certificate(
+    kind: str, parent: str | None, not_before: datetime, lifetime: timedelta, crl_base_url: str = ""
+) -> str:
+    """Return the key and certificate of a new CA in PEM, signed by `parent` or else self-signed."""
+    key = generate_private_key(KeyType.EC256)
+    key_id = x509.SubjectKeyIdentifier.from_public_key(key.public_key())
+    name = _build_ca_subject(kind, key_id)
+    signer = key
+    issuer = name
+    if parent:
+        signer = _load_ca_private_key(parent)
+        issuer = _load_ca_certificate(parent).subject
+    builder = (
+        x509.CertificateBuilder(
+            issuer, name, key.public_key(), x509.random_serial_number(), not_before, not_before + lifetime
+        )
+        .add_extension(x509.BasicConstraints(ca=True, path_length=0 if parent else 1), critical=True)
+        .add_extension(CA_KEY_USAGE, critical=True)
+        .add_extension(key_id, critical=False)
+        .add_extension(x509.AuthorityKeyIdentifier.from_issuer_public_key(signer.public_key()), critical=False)
+    )
+    if parent and crl_base_url:
+        builder = builder.add_extension(
+            build_crl_distribution_points(crl_base_url, _load_ca_certificate(parent)), critical=False
+        )
+    certificate = builder.sign(signer, SHA256())
+    return key_to_pem(key) + certificate.public_bytes(Encoding.PEM).decode()
+
+
+def _load_ca_certificate(ca_pem: str) -> x509.Certificate:
+    return x509.load_pem_x509_certificate(ca_pem[ca_pem.index("-----BEGIN CERTIFICATE") :].encode())
+
+
+def _load_ca_private_key(ca_pem: str) -> PrivateKey:
+    key = read_private_key(ca_pem)
+    assert isinstance(key, PrivateKey)
+    return key

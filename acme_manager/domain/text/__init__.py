@@ -1,0 +1,1 @@
+"""Parses, cleans and formats text for all topics."""

@@ -1,0 +1,1 @@
+"""Forwards write requests to the leader."""

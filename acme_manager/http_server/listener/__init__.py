@@ -1,0 +1,1 @@
+"""Accepts connections, and limits what a client can occupy."""

@@ -1,0 +1,210 @@
+"""Records every request: a log line, three metrics, and an audit entry if the request changes something."""
+
+from __future__ import annotations
+
+import functools
+import re
+import secrets
+from collections.abc import Callable
+from http import HTTPStatus
+from typing import Any, TypeVar
+
+import structlog
+from prometheus_client import CollectorRegistry, Counter, Gauge, Histogram
+from quart import Response
+
+from acme_manager.domain.access.token import decode_bearer_token
+from acme_manager.domain.certificates.certificate import CertificateId
+from acme_manager.domain.text.sanitize import remove_private_keys
+from acme_manager.errors import NotAuthenticated
+from acme_manager.http_server.openapi import format_route_pattern
+from acme_manager.http_server.requests.request import (
+    HOP_HEADER,
+    PATHS_WITHOUT_TLS,
+    ApiRequest,
+    build_audit_sender_fields,
+    get_source_addresses,
+    redact_request_credentials,
+)
+from acme_manager.observability.metrics import METRIC_PREFIX
+from acme_manager.services.access.tokens import Tokens
+from acme_manager.services.wiring import Services
+
+_log = structlog.get_logger(__name__)
+
+_VALID_REQUEST_ID = re.compile(r"[A-Za-z0-9._:/+=-]{1,128}")
+_KNOWN_METHODS = frozenset({"GET", "HEAD", "POST", "PUT", "DELETE", "OPTIONS", "PATCH", "TRACE"})
+_MONITORING_PATHS = frozenset({"/health", "/ready", "/ready/rollout", "/metrics"})
+_CLIENT_DISCONNECTED_STATUS = 499  # as in nginx: the client closed the connection before there was a response
+_MAX_LOGGED_CHARACTERS = 512
+WRONG_API_KEY_ACTION = "api_key.refused"
+"""The audit log's action for a read with a wrong API key."""
+
+_WRITE_METHODS = frozenset({"POST", "PUT", "PATCH", "DELETE"})
+_AUDIT_ACTION_ATTRIBUTE = "acme_manager_action"
+
+_F = TypeVar("_F", bound=Callable[..., Any])
+
+
+def with_audit_action(action: str) -> Callable[[_F], _F]:
+    """Return a decorator that sets a route's action in the audit log.
+
+    A route with an empty action is not recorded. `ApiRequest.audit_action` takes precedence.
+    """
+
+    def decorate(view: _F) -> _F:
+        setattr(view, _AUDIT_ACTION_ATTRIBUTE, action)
+        return view
+
+    return decorate
+
+
+class RequestLogAndMetrics:
+    """Logs requests, and counts them with the metrics and labels of the Go program; `path` is the route's pattern."""
+
+    def __init__(self, registry: CollectorRegistry, tokens: Tokens) -> None:
+        self._tokens = tokens
+        self._total = Counter(
+            f"{METRIC_PREFIX}_http_requests",
+            "Number of HTTP requests answered, by method, route and status code",
+            ["method", "path", "status_code"],
+            registry=registry,
+        )
+        self._duration = Histogram(
+            f"{METRIC_PREFIX}_http_request_duration_seconds",
+            "Time taken to answer HTTP requests, in seconds",
+            ["method", "path"],
+            registry=registry,
+        )
+        self.in_flight = Gauge(
+            f"{METRIC_PREFIX}_http_requests_in_flight",
+            "Number of HTTP requests currently in progress",
+            registry=registry,
+        )
+        self._get_cached_metrics = functools.cache(
+            self._get_labeled_metrics
+        )  # each lookup takes a lock, and there are few label sets
+
+    def _get_labeled_metrics(self, method: str, path: str, status: int) -> tuple[Counter, Histogram]:
+        return self._total.labels(method, path, status), self._duration.labels(method, path)
+
+    def record_request(self, request: ApiRequest, response: Response | None, duration_seconds: float) -> None:
+        """Log and count a request. Without a response, its caller disconnected or the server stopped first."""
+        status = _CLIENT_DISCONNECTED_STATUS if response is None else response.status_code
+        method = request.method if request.method in _KNOWN_METHODS else "OTHER"
+        duration_seconds = max(0.0, duration_seconds - request.long_poll_seconds)
+        path = format_route_pattern(request.url_rule.rule) if request.url_rule else "/"
+        total, duration = self._get_cached_metrics(method, path, status)
+        total.inc()
+        duration.observe(duration_seconds)
+        client = request.scope.get("client")
+        log_fields = {
+            "request_id": request.request_id,
+            "method": method,
+            "path": self._redact_path(request, status)[:_MAX_LOGGED_CHARACTERS],
+            "status_code": status,
+            "owner": request.owner,
+            "duration": round(duration_seconds, 6),
+            "client_ip": client[0] if client else "",
+            "length": 0 if response is None else int(response.headers.get("Content-Length") or 0),
+        }
+        if request.forwarded_to:
+            log_fields["passed_to"] = request.forwarded_to
+        # Anyone can forge these headers, so they are never used as the peer's address.
+        forwarded_for = request.headers.get("X-Forwarded-For") or request.headers.get("X-Real-Ip")
+        if forwarded_for:
+            log_fields["forwarded_for"] = forwarded_for[:_MAX_LOGGED_CHARACTERS]
+        # Monitoring, long polls and event streams are frequent and mostly uneventful.
+        if request.long_poll_seconds or request.is_event_stream or (status < 300 and request.path in _MONITORING_PATHS):
+            _log.debug("request served", waited=round(request.long_poll_seconds, 6), **log_fields)
+        else:
+            _log.info("request served", **log_fields)
+
+    def _redact_path(self, request: ApiRequest, status: int) -> str:
+        """Return the path without secrets.
+
+        A path can only contain a credential if its route has declared one, or if the request failed.
+        """
+        path = remove_private_keys(request.path)
+        return (
+            path
+            if status < 300 and not request.credentials
+            else redact_request_credentials(path, request, self._tokens)
+        )
+
+
+def choose_request_id(client_request_id: str) -> str:
+    """Return the caller's own ID if it is safe to log and return, otherwise a new one."""
+    if _VALID_REQUEST_ID.fullmatch(client_request_id):
+        try:
+            decode_bearer_token(client_request_id)
+        except NotAuthenticated:
+            return client_request_id
+    return f"req_{secrets.token_hex(16)}"
+
+
+def record_request_in_audit_log(
+    services: Services, request: ApiRequest, view: object, response: Response | None
+) -> None:
+    """Audit a request that was served or refused here. Without a response, its caller disconnected. Never raises."""
+    try:
+        _write_audit_entry(services, request, view, response)
+    except Exception:  # noqa: BLE001 the request has been served: its response must not suffer
+        _log.exception(
+            "request could not be recorded in the audit log; the request itself was not affected. Please report this "
+            "as a bug",
+            request_id=request.request_id,
+        )
+
+
+def record_plain_http_client(services: Services, request: ApiRequest) -> None:
+    """Record a client that uses plain HTTP during a migration to TLS.
+
+    Challenges and CRLs are exempt, because they are always fetched without TLS.
+    """
+    if (
+        services.plain.serves_plain_with_tls
+        and request.scheme == "http"
+        and not request.path.startswith(PATHS_WITHOUT_TLS)
+    ):
+        is_proxied = request.forwarded_scheme == "https" or HOP_HEADER in request.headers
+        if not is_proxied:
+            address, _ = get_source_addresses(request, services.cluster)
+            services.plain.record_caller(address, request.owner, request.headers.get("User-Agent", ""))
+
+
+def _write_audit_entry(services: Services, request: ApiRequest, view: object, response: Response | None) -> None:
+    action = request.audit_action
+    if action == "" and request.method in _WRITE_METHODS:
+        action = getattr(view, _AUDIT_ACTION_ATTRIBUTE, "")
+    if not action or request.forwarded_to:
+        return  # the node that a request was forwarded to records it
+    if not (request.actor or services.cluster.is_leader() or action == WRONG_API_KEY_ACTION):
+        return  # without a leader, nothing was done
+    status = _CLIENT_DISCONNECTED_STATUS if response is None else response.status_code
+    if request.continues_after_response:
+        status = HTTPStatus.ACCEPTED.value
+    if status == HTTPStatus.OK and request.failure and not request.audit_detail:
+        status = HTTPStatus.BAD_GATEWAY  # the response reports a failure of another service
+    texts = {
+        **build_audit_sender_fields(request, services.cluster),
+        "action": "login.refused" if action == "login" and status >= 400 else action,
+        "owner": request.owner,
+        "object": _get_audited_object_name(request),
+        "error": "the client disconnected before the response" if response is None else request.failure,
+        "detail": request.audit_detail,
+    }
+    services.audit.record_action(
+        is_unauthenticated=request.is_open_to_anonymous,
+        status=status,
+        **{name: redact_request_credentials(text, request, services.tokens) for name, text in texts.items()},
+    )
+
+
+def _get_audited_object_name(request: ApiRequest) -> str:
+    if request.audit_object:
+        return request.audit_object
+    names = {name: value for name, value in request.certificate_names.items() if value}
+    if names and request.owner:
+        return CertificateId(request.owner, **names).key
+    return "/".join(map(str, (request.view_args or names).values()))

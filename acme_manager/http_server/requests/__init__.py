@@ -1,0 +1,1 @@
+"""Reads a request: its credentials, query string and body."""

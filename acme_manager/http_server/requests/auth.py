@@ -1,0 +1,221 @@
+"""Authentication: bearer tokens for certificates, the API key for tokens."""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Awaitable, Callable, Mapping
+from typing import Any
+
+import structlog
+import trio
+from quart import Response
+
+from acme_manager.config.model import ApiKey
+from acme_manager.domain.access.token import Scope, Token
+from acme_manager.errors import Conflict, MissingScope, NotAuthenticated, RateLimited, ReadOnlyRole, Unavailable
+from acme_manager.http_server.listener.capacity import acquire_request_slot
+from acme_manager.http_server.middleware import WRONG_API_KEY_ACTION
+from acme_manager.http_server.openapi import API_KEY_SCHEME, describe_route
+from acme_manager.http_server.requests.request import (
+    API_KEY_CHALLENGE,
+    current_request,
+    current_services,
+    describe_client_address,
+    get_throttling_source,
+)
+
+_log = structlog.get_logger(__name__)
+RouteHandler = Callable[..., Awaitable[Response]]
+
+API_KEY_ACTOR = "API key"
+_MISSING_HEADER_MESSAGE = "authorization Header is missing or empty"
+_READ_METHODS = frozenset({"GET", "HEAD"})  # these change nothing, and return no secret to administrators
+
+
+def require_token(scope: Scope | None = None) -> Token:
+    """Return the caller's token. Raises NotAuthenticated, and MissingScope before the response reveals what exists.
+
+    Without a `scope`, any scope except `report` is sufficient.
+    """
+    token = require_any_token()
+    if scope is None:
+        refuse_report_only_token(token)
+    else:
+        require_scope(token, scope)
+    return token
+
+
+def refuse_report_only_token(token: Token) -> None:
+    """Raise MissingScope if the token may only submit discovered certificates."""
+    if token.is_report_only:
+        raise MissingScope(Scope.READ)
+
+
+def require_any_token() -> Token:
+    """Return the caller's token, even if its only scope is `report`. Raises NotAuthenticated."""
+    request = current_request()
+    header = request.headers.get("Authorization", "")
+    if not header and "X-API-Key" in request.headers:
+        raise NotAuthenticated(
+            f"{_MISSING_HEADER_MESSAGE}: this route needs an API token ('Authorization: Bearer TOKEN'), not the admin "
+            "API key"
+        )
+    bearer = parse_bearer_token(header)
+    token = authenticate_bearer(bearer)
+    request.token = token
+    current_services().fetches.record_token_use(token.id)
+    request.is_token_renewal_due = current_services().tokens.is_renewal_due(token, bearer)
+    request.owner = token.username
+    request.actor = f"token {token.id}"
+    request.purpose = token.actor_label
+    acquire_request_slot(token.username)
+    return token
+
+
+async def confirm_bearer_token() -> None:
+    """Make sure that this node's copy of the request's token is current. Call this before `authenticate_bearer`.
+
+    Raises nothing, because the route may need no token.
+    """
+    request = current_request()
+    try:
+        await current_services().freshness.confirm_bearer(parse_bearer_token(request.headers["Authorization"]))
+    except NotAuthenticated:
+        return  # the route refuses the token in the same way
+    except Unavailable as error:
+        request.token_check_error = error
+
+
+def authenticate_bearer(bearer: str) -> Token:
+    """Return the token of the request's bearer value. Raises NotAuthenticated, and Unavailable if that is uncertain."""
+    error = current_request().token_check_error
+    if error is not None:
+        raise error
+    return current_services().tokens.authenticate(bearer)
+
+
+def require_unchanged_token() -> None:
+    """Raise NotAuthenticated or Conflict if the caller's token has changed since the caller was authenticated.
+
+    Otherwise, a client could keep its rights beyond a revocation by sending its request body slowly.
+    """
+    token = current_request().token
+    if token is None:
+        return
+    current_token = current_services().tokens.require_same_secret(token)
+    if (current_token.scope, current_token.write_access) != (token.scope, token.write_access):
+        raise Conflict("the token's rights were changed while the request was being received: repeat the request")
+
+
+def require_token_or_api_key() -> Token | None:
+    """Return the caller's token, or None if the caller sent a valid API key. Raises NotAuthenticated."""
+    if "X-API-Key" in current_request().headers:
+        require_api_key()
+        return None
+    return require_token()
+
+
+def require_scope(token: Token, scope: Scope) -> None:
+    """Raise MissingScope if the token lacks the scope.
+
+    Call this after reading the request, so that the error names the certificate.
+    """
+    if not scope.is_granted_by(token.scope):
+        raise MissingScope(scope)
+
+
+def has_bearer_authorization() -> bool:
+    """Return whether `Authorization` contains a bearer token. Browsers also send a proxy's credentials there."""
+    return "bearer" in current_request().headers.get("Authorization", "").lower()
+
+
+def parse_bearer_token(header: str) -> str:
+    """Return the token in an `Authorization` header; anything before `Bearer ` is ignored. Raises NotAuthenticated."""
+    if not header:
+        raise NotAuthenticated(_MISSING_HEADER_MESSAGE)
+    parts = decode_utf8_header(header).split("Bearer ")
+    if len(parts) != 2:
+        raise NotAuthenticated("invalid token format")
+    return parts[1]
+
+
+def decode_utf8_header(header: str) -> str:
+    """Decode a header value as UTF-8 if possible: clients send UTF-8, but ASGI servers read Latin-1."""
+    try:
+        return header if header.isascii() else header.encode("latin-1").decode()
+    except UnicodeError:
+        return header
+
+
+def require_api_key(*, is_dry_run: bool = False) -> ApiKey:
+    """Return the caller's API key. Raises NotAuthenticated, and ReadOnly for a write with a read-only key.
+
+    `is_dry_run` marks a POST request that changes nothing and returns no secret.
+    """
+    request = current_request()
+    request.challenge = API_KEY_CHALLENGE
+    sent_key = request.headers.get("X-API-Key", "")
+    if not sent_key:
+        header = request.headers.get("Authorization", "")
+        hint = ": a token in Authorization needs 'Bearer ' before it" if header and " " not in header else ""
+        raise NotAuthenticated(f"X-API-Key Header is missing or empty{hint}")
+    api_key = authenticate_api_key(sent_key)
+    request.purpose = api_key.purpose
+    request.actor = API_KEY_ACTOR
+    if api_key.read_only and request.method not in _READ_METHODS and not is_dry_run:
+        raise ReadOnlyRole
+    return api_key
+
+
+def describe_admin_route(
+    responses: Mapping[int, Any], **describe_options: Any
+) -> Callable[[RouteHandler], RouteHandler]:
+    """Return a decorator that makes a route require the API key, and documents the route as `describe` does.
+
+    Place the decorator below `on_leader`, if the route has both.
+    """
+
+    def decorate(handler: RouteHandler) -> RouteHandler:
+        @functools.wraps(handler)
+        async def handle_with_api_key(**arguments: Any) -> Response:
+            require_api_key()
+            return await handler(**arguments)
+
+        return describe_route(responses, security=API_KEY_SCHEME, **describe_options)(handle_with_api_key)
+
+    return decorate
+
+
+def authenticate_api_key(header: str) -> ApiKey:
+    """Return the API key in a header. Raises NotAuthenticated, and RateLimited after too many wrong keys.
+
+    A correct key is always accepted, so that an attacker can't lock out other clients behind the same address.
+    """
+    throttle = current_services().failed_api_key_attempts
+    source = get_throttling_source()
+    try:
+        api_key = current_services().tokens.authenticate_api_key(decode_utf8_header(header))
+    except NotAuthenticated:
+        if current_request().method in _READ_METHODS:  # writes are recorded in the audit log anyway
+            current_request().audit_action = WRONG_API_KEY_ACTION
+        now = trio.current_time()
+        wait_seconds = throttle.compute_wait_seconds(*source, now)
+        if wait_seconds > 0:
+            raise RateLimited(
+                "too many wrong API keys were sent from your IP address: send the correct key in X-API-Key. "
+                "The correct key is accepted without waiting",
+                wait_seconds,
+            ) from None
+        throttle.record_failed_attempt(*source, now)
+        raise
+    if (
+        api_key.hash in current_services().settings.replaced_keys
+    ):  # the address is in the message, so that the Cluster page lists each caller
+        user_agent = current_request().headers.get("User-Agent", "")
+        _log.warning(
+            f"{describe_client_address()} still uses an admin API key that was rotated: give that client the new key "
+            "before the old key expires ('whose' is the old key's purpose, 'program' is the client's User-Agent)",
+            whose=api_key.purpose,
+            program=user_agent,
+        )
+    return api_key

@@ -1,0 +1,254 @@
+"""The current request, extended with its sender, its source address and the credentials that it contains."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Container, Iterator, Mapping
+from typing import Any, ClassVar, cast
+from urllib.parse import urlsplit
+
+from quart import Quart, Response, current_app
+from quart import request as proxy
+from quart_trio.wrappers import TrioRequest
+from werkzeug.local import LocalProxy
+
+from acme_manager.domain.access.origin import CredentialOrigin
+from acme_manager.domain.access.throttle import normalize_client_address
+from acme_manager.domain.access.token import Token, decode_bearer_token
+from acme_manager.domain.audit import format_actor_name
+from acme_manager.domain.certificates.certificate import CertificateId
+from acme_manager.domain.private_ca.crl_location import CRL_PATH
+from acme_manager.errors import ApprovalPending, NotAuthenticated, Unavailable
+from acme_manager.ports.cluster import Cluster
+from acme_manager.services.access.tokens import Tokens
+from acme_manager.services.wiring import Services
+
+BEARER_CHALLENGE = 'Bearer realm="acme-manager"'
+API_KEY_CHALLENGE = 'ApiKey realm="acme-manager", header="X-API-Key"'
+ACME_CHALLENGE_PATH = "/.well-known/acme-challenge/"  # CAs fetch this without TLS (RFC 8555 section 8.3)
+PATHS_WITHOUT_TLS = (
+    ACME_CHALLENGE_PATH,
+    CRL_PATH,
+)  # fetching a CRL over TLS would need a CRL first (RFC 5280 section 8)
+INTERNAL_HEADER_PREFIX = "X-Acme-Manager-"
+HOP_HEADER = INTERNAL_HEADER_PREFIX + "Hop"  # the node that has forwarded a request
+# Extensions in the ASGI scope of a request:
+NEEDS_TLS_EXTENSION = "acme_manager.needs_tls"  # the request came without TLS, but TLS is required
+OVER_CAPACITY_EXTENSION = "acme_manager.no_room"  # the connection exceeds the node's limit
+_CREDENTIAL_PLACEHOLDER = "[a credential]"
+_ETAG_COMPRESSION_SUFFIX = re.compile(
+    "-(gzip|br|zstd|deflate)$"
+)  # added by Apache and Caddy; nginx and HAProxy use `W/`
+_HTTP_1_0 = "1.0"  # nginx's default towards upstream servers; hardly any client uses it
+_PROXY_HEADER_NAME = re.compile(r"Via|Forwarded|X-Forwarded-.+|X-Real-IP", re.IGNORECASE)
+_MIN_CREDENTIAL_LENGTH = 8  # in characters
+
+
+class ApiRequest(TrioRequest):
+    """A request, with the details that are collected while it is served."""
+
+    # No blueprint has its own hooks, and Quart would search for them four times per request.
+    blueprint = None
+    blueprints: ClassVar[list[str]] = []
+
+    request_id: str = ""
+    received_at = 0.0  # Trio time
+    owner: str = ""  # the token's username, once it is authenticated
+    actor: str = ""  # the caller in the audit log, once known: `token <id>`, `API key`, `oidc <subject>`
+    purpose: str = ""  # of the caller's token or API key
+    token: Token | None = None  # the caller's token, as it was when the caller was authenticated
+    token_check_error: Unavailable | None = None  # why this node can't tell whether the bearer token is valid
+    is_token_renewal_due: bool = False
+    is_served_as_leader: bool = False  # True once this node runs the request as a write
+    audit_action: str | None = ""  # overrides the route's action; None: the request is not audited
+    audit_object: str = ""  # overrides `certificate_names`: the ID of a token or operation, or a node's name
+    audit_detail: str = ""  # a description of the changes
+    continues_after_response: bool = False  # if True, the audit entry has status 202
+    is_open_to_anonymous: bool = False  # if True, the audit log counts similar requests
+    failure: str = ""  # why the request was refused or failed
+    certificate_names: Mapping[str, str] = {}  # identifies the certificate in problem documents
+    credentials: tuple[str, ...] | None = None  # the credentials in the request, collected on first use
+    ignored_fields: str = ""  # the unknown keys of the body
+    long_poll_seconds: float = 0.0  # excluded from the response time
+    is_event_stream: bool = False
+    forwarded_to: str = ""  # the node that the request was forwarded to
+    slot_owner: str = (
+        ""  # the owner whose concurrency limit the request counts against (http_server/listener/capacity.py)
+    )
+    challenge: str = BEARER_CHALLENGE  # how to authenticate for this route (RFC 9110 section 11.6.1)
+
+    @property
+    def actor_display_name(self) -> str:
+        """The sender's name for people. `actor` alone is the same for all administrators with an API key."""
+        return format_actor_name(self.actor, self.purpose)
+
+    @property
+    def administrator_origin(self) -> CredentialOrigin:
+        """The origin of a credential that is created on a route for administrators."""
+        return CredentialOrigin.for_administrator(self.actor, self.purpose)
+
+    def has_scope_extension(self, extension: str) -> bool:
+        """Return whether the listener has set this extension in the request's ASGI scope."""
+        return extension in self.scope.get("extensions", ())
+
+    @property
+    def is_proxied(self) -> bool:
+        """Whether the headers or the HTTP version show that the request came through a proxy."""
+        return self.http_version == _HTTP_1_0 or any(map(_PROXY_HEADER_NAME.fullmatch, self.headers.keys()))
+
+    def may_have_proxy_path_prefix(self, external_url: str) -> bool:
+        """Return whether a proxy may have stripped a prefix from the request's path.
+
+        `external_url` is the server's URL for browsers, if configured.
+        """
+        if not self.is_proxied:
+            return False
+        return not external_url or bool(urlsplit(external_url).path)
+
+    @property
+    def forwarded_scheme(self) -> str:
+        """The client's scheme according to `X-Forwarded-Proto`. Each proxy may append a value; anyone can forge it."""
+        return self.headers.get("X-Forwarded-Proto", "").partition(",")[0].strip().lower()
+
+    @property
+    def if_match_versions(self) -> Container[str] | None:
+        """The versions in `If-Match`, of which the stored version must be one; None if the header is missing.
+
+        A compressing proxy adds a suffix to ETags, and clients send the suffix back. It is removed, because this
+        server's ETags identify the stored record, not the bytes of a response.
+        """
+        tags = self.if_match
+        if "If-Match" not in self.headers or tags.star_tag:
+            return tags if tags.star_tag else None
+        return {_ETAG_COMPRESSION_SUFFIX.sub("", tag) for tag in tags.as_set(include_weak=True)}
+
+    async def read_body_bytes(self) -> bytes:
+        """Return the body. Raises HTTPException if the body is too large or does not arrive in time."""
+        return cast("bytes", await self.get_data(as_text=False))
+
+    def set_audit_detail(self, detail: str) -> None:
+        """Set the description of the request's changes for the audit log."""
+        self.audit_detail = detail
+
+    def audit_pending_approval(self, pending: ApprovalPending, *, always: bool = False) -> None:
+        """Make the audit log record an approval request instead of a refusal.
+
+        Clients retry until they have the approval, so a retry is only recorded with `always`.
+        """
+        self.audit_action = "approval.request" if pending.new_names or always else None
+        self.audit_detail = " ".join(pending.new_names or [pending.name])
+        self.continues_after_response = True
+        self.failure = ""
+
+
+def current_request() -> ApiRequest:
+    """Return the request that this task is serving."""
+    # Unwrap the proxy, which costs time on each use. The method is documented, and exists in every Quart version.
+    return cast("LocalProxy[ApiRequest]", proxy)._get_current_object()  # noqa: SLF001
+
+
+def current_services() -> Services:
+    """Return the services of the application that is serving the request."""
+    app = cast("LocalProxy[Quart]", current_app)._get_current_object()  # noqa: SLF001 as in `current_request`
+    return cast("Services", app.extensions["acme_manager"])
+
+
+def is_browser_request() -> bool:
+    """Return whether `Accept` asks for HTML. Programs ask for JSON or `*/*`, or omit the header."""
+    accept = current_request().headers.get("Accept", "")
+    return "text/html" in accept and "application/json" not in accept
+
+
+def redirect_to_page(page: str) -> Response:
+    """Redirect a browser to a page. The URL is relative, so that it works under any path prefix."""
+    return Response(b"", 303, headers={"Location": page, "Vary": "Accept"})
+
+
+def redact_request_credentials(text: str, request: ApiRequest, tokens: Tokens) -> str:
+    """Replace each credential that occurs anywhere in the request with a placeholder in `text`."""
+    if request.credentials is None:
+        candidates = {
+            *_iter_header_credentials(request),
+            *filter(tokens.is_credential, _iter_url_and_name_values(request)),
+        }
+        request.credentials = tuple(
+            sorted(
+                (credential for credential in candidates if len(credential) >= _MIN_CREDENTIAL_LENGTH),
+                key=len,
+                reverse=True,
+            )
+        )
+    for credential in request.credentials:
+        text = text.replace(credential, _CREDENTIAL_PLACEHOLDER)
+    return text
+
+
+def _iter_header_credentials(request: ApiRequest) -> Iterator[str]:
+    yield request.headers.get("X-API-Key", "")
+    bearer = request.headers.get("Authorization", "").rpartition(" ")[2]
+    yield bearer
+    try:
+        yield decode_bearer_token(bearer)[1]
+    except NotAuthenticated:
+        return
+
+
+def _iter_url_and_name_values(request: ApiRequest) -> Iterator[str]:
+    query_values = (value for _, value in request.args.items(multi=True))
+    texts = (*request.path.split("/"), *query_values, request.audit_object, *request.certificate_names.values())
+    return (text for text in texts if len(text) >= _MIN_CREDENTIAL_LENGTH)
+
+
+def build_audit_sender_fields(request: ApiRequest, cluster: Cluster) -> dict[str, Any]:
+    """Return the fields of an audit entry that identify a request's sender."""
+    source, forwarded_for = get_source_addresses(request, cluster)
+    return {
+        "actor": request.actor,
+        "purpose": request.purpose,
+        "source": source,
+        "forwarded_for": forwarded_for,
+        "request_id": request.request_id,
+    }
+
+
+def get_source_addresses(request: ApiRequest, cluster: Cluster) -> tuple[str, str]:
+    """Return a request's source address, and the addresses in its forwarding headers, which anyone can forge.
+
+    If another cluster node forwarded the request, the source is the address that this node reports.
+    """
+    client = request.scope.get("client")
+    peer = str(client[0]) if client else ""
+    header_values = request.headers.getlist("X-Forwarded-For") or request.headers.getlist("X-Real-Ip")
+    forwarded_for = [address.strip() for line in header_values for address in line.split(",")]
+    if forwarded_for and _is_cluster_node(request.headers.get(HOP_HEADER, ""), peer, cluster):
+        peer = forwarded_for.pop()
+    return peer, ", ".join(forwarded_for)
+
+
+def get_throttling_source() -> tuple[str, str]:
+    """Return the request's source address and last forwarded address, by which wrong credentials are counted."""
+    peer, forwarded_for = get_source_addresses(current_request(), current_services().cluster)
+    return peer, str(normalize_client_address(forwarded_for.rpartition(",")[2].strip()))[:64]
+
+
+def describe_client_address() -> str:
+    """Return the sender's address for people, including the forwarded address that tells proxied hosts apart."""
+    address, forwarded_for = get_throttling_source()
+    return f"{forwarded_for} via {address}" if forwarded_for else address
+
+
+def record_certificate_fetch(certificate_id: CertificateId, by: str) -> None:
+    """Record that the sender of the current request has fetched a certificate."""
+    user_agent = current_request().headers.get("User-Agent", "")
+    current_services().fetches.record_fetch(
+        certificate_id, by=by, address=describe_client_address(), user_agent=user_agent
+    )
+
+
+def _is_cluster_node(node_name: str, peer_address: str, cluster: Cluster) -> bool:
+    return bool(node_name and peer_address) and any(
+        member["name"] == node_name
+        and normalize_client_address(member["address"]) == normalize_client_address(peer_address)
+        for member in cluster.describe_members()
+        if "address" in member
+    )

@@ -1,0 +1,1 @@
+"""Builds responses: JSON, pages of lists, files and problem documents."""

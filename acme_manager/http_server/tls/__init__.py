@@ -1,0 +1,1 @@
+"""The server's own TLS: contexts, handshakes, and the certificate that the server orders for itself."""

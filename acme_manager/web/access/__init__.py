@@ -1,0 +1,1 @@
+"""Pages for login, tokens, teams, approvals and offboarding."""

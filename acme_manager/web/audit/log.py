@@ -1,0 +1,249 @@
+"""`/ui/audit`: the audit log, its CSV export, and the verification of its hash chain."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from contextlib import suppress
+from datetime import datetime, timedelta
+from functools import partial
+from typing import Annotated
+
+import msgspec
+from msgspec.structs import replace
+from quart import Blueprint, Response
+
+from acme_manager.actions.access.viewer import Viewer
+from acme_manager.api.audit import (
+    AuditExportFormat,
+    AuditFilterQuery,
+    build_audit_export_response,
+    build_audit_page_response,
+    parse_audit_search,
+)
+from acme_manager.domain.access.token import Scope
+from acme_manager.domain.audit import (
+    AUDIT_ACTIONS,
+    DELETE_ACTION,
+    REVOKE_ACTION,
+    SYSTEM_ACTOR,
+    AuditRecord,
+    AuditSearchCriteria,
+)
+from acme_manager.domain.certificates.certificate import CertificateId
+from acme_manager.domain.certificates.titles import build_certificate_page_url, build_page_url
+from acme_manager.domain.times import parse_timestamp, to_unix_milliseconds
+from acme_manager.errors import InvalidRequest, StillStarting, TokenNotFound
+from acme_manager.http_server.requests.auth import require_scope
+from acme_manager.http_server.requests.query import DEFAULT_IF_INVALID, parse_query
+from acme_manager.http_server.requests.request import current_services
+from acme_manager.http_server.responses.downloads import get_csv_byte_order_mark
+from acme_manager.services.audit.segments import AuditPage
+from acme_manager.web.access.token_list import can_open_token_page
+from acme_manager.web.access.viewer import get_current_viewer, require_admin_or_auditor
+from acme_manager.web.audit.entry_text import format_audit_detail, format_audit_title
+from acme_manager.web.rendering.page import (
+    format_error_for_template,
+    get_browser_time_zone,
+    render_page,
+    render_page_or_json,
+    wants_json,
+)
+
+routes = Blueprint("ui_audit", __name__, url_prefix="/ui")
+
+_ENTRIES_PER_PAGE = 50
+_CHANGES_FILTER = "changes"
+_DELETIONS_FILTER = "deletions"
+_DELETION_ACTIONS = frozenset({DELETE_ACTION, REVOKE_ACTION})
+_EVENT_FILTER_OPTIONS = (
+    (_CHANGES_FILTER, "Changes"),
+    ("certificate", "Certificates"),
+    (_DELETIONS_FILTER, "Deleted or revoked"),
+    ("key", "Private keys"),
+    ("approval", "Approvals"),
+    ("host", "Hosts"),
+    ("issuer", "Issuers"),
+    ("problem", "Alerts"),
+    ("team", "Teams"),
+    ("token", "Tokens"),
+    ("api_key", "API keys"),
+    ("receiver", "Receivers"),
+    ("operation", "Bulk operations"),
+    ("login", "Logins"),
+    ("ring", "Cluster"),
+    ("storage", "Storage"),
+    ("config", "Configuration"),
+    ("acme_account", "ACME accounts"),
+    ("acme_order", "ACME orders"),
+)
+_ROUTINE_ACTIONS = frozenset(
+    {"login", "login.refused", "logout", "key.read", "token.renew", "token.expire", "api_key.refused"}
+)
+
+
+class AuditVerificationPageQuery(msgspec.Struct, frozen=True, kw_only=True):
+    """The query string of the page that verifies the audit log. `begin` is the first segment to verify."""
+
+    begin: Annotated[int, DEFAULT_IF_INVALID] = 0
+
+
+class AuditPageQuery(AuditFilterQuery, frozen=True, kw_only=True):
+    """The query string of `/ui/audit`."""
+
+    first_day: str = msgspec.field(default="", name="from")
+    last_day: str = msgspec.field(default="", name="to")
+    cursor: str = ""
+
+
+class AuditObject(msgspec.Struct, frozen=True):
+    """The object of an entry. `restore_link` is set for a deleted certificate that the viewer may restore."""
+
+    text: str
+    link: str = ""
+    restore_link: str = ""
+
+
+async def _require_audit_reader() -> Viewer:
+    """Return the viewer. Raises NotAuthenticated, and MissingScope for a token without the scope `read`."""
+    viewer = await get_current_viewer()
+    viewer.require_login()
+    if viewer.token is not None:
+        require_scope(viewer.token, Scope.READ)
+    return viewer
+
+
+@routes.get("/audit")
+async def show_audit_log_page() -> Response:
+    """Show the latest entries, or those that match the filters."""
+    viewer = await _require_audit_reader()
+    page_query = parse_query(AuditPageQuery)
+    error = None
+    try:
+        query = _apply_ui_audit_filters(parse_audit_search(viewer.read_access))
+        audit_page = await current_services().audit.search(query, limit=_ENTRIES_PER_PAGE, before=page_query.cursor)
+    except InvalidRequest as query_error:
+        if wants_json():
+            raise
+        error = format_error_for_template(query_error)
+        audit_page = AuditPage(entries=(), cursor="", complete=True, back_to=0)
+    filters = {
+        "q": page_query.q,
+        "action": page_query.action,
+        "actor": page_query.actor,
+        "object": page_query.object,
+        "from": page_query.first_day,
+        "to": page_query.last_day,
+    }
+    return await render_page_or_json(
+        "audit/log.html",
+        viewer,
+        build_audit_page_response(audit_page),
+        audit_page=audit_page,
+        filters=filters,
+        cursor=page_query.cursor,
+        event_options=_list_event_options(filters["action"]),
+        format_title=format_audit_title,
+        format_detail=format_audit_detail,
+        describe_object=partial(_describe_object, viewer),
+        date_ranges=_build_date_range_presets(current_services().clock.now().astimezone(get_browser_time_zone())),
+        error=error,
+    )
+
+
+@routes.get("/audit-csv")
+async def export_audit_csv() -> Response:
+    """Return all matching entries as CSV. The last row lets auditors verify later that the log is unchanged."""
+    viewer = await _require_audit_reader()
+    query = _apply_ui_audit_filters(parse_audit_search(viewer.read_access))
+    trailer = list[AuditRecord]()
+    if viewer.oversees:
+        verification = await current_services().audit.verify_hash_chain()
+        now_ms = to_unix_milliseconds(current_services().clock.now())
+        summary = "altered" if verification.breaks else f"intact; digest of its end: {verification.digest}"
+        trailer.append(
+            AuditRecord(
+                at=now_ms, actor=SYSTEM_ACTOR, action="audit.verify", detail="" if verification.next else summary
+            )
+        )
+    return await build_audit_export_response(
+        query, AuditExportFormat.CSV, csv_prefix=get_csv_byte_order_mark(), trailing_entries=trailer
+    )
+
+
+@routes.get("/audit-verify")
+async def show_audit_verification() -> Response:
+    """Verify the hash chain of the stored entries. A changed, missing or swapped entry breaks the chain."""
+    viewer = await require_admin_or_auditor()
+    verification = await current_services().audit.verify_hash_chain(parse_query(AuditVerificationPageQuery).begin or 1)
+    return await render_page("audit/verification.html", viewer, verification=verification)
+
+
+def _list_event_options(selected_action: str) -> Sequence[tuple[str, str]]:
+    """Return the options of the event filter, including a single action that a link has selected."""
+    if selected_action in AUDIT_ACTIONS and selected_action not in dict(_EVENT_FILTER_OPTIONS):
+        return (*_EVENT_FILTER_OPTIONS, (selected_action, AUDIT_ACTIONS[selected_action].label))
+    return _EVENT_FILTER_OPTIONS
+
+
+def _describe_object(viewer: Viewer, entry: AuditRecord) -> AuditObject:
+    """Return an entry's object, with a link if it is a bulk operation, or a certificate or token that exists."""
+    with suppress(StillStarting, TokenNotFound):
+        if entry.object and entry.action.startswith("token."):
+            return _describe_token(viewer, entry.object)
+        if entry.object and entry.action.startswith(("certificate.", "key.")):
+            return _describe_certificate(viewer, entry)
+    if entry.action.startswith("operation.") and entry.object.isdecimal():
+        link = build_page_url("operation", id=entry.object) if viewer.oversees else ""
+        return AuditObject(f"Bulk operation {entry.object}", link=link)
+    return AuditObject(entry.object)
+
+
+def _describe_token(viewer: Viewer, token_id: str) -> AuditObject:
+    token = current_services().tokens.get_token(token_id)
+    if not can_open_token_page(viewer, token):
+        return AuditObject(token_id)
+    return AuditObject(token.token_name or token.purpose or token_id, link=build_page_url("token", id=token_id))
+
+
+def _describe_certificate(viewer: Viewer, entry: AuditRecord) -> AuditObject:
+    certificate_id = CertificateId.from_key(entry.object)
+    page_url = build_certificate_page_url(certificate_id)
+    if current_services().certificates.list(viewer.read_access, entry.object):
+        return AuditObject(entry.object, link=page_url)
+    is_deletion = entry.action == DELETE_ACTION and not entry.refused
+    if is_deletion and viewer.has_scope(Scope.DELETE, certificate_id.owner):
+        return AuditObject(entry.object, restore_link=page_url)
+    return AuditObject(entry.object)
+
+
+def _build_date_range_presets(now: datetime) -> Sequence[tuple[str, dict[str, str]]]:
+    """Return the most common date ranges, each as a label and filter values."""
+    today = now.date()
+    days_ago = {days: str(today - timedelta(days=days)) for days in (0, 1, 6)}
+    return (
+        ("Any time", {"from": "", "to": ""}),
+        ("Today", {"from": days_ago[0], "to": days_ago[0]}),
+        ("Yesterday", {"from": days_ago[1], "to": days_ago[1]}),
+        ("Last 7 days", {"from": days_ago[6], "to": days_ago[0]}),
+    )
+
+
+def _apply_ui_audit_filters(query: AuditSearchCriteria) -> AuditSearchCriteria:
+    """Apply the filters that the UI interprets differently from the API.
+
+    `from` and `to` are inclusive days in the browser's time zone: people enter days, API clients exact times. The
+    action `changes` selects all actions except the routine actions that change nothing. The action `deletions`
+    selects the deletions and revocations of certificates, because revoking a certificate also deletes it.
+    """
+    is_visible = query.seen or bool
+    if query.action == _DELETIONS_FILTER:
+        query = replace(query, action="", seen=lambda entry: entry.action in _DELETION_ACTIONS and is_visible(entry))
+    elif query.action == _CHANGES_FILTER:
+        query = replace(query, action="", seen=lambda entry: entry.action not in _ROUTINE_ACTIONS and is_visible(entry))
+    page_query = parse_query(AuditPageQuery)
+    zone = get_browser_time_zone()
+    first_day = parse_timestamp(page_query.first_day, zone)
+    last_day = parse_timestamp(page_query.last_day, zone)
+    since = to_unix_milliseconds(first_day) if first_day else query.since
+    until = to_unix_milliseconds(last_day.astimezone(zone) + timedelta(days=1)) - 1 if last_day else query.until
+    return replace(query, since=since, until=until)

@@ -1,0 +1,409 @@
+"""The forms that request, edit, revoke and delete a certificate.
+
+The request and edit forms show preflight results while the user types.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from contextlib import suppress
+from typing import Any
+
+import attrs
+from quart import Blueprint, Response
+
+from acme_manager.actions.access.viewer import Viewer
+from acme_manager.actions.certificates.details import (
+    audit_and_require_scope,
+    check_owner_of_new_certificate,
+    find_visible_certificate,
+)
+from acme_manager.api.access.tokens import revoke_tokens_with_audit
+from acme_manager.domain.access.token import Scope
+from acme_manager.domain.certificates.certificate import (
+    Certificate,
+    CertificateId,
+    CertificateParams,
+    certificate_to_json,
+)
+from acme_manager.domain.certificates.keys import DEFAULT_KEY_TYPE
+from acme_manager.domain.certificates.names import derive_certificate_name
+from acme_manager.domain.certificates.request import PreflightResult, parse_revocation_reason
+from acme_manager.domain.certificates.titles import build_certificate_page_url, format_certificate_title
+from acme_manager.domain.health.condition import ConditionRemedy
+from acme_manager.errors import (
+    AcmeManagerError,
+    ApprovalPending,
+    InvalidRequest,
+)
+from acme_manager.http_server.requests.request import current_request, current_services
+from acme_manager.services.access.host_access import HostToken
+from acme_manager.services.catalogue.host_queries import DeploymentPage
+from acme_manager.services.certificate_store.archive import (
+    compute_deletion_id,
+)
+from acme_manager.services.certificates.choices import RequestFormChoices
+from acme_manager.services.impact.model import Impact, ImpactAction
+from acme_manager.services.impact.updates import analyze_certificate_update
+from acme_manager.services.preflight.validation import preparse_large_san_and_csr
+from acme_manager.services.private_ca.purposes import CertificatePurpose
+from acme_manager.util.concurrency import CooperativeIterator
+from acme_manager.web.access.approvals import parse_approval_purpose, queue_for_approval
+from acme_manager.web.certificates.defaults import (
+    IssuersByPurpose,
+    apply_purpose,
+    group_issuers_by_purpose,
+    needs_dns_challenge,
+    preselect_dns_challenge,
+    preselect_latest_issuer,
+    preselect_purpose,
+)
+from acme_manager.web.certificates.form import (
+    CHALLENGE_FIELD_ALIASES,
+    FIELD_LABELS,
+    build_certificate_baseline_form,
+    build_form_fields_context,
+    certificate_to_form,
+    find_certificates_covering_form_names,
+    get_authorized_certificate,
+    parse_certificate_form,
+    parse_certificate_id,
+    parse_form_domains,
+    render_certificate_form,
+    run_form_preflight,
+)
+from acme_manager.web.rendering.forms import Form, check_no_concurrent_edit, form_handler, form_page, rebase_form
+from acme_manager.web.rendering.impact_confirmation import get_unconfirmed_impact, require_confirmed_impact
+from acme_manager.web.rendering.page import redirect_to, render_page
+
+routes = Blueprint("ui_certificate_changes", __name__, url_prefix="/ui")
+
+_REQUEST_TEMPLATE = "certificates/request.html"
+_UPDATE_TEMPLATE = "certificates/edit.html"
+_REQUEST_FIELD_ALIASES = {**CHALLENGE_FIELD_ALIASES, "san": "domain"}  # one field for all names
+_CLIENT_FIELD_ALIASES = {**_REQUEST_FIELD_ALIASES, "issuer": "client_issuer"}
+_MAX_LISTED_HOSTS = 50  # on the page that confirms a revocation or deletion
+
+
+@form_page(routes, "certificate-request", restorable=True)
+async def show_certificate_request_form(viewer: Viewer, form: Form, error: BaseException | None) -> Response:
+    """Show the form, or return the available choices as JSON."""
+    choices = await _get_request_form_choices(viewer, form)
+    issuers = await group_issuers_by_purpose(choices)
+    form = preselect_purpose(form, issuers)
+    needs_default_issuer = error is None and not form["issuer"] and len(issuers[CertificatePurpose.SERVER]) > 1
+    owner = _authorize_requested_owner(viewer, form) if needs_default_issuer else ""
+    if owner:
+        form = await preselect_latest_issuer(viewer, form, owner, issuers)
+    return await render_certificate_form(
+        _REQUEST_TEMPLATE,
+        viewer,
+        choices,
+        error,
+        field_aliases=_CLIENT_FIELD_ALIASES if form["usage"] == CertificatePurpose.CLIENT else _REQUEST_FIELD_ALIASES,
+        **_build_request_form_context(form, choices, issuers),
+    )
+
+
+@show_certificate_request_form.on_submit("certificate.request")
+async def submit_certificate_request(viewer: Viewer, form: Form) -> Response:
+    """Start issuing the certificate, and go to its page, which shows the progress."""
+    form = _apply_default_name(apply_purpose(form))
+    owner = _authorize_requested_owner(viewer, form)
+    check_owner_of_new_certificate(owner)
+    if needs_dns_challenge(form):
+        form = await preselect_dns_challenge(viewer, form, await _get_request_form_choices(viewer, form))
+    caller = viewer.get_acting_token(owner)
+    params = parse_certificate_form(form)
+    purpose = parse_approval_purpose(form)
+    try:
+        certificate_id = await current_services().certificates.begin_request(caller, params)
+    except ApprovalPending as pending:
+        return await queue_for_approval(viewer, caller, params, pending, purpose=purpose)
+    await current_services().queued_requests.dismiss(certificate_id)  # this request replaces an earlier one
+    usage = form["usage"] if form["usage"] == CertificatePurpose.CLIENT else ""
+    return redirect_to(build_certificate_page_url(certificate_id, usage=usage, flash="requested"))
+
+
+@form_handler(routes, "certificate-dismiss", "certificate.dismiss")
+async def submit_dismiss_failed_request(viewer: Viewer, form: Form) -> Response:
+    """Dismiss a failed request."""
+    certificate_id = parse_certificate_id(form.sent)
+    audit_and_require_scope(viewer, certificate_id, Scope.CREATE)
+    await current_services().removal.dismiss_failed_request(certificate_id, viewer.write_access)
+    return redirect_to("./", flash="dismissed")
+
+
+@show_certificate_request_form.on_submit(address="certificate-check", any_node=True)
+async def show_request_preflight_results(viewer: Viewer, form: Form) -> Response:
+    """Show the form again with the preflight results. While the user types, the page's script uses only those."""
+    choices = await _get_request_form_choices(viewer, form)
+    issuers = await group_issuers_by_purpose(choices)
+    requested = _apply_default_name(apply_purpose(form))
+    owner = _authorize_requested_owner(viewer, requested)
+    if needs_dns_challenge(requested):
+        requested = await preselect_dns_challenge(viewer, requested, choices)
+    results = await run_form_preflight(viewer, requested, owner)
+    if requested["challenge"] and not form["challenge"]:
+        provider = requested["challenge"].removeprefix("dns:")
+        detail = f"a wildcard needs DNS-01, so the DNS provider '{provider}' is used"
+        results.append(PreflightResult(check="challenge", ok=None, detail=detail))
+    duplicate = find_visible_certificate(viewer, _build_requested_certificate_id(owner, requested))
+    overlapping = [] if duplicate else await find_certificates_covering_form_names(viewer, requested)
+    context = _build_request_form_context(preselect_purpose(form, issuers), choices, issuers)
+    context |= {"preflight_results": results, "duplicate": duplicate, "overlapping": overlapping}
+    return await render_page(_REQUEST_TEMPLATE, viewer, **context)
+
+
+def _apply_default_name(form: Form) -> Form:
+    """Name the certificate after its primary name if that is a SPIFFE ID, and the user has entered no name."""
+    return form.with_values(name=form["name"] or derive_certificate_name(parse_form_domains(form)[0]))
+
+
+async def _get_request_form_choices(viewer: Viewer, form: Form) -> RequestFormChoices:
+    caller = viewer.get_acting_token(_authorize_requested_owner(viewer, form))
+    return await current_services().request_choices.list_choices(caller, any_owner=viewer.admin)
+
+
+def _authorize_requested_owner(viewer: Viewer, form: Form) -> str:
+    """Return the new certificate's owner, which only administrators can choose. Raises like Viewer.require_scope."""
+    owner = current_services().owners.resolve_owner_name(form.sent.get("owner", "")) or viewer.owner
+    audit_and_require_scope(viewer, _build_requested_certificate_id(owner, form), Scope.CREATE)
+    return owner
+
+
+def _build_requested_certificate_id(owner: str, form: Form) -> CertificateId:
+    return parse_certificate_id({**_apply_default_name(form), "owner": owner, "domain": parse_form_domains(form)[0]})
+
+
+def _build_request_form_context(form: Form, choices: RequestFormChoices, issuers: IssuersByPurpose) -> dict[str, Any]:
+    names_label = "Client name" if form["usage"] == CertificatePurpose.CLIENT else "Domains"
+    return build_form_fields_context(
+        form,
+        choices,
+        server_issuers=issuers[CertificatePurpose.SERVER],
+        client_issuers=issuers[CertificatePurpose.CLIENT],
+        preflight_results=[],
+        duplicate=None,
+        overlapping=[],
+        labels={**FIELD_LABELS, "domain": names_label},
+    )
+
+
+@form_page(routes, "certificate-revoke")
+async def show_revoke_certificate_form(viewer: Viewer, form: Form, error: BaseException | None) -> Response:
+    """Show what revoking would do, and to which hosts."""
+    return await _render_certificate_removal_form(viewer, form, error, revoking=True)
+
+
+@form_page(routes, "certificate-delete")
+async def show_delete_certificate_form(viewer: Viewer, form: Form, error: BaseException | None) -> Response:
+    """Show what deleting would do, and how to undo it."""
+    return await _render_certificate_removal_form(viewer, form, error, revoking=form.is_checked("revoke"))
+
+
+@show_revoke_certificate_form.on_submit("certificate.revoke")
+async def submit_revoke_certificate(viewer: Viewer, form: Form) -> Response:
+    """Have the CA revoke the certificate, then delete it."""
+    return await _confirm_and_delete_certificate(viewer, form, revoking=True)
+
+
+@show_delete_certificate_form.on_submit("certificate.delete")
+async def submit_delete_certificate(viewer: Viewer, form: Form) -> Response:
+    """Delete the certificate; if requested, only after the CA has revoked it."""
+    return await _confirm_and_delete_certificate(viewer, form, revoking=form.is_checked("revoke"))
+
+
+async def _confirm_and_delete_certificate(viewer: Viewer, form: Form, *, revoking: bool) -> Response:
+    certificate = await get_authorized_certificate(viewer, form, Scope.DELETE)
+    check_no_concurrent_edit(form, _build_removal_baseline_form(certificate))
+    current_request().audit_action = "certificate.revoke" if revoking else "certificate.delete"
+    reason = parse_revocation_reason(form["reason"]) if revoking else None
+    if revoking and reason is None:
+        raise InvalidRequest("choose a reason for the revocation", "reason")
+    needs_confirmation = revoking or "confirm" in form.fields  # a deletion can be undone
+    accepted_names = {format_certificate_title(certificate), (certificate.name or certificate.domain).strip()}
+    if needs_confirmation and form["confirm"] not in accepted_names:
+        raise InvalidRequest(f"type '{format_certificate_title(certificate)}' to confirm", "confirm")
+    await _revoke_host_tokens(viewer, form, certificate)
+    await current_services().removal.delete(
+        certificate.id,
+        revoke=revoking,
+        reason=reason,
+        versions={certificate.version},
+        caller=viewer.get_acting_token(certificate.owner),
+        wait=False,
+        actor=current_request().actor,
+        purpose=current_request().purpose,
+    )
+    flash = "deleting" if revoking else f"deleted {compute_deletion_id(certificate)} {certificate.key}"
+    return redirect_to("certificates", flash=flash)
+
+
+async def _revoke_host_tokens(viewer: Viewer, form: Form, certificate: Certificate) -> None:
+    """Revoke the selected tokens of the certificate's hosts, so that their agents can't request a new certificate."""
+    selected = set(form.get_values("end_tokens"))
+    if not selected:
+        return
+    viewer.require_token_manager(certificate.owner)
+    services = current_services()
+    hosts = CooperativeIterator(tuple(services.reports.hosts_with_certificate(certificate.id)))
+    tokens = {token.id: token async for host, _ in hosts for token in services.host_access.list_tokens_of_host(host)}
+    await revoke_tokens_with_audit([token for token_id, token in tokens.items() if token_id in selected])
+
+
+def _group_tokens_by_host(page: DeploymentPage) -> dict[str, list[HostToken]]:
+    return {host.report.host: current_services().host_access.list_valid_tokens(host) for host, _ in page.deployments}
+
+
+async def _render_certificate_removal_form(
+    viewer: Viewer, form: Form, error: BaseException | None, *, revoking: bool
+) -> Response:
+    certificate = await get_authorized_certificate(viewer, form, Scope.DELETE)
+    deployments = await current_services().hosts.query_deployments(certificate.id, limit=_MAX_LISTED_HOSTS)
+    tokens = _group_tokens_by_host(deployments)
+    action = ImpactAction.REVOKE if revoking else ImpactAction.DELETE
+    return await render_certificate_form(
+        "certificates/remove.html",
+        viewer,
+        certificate_to_json(certificate),
+        error,
+        form=rebase_form(form, _build_removal_baseline_form(certificate), error),
+        certificate=certificate,
+        is_revoking=revoking,
+        is_from_private_ca=current_services().issuers.is_private_ca(certificate.actual_issuer),
+        impact=await current_services().impact.analyze_certificate(certificate, action, viewer.read_access),
+        host_tokens=tokens if viewer.can_manage_tokens(certificate.owner) else {},
+        labels=FIELD_LABELS,
+    )
+
+
+def _build_removal_baseline_form(certificate: Certificate) -> Form:
+    """Return the baseline of a removal form. It includes the serial number, so a renewal needs a new confirmation."""
+    return build_certificate_baseline_form(certificate, serial=certificate.serial)
+
+
+@form_page(routes, "certificate-update", restorable=True)
+async def show_update_certificate_form(viewer: Viewer, form: Form, error: BaseException | None) -> Response:
+    """Show the form, filled in with the current values, or with what was typed before a session ended."""
+    certificate = await get_authorized_certificate(viewer, form, Scope.UPDATE)
+    if error is None and "basis" not in form.fields:
+        form = certificate_to_form(certificate)
+    form = rebase_form(form, build_certificate_baseline_form(certificate), error)
+    context = await _build_update_form_context(viewer, form, certificate)
+    context["unconfirmed"] = get_unconfirmed_impact(error)
+    return await render_certificate_form(_UPDATE_TEMPLATE, viewer, certificate_to_json(certificate), error, **context)
+
+
+@show_update_certificate_form.on_submit("certificate.update")
+async def submit_update_certificate(viewer: Viewer, form: Form) -> Response:
+    """Update the certificate, or start reissuing it, and go to its page, which shows the progress."""
+    certificate = await get_authorized_certificate(viewer, form, Scope.UPDATE)
+    check_no_concurrent_edit(form, build_certificate_baseline_form(certificate))
+    params = _parse_update_form(await _preselect_challenge_for_update(viewer, form, certificate), certificate)
+    caller = viewer.get_acting_token(certificate.owner)
+    await preparse_large_san_and_csr(params)
+    reissue_fields = current_services().certificates.find_changes_requiring_reissue(caller, params)
+    if reissue_fields:
+        require_confirmed_impact(form, await _analyze_update(viewer, certificate, params))
+    purpose = parse_approval_purpose(form)
+    try:
+        certificate_id = await current_services().certificates.begin_update(
+            caller, params, versions={certificate.version}, on_changes=current_request().set_audit_detail
+        )
+    except ApprovalPending as pending:
+        return await queue_for_approval(viewer, caller, params, pending, purpose=purpose, edited=certificate)
+    return redirect_to(build_certificate_page_url(certificate_id, flash="changing" if reissue_fields else "changed"))
+
+
+@show_update_certificate_form.on_submit(address="certificate-update-check", any_node=True)
+async def show_certificate_update_preview(viewer: Viewer, form: Form) -> Response:
+    """Show the form again with a preview of the update. While the user types, the script uses only the preview."""
+    certificate = await get_authorized_certificate(viewer, form, Scope.UPDATE)
+    caller = viewer.get_acting_token(certificate.owner)
+    requested = await _preselect_challenge_for_update(viewer, form, certificate)
+    params = _parse_update_form(requested, certificate)
+    reissue_fields = None
+    impact = None
+    await preparse_large_san_and_csr(params)
+    with suppress(AcmeManagerError):  # the preflight check reports it
+        reissue_fields = current_services().certificates.find_changes_requiring_reissue(caller, params)
+        impact = await _analyze_update(viewer, certificate, params) if reissue_fields else None
+    results = (
+        [] if reissue_fields == [] else await run_form_preflight(viewer, requested, certificate.owner, certificate)
+    )
+    return await render_page(
+        _UPDATE_TEMPLATE,
+        viewer,
+        **await _build_update_form_context(viewer, form, certificate, reissue_fields, results, impact),
+    )
+
+
+async def _analyze_update(viewer: Viewer, current: Certificate, params: CertificateParams) -> Impact:
+    return await analyze_certificate_update(
+        current_services().impact,
+        current,
+        viewer.read_access,
+        names=[params.domain, params.san],
+        key_type=params.key_type or DEFAULT_KEY_TYPE,
+        csr=params.csr,
+        reuse_key=params.reuse_key,
+        revoke=parse_revocation_reason(params.reason or "superseded") if params.revoke else None,
+    )
+
+
+async def _preselect_challenge_for_update(viewer: Viewer, form: Form, current: Certificate) -> Form:
+    """Select a DNS challenge if the edit adds a wildcard that the issuer's default challenge can't validate."""
+    if not needs_dns_challenge(form) or any(identifier.wildcard for identifier in current.identifiers):
+        return form
+    caller = viewer.get_acting_token(current.owner)
+    choices = await current_services().request_choices.list_choices(caller, any_owner=viewer.admin)
+    return await preselect_dns_challenge(viewer, form, choices)
+
+
+def _parse_update_form(form: Form, current: Certificate) -> CertificateParams:
+    """Return the new parameters. The certificate keeps its identity: its name, or its issuer and domain."""
+    params = parse_certificate_form(form, current)
+    if current.name:
+        return attrs.evolve(params, name=current.name)
+    return attrs.evolve(params, issuer=current.issuer, domain=current.domain)
+
+
+async def _build_update_form_context(
+    viewer: Viewer,
+    form: Form,
+    current: Certificate,
+    reissue_fields: Sequence[str] | None = None,
+    preflight_results: Sequence[PreflightResult] = (),
+    impact: Impact | None = None,
+) -> dict[str, Any]:
+    caller = viewer.get_acting_token(current.owner)
+    choices = await current_services().request_choices.list_choices(
+        caller, any_owner=viewer.admin, current_issuer=current.issuer
+    )
+    reissue_labels = (
+        None
+        if reissue_fields is None
+        else [_REISSUE_FIELD_LABELS.get(field, FIELD_LABELS.get(field, field)).lower() for field in reissue_fields]
+    )
+    condition = (await current_services().catalogue.get_entry(current.id)).condition
+    return build_form_fields_context(
+        form,
+        choices,
+        certificate=current,
+        reissue_reasons=reissue_labels,
+        impact=impact,
+        unconfirmed=None,
+        preflight_results=preflight_results,
+        is_key_exposed=bool(current.revoked_at) or current_services().certificates.is_key_disclosed(current),
+        has_challenge_failed=condition.remedy is ConditionRemedy.DNS,
+    )
+
+
+_REISSUE_FIELD_LABELS = {
+    "csr": "key",
+    "san": "domains",
+    "dns_challenge": "challenge",
+    "http_challenge": "challenge",
+    "days": "lifetime",
+}

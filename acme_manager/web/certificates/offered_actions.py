@@ -1,0 +1,66 @@
+"""Determines which actions a certificate's page offers, and which of them fits the situation."""
+
+from __future__ import annotations
+
+import enum
+
+import msgspec
+
+from acme_manager.actions.access.viewer import Viewer
+from acme_manager.actions.certificates.details import can_download_private_key
+from acme_manager.domain.access.token import Scope
+from acme_manager.domain.health.certificate_status import DeploymentState
+from acme_manager.domain.health.condition import ConditionCode, ConditionRemedy
+from acme_manager.services.catalogue.views import CatalogueEntry
+
+
+class PrimaryAction(enum.StrEnum):
+    """The highlighted button of a certificate's page."""
+
+    NONE = ""
+    REPLACE_KEY = "replace_key"
+    RENEW = "renew"
+    EDIT = "edit"
+    VIEW_HOSTS = "view_hosts"
+    INSTALL = "install"
+
+
+class PermittedActions(msgspec.Struct, frozen=True, kw_only=True):
+    """What a viewer can do with a certificate at the moment."""
+
+    download: bool
+    download_key: bool
+    update: bool
+    renew: bool
+    delete: bool
+
+
+def list_permitted_certificate_actions(viewer: Viewer, entry: CatalogueEntry, *, is_ordering: bool) -> PermittedActions:
+    """Return the viewer's actions. Forms need a browser session."""
+    certificate = entry.certificate
+    has_session = viewer.session is not None
+    may_update = has_session and viewer.can_change_certificate(Scope.UPDATE, entry.id)
+    return PermittedActions(
+        download=not viewer.public and viewer.has_scope(Scope.READ, certificate.owner),
+        download_key=has_session and not certificate.csr and can_download_private_key(viewer, certificate.owner),
+        update=may_update,
+        renew=may_update and not is_ordering and not certificate.acme_account,
+        delete=has_session and viewer.can_change_certificate(Scope.DELETE, entry.id),
+    )
+
+
+def choose_primary_action(entry: CatalogueEntry, permitted: PermittedActions, *, can_install: bool) -> PrimaryAction:
+    """Return the action that fixes the most urgent problem. A healthy certificate that is in use needs none."""
+    condition = entry.condition
+    if condition.code is ConditionCode.KEY_DISCLOSED and permitted.update:
+        return PrimaryAction.REPLACE_KEY
+    if condition.remedy in {ConditionRemedy.RENEW, ConditionRemedy.DNS} and permitted.renew:
+        return PrimaryAction.RENEW
+    if condition.remedy is ConditionRemedy.CHANGE and permitted.update:
+        return PrimaryAction.EDIT
+    if entry.deployment.severity.needs_attention:
+        return PrimaryAction.VIEW_HOSTS
+    is_unused = entry.deployment.state is DeploymentState.NOT_REPORTED
+    if is_unused and can_install and not condition.severity.needs_attention:
+        return PrimaryAction.INSTALL
+    return PrimaryAction.NONE

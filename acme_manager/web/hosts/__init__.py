@@ -1,0 +1,1 @@
+"""Pages that list, add and remove hosts, and the scripts that install the agent."""

@@ -1,0 +1,1 @@
+"""The Overview page, with its alerts and charts."""

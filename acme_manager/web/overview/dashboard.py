@@ -1,0 +1,299 @@
+"""`/ui/`: the Overview page, with the overall status, key figures, alerts, expiries and running orders."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any
+
+import msgspec
+from quart import Blueprint, Response
+
+from acme_manager.actions.access.viewer import Viewer
+from acme_manager.actions.alerts import (
+    MAX_GROUPED_CERTIFICATES,
+    FirstPredictedOutage,
+    VisibleAlerts,
+    collect_visible_alerts,
+    compute_overall_severity,
+    dismiss_failed_requests,
+    list_unfinished_operations,
+    retry_failed_certificates,
+)
+from acme_manager.actions.certificates.details import audit_and_require_scope
+from acme_manager.actions.cluster import ClusterStatusView
+from acme_manager.domain.access.approval import ApprovalStatus
+from acme_manager.domain.access.filter import CertificateAccessFilter
+from acme_manager.domain.access.token import Scope
+from acme_manager.domain.alerts.severity import Severity
+from acme_manager.domain.certificates.certificate import SERVER_OWNER, CertificateId, is_server_certificate
+from acme_manager.domain.certificates.titles import build_page_url
+from acme_manager.domain.health.condition import ConditionCode
+from acme_manager.http_server.requests.request import current_services
+from acme_manager.http_server.responses.json import json_response
+from acme_manager.services.activity.attempts import REMOVED
+from acme_manager.services.alerts.grouping import (
+    CertificateProblem,
+    group_overview_problems,
+)
+from acme_manager.services.catalogue.expiry import EXPIRING_SOON_DAYS, ExpirySummary
+from acme_manager.services.catalogue.host_status import HostState
+from acme_manager.services.catalogue.views import DashboardOverview, IssuanceAttemptEntry
+from acme_manager.services.limits.budgets import IssuerBudget
+from acme_manager.web.access.viewer import get_current_viewer
+from acme_manager.web.certificates.form import parse_certificate_id
+from acme_manager.web.certificates.order_history import build_issuance_progress_steps
+from acme_manager.web.overview.alerts import MAX_LISTED_GROUPS, build_alert_rows
+from acme_manager.web.overview.expiry_chart import ExpiryChart
+from acme_manager.web.overview.heatmap import MAX_HEATMAP_DAYS_AHEAD, HeatmapLayout
+from acme_manager.web.rendering.filters import format_count
+from acme_manager.web.rendering.forms import Form, form_handler
+from acme_manager.web.rendering.menu import count_pending_acme_clients, count_pending_approvals
+from acme_manager.web.rendering.page import get_browser_time_zone, redirect_to, render_page, wants_json
+
+routes = Blueprint("ui_home", __name__, url_prefix="/ui")
+
+_MAX_LISTED_ORDERS = 5
+_LOW_RATE_LIMIT_FRACTION = 0.2  # a rate limit is shown once no more than this remains
+_FAILED_RENEWAL_CODES = (ConditionCode.FAILING, ConditionCode.LATE)
+
+
+class KeyFigure(msgspec.Struct, frozen=True):
+    """A number at the top of the page. `link` leads to the items that it counts."""
+
+    value: int
+    label: str
+    link: str
+    severity: Severity
+    detail: str
+
+
+@routes.get("")
+async def redirect_to_trailing_slash() -> Response:
+    """Redirect `/ui` to `/ui/`, because all links on the pages are relative."""
+    return redirect_to("ui/")
+
+
+@routes.get("/")
+async def show_overview_page() -> Response:
+    """Show the Overview page, or return its data as JSON."""
+    viewer = await get_current_viewer()
+    services = current_services()
+    zone = get_browser_time_zone()
+    overview = await services.catalogue.build_overview(viewer.read_access, zone=zone)
+    visible = await collect_visible_alerts(viewer, overview)
+    outage = await _explain_first_outage(visible)
+    if wants_json():
+        return json_response(await _build_overview_json(viewer, overview, visible, outage))
+    expiry = await services.catalogue.summarize_expiry(viewer.read_access, zone)
+    return await render_page(
+        "home.html",
+        viewer,
+        overview=overview,
+        is_empty=_awaits_first_certificate(viewer, overview),
+        severity=compute_overall_severity(overview, visible),
+        deployment_summary=_summarize_deployment_status(overview),
+        outage=outage,
+        key_figures=await _build_key_figures(viewer, overview, expiry),
+        alert_count=len(visible.groups) + len(visible.alerts),
+        alert_rows=await build_alert_rows(viewer, visible),
+        unlisted_alert_count=len(visible.groups[MAX_LISTED_GROUPS:]),
+        expiry=expiry,
+        chart=ExpiryChart(expiry),
+        next_renewal=next((entry.plan.due for entry in overview.following if entry.plan is not None), None),
+        orders=[(order, _describe_current_step(order)) for order in overview.running[:_MAX_LISTED_ORDERS]],
+        operations=await list_unfinished_operations(viewer),
+        low_budgets={name: budget for name, budget in visible.budgets.items() if _is_running_low(budget)},
+        cluster=ClusterStatusView(),
+        storage_error=services.health.latest.get("storage"),
+        has_receivers=bool(services.notifier.receivers),
+        lacks_receivers=viewer.oversees and not services.notifier.has_receiver_for_all_alerts,
+        hidden_personal_count=_count_hidden_personal_certificates(viewer),
+    )
+
+
+def _awaits_first_certificate(viewer: Viewer, overview: DashboardOverview) -> bool:
+    """Return True if the viewer sees no requests, and no certificates other than the server's own."""
+    if overview.requests or overview.running:
+        return False
+    if not viewer.sees_all:
+        return not overview.total
+    reserved = current_services().certificates.list(CertificateAccessFilter(SERVER_OWNER, own=True))
+    return overview.total == sum(map(is_server_certificate, reserved))
+
+
+async def _explain_first_outage(visible: VisibleAlerts) -> FirstPredictedOutage | None:
+    outage = visible.forecast.first
+    if outage is None:
+        return None
+    cause = await current_services().forecasts.explain_outage(outage, visible.alerts)
+    return FirstPredictedOutage(visible.forecast, outage, cause)
+
+
+async def _build_key_figures(viewer: Viewer, overview: DashboardOverview, expiry: ExpirySummary) -> Sequence[KeyFigure]:
+    expired_detail = "on the server or on a host"
+    if expiry.expired_on_host:
+        expired_detail = f"{expiry.expired_on_host:,} renewed, but not deployed"
+    failed_detail = "including overdue renewals"
+    failed_request_count = sum(request.attempt.outcome != REMOVED for request in overview.requests)
+    if failed_request_count:
+        failed_detail = f"and {format_count(failed_request_count, 'failed request')}"
+    return [
+        KeyFigure(
+            expiry.expired, "Expired", build_page_url("certificates", expired="yes"), Severity.BAD, expired_detail
+        ),
+        KeyFigure(
+            expiry.expiring_soon,
+            f"Expiring in {EXPIRING_SOON_DAYS} days",
+            build_page_url("certificates", expiring=EXPIRING_SOON_DAYS, sort="expires"),
+            Severity.WARN if expiry.expiring_soon_with_problem else Severity.QUIET,
+            f"{expiry.expiring_soon_with_problem:,} with a problem"
+            if expiry.expiring_soon_with_problem
+            else "none with a problem",
+        ),
+        KeyFigure(
+            sum(overview.counts[code] for code in _FAILED_RENEWAL_CODES),
+            "Failed renewals",
+            build_page_url("certificates", condition=list(_FAILED_RENEWAL_CODES)),
+            Severity.BAD,
+            failed_detail,
+        ),
+        await _build_approval_or_host_figure(viewer),
+    ]
+
+
+async def _build_approval_or_host_figure(viewer: Viewer) -> KeyFigure:
+    services = current_services()
+    if count_pending_acme_clients(viewer) or (viewer.has_scope(Scope.READ) and services.approvals.is_in_use()):
+        return await _build_approval_figure(viewer)
+    totals = await services.hosts.count_hosts(viewer.read_access)
+    return KeyFigure(
+        totals.by_state[HostState.ATTENTION],
+        "Hosts with problems",
+        build_page_url("hosts", status=HostState.ATTENTION),
+        Severity.WARN,
+        f"out of {totals.total:,}; {totals.by_state[HostState.OFFLINE]:,} offline",
+    )
+
+
+async def _build_approval_figure(viewer: Viewer) -> KeyFigure:
+    request_count = await count_pending_approvals(viewer)
+    client_count = count_pending_acme_clients(viewer)
+    link = build_page_url("approvals", status=ApprovalStatus.PENDING)
+    detail = "for protected names"
+    if client_count:
+        detail = format_count(client_count, "ACME client")
+        if request_count:
+            detail = f"{format_count(request_count, 'protected name')}, {detail}"
+        else:
+            link = "acme-clients"
+    return KeyFigure(request_count + client_count, "Pending approval", link, Severity.WARN, detail)
+
+
+def _describe_current_step(order: IssuanceAttemptEntry) -> str:
+    """Return how far an order is, such as `Step 3 of 6`."""
+    steps = build_issuance_progress_steps(order.attempt.outcome, dict(order.attempt.steps))
+    current = next((number for number, step in enumerate(steps, 1) if step["state"] == "now"), len(steps))
+    return f"Step {current} of {len(steps)}"
+
+
+def _is_running_low(budget: IssuerBudget) -> bool:
+    return bool(budget.pauses) or any(level.left <= level.count * _LOW_RATE_LIMIT_FRACTION for level in budget.levels)
+
+
+def _count_hidden_personal_certificates(viewer: Viewer) -> int:
+    """Count the certificates that an SSO user requested under their own name, before they acted for a team."""
+    oidc = current_services().settings.config.ui.oidc
+    if not oidc or not oidc.own_username_scope or viewer.owner in {"", viewer.name}:
+        return 0
+    return current_services().certificates.count_for_owner(viewer.name)
+
+
+def _summarize_deployment_status(overview: DashboardOverview) -> str:
+    """Return a sentence that counts the certificates by their verified deployment state."""
+    verified_count = overview.seen
+    if verified_count == overview.total > 1:
+        return f"All {verified_count:,} certificates are deployed"
+    phrases = (
+        (ConditionCode.FINE, "certificate is deployed", "certificates are deployed"),
+        (ConditionCode.ARRIVING, "certificate is being deployed", "certificates are being deployed"),
+        (ConditionCode.ISSUED, "certificate was just issued", "certificates were just issued"),
+        (ConditionCode.UNSEEN, "certificate is not verified on any host", "certificates are not verified on any host"),
+    )
+    summary = "; ".join(
+        format_count(overview.counts[code], singular, plural)
+        for code, singular, plural in phrases
+        if overview.counts[code]
+    )
+    return summary or format_count(overview.total, "certificate")
+
+
+@form_handler(routes, "certificates-retry", "certificate.renew")
+async def submit_retry_failed_certificates(viewer: Viewer, form: Form) -> Response:
+    """Retry all renewals and first requests that failed for the same reason as the form's certificate."""
+    audit_and_require_scope(viewer, parse_certificate_id(form.sent), Scope.UPDATE)
+    cases = await _find_cases_with_same_cause(viewer, parse_certificate_id(form.sent))
+    await retry_failed_certificates(viewer, cases)
+    return redirect_to("./", flash="retrying")
+
+
+@form_handler(routes, "certificates-dismiss", "certificate.dismiss")
+async def submit_dismiss_failed_requests(viewer: Viewer, form: Form) -> Response:
+    """Dismiss all failed requests, or manually removed certificates, in the group of the form's certificate."""
+    certificate_id = parse_certificate_id(form.sent)
+    audit_and_require_scope(viewer, certificate_id, Scope.CREATE)
+    await dismiss_failed_requests(viewer, await _find_cases_with_same_cause(viewer, certificate_id))
+    return redirect_to("./", flash="dismissed")
+
+
+async def _find_cases_with_same_cause(viewer: Viewer, certificate_id: CertificateId) -> Sequence[CertificateProblem]:
+    """Return all cases with the same problem as a certificate or failed request."""
+    groups = group_overview_problems(
+        await current_services().catalogue.build_overview(viewer.read_access, max_problems=MAX_GROUPED_CERTIFICATES)
+    )
+    return next((group.cases for group in groups if any(case.id == certificate_id for case in group.cases)), ())
+
+
+async def _build_overview_json(
+    viewer: Viewer, overview: DashboardOverview, visible: VisibleAlerts, outage: FirstPredictedOutage | None
+) -> dict[str, Any]:
+    return {
+        "in_order": not visible.alerts and not visible.groups,
+        "at": overview.at,
+        "total": overview.total,
+        "seen": overview.seen,
+        "counts": overview.counts,
+        "outage": vars(outage) if outage else None,
+        "troubles": visible.alerts,
+        "wrong_total": overview.problem_count,
+        "wrong": [
+            {"certificates": [case.id for case in group.cases], "condition": group.condition}
+            for group in visible.groups
+        ],
+        "fleet": HeatmapLayout(overview.total),
+        "ahead": MAX_HEATMAP_DAYS_AHEAD,
+        "upcoming": [
+            {
+                "certificate": upcoming.id,
+                "condition": upcoming.condition,
+                "renewal": upcoming.plan,
+                "life": upcoming.timeline,
+            }
+            for upcoming in overview.following
+            if upcoming.timeline is not None
+        ],
+        "days": overview.days,
+        "cluster": vars(ClusterStatusView()),
+        "passes": current_services().worker_runs.latest_runs() if viewer.sees_all else (),
+        "budgets": visible.budgets,
+        "running": [{"certificate": work.id, "attempt": work.attempt} for work in overview.running],
+        "operations": [
+            {
+                "id": operation.id,
+                "kind": operation.kind,
+                "state": operation.state,
+                "total": progress.total,
+                "left": progress.left,
+            }
+            for operation, progress in await list_unfinished_operations(viewer)
+        ],
+    }

@@ -1,0 +1,60 @@
+"""All routes of the web UI."""
+
+from __future__ import annotations
+
+from quart import Blueprint
+
+from acme_manager.web import (
+    acme_server,
+    bulk_operations,
+    cluster,
+    discovery,
+    dns,
+    issuers,
+    legacy,
+    manual,
+    private_ca,
+    search,
+)
+from acme_manager.web.access import approvals, login, offboarding, teams, token_list, tokens
+from acme_manager.web.audit import log
+from acme_manager.web.certificates import changes, deleted, details, key_compromise, table
+from acme_manager.web.hosts import install_scripts, management
+from acme_manager.web.notifications import receivers
+from acme_manager.web.overview import dashboard, heatmap
+from acme_manager.web.rendering import assets, live
+from acme_manager.web.reports import compliance, inventory
+
+UI_BLUEPRINTS: tuple[Blueprint, ...] = (
+    assets.routes,
+    live.routes,
+    inventory.routes,
+    heatmap.routes,
+    login.routes,
+    dashboard.routes,
+    search.routes,
+    token_list.routes,
+    tokens.routes,
+    teams.routes,
+    offboarding.routes,
+    approvals.routes,
+    acme_server.routes,
+    issuers.routes,
+    private_ca.routes,
+    log.routes,
+    dns.routes,
+    management.routes,
+    install_scripts.routes,
+    table.routes,
+    details.routes,
+    deleted.routes,
+    changes.routes,
+    key_compromise.routes,
+    discovery.routes,
+    cluster.routes,
+    bulk_operations.routes,
+    receivers.routes,
+    legacy.routes,
+    compliance.routes,
+    manual.routes,
+)

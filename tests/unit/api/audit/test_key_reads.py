@@ -1,0 +1,74 @@
+"""Tests the optional audit log entries for private key reads."""
+
+from __future__ import annotations
+
+from datetime import timedelta
+
+import attrs
+import pytest
+import trio
+from trio.testing import MockClock
+
+from acme_manager.domain.access.token import Scope
+from acme_manager.util.concurrency import run_in_background
+from tests.unit.api.audit.test_audit import BODY, audited, entries
+from tests.unit.api.world import Api, open_api
+from tests.unit.services.certificates.test_actions import csr_for
+from tests.unit.services.world import MovableClock
+
+PATH = "/api/v1/certificate/test/a.example"
+
+
+def set_key_read_auditing(api: Api, *, on: bool) -> None:
+    settings = api.services.settings
+    settings.apply_config(attrs.evolve(settings.config, common=attrs.evolve(settings.common, audit_key_reads=on)))
+
+
+async def test_key_read_is_audited_with_daily_count(autojump_clock: MockClock) -> None:
+    clock = MovableClock()
+    async with open_api(clock=clock) as api, audited(api):
+        alice, other = api.token(purpose="web-1"), api.token(Scope.READ)
+        await api.client.post("/api/v1/certificate", json=BODY, headers=alice)
+        await api.client.get(PATH, headers=alice)
+        assert await entries(api, "?action=key") == [], "nobody has asked for that"
+        set_key_read_auditing(api, on=True)
+        for _ in range(3):
+            assert "PRIVATE KEY" in await (await api.client.get(PATH, headers=alice)).get_data(as_text=True)
+        await api.client.get(PATH, headers=other)
+        await api.client.head(PATH, headers=other)
+        await api.client.get("/api/v1/certificate/metadata", headers=alice)
+        second, first = await entries(api, "?action=key")
+        assert (first["actor"], first["purpose"], first["object"]) == (
+            "token t-alice-",
+            "web-1",
+            "alice/test/a.example",
+        )
+        assert (first["owner"], first["status"], second["actor"]) == ("alice", 200, "token t-alice-read")
+        clock.at += timedelta(days=1)
+        await trio.sleep(30)
+        assert [(entry["actor"], entry.get("count", 1)) for entry in await entries(api, "?action=key&limit=1")] == [
+            ("token t-alice-", 2)
+        ]
+
+
+async def test_host_generated_key_has_no_read_entry() -> None:
+    async with open_api() as api, audited(api):
+        set_key_read_auditing(api, on=True)
+        body = BODY | {"csr": csr_for("a.example")}
+        assert (await api.client.post("/api/v1/certificate", json=body, headers=api.token())).status_code == 201
+        assert (await api.client.get(PATH, headers=api.token())).status_code == 200
+        assert await entries(api, "?action=key") == []
+
+
+@pytest.mark.parametrize("leads", [True, False])
+async def test_every_node_audits_its_key_reads(leads: bool, autojump_clock: MockClock) -> None:
+    async with open_api() as api, run_in_background(api.world.audit.run_outbox_and_throttle):
+        await api.client.post("/api/v1/certificate", json=BODY, headers=api.token())
+        set_key_read_auditing(api, on=True)
+        api.world.cluster.leading = leads
+        await api.client.get(PATH, headers=api.token())
+        await trio.sleep(5)
+        api.world.cluster.leading = True
+        async with audited(api):
+            await trio.sleep(30)
+            assert [entry["object"] for entry in await entries(api, "?action=key")] == ["alice/test/a.example"]

@@ -1,0 +1,64 @@
+"""Tests that an invitation is single-use, expires after an hour, and can't be guessed."""
+
+from __future__ import annotations
+
+from datetime import timedelta
+
+from acme_manager.storage.keys import INVITATION
+from tests.unit.api.audit.test_audit import audited, entries
+from tests.unit.api.world import open_api
+from tests.unit.services.world import MovableClock
+
+ID, OTHER = "1" * 32, "2" * 32
+
+
+async def test_audit_log_names_the_invited_node_only_for_a_known_code() -> None:
+    async with open_api() as api, audited(api):
+        await api.services.invitations.create_invitation(ID, "sealed", node="192.0.2.7")
+        for id in (ID, OTHER):
+            await api.client.post(f"/api/v1/invitation/{id}")
+        actors = {entry["status"]: (entry.get("actor"), entry.get("purpose")) for entry in await entries(api)}
+        assert actors == {200: ("invitation code", "node 192.0.2.7"), 404: (None, None)}
+
+
+async def test_an_invitation_works_once_and_for_an_hour() -> None:
+    clock = MovableClock()
+    async with open_api(clock=clock) as api:
+        invitations = api.services.invitations
+        for id in (ID, OTHER):
+            await invitations.create_invitation(id, "sealed")
+        response = await api.client.post(f"/api/v1/invitation/{ID}")
+        assert (response.status_code, await response.get_data(as_text=True)) == (200, "sealed")
+        again = await api.client.post(f"/api/v1/invitation/{ID}")
+        assert again.status_code == 409
+        assert "was already used at" in (await again.get_json())["detail"]
+        key = INVITATION.build_path(invitations.prefix, ID)
+        assert (await invitations.storage.get(key, 1)).value is None
+
+        clock.at += timedelta(hours=1)
+        late = await api.client.post(f"/api/v1/invitation/{OTHER}")
+        assert late.status_code == 404
+        assert "older than an hour" in (await late.get_json())["detail"]
+        await invitations.create_invitation("3" * 32, "sealed")
+        assert await invitations.storage.list_versions(key) == []
+
+
+async def test_code_guessing_is_rate_limited() -> None:
+    async with open_api() as api:
+        await api.services.invitations.create_invitation(ID, "sealed")
+        tried = [
+            (await api.client.post(f"/api/v1/invitation/{id}")).status_code
+            for id in ["x", *map("{:032x}".format, range(9))]
+        ]
+        assert tried == [404] * 10
+        response = await api.client.post(f"/api/v1/invitation/{ID}")
+        assert response.status_code == 429
+        assert "Retry-After" in response.headers
+
+
+async def test_retries_of_stale_code_do_not_block_new_code() -> None:
+    async with open_api() as api:
+        await api.services.invitations.create_invitation(ID, "sealed")
+        tried = [(await api.client.post(f"/api/v1/invitation/{OTHER}")).status_code for _ in range(200)]
+        assert tried == [404] * 200
+        assert (await api.client.post(f"/api/v1/invitation/{ID}")).status_code == 200

@@ -1,0 +1,226 @@
+"""Event streams and list versions, between one node and its clients, in virtual time."""
+
+from __future__ import annotations
+
+import random
+from contextlib import asynccontextmanager
+from datetime import timedelta
+from functools import partial
+from itertools import pairwise
+
+import attrs
+import httpx
+import pytest
+import trio
+from msgspec.structs import replace
+
+from acme_manager.agent.config.model import ListedCertificate
+from acme_manager.domain.access.token import Scope
+from acme_manager.domain.certificates.certificate import Certificate, encode_quoted_text
+from acme_manager.domain.hosts.event_stream import parse_stream_line
+from acme_manager.domain.orders.causes import REFUSED_KEY
+from acme_manager.domain.renewal.plan import RenewalState
+from acme_manager.domain.times import format_go_time
+from acme_manager.http_server.listener.capacity import ConnectionLimits
+from acme_manager.services.activity.long_poll import CertificateLongPoll
+from acme_manager.util.concurrency import run_in_background
+from tests.simulation.full_stack.network import API_PORT, HttpTransport, Network, call_asgi_app
+from tests.unit.api.hosts.test_long_polls import EVENTS, NOTHING, store_certificate
+from tests.unit.api.world import Api, open_api
+from tests.unit.services.world import FixedClock
+
+NODE_HOST = "192.0.2.1"
+LIST = "/api/v1/certificate/metadata"
+
+
+class VirtualClock(FixedClock):
+    def now(self):
+        return super().now() + timedelta(seconds=trio.current_time())
+
+
+@attrs.define
+class Stream:
+    status: int = 0
+    events: list = attrs.field(factory=list)
+    times: list = attrs.field(factory=list)
+    has_ended: bool = False
+    scope: trio.CancelScope = attrs.field(factory=trio.CancelScope)
+
+
+@attrs.define
+class Node:
+    api: Api
+    network: Network
+    client: httpx.AsyncClient
+    nursery: trio.Nursery
+
+    async def open_stream(self, headers, **parameters):
+        stream = Stream()
+        self.nursery.start_soon(self._read, stream, headers, {"digest": NOTHING, "stream": 600, **parameters})
+        await trio.sleep(1)
+        return stream
+
+    async def _read(self, stream, headers, parameters):
+        with stream.scope:
+            async with self.client.stream("GET", EVENTS, params=parameters, headers=headers) as response:
+                stream.status = response.status_code
+                async for line in response.aiter_lines():
+                    if event := parse_stream_line(line):
+                        stream.events.append(event)
+                        stream.times.append(trio.current_time())
+        stream.has_ended = True
+
+
+@asynccontextmanager
+async def open_node():
+    network = Network(random.Random(0))
+    client = httpx.AsyncClient(base_url=f"http://{NODE_HOST}:{API_PORT}", transport=HttpTransport(network), timeout=60)
+    async with (
+        open_api(clock=VirtualClock()) as api,
+        network.listen((NODE_HOST, API_PORT), partial(call_asgi_app, api.app)),
+        client,
+        run_in_background(api.services.agent_streams.presence.publish_forever) as nursery,
+    ):
+        yield Node(api, network, client, nursery)
+
+
+async def test_idle_stream_has_heartbeats_until_its_time_is_over(autojump_clock):
+    async with open_node() as node:
+        stream = await node.open_stream(node.api.token())
+        assert node.api.served("acme_manager_event_streams") == 1
+        await trio.sleep(600)
+        assert [event.final for event in stream.events] == [False] * 12 + [True]
+        assert max(later - earlier for earlier, later in pairwise(stream.times)) < 51
+        assert node.api.served("acme_manager_event_streams") == 0
+
+
+async def test_only_a_watched_change_ends_the_stream_and_a_hidden_change_leaves_no_trace(autojump_clock):
+    async with open_node() as node:
+        watching = await node.open_stream(node.api.token(), certificate="test/a.example")
+        other = await node.open_stream(node.api.token(Scope.UPDATE), certificate="test/b.example")
+        hidden = await node.open_stream(
+            node.api.token(Scope.READ, domains=("b.example",), limits_reading=True), certificate="test/a.example"
+        )
+        store_certificate(node.api, "f")
+        await trio.sleep(0.1)
+        assert watching.has_ended
+        assert watching.events[-1].digest != NOTHING
+        assert len(other.events) == len(hidden.events) == 1
+        await trio.sleep(50)
+        assert other.events[1].list_version != other.events[0].list_version
+        assert hidden.events[1].list_version == hidden.events[0].list_version
+
+
+@pytest.mark.parametrize("loss", ["revoked", "narrowed", "rotated", "report-only", "expired"])
+async def test_token_that_loses_access_gets_no_further_event(loss, autojump_clock):
+    async with open_node() as node:
+        expires = format_go_time(node.api.services.clock.now() + timedelta(seconds=20))
+        stream = await node.open_stream(node.api.token(expires=expires))
+        tokens = node.api.world.state.tokens
+        token = tokens.get("t-alice-")
+        changes = {
+            "narrowed": {"domains": ("b.example",), "limits_reading": True},
+            "rotated": {"token_hash": "0" * 64},
+            "report-only": {"scope": (Scope.REPORT,)},
+        }
+        if loss == "revoked":
+            tokens.remove(token.id)
+        elif loss == "expired":
+            await trio.sleep(25)
+        else:
+            tokens.put(token.id, attrs.evolve(token, **changes[loss]))
+        store_certificate(node.api, "f")
+        await trio.sleep(0.1)
+        assert stream.has_ended
+        assert len(stream.events) == 1
+
+
+async def test_shutdown_ends_streams_and_spreads_the_reconnects(monkeypatch, autojump_clock):
+    monkeypatch.setattr("acme_manager.services.agent_streams.streams._RECONNECTS_PER_SECOND", 2)
+    async with open_node() as node:
+        headers = node.api.token()
+        streams = [await node.open_stream(headers) for _ in range(10)]
+        await trio.sleep(50)
+        stopping = trio.Event()
+        stopping.set()
+        await node.api.services.changes.close_when(stopping)
+        await trio.sleep(0.1)
+        assert all(stream.has_ended and not stream.events[-1].final for stream in streams)
+        assert {stream.events[-1].reconnect_within for stream in streams} == {5}
+
+
+async def test_streams_are_limited_and_leave_room_for_other_requests(monkeypatch, autojump_clock):
+    limits = ConnectionLimits(max_connections=20, spare_connections=2, max_requests=12, max_requests_per_owner=8)
+    monkeypatch.setattr(ConnectionLimits, "for_current_process", lambda: limits)
+    async with open_node() as node:
+        alice = node.api.token()
+        bob = node.api.token(username="bob")
+        streams = [await node.open_stream(alice) for _ in range(9)]
+        assert [stream.status for stream in streams] == [200] * 8 + [503]
+        assert [(await node.open_stream(bob)).status for _ in range(5)] == [200] * 4 + [503]
+        assert (await node.client.get(LIST, headers=alice)).status_code == 200
+        streams[0].scope.cancel()
+        await trio.sleep(1)
+        assert (await node.open_stream(alice)).events
+
+
+async def test_stream_ends_after_a_node_has_joined_so_that_the_agent_learns_its_address(monkeypatch, autojump_clock):
+    async with open_node() as node:
+        node.nursery.start_soon(node.api.services.agent_streams.monitor_node_forever)
+        headers = node.api.token()
+        stream = await node.open_stream(headers)
+        await trio.sleep(100)
+        assert not stream.has_ended
+        members = [*node.api.world.cluster.describe_members(), {"name": "new", "url": "https://new.test"}]
+        monkeypatch.setattr(node.api.world.cluster, "describe_members", lambda: members)
+        await trio.sleep(65)
+        assert stream.events[-1].final
+
+
+async def test_invalid_stream_parameters_are_refused(autojump_clock):
+    async with open_node() as node:
+        for parameters in ({"stream": 1801}, {"stream": "nan"}, {"host": "a/b"}):
+            assert (await node.open_stream(node.api.token(), **parameters)).status == 400
+
+
+async def test_host_is_connected_only_through_a_token_with_which_it_has_reported(autojump_clock):
+    async with open_node() as node:
+        headers = node.api.token()
+        (await node.client.post("/api/v1/certificate/report", json={"host": "web"}, headers=headers)).raise_for_status()
+        presence = node.api.services.agent_streams.presence
+        await node.open_stream(node.api.token(Scope.READ), host="web")
+        await trio.sleep(60)
+        assert not presence.build_connected_check()("alice/web")
+        await node.open_stream(headers | {"X-Forwarded-For": "192.0.2.9"}, host="web", stream=1800)  # the last request
+        await trio.sleep(640)
+        assert presence.build_connected_check()("alice/web")
+        await trio.sleep(60)
+        assert not presence.build_connected_check()("alice/web")
+
+
+async def test_list_version_identifies_everything_that_an_agent_reads_from_the_list(autojump_clock):
+    rng = random.Random(0)
+    lists_by_version = {}
+    async with open_api() as api:
+        state = api.world.state
+        headers = api.token()
+        access = state.tokens.get("t-alice-").read_access
+        template = Certificate(owner="alice", issuer="test", quoted_csr=encode_quoted_text("csr"))
+        for _ in range(150):
+            certificate = replace(
+                template, domain=rng.choice("ab"), fingerprint=rng.choice("fg"), revoked_at=rng.choice([0, 0, 1])
+            )
+            renewal = RenewalState(leaf=rng.choice("fg"), cause=rng.choice(["", REFUSED_KEY]))
+            table, record = rng.choice([(state.certificates, certificate), (state.renewals, renewal)])
+            if rng.random() < 0.2:
+                table.remove(certificate.key)
+            else:
+                table.put(certificate.key, record)
+            response = await api.client.get(LIST, headers=headers)
+            listed = [ListedCertificate.of(entry) for entry in await response.get_json()]
+            version = response.headers["List-Version"]
+            assert lists_by_version.setdefault(version, listed) == listed
+            restarted_node = CertificateLongPoll(state, api.services.clock)
+            with restarted_node.subscribed():
+                assert restarted_node.get_list_version(access) == version
+        assert "List-Version" not in (await api.client.get(f"{LIST}?limit=1", headers=headers)).headers

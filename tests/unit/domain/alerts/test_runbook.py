@@ -1,0 +1,112 @@
+"""Tests of the runbook, and of the files that are generated from it."""
+
+from __future__ import annotations
+
+import re
+from pathlib import Path
+
+import pytest
+from msgspec.structs import replace
+
+from acme_manager import errors
+from acme_manager.domain.alerts.runbook import (
+    RunbookEntry,
+    build_runbook_link,
+    get_runbook_entry,
+    load_runbook_entries,
+    load_runbook_sections,
+)
+from acme_manager.domain.hosts.host_report import HostDeploymentStatus
+from acme_manager.domain.orders import causes
+from acme_manager.http_server.responses.problem_kinds import get_problem_kind
+from scripts import manual_site
+from scripts.runbook import GENERATED
+
+ROOT = Path(__file__).parents[4]
+FILES_THAT_CAUSE_ALERTS = (
+    "unit/web/overview/test_alert_advice.py",
+    "unit/web/overview/test_dashboard.py",
+    "unit/services/alerts/test_host_problems.py",
+    "unit/services/alerts/test_crl_expiry.py",
+    "unit/services/dane/test_tlsa_monitor.py",
+    "integration/test_runbook_advice.py",
+    "integration/issuance/test_identity_scan.py",
+    "integration/issuance/test_revocation_survives_restore.py",
+)
+UNTESTED = {
+    "two leaders": "storage lets only one leader write",
+    "chain": "it needs a CA that repairs its chain",
+    "revocation": "it resolves automatically",
+    "revoked": "it resolves automatically",
+    "messages": "it resolves automatically",
+    "overloaded": "it needs a machine without CPU time",
+    "config differs": "only Prometheus compares whole files",
+    "locked out": "nobody can open a page",
+    "login": "the tests of single sign-on cover it",
+    "login provider": "the tests of single sign-on cover it",
+    **dict.fromkeys(("part", "late", "outage", "issuer check", "not deployed"), "it refers to more specific entries"),
+}
+
+
+@pytest.mark.parametrize("path", GENERATED)
+def test_generated_file_is_current(path):
+    assert (ROOT / path).read_text() == GENERATED[path](), "run scripts/manuals"
+
+
+def test_every_entry_has_its_own_anchor_on_the_rendered_page():
+    html = (manual_site.build() / "site/operations/alert-runbooks.html").read_text()
+    for key, entry in load_runbook_entries().items():
+        assert html.count(f'id="{entry.anchor}"') == 1, key
+        assert build_runbook_link(key) == f"manual/operations/alert-runbooks.html#{entry.anchor}"
+
+
+def test_keys_are_unique_and_texts_are_sentences():
+    assert len(load_runbook_entries()) == sum(len(section.entries) for section in load_runbook_sections())
+    for key, entry in load_runbook_entries().items():
+        assert "…" not in (entry.heading or entry.title), key
+        for text in (entry.advice, entry.clears, entry.user_advice):
+            assert text.endswith(".") or not text, key
+
+
+def test_entry_is_found_with_any_name_in_its_key():
+    for key, entry in load_runbook_entries().items():
+        assert get_runbook_entry(key.replace("…", "a b")) is entry
+
+
+def test_unknown_key_has_no_link():
+    assert build_runbook_link("from a later release") == build_runbook_link("") == ""
+
+
+def test_entry_fills_in_names_and_says_when_the_alert_clears():
+    entry = RunbookEntry(title="Issuer … and … are down", advice="Ask them.", clears="It clears in an hour.")
+    assert entry.format_title("le", "zero") == "Issuer le and zero are down"
+    assert entry.alert_advice == "Ask them. It clears in an hour."
+    assert replace(entry, clears="").alert_advice == "Ask them."
+
+
+def test_every_cause_and_every_fault_of_a_host_has_an_entry():
+    keys = {name for name, _cure in (*causes._CAUSE_BY_ACME_PROBLEM.values(), *causes._CAUSE_BY_DNS_FAILURE.values())}
+    keys |= {*causes._RUNBOOK_KEY_BY_PROBLEM.values(), *causes._RUNBOOK_KEY_BY_DNS_CAUSE.values()}
+    keys |= {use for use in HostDeploymentStatus if use.needs_attention}
+    assert keys <= load_runbook_entries().keys()
+
+
+def test_error_page_has_the_advice_for_the_specific_error():
+    kind = get_problem_kind(errors.StorageLoginRefused("invalid role or secret ID"))
+    assert kind.slug == "storage-denied"
+    assert kind.remedy == get_runbook_entry("login refused").combined_advice
+
+
+def test_every_entry_is_tested_or_excused():
+    code = "".join((ROOT / "tests" / file).read_text() for file in FILES_THAT_CAUSE_ALERTS)
+    tested = set(re.findall(r'"([^"\n]+)"', code))
+    tested |= {f"{key.partition(' ')[0]} …" for key in tested}
+    assert UNTESTED.keys() <= load_runbook_entries().keys()
+    assert load_runbook_entries().keys() - UNTESTED.keys() <= tested
+
+
+def test_every_key_in_the_code_has_an_entry():
+    code = "".join(file.read_text() for file in (ROOT / "acme_manager").rglob("*.py"))
+    keys = set(re.findall(r'\b(?:alerted_as=|runbook_key ?= ?)"([^"]+)"', code))
+    assert len(keys) > 10
+    assert keys <= load_runbook_entries().keys()

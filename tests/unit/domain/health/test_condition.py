@@ -1,0 +1,408 @@
+from __future__ import annotations
+
+from datetime import UTC, datetime, timedelta
+from typing import Any
+
+import pytest
+from msgspec.structs import replace
+
+from acme_manager.domain.alerts.runbook import load_runbook_entries
+from acme_manager.domain.alerts.severity import Severity
+from acme_manager.domain.certificates.certificate import Certificate
+from acme_manager.domain.health.condition import (
+    FAILED_REQUEST_RETENTION,
+    ConditionCode,
+    ConditionInputs,
+    ConditionRemedy,
+    IssuanceAttempt,
+    attempt_from_json,
+)
+from acme_manager.domain.health.condition_rules import evaluate_condition, evaluate_failed_request
+from acme_manager.domain.hosts.host_report import HostDeploymentStatus
+from acme_manager.domain.renewal.plan import RenewalPlan, RenewalState, ValidityPeriod, compute_acme_client_overdue_time
+from acme_manager.services.catalogue.views import build_timeline
+
+DAY = timedelta(days=1)
+HOUR = timedelta(hours=1)
+ISSUED = datetime(2026, 9, 1, tzinfo=UTC)
+VALIDITY = ValidityPeriod(ISSUED, ISSUED + 90 * DAY)
+PLAN = RenewalPlan(due=ISSUED + 65 * DAY, code="window", reason="", start=ISSUED + 60 * DAY, end=ISSUED + 70 * DAY)
+EARLY = ISSUED + 30 * DAY
+DUE = PLAN.due
+WINDOW_END = PLAN.end
+DNS = RenewalState(failures=2, error="no such name", cause="dns", cure="time", retry_at=WINDOW_END)
+WAITS = RenewalState(waits_for="50 certificates per 7d")
+DEPLOYED_HOSTS = {HostDeploymentStatus.CURRENT: ("web-1",)}
+HEALTHY = ConditionInputs(validity=VALIDITY, plan=PLAN, issuer="le", hosts=DEPLOYED_HOSTS)
+
+
+def attempt(outcome: str, began: datetime, **facts: Any) -> IssuanceAttempt:
+    return IssuanceAttempt(outcome=outcome, began=began, **facts)
+
+
+@pytest.mark.parametrize(
+    ("changes", "now", "code", "severity", "remedy"),
+    [
+        ({}, EARLY, ConditionCode.FINE, Severity.GOOD, ConditionRemedy.NONE),
+        ({}, DUE, ConditionCode.DUE, Severity.BUSY, ConditionRemedy.NONE),
+        ({}, WINDOW_END, ConditionCode.LATE, Severity.BAD, ConditionRemedy.RENEW),
+        ({}, VALIDITY.end, ConditionCode.EXPIRED, Severity.BAD, ConditionRemedy.RENEW),
+        ({"plan": None}, VALIDITY.end, ConditionCode.EXPIRED, Severity.BAD, ConditionRemedy.RENEW),
+        ({"renewal": DNS}, DUE, ConditionCode.FAILING, Severity.WARN, ConditionRemedy.DNS),
+        ({"renewal": DNS}, WINDOW_END, ConditionCode.FAILING, Severity.BAD, ConditionRemedy.DNS),
+        ({"renewal": DNS}, VALIDITY.end, ConditionCode.EXPIRED, Severity.BAD, ConditionRemedy.DNS),
+        ({"renewal": replace(DNS, cause="account")}, DUE, ConditionCode.FAILING, Severity.WARN, ConditionRemedy.ISSUER),
+        (
+            {"renewal": replace(DNS, cause="of a later version")},
+            DUE,
+            ConditionCode.FAILING,
+            Severity.WARN,
+            ConditionRemedy.RENEW,
+        ),
+        ({"is_issuer_configured": False}, EARLY, ConditionCode.NO_ISSUER, Severity.WARN, ConditionRemedy.ISSUER),
+        ({"is_issuer_configured": False}, DUE, ConditionCode.NO_ISSUER, Severity.BAD, ConditionRemedy.ISSUER),
+        ({"renewal": WAITS}, DUE, ConditionCode.WAITING, Severity.BUSY, ConditionRemedy.NONE),
+        ({"renewal": WAITS}, WINDOW_END, ConditionCode.WAITING, Severity.BAD, ConditionRemedy.NONE),
+        (
+            {"plan": replace(PLAN, code="calendar", due=WINDOW_END + DAY)},
+            WINDOW_END,
+            ConditionCode.WAITING,
+            Severity.WARN,
+            ConditionRemedy.RENEW,
+        ),
+        (
+            {"plan": replace(PLAN, code="calendar", due=WINDOW_END + DAY)},
+            DUE,
+            ConditionCode.FINE,
+            Severity.GOOD,
+            ConditionRemedy.NONE,
+        ),
+        (
+            {"plan": None, "hold_reason": "operation 7 revokes it"},
+            EARLY,
+            ConditionCode.HELD,
+            Severity.WARN,
+            ConditionRemedy.OPERATION,
+        ),
+        (
+            {"plan": None, "hold_reason": "operation 7 revokes it"},
+            VALIDITY.calendar_deadline,
+            ConditionCode.HELD,
+            Severity.BAD,
+            ConditionRemedy.OPERATION,
+        ),
+        (
+            {"disclosed": True, "host_key": True},
+            EARLY,
+            ConditionCode.KEY_DISCLOSED,
+            Severity.BAD,
+            ConditionRemedy.CHANGE,
+        ),
+        ({"disclosed": True}, EARLY, ConditionCode.KEY_DISCLOSED, Severity.BAD, ConditionRemedy.RENEW),
+        ({"revoked": True, "disclosed": True}, EARLY, ConditionCode.REVOKED, Severity.BAD, ConditionRemedy.RENEW),
+        ({"revoked": True, "host_key": True}, EARLY, ConditionCode.REVOKED, Severity.BAD, ConditionRemedy.CHANGE),
+        (
+            {"revoked": True, "host_key": True, "has_acme_client": True},
+            EARLY,
+            ConditionCode.REVOKED,
+            Severity.BAD,
+            ConditionRemedy.HOSTS,
+        ),
+        ({"revoked": True}, VALIDITY.end, ConditionCode.EXPIRED, Severity.BAD, ConditionRemedy.RENEW),
+        (
+            {"hosts": {HostDeploymentStatus.NOT_INSTALLED: ("a",)}},
+            ISSUED + HOUR * 0.99,
+            ConditionCode.ARRIVING,
+            Severity.BUSY,
+            ConditionRemedy.NONE,
+        ),
+        (
+            {"hosts": {HostDeploymentStatus.NOT_INSTALLED: ("a",)}},
+            ISSUED + HOUR,
+            ConditionCode.NOT_INSTALLED,
+            Severity.WARN,
+            ConditionRemedy.HOSTS,
+        ),
+        (
+            {"hosts": {HostDeploymentStatus.NOT_INSTALLED: ("a",)}},
+            EARLY,
+            ConditionCode.NOT_INSTALLED,
+            Severity.BAD,
+            ConditionRemedy.HOSTS,
+        ),
+        (
+            {"hosts": {HostDeploymentStatus.NOT_INSTALLED: ("a",), HostDeploymentStatus.OLD_SERVED: ("b",)}},
+            EARLY,
+            ConditionCode.OLD_SERVED,
+            Severity.BAD,
+            ConditionRemedy.HOSTS,
+        ),
+        (
+            {"hosts": DEPLOYED_HOSTS | {HostDeploymentStatus.NOT_SERVED: ("a",)}},
+            EARLY,
+            ConditionCode.NOT_SERVED,
+            Severity.BAD,
+            ConditionRemedy.HOSTS,
+        ),
+        (
+            {"hosts": {HostDeploymentStatus.NOT_SERVED: ("a",)}},
+            ISSUED,
+            ConditionCode.NOT_SERVED,
+            Severity.WARN,
+            ConditionRemedy.HOSTS,
+        ),
+        (
+            {"hosts": DEPLOYED_HOSTS | {HostDeploymentStatus.UNSEEN: ("a",)}},
+            EARLY,
+            ConditionCode.UNSEEN,
+            Severity.QUIET,
+            ConditionRemedy.NONE,
+        ),
+        (
+            {"hosts": DEPLOYED_HOSTS | {HostDeploymentStatus.INSTALLED: ("a",)}},
+            EARLY,
+            ConditionCode.FINE,
+            Severity.GOOD,
+            ConditionRemedy.NONE,
+        ),
+        ({"hosts": {}}, ISSUED, ConditionCode.ISSUED, Severity.QUIET, ConditionRemedy.NONE),
+        ({"hosts": {}}, EARLY, ConditionCode.UNSEEN, Severity.QUIET, ConditionRemedy.NONE),
+        ({"attempt": attempt("running", EARLY)}, EARLY, ConditionCode.RENEWING, Severity.BUSY, ConditionRemedy.NONE),
+        (
+            {"attempt": attempt("running", EARLY)},
+            EARLY + HOUR,
+            ConditionCode.REQUEST_FAILED,
+            Severity.WARN,
+            ConditionRemedy.CHANGE,
+        ),
+        (
+            {"attempt": attempt("running", WINDOW_END)},
+            WINDOW_END,
+            ConditionCode.RENEWING,
+            Severity.BUSY,
+            ConditionRemedy.NONE,
+        ),
+        (
+            {"attempt": attempt("failed", EARLY)},
+            EARLY,
+            ConditionCode.REQUEST_FAILED,
+            Severity.WARN,
+            ConditionRemedy.CHANGE,
+        ),
+        (
+            {"attempt": attempt("failed", EARLY, cause="dns")},
+            EARLY,
+            ConditionCode.REQUEST_FAILED,
+            Severity.WARN,
+            ConditionRemedy.DNS,
+        ),
+        (
+            {"attempt": attempt("failed", EARLY)},
+            EARLY + FAILED_REQUEST_RETENTION,
+            ConditionCode.FINE,
+            Severity.GOOD,
+            ConditionRemedy.NONE,
+        ),
+        ({"attempt": attempt("failed", DUE)}, DUE, ConditionCode.DUE, Severity.BUSY, ConditionRemedy.NONE),
+        ({"has_acme_client": True}, DUE, ConditionCode.DUE, Severity.BUSY, ConditionRemedy.NONE),
+        (
+            {"has_acme_client": True},
+            compute_acme_client_overdue_time(VALIDITY, PLAN),
+            ConditionCode.LATE,
+            Severity.BAD,
+            ConditionRemedy.HOSTS,
+        ),
+        ({"has_acme_client": True}, VALIDITY.end, ConditionCode.EXPIRED, Severity.BAD, ConditionRemedy.HOSTS),
+        (
+            {"has_acme_client": True, "attempt": attempt("failed", DUE)},
+            DUE,
+            ConditionCode.REQUEST_FAILED,
+            Severity.WARN,
+            ConditionRemedy.CHANGE,
+        ),
+        (
+            {"has_acme_client": True, "plan": replace(PLAN, code="calendar", due=WINDOW_END + DAY)},
+            DUE,
+            ConditionCode.FINE,
+            Severity.GOOD,
+            ConditionRemedy.NONE,
+        ),
+        ({"validity": None, "plan": None}, EARLY, ConditionCode.UNKNOWN, Severity.WARN, ConditionRemedy.RENEW),
+        (
+            {"validity": None, "plan": None, "hosts": {HostDeploymentStatus.NOT_INSTALLED: ("a",)}},
+            EARLY,
+            ConditionCode.NOT_INSTALLED,
+            Severity.WARN,
+            ConditionRemedy.HOSTS,
+        ),
+    ],
+)
+def test_most_urgent_condition_wins(
+    changes: dict[str, Any], now: datetime, code: ConditionCode, severity: Severity, remedy: ConditionRemedy
+) -> None:
+    condition = evaluate_condition(replace(HEALTHY, **changes), now)
+    assert (condition.code, condition.severity, condition.remedy) == (code, severity, remedy)
+    assert bool(condition.advice) == (remedy is not ConditionRemedy.NONE or code is ConditionCode.UNSEEN)
+
+
+@pytest.mark.parametrize(
+    ("changes", "now", "sentence"),
+    [
+        ({}, EARLY, "The certificate is deployed. It will be renewed automatically."),
+        (
+            {"hosts": {}},
+            EARLY,
+            "No agent has verified in the last 24 hours that the certificate is being served. "
+            "It will be renewed automatically.",
+        ),
+        ({"has_acme_client": True}, EARLY, "The certificate is deployed. An ACME client renews this certificate."),
+        ({"has_acme_client": True, "hosts": {}}, EARLY, "An ACME client renews this certificate."),
+        ({}, DUE, "The renewal is due and about to start."),
+        (
+            {"has_acme_client": True},
+            DUE,
+            "The renewal is due. The ACME client should renew the certificate at one of its next runs.",
+        ),
+        (
+            {"hosts": {HostDeploymentStatus.NOT_INSTALLED: "a"}},
+            ISSUED,
+            "The certificate is being deployed to a. This should finish by 2026-09-01 01:00 UTC.",
+        ),
+        (
+            {"hosts": {HostDeploymentStatus.INSTALLED: "a"}},
+            ISSUED,
+            "The certificate is being deployed to its hosts. This should finish by 2026-09-01 01:00 UTC.",
+        ),
+        ({"hosts": {HostDeploymentStatus.OLD_SERVED: "a"}}, EARLY, "The previous certificate is still served by a."),
+        ({"hosts": {HostDeploymentStatus.NOT_SERVED: "b"}}, EARLY, "The certificate is not served by b."),
+        (
+            {"hosts": {HostDeploymentStatus.OLD_SERVED: "a", HostDeploymentStatus.NOT_SERVED: "b"}},
+            EARLY,
+            "The previous certificate is still served by a. The certificate is not served by b.",
+        ),
+        ({"attempt": attempt("running", EARLY)}, EARLY, "An order is in progress (requested)."),
+        ({"attempt": attempt("running", EARLY, reason="renewal")}, EARLY, "An order is in progress (renewal)."),
+        ({"renewal": DNS}, DUE, "The renewal is failing: no such name"),
+        (
+            {"renewal": replace(DNS, failures=0, waits_for="1 per 7d")},
+            DUE,
+            "The renewal is waiting for a CA rate limit: 1 per 7d. The renewal could not be attempted: no such name",
+        ),
+    ],
+)
+def test_condition_sentence_describes_state(changes: dict[str, Any], now: datetime, sentence: str) -> None:
+    assert evaluate_condition(replace(HEALTHY, **changes), now).sentence == sentence
+
+
+def test_disclosed_host_key_advice_suggests_revocation_only_if_not_revoked() -> None:
+    for revoked, advice in ((False, "and choose to revoke the previous"), (True, "paste the new CSR.")):
+        assert (
+            advice in evaluate_condition(replace(HEALTHY, disclosed=True, host_key=True, revoked=revoked), EARLY).advice
+        )
+
+
+def test_deployment_grace_is_an_hour_or_a_twentieth_of_lifetime() -> None:
+    for hours, minutes in ((24, 60), (10, 30)):
+        assert ConditionInputs(validity=ValidityPeriod(ISSUED, ISSUED + hours * HOUR)).grace == timedelta(
+            minutes=minutes
+        )
+
+
+def test_failing_renewal_has_advice_and_retry_time() -> None:
+    condition = evaluate_condition(replace(HEALTHY, renewal=DNS), DUE)
+    runbook = load_runbook_entries()
+    assert condition.advice == runbook["dns"].advice
+    account = evaluate_condition(replace(HEALTHY, renewal=replace(DNS, cause="account")), DUE)
+    assert account.advice == f"The renewal is retried automatically. {runbook['account'].operator_advice}"
+    assert (condition.cause, condition.cure, condition.failures, condition.next_try) == ("dns", "time", 2, WINDOW_END)
+
+
+def test_expired_condition_states_expiry_then_cause() -> None:
+    for changes, remedy, sentence in (
+        ({"renewal": DNS}, ConditionRemedy.DNS, "The certificate has expired. The renewal is failing: no such name"),
+        (
+            {"is_issuer_configured": False},
+            ConditionRemedy.ISSUER,
+            "The certificate has expired. The issuer 'le' is not configured, so the certificate will not be renewed.",
+        ),
+        ({}, ConditionRemedy.RENEW, "The certificate has expired."),
+        (
+            {"renewal": WAITS},
+            ConditionRemedy.NONE,
+            f"The certificate has expired. {evaluate_condition(replace(HEALTHY, renewal=WAITS), WINDOW_END).sentence}",
+        ),
+    ):
+        condition = evaluate_condition(replace(HEALTHY, **changes), VALIDITY.end)
+        assert (condition.sentence, condition.remedy) == (sentence, remedy)
+
+
+def test_condition_stays_failing_during_retry() -> None:
+    condition = evaluate_condition(replace(HEALTHY, renewal=DNS, attempt=attempt("running", DUE)), DUE)
+    assert condition.code is ConditionCode.FAILING
+    assert condition.under_way
+
+
+def test_severity_follows_renewal_window_rather_than_days_left() -> None:
+    """A certificate with two days left is fine while its window is yet to come, and one with fifty days may be late."""
+    short = ValidityPeriod(ISSUED, ISSUED + 6 * DAY)
+    plan = replace(PLAN, start=ISSUED + 4 * DAY, due=ISSUED + 4.5 * DAY, end=ISSUED + 5 * DAY)
+    assert (
+        evaluate_condition(
+            ConditionInputs(validity=short, plan=plan, hosts=DEPLOYED_HOSTS), ISSUED + 3.9 * DAY
+        ).severity
+        is Severity.GOOD
+    )
+    long = ValidityPeriod(ISSUED, ISSUED + 398 * DAY)
+    plan = replace(PLAN, start=ISSUED + 300 * DAY, due=ISSUED + 310 * DAY, end=ISSUED + 340 * DAY)
+    assert evaluate_condition(ConditionInputs(validity=long, plan=plan), ISSUED + 348 * DAY).severity is Severity.BAD
+
+
+def test_failed_request_is_reported_temporarily_and_interruption_is_named() -> None:
+    failed = attempt("failed", EARLY, error="the CA refuses it")
+    condition = evaluate_failed_request(failed, EARLY + DAY)
+    assert condition is not None
+    assert (condition.sentence, condition.error) == ("The last request failed: the CA refuses it", "the CA refuses it")
+    assert evaluate_failed_request(failed, EARLY + FAILED_REQUEST_RETENTION) is None
+    assert evaluate_condition(replace(HEALTHY, attempt=failed), EARLY).until == EARLY + FAILED_REQUEST_RETENTION
+    cut_off = evaluate_failed_request(attempt("running", EARLY), EARLY + DAY)
+    assert cut_off is not None
+    assert "interrupted" in cut_off.sentence
+    removed = evaluate_failed_request(attempt("removed", EARLY), EARLY)
+    assert removed is not None
+    assert (removed.code, removed.remedy, bool(removed.advice)) == (ConditionCode.REMOVED, ConditionRemedy.CHANGE, True)
+
+
+@pytest.mark.parametrize(
+    ("cause", "advice"),
+    [
+        ("ca_unavailable", load_runbook_entries()["ca_unavailable"].combined_advice),
+        ("caa", f"{load_runbook_entries()['caa'].advice} Then try again."),
+        ("internal", load_runbook_entries()["internal"].combined_advice),
+        ("from a later release", "Try again."),
+    ],
+)
+def test_failed_request_advice_promises_no_automatic_retry(cause: str, advice: str) -> None:
+    condition = evaluate_failed_request(attempt("failed", EARLY, cause=cause), EARLY)
+    assert condition is not None
+    assert condition.advice == advice
+
+
+def test_attempt_is_parsed_with_steps_and_invalid_records_are_rejected() -> None:
+    record = {"outcome": "running", "began": "2026-11-24T12:00:00Z", "issuer": "le", "reason": "requested"}
+    later = "2026-11-24T12:00:01Z"
+    record |= {"steps": [{"step": "ordered", "at": later}], "ended": later, "request": {"domain": "a.example"}}
+    read = attempt_from_json(record | {"records": []})
+    assert (read.request, read.ended) == (Certificate(domain="a.example"), read.steps[0][1])
+    assert read.steps == (("ordered", datetime(2026, 11, 24, 12, 0, 1, tzinfo=UTC)),)
+    assert read.is_in_progress(read.began)
+    assert read.failed_at == read.began + HOUR, "its node must have died"
+    for broken in ({}, {"outcome": "failed", "began": "soon"}, record | {"steps": [7]}, record | {"ended": 7}):
+        with pytest.raises(ValueError, match="invalid attempt"):
+            attempt_from_json(broken)
+
+
+def test_a_timeline_places_everything_between_issuance_and_expiry() -> None:
+    timeline = build_timeline(VALIDITY, PLAN, ISSUED + 45 * DAY)
+    positions = {name: round(place, 3) for name, place in timeline.marker_positions.items()}
+    assert positions == {"now": 0.5, "window_start": 0.667, "planned": 0.722, "window_end": 0.778}
+    assert build_timeline(VALIDITY, None, VALIDITY.end + DAY).marker_positions == {"now": 1.0}

@@ -1,0 +1,185 @@
+"""Tests private CA rotation: over thirty years, there is always a signing intermediate that hosts trust."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from datetime import UTC, datetime, timedelta
+
+import pytest
+from cryptography import x509
+from cryptography.hazmat.primitives.asymmetric import ec
+from cryptography.hazmat.primitives.hashes import SHA256
+from cryptography.hazmat.primitives.serialization import Encoding
+from cryptography.x509.oid import NameOID
+
+from acme_manager.domain.private_ca.builtin import (
+    INTERMEDIATE_ACTIVATION_DELAY,
+    import_signed_intermediate,
+    prepare_intermediate_csr,
+    rotate_ca_bundle_if_due,
+    select_signing_intermediate,
+    split_ca_bundle,
+)
+from acme_manager.domain.private_ca.crl_bundle import CRL_PEM_BLOCK
+from acme_manager.errors import InvalidRequest
+
+START = datetime(2026, 1, 2, tzinfo=UTC)
+DAY = timedelta(days=1)
+WITHOUT_CRL_SIGN = x509.KeyUsage(*(place == 5 for place in range(9)))  # keyCertSign alone
+LACKING = (
+    {x509.BasicConstraints: None},
+    {x509.KeyUsage: None},
+    {x509.KeyUsage: WITHOUT_CRL_SIGN},
+    {x509.SubjectKeyIdentifier: None},
+)
+MAX_LEAF_LIFETIME = timedelta(days=90)
+
+
+def certificate(authority: str) -> x509.Certificate:
+    return x509.load_pem_x509_certificate(authority[authority.index("-----BEGIN CERT") :].encode())
+
+
+def test_signing_intermediate_is_published_a_week_early_and_outlives_its_certificates() -> None:
+    bundle = ""
+    first_seen = dict[str, datetime]()
+    signers = list[str]()
+    roots = set[str]()
+    for day in range(0, 35 * 365, 30):
+        now = START + day * DAY
+        bundle = rotate_ca_bundle_if_due(bundle, now)
+        root = split_ca_bundle(bundle)[0]
+        assert root in roots or certificate(root).not_valid_before_utc == now - timedelta(hours=1)
+        roots.add(root)
+        others = [entry for entry in split_ca_bundle(bundle) if entry not in roots]
+        if (newest := others[-1]) not in first_seen:
+            first_seen[newest] = now
+            assert certificate(newest).not_valid_before_utc == now - timedelta(hours=1), "clocks may be behind"
+            certificate(newest).verify_directly_issued_by(certificate(root))
+        signer = select_signing_intermediate(bundle, now)
+        assert certificate(signer).not_valid_after_utc > now + MAX_LEAF_LIFETIME
+        assert signer == others[0] or now >= first_seen[signer] + INTERMEDIATE_ACTIVATION_DELAY
+        signers += [signer] if signer not in signers else []
+    assert signers == others[: len(signers)]
+    assert (len(roots), 15 < len(signers) < 19) == (3, True)
+
+
+def test_intermediate_created_with_fast_clock_leaves_no_gap() -> None:
+    bundle = rotate_ca_bundle_if_due(rotate_ca_bundle_if_due("", START), START + 1200 * DAY)
+    for now in (START + day * DAY for day in range(0, 1800, 30)):
+        bundle = rotate_ca_bundle_if_due(bundle, now)
+        signer = certificate(select_signing_intermediate(bundle, now))
+        assert signer.not_valid_before_utc <= now < signer.not_valid_after_utc - MAX_LEAF_LIFETIME
+
+
+def test_path_length_is_one_for_root_and_zero_for_intermediates() -> None:
+    certificates = [certificate(entry) for entry in split_ca_bundle(rotate_ca_bundle_if_due("", START))]
+    certificates.append(x509.load_pem_x509_csr(prepare_intermediate_csr("")[1].encode()))  # type: ignore[arg-type]
+    limits = (item.extensions.get_extension_for_class(x509.BasicConstraints).value for item in certificates)
+    assert [constraints.path_length for constraints in limits] == [1, 0, 0]
+
+
+def test_intermediate_of_offline_root_is_not_rotated_automatically() -> None:
+    root, intermediate = split_ca_bundle(rotate_ca_bundle_if_due("", START))
+    offline = certificate(root).public_bytes(Encoding.PEM).decode() + intermediate
+    later = START + 1000 * DAY
+    assert rotate_ca_bundle_if_due(offline, later) == offline
+    assert select_signing_intermediate(offline, later) == intermediate
+
+
+@pytest.mark.parametrize(("left", "after"), [(30, 7), (10, 5), (-3, 0)])
+def test_late_intermediate_is_activated_before_predecessor_expires(left: int, after: int) -> None:
+    (root, key) = new_root()
+    bundle = ""
+    brought = START + (1095 - left) * DAY
+    for begin in (START, brought):
+        bundle, request = prepare_intermediate_csr(bundle)
+        bundle = import_signed_intermediate(bundle, sign(root, key, request, begin))
+    _, first, second = split_ca_bundle(bundle)
+    assert select_signing_intermediate(bundle, brought + after * DAY) == second
+    assert after == 0 or select_signing_intermediate(bundle, brought + (after - 1) * DAY) == first
+
+
+def test_intermediate_without_crl_sign_is_replaced_immediately() -> None:
+    (root, key), (bundle, request) = new_root(), prepare_intermediate_csr("")
+    unfit, *_ = sign(root, key, request, START, {x509.KeyUsage: None}).partition("-----END CERTIFICATE-----\n")
+    old_bundle = f"{root.public_bytes(Encoding.PEM).decode()}{bundle}{unfit}-----END CERTIFICATE-----\n"
+    assert select_signing_intermediate(old_bundle, START) == split_ca_bundle(old_bundle)[1]
+    bundle, request = prepare_intermediate_csr(old_bundle)
+    bundle = import_signed_intermediate(bundle, sign(root, key, request, START + 9 * DAY))
+    assert select_signing_intermediate(bundle, START + 9 * DAY) == split_ca_bundle(bundle)[2]
+
+
+def new_root() -> tuple[x509.Certificate, ec.EllipticCurvePrivateKey]:
+    key = ec.generate_private_key(ec.SECP256R1())
+    name = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, "Root")])
+    builder = x509.CertificateBuilder(name, name, key.public_key(), 1, START, START + 7300 * DAY)
+    return builder.add_extension(x509.BasicConstraints(ca=True, path_length=None), critical=True).sign(
+        key, SHA256()
+    ), key
+
+
+def sign(
+    root: x509.Certificate,
+    key: ec.EllipticCurvePrivateKey,
+    request: str,
+    begin: datetime,
+    instead: Mapping[type, x509.ExtensionType | None] = {},
+) -> str:
+    csr = x509.load_pem_x509_csr(request.encode())
+    builder = x509.CertificateBuilder(root.subject, csr.subject, csr.public_key(), 7, begin, begin + 1095 * DAY)
+    for extension in csr.extensions:
+        if value := instead.get(type(extension.value), extension.value):
+            builder = builder.add_extension(value, extension.critical)
+    chain = builder.sign(key, SHA256()).public_bytes(Encoding.PEM) + root.public_bytes(Encoding.PEM)
+    return chain.decode() + revoked_by(root, key, begin)
+
+
+def revoked_by(root: x509.Certificate, key: ec.EllipticCurvePrivateKey, now: datetime) -> str:
+    own = x509.AuthorityKeyIdentifier.from_issuer_public_key(key.public_key())
+    builder = x509.CertificateRevocationListBuilder(root.subject, now, now + 1095 * DAY).add_extension(
+        own, critical=False
+    )
+    return builder.sign(key, SHA256()).public_bytes(Encoding.PEM).decode()
+
+
+def test_crl_without_authority_key_id_replaces_previous_crl() -> None:
+    root, key = new_root()
+    bare = x509.CertificateRevocationListBuilder(root.subject, START, START + DAY).sign(key, SHA256())
+    crls = [revoked_by(root, key, START), bare.public_bytes(Encoding.PEM).decode()]
+    bundle = ""
+    for crl in (*crls, crls[0]):
+        bundle = import_signed_intermediate(bundle, crl)
+        assert bundle == crl
+
+
+def test_offline_roots_sign_successive_intermediates() -> None:
+    """The last root is a different root: the intermediates and the CRL of the first root stay in use."""
+    first = new_root()
+    second = new_root()
+    bundle = ""
+    crls = dict[x509.Certificate, str]()
+    for number, (root, key) in enumerate((first, first, second)):
+        bundle, request = prepare_intermediate_csr(bundle)
+        bundle, _ = prepare_intermediate_csr(bundle)  # the administrator asks for the CSR again
+        now = START + number * 1000 * DAY
+        assert rotate_ca_bundle_if_due(bundle, now) == bundle
+        signed = sign(root, key, request, now)
+        by_another = sign(root, ec.generate_private_key(ec.SECP256R1()), request, now)
+        halves = [sign(root, key, request, now, overrides) for overrides in LACKING]
+        without_crl = CRL_PEM_BLOCK.sub("", signed)
+        invalid_inputs = [signed.partition("-----END CERTIFICATE-----\n")[0], by_another, *halves]
+        for invalid in invalid_inputs if root in crls else [*invalid_inputs, without_crl]:
+            with pytest.raises(InvalidRequest):
+                import_signed_intermediate(bundle, invalid)
+        crls[root] = revoked_by(root, key, now)
+        before = select_signing_intermediate(bundle, now) if number else ""
+        bundle = import_signed_intermediate(bundle, signed + crls[root])
+        certificates = [certificate(entry) for entry in split_ca_bundle(bundle)]
+        assert (certificates[0], len(certificates)) == (root, number + 1 + len(crls))
+        assert CRL_PEM_BLOCK.findall(bundle) == list(crls.values())
+        crls[root] = revoked_by(root, key, now + DAY)
+        bundle = import_signed_intermediate(bundle, crls[root])
+        assert CRL_PEM_BLOCK.findall(bundle) == list(crls.values())
+        assert select_signing_intermediate(bundle, now) == (before or split_ca_bundle(bundle)[-1])
+        assert certificate(select_signing_intermediate(bundle, now + INTERMEDIATE_ACTIVATION_DELAY)) == certificates[-1]
+    assert bundle.count("PRIVATE KEY") == 3 * 2
