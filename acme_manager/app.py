@@ -321,17 +321,17 @@ async def run_node(context: NodeContext, stopping: trio.Event, on_started: Calla
         acme, endpoint = create_acme_server(deps, services, acme_clients)
 
         server_certificates = [
-            tls_order.create_certificate_tracker(deps.state, services.certificates),
+            tls_order.create_certificate_tracker(deps.state, services.certificates.actions),
             *([endpoint.certificate] if endpoint else []),
         ]
         tls_subscriber = register_tls_tasks(
-            deps, tls, server_certificates, services.plain, storage.get_server_certificate
+            deps, tls, server_certificates, services.activity.plain_http, storage.get_server_certificate
         )
         register_process_tasks(deps)
-        _register_rollout_tasks(deps, services.health, storage, embedded)
-        register_clock_monitor(deps, storage.estimate_server_time, services.renewals.wakeup.notify)
+        _register_rollout_tasks(deps, services.health.checker, storage, embedded)
+        register_clock_monitor(deps, storage.estimate_server_time, services.renewal.scheduler.wakeup.notify)
         services.private_cas.register_background_tasks(storage.get_pki_engine)
-        probe_forwarding = partial(services.isolation.run_forwarding_probe, forwarder.check_leader_reachable)
+        probe_forwarding = partial(services.health.isolation.run_forwarding_probe, forwarder.check_leader_reachable)
         tasks.add_dependency_monitor(_HEALTH_CHECK_INTERVAL_SECONDS, "forwarding", probe_forwarding)
         _register_storage_monitors(deps, ring, services.audit, storage, embedded)
 
@@ -339,7 +339,7 @@ async def run_node(context: NodeContext, stopping: trio.Event, on_started: Calla
         components = (
             solvers,
             ConfigSubscriber(context.descriptions.reconfigure),
-            ConfigSubscriber(services.budgets.reconfigure),
+            ConfigSubscriber(services.limits.budgets.reconfigure),
             issuer_pool,
             ring_keys,
             tls,
@@ -353,7 +353,10 @@ async def run_node(context: NodeContext, stopping: trio.Event, on_started: Calla
         closing = trio.Event()  # set when the node stops serving requests
         close_on_stop = [
             partial(acme.orders.close_when, stopping),
-            *(partial(service.close_when, closing) for service in (services.changes, services.signals)),
+            *(
+                partial(service.close_when, closing)
+                for service in (services.activity.changes, services.activity.signals)
+            ),
         ]
         with tasks.subscribed():
             # Subscribe only now: until here, gossip delivers the whole state, which would trigger all callbacks at
@@ -380,10 +383,12 @@ async def run_node(context: NodeContext, stopping: trio.Event, on_started: Calla
                 tls_key_field = {"tls_key": tls.identity.pin} if tls.identity else {}
                 _log.info("server listening", urls=",".join(urls), instance=services.instance_id, **tls_key_field)
                 if context.systemd:
-                    task_nursery.start_soon(report_status_to_systemd, context.systemd, services.health, settings)
+                    task_nursery.start_soon(
+                        report_status_to_systemd, context.systemd, services.health.checker, settings
+                    )
                 on_started(RunningServer(urls, services, stopping))
                 await stopping.wait()
-                await _hand_over_before_stop(services.health, ring, forwarder, embedded, flags.shutdown_delay)
+                await _hand_over_before_stop(services.health.checker, ring, forwarder, embedded, flags.shutdown_delay)
                 closing.set()
 
 

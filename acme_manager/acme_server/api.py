@@ -129,8 +129,8 @@ def _choose_eab_key_id(token: Token, recipient: CredentialOrigin | None) -> EabK
     """Return the key ID that names an SSO user who does not hold the token's secret. Raises Conflict."""
     if recipient is None or not recipient.sso_user or recipient == token.origin:
         return EabKeyId(token.id)
-    if current_services().tokens.cluster_supports_format(formats.CREDENTIAL_ORIGINS):
-        revision = current_services().offboarding.users.get_revision(recipient.sso_user)
+    if current_services().access.tokens.cluster_supports_format(formats.CREDENTIAL_ORIGINS):
+        revision = current_services().access.offboarding.users.get_revision(recipient.sso_user)
         return EabKeyId(token.id, recipient.sso_user, recipient.role, revision)
     if recipient.role is CreatorRole.MEMBER and token.provenance.granted_issuers:
         raise Conflict(
@@ -158,7 +158,7 @@ async def get_eab_credentials(token: Token, recipient: CredentialOrigin | None =
     issuers = [
         name
         for name in current_services().issuers.names()
-        if current_services().authorization.may_use_issuer(token, name)
+        if current_services().certificates.authorization.may_use_issuer(token, name)
     ]
     directories = {name: acme.build_url(name, "directory") for name in issuers}
     default_directory = acme.build_url("directory")
@@ -180,7 +180,7 @@ def _authorize_token_access(token_id: str) -> Token:
             )
     else:
         require_api_key()
-        token = current_services().tokens.get_token(token_id)
+        token = current_services().access.tokens.get_token(token_id)
     request.audit_object = token.id
     return token
 
@@ -301,7 +301,7 @@ async def approve_pending_account(account_id: str, token_id: str) -> None:
     acme = current_acme_server()
     request.audit_object = account_id
     pending_account = get_pending_account(account_id)
-    token = current_services().tokens.get_token(token_id)
+    token = current_services().access.tokens.get_token(token_id)
     permissions = {
         "token": token.id,
         "from": pending_account.source_description,

@@ -272,7 +272,7 @@ class SupersededCertificateCleaner:
                 superseded += [(old, new) for old in chain(*candidate_lists) if self._is_superseded_by(old, new)]
         for old, new in superseded:
             with suppress(CertificateNotFound, EditConflict):
-                await self.services.removal.delete(old.id, revoke=False, versions=(old.version,))
+                await self.services.certificates.deletion.delete(old.id, revoke=False, versions=(old.version,))
                 _log.info(
                     "certificate deleted from this server (not revoked), because its ACME client has replaced it with "
                     "another certificate ('key' names the deleted certificate, 'now' its replacement). "
@@ -284,7 +284,7 @@ class SupersededCertificateCleaner:
     def _is_renewal_due(self, certificate: Certificate) -> bool:
         now = self.services.clock.certainly_passed_time()
         validity = get_validity_period(certificate)
-        plan = self.services.plans.plan_renewal_or_none(certificate, now)
+        plan = self.services.renewal.plans.plan_renewal_or_none(certificate, now)
         return validity is not None and plan is not None and compute_acme_client_due_time(validity, plan) <= now
 
     def _is_superseded_by(self, old: Certificate, new: Certificate) -> bool:
@@ -310,5 +310,5 @@ class SupersededCertificateCleaner:
     def _list_fetching_hosts(self, certificate: Certificate) -> Sequence[tuple[str, str]]:
         return [
             (fetch.address, fetch.program.partition("/")[0])
-            for fetch in self.services.fetches.latest_fetches(certificate.id)
+            for fetch in self.services.activity.fetches.latest_fetches(certificate.id)
         ]

@@ -170,7 +170,7 @@ def as_acme_endpoint(handler: RouteHandler) -> RouteHandler:
 
     @functools.wraps(handler)
     async def handle_request(**arguments: Any) -> Response:
-        await current_services().start.wait_for_state()
+        await current_services().startup_gate.wait_for_state()
         response = await guarded_handler(**arguments)
         await _add_acme_headers(response)
         return response
@@ -223,7 +223,7 @@ def require_signature(handler: RouteHandler) -> RouteHandler:
             request.owner = verified.account.owner
             request.actor = format_audit_actor(verified.account.id)
             acquire_request_slot(verified.account.owner)
-            request.purpose = current_services().tokens.get_actor_purpose(f"token {verified.account.token}")
+            request.purpose = current_services().access.tokens.get_actor_purpose(f"token {verified.account.token}")
         return await handler(verified, **arguments)
 
     return verify_and_handle

@@ -158,7 +158,9 @@ class AcmeOrderService:
         if origin is None:
             return token
         # As long as the user's own token is in use, its accounts add no access.
-        if origin.sso_user != token.origin.sso_user and self.services.sessions.is_user_locked_out(origin.sso_user):
+        if origin.sso_user != token.origin.sso_user and self.services.access.sessions.is_user_locked_out(
+            origin.sso_user
+        ):
             raise AcmeProblem(
                 "unauthorized", f"the user who obtained the EAB credentials of this account is locked out. {advice}"
             )
@@ -173,7 +175,7 @@ class AcmeOrderService:
         `client` is the client program, and `address` its IP address. `issuer` is empty if the request names none.
         Raises AcmeProblem, InvalidRequest, StorageUnavailable.
         """
-        await self.services.certificates.take_over.wait_until_loaded()
+        await self.services.certificates.actions.take_over.wait_until_loaded()
         token = self.require_authorized_token(account, Scope.CREATE)
         names = parse_order_identifiers(payload.get("identifiers"))
         account = replace(account, owner=token.username)  # the token's username may have changed
@@ -241,7 +243,7 @@ class AcmeOrderService:
         The order's certificate is determined only now: another certificate may have been issued since the order was
         created, or the existing certificate may have a different key type.
         """
-        await self.services.certificates.take_over.wait_until_loaded()
+        await self.services.certificates.actions.take_over.wait_until_loaded()
         token = self.require_authorized_token(account, Scope.CREATE)
         csr_text = _convert_csr_to_api_format(csr)
         await self._check_csr_key_allowed(csr_text)
@@ -276,7 +278,7 @@ class AcmeOrderService:
 
     async def _check_csr_key_allowed(self, csr: str) -> None:
         """Raise AcmeProblem or InvalidRequest for a key that no certificate may have (RFC 8555 section 11.1)."""
-        self.services.certificates.validate_csr_key(csr)
+        self.services.certificates.actions.validate_csr_key(csr)
         jwk = public_key_to_canonical_jwk(load_der_csr(parse_csr(csr).der).public_key())
         if jwk and await self.name_resolver.accounts.find_by_key(jwk) is not None:
             raise AcmeProblem(
@@ -286,7 +288,7 @@ class AcmeOrderService:
     def _authorize_certificate(self, token: Token, certificate: Certificate) -> None:
         """Raise AcmeProblem if the account may not use the issuer, and NameNotAllowed for any other denial."""
         try:
-            self.services.authorization.authorize_certificate(token, certificate, request_approval=True)
+            self.services.certificates.authorization.authorize_certificate(token, certificate, request_approval=True)
         except NameNotAllowed as error:
             if error.name == certificate.issuer:
                 raise AcmeProblem("unauthorized", str(error)) from error
@@ -328,7 +330,7 @@ class AcmeOrderService:
 
     async def get_ca_metadata(self, issuer: str) -> IssuerMetadata:
         """Return a CA's metadata, or empty metadata if it does not answer soon: it may recover for the order."""
-        health = self.services.issuer_findings.get(issuer)
+        health = self.services.issuer_health.get(issuer)
         is_reachable = health is None or health.directory
         if not is_reachable:
             return IssuerMetadata()
@@ -347,10 +349,10 @@ class AcmeOrderService:
         state = self.name_resolver.serials.state
         existing = state.certificates.get(certificate.id.key)
         fetched = existing is None or any(
-            fetch.at >= existing.issued_at for fetch in self.services.fetches.latest_fetches(existing.id)
+            fetch.at >= existing.issued_at for fetch in self.services.activity.fetches.latest_fetches(existing.id)
         )
         try:
-            self.services.client_orders.check_rate_limits(caller, certificate, fetched=fetched)
+            self.services.certificates.client_orders.check_rate_limits(caller, certificate, fetched=fetched)
         except RateLimited as error:
             if error.retry_after > _MAX_RATE_LIMIT_WAIT_SECONDS:
                 message = f"this server's own order limit is reached: {error}"
@@ -359,8 +361,8 @@ class AcmeOrderService:
         if changes_issuer or self.services.settings.issuers[issuer].fallback:
             return  # another CA may issue the certificate
         await self._check_ca_available(issuer)
-        order = state.describe_order_for_rate_limits(issuer, names, existing, self.services.budgets.now())
-        wait_seconds, reason = self.services.budgets.delay_for_order(issuer, order)
+        order = state.describe_order_for_rate_limits(issuer, names, existing, self.services.limits.budgets.now())
+        wait_seconds, reason = self.services.limits.budgets.delay_for_order(issuer, order)
         if wait_seconds > _MAX_RATE_LIMIT_WAIT_SECONDS:
             raise AcmeProblem(
                 "rateLimited",
@@ -402,7 +404,7 @@ class AcmeOrderService:
 
     async def _check_ca_available(self, issuer: str) -> None:
         """Raise AcmeProblem if a CA was unavailable when it was last checked, and still is."""
-        health = self.services.issuer_findings.get(issuer)
+        health = self.services.issuer_health.get(issuer)
         if health is None or health.ok:
             return
         try:
@@ -422,7 +424,7 @@ class AcmeOrderProcessor:
     def __init__(self, order_service: AcmeOrderService) -> None:
         self._order_service = order_service
         self._orders = order_service.orders
-        self._client_orders = order_service.services.client_orders
+        self._client_orders = order_service.services.certificates.client_orders
         self._finished_orders = Counter(
             f"{METRIC}_acme_server_orders",
             "Number of finished orders from ACME clients, by issuer and outcome (issued or failed)",

@@ -113,11 +113,13 @@ async def get_renewal_info(certificate_id: str) -> Response:
     serial = extract_serial_from_ari_id(certificate_id)
     document = None
     record = await current_acme_server().serials.find_by_ari_id_strictly(certificate_id)
-    if current_services().certificates.was_revoked_by_authority(extract_authority_key_id(certificate_id), serial):
+    if current_services().certificates.actions.was_revoked_by_authority(
+        extract_authority_key_id(certificate_id), serial
+    ):
         document = build_immediate_renewal_info(now)
     elif record is not None:
         certificate = get_metadata_for_serial(record, serial)  # the installed version, even if a newer one exists
-        plan = current_services().plans.plan_renewal(certificate, now)
+        plan = current_services().renewal.plans.plan_renewal(certificate, now)
         renewal_state = state.get_renewal_state(certificate)
         document = build_renewal_info_object(plan, renewal_state, state.bulk_requirements_for(certificate), now)
     elif serial:
@@ -128,13 +130,15 @@ async def get_renewal_info(certificate_id: str) -> Response:
 async def _get_renewal_info_of_deleted_certificate(certificate_id: str) -> Response:
     """Answer for a certificate without a record: the leader knows the deleted certificates that are still valid."""
     now = current_services().clock.now()
-    copies = await current_services().removal.revocations.find_by_serial(extract_serial_from_ari_id(certificate_id), ())
+    copies = await current_services().certificates.deletion.revocations.find_by_serial(
+        extract_serial_from_ari_id(certificate_id), ()
+    )
     stored = next(
         (copy.stored for copy in copies if copy.stored and leaf_matches_ari_id(copy.stored.cert, certificate_id)), None
     )
     if stored is None:
         return _build_renewal_info_response(None)
-    plan = current_services().plans.plan_renewal(stored.certificate, now)
+    plan = current_services().renewal.plans.plan_renewal(stored.certificate, now)
     return _build_renewal_info_response(build_renewal_info_object(plan, EMPTY_RENEWAL_STATE, NO_REQUIREMENTS, now))
 
 
@@ -186,7 +190,7 @@ async def register_account(request: VerifiedAcmeRequest) -> Response:
     http_request.actor = format_audit_actor(account.id)
     http_request.audit_object = f"token {account.token}" if account.token else account.id
     http_request.is_open_to_anonymous = not account.token
-    http_request.purpose = current_services().tokens.get_actor_purpose(http_request.audit_object)
+    http_request.purpose = current_services().access.tokens.get_actor_purpose(http_request.audit_object)
     if not created:
         http_request.audit_action = None
     document = dict(build_account_object(acme, account))
@@ -427,7 +431,7 @@ async def download_certificate(request: VerifiedAcmeRequest, id: str) -> Respons
 async def _load_certificate_of_order(order: AcmeOrder) -> StoredCertificate:
     """Return the certificate that an order produced, even if it has been renewed since. Raises AcmeProblem."""
     certificate_id = CertificateId.from_key(order.certificate)
-    certificates = current_services().certificates
+    certificates = current_services().certificates.actions
     if not order.serial:
         raise AcmeProblem(
             "orderNotReady",

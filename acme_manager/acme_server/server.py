@@ -201,14 +201,14 @@ class AcmeServer:
         prefix = services.settings.vault.certificate_prefix
         self.clock = services.clock
         self.settings = services.settings
-        self.tokens = services.tokens
-        self.freshness = services.freshness
-        self.users = services.offboarding.users
+        self.tokens = services.access.tokens
+        self.freshness = services.access.freshness
+        self.users = services.access.offboarding.users
         self.master_secret = AcmeMasterSecret(storage, keys.ACME_SERVER_KEY.build_path(prefix), self.clock)
         self.accounts = clients.accounts
         self.orders = clients.orders
-        self.serials = CertificateSerialIndex(state, services.certificates.get)
-        self.name_resolver = CertificateNameResolver(self.serials, self.accounts, services.fetches, self.clock)
+        self.serials = CertificateSerialIndex(state, services.certificates.actions.get)
+        self.name_resolver = CertificateNameResolver(self.serials, self.accounts, services.activity.fetches, self.clock)
         self.order_service = AcmeOrderService(services, self.orders, self.name_resolver)
         self.revocations = AcmeRevocationHandler(services, self)
         self.order_processor = AcmeOrderProcessor(self.order_service)
@@ -299,7 +299,7 @@ class AcmeRevocationHandler:
                 "the revocation request must be signed with the certificate's private key, or with an ACME account "
                 "('kid')",
             )
-        await self.services.certificates.take_over.wait_until_loaded()
+        await self.services.certificates.actions.take_over.wait_until_loaded()
         version = await self._find_stored_version(leaf) or await self._rebuild_version_from_order(leaf, account)
         if version is None or version.stored is None:
             message = (
@@ -311,7 +311,9 @@ class AcmeRevocationHandler:
             self._check_account_may_revoke(account, version.stored.certificate)
         has_expired = leaf.not_valid_after_utc <= self.acme.clock.now()
         key_exposed = account is None or reason is RevocationReason.keyCompromise
-        was_valid = await self.services.removal.revoke_version(version, reason, key_compromised=key_exposed)
+        was_valid = await self.services.certificates.deletion.revoke_version(
+            version, reason, key_compromised=key_exposed
+        )
         if not (was_valid or has_expired):  # trust only the CA here: a user who reads this error stops checking
             raise AcmeProblem("alreadyRevoked", "this certificate is already revoked")
         return version.stored.certificate.id.key
@@ -340,7 +342,7 @@ class AcmeRevocationHandler:
         else:  # a record last written by an earlier release does not list its other versions
             overlapping = await self.acme.serials.find_by_overlapping_names(_get_certificate_names(leaf))
             candidate_ids = [certificate.id for certificate in overlapping[:_MAX_CERTIFICATES_SEARCHED]]
-        versions = await self.services.removal.revocations.find_by_serial(serial, candidate_ids)
+        versions = await self.services.certificates.deletion.revocations.find_by_serial(serial, candidate_ids)
         return next(
             (
                 version
@@ -479,4 +481,4 @@ def create_acme_server(
     tasks.on_every_node.add_loops(tasks.delay_until_state_loaded(acme.master_secret.preload_with_retries))
     tasks.on_leader.add_loops(acme.order_processor)
     tasks.on_leader.add_periodic_worker(_CLEANUP_INTERVAL_SECONDS, "ACME clients", acme.clean_up_expired_records)
-    return acme, AcmeTlsEndpoint(acme, deps.state, services.certificates)
+    return acme, AcmeTlsEndpoint(acme, deps.state, services.certificates.actions)

@@ -56,12 +56,12 @@ class VisibleAlerts(msgspec.Struct, frozen=True, kw_only=True):
 async def collect_visible_alerts(viewer: Viewer, overview: DashboardOverview) -> VisibleAlerts:
     """Return the alerts that the viewer may see. `overview` has the viewer's certificates."""
     app_services = current_services()
-    budgets = report_issuer_budgets(app_services.budgets)
+    budgets = report_issuer_budgets(app_services.limits.budgets)
     if not viewer.sees_all:  # the names may be other owners' domains
         budgets = {name: budget.without_names() for name, budget in budgets.items()}
-    forecast = await app_services.forecasts.forecast_visible_certificates(viewer.read_access)
+    forecast = await app_services.alerts.forecasts.forecast_visible_certificates(viewer.read_access)
     alerts = compute_system_alerts(
-        app_services.surroundings, budgets, sees_all=viewer.sees_all, is_admin=viewer.oversees
+        app_services.alerts.context, budgets, sees_all=viewer.sees_all, is_admin=viewer.oversees
     )
     alert_keys = {alert.key for alert in alerts}  # the server's own certificates already have system alerts
     groups = [
@@ -70,20 +70,20 @@ async def collect_visible_alerts(viewer: Viewer, overview: DashboardOverview) ->
         if not (group.of_server and f"certificate {group.first.domain}" in alert_keys)
     ]
     alerts = [replace(alert, by=forecast.find_first_outage_time([alert.key])) for alert in alerts]
-    alerts += app_services.shared_names.list_alerts(
-        lambda key: app_services.certificates.is_visible(viewer.read_access, key)
+    alerts += app_services.certificates.shared_names.list_alerts(
+        lambda key: app_services.certificates.actions.is_visible(viewer.read_access, key)
     )
     alerts += app_services.tlsa.build_mismatch_alerts(viewer.read_access.covers)
     owner_filter = None if viewer.sees_all else viewer.owner.__eq__
-    discovered = await _restrict_notifications(app_services.discovery.get_notifications(owner_filter), viewer)
+    discovered = await _restrict_notifications(app_services.activity.discovery.get_notifications(owner_filter), viewer)
     alerts += [replace(alert, until=None) for alert in discovered_certificate_alerts(discovered, overview.at)]
     alerts += await build_approval_alerts(
-        app_services.approvals, await list_visible_approval_requests(viewer), owner_filter, overview.at
+        app_services.access.approvals, await list_visible_approval_requests(viewer), owner_filter, overview.at
     )
     if viewer.oversees:
-        alerts += await unrestricted_ca_alerts(app_services.alerts.deps)
+        alerts += await unrestricted_ca_alerts(app_services.alerts.collector.deps)
         alerts += _build_pending_acme_client_alerts()
-    alerts += await app_services.alerts.summarize_host_alerts(viewer.read_access, forecast)
+    alerts += await app_services.alerts.collector.summarize_host_alerts(viewer.read_access, forecast)
     return VisibleAlerts(alerts=alerts, groups=groups, forecast=forecast, budgets=budgets)
 
 
@@ -91,7 +91,7 @@ async def _restrict_notifications(notifications: DiscoveryNotifications, viewer:
     """Remove the owner's discovered certificates that a restricted viewer may not see."""
     if not (viewer.read_access.is_restricted and (notifications.new or notifications.expiring)):
         return notifications
-    entries = await current_services().discovery.list_visible_certificates(viewer.read_access)
+    entries = await current_services().activity.discovery.list_visible_certificates(viewer.read_access)
     visible_ids = {entry.about.certificate for entry in entries}
     return DiscoveryNotifications(
         new=[entry for entry in notifications.new if entry.about.certificate in visible_ids],
@@ -129,7 +129,7 @@ async def retry_failed_certificates(viewer: Viewer, cases: Sequence[CertificateP
     renewed = [
         case.id for case in cases if case.has_certificate and viewer.can_change_certificate(Scope.UPDATE, case.id)
     ]
-    current_services().certificates.retry_failed_renewals(renewed)
+    current_services().certificates.actions.retry_failed_renewals(renewed)
     if renewed:
         request.audit_object = renewed[0].key
         request.set_audit_detail(
@@ -152,7 +152,7 @@ async def _repeat_failed_request(viewer: Viewer, certificate_id: CertificateId) 
     if settings.csr:
         fields |= {"csr": settings.csr, "key_type": ""}
     caller = viewer.get_acting_token(certificate_id.owner)
-    await current_services().certificates.begin_request(caller, CertificateParams(**fields))
+    await current_services().certificates.actions.begin_request(caller, CertificateParams(**fields))
     current_services().audit.record_action(
         action="certificate.request",
         object=certificate_id.key,
@@ -167,7 +167,7 @@ async def dismiss_failed_requests(viewer: Viewer, cases: Sequence[CertificatePro
 
     async def dismiss_case(case: CertificateProblem) -> bool:
         with suppress(CertificateExists, CertificateNotFound, OperationInProgress):  # its state has changed meanwhile
-            await current_services().removal.dismiss_failed_request(case.id, viewer.write_access)
+            await current_services().certificates.deletion.dismiss_failed_request(case.id, viewer.write_access)
             return True
         return False
 

@@ -49,7 +49,7 @@ class ClusterStatusView:
 
     def __init__(self) -> None:
         cluster = current_services().cluster
-        watch = current_services().node_watch
+        watch = current_services().activity.node_status
         members = cluster.describe_members()
         statistics = cluster.get_statistics()
         write_error = get_write_unavailable_error(cluster)

@@ -44,7 +44,7 @@ async def search_discovered_certificates(viewer: Viewer, text: str, weakness: st
     """Return the visible certificates that match a search text, and have the `weakness` if one is given."""
     viewer.require_login()
     words = parse_search_terms(text)
-    certificates = await current_services().discovery.list_visible_certificates(viewer.read_access)
+    certificates = await current_services().activity.discovery.list_visible_certificates(viewer.read_access)
     if words:
         certificates = [
             certificate
@@ -86,7 +86,9 @@ def _build_discovery_csv_row(certificate: DiscoveryEntry) -> tuple[str, ...]:
 async def make_discovery_csv(viewer: Viewer, certificates: Iterable[DiscoveryEntry]) -> Response:
     """Return discovered certificates as a CSV download."""
     rows = [
-        _build_discovery_csv_row(current_services().discovery.reclassify_for_viewer(certificate, viewer.read_access))
+        _build_discovery_csv_row(
+            current_services().activity.discovery.reclassify_for_viewer(certificate, viewer.read_access)
+        )
         async for certificate in CooperativeIterator(certificates)
     ]
     return make_csv_download("discovered-certificates", _CSV_COLUMNS, rows)
@@ -96,13 +98,13 @@ async def ignore_discovered_certificate(viewer: Viewer, certificate_id: str, rea
     """Ignore a discovered certificate until a date or time. Raises NotFound, MissingScope, InvalidRequest."""
     is_member = viewer.auditor and viewer.owner  # sees everything, but acts only for the owner
     access = CertificateAccessFilter(viewer.owner, viewer.names) if is_member else viewer.read_access
-    discovered = await current_services().discovery.get_discovered_certificate(access, certificate_id)
+    discovered = await current_services().activity.discovery.get_discovered_certificate(access, certificate_id)
     request = current_request()
     end = parse_timestamp(until, UTC)
     request.audit_object = discovered.about.names
     viewer.require_scope(Scope.UPDATE, viewer.owner, discovered.about.names)
     request.set_audit_detail(f"{reason}, until {until}")
-    await current_services().discovery.ignore_certificate(
+    await current_services().activity.discovery.ignore_certificate(
         discovered, reason, request.actor_display_name, int(end.timestamp()) if end else 0
     )
 
@@ -118,5 +120,5 @@ async def import_discovered_certificates(
     report = build_discovery_report_from_file(
         PkiFile(content, decrypt=False), current_services().clock.now(), subject=subject
     )
-    await current_services().discovery.record_submission(viewer.owner, report, reporter=reporter)
+    await current_services().activity.discovery.record_submission(viewer.owner, report, reporter=reporter)
     return len(report.found)

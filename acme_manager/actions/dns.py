@@ -57,7 +57,7 @@ async def summarize_dns_setup(viewer: Viewer, query: str) -> DnsSetupSummary:
     """Return the parts of the DNS setup that the viewer may see. `query` filters the built-in providers."""
     app_services = current_services()
     config = app_services.settings.config
-    solvers = app_services.request_choices.dns
+    solvers = app_services.certificates.request_choices.dns
     infos = sorted(solvers.list_providers(), key=_name)
     providers = [
         _summarize_dns_provider(info, config.environ, viewer)
@@ -68,7 +68,7 @@ async def summarize_dns_setup(viewer: Viewer, query: str) -> DnsSetupSummary:
     sources |= {plugin.name: "plugin" for plugin in config.common.plugins if plugin.type == DNS}
     credential_sets = sorted(config.dns_credentials.values(), key=_name)
     is_usable_issuer = make_issuer_filter(viewer.token)
-    overview = await app_services.catalogue.build_overview(viewer.read_access)
+    overview = await app_services.catalogue.certificates.build_overview(viewer.read_access)
     problem_groups = [
         group for group in group_overview_problems(overview) if group.condition.remedy is ConditionRemedy.DNS
     ]
@@ -86,7 +86,7 @@ async def summarize_dns_setup(viewer: Viewer, query: str) -> DnsSetupSummary:
         ],
         "plugins": [
             _summarize_plugin(status, viewer)
-            for status in app_services.plugins.list_statuses()
+            for status in app_services.health.plugins.list_statuses()
             if viewer.oversees or status.plugin.type == DNS
         ],
         "known": [provider for provider in providers if _provider_matches_search(provider, query)],
@@ -272,7 +272,9 @@ async def run_dns_provider_test(challenge: str, pasted_domain: str, owner: str) 
     try:
         with trio.fail_after(_DNS_TEST_TIMEOUT_SECONDS):
             owner = owner or "".join(default_owners)
-            await run_txt_record_write_test(app_services.request_choices.dns, provider, domain, steps.append, owner)
+            await run_txt_record_write_test(
+                app_services.certificates.request_choices.dns, provider, domain, steps.append, owner
+            )
     except trio.TooSlowError:
         error = (
             f"The test timed out after {_DNS_TEST_TIMEOUT_SECONDS:g} seconds, and the test record is being removed."

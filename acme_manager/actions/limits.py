@@ -15,7 +15,9 @@ from acme_manager.services.limits.rate_limits import Usage
 def search_rate_limit_windows(viewer: Viewer, text: str, now: datetime) -> list[Usage]:
     """Return the current windows of the certificates that match a search text, fullest first."""
     words = parse_search_terms(text)
-    current_windows = [usage for usage in current_services().rate_limits.list(viewer.read_access) if usage.end() > now]
+    current_windows = [
+        usage for usage in current_services().limits.rate_limits.list(viewer.read_access) if usage.end() > now
+    ]
     matching_windows = [
         usage for usage in current_windows if matches_search_terms(words, normalize_for_search(usage.id.key))
     ]

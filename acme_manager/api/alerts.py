@@ -187,7 +187,7 @@ def _split_detail_and_remedy(alert: Alert) -> tuple[str, str]:
 
 
 async def _collect_alerts(viewer: Viewer) -> VisibleAlerts:
-    catalogue = current_services().catalogue
+    catalogue = current_services().catalogue.certificates
     overview = await catalogue.build_overview(viewer.read_access, max_problems=MAX_GROUPED_CERTIFICATES)
     return await collect_visible_alerts(viewer, overview)
 

@@ -186,7 +186,7 @@ def parse_audit_search(access: CertificateAccessFilter) -> AuditSearchCriteria:
     on its owner's approval requests for the token's names and issuers.
     """
     request = current_request()
-    is_visible = current_services().certificates.is_visible
+    is_visible = current_services().certificates.actions.is_visible
     query = parse_query(AuditFilterQuery)
     actor = request.actor
 

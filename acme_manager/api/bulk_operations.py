@@ -268,7 +268,7 @@ async def change_labels_with_audit(params: LabelParams) -> BulkChangeResult:
     request.audit_detail = describe_list_change(params.add, params.remove)
     if params.preview:
         request.audit_action = None
-    result = await current_services().quick_changes.change_labels(params)
+    result = await current_services().metadata_changes.change_labels(params)
     request.audit_detail += f"; changed: {result.changed} of {result.selected} selected; {_describe_filters(params)}"
     request.failure = result.error_summary
     return result
@@ -323,7 +323,7 @@ async def transfer_certificates_with_audit(params: OperationParams) -> BulkChang
 
     if params.preview:
         request.audit_action = None
-    result = await current_services().quick_changes.transfer_certificates(params, audit_transfer)
+    result = await current_services().metadata_changes.transfer_certificates(params, audit_transfer)
     request.failure = result.error_summary
     if not result.failed:
         request.audit_action = None

@@ -136,7 +136,9 @@ async def check_declarations() -> Response:
                 f"'{field}' has more than {_MAX_DECLARATIONS_PER_LIST} entries: send several requests", field
             )
     services = current_services()
-    checker = DeclarationChecker(services.teams, services.tokens, services.certificates, services.certificate_moves)
+    checker = DeclarationChecker(
+        services.access.teams, services.access.tokens, services.certificates.actions, services.certificate_moves
+    )
     teams = await checker.check_teams((team.owner, team.to_team()) for team in params.teams)
     tokens = await checker.check_tokens([(declared, declared.moved_from) for declared in params.tokens])
     certificates = await checker.check_certificates(
@@ -160,7 +162,9 @@ async def _build_results(
     yielder = PeriodicYielder()
     for declaration, result in zip(declarations, results, strict=True):
         with result.collect_errors():
-            await current_services().tokens.reject_credentials_in_fields(attrs.asdict(declaration, recurse=False))
+            await current_services().access.tokens.reject_credentials_in_fields(
+                attrs.asdict(declaration, recurse=False)
+            )
         await yielder.yield_if_due()
         errors = []
         for error in result.errors:

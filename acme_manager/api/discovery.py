@@ -176,7 +176,7 @@ async def list_discovered_certificates() -> Response:
     page = await pager.select(list_matches, attrgetter("sort_key"))
     if query.format == "csv":
         return await make_discovery_csv(viewer, page.rows)
-    reclassify = partial(current_services().discovery.reclassify_for_viewer, access=viewer.read_access)
+    reclassify = partial(current_services().activity.discovery.reclassify_for_viewer, access=viewer.read_access)
     return pager.build_response(page, (_convert_entry(reclassify(entry)) for entry in page.rows))
 
 
@@ -246,7 +246,7 @@ def _decode_file_content(params: ImportCertificatesParams) -> bytes:
 
 
 async def _build_certificate_response(viewer: Viewer, certificate_id: str) -> Response:
-    entry = await current_services().discovery.get_discovered_certificate(viewer.read_access, certificate_id)
+    entry = await current_services().activity.discovery.get_discovered_certificate(viewer.read_access, certificate_id)
     return json_response(_convert_entry(entry))
 
 

@@ -161,7 +161,9 @@ async def _analyze_certificates(viewer: Viewer, keys: Sequence[str], action: Imp
     certificates = {}
     for key in keys:
         with suppress(CertificateNotFound):
-            certificates[key] = services.certificates.get_metadata(CertificateId.from_key(key), viewer.read_access)
+            certificates[key] = services.certificates.actions.get_metadata(
+                CertificateId.from_key(key), viewer.read_access
+            )
     impacts = await services.impact.analyze_certificates(list(certificates.values()), action, viewer.read_access)
     impact_by_key = dict(zip(certificates, impacts, strict=True))
     return [impact_by_key.get(key) or await _analyze_missing_certificate(viewer, key, action) for key in keys]
@@ -180,7 +182,7 @@ async def _analyze_certificate_update(viewer: Viewer, update: CertificateUpdateP
     names = ",".join(update.names)
     validate_field_sizes(CertificateParams(san=names, csr=update.csr, key_type=update.key_type))
     try:
-        certificate = services.certificates.get_metadata(CertificateId.from_key(update.id), viewer.read_access)
+        certificate = services.certificates.actions.get_metadata(CertificateId.from_key(update.id), viewer.read_access)
     except CertificateNotFound:
         return build_missing_impact("certificate", update.id)
     return await analyze_certificate_update(
@@ -199,7 +201,7 @@ async def analyze_token_update(update: TokenUpdateParams) -> Impact:
     """Validate a token's new rights, and return their impact. Raises InvalidRequest."""
     services = current_services()
     try:
-        token = services.tokens.get_token(update.id)
+        token = services.access.tokens.get_token(update.id)
     except TokenNotFound:
         return build_missing_impact("token", update.id)
     rights = normalize_token_params(
@@ -222,7 +224,7 @@ async def _analyze_tokens(token_ids: Sequence[str], action: ImpactAction) -> lis
         return []
     services = current_services()
     wanted_ids = set(token_ids)
-    tokens = [token for token in services.tokens.list_tokens() if token.id in wanted_ids]
+    tokens = [token for token in services.access.tokens.list_tokens() if token.id in wanted_ids]
     impact_by_id = {impact.id: impact for impact in await services.impact.analyze_tokens(tokens, action)}
     return [impact_by_id.get(token_id) or build_missing_impact("token", token_id) for token_id in token_ids]
 
@@ -231,7 +233,7 @@ async def _analyze_teams(owners: Sequence[str]) -> list[Impact]:
     if not owners:
         return []
     services = current_services()
-    teams = services.teams.list_teams()
+    teams = services.access.teams.list_teams()
     return [
         impact if impact.id in teams else build_missing_impact("team", impact.id)
         for impact in await services.impact.analyze_team_deletions(owners)

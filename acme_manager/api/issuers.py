@@ -178,7 +178,7 @@ async def build_issuer_responses(
     """
     budgets = {
         name: budget if include_names else budget.without_names()
-        for name, budget in report_issuer_budgets(current_services().budgets).items()
+        for name, budget in report_issuer_budgets(current_services().limits.budgets).items()
     }
     configs = [config for name, config in sorted(current_services().settings.issuers.items()) if is_allowed(name)]
     infos = await map_concurrently(_fetch_issuer_info_if_healthy, configs)
@@ -195,7 +195,7 @@ def make_issuer_filter(token: Token | None) -> Callable[[str], bool]:
 
 async def _fetch_issuer_info_if_healthy(config: IssuerConfig) -> IssuerMetadata | None:
     """Return the CA's information, or None unless the CA is healthy: the query could create an account or be slow."""
-    health = current_services().issuer_findings.get(config.name)
+    health = current_services().issuer_health.get(config.name)
     return (
         await current_services().issuers.try_fetch_info(config.name, _ISSUER_INFO_TIMEOUT_SECONDS)
         if health and health.ok
@@ -205,7 +205,7 @@ async def _fetch_issuer_info_if_healthy(config: IssuerConfig) -> IssuerMetadata 
 
 def _build_issuer_response(config: IssuerConfig, info: IssuerMetadata | None, budget: IssuerBudget) -> IssuerResponse:
     limits = budget.limits
-    health = current_services().issuer_findings.get(config.name)
+    health = current_services().issuer_health.get(config.name)
     limits_by_kind = {kind.value: str(limits.get_limit(kind) or "none") for kind in RateLimitKind}
     return build_struct_from_attributes(
         IssuerResponse,
@@ -236,7 +236,7 @@ async def rate_limits() -> Response:
     now = current_services().clock.now()
     access = caller.read_access if caller else ALL_CERTIFICATES
     return json_response(
-        [build_rate_limit_usage_response(usage, now) for usage in current_services().rate_limits.list(access)]
+        [build_rate_limit_usage_response(usage, now) for usage in current_services().limits.rate_limits.list(access)]
     )
 
 

@@ -133,7 +133,7 @@ async def get_inventory() -> Response:
     viewer = await require_viewer()
     if parse_query(InventoryQuery).format == "csv":
         return await make_inventory_csv(viewer)
-    inventory = await current_services().catalogue.build_crypto_inventory(viewer.read_access)
+    inventory = await current_services().catalogue.certificates.build_crypto_inventory(viewer.read_access)
     managed = {weakness.code: weakness.count for weakness in inventory.weaknesses}
     discovered = await count_discovered_weaknesses(viewer)
     weaknesses = [

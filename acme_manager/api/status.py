@@ -183,7 +183,7 @@ async def show_status() -> Response:
     the figures cover the certificates that the token can see.
     """
     viewer = await require_viewer()
-    catalogue = current_services().catalogue
+    catalogue = current_services().catalogue.certificates
     overview = await catalogue.build_overview(viewer.read_access, max_problems=MAX_GROUPED_CERTIFICATES)
     visible = await collect_visible_alerts(viewer, overview)
     alerts = _count_alerts(visible)
@@ -236,7 +236,7 @@ async def _summarize_first_outage(visible: VisibleAlerts) -> OutageSummary | Non
     predicted = visible.forecast.first
     if predicted is None:
         return None
-    cause = await current_services().forecasts.explain_outage(predicted, visible.alerts)
+    cause = await current_services().alerts.forecasts.explain_outage(predicted, visible.alerts)
     outage = FirstPredictedOutage(visible.forecast, predicted, cause)
     return OutageSummary(
         at=format_rfc3339(outage.at),

@@ -174,7 +174,7 @@ async def _create_tokens_and_print_welcome(
             try:
                 with (
                     IssuanceProgressPrinter(domain, sys.stdout) as progress_printer,
-                    running.services.progress.watch_steps(progress_printer.report_step),
+                    running.services.activity.progress.watch_steps(progress_printer.report_step),
                 ):
                     response = await api.request_or_get_certificate(domain, bearer)
             except DevModeFailed as error:

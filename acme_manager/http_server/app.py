@@ -160,7 +160,7 @@ class ApiApplication(QuartTrio):
         self.url_map.strict_slashes = True
         self.url_map.redirect_defaults = False  # these redirects would contain the client's Host header
         self.url_map.merge_slashes = False  # _collapse_slashes does this without redirects
-        self._observer = RequestLogAndMetrics(services.registry, services.tokens)
+        self._observer = RequestLogAndMetrics(services.registry, services.access.tokens)
         self.extensions[FORWARDER_EXTENSION] = forwarder
         self.extensions[SNAPSHOTS_EXTENSION] = ListSnapshots()
         self.request_limiter = self.extensions[SHARES] = ConcurrentRequestLimiter(
@@ -189,7 +189,7 @@ class ApiApplication(QuartTrio):
             if (
                 request.has_scope_extension(OVER_CAPACITY_EXTENSION)
                 or not await _can_reuse_connection(request, response)
-                or self._services.health.is_stopping
+                or self._services.health.checker.is_stopping
             ):
                 response.headers["Connection"] = "close"
             if response.status_code == 204:  # no content, so no content headers (RFC 9110 section 8.6)
@@ -234,7 +234,9 @@ class ApiApplication(QuartTrio):
             read_from_leader = None
             if token_id and request.path.startswith(_CERTIFICATES_PATH):
                 read_from_leader = partial(self.extensions[FORWARDER_EXTENSION].forward_read, request)
-            leader_response: Response | None = await self._services.start.wait_for_state(token_id, read_from_leader)
+            leader_response: Response | None = await self._services.startup_gate.wait_for_state(
+                token_id, read_from_leader
+            )
             if leader_response is not None:
                 return leader_response
         if has_bearer_authorization() and not always_runs_on_leader(handler):
@@ -261,9 +263,9 @@ def _has_valid_credentials(request: Request, services: Services) -> bool:
     """Return whether a request has a valid token or API key, without recording anything."""
     try:
         if "X-API-Key" in request.headers:
-            services.tokens.authenticate_api_key(decode_utf8_header(request.headers["X-API-Key"]))
+            services.access.tokens.authenticate_api_key(decode_utf8_header(request.headers["X-API-Key"]))
         else:
-            services.tokens.authenticate(parse_bearer_token(request.headers.get("Authorization", "")))
+            services.access.tokens.authenticate(parse_bearer_token(request.headers.get("Authorization", "")))
     except AcmeManagerError:
         return False
     return True

@@ -163,14 +163,14 @@ def record_plain_http_client(services: Services, request: ApiRequest) -> None:
     Challenges and CRLs are exempt, because they are always fetched without TLS.
     """
     if (
-        services.plain.serves_plain_with_tls
+        services.activity.plain_http.serves_plain_with_tls
         and request.scheme == "http"
         and not request.path.startswith(PATHS_WITHOUT_TLS)
     ):
         is_proxied = request.forwarded_scheme == "https" or HOP_HEADER in request.headers
         if not is_proxied:
             address, _ = get_source_addresses(request, services.cluster)
-            services.plain.record_caller(address, request.owner, request.headers.get("User-Agent", ""))
+            services.activity.plain_http.record_caller(address, request.owner, request.headers.get("User-Agent", ""))
 
 
 def _write_audit_entry(services: Services, request: ApiRequest, view: object, response: Response | None) -> None:
@@ -197,7 +197,7 @@ def _write_audit_entry(services: Services, request: ApiRequest, view: object, re
     services.audit.record_action(
         is_unauthenticated=request.is_open_to_anonymous,
         status=status,
-        **{name: redact_request_credentials(text, request, services.tokens) for name, text in texts.items()},
+        **{name: redact_request_credentials(text, request, services.access.tokens) for name, text in texts.items()},
     )
 
 

@@ -10,72 +10,36 @@ from prometheus_client import CollectorRegistry
 
 from acme_manager.build import AgentPackageRepository
 from acme_manager.dns.solver import DnsSolverFactory
-from acme_manager.domain.access.throttle import FailedAuthenticationThrottle
 from acme_manager.errors import OutcomeUnknown, StaleVersion, Unavailable
-from acme_manager.oidc.providers import OidcClientCache
 from acme_manager.ports.acme_clients import AcmeClientAdministration, AcmeClientQueries
 from acme_manager.ports.clock import Clock
 from acme_manager.ports.cluster import Cluster, ClusterPort
 from acme_manager.ports.storage import Storage
 from acme_manager.services.access.approvals import Approvals
-from acme_manager.services.access.authorization import CertificateAuthorizer
-from acme_manager.services.access.enrollment import HostEnrollment, HostTokenBinder
-from acme_manager.services.access.freshness import AccessFreshness
 from acme_manager.services.access.host_access import HostAccessInspector
-from acme_manager.services.access.invitations import InvitationStore
-from acme_manager.services.access.offboarding import Offboarding
-from acme_manager.services.access.owners import OwnerDirectory
-from acme_manager.services.access.restore_review import RestoreReviews
-from acme_manager.services.access.sessions import WebSessions
-from acme_manager.services.access.team_deletion import TeamDeletion
-from acme_manager.services.access.teams import TeamStore
-from acme_manager.services.access.tokens import Tokens
-from acme_manager.services.access.wiring import build_access_services
-from acme_manager.services.activity.attempts import IssuanceAttemptLog, IssuanceStepPublisher
-from acme_manager.services.activity.counters import CertificateEventCounter
-from acme_manager.services.activity.fetches import CertificateFetchLog
-from acme_manager.services.activity.host_report_storage import HostReportPersister
-from acme_manager.services.activity.host_reports import HostReportRegistry
-from acme_manager.services.activity.long_poll import CertificateLongPoll
-from acme_manager.services.activity.node_status import NodeStatusExchange
-from acme_manager.services.activity.plain_http import PlainHttpMonitor
-from acme_manager.services.activity.signals import UiChangeNotifier
-from acme_manager.services.activity.wiring import make_activity_services
+from acme_manager.services.access.wiring import AccessServices, build_access_services
+from acme_manager.services.activity.wiring import ActivityServices, make_activity_services
 from acme_manager.services.agent_streams.streams import AgentStreams
 from acme_manager.services.agent_streams.wiring import build_agent_streams
-from acme_manager.services.alerts.alerts import AlertCollector
-from acme_manager.services.alerts.forecasts import OutageForecaster
-from acme_manager.services.alerts.system import SystemAlertContext
-from acme_manager.services.alerts.wiring import make_alert_services
+from acme_manager.services.alerts.wiring import AlertServices, make_alert_services
 from acme_manager.services.audit.log import AuditLog
 from acme_manager.services.audit.wiring import make_audit_log
-from acme_manager.services.backup.backup import LastBackupMonitor
 from acme_manager.services.bulk_operations.actions import BulkOperations
 from acme_manager.services.bulk_operations.key_compromise import KeyCompromiseActions
 from acme_manager.services.bulk_operations.metadata_changes import BulkMetadataChanges
 from acme_manager.services.bulk_operations.wiring import build_bulk_operations
-from acme_manager.services.catalogue.catalogue import CertificateCatalogue
-from acme_manager.services.catalogue.certificate_metrics import CertificateMetrics
 from acme_manager.services.catalogue.compliance import ComplianceReporter
-from acme_manager.services.catalogue.hosts import HostCatalogue
-from acme_manager.services.catalogue.wiring import build_catalogue_services
-from acme_manager.services.certificate_store.shared_names import SharedNameMonitor
-from acme_manager.services.certificates.actions import AcmeClientOrders, CertificateService
-from acme_manager.services.certificates.choices import RequestChoiceService
+from acme_manager.services.catalogue.wiring import CatalogueServices, build_catalogue_services
 from acme_manager.services.certificates.cleanup import StorageCleanup
-from acme_manager.services.certificates.deleted_list import DeletedCertificateList
-from acme_manager.services.certificates.deletion import DeletionService
 from acme_manager.services.certificates.moves import CertificateMoves
-from acme_manager.services.certificates.pasted_keys import PastedKeyRemover
-from acme_manager.services.certificates.queued_requests import ApprovalRequestQueue
-from acme_manager.services.certificates.restoration import RestorationService
-from acme_manager.services.certificates.wiring import build_certificate_services, build_storage_cleanup
+from acme_manager.services.certificates.wiring import (
+    CertificateServices,
+    build_certificate_services,
+    build_storage_cleanup,
+)
 from acme_manager.services.dane.tlsa_monitor import TlsaMonitor
 from acme_manager.services.dane.wiring import make_tlsa_monitor
-from acme_manager.services.discovery.inventory import DiscoveryInventory
-from acme_manager.services.health.checks import ConfiguredPlugins
-from acme_manager.services.health.isolation import IsolationMonitor
-from acme_manager.services.health.wiring import make_health_services
+from acme_manager.services.health.wiring import HealthServices, make_health_services
 from acme_manager.services.impact.analysis import ImpactAnalyzer
 from acme_manager.services.impact.side_effects import SideEffectFinder
 from acme_manager.services.impact.wiring import build_impact_analyzer
@@ -85,9 +49,7 @@ from acme_manager.services.issuers.solvers import BuiltinHttpSolver
 from acme_manager.services.leader.differences import StorageResyncResult
 from acme_manager.services.leader.storage_preview import StorageSwitchPreview
 from acme_manager.services.leader.wiring import LeaderServices, make_leader_services
-from acme_manager.services.limits.budgets import CaRateLimitBudgets
-from acme_manager.services.limits.rate_limits import OrderRateLimiter
-from acme_manager.services.limits.wiring import build_limit_services
+from acme_manager.services.limits.wiring import LimitServices, build_limit_services
 from acme_manager.services.notifications.notifier import Notifier
 from acme_manager.services.notifications.receiver_store import ReceiverStore
 from acme_manager.services.notifications.wiring import make_notifier_and_dispatcher
@@ -96,9 +58,7 @@ from acme_manager.services.preflight.check import PreflightChecker
 from acme_manager.services.preflight.wiring import build_preflight_checker
 from acme_manager.services.private_ca.administration import PrivateCaService
 from acme_manager.services.private_ca.recovered_revocations import RecoveredRevocationHandler
-from acme_manager.services.renewal.plans import RenewalPlanner
-from acme_manager.services.renewal.renewals import RenewalScheduler
-from acme_manager.services.renewal.wiring import build_renewal_services
+from acme_manager.services.renewal.wiring import RenewalServices, build_renewal_services
 from acme_manager.services.revocation.wiring import build_revocation_service
 from acme_manager.services.runtime.background_tasks import BackgroundTasks, WorkerRunTracker
 from acme_manager.services.runtime.dependencies import NodeContext, NodeDeps
@@ -107,7 +67,6 @@ from acme_manager.services.runtime.readiness import (
     DependencyHealthTracker,
     HealthCheck,
     LatestDenial,
-    NodeHealthChecker,
 )
 from acme_manager.services.settings import Settings
 from acme_manager.services.state.access_changes import AccessChangeLog
@@ -115,81 +74,21 @@ from acme_manager.services.state.dirty_log import DirtyLog
 from acme_manager.services.state.startup import StartupRequestGate
 from acme_manager.services.state.state import ClusterState
 from acme_manager.storage.guarded import GuardedStorage
-from acme_manager.util.concurrency import WakeupEvent
 
 
 @attrs.frozen(kw_only=True, eq=False, repr=False, slots=False)
 class Services:
     """Every service that the API, the web UI and the ACME server may call."""
 
-    # access/
-    owners: OwnerDirectory
-    approvals: Approvals
-    teams: TeamStore
-    team_deletion: TeamDeletion
-    tokens: Tokens
-    freshness: AccessFreshness
-    failed_api_key_attempts: FailedAuthenticationThrottle
-    sessions: WebSessions
-    oidc: OidcClientCache
-    invitations: InvitationStore  # of nodes
-    host_codes: HostEnrollment
-    host_tokens: HostTokenBinder
-    offboarding: Offboarding
-    restore_reviews: RestoreReviews
-
-    # activity/
-    progress: IssuanceStepPublisher
-    attempts: IssuanceAttemptLog
-    counters: CertificateEventCounter
-    changes: CertificateLongPoll
-    signals: UiChangeNotifier
-    reports: HostReportRegistry
-    host_records: HostReportPersister
-    worker_runs: WorkerRunTracker
-    fetches: CertificateFetchLog
-    node_watch: NodeStatusExchange
-    plain: PlainHttpMonitor
-    discovery: DiscoveryInventory
-
-    # catalogue/
-    catalogue: CertificateCatalogue
-    hosts: HostCatalogue
-    certificate_metrics: CertificateMetrics
-
-    # certificates/
-    authorization: CertificateAuthorizer
-    certificates: CertificateService
-    removal: DeletionService
-    restoration: RestorationService
-    deleted_certificates: DeletedCertificateList
-    client_orders: AcmeClientOrders
-    request_choices: RequestChoiceService
-    pasted_keys: PastedKeyRemover
-    queued_requests: ApprovalRequestQueue
-    shared_names: SharedNameMonitor
-
-    # health/
-    health: NodeHealthChecker
-    isolation: IsolationMonitor
-    storage_denial: LatestDenial
-    dependencies: DependencyHealthTracker
-    plugins: ConfiguredPlugins
-    backup: LastBackupMonitor
-
-    # limits/
-    budgets: CaRateLimitBudgets  # rate limits of the CAs
-    rate_limits: OrderRateLimiter  # rate limits of this server
-
-    # alerts/
-    surroundings: SystemAlertContext
-    alerts: AlertCollector
-    forecasts: OutageForecaster
-
-    # renewal/
-    plans: RenewalPlanner
-    renewals: RenewalScheduler
-    check_crls: WakeupEvent  # makes the leader check for revoked certificates now, and renew them
+    # Packages with several services
+    access: AccessServices
+    activity: ActivityServices
+    alerts: AlertServices
+    catalogue: CatalogueServices
+    certificates: CertificateServices
+    health: HealthServices
+    limits: LimitServices
+    renewal: RenewalServices
 
     # Packages with a single service, and adapters
     acme_clients: AcmeClientQueries
@@ -198,11 +97,11 @@ class Services:
     tlsa: TlsaMonitor
     compliance: ComplianceReporter
     operations: BulkOperations
-    emergencies: KeyCompromiseActions
+    key_compromise: KeyCompromiseActions
     host_access: HostAccessInspector
     impact: ImpactAnalyzer
     certificate_moves: CertificateMoves
-    quick_changes: BulkMetadataChanges
+    metadata_changes: BulkMetadataChanges
     cleanup: StorageCleanup
     preflight: PreflightChecker
     private_cas: PrivateCaService
@@ -211,8 +110,8 @@ class Services:
     challenges: BuiltinHttpSolver
     agent_packages: AgentPackageRepository
     issuers: IssuerRegistry
-    issuer_findings: IssuerHealthRegistry
-    start: StartupRequestGate
+    issuer_health: IssuerHealthRegistry
+    startup_gate: StartupRequestGate
     storage_switch_preview: StorageSwitchPreview
     resync: Callable[[], Awaitable[StorageResyncResult]]  # on the leader only
     store_shared_changes: Callable[[], Awaitable[None]]  # on the leader, before it acknowledges a request
@@ -300,7 +199,7 @@ def make_services(
         acme_clients=acme_clients,
     )
     lifecycle = build_certificate_services(deps, issuing, limits, access, audit)
-    renewal = build_renewal_services(deps, lifecycle.certificates, issuing.store, limits.budgets)
+    renewal = build_renewal_services(deps, lifecycle.actions, issuing.store, limits.budgets)
     host_access = HostAccessInspector(
         deps=deps,
         reports=activity.reports,
@@ -317,7 +216,7 @@ def make_services(
     )
     impact = build_impact_analyzer(deps, activity, host_access, lifecycle.authorization, acme_clients, side_effects)
     operations = build_bulk_operations(
-        deps, lifecycle, issuing.open_orders, renewal.renewals, limits.budgets, activity.reports, audit, impact
+        deps, lifecycle, issuing.open_orders, renewal.scheduler, limits.budgets, activity.reports, audit, impact
     )
     leader = make_leader_services(deps, issuing, lifecycle, operations, access)
     catalogue = build_catalogue_services(deps, activity, renewal.plans)
@@ -340,83 +239,38 @@ def make_services(
     moves = CertificateMoves(
         deps=deps,
         issuing=issuing,
-        certificates=lifecycle.certificates,
+        certificates=lifecycle.actions,
         owners=access.owners,
         reports=activity.reports,
         restore_reviews=access.restore_reviews,
     )
     services = Services(
-        owners=access.owners,
-        approvals=access.approvals,
-        teams=access.teams,
-        team_deletion=access.team_deletion,
-        tokens=access.tokens,
-        freshness=access.freshness,
-        failed_api_key_attempts=access.failed_api_key_attempts,
-        sessions=access.sessions,
-        oidc=access.oidc,
-        invitations=access.invitations,
-        host_codes=access.host_enrollment,
-        host_tokens=access.host_token_binder,
-        offboarding=access.offboarding,
-        restore_reviews=access.restore_reviews,
-        progress=activity.progress,
-        attempts=activity.attempts,
-        counters=activity.counters,
-        changes=activity.changes,
-        signals=activity.signals,
-        reports=activity.reports,
-        host_records=activity.host_records,
-        worker_runs=activity.worker_runs,
-        fetches=activity.fetches,
-        node_watch=activity.node_watch,
-        plain=activity.plain,
-        discovery=activity.discovery,
+        access=access,
+        activity=activity,
+        alerts=alerting,
+        catalogue=catalogue,
+        certificates=lifecycle,
+        health=health,
+        limits=limits,
+        renewal=renewal,
         agent_streams=build_agent_streams(deps, activity, access, catalogue.hosts, health.isolation),
-        catalogue=catalogue.catalogue,
-        hosts=catalogue.hosts,
-        certificate_metrics=catalogue.certificate_metrics,
-        authorization=lifecycle.authorization,
-        certificates=lifecycle.certificates,
-        removal=lifecycle.removal,
-        restoration=lifecycle.restoration,
-        deleted_certificates=lifecycle.deleted_certificates,
-        client_orders=lifecycle.client_orders,
-        request_choices=lifecycle.request_choices,
-        pasted_keys=lifecycle.pasted_keys,
-        queued_requests=lifecycle.queued_requests,
-        shared_names=lifecycle.shared_names,
-        health=health.health,
-        isolation=health.isolation,
-        storage_denial=health.storage_denial,
-        dependencies=health.dependencies,
-        plugins=health.plugins,
-        backup=health.backup,
-        budgets=limits.budgets,
-        rate_limits=limits.rate_limits,
-        surroundings=alerting.alert_context,
-        alerts=alerting.alerts,
-        forecasts=alerting.forecasts,
-        plans=renewal.plans,
-        renewals=renewal.renewals,
-        check_crls=renewal.check_crls,
         acme_clients=acme_clients,
         audit=audit,
         tlsa=tlsa,
         compliance=ComplianceReporter(
             deps=deps,
             store=issuing.store,
-            catalogue=catalogue.catalogue,
+            catalogue=catalogue.certificates,
             activity=activity,
             audit=audit,
             budgets=limits.budgets,
         ),
         operations=operations,
-        emergencies=KeyCompromiseActions(deps=deps, operations=operations, certificates=lifecycle.certificates),
+        key_compromise=KeyCompromiseActions(deps=deps, operations=operations, certificates=lifecycle.actions),
         host_access=host_access,
         impact=impact,
         certificate_moves=moves,
-        quick_changes=BulkMetadataChanges(operations=operations, certificates=lifecycle.certificates, moves=moves),
+        metadata_changes=BulkMetadataChanges(operations=operations, certificates=lifecycle.actions, moves=moves),
         cleanup=build_storage_cleanup(deps, revocations.revoker, activity.reports),
         preflight=build_preflight_checker(deps, activity.attempts, limits, lifecycle.authorization),
         private_cas=PrivateCaService(
@@ -430,13 +284,13 @@ def make_services(
             ),
             check_managed_certificates=renewal.check_crls.notify,
         ),
-        notifier=make_notifier_and_dispatcher(deps, alerting.alerts, renewal.plans, audit, receivers),
+        notifier=make_notifier_and_dispatcher(deps, alerting.collector, renewal.plans, audit, receivers),
         receivers=receivers,
         challenges=challenges,
         agent_packages=AgentPackageRepository(context.flags.agent_packages),
         issuers=deps.issuers,
-        issuer_findings=context.findings,
-        start=StartupRequestGate(deps.state),
+        issuer_health=context.findings,
+        startup_gate=StartupRequestGate(deps.state),
         storage_switch_preview=StorageSwitchPreview(deps),
         resync=leader.reconciler.resync,
         store_shared_changes=partial(_store_shared_changes, deps, access.approvals),

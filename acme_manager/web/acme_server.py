@@ -93,7 +93,7 @@ def _list_tokens_with_eab() -> Sequence[Token]:
     now = current_services().clock.now()
     usable = [
         token
-        for token in current_services().tokens.list_tokens()
+        for token in current_services().access.tokens.list_tokens()
         if token.has_eab_credentials and now < parse_token_expiry(token.expires)
     ]
     return sorted(usable, key=lambda token: (token.username, token.purpose, token.id))
@@ -127,7 +127,7 @@ async def show_eab_credentials(viewer: Viewer, form: Form) -> Response:
 
 def _get_token_for_eab(viewer: Viewer, token_id: str) -> Token:
     if viewer.can_manage_tokens() and token_id:
-        token = current_services().tokens.get_token(token_id)
+        token = current_services().access.tokens.get_token(token_id)
         viewer.require_token_manager(token.username)
         return token
     if viewer.token is None or token_id not in {"", viewer.token.id}:

@@ -268,7 +268,7 @@ async def show_bulk_operation_details() -> Response:
         progress=progress,
         failure_groups=group_failures_by_cause(progress.failures),
         selection=await describe_certificate_selection(
-            bulk_operation.selector, current_services().certificates.list(ALL_CERTIFICATES)
+            bulk_operation.selector, current_services().certificates.actions.list(ALL_CERTIFICATES)
         ),
         old_certificate_effect=describe_effect_on_old_certificates(bulk_operation.kind, revoke=bulk_operation.revoke),
         reason=get_revocation_reason_label(bulk_operation.reason),
@@ -283,7 +283,9 @@ async def show_bulk_operation_form(viewer: Viewer, form: Form, error: BaseExcept
     ):
         return await _render_bulk_operation_preview(viewer, form, error)
     draft = BulkOperationDraft.from_form(form)
-    facets = (await current_services().catalogue.query_page(ALL_CERTIFICATES, CatalogueQuery(limit=1))).facets
+    facets = (
+        await current_services().catalogue.certificates.query_page(ALL_CERTIFICATES, CatalogueQuery(limit=1))
+    ).facets
     return await render_page(
         "operations/form.html",
         viewer,
@@ -396,11 +398,11 @@ async def _render_bulk_operation_preview(viewer: Viewer, form: Form, error: Base
         preview=result,
         unchanged_key_groups=group_failures_by_cause(result.unable),
         key_readers=[
-            EnrolledMachine(current_services().tokens.get_token(reader.id))
+            EnrolledMachine(current_services().access.tokens.get_token(reader.id))
             for reader in result.readers[:_MAX_LISTED_KEY_READERS]
         ],
         selection=await describe_certificate_selection(
-            draft.params, current_services().certificates.list(ALL_CERTIFICATES)
+            draft.params, current_services().certificates.actions.list(ALL_CERTIFICATES)
         ),
         old_certificate_effect=describe_effect_on_old_certificates(draft.chosen, revoke=draft.params.revoke),
         reason=get_revocation_reason_label(parse_revocation_reason(draft.params.reason)),
@@ -429,7 +431,7 @@ async def _render_bulk_edit_form(
         total=len(certificates),
         selection=await describe_certificate_selection(draft.params, certificates),
         label_names=sorted({name for labels in distinct_labels for name in split_labels(labels)}),
-        owners=sorted(current_services().owners.list_owners()),
+        owners=sorted(current_services().access.owners.list_owners()),
         result=result,
         failure=error,
     )
@@ -463,6 +465,6 @@ async def show_bulk_transfer_form(viewer: Viewer, form: Form) -> Response:
 async def submit_bulk_owner_transfer(viewer: Viewer, form: Form) -> Response:
     """Transfer the selected certificates to another owner."""
     params = attrs.evolve(
-        BulkOperationDraft.from_form(form).params, to=current_services().owners.resolve_owner_name(form["to"])
+        BulkOperationDraft.from_form(form).params, to=current_services().access.owners.resolve_owner_name(form["to"])
     )
     return await _render_transfer_form(viewer, form, result=await transfer_certificates_with_audit(params))

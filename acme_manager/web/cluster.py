@@ -47,20 +47,20 @@ async def show_cluster_page() -> Response:
     app_services = current_services()
     status = ClusterStatusView()
     statistics = app_services.cluster.get_statistics()
-    worker_runs = app_services.worker_runs.latest_runs()
+    worker_runs = app_services.activity.worker_runs.latest_runs()
     now = app_services.clock.now()
     data = build_cluster_nodes_json() | {"statistics": statistics}
     if viewer.sees_all:
         data |= {
-            "rates": app_services.node_watch.traffic_rates(),
+            "rates": app_services.activity.node_status.traffic_rates(),
             "workers": [
                 build_struct_from_attributes(WorkerRunResponse, run, late=run.is_overdue(now)) for run in worker_runs
             ],
-            "parts": app_services.health.latest,
+            "parts": app_services.health.checker.latest,
             "configurations": {member.name: member.configuration for member in status.members},
         }
     if viewer.oversees:
-        data["warned"] = app_services.node_watch.log_warnings_by_node()
+        data["warned"] = app_services.activity.node_status.log_warnings_by_node()
     return await render_page_or_json(
         "cluster/status.html",
         viewer,
@@ -68,12 +68,12 @@ async def show_cluster_page() -> Response:
         cluster=status,
         diagram=ClusterDiagram(status.members),
         statistics=statistics,
-        rates=app_services.node_watch.traffic_rates(),
+        rates=app_services.activity.node_status.traffic_rates(),
         worker_runs=worker_runs,
         failing_workers={run.worker for run in worker_runs if run.error or run.is_overdue(now)},
-        health=app_services.health.latest,
+        health=app_services.health.checker.latest,
         settings=app_services.settings,
-        config_digest=app_services.node_watch.config_digest,
+        config_digest=app_services.activity.node_status.config_digest,
         warnings_by_node=data.get("warned"),
         config_read_at=next((run.ended for run in worker_runs if run.worker == _CONFIG_WORKER_NAME), None),
     )

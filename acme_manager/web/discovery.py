@@ -60,7 +60,7 @@ async def show_discovery_page() -> Response:
     matches = await search_discovered_certificates(viewer, query.q, query.weakness)
     counts = Counter([certificate.verdict for certificate in matches])
     selected = _filter_by_state(matches, query.state)
-    with_current_state = partial(current_services().discovery.reclassify_for_viewer, access=viewer.read_access)
+    with_current_state = partial(current_services().activity.discovery.reclassify_for_viewer, access=viewer.read_access)
     if wants_json():
         return stream_json_list(map(with_current_state, selected))
     return await render_page(
@@ -108,7 +108,7 @@ def build_takeover_request_url(viewer: Viewer, entry: DiscoveryEntry) -> str:
 async def show_discovered_certificate_page(viewer: Viewer, form: Form, error: BaseException | None) -> Response:
     """Show where a certificate was seen, and what can be done about it."""
     viewer.require_login()
-    discovered = await current_services().discovery.get_discovered_certificate(viewer.read_access, form["id"])
+    discovered = await current_services().activity.discovery.get_discovered_certificate(viewer.read_access, form["id"])
     domain, *alternative_names = discovered.names
     issuers = list(current_services().settings.issuers)
     issuer = issuers[0] if len(issuers) == 1 else _ISSUER_PLACEHOLDER

@@ -96,7 +96,7 @@ def build_zone_credentials_snippet(zone: str, provider: str) -> str:
     info = next(
         (
             candidate
-            for candidate in current_services().request_choices.dns.list_providers()
+            for candidate in current_services().certificates.request_choices.dns.list_providers()
             if candidate.name == provider
         ),
         None,

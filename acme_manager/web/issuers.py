@@ -109,13 +109,13 @@ async def get_issuer_details(viewer: Viewer, name: str) -> IssuerDetails:
 async def _list_issuer_details(viewer: Viewer, is_selected: Callable[[str], bool]) -> list[IssuerDetails]:
     services = current_services()
     entries = await build_issuer_responses(is_selected, include_names=viewer.sees_all)
-    catalogue_page = await services.catalogue.query_page(viewer.read_access, CatalogueQuery(limit=1))
+    catalogue_page = await services.catalogue.certificates.query_page(viewer.read_access, CatalogueQuery(limit=1))
     return [
         IssuerDetails(
             record=replace(record, account="") if viewer.public else record,
             config=config,
             metadata=metadata,
-            health=services.issuer_findings.get(config.name),
+            health=services.issuer_health.get(config.name),
             certificate_count=catalogue_page.facets.issuers.get(config.name, 0),
         )
         for record, config, metadata in entries

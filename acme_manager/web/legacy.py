@@ -57,7 +57,7 @@ async def certificates() -> Response:
         return redirect_to_page("ui/certificates")
     viewer = await get_current_viewer()
     return stream_encoded_json_list(
-        iter_legacy_certificate_records(current_services().certificates.list(viewer.read_access), viewer)
+        iter_legacy_certificate_records(current_services().certificates.actions.list(viewer.read_access), viewer)
     )
 
 
@@ -78,6 +78,6 @@ async def tokens() -> Response:
     return json_response(
         {
             token.id: token_to_json_without_hash(token, public=viewer.public)
-            for token in current_services().tokens.list_tokens()
+            for token in current_services().access.tokens.list_tokens()
         }
     )

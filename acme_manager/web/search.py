@@ -69,7 +69,7 @@ async def show_search_results() -> Response:
     groups = await _search_all_kinds(viewer, query, candidates) if query else ()
     corrected_query = ""
     if query and not groups:
-        vocabulary = await current_services().catalogue.get_search_vocabulary(viewer.read_access)
+        vocabulary = await current_services().catalogue.certificates.get_search_vocabulary(viewer.read_access)
         vocabulary |= {word for entries in candidates.values() for text, _ in entries for word in text.split()}
         corrected_query = await trio.to_thread.run_sync(correct_search_typos, query, vocabulary)
         groups = (
@@ -82,7 +82,9 @@ async def show_search_results() -> Response:
 async def _search_all_kinds(
     viewer: Viewer, query: str, candidates_by_kind: Mapping[str, SearchCandidates]
 ) -> Sequence[SearchHitGroup]:
-    certificates = await current_services().catalogue.search_certificates(viewer.read_access, query, _MAX_HITS_PER_KIND)
+    certificates = await current_services().catalogue.certificates.search_certificates(
+        viewer.read_access, query, _MAX_HITS_PER_KIND
+    )
     certificate_hits = [_make_certificate_hit(viewer, entry) for entry in certificates.best]
     groups = [
         SearchHitGroup(
@@ -136,14 +138,14 @@ async def _collect_search_candidates(viewer: Viewer) -> Mapping[str, SearchCandi
             (f"{entry.title} {entry.keywords}".casefold(), SearchHit(title=entry.title, link=entry.address))
             for entry in pages
         ],
-        "Hosts": await _collect_host_candidates(viewer, app_services.reports.all_reports().values()),
+        "Hosts": await _collect_host_candidates(viewer, app_services.activity.reports.all_reports().values()),
         "Tokens": [
             (normalize_for_search(f"{token.token_name} {token.purpose} {token.id}"), _make_token_hit(token))
-            async for token in CooperativeIterator(app_services.tokens.list_tokens())
+            async for token in CooperativeIterator(app_services.access.tokens.list_tokens())
             if (token.token_name or token.purpose) and can_open_token_page(viewer, token)
         ],
         "Owners": _make_certificate_filter_candidates(
-            "owner", app_services.owners.list_owners() if viewer.sees_all else ()
+            "owner", app_services.access.owners.list_owners() if viewer.sees_all else ()
         ),
         "Issuers": _make_certificate_filter_candidates(
             "issuer", filter(is_usable_issuer, app_services.settings.issuers)
@@ -167,7 +169,7 @@ def _make_certificate_filter_candidates(field: str, names: Iterable[str]) -> Sea
 async def _collect_host_candidates(viewer: Viewer, reports: Iterable[HostReport]) -> SearchCandidates:
     """Return the visible hosts. A viewer who is limited to some certificates sees only the hosts that have them."""
     access = viewer.read_access
-    sees = current_services().certificates.is_visible
+    sees = current_services().certificates.actions.is_visible
     checkpoints = PeriodicYielder()
     hits = dict[tuple[str, str], SearchHit]()
     for report in tuple(reports):

@@ -124,12 +124,12 @@ async def _live(certificates: Sequence[Certificate], leader: RunningServer) -> N
         window = AriRenewalWindow(start=now + 30 * _DAY, end=now + 32 * _DAY)
         renewal = RenewalState(leaf=certificate.fingerprint, ari=window, ask_at=now + _DAY / 4)
         state.publish_renewal_state(certificate.key, renewal)
-        services.fetches.record_fetch(
+        services.activity.fetches.record_fetch(
             certificate.id, by="token 01234567", address="192.0.2.1", user_agent="acme-manager-client/1.0"
         )
-        services.counters.count_event("renewed", certificate.id)
+        services.activity.counters.count_event("renewed", certificate.id)
         if number % 4 == 0:  # attempts are kept for two weeks
-            with services.attempts.record_attempt(certificate.id, "20-30 days before expiry"):
+            with services.activity.attempts.record_attempt(certificate.id, "20-30 days before expiry"):
                 for step in (
                     IssuanceStep.ORDERED,
                     IssuanceStep.PRESENTED,
@@ -137,8 +137,8 @@ async def _live(certificates: Sequence[Certificate], leader: RunningServer) -> N
                     IssuanceStep.FINALIZED,
                     IssuanceStep.ISSUED,
                 ):
-                    services.progress.publish_step(certificate.id, step)
-    await services.fetches.flush()
+                    services.activity.progress.publish_step(certificate.id, step)
+    await services.activity.fetches.flush()
 
 
 async def _insist(work: Callable[[], Awaitable[object]]) -> None:

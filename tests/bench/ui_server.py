@@ -109,7 +109,7 @@ def disturb(api: Api) -> None:
     api.world.findings.record_check(
         "test", IssuerUnavailable("https://ca.test/dir does not answer: connection refused")
     )
-    api.services.health.latest = {"storage": "Vault is sealed (https://vault.example:8200)"}
+    api.services.health.checker.latest = {"storage": "Vault is sealed (https://vault.example:8200)"}
     api.services.settings.reload_error = "issuer.le.dns_challenge: there is no provider 'rout53'"
     with_limits(api.services.settings, "letsencrypt")
     operation = BulkOperation(

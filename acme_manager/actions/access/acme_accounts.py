@@ -24,7 +24,9 @@ class AcmeAccountUsage:
         self.account = account
         self.certificates = sorted(certificates, key=_issued_at, reverse=True)
         fetches = (
-            fetch for certificate in certificates for fetch in current_services().fetches.latest_fetches(certificate.id)
+            fetch
+            for certificate in certificates
+            for fetch in current_services().activity.fetches.latest_fetches(certificate.id)
         )
         self.last = max(fetches, key=attrgetter("at"), default=None)
 
@@ -38,7 +40,7 @@ def list_acme_accounts_using_token(token: Token) -> Sequence[AcmeAccountUsage]:
     """Return the ACME accounts that got certificates with a token's permissions, latest first."""
     accounts = current_services().acme_clients.get_account_ids_for_token(token.id)
     certificates_by_account = dict[str, list[Certificate]]()
-    for certificate in current_services().certificates.list(CertificateAccessFilter(token.username)):
+    for certificate in current_services().certificates.actions.list(CertificateAccessFilter(token.username)):
         if certificate.acme_account in accounts:
             certificates_by_account.setdefault(certificate.acme_account, []).append(certificate)
     usages = [

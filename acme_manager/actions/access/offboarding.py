@@ -24,7 +24,7 @@ def parse_person(user: str, api_key: str) -> Person:
     name = user.strip() or api_key.strip()
     if len(name) > _MAX_NAME_CHARACTERS or not name.isprintable():
         raise InvalidRequest(f"'{field}' must have at most {_MAX_NAME_CHARACTERS} printable characters", field)
-    current_services().tokens.reject_embedded_credentials(name, field)
+    current_services().access.tokens.reject_embedded_credentials(name, field)
     return Person(name, has_api_key=field == "api_key")
 
 
@@ -34,8 +34,8 @@ async def review_access(viewer: Viewer, *, user: str, api_key: str, token: str, 
     if sum(map(bool, (user, api_key, token, team))) != 1:
         raise InvalidRequest("give exactly one of 'user', 'api_key', 'token' and 'team'", "user")
     services = current_services()
-    await services.freshness.catch_up_with_storage()  # any node may have created an install command
-    reviewer = services.offboarding.reviewer
+    await services.access.freshness.catch_up_with_storage()  # any node may have created an install command
+    reviewer = services.access.offboarding.reviewer
     if token:
         return await reviewer.review_token(token)
     if team:
@@ -67,13 +67,13 @@ async def offboard_person(
         )
 
     # A new leader must see every host and certificate, or it would take credentials for unused.
-    await services.certificates.take_over.wait_until_loaded()
-    await services.host_records.load_reports()
-    await services.freshness.catch_up_with_storage()
+    await services.certificates.actions.take_over.wait_until_loaded()
+    await services.activity.host_records.load_reports()
+    await services.access.freshness.catch_up_with_storage()
     offboarding_request = OffboardingRequest(
         person=person, successor=viewer.origin, hand_over=hand_over, in_use=decision, force=force
     )
-    result = await services.offboarding.offboard(offboarding_request, record_step)
+    result = await services.access.offboarding.offboard(offboarding_request, record_step)
     request.set_audit_detail(f"ended: {len(result.ended)}; handed over: {len(result.handed_over)}")
     request.failure = result.error
     return result
@@ -84,14 +84,16 @@ async def readmit_user(viewer: Viewer, name: str) -> None:
     viewer.require_admin()
     person = parse_person(name, "")
     current_request().audit_object = person.name
-    await current_services().offboarding.users.readmit(person.name, viewer.origin.creator)
+    await current_services().access.offboarding.users.readmit(person.name, viewer.origin.creator)
 
 
 async def complete_restore_review(viewer: Viewer) -> None:
     """Complete the review of a restore, and renew what was on hold. Raises AdministratorsOnly, NotFound."""
     viewer.require_admin()
     services = current_services()
-    released = await services.restore_reviews.complete_review()
+    released = await services.access.restore_reviews.complete_review()
     current_request().set_audit_detail(format_truncated_name_list(certificate.key for certificate in released))
     # An agent learns from its certificate's failure that it has to generate a new key, so that failure stays.
-    services.certificates.retry_failed_renewals(certificate.id for certificate in released if not certificate.csr)
+    services.certificates.actions.retry_failed_renewals(
+        certificate.id for certificate in released if not certificate.csr
+    )

@@ -112,7 +112,8 @@ class Viewer:
     def can_change_certificate(self, scope: Scope, id: CertificateId) -> bool:
         """Return whether the viewer has a scope for a certificate that their token's restrictions don't exclude."""
         return self.has_scope(scope, id.owner) and (
-            not self.write_access.is_restricted or current_services().certificates.is_visible(self.write_access, id.key)
+            not self.write_access.is_restricted
+            or current_services().certificates.actions.is_visible(self.write_access, id.key)
         )
 
     def require_scope(self, scope: Scope, owner: str, certificate_key: str) -> None:
@@ -195,5 +196,5 @@ async def require_viewer(*, is_dry_run: bool = False) -> Viewer:
     viewer = authenticate_api_caller(is_dry_run=is_dry_run)
     if viewer.token is not None:
         refuse_report_only_token(viewer.token)
-    await current_services().certificates.prepare_name_index(viewer.read_access)
+    await current_services().certificates.actions.prepare_name_index(viewer.read_access)
     return viewer

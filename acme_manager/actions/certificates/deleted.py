@@ -22,7 +22,7 @@ async def list_deleted_certificates(
     """
     viewer.require_scope(Scope.READ, viewer.owner, "")
     access = CertificateAccessFilter(owner, own=True) if owner and viewer.sees_all else viewer.read_access
-    return await current_services().deleted_certificates.read_page(access, parse_search_terms(search), select_page)
+    return await current_services().certificates.deleted.read_page(access, parse_search_terms(search), select_page)
 
 
 def may_restore_certificate(viewer: Viewer, owner: str, certificate: Certificate | None) -> bool:
@@ -36,7 +36,7 @@ async def restore_deleted_certificate(
     viewer: Viewer, certificate_id: CertificateId, *, deletion_id: str, new_name: str
 ) -> StoredCertificate:
     """Restore a certificate, and note a new name in the audit log. The caller has checked the viewer's scope."""
-    stored = await current_services().restoration.restore(
+    stored = await current_services().certificates.restoration.restore(
         certificate_id, viewer.get_acting_token(certificate_id.owner), deletion_id=deletion_id, new_name=new_name
     )
     if new_name:

@@ -67,7 +67,7 @@ def audit_and_require_scope(viewer: Viewer, id: CertificateId, scope: Scope) -> 
 def find_visible_certificate(viewer: Viewer, certificate_id: CertificateId) -> Certificate | None:
     """Return the certificate with that ID, if this node knows one that the viewer may see."""
     try:
-        return current_services().certificates.get_metadata(certificate_id, viewer.read_access)
+        return current_services().certificates.actions.get_metadata(certificate_id, viewer.read_access)
     except AcmeManagerError:
         return None
 
@@ -82,8 +82,8 @@ def get_effective_challenge(certificate: Certificate, issuers: IssuerRegistry) -
 
 async def read_chain_and_versions(certificate_id: CertificateId) -> StoredChainAndVersions:
     """Read the chain and versions with a short timeout, because users often open this page during an outage."""
-    certificates = current_services().certificates
-    storage_error = current_services().health.latest.get("storage")
+    certificates = current_services().certificates.actions
+    storage_error = current_services().health.checker.latest.get("storage")
     if storage_error:
         return StoredChainAndVersions(read_error=storage_error)
     errors: dict[str, None] = {}  # an ordered set
@@ -114,7 +114,7 @@ def can_download_private_key(viewer: Viewer, owner: str) -> bool:
 
 async def fetch_certificate_for_download(viewer: Viewer, certificate_id: CertificateId) -> StoredCertificate:
     """Read a certificate from storage, and record the download. Raises CertificateNotFound, StorageUnavailable."""
-    stored = await current_services().certificates.get(certificate_id, viewer.read_access)
+    stored = await current_services().certificates.actions.get(certificate_id, viewer.read_access)
     record_certificate_fetch(stored.certificate.id, by=viewer.actor)
     return stored
 
@@ -127,12 +127,12 @@ async def confirm_private_key_access(viewer: Viewer, certificate: Certificate) -
     """
     services = current_services()
     if viewer.session is not None:
-        if not await services.sessions.confirm_session(viewer.session, strict=True):
+        if not await services.access.sessions.confirm_session(viewer.session, strict=True):
             raise NotAuthenticated("the session has ended: log in again")
     elif viewer.token is not None:
-        await services.freshness.confirm_token(viewer.token.id, strict=True)
+        await services.access.freshness.confirm_token(viewer.token.id, strict=True)
     if viewer.token is not None:
-        current_viewer = Viewer.from_token(services.tokens.require_same_secret(viewer.token))
+        current_viewer = Viewer.from_token(services.access.tokens.require_same_secret(viewer.token))
         require_private_key_access(current_viewer, certificate.owner)
         if not current_viewer.read_access.covers(certificate):
             raise AccessDenied(
@@ -183,7 +183,7 @@ async def download_as_pkcs12(viewer: Viewer, certificate_id: CertificateId, pass
 
 def check_owner_of_new_certificate(owner: str) -> None:
     """Raise InvalidRequest if an owner does not exist yet, and its name is invalid or resembles another owner's."""
-    owners = current_services().owners
+    owners = current_services().access.owners
     if owner not in owners.list_owners():
         validation_error = describe_invalid_owner_name(owner)
         if validation_error:
@@ -193,7 +193,7 @@ def check_owner_of_new_certificate(owner: str) -> None:
 
 def get_last_requested_settings(certificate_id: CertificateId) -> Certificate:
     """Return the known settings of the last attempt to issue a certificate."""
-    attempt = next(iter(current_services().attempts.latest_attempts(certificate_id)), {})
+    attempt = next(iter(current_services().activity.attempts.latest_attempts(certificate_id)), {})
     try:
         request = certificate_from_json(attempt.get("request") or {})
     except ValueError:  # written by a node of another version

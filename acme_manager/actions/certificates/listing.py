@@ -318,8 +318,8 @@ def encode_certificate_metadata(
     certificates: Iterable[Certificate], access: CertificateAccessFilter
 ) -> Iterator[JsonFragments]:
     """Yield the metadata of each certificate as encoded JSON."""
-    return current_services().plans.encode_list_entries(
-        certificates, partial(current_services().certificates.get_warning_fields, access=access)
+    return current_services().renewal.plans.encode_list_entries(
+        certificates, partial(current_services().certificates.actions.get_warning_fields, access=access)
     )
 
 

@@ -59,15 +59,17 @@ async def create_enrollment(viewer: Viewer, certificate_id: CertificateId) -> En
     Raises AdministratorsOnly, CertificateNotFound, NameNotAllowed, InvalidRequest.
     """
     viewer.require_token_manager(viewer.owner)
-    await current_services().freshness.confirm_team(certificate_id.owner, strict=True)
-    certificate = current_services().certificates.get_metadata(certificate_id, viewer.read_access)
+    await current_services().access.freshness.confirm_team(certificate_id.owner, strict=True)
+    certificate = current_services().certificates.actions.get_metadata(certificate_id, viewer.read_access)
     current_request().audit_object = certificate.key
-    current_services().authorization.authorize_certificate(viewer.get_acting_token(certificate.owner), certificate)
+    current_services().certificates.authorization.authorize_certificate(
+        viewer.get_acting_token(certificate.owner), certificate
+    )
     login = viewer.session
     if viewer.api_key is not None:
         login = build_api_key_login(viewer.api_key.hash, current_services().clock.now())
     creator = InstallCommandCreator(actor=viewer.actor, actor_purpose=viewer.purpose, login=login)
-    code, expires = await current_services().host_codes.create_enrollment_code(certificate, creator)
+    code, expires = await current_services().access.host_enrollment.create_enrollment_code(certificate, creator)
     return Enrollment(certificate=certificate, code=code, command=build_install_command(code), expires=expires)
 
 
@@ -75,8 +77,8 @@ async def list_open_install_commands(viewer: Viewer) -> list[OpenInstallCommand]
     """Return the open install commands that the viewer may see. Raises AdministratorsOnly and storage errors."""
     if not viewer.oversees:
         viewer.require_token_manager(viewer.owner)
-    await current_services().freshness.catch_up_with_storage()  # any node may have created a command
-    commands = await current_services().host_codes.commands.list_open_commands()
+    await current_services().access.freshness.catch_up_with_storage()  # any node may have created a command
+    commands = await current_services().access.host_enrollment.commands.list_open_commands()
     return [command for command in commands if viewer.can_see_owner(command.certificate.owner)]
 
 
@@ -94,7 +96,7 @@ async def cancel_install_command(viewer: Viewer, command_id: str) -> None:
     request.owner = command.certificate.owner
     request.audit_object = command.certificate.key
     request.audit_detail = f"created by {command.origin.creator}"
-    await current_services().invitations.cancel_invitation(command.id, request.actor_display_name)
+    await current_services().access.invitations.cancel_invitation(command.id, request.actor_display_name)
 
 
 async def list_host_setup_statuses(certificate: Certificate, enrollment_id: str) -> list[HostSetupStatus]:
@@ -102,7 +104,7 @@ async def list_host_setup_statuses(certificate: Certificate, enrollment_id: str)
     waiting_tokens = await _list_tokens_awaiting_certificate(certificate)
     statuses = list(islice(_iter_host_setup_statuses(certificate, waiting_tokens), _MAX_SETUP_STATUSES))
     if enrollment_id:
-        host, setup_error = await current_services().host_codes.get_enrollment_error(enrollment_id)
+        host, setup_error = await current_services().access.host_enrollment.get_enrollment_error(enrollment_id)
         if setup_error:
             statuses.insert(
                 0, HostSetupStatus(host=host, severity=Severity.WARN, state=setup_error, advice=_RERUN_ADVICE)
@@ -114,11 +116,11 @@ async def _list_tokens_awaiting_certificate(certificate: Certificate) -> list[To
     """Return the tokens of the hosts that are enrolled for a certificate, but have not reported the certificate."""
     services = current_services()
     reporting_ids = set[str]()
-    async for report, _ in CooperativeIterator(tuple(services.reports.hosts_with_certificate(certificate.id))):
-        reporting_ids.update(token.id for token in services.host_codes.find_host_tokens(report))
+    async for report, _ in CooperativeIterator(tuple(services.activity.reports.hosts_with_certificate(certificate.id))):
+        reporting_ids.update(token.id for token in services.access.host_enrollment.find_host_tokens(report))
     return [
         token
-        async for token in CooperativeIterator(services.tokens.list_tokens())
+        async for token in CooperativeIterator(services.access.tokens.list_tokens())
         if token.username == certificate.owner
         and token.id not in reporting_ids
         and token.host
@@ -128,12 +130,14 @@ async def _list_tokens_awaiting_certificate(certificate: Certificate) -> list[To
 
 def _iter_host_setup_statuses(certificate: Certificate, waiting_tokens: list[Token]) -> Iterator[HostSetupStatus]:
     """Yield the status of each host that has the certificate or is about to get it, latest first."""
-    reports = current_services().reports.hosts_with_certificate(certificate.id)
+    reports = current_services().activity.reports.hosts_with_certificate(certificate.id)
     for token in waiting_tokens:
         advice = f"{_UNKNOWN_HOST_ADVICE} {_CHECK_LOG_ADVICE}"
         state = "agent installed, fetching the certificate"
         yield HostSetupStatus(host=token.host, severity=Severity.BUSY, state=state, advice=advice)
-    online_reports = (entry for entry in reports if not current_services().reports.is_offline(entry[0], entry[1:]))
+    online_reports = (
+        entry for entry in reports if not current_services().activity.reports.is_offline(entry[0], entry[1:])
+    )
     for report, installed in sorted(online_reports, key=lambda entry: -entry[0].at):
         status = _describe_host_setup(report.report.host, installed, certificate)
         report_age = current_services().clock.now() - from_unix_milliseconds(report.last_reported_at(installed))

@@ -48,25 +48,25 @@ async def dismiss_offline_hosts(viewer: Viewer, owner: str = "", name: str = "")
 
     Raises NotFound, MissingScope, and InvalidRequest for a host that still reports.
     """
-    reports = current_services().reports
+    reports = current_services().activity.reports
     current_request().audit_object = f"{owner}/{name}" if name else "silent hosts"
     if name and viewer.can_see_owner(owner):
         viewer.require_scope(Scope.UPDATE, owner, current_request().audit_object)
     host_reports = (
         reports.reports_of_host(owner, name)
         if name
-        else list(filter(current_services().hosts.can_dismiss_host, reports.offline_hosts()))
+        else list(filter(current_services().catalogue.hosts.can_dismiss_host, reports.offline_hosts()))
     )
     host_reports = [report for report in host_reports if can_change_hosts(viewer, report.owner)]
     if not host_reports:
         raise NotFound(f"there is no host '{name}' that you may remove" if name else "no hosts are offline")
-    if not all(map(current_services().hosts.can_dismiss_host, host_reports)):
+    if not all(map(current_services().catalogue.hosts.can_dismiss_host, host_reports)):
         raise InvalidRequest(
             f"host '{name}' can't be removed from the list until it has been offline for 7 days, or its token has been"
             " revoked",
             "host",
         )
-    await current_services().host_records.remove_hosts(host_reports)
+    await current_services().activity.host_records.remove_hosts(host_reports)
     return len(host_reports)
 
 
@@ -75,12 +75,16 @@ def request_redeployment(viewer: Viewer, owner: str, name: str) -> None:
     current_request().audit_object = f"{owner}/{name}"
     if viewer.can_see_owner(owner):
         viewer.require_scope(Scope.UPDATE, owner, current_request().audit_object)
-    reports = [report for report in current_services().reports.reports_of_host(owner, name) if report.report.redelivers]
+    reports = [
+        report
+        for report in current_services().activity.reports.reports_of_host(owner, name)
+        if report.report.redelivers
+    ]
     if not (reports and can_change_hosts(viewer, owner)):
         raise NotFound(
             f"there is no deployment target '{name}' that you may redeploy to: check its name on the Hosts page"
         )
-    current_services().reports.request_redelivery(*reports)
+    current_services().activity.reports.request_redelivery(*reports)
 
 
 def find_enrolled_machines(viewer: Viewer, owner: str, host: str, token_id: str = "") -> list[Token]:
@@ -91,11 +95,11 @@ def find_enrolled_machines(viewer: Viewer, owner: str, host: str, token_id: str 
     viewer.require_token_manager(viewer.owner)
     tokens = []
     if token_id:
-        token = current_services().tokens.get_token(token_id)
+        token = current_services().access.tokens.get_token(token_id)
         if token.host:
             tokens.append(token)
-    for report in current_services().reports.reports_of_host(owner, host):
-        tokens += current_services().host_codes.find_host_tokens(report)
+    for report in current_services().activity.reports.reports_of_host(owner, host):
+        tokens += current_services().access.host_enrollment.find_host_tokens(report)
     if not (tokens and all(viewer.can_manage_tokens(token.username) for token in tokens)):
         subject = f"host '{host}'" if host or not token_id else f"the host with the token '{token_id}'"
         raise NotFound(

@@ -120,7 +120,7 @@ async def list_approvals() -> Response:
     status = parse_query(ApprovalQuery).status
 
     async def list_matches() -> list[ApprovalRequest]:
-        requests = await current_services().approvals.list_visible_requests(participant)
+        requests = await current_services().access.approvals.list_visible_requests(participant)
         return [request for request in requests if status in {"", request.status}]
 
     return await paginate_as_json(list_matches, attrgetter("sort_key"), build_approval_response)
@@ -131,7 +131,9 @@ async def list_approvals() -> Response:
 async def get_approval(id: str) -> Response:
     """Show an approval request."""
     return json_response(
-        build_approval_response(current_services().approvals.get_request(id, _authenticate_participant(Scope.READ)))
+        build_approval_response(
+            current_services().access.approvals.get_request(id, _authenticate_participant(Scope.READ))
+        )
     )
 
 
@@ -153,10 +155,10 @@ async def request_approval() -> Response:
     certificate = Certificate(owner=caller.username, issuer=params.issuer, domain=params.domain, san=params.san)
     current_request().audit_object = certificate.id.key
     try:
-        current_services().authorization.authorize_certificate(caller, certificate, request_approval=True)
+        current_services().certificates.authorization.authorize_certificate(caller, certificate, request_approval=True)
     except ApprovalPending as pending:
         current_request().audit_pending_approval(pending)
-        approvals = current_services().approvals
+        approvals = current_services().access.approvals
         await approvals.set_purpose(certificate.owner, pending.ids, purpose)
         requests = [request for request in approvals.list_requests(certificate.owner) if request.id in pending.ids]
         return json_response([build_approval_response(request) for request in requests])
@@ -260,7 +262,9 @@ async def list_questions() -> Response:
     """
     participant = _authenticate_participant(Scope.READ)
     questions = []
-    async for request in CooperativeIterator(await current_services().approvals.list_visible_requests(participant)):
+    async for request in CooperativeIterator(
+        await current_services().access.approvals.list_visible_requests(participant)
+    ):
         teams = list(request.outstanding_teams)
         if request.status is ApprovalStatus.PENDING and (
             participant.token is None or participant.token.username in teams
@@ -293,7 +297,7 @@ async def answer_question() -> Response:
     params = await read_json_body(LegacyApprovalDecisionParams, strict=True)
     current_request().audit_object = f"{params.owner}/{params.name}"
     current_request().set_audit_detail("yes" if params.agree else "no")
-    approvals = current_services().approvals
+    approvals = current_services().access.approvals
     requests = _find_decidable_requests(params, participant)
     if params.agree:
         await approvals.approve(requests[0].id, participant)
@@ -309,7 +313,7 @@ def _find_decidable_requests(
 ) -> Sequence[ApprovalRequest]:
     """Return the approval requests that a decision applies to, pending first. Raises NotFound if there are none."""
     requests = []
-    for request in current_services().approvals.list_requests(params.owner) if params.owner else ():
+    for request in current_services().access.approvals.list_requests(params.owner) if params.owner else ():
         if (request.owner, request.name) != (params.owner, params.name):
             continue
         if params.issuer and request.issuer not in {params.issuer, ALL_ISSUERS}:
@@ -330,25 +334,25 @@ def _find_decidable_requests(
 async def approve_with_audit(request_id: str, participant: ApprovalParticipant) -> ApprovalRequest:
     """Approve a request, and describe it in the audit log. Raises as `Approvals.approve` does."""
     _describe_decision_for_audit(request_id, participant)
-    return await current_services().approvals.approve(request_id, participant)
+    return await current_services().access.approvals.approve(request_id, participant)
 
 
 async def deny_with_audit(request_id: str, participant: ApprovalParticipant, reason: str) -> ApprovalRequest:
     """Deny a request, and describe it in the audit log. Raises InvalidRequest, and as `Approvals.deny` does."""
     reason = parse_decision_reason(reason)
     _describe_decision_for_audit(request_id, participant, reason)
-    return await current_services().approvals.deny(request_id, participant, reason)
+    return await current_services().access.approvals.deny(request_id, participant, reason)
 
 
 async def withdraw_with_audit(request_id: str, participant: ApprovalParticipant, reason: str) -> ApprovalRequest:
     """Withdraw a request, and describe it in the audit log. Raises InvalidRequest, and as `Approvals.withdraw` does."""
     reason = parse_decision_reason(reason)
     _describe_decision_for_audit(request_id, participant, reason)
-    return await current_services().approvals.withdraw(request_id, participant, reason)
+    return await current_services().access.approvals.withdraw(request_id, participant, reason)
 
 
 def _describe_decision_for_audit(request_id: str, participant: ApprovalParticipant, reason: str = "") -> None:
-    request = current_services().approvals.get_request(request_id, participant)
+    request = current_services().access.approvals.get_request(request_id, participant)
     current_request().audit_object = f"{request.owner}/{request.name}"
     if participant.is_admin:
         current_request().owner = request.owner
@@ -365,7 +369,7 @@ def build_approval_response(request: ApprovalRequest) -> ApprovalResponse:
     return build_struct_from_attributes(
         ApprovalResponse,
         request,
-        requester=current_services().approvals.describe_requester(request),
+        requester=current_services().access.approvals.describe_requester(request),
         requested_at=_format_timestamp(request.requested_at),
         decisions=decisions,
     )

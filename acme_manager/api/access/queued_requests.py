@@ -89,7 +89,7 @@ async def cancel_queued_request() -> Response:
     scope `create`, or `update` for a change of a certificate.
     """
     viewer = await require_viewer()
-    certificate_id = current_services().certificates.resolve_id(parse_certificate_lookup(parse_owner(viewer)))
+    certificate_id = current_services().certificates.actions.resolve_id(parse_certificate_lookup(parse_owner(viewer)))
     await dismiss_queued_request(viewer, certificate_id)
     return Response(b"", 204)
 
@@ -100,7 +100,7 @@ def parse_queue_purpose() -> str | None:
     if not query.queue:
         return None
     purpose = parse_request_purpose(query.purpose)
-    current_services().tokens.reject_embedded_credentials(purpose, "purpose")
+    current_services().access.tokens.reject_embedded_credentials(purpose, "purpose")
     return purpose
 
 
@@ -118,7 +118,7 @@ async def queue_or_refuse(
         raise pending
     if viewer.admin:  # the queue keeps a login, to verify after the approval that the API key is still valid
         api_key = decode_utf8_header(current_request().headers["X-API-Key"])
-        viewer = attrs.evolve(viewer, session=current_services().sessions.log_in_with_api_key(api_key))
+        viewer = attrs.evolve(viewer, session=current_services().access.sessions.log_in_with_api_key(api_key))
     queued = await queue_request_until_approved(viewer, caller, params, pending, purpose=purpose, edited=edited)
     if queued is None:
         raise pending

@@ -58,7 +58,7 @@ async def show_restore_review() -> Response:
     The response is 404 if no review is open.
     """
     services = current_services()
-    review = services.restore_reviews.require_open_review()
+    review = services.access.restore_reviews.require_open_review()
     tokens = [
         RestoredTokenResponse(
             id=restored.token.id,
@@ -69,13 +69,13 @@ async def show_restore_review() -> Response:
             acme_accounts=len(services.acme_clients.get_active_account_origins(restored.token.id)),
             held_certificates=list(restored.held_certificates),
         )
-        for restored in await services.restore_reviews.list_restored_tokens(review)
+        for restored in await services.access.restore_reviews.list_restored_tokens(review)
     ]
     response = RestoreReviewResponse(
         restored_at=format_rfc3339(review.restored_at),
         tokens=tokens,
         teams=list(review.teams),
-        held_certificates=services.restore_reviews.list_held_certificates(),
+        held_certificates=services.access.restore_reviews.list_held_certificates(),
         unknown_serials=list(review.unknown_serials),
     )
     return json_response(response)

@@ -87,7 +87,7 @@ class TeamDeletionQuery(msgspec.Struct, frozen=True, kw_only=True):
 @describe_admin_route({200: list[TeamResponse]}, query=PageQuery, problems=(400, 401, 503))
 async def list_teams() -> Response:
     """List all teams."""
-    teams = current_services().teams
+    teams = current_services().access.teams
     return await paginate_as_json(
         lambda: teams.list_teams().items(), lambda entry: (entry[0],), lambda entry: build_team_response(*entry)
     )
@@ -97,7 +97,7 @@ async def list_teams() -> Response:
 @describe_admin_route({200: TeamResponse}, problems=(401, 404, 503))
 async def get_team(owner: str) -> Response:
     """Show a team."""
-    return json_response(build_team_response(owner, current_services().teams.get_team(owner)))
+    return json_response(build_team_response(owner, current_services().access.teams.get_team(owner)))
 
 
 @routes.put("/<owner>")
@@ -142,13 +142,13 @@ async def change_team_with_audit(owner: str, update: Callable[[Team], Team]) -> 
     request.audit_object = owner
 
     def audited_update(current: Team) -> Team:
-        before = _get_team_audit_fields(current) if owner in current_services().teams.list_teams() else None
+        before = _get_team_audit_fields(current) if owner in current_services().access.teams.list_teams() else None
         team = update(current)
         changes = describe_field_changes(before, _get_team_audit_fields(team)) or "nothing"
         request.set_audit_detail(describe_save(changes, is_new=before is None))
         return team
 
-    await current_services().teams.update_team(owner, audited_update)
+    await current_services().access.teams.update_team(owner, audited_update)
 
 
 async def delete_team_with_audit(owner: str, *, revoke_tokens: bool) -> None:
@@ -156,7 +156,8 @@ async def delete_team_with_audit(owner: str, *, revoke_tokens: bool) -> None:
     request = current_request()
     request.audit_object = owner
     request.set_audit_detail(
-        describe_field_changes(None, _get_team_audit_fields(current_services().teams.get_team(owner))) or "nothing"
+        describe_field_changes(None, _get_team_audit_fields(current_services().access.teams.get_team(owner)))
+        or "nothing"
     )
 
     def record_revocation(token: Token) -> None:
@@ -171,7 +172,9 @@ async def delete_team_with_audit(owner: str, *, revoke_tokens: bool) -> None:
             ),
         )
 
-    await current_services().team_deletion.delete_team(owner, revoke_tokens=revoke_tokens, on_revoked=record_revocation)
+    await current_services().access.team_deletion.delete_team(
+        owner, revoke_tokens=revoke_tokens, on_revoked=record_revocation
+    )
 
 
 def build_team_response(owner: str, team: Team) -> dict[str, Any]:
@@ -181,8 +184,8 @@ def build_team_response(owner: str, team: Team) -> dict[str, Any]:
         "owner": owner,
         **settings,
         **{new_name: settings[field] for field, new_name in API_FIELD_NAMES.items()},
-        "certificates": current_services().certificates.count_for_owner(owner),
-        "ordered_this_week": current_services().rate_limits.count_orders_this_week(owner),
+        "certificates": current_services().certificates.actions.count_for_owner(owner),
+        "ordered_this_week": current_services().limits.rate_limits.count_orders_this_week(owner),
     }
 
 

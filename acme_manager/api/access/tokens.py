@@ -154,7 +154,7 @@ def _require_cluster_support_for_ending_accounts(handler: RouteHandler) -> Route
         if "end_acme_accounts" in dict(list_sent_parameters()):
             require_api_key()
             if _should_end_acme_accounts():
-                current_services().tokens.require_support_for_ending_accounts()
+                current_services().access.tokens.require_support_for_ending_accounts()
         return await handler(**arguments)
 
     return handle_if_supported
@@ -165,10 +165,10 @@ def _require_cluster_support_for_token_fields(handler: RouteHandler) -> RouteHan
 
     @functools.wraps(handler)
     async def handle_if_supported() -> Response:
-        if not current_services().tokens.cluster_supports_format(formats.TOKEN_NAMES):
+        if not current_services().access.tokens.cluster_supports_format(formats.TOKEN_NAMES):
             require_api_key()
             params = await read_json_body(TokenParams)
-            await current_services().tokens.wait_for_field_support(
+            await current_services().access.tokens.wait_for_field_support(
                 purpose=bool(params.purpose), renewal=bool(params.renewable_for), name=bool(params.token_name)
             )
         return await handler()
@@ -186,7 +186,7 @@ async def create_token() -> Response:
     `token` in the response is the value to send in the header `Authorization: Bearer …`. Save it now: it can't be
     retrieved again.
     """
-    token, bearer = await current_services().tokens.create_token(
+    token, bearer = await current_services().access.tokens.create_token(
         await read_json_body(TokenParams), origin=current_request().administrator_origin
     )
     audit_token_change(token)
@@ -218,8 +218,8 @@ async def replace_token() -> Response:
     """
     params = await read_json_body(TokenParams)
     current_request().audit_object = params.id
-    old_token = current_services().tokens.get_token(params.id)
-    token, bearer = await current_services().tokens.replace_token(
+    old_token = current_services().access.tokens.get_token(params.id)
+    token, bearer = await current_services().access.tokens.replace_token(
         params,
         sent_fields=await read_sent_field_names(),
         expected_version=_check_if_match_token_version(params.id),
@@ -265,8 +265,8 @@ async def rotate_token(token_id: str) -> Response:
     """
     request = current_request()
     request.audit_object = token_id
-    old_token = current_services().tokens.get_token(token_id)
-    token, bearer = await current_services().tokens.rotate_secret(
+    old_token = current_services().access.tokens.get_token(token_id)
+    token, bearer = await current_services().access.tokens.rotate_secret(
         token_id,
         expected_version=_check_if_match_token_version(token_id),
         origin=request.administrator_origin,
@@ -284,8 +284,8 @@ async def list_tokens() -> Response:
     words = parse_search_terms(query.q)
 
     async def list_matches() -> list[_ListedToken]:
-        lookalikes = current_services().owners.find_confusable_owners()
-        tokens = filter_tokens_by_creator(current_services().tokens.list_tokens(), query.created_by)
+        lookalikes = current_services().access.owners.find_confusable_owners()
+        tokens = filter_tokens_by_creator(current_services().access.tokens.list_tokens(), query.created_by)
         return [
             _ListedToken(token, lookalikes)
             async for token in CooperativeIterator(tokens)
@@ -346,7 +346,7 @@ async def renew_token() -> Response:
     request = current_request()
     require_any_token()
     sent_bearer = parse_bearer_token(request.headers["Authorization"])
-    token, bearer = await current_services().tokens.renew_token(sent_bearer)
+    token, bearer = await current_services().access.tokens.renew_token(sent_bearer)
     if bearer == sent_bearer:
         request.audit_action = None
     request.audit_object = token.id
@@ -365,8 +365,8 @@ async def allow_renewal(token_id: str) -> Response:
     """
     current_request().audit_object = token_id
     params = await read_json_body(RenewalParams, strict=True)
-    old_token = current_services().tokens.get_token(token_id)
-    token = await current_services().tokens.set_renewal_period(token_id, params.renewable_for)
+    old_token = current_services().access.tokens.get_token(token_id)
+    token = await current_services().access.tokens.set_renewal_period(token_id, params.renewable_for)
     audit_token_change(token, old_token)
     return json_response(_token_to_api_json(token))
 
@@ -381,7 +381,7 @@ async def restrict_token_reading(token_id: str) -> Response:
     `limits_reading`. The secret stays the same.
     """
     current_request().audit_object = token_id
-    await current_services().tokens.restrict_read_access(token_id)
+    await current_services().access.tokens.restrict_read_access(token_id)
     return Response(b"", 204)
 
 
@@ -390,11 +390,11 @@ async def restrict_token_reading(token_id: str) -> Response:
 async def read_token(token_id: str) -> Response:
     """Show an API token, without its secret."""
     key = require_api_key()
-    token = current_services().tokens.get_token(token_id)
+    token = current_services().access.tokens.get_token(token_id)
     record = token_to_json_without_hash(token) if key.read_only else _token_to_api_json(token)
     return _add_token_etag(
         json_response(
-            record | _build_lookalike_owners_field(token, current_services().owners.find_confusable_owners())
+            record | _build_lookalike_owners_field(token, current_services().access.owners.find_confusable_owners())
         ),
         token,
     )
@@ -409,8 +409,10 @@ async def revoke_token(token_id: str) -> Response:
     Also destroys all stored versions of the token. With `If-Match`, the request fails with 412 unless the token still
     has that `ETag`.
     """
-    add_token_owner_to_audit_entry(current_services().tokens.get_token(token_id))
-    await current_services().tokens.revoke_token(token_id, expected_version=_check_if_match_token_version(token_id))
+    add_token_owner_to_audit_entry(current_services().access.tokens.get_token(token_id))
+    await current_services().access.tokens.revoke_token(
+        token_id, expected_version=_check_if_match_token_version(token_id)
+    )
     return Response(b"", 204)
 
 
@@ -452,19 +454,19 @@ async def revoke_tokens_with_audit(
     token that the caller has seen, by ID. Raises the token service's revocation errors.
     """
     sender = build_audit_sender_fields(current_request(), current_services().cluster)
-    listing = current_services().tokens.create_path_listing()
+    listing = current_services().access.tokens.create_path_listing()
     for token in tokens:
-        await current_services().tokens.revoke_token(
+        await current_services().access.tokens.revoke_token(
             token.id, expected_version=(expected_versions or {}).get(token.id, ""), listing=listing
         )
         current_services().audit.record_action(
             action="token.revoke", object=token.id, detail=_describe_token_owner(token), status=200, **sender
         )
         if dismiss_hosts:
-            registry = current_services().reports
+            registry = current_services().activity.reports
             reports = registry.list_reports_sent_with_token(token.id)
             reports += (report for report in registry.reports_of_host(token.username, token.host) if not report.senders)
-            await current_services().host_records.remove_hosts(
+            await current_services().activity.host_records.remove_hosts(
                 [report for report in reports if is_report_from_host_token(report, token)]
             )
 
@@ -481,7 +483,7 @@ def _check_if_match_token_version(token_id: str) -> str:
     versions = current_request().if_match_versions
     if versions is None:
         return ""
-    token = current_services().tokens.get_token(token_id)
+    token = current_services().access.tokens.get_token(token_id)
     current_version = compute_token_version(token)
     if (
         current_version not in versions and compute_secret_version(token) not in versions

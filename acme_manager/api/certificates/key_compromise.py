@@ -133,11 +133,11 @@ async def replace_key() -> Response:
             raise InvalidRequest(
                 f"'{field}' requires the admin API key: remove the field, or authenticate with X-API-Key", field
             )
-    await current_services().certificates.wait_until_current(id)
-    certificate = current_services().certificates.get_for_change(id, caller)
+    await current_services().certificates.actions.wait_until_current(id)
+    certificate = current_services().certificates.actions.get_for_change(id, caller)
     reason = parse_permanent_revocation_reason(params.reason)
     operation = await start_key_replacement(certificate, reason, params.end_tokens, is_rate_limited=caller is not None)
-    readers = await current_services().emergencies.list_tokens_reading_new_key(certificate) if caller is None else ()
+    readers = await current_services().key_compromise.list_tokens_reading_new_key(certificate) if caller is None else ()
     body = KeyReplacementResponse(
         operation=operation.id,
         old_serial=certificate.serial,
@@ -207,9 +207,9 @@ async def start_key_replacement(
     Raises InvalidRequest for a token that can't read the key, and the errors of `reject_order_on_hold` and
     `replace_keys`.
     """
-    current_services().certificates.reject_order_on_hold(None, certificate)
+    current_services().certificates.actions.reject_order_on_hold(None, certificate)
     request = current_request()
-    emergencies = current_services().emergencies
+    emergencies = current_services().key_compromise
     readers = await emergencies.list_tokens_reading_new_key(certificate) if end_tokens else ()
     check_tokens_to_revoke(end_tokens, readers)
     selected_ids = set(end_tokens)
@@ -224,8 +224,8 @@ async def start_key_replacement(
 
 async def wait_for_lock_out_data() -> None:
     """On a new leader, wait for all certificates and host reports: a lock-out must see every host that it affects."""
-    await current_services().certificates.take_over.wait_until_loaded()
-    await current_services().host_records.load_reports()
+    await current_services().certificates.actions.take_over.wait_until_loaded()
+    await current_services().activity.host_records.load_reports()
 
 
 async def execute_host_lock_out(plan: LockOutPlan, reason: RevocationReason) -> Sequence[BulkOperation]:
@@ -235,7 +235,7 @@ async def execute_host_lock_out(plan: LockOutPlan, reason: RevocationReason) -> 
     so that the same request can be repeated after a failure. Raises Conflict, NotLeader, StorageUnavailable.
     """
     request = current_request()
-    emergencies = current_services().emergencies
+    emergencies = current_services().key_compromise
     if not plan.report.senders and not plan.tokens:
         raise Conflict(
             f"the server does not know which token the host '{plan.report.report.host}' uses, because the host has "
@@ -253,8 +253,8 @@ async def execute_host_lock_out(plan: LockOutPlan, reason: RevocationReason) -> 
     for used in plan.certificates:
         if used.is_deleted:  # bulk operations select only existing certificates
             with suppress(CertificateNotFound):  # revoked by another request
-                await current_services().removal.delete(used.certificate.id, revoke=True, reason=reason)
-    await current_services().host_records.remove_hosts([plan.report])
+                await current_services().certificates.deletion.delete(used.certificate.id, revoke=True, reason=reason)
+    await current_services().activity.host_records.remove_hosts([plan.report])
     tokens = format_truncated_name_list(used.token.id for used in plan.tokens) or "none"
     certificates = format_truncated_name_list(used.certificate.key for used in plan.certificates) or "none"
     request.owner = plan.report.owner

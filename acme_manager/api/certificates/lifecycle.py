@@ -113,12 +113,12 @@ async def create_certificate() -> Response:
     """
     viewer, caller, params = await _authorize_and_read_params(CertificateParams, Scope.CREATE)
     if parse_query(CreateCertificateQuery).refuse_revoked_key:
-        current_services().certificates.reject_revoked_key(params.csr)
+        current_services().certificates.actions.reject_revoked_key(params.csr)
     purpose = parse_queue_purpose()
     if viewer.admin:
         check_owner_of_new_certificate(caller.username)
     try:
-        stored = await current_services().certificates.request(caller, params)
+        stored = await current_services().certificates.actions.request(caller, params)
     except ApprovalPending as pending:
         return await queue_or_refuse(viewer, caller, params, pending, purpose=purpose)
     return await _build_write_response(stored, viewer, 201)
@@ -144,12 +144,12 @@ async def update_certificate() -> Response:
     viewer, caller, params = await _authorize_and_read_params(CertificateParams, Scope.UPDATE)
     purpose = parse_queue_purpose()
     try:
-        updated = await current_services().certificates.update(
+        updated = await current_services().certificates.actions.update(
             caller, params, versions=current_request().if_match_versions, on_changes=current_request().set_audit_detail
         )
     except ApprovalPending as pending:
         certificate_id = CertificateId(caller.username, params.issuer, params.domain, params.name)
-        edited = current_services().certificates.get_metadata(certificate_id)
+        edited = current_services().certificates.actions.get_metadata(certificate_id)
         return await queue_or_refuse(viewer, caller, params, pending, purpose=purpose, edited=edited)
     earlier_versions = await _list_valid_earlier_versions(updated.certificate)
     return await _build_write_response(
@@ -175,7 +175,7 @@ async def renew_certificate() -> Response:
     twice. Requires the scope `update`.
     """
     viewer, caller, params = await _authorize_and_read_params(RenewParams, Scope.UPDATE)
-    certificates = current_services().certificates
+    certificates = current_services().certificates.actions
     versions = current_request().if_match_versions
     if viewer.admin:
         renewed = await certificates.renew_for_administrator(
@@ -229,10 +229,10 @@ async def revoke_earlier_versions() -> Response:
     """
     viewer, caller, params = await _authorize_and_read_params(RenewParams, Scope.UPDATE)
     certificate_id = params.to_certificate_id(caller.username)
-    await current_services().removal.revoke_replaced_versions(certificate_id, viewer.token)
+    await current_services().certificates.deletion.revoke_replaced_versions(certificate_id, viewer.token)
     response = Response(b"", 204)
     remaining_versions = await _list_valid_earlier_versions(
-        current_services().certificates.get_metadata(certificate_id)
+        current_services().certificates.actions.get_metadata(certificate_id)
     )
     failed_versions = [version for version in remaining_versions if version.unrevoked]
     if failed_versions:
@@ -257,7 +257,7 @@ async def dismiss_failed_request() -> Response:
     """
     viewer, caller, params = await _authorize_and_read_params(RenewParams, Scope.CREATE)
     certificate_id = params.to_certificate_id(caller.username)
-    await current_services().removal.dismiss_failed_request(certificate_id, viewer.write_access)
+    await current_services().certificates.deletion.dismiss_failed_request(certificate_id, viewer.write_access)
     return Response(b"", 204)
 
 
@@ -288,10 +288,10 @@ async def list_certificates() -> Response:
     parameters = parse_query(CertificateListQuery)
     query = CertificateListRequest(parameters)
     list_version = await compute_list_version(access, parameters)
-    page = await query.select_page(current_services().certificates, access)
+    page = await query.select_page(current_services().certificates.actions, access)
     lines = encode_certificate_metadata(page.certificates, access)
     if query.versions:
-        versions = await current_services().certificates.list_versions_of_many(
+        versions = await current_services().certificates.actions.list_versions_of_many(
             [certificate.id for certificate in page.certificates]
         )
         lines = (
@@ -325,7 +325,7 @@ async def list_attempts() -> Response:
     _set_request_certificate_names(query.issuer, query.domain, query.name)
     viewer = authenticate_api_caller()
     certificate_id = parse_certificate_lookup(authorize_owner(viewer, Scope.READ))
-    return json_response(current_services().certificates.get_attempts(certificate_id, viewer.read_access))
+    return json_response(current_services().certificates.actions.get_attempts(certificate_id, viewer.read_access))
 
 
 @routes.get("/<issuer>/<domain>")
@@ -395,7 +395,9 @@ async def _read_certificate_response(issuer: str, domain: str, name: str) -> Res
     _set_request_certificate_names(issuer, domain, name)
     viewer = authenticate_api_caller()
     owner = authorize_owner(viewer, Scope.READ)
-    stored = await current_services().certificates.get(CertificateId(owner, issuer, domain, name), viewer.read_access)
+    stored = await current_services().certificates.actions.get(
+        CertificateId(owner, issuer, domain, name), viewer.read_access
+    )
     stored = await _authorize_private_key(stored, viewer)
     request = current_request()
     record_certificate_fetch(stored.certificate.id, by=request.actor)
@@ -417,14 +419,14 @@ async def _handle_certificate_deletion(issuer: str, domain: str, name: str) -> R
     if reason is not None and not revoke:
         raise InvalidRequest("'reason' is a revocation reason: add 'revoke=true', or remove 'reason'", "reason")
     id = CertificateId(caller.username, issuer, domain, name)
-    certificates = current_services().certificates
+    certificates = current_services().certificates.actions
     versions_before: Sequence[CertificateVersion] = ()
     if not revoke:
         await certificates.wait_until_current(id)
         with suppress(CertificateNotFound):  # the deletion reports the reason
             stored_id = certificates.get_metadata(id, viewer.read_access).id
             versions_before = await certificates.list_valid_versions(stored_id)  # the deletion hides the newest version
-    await current_services().removal.delete(
+    await current_services().certificates.deletion.delete(
         id,
         revoke=revoke,
         reason=reason,
@@ -442,7 +444,7 @@ async def _handle_certificate_deletion(issuer: str, domain: str, name: str) -> R
 
 
 async def _list_valid_earlier_versions(certificate: Certificate) -> list[CertificateVersion]:
-    valid_versions = await current_services().certificates.list_valid_versions(certificate.id)
+    valid_versions = await current_services().certificates.actions.list_valid_versions(certificate.id)
     return [version for version in valid_versions if version.fingerprint != certificate.fingerprint]
 
 

@@ -34,7 +34,7 @@ def parse_optional_owner(viewer: Viewer) -> str:
             "or use the admin API key"
         )
     validation_error = describe_invalid_owner_name(owner)
-    if validation_error and owner not in current_services().owners.list_owners():
+    if validation_error and owner not in current_services().access.owners.list_owners():
         raise InvalidRequest(f"'owner' {validation_error}", "owner")
     return owner
 

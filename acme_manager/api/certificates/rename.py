@@ -63,7 +63,7 @@ async def rename_certificate() -> Response:
         old_id, _parse_id(params.new_id, "new_id"), versions=request.if_match_versions, preview=params.preview
     )
     if not params.preview:
-        old_key = services.certificates.resolve_id(old_id).key
+        old_key = services.certificates.actions.resolve_id(old_id).key
         sender = build_audit_sender_fields(request, services.cluster)
         for key, detail in ((old_key, TRANSFER_TARGET_PREFIX + moved.key), (moved.key, f"before {old_key}")):
             services.audit.record_action(action=RENAME_ACTION, object=key, detail=detail, status=200, **sender)

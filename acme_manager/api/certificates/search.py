@@ -274,29 +274,29 @@ async def show_certificate_details() -> Response:
     viewer = await require_viewer()
     app_services = current_services()
     certificate_id = parse_certificate_lookup(parse_owner(viewer))
-    certificate = app_services.certificates.get_metadata(certificate_id, viewer.read_access)
-    entry = await app_services.catalogue.get_entry(certificate.id)
+    certificate = app_services.certificates.actions.get_metadata(certificate_id, viewer.read_access)
+    entry = await app_services.catalogue.certificates.get_entry(certificate.id)
     stored = await read_chain_and_versions(certificate.id)
-    deployments = await app_services.hosts.query_deployments(certificate.id, limit=_MAX_LISTED_DEPLOYMENTS)
+    deployments = await app_services.catalogue.hosts.query_deployments(certificate.id, limit=_MAX_LISTED_DEPLOYMENTS)
     downloads = [
         CertificateDownloadResponse(
             by=fetch.by,
-            purpose=app_services.tokens.get_actor_purpose(fetch.by),
+            purpose=app_services.access.tokens.get_actor_purpose(fetch.by),
             address=fetch.address,
             program=fetch.program,
             at=format_optional_time(fetch.at),
         )
-        for fetch in app_services.fetches.latest_fetches(certificate.id)
+        for fetch in app_services.activity.fetches.latest_fetches(certificate.id)
     ]
     details = build_struct_from_attributes(
         CertificateDetails,
         _build_certificate_summary(entry),
         settings=certificate,
-        renewal=app_services.plans.describe_renewal(certificate),
+        renewal=app_services.renewal.plans.describe_renewal(certificate),
         deployments=[
             build_deployment_response(host.report.host, deployment) for host, deployment in deployments.deployments
         ],
-        attempts=app_services.certificates.get_visible_attempts(certificate.id, viewer.read_access),
+        attempts=app_services.certificates.actions.get_visible_attempts(certificate.id, viewer.read_access),
         versions=stored.versions,
         chain=stored.chain,
         downloads=downloads,
@@ -344,7 +344,7 @@ async def list_request_options() -> Response:
     if not viewer.oversees:
         viewer.require_scope(Scope.CREATE, viewer.owner, "")
     caller = viewer.get_acting_token(viewer.owner)
-    choices = await current_services().request_choices.list_choices(caller, any_owner=viewer.oversees)
+    choices = await current_services().certificates.request_choices.list_choices(caller, any_owner=viewer.oversees)
     options = CertificateRequestOptions(
         issuers=[
             build_struct_from_attributes(IssuerOption, issuer, paused_until=issuer.paused) for issuer in choices.issuers
@@ -363,9 +363,9 @@ async def _select_page_by_offset(
 ) -> Page[CatalogueEntry]:
     """Return a page without sorting the other pages, which most callers never read."""
     services = current_services()
-    page = await services.catalogue.query_page(access, query)
+    page = await services.catalogue.certificates.query_page(access, query)
     if page.has_next_page and query.sort in _CHANGE_TIME_GETTERS:
-        pager.newest = max(map(_CHANGE_TIME_GETTERS[query.sort], services.certificates.list(access)), default=0)
+        pager.newest = max(map(_CHANGE_TIME_GETTERS[query.sort], services.certificates.actions.list(access)), default=0)
     return page
 
 
@@ -375,7 +375,7 @@ async def _select_page_after_cursor(
     services = current_services()
 
     async def list_unmoved_rows() -> Sequence[KeyedRow[CatalogueRow]]:
-        rows = await services.catalogue.list_sorted_rows(access, query)
+        rows = await services.catalogue.certificates.list_sorted_rows(access, query)
         get_change_time = _CHANGE_TIME_GETTERS.get(query.sort)
         if get_change_time is None:
             return rows
@@ -386,7 +386,7 @@ async def _select_page_after_cursor(
         ]
 
     page = await pager.select_from_sorted(list_unmoved_rows, descending=query.descending)
-    return page.with_rows(await services.catalogue.build_entries(page.rows, services.clock.now()))
+    return page.with_rows(await services.catalogue.certificates.build_entries(page.rows, services.clock.now()))
 
 
 def _build_catalogue_query(query: CertificateSearchQuery, page: PageRequest) -> CatalogueQuery:
@@ -453,5 +453,5 @@ def _build_certificate_summary(entry: CatalogueEntry) -> CertificateSummary:
         challenge=entry.challenge,
         profile=certificate.profile,
         acme_client=certificate.acme_client,
-        hosts=current_services().reports.count_hosts_with_certificate(certificate.id),
+        hosts=current_services().activity.reports.count_hosts_with_certificate(certificate.id),
     )

@@ -83,7 +83,7 @@ async def show_cluster() -> Response:
     app_services = current_services()
     status = ClusterStatusView()
     now = app_services.clock.now()
-    worker_runs = app_services.worker_runs.latest_runs() if viewer.sees_all else ()
+    worker_runs = app_services.activity.worker_runs.latest_runs() if viewer.sees_all else ()
     details = build_struct_from_attributes(
         ClusterDetails,
         build_cluster_health(status),
@@ -91,7 +91,9 @@ async def show_cluster() -> Response:
         term=status.term,
         leader_since=format_optional_time(status.since),
         configurations_differ=viewer.sees_all and status.configurations_differ,
-        checks={name: error or "" for name, error in app_services.health.latest.items()} if viewer.sees_all else {},
+        checks={name: error or "" for name, error in app_services.health.checker.latest.items()}
+        if viewer.sees_all
+        else {},
         workers=[build_struct_from_attributes(WorkerRunResponse, run, late=run.is_overdue(now)) for run in worker_runs],
         warnings=_collect_log_warnings() if viewer.oversees else {},
     )
@@ -129,7 +131,7 @@ def build_cluster_health(status: ClusterStatusView) -> ClusterHealth:
         leader=status.leader or "",
         writable=not status.why_not,
         write_error=status.why_not,
-        storage_available=not current_services().health.latest.get("storage"),
+        storage_available=not current_services().health.checker.latest.get("storage"),
         voters=status.votes,
         voters_up=status.there,
         quorum=status.needed,
@@ -149,5 +151,5 @@ def _collect_log_warnings() -> dict[str, list[NodeLogWarning]]:
             )
             for warning in warnings
         ]
-        for node, warnings in current_services().node_watch.log_warnings_by_node().items()
+        for node, warnings in current_services().activity.node_status.log_warnings_by_node().items()
     }

@@ -196,7 +196,7 @@ async def ready() -> Response:
     Returns the status of each component. The HTTP status is 503 if a component that this node needs has failed, or
     if this node is cut off from the rest of the cluster (component `isolation`).
     """
-    isolation = current_services().isolation
+    isolation = current_services().health.isolation
     return await _build_readiness_response({}, isolation.explain_missing_leader() or isolation.explain_blocked_port())
 
 
@@ -211,12 +211,12 @@ async def ready_for_rollout() -> Response:
     """
     services = current_services()
     is_exempt = is_rollout_exempt_from_isolation(services.cluster)
-    isolation_error = None if is_exempt else services.isolation.explain_missing_leader()
-    return await _build_readiness_response({"rollout": services.health.rollout_error}, isolation_error)
+    isolation_error = None if is_exempt else services.health.isolation.explain_missing_leader()
+    return await _build_readiness_response({"rollout": services.health.checker.rollout_error}, isolation_error)
 
 
 async def _build_readiness_response(additional_checks: HealthResults, isolation_error: str | None) -> Response:
-    health_checker = current_services().health
+    health_checker = current_services().health.checker
     required_checks = {**await health_checker.check_required_components(), **additional_checks}
     if health_checker.is_stopping:
         required_checks["shutdown"] = "this node is stopping"
@@ -256,11 +256,11 @@ async def metrics() -> Response:
     encoder, content_type = exposition.choose_encoder(headers.get("Accept", ""))
     openmetrics = content_type.startswith("application/openmetrics-text")
     eof_marker = b"# EOF\n" if openmetrics else b""
-    certificates = await current_services().certificate_metrics.render_metrics(
+    certificates = await current_services().catalogue.certificate_metrics.render_metrics(
         openmetrics=openmetrics,
         due_only=query.certificates == "due",
         due_tokens_only=query.tokens == "due",
-        forecast=current_services().forecasts.forecast_certificates,
+        forecast=current_services().alerts.forecasts.forecast_certificates,
     )
     parts = (encoder(current_services().registry).removesuffix(eof_marker), *certificates, eof_marker)
     if "gzip" not in headers.get("Accept-Encoding", ""):
@@ -304,7 +304,7 @@ async def plugins() -> Response:
 
     Returns the plugins in the order of the configuration, each with its latest run. Plugins run only on the leader.
     """
-    return json_response(list(map(_build_plugin_response, current_services().plugins.list_statuses())))
+    return json_response(list(map(_build_plugin_response, current_services().health.plugins.list_statuses())))
 
 
 def _build_plugin_response(status: PluginStatus) -> PluginResponse:
@@ -333,7 +333,7 @@ async def list_workers() -> Response:
     return json_response(
         [
             build_struct_from_attributes(WorkerRunResponse, run, late=run.is_overdue(now))
-            for run in current_services().worker_runs.latest_runs()
+            for run in current_services().activity.worker_runs.latest_runs()
         ]
     )
 
@@ -386,19 +386,19 @@ async def read_forecast() -> Response:
     node_services = current_services()
     caller = require_token_or_api_key()
     is_admin = caller is None
-    forecast = await node_services.forecasts.forecast_visible_certificates(
+    forecast = await node_services.alerts.forecasts.forecast_visible_certificates(
         caller.read_access if caller else ALL_CERTIFICATES
     )
     body = OutageForecastResponse(unseen=forecast.unseen)
     outage = forecast.first
     if outage is not None:
         alerts = compute_system_alerts(
-            node_services.surroundings,
-            report_issuer_budgets(node_services.budgets),
+            node_services.alerts.context,
+            report_issuer_budgets(node_services.limits.budgets),
             sees_all=is_admin,
             is_admin=is_admin,
         )
-        explanation = await node_services.forecasts.explain_outage(outage, alerts)
+        explanation = await node_services.alerts.forecasts.explain_outage(outage, alerts)
         id_fields = msgspec.structs.asdict(CertificateId.from_key(outage.certificate)) if outage.certificate else {}
         body = msgspec.structs.replace(
             body,

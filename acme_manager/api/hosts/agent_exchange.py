@@ -73,7 +73,7 @@ async def compute_list_version(access: CertificateAccessFilter, query: Certifica
     """Return the current list version if the request asks for a token's complete list; otherwise an empty string."""
     if current_request().token is None or query != CertificateListQuery():
         return ""
-    changes = current_services().changes
+    changes = current_services().activity.changes
     await changes.prepare_list_version(access)
     return changes.get_list_version(access)
 

@@ -182,11 +182,13 @@ async def take_report() -> Response:
     caller = require_token()
     report = await read_json_body(AgentHostReport)
     is_visible = (
-        partial(current_services().hosts.can_view_installed_certificate, caller.read_access, caller.username)
+        partial(current_services().catalogue.hosts.can_view_installed_certificate, caller.read_access, caller.username)
         if caller.read_access.is_restricted
         else None
     )
-    await current_services().host_records.accept_report(caller.username, report, can_see=is_visible, sender=caller.id)
+    await current_services().activity.host_records.accept_report(
+        caller.username, report, can_see=is_visible, sender=caller.id
+    )
     return Response(b"", 204)
 
 
@@ -221,7 +223,7 @@ async def take_findings() -> Response:
 async def _store_discovered_certificates() -> Response:
     caller = require_token(Scope.REPORT)
     discovered = await read_json_body(DiscoveryReport, strict=True)
-    await current_services().discovery.record_submission(caller.username, discovered, reporter=caller.id)
+    await current_services().activity.discovery.record_submission(caller.username, discovered, reporter=caller.id)
     return Response(b"", 204)
 
 
@@ -241,8 +243,8 @@ async def list_hosts() -> Response:
     """
     viewer = authenticate_api_caller()
     certificate_id = parse_certificate_lookup(authorize_owner(viewer, Scope.READ))
-    certificate = current_services().certificates.get_metadata(certificate_id, viewer.read_access)
-    if not current_services().worker_runs.has_finished_a_run(
+    certificate = current_services().certificates.actions.get_metadata(certificate_id, viewer.read_access)
+    if not current_services().activity.worker_runs.has_finished_a_run(
         HOSTS_WORKER
     ):  # agents delete certificates that no other host lists
         raise Unavailable("the server is still loading the hosts' reports from storage: retry in a few seconds", 1.0)
@@ -250,7 +252,7 @@ async def list_hosts() -> Response:
     return json_response(
         [
             _build_host_deployment_response(certificate, host, installed, connected=is_connected(host.key))
-            for host, installed in current_services().reports.hosts_with_certificate(certificate.id)
+            for host, installed in current_services().activity.reports.hosts_with_certificate(certificate.id)
         ]
     )
 
@@ -265,7 +267,7 @@ def _build_host_deployment_response(
         host.report,
         reported_at=from_unix_milliseconds(host.last_reported_at(installed)),
         current=installed.fingerprint == certificate.fingerprint,
-        use=current_services().hosts.evaluate_deployment(host, installed).use,
+        use=current_services().catalogue.hosts.evaluate_deployment(host, installed).use,
         connected=connected,
         served=served and attrs.asdict(served),  # msgspec sorts the attributes of attrs values
     )
@@ -299,18 +301,20 @@ async def wait_for_change() -> Response:
         return build_event_stream_response(caller, query.digest, watched_keys, seconds=query.stream, host=query.host)
     started_at = trio.current_time()
     try:
-        await current_services().changes.wait_for_digest_change(caller, query.digest, query.wait, watched_keys)
+        await current_services().activity.changes.wait_for_digest_change(caller, query.digest, query.wait, watched_keys)
     finally:
         request.long_poll_seconds = trio.current_time() - started_at
     access = require_any_token().read_access
     if not watched_keys:
-        await current_services().changes.prepare_digest(access)
-    digest = current_services().changes.get_digest(access, watched_keys)
+        await current_services().activity.changes.prepare_digest(access)
+    digest = current_services().activity.changes.get_digest(access, watched_keys)
     changed = digest != query.digest
-    certificates = current_services().changes.list_visible_certificates(access, watched_keys) if changed else ()
+    certificates = (
+        current_services().activity.changes.list_visible_certificates(access, watched_keys) if changed else ()
+    )
     fields: dict[str, Any] = {"digest": digest, "changed": changed}
-    is_visible = partial(current_services().hosts.can_view_installed_certificate, access, caller.username)
-    redeliveries = current_services().reports.pending_redeliveries(caller.username, is_visible)
+    is_visible = partial(current_services().catalogue.hosts.can_view_installed_certificate, access, caller.username)
+    redeliveries = current_services().activity.reports.pending_redeliveries(caller.username, is_visible)
     if redeliveries:
         fields["redeliver"] = redeliveries
     prefix = encode_go_json(fields).removesuffix(b"}") + b',"certificates":'
@@ -372,7 +376,7 @@ async def take_invitation(id: str) -> Response:
     request.actor = INVITATION_ACTOR
     request.purpose = f"node {invitation.node}" if invitation.node else ""
     request.audit_object = invitation.node
-    sealed = await current_services().invitations.redeem_invitation(invitation, by=describe_client_address())
+    sealed = await current_services().access.invitations.redeem_invitation(invitation, by=describe_client_address())
     return Response(sealed, content_type="text/plain; charset=utf-8")
 
 
@@ -394,7 +398,7 @@ async def admit_host() -> Response:
     """
     params = await read_json_body(HostParams)
     request = current_request()
-    codes = current_services().host_codes
+    codes = current_services().access.host_enrollment
     existing_token = require_token() if has_bearer_authorization() else None
     invitation = await find_invitation(InvitationCode.parse(params.code).host_id)
     if params.host:
@@ -403,7 +407,9 @@ async def admit_host() -> Response:
         request.actor = ENROLLMENT_ACTOR
         request.purpose = build_host_token_purpose(params.host) if params.host else ""
     if not invitation.is_used:
-        await current_services().certificates.wait_until_current(CertificateId.from_key(invitation.sealed_payload))
+        await current_services().certificates.actions.wait_until_current(
+            CertificateId.from_key(invitation.sealed_payload)
+        )
     certificate = codes.get_invited_certificate(invitation)
     bearer = ""
     if params.host:
@@ -445,7 +451,7 @@ async def find_invitation(invitation_id: str) -> Invitation:
 
     A repeated wrong code counts once: hundreds of hosts behind one address may be made from an image that contains it.
     """
-    invitations = current_services().invitations
+    invitations = current_services().access.invitations
     source = get_throttling_source()
     now = trio.current_time()
     is_repeated = invitations.missing_ids.get(invitation_id)

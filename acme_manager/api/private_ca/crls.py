@@ -26,7 +26,7 @@ async def download_crl(key_id: str) -> Response:
     TLS.
     """
     with limit_storage_wait():  # a TLS client is waiting, while reading a long CRL can't have a short timeout
-        await current_services().freshness.catch_up_with_storage()
+        await current_services().access.freshness.catch_up_with_storage()
     crl = await find_crl(current_services().issuers, key_id)
     headers = {"Cache-Control": f"max-age={_CRL_CACHE_SECONDS}"}
     response = Response(crl, headers=headers, content_type="application/pkix-crl")

@@ -510,7 +510,9 @@ async def serve_on_leader(handler: Callable[[], Awaitable[Response]]) -> Respons
         return response
 
     forwarder = cast("LeaderForwarder", current_app.extensions[FORWARDER_EXTENSION])
-    return await forwarder.run_on_leader(current_request(), run_and_store_changes, services.freshness.is_ready_leader)
+    return await forwarder.run_on_leader(
+        current_request(), run_and_store_changes, services.access.freshness.is_ready_leader
+    )
 
 
 async def serve_on_leader_or_locally(
@@ -537,7 +539,7 @@ def _demands_token_instead_of_api_key(request: ApiRequest, response: Response) -
 
 def _is_valid_api_key(header: str) -> bool:
     try:
-        current_services().tokens.authenticate_api_key(decode_utf8_header(header))
+        current_services().access.tokens.authenticate_api_key(decode_utf8_header(header))
     except NotAuthenticated:
         return False
     return True

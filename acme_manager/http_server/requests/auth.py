@@ -63,8 +63,8 @@ def require_any_token() -> Token:
     bearer = parse_bearer_token(header)
     token = authenticate_bearer(bearer)
     request.token = token
-    current_services().fetches.record_token_use(token.id)
-    request.is_token_renewal_due = current_services().tokens.is_renewal_due(token, bearer)
+    current_services().activity.fetches.record_token_use(token.id)
+    request.is_token_renewal_due = current_services().access.tokens.is_renewal_due(token, bearer)
     request.owner = token.username
     request.actor = f"token {token.id}"
     request.purpose = token.actor_label
@@ -79,7 +79,7 @@ async def confirm_bearer_token() -> None:
     """
     request = current_request()
     try:
-        await current_services().freshness.confirm_bearer(parse_bearer_token(request.headers["Authorization"]))
+        await current_services().access.freshness.confirm_bearer(parse_bearer_token(request.headers["Authorization"]))
     except NotAuthenticated:
         return  # the route refuses the token in the same way
     except Unavailable as error:
@@ -91,7 +91,7 @@ def authenticate_bearer(bearer: str) -> Token:
     error = current_request().token_check_error
     if error is not None:
         raise error
-    return current_services().tokens.authenticate(bearer)
+    return current_services().access.tokens.authenticate(bearer)
 
 
 def require_unchanged_token() -> None:
@@ -102,7 +102,7 @@ def require_unchanged_token() -> None:
     token = current_request().token
     if token is None:
         return
-    current_token = current_services().tokens.require_same_secret(token)
+    current_token = current_services().access.tokens.require_same_secret(token)
     if (current_token.scope, current_token.write_access) != (token.scope, token.write_access):
         raise Conflict("the token's rights were changed while the request was being received: repeat the request")
 
@@ -191,10 +191,10 @@ def authenticate_api_key(header: str) -> ApiKey:
 
     A correct key is always accepted, so that an attacker can't lock out other clients behind the same address.
     """
-    throttle = current_services().failed_api_key_attempts
+    throttle = current_services().access.failed_api_key_attempts
     source = get_throttling_source()
     try:
-        api_key = current_services().tokens.authenticate_api_key(decode_utf8_header(header))
+        api_key = current_services().access.tokens.authenticate_api_key(decode_utf8_header(header))
     except NotAuthenticated:
         if current_request().method in _READ_METHODS:  # writes are recorded in the audit log anyway
             current_request().audit_action = WRONG_API_KEY_ACTION

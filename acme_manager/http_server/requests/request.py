@@ -240,7 +240,7 @@ def describe_client_address() -> str:
 def record_certificate_fetch(certificate_id: CertificateId, by: str) -> None:
     """Record that the sender of the current request has fetched a certificate."""
     user_agent = current_request().headers.get("User-Agent", "")
-    current_services().fetches.record_fetch(
+    current_services().activity.fetches.record_fetch(
         certificate_id, by=by, address=describe_client_address(), user_agent=user_agent
     )
 

@@ -21,7 +21,7 @@ async def read_confirming_absence(read: Callable[[], Awaitable[T]]) -> T:
     Raises the handler's errors, and StateNotCurrent if this node can't know whether the object exists.
     """
     services = current_services()
-    if services.freshness.is_fully_loaded_leader():
+    if services.access.freshness.is_fully_loaded_leader():
         return await read()
     try:
         return await read()
@@ -29,9 +29,9 @@ async def read_confirming_absence(read: Callable[[], Awaitable[T]]) -> T:
         missing = error
     if isinstance(missing, CertificateNotFound):  # storage can confirm this, so agents are answered during an election
         certificate_id = CertificateId.from_key(missing.key)
-        await services.freshness.confirm_certificate(
-            lambda: services.certificates.existence_matches_storage(certificate_id)
+        await services.access.freshness.confirm_certificate(
+            lambda: services.certificates.actions.existence_matches_storage(certificate_id)
         )
     else:
-        await services.freshness.confirm_shared_map()
+        await services.access.freshness.confirm_shared_map()
     return await read()

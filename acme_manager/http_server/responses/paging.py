@@ -61,7 +61,7 @@ class SnapshotReader:
 
     async def get_or_build(self, build: Callable[[], Awaitable[Sequence[T]]]) -> Sequence[T]:
         """Return the rows of the snapshot. Build the rows anew after any write, or if there is no recent snapshot."""
-        version = current_services().signals.write_version
+        version = current_services().activity.signals.write_version
         rows = self._snapshots.get(self._id, version)
         if rows is None:
             rows = await build()

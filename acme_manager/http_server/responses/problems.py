@@ -74,7 +74,7 @@ def build_problem_response(error: BaseException, request: ApiRequest) -> Respons
             "request failed unexpectedly; please report this as a bug", request_id=request.request_id, exc_info=error
         )
     detail = redact_request_credentials(
-        _format_problem_detail(error, kind, request), request, current_services().tokens
+        _format_problem_detail(error, kind, request), request, current_services().access.tokens
     )
     # A caller who isn't authenticated may have sent anything, so none of it is logged.
     request.failure = kind.title if isinstance(error, errors.NotAuthenticated) else detail
@@ -118,7 +118,7 @@ def _format_problem_detail(error: BaseException, kind: HttpProblemKind, request:
 def _build_legacy_error_fields(request: ApiRequest, detail: str) -> dict[str, str]:
     if not request.owner or not request.certificate_names:
         return {}
-    tokens = current_services().tokens
+    tokens = current_services().access.tokens
     names = {
         field: redact_request_credentials(name, request, tokens) for field, name in request.certificate_names.items()
     }

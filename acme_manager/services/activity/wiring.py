@@ -36,8 +36,8 @@ class ActivityServices:
     host_records: HostReportPersister
     worker_runs: WorkerRunTracker
     fetches: CertificateFetchLog
-    node_watch: NodeStatusExchange
-    plain: PlainHttpMonitor
+    node_status: NodeStatusExchange
+    plain_http: PlainHttpMonitor
     discovery: DiscoveryInventory
 
 
@@ -64,8 +64,8 @@ def make_activity_services(deps: NodeDeps) -> ActivityServices:
         ),
         worker_runs=worker_runs,
         fetches=CertificateFetchLog(ring, state, clock),
-        node_watch=NodeStatusExchange(ring, context.settings),
-        plain=PlainHttpMonitor(ring, clock, context.registry),
+        node_status=NodeStatusExchange(ring, context.settings),
+        plain_http=PlainHttpMonitor(ring, clock, context.registry),
         discovery=discovery,
     )
 
@@ -89,8 +89,8 @@ def make_activity_services(deps: NodeDeps) -> ActivityServices:
         worker_runs.publish_periodically,
         services.fetches.flush_forever,
         reports.detect_offline_hosts_forever,
-        services.plain.publish_callers_forever,
-        services.node_watch.sample_and_publish_forever,
+        services.plain_http.publish_callers_forever,
+        services.node_status.sample_and_publish_forever,
     )
     tasks.on_leader.add_loops(partial(run_and_save_on_shutdown, ring, save_hosts, save_hosts_periodically))
     tasks.map_cleanups += (

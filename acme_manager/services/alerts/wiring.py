@@ -25,8 +25,8 @@ from acme_manager.services.runtime.dependencies import NodeDeps
 class AlertServices:
     """The services that compute alerts for pages and notifications."""
 
-    alert_context: SystemAlertContext
-    alerts: AlertCollector
+    context: SystemAlertContext
+    collector: AlertCollector
     forecasts: OutageForecaster
 
 
@@ -48,14 +48,14 @@ def make_alert_services(  # noqa: PLR0913, PLR0917 one parameter for each source
         cluster=deps.ring,
         settings=context.settings,
         clock=context.clock,
-        health=health.health,
+        health=health.checker,
         storage_denial=health.storage_denial,
         dependencies=health.dependencies,
         backup=health.backup,
         issuer_findings=context.findings,
         worker_runs=activity.worker_runs,
-        plain=activity.plain,
-        node_watch=activity.node_watch,
+        plain=activity.plain_http,
+        node_watch=activity.node_status,
         moved_windows=moved_window_entries(deps.ring),
         identity_reports=IdentityReports(deps.ring),
         restore_reviews=access.restore_reviews,
@@ -63,7 +63,7 @@ def make_alert_services(  # noqa: PLR0913, PLR0917 one parameter for each source
     forecasts = OutageForecaster(
         context=alert_context,
         state=deps.state,
-        catalogue=catalogue.catalogue,
+        catalogue=catalogue.certificates,
         fetches=activity.fetches,
         hosts=catalogue.hosts,
         budgets=budgets,
@@ -72,7 +72,7 @@ def make_alert_services(  # noqa: PLR0913, PLR0917 one parameter for each source
         deps=deps,
         context=alert_context,
         budgets=budgets,
-        catalogue=catalogue.catalogue,
+        catalogue=catalogue.certificates,
         hosts=catalogue.hosts,
         forecasts=forecasts,
         shared_names=shared_names,
@@ -82,4 +82,4 @@ def make_alert_services(  # noqa: PLR0913, PLR0917 one parameter for each source
         approvals=access.approvals,
         fetches=activity.fetches,
     )
-    return AlertServices(alert_context=alert_context, alerts=alerts, forecasts=forecasts)
+    return AlertServices(context=alert_context, collector=alerts, forecasts=forecasts)

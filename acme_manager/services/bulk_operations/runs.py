@@ -275,7 +275,7 @@ class BulkOperationRunner:
             if due and retries_left and not self._deps.jobs.is_running(key):
                 retries_left -= 1
                 self._revocation_retry_at[key] = now + _REVOCATION_RETRY_INTERVAL
-                self._lifecycle.certificates.resume_order(self._open_orders.records[key])
+                self._lifecycle.actions.resume_order(self._open_orders.records[key])
         if not retries_left:
             self._schedule_wakeup()
         for key in self._revocation_retry_at.keys() - self._open_orders.to_revoke:
@@ -305,7 +305,7 @@ class BulkRevocationQueue:
             return 1
         if config.type == VAULT_PKI and not config.max_orders:
             return _PRIVATE_CA_CONCURRENCY
-        return self._lifecycle.certificates.max_concurrent_orders(issuer)
+        return self._lifecycle.actions.max_concurrent_orders(issuer)
 
     def reset_queues(self) -> None:
         """Empty the queues, when this node becomes the leader."""
@@ -329,7 +329,7 @@ class BulkRevocationQueue:
         try:
             operation = None if certificate is None else self._find_revoking_operation(certificate)
             if certificate is not None and operation is not None:
-                await self._lifecycle.removal.delete(certificate.id, revoke=True, reason=operation.reason)
+                await self._lifecycle.deletion.delete(certificate.id, revoke=True, reason=operation.reason)
                 self._audit_revocation(key, [certificate.serial], operation)
             elif certificate is not None:
                 await self._revoke_earlier_versions(certificate)
@@ -355,7 +355,7 @@ class BulkRevocationQueue:
             if serials:
                 self._earlier_version_retry_at[key] = trio.current_time() + _EARLIER_VERSION_RETRY_SECONDS
                 try:
-                    revoked = await self._lifecycle.removal.revoke_other_serials(
+                    revoked = await self._lifecycle.deletion.revoke_other_serials(
                         certificate.id, serials, operation.reason
                     )
                 except (Unavailable, StorageDenied) as error:

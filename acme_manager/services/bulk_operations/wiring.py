@@ -46,7 +46,7 @@ def build_bulk_operations(
     drills = ReplacementDrills(state=deps.state, reports=reports, clock=context.clock)
     operations = BulkOperations(
         deps=deps,
-        take_over=lifecycle.certificates.take_over,
+        take_over=lifecycle.actions.take_over,
         previewer=previewer,
         drills=drills,
         is_undeployed=reports.has_unconfirmed_deployment,

@@ -19,7 +19,7 @@ from acme_manager.services.runtime.dependencies import NodeDeps
 class CatalogueServices:
     """The services that list and count certificates and hosts."""
 
-    catalogue: CertificateCatalogue
+    certificates: CertificateCatalogue
     hosts: HostCatalogue
     certificate_metrics: CertificateMetrics
 
@@ -37,7 +37,7 @@ def build_catalogue_services(deps: NodeDeps, activity: ActivityServices, plans: 
     deps.tasks.on_every_node.add_loops(host_indexes.run_refresh_loop)
     packages = AgentPackageRepository(deps.context.flags.agent_packages)
     return CatalogueServices(
-        catalogue=catalogue,
+        certificates=catalogue,
         hosts=HostCatalogue(evaluator, host_indexes, packages.get_upgrade_version),
         certificate_metrics=CertificateMetrics(deps.ring, state, activity.counters, plans, reports, clock),
     )

@@ -33,10 +33,10 @@ class CertificateServices:
     """The services that act on individual certificates."""
 
     authorization: CertificateAuthorizer
-    certificates: CertificateService
-    removal: DeletionService
+    actions: CertificateService
+    deletion: DeletionService
     restoration: RestorationService
-    deleted_certificates: DeletedCertificateList
+    deleted: DeletedCertificateList
     client_orders: AcmeClientOrders
     request_choices: RequestChoiceService
     pasted_keys: PastedKeyRemover
@@ -76,8 +76,8 @@ def build_certificate_services(
     )
     return CertificateServices(
         authorization=authorization,
-        certificates=certificates,
-        removal=removal,
+        actions=certificates,
+        deletion=removal,
         restoration=RestorationService(
             deps=deps,
             certificates=certificates,
@@ -87,7 +87,7 @@ def build_certificate_services(
             revocations=orders.revocations,
             restore_reviews=access.restore_reviews,
         ),
-        deleted_certificates=DeletedCertificateList(
+        deleted=DeletedCertificateList(
             deps=deps, archiver=orders.revocations.archiver, copies=orders.revocations.unrevoked, audit=audit
         ),
         client_orders=AcmeClientOrders(certificates=certificates, issuing=issuing, limits=limits.rate_limits),

@@ -43,7 +43,7 @@ _BACKUP_CHECK_INTERVAL_SECONDS = 300.0  # a run reads one record
 class HealthServices:
     """The services that report the health of this node."""
 
-    health: NodeHealthChecker
+    checker: NodeHealthChecker
     isolation: IsolationMonitor
     storage_denial: LatestDenial
     dependencies: DependencyHealthTracker
@@ -116,7 +116,7 @@ def make_health_services(
     differing = partial(
         monitors.check_issuers_match_across_nodes,
         ring,
-        activity.node_watch,
+        activity.node_status,
         PersistentConditionFilter(CONFIG_ROLLOUT_GRACE_SECONDS),
     )
     tasks.add_dependency_monitor(
@@ -131,7 +131,7 @@ def make_health_services(
         )
     )
     return HealthServices(
-        health=health,
+        checker=health,
         isolation=isolation,
         storage_denial=storage_denial,
         dependencies=tasks.dependencies,

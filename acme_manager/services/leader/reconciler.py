@@ -124,7 +124,7 @@ class StorageReconciler:
             open_orders,
             max_concurrency=_MAX_CONCURRENT_READS,
         )
-        await retry_forever(self.lifecycle.removal.resume_deletions)
+        await retry_forever(self.lifecycle.deletion.resume_deletions)
         for record in open_orders:
             if self.deps.jobs.is_running(record.certificate.id.key):
                 continue  # the order was just dismissed, or the certificate is being deleted
@@ -133,7 +133,7 @@ class StorageReconciler:
                 key=record.certificate.id.key,
                 url=record.order.url,
             )
-            self.lifecycle.certificates.resume_order(record)
+            self.lifecycle.actions.resume_order(record)
         await self.issuing.attempts.remove_pasted_private_keys()
         return open_orders
 
@@ -361,7 +361,7 @@ class StorageReconciler:
             return
         kind = RemovalKind.MANUAL
         if self.issuing.take_over.is_loading:  # the previous leader may have deleted it without telling this node
-            kind = await self.lifecycle.removal.find_removal_kind(certificate.id)
+            kind = await self.lifecycle.deletion.find_removal_kind(certificate.id)
         if not self._is_idle_and_unchanged(key, certificate):
             return
         self.deps.state.unpublish_certificate(key, revoked=kind is RemovalKind.REVOKED)

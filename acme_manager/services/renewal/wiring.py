@@ -23,7 +23,7 @@ class RenewalServices:
     """The services that plan and run renewals."""
 
     plans: RenewalPlanner
-    renewals: RenewalScheduler
+    scheduler: RenewalScheduler
     check_crls: WakeupEvent  # makes the leader check the CRLs now, and renew revoked certificates
 
 
@@ -57,4 +57,4 @@ def build_renewal_services(
     crl_worker = CrlRevocationChecker(deps=deps, store=store, revoked=revoked, result_counter=results)
     renewal_worker = tasks.on_leader.make_periodic_loop(interval, "renewal", renewals.run_once, renewals.wakeup)
     tasks.on_leader.add_loops(wrap_loop_in_context(renewals.leadership_term, renewal_worker), crl_worker)
-    return RenewalServices(plans=plans, renewals=renewals, check_crls=crl_worker.check_now)
+    return RenewalServices(plans=plans, scheduler=renewals, check_crls=crl_worker.check_now)

@@ -138,7 +138,9 @@ async def _log_in_with_secret() -> Response:
 
 async def _is_already_logged_in(session: LoginSession) -> bool:
     """Return whether the browser already has a session with the same credentials, from a login in another tab."""
-    current_session = await current_services().sessions.load_session(current_request().cookies.get(SESSION_COOKIE, ""))
+    current_session = await current_services().access.sessions.load_session(
+        current_request().cookies.get(SESSION_COOKIE, "")
+    )
     return current_session is not None and (current_session.proof, current_session.ground) == (
         session.proof,
         session.ground,
@@ -149,7 +151,7 @@ async def _is_already_logged_in(session: LoginSession) -> bool:
 async def submit_logout(viewer: Viewer, _form: Form) -> Response:
     """End the session on every node, which also invalidates copies of the cookie. Needs no leader or storage."""
     assert viewer.session is not None
-    await current_services().sessions.revocations.revoke_session(viewer.session)
+    await current_services().access.sessions.revocations.revoke_session(viewer.session)
     response = redirect_to("login", ended=1)
     response.delete_cookie(SESSION_COOKIE, path=None)
     return response
@@ -165,14 +167,16 @@ async def start_browser_session(session: LoginSession, next_page: str) -> Respon
     set_cookie(
         response,
         SESSION_COOKIE,
-        await current_services().sessions.encrypt_session(session),
+        await current_services().access.sessions.encrypt_session(session),
         max(1, int(remaining_seconds)),
     )
     response.delete_cookie(_LOGIN_FORM_COOKIE, path=None)
-    viewer = Viewer(name=session.name, session=session, token=current_services().sessions.get_login_token(session))
+    viewer = Viewer(
+        name=session.name, session=session, token=current_services().access.sessions.get_login_token(session)
+    )
     request.actor = viewer.actor
     request.owner = session.owner
-    request.purpose = current_services().sessions.get_credential_purpose(session)
+    request.purpose = current_services().access.sessions.get_credential_purpose(session)
     return response
 
 
@@ -201,7 +205,7 @@ def set_cookie(
 async def set_id_token_cookie(response: Response, id_token: str, issuer: str, session: LoginSession) -> None:
     """Store the ID token in a cookie for the logout at the identity provider, unless the token is too long."""
     if len(id_token) + sum(map(len, response.headers.getlist("Set-Cookie"))) <= _MAX_ID_TOKEN_AND_COOKIES_LENGTH:
-        sealed = await current_services().sessions.encrypt_cookie({"id_token": id_token, "issuer": issuer})
+        sealed = await current_services().access.sessions.encrypt_cookie({"id_token": id_token, "issuer": issuer})
         remaining_seconds = (session.ends - current_services().clock.now()).total_seconds()
         set_cookie(response, _ID_TOKEN_COOKIE, sealed, max(1, int(remaining_seconds)), _get_login_page_path())
 
@@ -238,10 +242,10 @@ async def _authenticate_login_form(form: Form) -> LoginSession:
         decode_bearer_token(secret)
     except NotAuthenticated:
         try:
-            return current_services().sessions.log_in_with_api_key(secret)
+            return current_services().access.sessions.log_in_with_api_key(secret)
         except NotAuthenticated:  # a mistyped token also ends up here
             raise NotAuthenticated("the API key or token is not valid") from None
-    return await current_services().sessions.log_in_with_token(secret)
+    return await current_services().access.sessions.log_in_with_token(secret)
 
 
 async def render_login_page(
@@ -278,7 +282,7 @@ async def render_login_page(
         session_expired=session_expired,
         oidc=(oidc.label or "OpenID Connect") if oidc else "",
         provider_logout=await get_provider_logout_url() if ended else None,
-        is_unencrypted=current_services().plain.exposed and not is_browser_using_tls(request),
+        is_unencrypted=current_services().activity.plain_http.exposed and not is_browser_using_tls(request),
         is_self_signed=is_self_signed,
     )
     if isinstance(error, RateLimited):
@@ -291,7 +295,7 @@ async def render_login_page(
 
 async def _get_login_csrf_token(browser_id: str) -> str:
     return (
-        await current_services().sessions.compute_csrf_token(f"login {browser_id}")
+        await current_services().access.sessions.compute_csrf_token(f"login {browser_id}")
         if _BROWSER_ID.fullmatch(browser_id)
         else ""
     )
@@ -305,12 +309,13 @@ async def get_provider_logout_url() -> str | None:
         return None
     with trio.move_on_after(_LOGOUT_URL_TIMEOUT_SECONDS), suppress(AcmeManagerError):
         record = (
-            await current_services().sessions.decrypt_cookie(current_request().cookies.get(_ID_TOKEN_COOKIE, "")) or {}
+            await current_services().access.sessions.decrypt_cookie(current_request().cookies.get(_ID_TOKEN_COOKIE, ""))
+            or {}
         )
         id_token = str(record["id_token"]) if record.get("issuer") == ui.oidc.issuer_url else ""
         return (
             await current_services()
-            .oidc.get_client(ui.oidc, environ)
+            .access.oidc.get_client(ui.oidc, environ)
             .build_logout_url(f"{ui.external_url}/ui/login", id_token)
         )
     return None
@@ -323,7 +328,9 @@ async def begin_oidc_login() -> Response:
     target = sanitize_next_page(parse_query(LoginPageQuery).next)
     try:
         check_login_throttle()
-        provider = current_services().oidc.get_client(_require_oidc_config(), current_services().settings.environ)
+        provider = current_services().access.oidc.get_client(
+            _require_oidc_config(), current_services().settings.environ
+        )
         url = await provider.build_authorization_url(
             attempt.state, attempt.nonce, attempt.challenge, _build_oidc_redirect_uri()
         )
@@ -358,14 +365,14 @@ async def _complete_oidc_login() -> Response:
         attempt = OidcLoginAttempt(**{name: str(attempt_record[name]) for name in ("state", "nonce", "verifier")})
         callback = msgspec.to_builtins(parse_query(OidcCallbackQuery))
         code = extract_authorization_code(callback, state=attempt.state, issuer=config.issuer_url)
-        provider = current_services().oidc.get_client(config, current_services().settings.environ)
+        provider = current_services().access.oidc.get_client(config, current_services().settings.environ)
         identity, id_token = await provider.exchange_code_for_identity(
             code, attempt.verifier, _build_oidc_redirect_uri(), attempt.nonce
         )
         name = identity.username or identity.subject
-        await current_services().sessions.prepare_oidc_login(name)
-        session = current_services().sessions.log_in_with_oidc(
-            name, current_services().teams.get_login_rights(identity, config)
+        await current_services().access.sessions.prepare_oidc_login(name)
+        session = current_services().access.sessions.log_in_with_oidc(
+            name, current_services().access.teams.get_login_rights(identity, config)
         )
     except AcmeManagerError as error:
         record_failed_login(error)
@@ -381,7 +388,7 @@ async def _is_redundant_oidc_callback() -> bool:
     request = current_request()
     return (
         parse_query(OidcCallbackQuery).state not in {attempt["state"] for attempt in await _read_oidc_attempts_cookie()}
-        and await current_services().sessions.load_session(request.cookies.get(SESSION_COOKIE, "")) is not None
+        and await current_services().access.sessions.load_session(request.cookies.get(SESSION_COOKIE, "")) is not None
     )
 
 
@@ -391,14 +398,17 @@ async def submit_switch_owner(viewer: Viewer, form: Form) -> Response:
     if viewer.session is None:
         raise LoginDenied("to act as another owner (user or team), log in with single sign-on (SSO) first")
     return await start_browser_session(
-        current_services().sessions.switch_owner(viewer.session, form["owner"]), sanitize_next_page(form["next"])
+        current_services().access.sessions.switch_owner(viewer.session, form["owner"]), sanitize_next_page(form["next"])
     )
 
 
 async def _read_oidc_attempts_cookie() -> Sequence[Mapping[str, Any]]:
     """Return the login attempts that this browser has started, latest first."""
     record = (
-        await current_services().sessions.decrypt_cookie(current_request().cookies.get(_OIDC_ATTEMPTS_COOKIE, "")) or {}
+        await current_services().access.sessions.decrypt_cookie(
+            current_request().cookies.get(_OIDC_ATTEMPTS_COOKIE, "")
+        )
+        or {}
     )
     return [attempt for attempt in (record, *record.get("earlier", ())) if attempt.keys() >= _ATTEMPT_FIELDS]
 
@@ -409,7 +419,7 @@ async def _seal_oidc_attempts(attempts: Sequence[Mapping[str, Any]]) -> str:
     The latest attempt is at the top level of the record, where earlier releases expect it.
     """
     latest, *earlier = ({name: attempt[name] for name in _ATTEMPT_FIELDS} for attempt in attempts[:_MAX_OIDC_ATTEMPTS])
-    sealed = await current_services().sessions.encrypt_cookie({**latest, "earlier": earlier})
+    sealed = await current_services().access.sessions.encrypt_cookie({**latest, "earlier": earlier})
     if earlier and len(sealed) > MAX_SEALED_COOKIE_LENGTH:
         return await _seal_oidc_attempts(attempts[: len(earlier)])  # without the oldest attempt
     return sealed

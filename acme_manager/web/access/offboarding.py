@@ -29,7 +29,7 @@ routes = Blueprint("ui_offboarding", __name__, url_prefix="/ui")
 async def show_offboarding_page() -> Response:
     """Ask whom to offboard, and list the offboarded users."""
     viewer = await require_admin_or_auditor()
-    offboarded = current_services().offboarding.users.list_offboarded()
+    offboarded = current_services().access.offboarding.users.list_offboarded()
     return await render_page("access/offboarding.html", viewer, page=await paginate(offboarded, attrgetter("sort_key")))
 
 
@@ -47,7 +47,7 @@ async def show_offboard_form(viewer: Viewer, form: Form, error: BaseException | 
     """Show what a person has obtained, and let an administrator choose what to hand over."""
     viewer.require_admin_or_auditor()
     person = parse_person(form["user"], form["api_key"])
-    offboarding = current_services().offboarding
+    offboarding = current_services().access.offboarding
     return await render_page(
         "access/offboard.html",
         viewer,
@@ -84,7 +84,7 @@ async def submit_readmit(viewer: Viewer, form: Form) -> Response:
 async def show_restore_review_page() -> Response:
     """List the tokens that a restore may have brought back."""
     viewer = await require_admin_or_auditor()
-    reviews = current_services().restore_reviews
+    reviews = current_services().access.restore_reviews
     review = reviews.get_open_review()
     return await render_page(
         "access/restore_review.html",

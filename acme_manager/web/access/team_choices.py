@@ -39,7 +39,7 @@ def _iter_groups() -> Iterator[Choice]:
         yield from ((entry.group, f"Configured for {entry.owner}") for entry in oidc.owners)
         yield from ((group, "Administrators") for group in oidc.admin_groups)
         yield from ((group, "Auditors") for group in oidc.auditor_groups)
-    for owner, team in current_services().teams.list_teams().items():
+    for owner, team in current_services().access.teams.list_teams().items():
         yield from ((group, f"Members of {owner}") for group in team.groups)
 
 
@@ -47,7 +47,7 @@ def _iter_name_patterns(owner: str) -> Iterator[Choice]:
     for domain, source in _iter_domains(owner):
         yield domain, source
         yield f"*.{domain}", source
-    for team_name, team in current_services().teams.list_teams().items():
+    for team_name, team in current_services().access.teams.list_teams().items():
         yield from ((pattern, f"Protected by {team_name}") for pattern in team.guards)
         yield from ((pattern, f"Allowed for {team_name}") for pattern in team.names)
 
@@ -55,7 +55,7 @@ def _iter_name_patterns(owner: str) -> Iterator[Choice]:
 def _iter_domains(owner: str) -> Iterator[Choice]:
     services = current_services()
     if owner:
-        certificates = services.certificates.list(CertificateAccessFilter(owner))[:_MAX_SCANNED_CERTIFICATES]
+        certificates = services.certificates.actions.list(CertificateAccessFilter(owner))[:_MAX_SCANNED_CERTIFICATES]
         domains = {guess_dns_zone(certificate.domain) for certificate in certificates}
         yield from ((domain, f"In certificates of {owner}") for domain in sorted(domains) if not _is_address(domain))
     config = services.settings.config

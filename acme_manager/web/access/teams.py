@@ -34,7 +34,9 @@ async def show_teams_page() -> Response:
     """Show all teams to administrators, and their own team to members."""
     viewer = await _require_team_viewer()
     teams = {
-        owner: team for owner, team in current_services().teams.list_teams().items() if viewer.can_see_owner(owner)
+        owner: team
+        for owner, team in current_services().access.teams.list_teams().items()
+        if viewer.can_see_owner(owner)
     }
     if wants_json():
         return json_response([build_team_response(owner, team) for owner, team in teams.items()])
@@ -51,22 +53,22 @@ async def show_team_page() -> Response:
     viewer = await _require_team_viewer()
     services = current_services()
     owner = parse_query(CommonPageQuery).owner or viewer.owner
-    if not viewer.can_see_owner(owner) or owner not in services.teams.list_teams():
+    if not viewer.can_see_owner(owner) or owner not in services.access.teams.list_teams():
         raise NotFound(f"there is no team '{owner}' that you may see: check the name on the Teams page")
-    team = build_team_response(owner, services.teams.get_team(owner))
+    team = build_team_response(owner, services.access.teams.get_team(owner))
     given_approvals = [
         f"{request.name} for {request.owner}"
         for request in await list_visible_approval_requests(viewer)
         if request.status is ApprovalStatus.APPROVED and owner in request.teams
     ]
-    host_totals = await services.hosts.count_hosts(viewer.read_access)
+    host_totals = await services.catalogue.hosts.count_hosts(viewer.read_access)
     return await render_page_or_json(
         "teams/detail.html",
         viewer,
         team,
         team=team,
         host_count=host_totals.by_owner.get(owner, 0),
-        token_count=len(services.team_deletion.list_team_tokens(owner)),
+        token_count=len(services.access.team_deletion.list_team_tokens(owner)),
         given_approvals=list(dict.fromkeys(reversed(given_approvals))),
         notifies_teams=any(receiver.teams for receiver in services.settings.common.notifications),
     )
@@ -90,9 +92,9 @@ async def show_team_form(viewer: Viewer, form: Form, error: BaseException | None
     owner = _resolve_form_owner(form)
     edited = form.sent.get("edited", "")
     is_first_visit = error is None and "names" not in form.fields
-    if is_first_visit and owner in current_services().teams.list_teams():
+    if is_first_visit and owner in current_services().access.teams.list_teams():
         edited = owner
-    team = current_services().teams.list_teams().get(edited, Team())
+    team = current_services().access.teams.list_teams().get(edited, Team())
     stored_form = _team_to_form(team)
     form = rebase_form(stored_form if is_first_visit else form, stored_form, error)
     return await render_page(
@@ -101,7 +103,7 @@ async def show_team_form(viewer: Viewer, form: Form, error: BaseException | None
         owner=edited or owner,
         edited_team=edited,
         owners_without_team=sorted(
-            current_services().owners.list_owners() - current_services().teams.list_teams().keys()
+            current_services().access.owners.list_owners() - current_services().access.teams.list_teams().keys()
         ),
         choices=list_team_form_choices(edited or owner, team),
         issuer_options=[
@@ -119,12 +121,12 @@ async def submit_save_team(_viewer: Viewer, form: Form) -> Response:
     edited = form.sent.get("edited", "")
 
     def apply_form_to_team(current: Team) -> Team:
-        if not edited and owner in current_services().teams.list_teams():
+        if not edited and owner in current_services().access.teams.list_teams():
             raise InvalidRequest("A team with this name exists. Edit that team, or choose another name.", "owner")
         if edited and edited != owner:
             raise InvalidRequest("A team can't be renamed. Create a new team, and transfer the certificates.", "owner")
         if edited:
-            current_services().teams.get_team(edited)
+            current_services().access.teams.get_team(edited)
         check_no_concurrent_edit(form, _team_to_form(current))
         return _parse_team_form(form)
 
@@ -155,9 +157,9 @@ async def show_delete_team_form(viewer: Viewer, form: Form, error: BaseException
         "teams/delete.html",
         viewer,
         impact=impact,
-        team=build_team_response(owner, current_services().teams.get_team(owner)),
-        tokens=current_services().team_deletion.list_team_tokens(owner),
-        approval_count=len(current_services().approvals.list_requests(owner)),
+        team=build_team_response(owner, current_services().access.teams.get_team(owner)),
+        tokens=current_services().access.team_deletion.list_team_tokens(owner),
+        approval_count=len(current_services().access.approvals.list_requests(owner)),
         configured_groups=[entry.group for entry in (oidc.owners if oidc else ()) if entry.owner == owner],
         revoke_tokens=error is None or form.is_checked("revoke_tokens"),
         failure=error,
@@ -176,7 +178,7 @@ async def submit_delete_team(_viewer: Viewer, form: Form) -> Response:
 
 
 def _resolve_form_owner(form: Form) -> str:
-    return current_services().owners.resolve_owner_name(form.sent.get("owner", ""))
+    return current_services().access.owners.resolve_owner_name(form.sent.get("owner", ""))
 
 
 def _list_issuer_choices(patterns: Sequence[str]) -> Sequence[str]:

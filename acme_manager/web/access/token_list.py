@@ -94,7 +94,9 @@ async def show_tokens_page() -> Response:
     filters = {"q": query.q, "owner": query.owner, "type": query.type, "created_by": query.created_by}
     if not sees_people:  # the type is derived from the description, which the public must not learn
         filters.update(type="", created_by="")
-    visible = [token for token in current_services().tokens.list_tokens() if viewer.can_see_owner(token.username)]
+    visible = [
+        token for token in current_services().access.tokens.list_tokens() if viewer.can_see_owner(token.username)
+    ]
     filtered = await _filter_tokens(visible, filters, sees_people)
     matches = [(token, get_token_status(token, now)) async for token in CooperativeIterator(filtered)]
     selected_status = query.status
@@ -119,7 +121,7 @@ async def show_tokens_page() -> Response:
         selected_status=selected_status,
         status_badges=_STATUS_BADGES,
         status_counts=Counter(status for _, status in matches),
-        lookalikes=current_services().owners.find_confusable_owners(),
+        lookalikes=current_services().access.owners.find_confusable_owners(),
         page=page.convert_rows(lambda token: _build_token_row(token, now)),
     )
 
@@ -131,7 +133,7 @@ async def show_token_page() -> Response:
     if not viewer.oversees:
         viewer.require_token_manager(viewer.owner)
     token_id = parse_query(TokenPageQuery).id
-    token = current_services().tokens.get_token(token_id)
+    token = current_services().access.tokens.get_token(token_id)
     if not can_open_token_page(viewer, token):
         raise TokenNotFound(token_id)
     row = _build_token_row(token, current_services().clock.now())
@@ -163,7 +165,7 @@ def get_token_status(token: Token, now: datetime) -> TokenStatus:
 
 def get_max_renewal_days(token: Token) -> int:
     """Return the renewal period that one click allows: a year, or the limit of the token's team."""
-    return current_services().tokens.cap_token_days(token.username, YEAR_DAYS)
+    return current_services().access.tokens.cap_token_days(token.username, YEAR_DAYS)
 
 
 def _get_sort_key(token: Token, *, sees_people: bool) -> SortKey:
@@ -192,7 +194,7 @@ def _build_token_row(token: Token, now: datetime) -> TokenRow:
         token=token,
         severity=severity,
         label=label,
-        host_count=current_services().reports.count_hosts_using_token(token.id),
+        host_count=current_services().activity.reports.count_hosts_using_token(token.id),
         offered_renewal_days=get_max_renewal_days(token) if _should_offer_renewal_extension(token, now) else 0,
     )
 
@@ -201,7 +203,7 @@ def _should_offer_renewal_extension(token: Token, now: datetime) -> bool:
     """Return whether a valid, expiring token can't be renewed, or only for a short time."""
     until = parse_timestamp(token.renewal.until) if token.renewal else None
     return (
-        current_services().tokens.cluster_supports_format(formats.RENEWED_TOKENS)
+        current_services().access.tokens.cluster_supports_format(formats.RENEWED_TOKENS)
         and token.expires != NEVER_EXPIRES
         and now < parse_token_expiry(token.expires)
         and (until is None or until - now < _RENEWAL_EXTENSION_THRESHOLD)

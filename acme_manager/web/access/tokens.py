@@ -66,12 +66,12 @@ async def show_create_token_form(viewer: Viewer, form: Form, error: BaseExceptio
     if certificate is None:
         params = TokenParams(username=viewer.owner, scope=(Scope.READ,))
         return await _render_token_form(
-            viewer, current_services().tokens.apply_default_lifetime(params, _DEFAULT_VALIDITY_DAYS)
+            viewer, current_services().access.tokens.apply_default_lifetime(params, _DEFAULT_VALIDITY_DAYS)
         )
     names = tuple(str(identifier) for identifier in certificate.identifiers)
     purpose = f"hosts with {format_certificate_title(certificate)}"[:100]
     params = TokenParams(username=certificate.owner, scope=(Scope.READ,), domains=names, purpose=purpose)
-    params = current_services().tokens.apply_default_lifetime(params, YEAR_DAYS, HOST_RENEWABLE_DAYS)
+    params = current_services().access.tokens.apply_default_lifetime(params, YEAR_DAYS, HOST_RENEWABLE_DAYS)
     return await _render_token_form(viewer, params, certificate=certificate)
 
 
@@ -79,7 +79,7 @@ async def show_create_token_form(viewer: Viewer, form: Form, error: BaseExceptio
 async def submit_create_token(viewer: Viewer, form: Form) -> Response:
     """Create a token, and show its secret this once."""
     viewer.require_token_manager(viewer.owner)
-    token, bearer = await current_services().tokens.create_token(
+    token, bearer = await current_services().access.tokens.create_token(
         _enforce_team_token_rules(viewer, _parse_token_form(viewer, form)), origin=viewer.origin
     )
     audit_token_change(token)
@@ -130,7 +130,7 @@ async def submit_replace_token(viewer: Viewer, form: Form) -> Response:
         submitted_fields = (submitted_fields | {"purpose"}) - _ADMIN_ONLY_FIELDS
     params = _enforce_team_token_rules(viewer, _parse_token_form(viewer, form))
     require_confirmed_impact(form, await _analyze_token_edit(old_token, params))
-    token, bearer = await current_services().tokens.replace_token(
+    token, bearer = await current_services().access.tokens.replace_token(
         params, sent_fields=submitted_fields, expected_version=form["known"], origin=viewer.origin
     )
     audit_token_change(token, old_token)
@@ -168,7 +168,7 @@ async def show_rotate_token_form(viewer: Viewer, form: Form, error: BaseExceptio
 
 def _list_issuers_granted_only_to_token(token: Token) -> list[str]:
     """Return the restricted issuers that a token can no longer use once a team member has its secret."""
-    authorization = current_services().authorization
+    authorization = current_services().certificates.authorization
     return [
         issuer
         for issuer in current_services().issuers.names()
@@ -188,12 +188,12 @@ async def submit_rotate_token(viewer: Viewer, form: Form) -> Response:
                 "this token never expires, so only an administrator can rotate its secret: choose Edit instead, "
                 "and set 'Valid for'"
             )
-        current_services().tokens.check_lifetime(old_token)
+        current_services().access.tokens.check_lifetime(old_token)
         if not (
             old_token.host and old_token.scope == (Scope.READ,)
         ):  # before format 20, only the purpose names the host
             purpose = append_creator_to_purpose(purpose, viewer.name)
-    token, bearer = await current_services().tokens.rotate_secret(
+    token, bearer = await current_services().access.tokens.rotate_secret(
         old_token.id,
         expected_version=form["known"],
         origin=viewer.origin,
@@ -215,7 +215,7 @@ async def show_limit_token_reading_form(viewer: Viewer, form: Form, error: BaseE
 @show_limit_token_reading_form.on_submit("token.limit")
 async def submit_limit_token_reading(viewer: Viewer, form: Form) -> Response:
     """Restrict a token from the first release to reading only the certificates that it can change."""
-    await current_services().tokens.restrict_read_access(_get_managed_token(viewer, form).id)
+    await current_services().access.tokens.restrict_read_access(_get_managed_token(viewer, form).id)
     return redirect_to("tokens", flash="token-limited")
 
 
@@ -224,7 +224,7 @@ async def submit_allow_token_renewal(viewer: Viewer, form: Form) -> Response:
     """Let the holder of a token renew it for a year from now on, or for as long as its team allows."""
     old_token = _get_managed_token(viewer, form)
     audit_token_change(
-        await current_services().tokens.set_renewal_period(old_token.id, f"{get_max_renewal_days(old_token)}d"),
+        await current_services().access.tokens.set_renewal_period(old_token.id, f"{get_max_renewal_days(old_token)}d"),
         old_token,
     )
     return redirect_to("tokens", flash="token-renewable")
@@ -255,7 +255,7 @@ async def submit_revoke_token(viewer: Viewer, form: Form) -> Response:
     add_token_owner_to_audit_entry(token)
     if form["typed"] != token.username.strip():  # the forms of earlier releases ask for the owner
         form.require_typed_confirmation(token.token_name or token.username)
-    await current_services().tokens.revoke_token(token.id, expected_version=form["known"])
+    await current_services().access.tokens.revoke_token(token.id, expected_version=form["known"])
     return redirect_to("tokens", flash="token-revoked")
 
 
@@ -263,7 +263,7 @@ def _get_managed_token(viewer: Viewer, form: Form) -> Token:
     """Return the token that a form refers to. Raises TokenNotFound, also if the viewer may not manage the token."""
     current_request().audit_object = form["id"]
     viewer.require_token_manager(viewer.owner)
-    token = current_services().tokens.get_token(form["id"])
+    token = current_services().access.tokens.get_token(form["id"])
     if not viewer.can_manage_tokens(token.username):
         raise TokenNotFound(token.id)
     return token
@@ -288,7 +288,7 @@ def _enforce_team_token_rules(viewer: Viewer, params: TokenParams) -> TokenParam
 def _parse_token_form(viewer: Viewer, form: Form) -> TokenParams:
     return TokenParams(
         id=form["id"],
-        username=current_services().owners.resolve_owner_name(form.sent.get("username", ""))
+        username=current_services().access.owners.resolve_owner_name(form.sent.get("username", ""))
         if viewer.admin
         else viewer.owner,
         token_name=form["token_name"],
@@ -320,7 +320,7 @@ async def _render_token_form(
     certificate: Certificate | None = None,
 ) -> Response:
     """Render the token form. `expected_version` identifies the state of the token when the user opened the form."""
-    tokens = current_services().tokens
+    tokens = current_services().access.tokens
     token = tokens.get_token(params.id) if params.id else None
     return await render_page(
         "tokens/form.html",
@@ -338,7 +338,7 @@ async def _render_token_form(
         restricted_issuers=sorted(
             name for name, issuer in current_services().settings.issuers.items() if issuer.restricted
         ),
-        owners=sorted(current_services().owners.list_owners()) if viewer.admin else (),
+        owners=sorted(current_services().access.owners.list_owners()) if viewer.admin else (),
         failure=error,
     )
 

@@ -25,7 +25,7 @@ async def get_current_viewer() -> Viewer:
     """Return the viewer of this request. Raises NotAuthenticated, or StorageUnavailable if sessions can't be read."""
     if "viewer" not in g:
         g.change_cursor = (
-            current_services().signals.cursor
+            current_services().activity.signals.cursor
         )  # before the page's data is read, so that it misses no change
         await _set_current_viewer(await _authenticate_viewer(strict=False))
     return cast("Viewer", g.viewer)
@@ -44,7 +44,7 @@ async def reauthenticate_viewer() -> Viewer:
 
 async def _set_current_viewer(viewer: Viewer) -> None:
     g.viewer = viewer
-    await current_services().certificates.prepare_name_index(viewer.read_access)
+    await current_services().certificates.actions.prepare_name_index(viewer.read_access)
     request = current_request()
     request.owner = viewer.owner
     if not viewer.public:
@@ -69,7 +69,7 @@ async def _authenticate_viewer(*, strict: bool) -> Viewer:
         refuse_report_only_token(token)
         return Viewer.from_token(token)
     if SESSION_COOKIE in request.cookies:
-        session = await current_services().sessions.load_session(request.cookies[SESSION_COOKIE], strict=strict)
+        session = await current_services().access.sessions.load_session(request.cookies[SESSION_COOKIE], strict=strict)
         if session is not None:
             return await _build_viewer_from_session(session)
     if current_services().settings.config.ui.public_read:
@@ -78,7 +78,7 @@ async def _authenticate_viewer(*, strict: bool) -> Viewer:
 
 
 async def _build_viewer_from_session(session: LoginSession) -> Viewer:
-    sessions = current_services().sessions
+    sessions = current_services().access.sessions
     granted = sessions.get_granted_owners(session)
     grant = granted.get(session.owner)
     return Viewer(

@@ -199,7 +199,7 @@ def _describe_object(viewer: Viewer, entry: AuditRecord) -> AuditObject:
 
 
 def _describe_token(viewer: Viewer, token_id: str) -> AuditObject:
-    token = current_services().tokens.get_token(token_id)
+    token = current_services().access.tokens.get_token(token_id)
     if not can_open_token_page(viewer, token):
         return AuditObject(token_id)
     return AuditObject(token.token_name or token.purpose or token_id, link=build_page_url("token", id=token_id))
@@ -208,7 +208,7 @@ def _describe_token(viewer: Viewer, token_id: str) -> AuditObject:
 def _describe_certificate(viewer: Viewer, entry: AuditRecord) -> AuditObject:
     certificate_id = CertificateId.from_key(entry.object)
     page_url = build_certificate_page_url(certificate_id)
-    if current_services().certificates.list(viewer.read_access, entry.object):
+    if current_services().certificates.actions.list(viewer.read_access, entry.object):
         return AuditObject(entry.object, link=page_url)
     is_deletion = entry.action == DELETE_ACTION and not entry.refused
     if is_deletion and viewer.has_scope(Scope.DELETE, certificate_id.owner):

@@ -117,10 +117,12 @@ async def submit_certificate_request(viewer: Viewer, form: Form) -> Response:
     params = parse_certificate_form(form)
     purpose = parse_approval_purpose(form)
     try:
-        certificate_id = await current_services().certificates.begin_request(caller, params)
+        certificate_id = await current_services().certificates.actions.begin_request(caller, params)
     except ApprovalPending as pending:
         return await queue_for_approval(viewer, caller, params, pending, purpose=purpose)
-    await current_services().queued_requests.dismiss(certificate_id)  # this request replaces an earlier one
+    await current_services().certificates.queued_requests.dismiss(
+        certificate_id
+    )  # this request replaces an earlier one
     usage = form["usage"] if form["usage"] == CertificatePurpose.CLIENT else ""
     return redirect_to(build_certificate_page_url(certificate_id, usage=usage, flash="requested"))
 
@@ -130,7 +132,7 @@ async def submit_dismiss_failed_request(viewer: Viewer, form: Form) -> Response:
     """Dismiss a failed request."""
     certificate_id = parse_certificate_id(form.sent)
     audit_and_require_scope(viewer, certificate_id, Scope.CREATE)
-    await current_services().removal.dismiss_failed_request(certificate_id, viewer.write_access)
+    await current_services().certificates.deletion.dismiss_failed_request(certificate_id, viewer.write_access)
     return redirect_to("./", flash="dismissed")
 
 
@@ -162,12 +164,12 @@ def _apply_default_name(form: Form) -> Form:
 
 async def _get_request_form_choices(viewer: Viewer, form: Form) -> RequestFormChoices:
     caller = viewer.get_acting_token(_authorize_requested_owner(viewer, form))
-    return await current_services().request_choices.list_choices(caller, any_owner=viewer.admin)
+    return await current_services().certificates.request_choices.list_choices(caller, any_owner=viewer.admin)
 
 
 def _authorize_requested_owner(viewer: Viewer, form: Form) -> str:
     """Return the new certificate's owner, which only administrators can choose. Raises like Viewer.require_scope."""
-    owner = current_services().owners.resolve_owner_name(form.sent.get("owner", "")) or viewer.owner
+    owner = current_services().access.owners.resolve_owner_name(form.sent.get("owner", "")) or viewer.owner
     audit_and_require_scope(viewer, _build_requested_certificate_id(owner, form), Scope.CREATE)
     return owner
 
@@ -226,7 +228,7 @@ async def _confirm_and_delete_certificate(viewer: Viewer, form: Form, *, revokin
     if needs_confirmation and form["confirm"] not in accepted_names:
         raise InvalidRequest(f"type '{format_certificate_title(certificate)}' to confirm", "confirm")
     await _revoke_host_tokens(viewer, form, certificate)
-    await current_services().removal.delete(
+    await current_services().certificates.deletion.delete(
         certificate.id,
         revoke=revoking,
         reason=reason,
@@ -247,7 +249,7 @@ async def _revoke_host_tokens(viewer: Viewer, form: Form, certificate: Certifica
         return
     viewer.require_token_manager(certificate.owner)
     services = current_services()
-    hosts = CooperativeIterator(tuple(services.reports.hosts_with_certificate(certificate.id)))
+    hosts = CooperativeIterator(tuple(services.activity.reports.hosts_with_certificate(certificate.id)))
     tokens = {token.id: token async for host, _ in hosts for token in services.host_access.list_tokens_of_host(host)}
     await revoke_tokens_with_audit([token for token_id, token in tokens.items() if token_id in selected])
 
@@ -260,7 +262,7 @@ async def _render_certificate_removal_form(
     viewer: Viewer, form: Form, error: BaseException | None, *, revoking: bool
 ) -> Response:
     certificate = await get_authorized_certificate(viewer, form, Scope.DELETE)
-    deployments = await current_services().hosts.query_deployments(certificate.id, limit=_MAX_LISTED_HOSTS)
+    deployments = await current_services().catalogue.hosts.query_deployments(certificate.id, limit=_MAX_LISTED_HOSTS)
     tokens = _group_tokens_by_host(deployments)
     action = ImpactAction.REVOKE if revoking else ImpactAction.DELETE
     return await render_certificate_form(
@@ -303,12 +305,12 @@ async def submit_update_certificate(viewer: Viewer, form: Form) -> Response:
     params = _parse_update_form(await _preselect_challenge_for_update(viewer, form, certificate), certificate)
     caller = viewer.get_acting_token(certificate.owner)
     await preparse_large_san_and_csr(params)
-    reissue_fields = current_services().certificates.find_changes_requiring_reissue(caller, params)
+    reissue_fields = current_services().certificates.actions.find_changes_requiring_reissue(caller, params)
     if reissue_fields:
         require_confirmed_impact(form, await _analyze_update(viewer, certificate, params))
     purpose = parse_approval_purpose(form)
     try:
-        certificate_id = await current_services().certificates.begin_update(
+        certificate_id = await current_services().certificates.actions.begin_update(
             caller, params, versions={certificate.version}, on_changes=current_request().set_audit_detail
         )
     except ApprovalPending as pending:
@@ -327,7 +329,7 @@ async def show_certificate_update_preview(viewer: Viewer, form: Form) -> Respons
     impact = None
     await preparse_large_san_and_csr(params)
     with suppress(AcmeManagerError):  # the preflight check reports it
-        reissue_fields = current_services().certificates.find_changes_requiring_reissue(caller, params)
+        reissue_fields = current_services().certificates.actions.find_changes_requiring_reissue(caller, params)
         impact = await _analyze_update(viewer, certificate, params) if reissue_fields else None
     results = (
         [] if reissue_fields == [] else await run_form_preflight(viewer, requested, certificate.owner, certificate)
@@ -357,7 +359,7 @@ async def _preselect_challenge_for_update(viewer: Viewer, form: Form, current: C
     if not needs_dns_challenge(form) or any(identifier.wildcard for identifier in current.identifiers):
         return form
     caller = viewer.get_acting_token(current.owner)
-    choices = await current_services().request_choices.list_choices(caller, any_owner=viewer.admin)
+    choices = await current_services().certificates.request_choices.list_choices(caller, any_owner=viewer.admin)
     return await preselect_dns_challenge(viewer, form, choices)
 
 
@@ -378,7 +380,7 @@ async def _build_update_form_context(
     impact: Impact | None = None,
 ) -> dict[str, Any]:
     caller = viewer.get_acting_token(current.owner)
-    choices = await current_services().request_choices.list_choices(
+    choices = await current_services().certificates.request_choices.list_choices(
         caller, any_owner=viewer.admin, current_issuer=current.issuer
     )
     reissue_labels = (
@@ -386,7 +388,7 @@ async def _build_update_form_context(
         if reissue_fields is None
         else [_REISSUE_FIELD_LABELS.get(field, FIELD_LABELS.get(field, field)).lower() for field in reissue_fields]
     )
-    condition = (await current_services().catalogue.get_entry(current.id)).condition
+    condition = (await current_services().catalogue.certificates.get_entry(current.id)).condition
     return build_form_fields_context(
         form,
         choices,
@@ -395,7 +397,7 @@ async def _build_update_form_context(
         impact=impact,
         unconfirmed=None,
         preflight_results=preflight_results,
-        is_key_exposed=bool(current.revoked_at) or current_services().certificates.is_key_disclosed(current),
+        is_key_exposed=bool(current.revoked_at) or current_services().certificates.actions.is_key_disclosed(current),
         has_challenge_failed=condition.remedy is ConditionRemedy.DNS,
     )
 

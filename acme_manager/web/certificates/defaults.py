@@ -58,7 +58,7 @@ def apply_purpose(form: Form) -> Form:
 async def preselect_latest_issuer(viewer: Viewer, form: Form, owner: str, issuers: IssuersByPurpose) -> Form:
     """Select the issuer of the owner's latest certificate, if the form offers it for servers."""
     query = CatalogueQuery(traits={"owner": owner}, sort="issued", descending=True, limit=1)
-    for latest in (await current_services().catalogue.query_page(viewer.read_access, query)).rows:
+    for latest in (await current_services().catalogue.certificates.query_page(viewer.read_access, query)).rows:
         if any(issuer.name == latest.certificate.issuer for issuer in issuers[CertificatePurpose.SERVER]):
             return form.with_values(issuer=latest.certificate.issuer)
     return form
@@ -99,7 +99,7 @@ async def _find_provider_of_domain(viewer: Viewer, domain: str, candidates: Sequ
     """Return the candidate that the latest certificate in a domain uses; empty if there is none."""
     services = current_services()
     query = CatalogueQuery(q=domain, sort="issued", descending=True)
-    for entry in (await services.catalogue.query_page(viewer.read_access, query)).rows:
+    for entry in (await services.catalogue.certificates.query_page(viewer.read_access, query)).rows:
         provider, _ = get_effective_challenge(entry.certificate, services.issuers)
         if provider in candidates and f".{entry.certificate.domain}".endswith(f".{domain}"):
             return provider

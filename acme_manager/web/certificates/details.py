@@ -93,12 +93,12 @@ class CertificatePageQuery(CertificateLookupQuery, frozen=True, kw_only=True):
 async def show_certificate_page() -> Response:
     """Show the page, or return its data as JSON."""
     viewer = await get_current_viewer()
-    service = current_services().certificates
+    service = current_services().certificates.actions
     certificate_id = parse_and_audit_certificate_id(viewer, msgspec.structs.asdict(parse_query(CertificateLookupQuery)))
     queued = (
         None
         if wants_json() or find_visible_certificate(viewer, certificate_id)
-        else current_services().queued_requests.get(certificate_id)
+        else current_services().certificates.queued_requests.get(certificate_id)
     )
     if queued is not None and queued in list_visible_queued_requests(viewer):
         return await render_page(
@@ -118,7 +118,9 @@ async def show_certificate_page() -> Response:
         attempts = service.get_attempts(certificate_id, viewer.read_access)
         return await _render_existing_certificate(
             viewer,
-            await current_services().catalogue.get_entry(service.get_metadata(certificate_id, viewer.read_access).id),
+            await current_services().catalogue.certificates.get_entry(
+                service.get_metadata(certificate_id, viewer.read_access).id
+            ),
             attempts,
         )
     return await _render_requested_or_deleted_certificate(viewer, certificate_id, attempts)
@@ -156,7 +158,7 @@ async def _render_existing_certificate(
 ) -> Response:
     record = entry.certificate
     stored_data = await read_chain_and_versions(record.id)
-    renewal = current_services().plans.describe_renewal(record)
+    renewal = current_services().renewal.plans.describe_renewal(record)
     dns, http = get_effective_challenge(record, current_services().issuers)
     if wants_json():
         facts = certificate_to_json(record) | {"EffectiveDNSChallenge": dns, "EffectiveHTTPChallenge": http}
@@ -168,7 +170,7 @@ async def _render_existing_certificate(
                 "installed": deployment.installed,
                 "use": deployment.use,
             }
-            for host_report, deployment in current_services().hosts.list_deployments(record.id)
+            for host_report, deployment in current_services().catalogue.hosts.list_deployments(record.id)
         ]
         status = {"condition": entry.condition, "hosts": host_entries}
         from_storage = {"chain": stored_data.chain, "versions": stored_data.versions, "storage": stored_data.read_error}
@@ -184,7 +186,7 @@ async def _render_existing_certificate(
         renewal=renewal,
         challenge=_describe_challenge(dns, http),
         attempts=attempt_views,
-        deployments=await current_services().hosts.query_deployments(
+        deployments=await current_services().catalogue.hosts.query_deployments(
             record.id, offset=page.offset, limit=page.limit, after=page.after
         ),
         **_build_properties_context(viewer, entry, stored_data),
@@ -218,11 +220,11 @@ def _build_properties_context(viewer: Viewer, entry: CatalogueEntry, stored: Sto
         else None,
         "lifetime_notice": describe_shortened_lifetime(record),
         "renewal_wait": _format_renewal_rate_limit_wait(viewer, record),
-        "lookalikes": services.owners.find_confusable_owners() if viewer.sees_all else {},
-        "lookalike_names": services.certificates.find_confusable_names(record, viewer.read_access),
-        "shared_names": services.shared_names.names_shared_by_new_certificate(record.key),
-        "fetches": services.fetches.latest_fetches(record.id),
-        "get_actor_purpose": services.tokens.get_actor_purpose,
+        "lookalikes": services.access.owners.find_confusable_owners() if viewer.sees_all else {},
+        "lookalike_names": services.certificates.actions.find_confusable_names(record, viewer.read_access),
+        "shared_names": services.certificates.shared_names.names_shared_by_new_certificate(record.key),
+        "fetches": services.activity.fetches.latest_fetches(record.id),
+        "get_actor_purpose": services.access.tokens.get_actor_purpose,
         "dane": services.tlsa.build_dane_summary(record),
         "earlier_versions": [
             version for version in distinct_valid_versions(stored.versions) if version.fingerprint != record.fingerprint
@@ -276,7 +278,7 @@ def _format_renewal_rate_limit_wait(viewer: Viewer, certificate: Certificate) ->
     """Return how long the rate limit keeps the viewer from renewing, such as `48 minutes`; empty if it does not."""
     if viewer.admin:
         return ""
-    seconds = current_services().rate_limits.seconds_until_renewal(
+    seconds = current_services().limits.rate_limits.seconds_until_renewal(
         viewer.get_acting_token(certificate.owner), certificate
     )
     return format_approximate_duration(seconds) if seconds else ""
@@ -293,7 +295,9 @@ async def _render_requested_or_deleted_certificate(
     except StorageUnavailable as error:
         storage_error = error
     if not attempts and deleted is None:
-        raise storage_error or CertificateNotFound(current_services().certificates.resolve_id(certificate_id).key)
+        raise storage_error or CertificateNotFound(
+            current_services().certificates.actions.resolve_id(certificate_id).key
+        )
     if wants_json():
         id_fields = {
             "owner": certificate_id.owner,
@@ -355,7 +359,7 @@ async def submit_revoke_earlier_versions(viewer: Viewer, form: Form) -> Response
     certificate = await get_authorized_certificate(viewer, form, Scope.UPDATE)
     if "typed" in form.fields:  # the form of earlier releases has no such field
         form.require_typed_confirmation(format_certificate_title(certificate))
-    await current_services().removal.revoke_replaced_versions(
+    await current_services().certificates.deletion.revoke_replaced_versions(
         certificate.id, None if viewer.admin else viewer.get_acting_token(certificate.owner)
     )
     return redirect_to(build_certificate_page_url(certificate.id, tab="history", flash="earlier-revoked"))
@@ -368,7 +372,7 @@ async def submit_renew_certificate(viewer: Viewer, form: Form) -> Response:
     caller = None if viewer.admin else viewer.get_acting_token(certificate_id.owner)
     return redirect_to(
         build_certificate_page_url(
-            await current_services().certificates.begin_renewal(caller, certificate_id), flash="renewing"
+            await current_services().certificates.actions.begin_renewal(caller, certificate_id), flash="renewing"
         )
     )
 
@@ -392,8 +396,8 @@ async def find_restorable_certificate(viewer: Viewer, certificate_id: Certificat
         return None
     # InvalidRequest: the ID can't be a storage path. Earlier releases recorded failed attempts under such IDs.
     with suppress(InvalidRequest, StorageDenied), limit_storage_wait():
-        stored_id = current_services().certificates.resolve_id(certificate_id)
-        entries = await current_services().deleted_certificates.find_restorable(stored_id, viewer.read_access)
+        stored_id = current_services().certificates.actions.resolve_id(certificate_id)
+        entries = await current_services().certificates.deleted.find_restorable(stored_id, viewer.read_access)
         if not entries:
             return None
         deletion = entries[0].deletion
@@ -448,7 +452,9 @@ async def download_private_key(viewer: Viewer, form: Form) -> Response:
 @form_page(routes, "certificate-pkcs12")
 async def show_pkcs12_password_form(viewer: Viewer, form: Form, error: BaseException | None) -> Response:
     """Ask for a password for the PKCS#12 file."""
-    record = current_services().certificates.get_metadata(_authorize_key_download(viewer, form), viewer.read_access)
+    record = current_services().certificates.actions.get_metadata(
+        _authorize_key_download(viewer, form), viewer.read_access
+    )
     legacy_format = form.is_checked("old")
     return await render_page(
         "certificates/pkcs12.html", viewer, certificate=record, is_legacy_format=legacy_format, failure=error

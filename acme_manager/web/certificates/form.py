@@ -178,8 +178,8 @@ async def get_authorized_certificate(viewer: Viewer, form: Form, scope: Scope) -
     certificate_id = parse_certificate_id(form.sent)
     audit_and_require_scope(viewer, certificate_id, scope)
     if current_request().is_served_as_leader:
-        await current_services().certificates.wait_until_current(certificate_id)
-    return current_services().certificates.get_metadata(certificate_id, viewer.read_access)
+        await current_services().certificates.actions.wait_until_current(certificate_id)
+    return current_services().certificates.actions.get_metadata(certificate_id, viewer.read_access)
 
 
 def build_form_error_context(viewer: Viewer, error: BaseException, field_aliases: Mapping[str, str]) -> dict[str, Any]:
@@ -237,7 +237,7 @@ async def run_form_preflight(
         ]
     results = await current_services().preflight.check_request(viewer.get_acting_token(owner), params)
     if viewer.admin:
-        existing_owners = current_services().owners.list_owners()
+        existing_owners = current_services().access.owners.list_owners()
         if owner not in existing_owners:
             results.append(_check_new_owner_name(owner, existing_owners))
     results = [replace(result, detail=simplify_validation_message(result.detail)) for result in results]
@@ -259,7 +259,7 @@ async def find_certificates_covering_form_names(viewer: Viewer, form: Form) -> l
         with suppress(InvalidRequest):  # the preflight check reports it
             names.append(parse_identifier(text))
     now = current_services().clock.now()
-    certificates = await current_services().certificates.find_covering_names(names, viewer.read_access)
+    certificates = await current_services().certificates.actions.find_covering_names(names, viewer.read_access)
     still_valid = []
     for certificate in certificates:
         validity = get_validity_period(certificate)
@@ -326,7 +326,7 @@ def build_form_fields_context(form: Form, choices: RequestFormChoices, **extra_c
         "choices": choices,
         "challenge_groups": groups,
         "dns_provider_names": sorted(
-            provider.name for provider in current_services().request_choices.dns.list_providers()
+            provider.name for provider in current_services().certificates.request_choices.dns.list_providers()
         ),
         "labels": FIELD_LABELS,
         **extra_context,

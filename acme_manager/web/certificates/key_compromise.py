@@ -33,7 +33,7 @@ async def show_replace_key_form(viewer: Viewer, form: Form, error: BaseException
     """Show who generates the new key, and which tokens can read it."""
     certificate = await get_authorized_certificate(viewer, form, Scope.UPDATE)
     readers = (
-        await current_services().emergencies.list_tokens_reading_new_key(certificate)
+        await current_services().key_compromise.list_tokens_reading_new_key(certificate)
         if viewer.can_manage_tokens(certificate.owner)
         else ()
     )
@@ -47,7 +47,7 @@ async def show_replace_key_form(viewer: Viewer, form: Form, error: BaseException
         key_generator=determine_who_generates_key(certificate),
         agent_hosts=[
             host.report.host
-            for host, installed in current_services().reports.hosts_with_certificate(certificate.id)
+            for host, installed in current_services().activity.reports.hosts_with_certificate(certificate.id)
             if installed.listed
         ],
         key_readers=readers,
@@ -62,7 +62,7 @@ async def show_replace_key_form(viewer: Viewer, form: Form, error: BaseException
 async def submit_replace_key(viewer: Viewer, form: Form) -> Response:
     """Start replacing the key, and go to the certificate's page, which shows the progress."""
     visible_certificate = await get_authorized_certificate(viewer, form, Scope.UPDATE)
-    certificate = current_services().certificates.get_for_change(
+    certificate = current_services().certificates.actions.get_for_change(
         visible_certificate.id, viewer.get_acting_token(visible_certificate.owner)
     )
     end_tokens = form.get_values("end_tokens")

@@ -133,7 +133,7 @@ async def show_certificates_page() -> Response:
         table_query = CertificateTableQuery()
         query = _build_catalogue_query(table_query)
         query_error = str(error)
-    result = await current_services().catalogue.query_page(viewer.read_access, query)
+    result = await current_services().catalogue.certificates.query_page(viewer.read_access, query)
     filters = _extract_active_filters(table_query)
     requested_columns = ",".join(table_query.columns)
     columns = parse_selected_columns(requested_columns or request.cookies.get(_COLUMNS_COOKIE, ""), viewer.sees_all)
@@ -161,9 +161,9 @@ async def show_certificates_page() -> Response:
         page_size_options=[(size, size) for size in sorted({*PAGE_SIZES, query.limit})],
         bulk_selector=query_to_bulk_selector(query),
         all_matches_fields=_build_fields_for_all_matches(query, result, is_filtered=bool(filters)),
-        count_hosts=current_services().reports.count_hosts_with_certificate,
-        lookalikes=current_services().owners.find_confusable_owners() if viewer.sees_all else {},
-        find_lookalike_names=lambda certificate: current_services().certificates.find_confusable_names(
+        count_hosts=current_services().activity.reports.count_hosts_with_certificate,
+        lookalikes=current_services().access.owners.find_confusable_owners() if viewer.sees_all else {},
+        find_lookalike_names=lambda certificate: current_services().certificates.actions.find_confusable_names(
             certificate, viewer.read_access
         ),
         may_create=viewer.has_scope(Scope.CREATE),
@@ -200,10 +200,10 @@ async def _list_certificates_as_json(viewer: Viewer) -> Response:
     query = _build_catalogue_query(table_query, max_limit=_UNLIMITED)
     query = query if table_query.limit is not None else replace(query, limit=_UNLIMITED)
     if query == CatalogueQuery(limit=_UNLIMITED):  # without filters, it is faster not to determine each one's condition
-        certificates = current_services().certificates.list(viewer.read_access)
+        certificates = current_services().certificates.actions.list(viewer.read_access)
         total = len(certificates)
     else:
-        result = await current_services().catalogue.query_page(viewer.read_access, query)
+        result = await current_services().catalogue.certificates.query_page(viewer.read_access, query)
         certificates = [entry.certificate for entry in result.rows]
         total = result.total
     response = stream_encoded_json_list(iter_legacy_certificate_records(certificates, viewer))
@@ -216,7 +216,7 @@ async def export_certificates_csv() -> Response:
     """Return all matches as CSV, with every column."""
     viewer = await get_current_viewer()
     query = replace(_build_catalogue_query(parse_query(CertificateTableQuery)), offset=0, limit=_UNLIMITED)
-    result = await current_services().catalogue.query_page(viewer.read_access, query)
+    result = await current_services().catalogue.certificates.query_page(viewer.read_access, query)
     return make_certificates_csv(result.rows)
 
 

@@ -21,6 +21,6 @@ async def is_client_only_certificate(certificate: Certificate) -> bool:
     """Return True if a certificate is only for TLS clients; False also if storage can't be read."""
     try:
         with limit_storage_wait():
-            return is_client_only_chain(await current_services().certificates.get_chain(certificate.id))
+            return is_client_only_chain(await current_services().certificates.actions.get_chain(certificate.id))
     except AcmeManagerError:
         return False

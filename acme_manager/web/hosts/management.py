@@ -93,7 +93,7 @@ class AddHostPageQuery(msgspec.Struct, frozen=True, kw_only=True):
 async def show_hosts_page() -> Response:
     """Show the Hosts page, or return all matching hosts as JSON."""
     viewer = await get_current_viewer()
-    hosts = current_services().hosts
+    hosts = current_services().catalogue.hosts
     query = _parse_host_query()
     if wants_json():
         return stream_json_list(
@@ -124,10 +124,10 @@ async def show_host_page() -> Response:
     viewer = await get_current_viewer()
     query = parse_query(HostPageQuery)
     name = query.host
-    host = current_services().hosts.get_host(viewer.read_access, query.owner or viewer.owner, name)
+    host = current_services().catalogue.hosts.get_host(viewer.read_access, query.owner or viewer.owner, name)
     if host is None:
         raise NotFound(f"there is no host '{name}' that you may see: check its name and owner on the Hosts page")
-    newest_agent_version = current_services().hosts.read_newest_agent_version()
+    newest_agent_version = current_services().catalogue.hosts.read_newest_agent_version()
     return await render_page_or_json(
         "hosts/detail.html",
         viewer,
@@ -156,7 +156,7 @@ def _find_unreported_machines(viewer: Viewer, search_words: SearchTerms) -> Sequ
     """Return the enrolled machines that have never reported: their enrollment token may have been stolen."""
     if not viewer.oversees:
         return ()
-    tokens = current_services().host_codes.find_tokens_without_reports(current_services().reports)
+    tokens = current_services().access.host_enrollment.find_tokens_without_reports(current_services().activity.reports)
     matching = (
         token
         for token in tokens
@@ -188,11 +188,11 @@ class EnrolledMachine:
     def __init__(self, token: Token) -> None:
         self.token = token
         actor = f"token {token.id}"
-        self.certificates = current_services().certificates.list(token.write_access) if token.host else ()
+        self.certificates = current_services().certificates.actions.list(token.write_access) if token.host else ()
         token_fetches = [
             fetch
             for certificate in self.certificates
-            for fetch in current_services().fetches.latest_fetches(certificate.id)
+            for fetch in current_services().activity.fetches.latest_fetches(certificate.id)
             if fetch.by == actor
         ]
         token_fetches.sort(key=lambda fetch: fetch.at)
@@ -228,7 +228,7 @@ async def submit_remove_host(viewer: Viewer, form: Form) -> Response:
     checkbox_values = (value.rpartition(":") for value in form.get_values(_MACHINE_FIELD))
     versions_by_token_id = {token_id: version for token_id, _, version in checkbox_values}
     request.audit_object = ", ".join(versions_by_token_id)
-    tokens = [current_services().tokens.get_token(token_id) for token_id in versions_by_token_id]
+    tokens = [current_services().access.tokens.get_token(token_id) for token_id in versions_by_token_id]
     if not tokens or not all(viewer.can_manage_tokens(token.username) for token in tokens):
         raise InvalidRequest("select at least one machine", _MACHINE_FIELD)
     form.require_typed_confirmation(form["host"] or tokens[0].username)
@@ -286,7 +286,7 @@ async def submit_cancel_install_command(viewer: Viewer, form: Form) -> Response:
 
 
 def _find_visible_certificate(viewer: Viewer, key: str) -> Certificate:
-    return current_services().certificates.get_metadata(CertificateId.from_key(key), viewer.read_access)
+    return current_services().certificates.actions.get_metadata(CertificateId.from_key(key), viewer.read_access)
 
 
 async def _render_add_host_page(
@@ -306,8 +306,10 @@ async def _render_add_host_page(
         file_stem = get_entry_file_stem(build_agent_config_entry(certificate))
         key_file_pattern = escape(f"{AGENT_CERTIFICATE_FOLDER}{file_stem}.key")
     else:
-        installable = services.host_codes.list_installable_certificates(viewer.read_access, _MAX_CERTIFICATE_CHOICES)
-        key_on_host_count = services.host_codes.count_with_key_on_host(viewer.read_access)
+        installable = services.access.host_enrollment.list_installable_certificates(
+            viewer.read_access, _MAX_CERTIFICATE_CHOICES
+        )
+        key_on_host_count = services.access.host_enrollment.count_with_key_on_host(viewer.read_access)
     options = (
         (choice.key, f"{format_certificate_title(choice)} (issuer {choice.issuer}, owner {choice.owner})")
         for choice in installable

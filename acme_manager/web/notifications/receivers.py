@@ -64,7 +64,7 @@ async def _render_notifications_page(
         receivers=[build_receiver_response(receiver) for receiver in receivers],
         type_labels=TYPE_LABELS,
         has_receiver_for_all_alerts=notifier.has_receiver_for_all_alerts,
-        owners_without_receiver=notifier.owners_without_receiver(current_services().owners.list_owners()),
+        owners_without_receiver=notifier.owners_without_receiver(current_services().access.owners.list_owners()),
         test_result=test_result,
         tested_name=receiver_name,
     )
@@ -105,7 +105,7 @@ async def show_receiver_form(viewer: Viewer, form: Form, error: BaseException | 
         form=form,
         delay_options=list_delay_options(form["delay_seconds"]),
         time_zones=list_time_zones(),
-        owners=sorted(current_services().owners.list_owners()),
+        owners=sorted(current_services().access.owners.list_owners()),
         failure=error,
     )
 

@@ -187,7 +187,7 @@ def _may_change(viewer: Viewer, scope: Scope, certificate_id: CertificateId) -> 
 
 
 def _read_failure_history(certificate_id: CertificateId) -> FailureHistory:
-    attempts = current_services().attempts.latest_attempts(certificate_id)
+    attempts = current_services().activity.attempts.latest_attempts(certificate_id)
     outcome = attempts[0].get("outcome") if attempts else ""
     failures = []
     if outcome in {FAILED, REMOVED}:

@@ -79,12 +79,12 @@ async def show_overview_page() -> Response:
     viewer = await get_current_viewer()
     services = current_services()
     zone = get_browser_time_zone()
-    overview = await services.catalogue.build_overview(viewer.read_access, zone=zone)
+    overview = await services.catalogue.certificates.build_overview(viewer.read_access, zone=zone)
     visible = await collect_visible_alerts(viewer, overview)
     outage = await _explain_first_outage(visible)
     if wants_json():
         return json_response(await _build_overview_json(viewer, overview, visible, outage))
-    expiry = await services.catalogue.summarize_expiry(viewer.read_access, zone)
+    expiry = await services.catalogue.certificates.summarize_expiry(viewer.read_access, zone)
     return await render_page(
         "home.html",
         viewer,
@@ -104,7 +104,7 @@ async def show_overview_page() -> Response:
         operations=await list_unfinished_operations(viewer),
         low_budgets={name: budget for name, budget in visible.budgets.items() if _is_running_low(budget)},
         cluster=ClusterStatusView(),
-        storage_error=services.health.latest.get("storage"),
+        storage_error=services.health.checker.latest.get("storage"),
         has_receivers=bool(services.notifier.receivers),
         lacks_receivers=viewer.oversees and not services.notifier.has_receiver_for_all_alerts,
         hidden_personal_count=_count_hidden_personal_certificates(viewer),
@@ -117,7 +117,7 @@ def _awaits_first_certificate(viewer: Viewer, overview: DashboardOverview) -> bo
         return False
     if not viewer.sees_all:
         return not overview.total
-    reserved = current_services().certificates.list(CertificateAccessFilter(SERVER_OWNER, own=True))
+    reserved = current_services().certificates.actions.list(CertificateAccessFilter(SERVER_OWNER, own=True))
     return overview.total == sum(map(is_server_certificate, reserved))
 
 
@@ -125,7 +125,7 @@ async def _explain_first_outage(visible: VisibleAlerts) -> FirstPredictedOutage 
     outage = visible.forecast.first
     if outage is None:
         return None
-    cause = await current_services().forecasts.explain_outage(outage, visible.alerts)
+    cause = await current_services().alerts.forecasts.explain_outage(outage, visible.alerts)
     return FirstPredictedOutage(visible.forecast, outage, cause)
 
 
@@ -163,9 +163,9 @@ async def _build_key_figures(viewer: Viewer, overview: DashboardOverview, expiry
 
 async def _build_approval_or_host_figure(viewer: Viewer) -> KeyFigure:
     services = current_services()
-    if count_pending_acme_clients(viewer) or (viewer.has_scope(Scope.READ) and services.approvals.is_in_use()):
+    if count_pending_acme_clients(viewer) or (viewer.has_scope(Scope.READ) and services.access.approvals.is_in_use()):
         return await _build_approval_figure(viewer)
-    totals = await services.hosts.count_hosts(viewer.read_access)
+    totals = await services.catalogue.hosts.count_hosts(viewer.read_access)
     return KeyFigure(
         totals.by_state[HostState.ATTENTION],
         "Hosts with problems",
@@ -205,7 +205,7 @@ def _count_hidden_personal_certificates(viewer: Viewer) -> int:
     oidc = current_services().settings.config.ui.oidc
     if not oidc or not oidc.own_username_scope or viewer.owner in {"", viewer.name}:
         return 0
-    return current_services().certificates.count_for_owner(viewer.name)
+    return current_services().certificates.actions.count_for_owner(viewer.name)
 
 
 def _summarize_deployment_status(overview: DashboardOverview) -> str:
@@ -248,7 +248,9 @@ async def submit_dismiss_failed_requests(viewer: Viewer, form: Form) -> Response
 async def _find_cases_with_same_cause(viewer: Viewer, certificate_id: CertificateId) -> Sequence[CertificateProblem]:
     """Return all cases with the same problem as a certificate or failed request."""
     groups = group_overview_problems(
-        await current_services().catalogue.build_overview(viewer.read_access, max_problems=MAX_GROUPED_CERTIFICATES)
+        await current_services().catalogue.certificates.build_overview(
+            viewer.read_access, max_problems=MAX_GROUPED_CERTIFICATES
+        )
     )
     return next((group.cases for group in groups if any(case.id == certificate_id for case in group.cases)), ())
 
@@ -283,7 +285,7 @@ async def _build_overview_json(
         ],
         "days": overview.days,
         "cluster": vars(ClusterStatusView()),
-        "passes": current_services().worker_runs.latest_runs() if viewer.sees_all else (),
+        "passes": current_services().activity.worker_runs.latest_runs() if viewer.sees_all else (),
         "budgets": visible.budgets,
         "running": [{"certificate": work.id, "attempt": work.attempt} for work in overview.running],
         "operations": [

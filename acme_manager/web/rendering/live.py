@@ -50,7 +50,7 @@ async def stream_change_events() -> Response:
     change_filter = _make_change_filter(viewer.read_access) if viewer.read_access.is_restricted else None
     if _open_streams.available_tokens < 1 or (owner and _stream_counts[owner] >= _MAX_STREAMS_PER_OWNER):
         raise Unavailable("this node has reached its limit of live-updating pages: close unused browser tabs", 10.0)
-    signals = current_services().signals
+    signals = current_services().activity.signals
     request = current_request()
     last_event_id = request.headers.get("Last-Event-ID") or parse_query(ChangeEventsQuery).after
     # A HEAD request must not occupy a stream.
@@ -75,8 +75,8 @@ def _parse_last_event_id(signals: UiChangeNotifier, last_event_id: str | None) -
 
 def _make_change_filter(access: CertificateAccessFilter) -> VisibilityFilter:
     """Return a predicate for whether a certificate's change or deletion is visible with `access`."""
-    changes = current_services().changes
-    certificates = current_services().certificates
+    changes = current_services().activity.changes
+    certificates = current_services().certificates.actions
     last_digest = changes.get_digest(access)
 
     def is_change_visible(certificate_key: str) -> bool:

@@ -165,7 +165,7 @@ def list_navigation_sections(viewer: Viewer) -> Sequence[NavigationSection]:
     is_available = {
         "findings": not viewer.public,
         "operations": viewer.oversees,
-        "approvals": viewer.oversees or (viewer.has_scope(Scope.READ) and services.approvals.is_in_use()),
+        "approvals": viewer.oversees or (viewer.has_scope(Scope.READ) and services.access.approvals.is_in_use()),
         "readiness": viewer.oversees,
         "audit": not viewer.public,
         "teams": viewer.oversees or viewer.leads,
@@ -193,10 +193,10 @@ async def _count_page_items(viewer: Viewer) -> Mapping[str, int]:
         if viewer.read_access.is_restricted:  # counting would check every certificate against the patterns
             return counts
         if viewer.sees_all:
-            counts["certificates"] = services.certificates.count_all()
+            counts["certificates"] = services.certificates.actions.count_all()
         else:
-            counts["certificates"] = services.certificates.count_for_owner(viewer.owner)
-        counts["hosts"] = (await services.hosts.count_hosts(viewer.read_access)).total
+            counts["certificates"] = services.certificates.actions.count_for_owner(viewer.owner)
+        counts["hosts"] = (await services.catalogue.hosts.count_hosts(viewer.read_access)).total
     return counts
 
 
@@ -204,7 +204,7 @@ async def count_pending_approvals(viewer: Viewer) -> int:
     """Count the pending approval requests that the viewer may see."""
     if viewer.public:
         return 0
-    return await current_services().approvals.count_pending_requests(to_approval_participant(viewer))
+    return await current_services().access.approvals.count_pending_requests(to_approval_participant(viewer))
 
 
 def count_pending_acme_clients(viewer: Viewer) -> int:

@@ -181,7 +181,7 @@ def format_error_for_template(error: BaseException) -> dict[str, Any]:
     has_public_message = isinstance(error, AcmeManagerError) and str(error)
     validation_errors = error.validation_errors if isinstance(error, InvalidRequest) else ()
     detail = (
-        redact_request_credentials(str(error), current_request(), current_services().tokens)
+        redact_request_credentials(str(error), current_request(), current_services().access.tokens)
         if has_public_message
         else ""
     )
@@ -219,7 +219,7 @@ async def wait_for_replication(is_present: Callable[[], object]) -> None:
     """
     if not parse_query(CommonPageQuery).flash:
         return
-    signals = current_services().signals
+    signals = current_services().activity.signals
     with trio.move_on_after(_REPLICATION_TIMEOUT_SECONDS):
         while True:
             sequence = signals.next_sequence_number()

@@ -21,7 +21,7 @@ routes = Blueprint("ui_inventory", __name__, url_prefix="/ui")
 async def show_inventory_page() -> Response:
     """Show the counts, and the weaknesses."""
     viewer = await get_current_viewer()
-    crypto_inventory = await current_services().catalogue.build_crypto_inventory(viewer.read_access)
+    crypto_inventory = await current_services().catalogue.certificates.build_crypto_inventory(viewer.read_access)
     groups = build_count_groups(crypto_inventory, viewer)
     discovered = await count_discovered_weaknesses(viewer)
     return await render_page_or_json(

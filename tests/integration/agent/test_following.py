@@ -48,7 +48,9 @@ async def test_change_wakes_the_agent_immediately_while_one_server_is_down() -> 
             with trio.fail_after(SOON):  # long before the wait is over
                 await woken.wait()
             listed = await manager.list_certificates()
-            assert compute_certificates_digest(listed) == server.api.services.changes.get_digest(ALICE.read_access)
+            assert compute_certificates_digest(listed) == server.api.services.activity.changes.get_digest(
+                ALICE.read_access
+            )
             assert [certificate.fingerprint for certificate in listed] == [renewed.certificate.fingerprint]
             nursery.cancel_scope.cancel(reason="seen")
 
@@ -58,7 +60,9 @@ async def test_a_host_is_shown_as_it_reports_itself() -> None:
         await manager.send_host_report({"host": "web1", "certificates": [{"name": "front", "fingerprint": "f"}]})
         assert [
             host.report.host
-            for host, _ in server.api.services.reports.hosts_with_certificate(CertificateId("alice", name="front"))
+            for host, _ in server.api.services.activity.reports.hosts_with_certificate(
+                CertificateId("alice", name="front")
+            )
         ] == ["web1"]
         with pytest.raises(ServerRejectedRequest, match="'host' must be a name"):
             await manager.send_host_report({"host": ""})

@@ -114,5 +114,5 @@ async def open_pki_site(folder):
         api = Api(world=acme_server.world, services=acme_server.world.services, app=acme_server.http.app)
         site = PkiSite(bao=bao, acme_server=acme_server, api=api, make_issuer=make_issuer)
         site.configure("private")
-        with api.services.catalogue.watch_state():
+        with api.services.catalogue.certificates.watch_state():
             yield site

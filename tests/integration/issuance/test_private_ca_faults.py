@@ -80,7 +80,7 @@ async def alerts_after_health_check(site):
     ).check_all_issuers()
     return [
         alert
-        for alert in compute_system_alerts(world.services.surroundings, {}, sees_all=True, is_admin=True)
+        for alert in compute_system_alerts(world.services.alerts.context, {}, sees_all=True, is_admin=True)
         if "private" in alert.key
     ]
 

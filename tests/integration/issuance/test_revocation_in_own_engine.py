@@ -97,7 +97,7 @@ async def failed_rebuild_is_an_alert(proxy, leader: CaNode) -> None:
         Answer(status=500, body=json.dumps({"errors": [TOO_LARGE]}).encode()), on="GET /v1/pki/crl/rotate", times=2
     )
     assert_refused(await leader.revoke_and_delete("second"), 500, "value being too large")
-    await leader.api.services.dependencies.run_probe(private_cas.check_crl_readiness)
+    await leader.api.services.health.dependencies.run_probe(private_cas.check_crl_readiness)
     assert leader.api.served("acme_manager_dependency_error", part="crl pki") == 1
     home = await (await administrator(leader.api)).get()
     assert "The CRL of the PKI engine pki needs attention" in home.text
@@ -224,7 +224,7 @@ async def pages_revoke_and_retire(bao: OpenBao, leader: CaNode, monkeypatch) -> 
     )
     assert leaf.serial_number in await leader.listed_serials()
 
-    await leader.api.services.restore_reviews.complete_review()  # the recovered revocations have opened a review
+    await leader.api.services.access.restore_reviews.complete_review()  # the recovered revocations have opened a review
     in_use, *_ = await leader.issue("in-use")
     [old] = await leader.roots()
     assert_refused(await leader.as_admin("roots"), 409, "root/rotate/internal")

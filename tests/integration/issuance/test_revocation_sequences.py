@@ -197,7 +197,7 @@ class Scenario:
             elif root not in known_roots:
                 (await self.leader.as_admin("roots/retire", fingerprint=root, lost=True)).raise_for_status()
         await self.check()
-        await self.leader.api.services.restore_reviews.complete_review()
+        await self.leader.api.services.access.restore_reviews.complete_review()
 
     async def change_leader(self) -> None:
         self.nodes.reverse()
@@ -235,7 +235,7 @@ class Scenario:
         result = await self.run_agent("offline")
         assert result.exit_code == OK, result
         self.known_to_offline_host = set(self.revoked)
-        reviews = self.leader.api.services.restore_reviews
+        reviews = self.leader.api.services.access.restore_reviews
         if reviews.get_open_review():  # this host's older CRLs can list what the other host has dropped
             assert "restore" in self.history
             await reviews.complete_review()

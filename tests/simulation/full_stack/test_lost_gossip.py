@@ -160,16 +160,16 @@ def test_session_of_an_offboarded_user_ends_on_every_node_although_the_leader_cr
             ui = attrs.evolve(settings.config.ui, oidc=OidcConfig(issuer_url="https://login.test", client_id="acme"))
             settings.apply_config(attrs.evolve(settings.config, ui=ui))
         await trio.sleep(REPLICATION_SECONDS)
-        session = leader.server.services.sessions.log_in_with_oidc("ann", LoginPermissions(admin=True))
+        session = leader.server.services.access.sessions.log_in_with_oidc("ann", LoginPermissions(admin=True))
         survivors = cluster.list_other_nodes(leader)
         for node in survivors:
-            assert await node.server.services.sessions.confirm_session(session, strict=True)
+            assert await node.server.services.access.sessions.confirm_session(session, strict=True)
         with cluster.block(leader, [GOSSIP_PORT]):
             body = {"user": "ann", "force": True}
             (await leader.client.post("/api/v1/users/offboard", json=body, headers=ADMIN)).raise_for_status()
             cluster.crash(leader)
-        assert not await survivors[0].server.services.sessions.confirm_session(session, strict=True)
-        assert not await survivors[1].server.services.sessions.confirm_session(session, strict=False)
+        assert not await survivors[0].server.services.access.sessions.confirm_session(session, strict=True)
+        assert not await survivors[1].server.services.access.sessions.confirm_session(session, strict=False)
         next_leader = await cluster.wait_for_leader()
         await trio.sleep(REPLICATION_SECONDS)
         assert len((await next_leader.client.get("/api/v1/users/offboarded", headers=ADMIN)).json()) == 1
@@ -185,7 +185,7 @@ def test_backup_right_after_a_revocation_has_the_leaked_key():
         revocation = f"{CERTIFICATE_PATH}?owner=web&revoke=true&reason=keyCompromise"
         (await leader.client.delete(revocation, headers=ADMIN)).raise_for_status()
         await trio.sleep(0.5)
-        deps = leader.server.services.removal.deps
+        deps = leader.server.services.certificates.deletion.deps
         stored = await deps.storage.get(keys.PERSISTED_ENTRIES.build_path(deps.certificate_prefix))
         assert LEAKED_KEY_PREFIX in str(stored.value)
 

@@ -206,14 +206,14 @@ class _Year:
             async def note(
                 certificates: Iterable[ForecastCertificate], node_services: Services = services, at: datetime = at
             ) -> OutageForecast:
-                forecast = await node_services.forecasts.forecast_certificates(certificates)
+                forecast = await node_services.alerts.forecasts.forecast_certificates(certificates)
                 until = datetime.max.replace(tzinfo=UTC)
                 if forecast.first is not None:
                     until = datetime.fromtimestamp(forecast.first.at, UTC)
                 self._outcome.promises.append((at, until))
                 return forecast
 
-            await services.certificate_metrics.render_metrics(openmetrics=False, due_only=True, forecast=note)
+            await services.catalogue.certificate_metrics.render_metrics(openmetrics=False, due_only=True, forecast=note)
 
     async def _customer(self, member: Member, rng: Random) -> None:
         """Asks for a certificate until there is one."""

@@ -29,7 +29,7 @@ async def send(
 
 
 async def add_team(scene: Scene, name: str) -> str:
-    await scene.services.teams.save_team(name, Team())
+    await scene.services.access.teams.save_team(name, Team())
     return name
 
 
@@ -65,7 +65,9 @@ async def remove_certificate(scene: Scene, name: str) -> None:
 
 
 async def add_order(scene: Scene, name: str) -> str:
-    await scene.services.certificates.request(scene.plain_token, certificate_params(domain=f"{name}.shop.example"))
+    await scene.services.certificates.actions.request(
+        scene.plain_token, certificate_params(domain=f"{name}.shop.example")
+    )
     return name
 
 
@@ -77,7 +79,7 @@ async def add_deleted(scene: Scene, name: str) -> str:
 
 async def add_host(scene: Scene, name: str) -> str:
     installed = InstalledCertificate(issuer="test", domain=DOMAIN, fingerprint=scene.certificate.fingerprint)
-    scene.services.reports.accept_report("shop", AgentHostReport(host=name, certificates=(installed,)))
+    scene.services.activity.reports.accept_report("shop", AgentHostReport(host=name, certificates=(installed,)))
     return name
 
 
@@ -92,25 +94,25 @@ async def add_installed_certificate(scene: Scene, name: str) -> str:
         for record in scene.world.state.certificates.records()
     )
     report = AgentHostReport(host=HOST, certificates=installed)
-    scene.services.reports.accept_report("shop", report, sender=scene.values["host_token"])
+    scene.services.activity.reports.accept_report("shop", report, sender=scene.values["host_token"])
     return name
 
 
 async def add_enrollment(scene: Scene, _name: str) -> str:
-    code, _ = await scene.services.host_codes.create_enrollment_code(
+    code, _ = await scene.services.access.host_enrollment.create_enrollment_code(
         scene.certificate, InstallCommandCreator(actor="API key")
     )
     return code.host_id
 
 
 async def add_unreported_host(scene: Scene, name: str) -> str:
-    invitation = await scene.services.invitations.get_invitation(await add_enrollment(scene, name))
-    token, _ = await scene.services.host_codes.enroll_host(invitation, name, None, by="the test")
+    invitation = await scene.services.access.invitations.get_invitation(await add_enrollment(scene, name))
+    token, _ = await scene.services.access.host_enrollment.enroll_host(invitation, name, None, by="the test")
     return token.id
 
 
 async def add_offboarded_user(scene: Scene, name: str) -> str:
-    await scene.services.offboarding.users.offboard(name, "API key")
+    await scene.services.access.offboarding.users.offboard(name, "API key")
     return name
 
 
@@ -127,15 +129,15 @@ async def add_operation(scene: Scene, _name: str) -> str:
 
 
 async def _protect_names(scene: Scene) -> None:
-    if "bank" not in scene.services.teams.list_teams():
-        await scene.services.teams.save_team("bank", Team(guards=("*.bank.example",)))
+    if "bank" not in scene.services.access.teams.list_teams():
+        await scene.services.access.teams.save_team("bank", Team(guards=("*.bank.example",)))
 
 
 async def add_approval_request(scene: Scene, name: str) -> str:
     await _protect_names(scene)
     requested = Certificate(owner="shop", issuer="test", domain=f"{name}.bank.example")
     with suppress(ApprovalPending):
-        scene.services.approvals.require_approval(requested, requester=scene.plain_token)
+        scene.services.access.approvals.require_approval(requested, requester=scene.plain_token)
     return name
 
 
@@ -150,7 +152,7 @@ async def add_discovered_certificate(scene: Scene, name: str) -> str:
     discovered = make_certificate(f"{name}.example", f"{name}.example", by="Another CA")
     item = DiscoveryReportItem(certificate=pem(discovered), place=f"{name}:443")
     report = DiscoveryReport(by=name, found=(item,))
-    await scene.services.discovery.record_submission("shop", report, reporter=scene.plain_token.id)
+    await scene.services.activity.discovery.record_submission("shop", report, reporter=scene.plain_token.id)
     return name
 
 

@@ -142,7 +142,7 @@ class Scene:
     async def log_in(self, principal: Principal) -> tuple[str, str]:
         """Return the principal's session cookie and form token; both are empty if it can't log in."""
         if principal not in self._sessions:
-            sessions, session = self.services.sessions, await self._new_session(principal)
+            sessions, session = self.services.access.sessions, await self._new_session(principal)
             self._sessions[principal] = ("", "")
             if session is not None:
                 self._sessions[principal] = (
@@ -152,13 +152,15 @@ class Scene:
         return self._sessions[principal]
 
     async def _new_session(self, principal: Principal):
-        sessions = self.services.sessions
+        sessions = self.services.access.sessions
         if principal in OVERSEERS:
             return sessions.log_in_with_api_key(_API_KEYS[principal])
         if principal in MEMBERS:
             group = "shop-staff" if principal is Principal.MEMBER else "blog-staff"
             person = OidcIdentity(subject=group, username=f"person-of-{group}", groups=(group,))
-            return sessions.log_in_with_oidc(person.username, self.services.teams.get_login_rights(person, _OIDC))
+            return sessions.log_in_with_oidc(
+                person.username, self.services.access.teams.get_login_rights(person, _OIDC)
+            )
         if principal in self.bearers and principal is not Principal.REPORT_TOKEN:
             return await sessions.log_in_with_token(self.bearers[principal])
         return None
@@ -210,11 +212,11 @@ async def open_scene(packages_folder, given=None) -> AsyncIterator[Scene]:
     ) as acme_server:
         services, scene = acme_server.world.services, Scene(acme_test_server=acme_server)
         with (
-            services.changes.subscribed(),
-            services.reports.subscribed(),
-            services.discovery.watch_shared_map(),
-            services.signals.subscribed(),
-            services.catalogue.watch_state(),
+            services.activity.changes.subscribed(),
+            services.activity.reports.subscribed(),
+            services.activity.discovery.watch_shared_map(),
+            services.activity.signals.subscribed(),
+            services.catalogue.certificates.watch_state(),
         ):
             _configure(services.settings)
             await _populate(scene)
@@ -248,32 +250,34 @@ def _configure(settings) -> None:
 async def _populate(scene: Scene) -> None:
     services = scene.services
     # The first use stores the keys of sessions and of the ACME server, which must not count as a request's change.
-    await services.sessions.compute_csrf_token("")
+    await services.access.sessions.compute_csrf_token("")
     await scene.acme_test_server.client().nonce()
-    await services.teams.save_team("shop", Team(groups=("shop-staff",), guards=(PROTECTED_DOMAIN,)))
-    await services.teams.save_team("blog", Team(groups=("blog-staff",), names=("*.blog.example", PROTECTED_DOMAIN)))
+    await services.access.teams.save_team("shop", Team(groups=("shop-staff",), guards=(PROTECTED_DOMAIN,)))
+    await services.access.teams.save_team(
+        "blog", Team(groups=("blog-staff",), names=("*.blog.example", PROTECTED_DOMAIN))
+    )
     for principal, fields in _TOKENS.items():
-        token, bearer = await services.tokens.create_token(
+        token, bearer = await services.access.tokens.create_token(
             TokenParams(**{"username": "shop", "scope": FULL_ACCESS_SCOPES, **fields})
         )
         scene.tokens[principal] = token
         if principal not in ACME_ACCOUNTS:
             scene.bearers[principal] = bearer
-    stored = await services.certificates.request(
+    stored = await services.certificates.actions.request(
         scene.plain_token, certificate_params(domain=DOMAIN, labels=f"a={LABEL}")
     )
     scene.certificate = stored.certificate
 
-    code, _ = await services.host_codes.create_enrollment_code(
+    code, _ = await services.access.host_enrollment.create_enrollment_code(
         scene.certificate, InstallCommandCreator(actor="API key")
     )
-    invitation = await services.invitations.get_invitation(code.host_id)
-    host_token, bearer = await services.host_codes.enroll_host(invitation, HOST, None, by="the test")
+    invitation = await services.access.invitations.get_invitation(code.host_id)
+    host_token, bearer = await services.access.host_enrollment.enroll_host(invitation, HOST, None, by="the test")
     scene.tokens[Principal.HOST_TOKEN], scene.bearers[Principal.HOST_TOKEN] = host_token, bearer
     _report(scene, sender=host_token.id)
 
     managed = TokenParams(username="shop", scope=FULL_ACCESS_SCOPES, domains=(DOMAIN,), duration="90d", purpose=PURPOSE)
-    token, _ = await services.tokens.create_token(managed)
+    token, _ = await services.access.tokens.create_token(managed)
     scene.values |= {
         "token": token.id,
         "acme_token": scene.tokens[Principal.ACME_ACCOUNT].id,
@@ -286,22 +290,24 @@ async def _populate(scene: Scene) -> None:
 
 def _report(scene: Scene, sender: str) -> None:
     installed = InstalledCertificate(issuer="test", domain=DOMAIN, fingerprint=scene.certificate.fingerprint)
-    scene.services.reports.accept_report(
+    scene.services.activity.reports.accept_report(
         "shop", AgentHostReport(host=HOST, redelivers=True, certificates=(installed,)), sender=sender
     )
 
 
 async def given_named_certificate(scene: Scene) -> None:
     """A certificate with the name `web`, to which the host is not enrolled."""
-    await scene.services.certificates.request(scene.plain_token, certificate_params(domain=DOMAIN, name="web"))
+    await scene.services.certificates.actions.request(scene.plain_token, certificate_params(domain=DOMAIN, name="web"))
 
 
 async def given_renewal(scene: Scene) -> None:
-    await scene.services.certificates.renew_for_caller(scene.plain_token, RenewParams(issuer="test", domain=DOMAIN))
+    await scene.services.certificates.actions.renew_for_caller(
+        scene.plain_token, RenewParams(issuer="test", domain=DOMAIN)
+    )
 
 
 async def given_deletion(scene: Scene) -> None:
-    await scene.services.removal.delete(scene.certificate.id, revoke=False)
+    await scene.services.certificates.deletion.delete(scene.certificate.id, revoke=False)
 
 
 async def given_failed_request(scene: Scene) -> None:
@@ -311,7 +317,9 @@ async def given_failed_request(scene: Scene) -> None:
     ca, working = scene.world.ca, scene.world.ca._before
     ca._before = refuse
     with suppress(IssuanceFailed):
-        await scene.services.certificates.request(scene.plain_token, certificate_params(domain="failed.shop.example"))
+        await scene.services.certificates.actions.request(
+            scene.plain_token, certificate_params(domain="failed.shop.example")
+        )
     ca._before = working
     await trio.testing.wait_all_tasks_blocked()
     alerts = await scene.send(Principal.ADMINISTRATOR, "GET", "/api/v1/alerts?q=failed.shop.example", "", None)
@@ -331,7 +339,7 @@ async def given_departed_host(scene: Scene) -> None:
 
 async def given_offline_host(scene: Scene) -> None:
     scene.services.clock.at += timedelta(days=8)
-    scene.services.reports.mark_offline_hosts()
+    scene.services.activity.reports.mark_offline_hosts()
 
 
 async def given_lock_out_form(scene: Scene) -> None:
@@ -355,17 +363,17 @@ async def given_crl(scene: Scene) -> None:
 
 
 async def given_loaded_reports(scene: Scene) -> None:
-    with scene.services.worker_runs.record_run(HOSTS_WORKER, 60):
+    with scene.services.activity.worker_runs.record_run(HOSTS_WORKER, 60):
         pass
 
 
 async def given_legacy_token(scene: Scene) -> None:
     """A restricted token of the first release, which still sees all certificates of its owner."""
-    await scene.services.tokens._update_token_fields(scene.values["token"], limits_reading=False)
+    await scene.services.access.tokens._update_token_fields(scene.values["token"], limits_reading=False)
 
 
 async def given_install_code(scene: Scene) -> None:
-    code, _ = await scene.services.host_codes.create_enrollment_code(
+    code, _ = await scene.services.access.host_enrollment.create_enrollment_code(
         scene.certificate, InstallCommandCreator(actor="API key")
     )
     scene.values["code"] = code.text
@@ -373,18 +381,18 @@ async def given_install_code(scene: Scene) -> None:
 
 
 async def given_offboarded_user(scene: Scene) -> None:
-    await scene.services.offboarding.users.offboard("leaver", "API key")
+    await scene.services.access.offboarding.users.offboard("leaver", "API key")
 
 
 async def given_restore(scene: Scene) -> None:
-    await scene.services.restore_reviews.record_rollback(
-        [token.id for token in scene.services.tokens.list_tokens()], []
+    await scene.services.access.restore_reviews.record_rollback(
+        [token.id for token in scene.services.access.tokens.list_tokens()], []
     )
 
 
 async def given_node_invitation(scene: Scene) -> None:
     scene.values["invitation"] = "1" * 32
-    await scene.services.invitations.create_invitation(scene.values["invitation"], "sealed")
+    await scene.services.access.invitations.create_invitation(scene.values["invitation"], "sealed")
 
 
 async def given_discovered_certificate(scene: Scene) -> None:
@@ -392,7 +400,7 @@ async def given_discovered_certificate(scene: Scene) -> None:
     report = DiscoveryReport(
         by="scanner", found=(DiscoveryReportItem(certificate=pem(discovered), place=f"{HOST}:443"),)
     )
-    await scene.services.discovery.record_submission("shop", report, reporter=scene.plain_token.id)
+    await scene.services.activity.discovery.record_submission("shop", report, reporter=scene.plain_token.id)
     scene.values["discovered"] = str(extract_discovery_fields(discovered)["certificate"])
 
 
@@ -409,7 +417,7 @@ async def given_approval_request(scene: Scene) -> None:
     """`blog` has requested a certificate for a name that `shop` protects. The request waits for approval."""
     form = {"issuer": "test", "domain": PROTECTED_DOMAIN, "purpose": "checkout"}
     await scene.send(Principal.OTHER_MEMBER, "POST", "/ui/certificate-request", "form", form)
-    (request,) = scene.services.approvals.list_requests()
+    (request,) = scene.services.access.approvals.list_requests()
     scene.values["approval"] = request.id
 
 
@@ -466,5 +474,5 @@ async def given_key_change(scene: Scene) -> None:
 
 async def given_heir(scene: Scene) -> None:
     """An owner without limits, and no host that would keep the certificate from being transferred to it."""
-    await scene.services.tokens.create_token(TokenParams(username="heir", scope=FULL_ACCESS_SCOPES))
+    await scene.services.access.tokens.create_token(TokenParams(username="heir", scope=FULL_ACCESS_SCOPES))
     await given_no_host(scene)

@@ -86,7 +86,7 @@ async def test_administrator_manages_any_certificate_without_getting_its_key(tmp
         renewed = await admin.json("POST", "/certificate/renew?owner=blog", body)
         assert renewed["serial"] != created["serial"]
         await admin.send("POST", "/certificate/revoke-earlier?owner=blog", body, 204)
-        assert scene.services.certificates.was_revoked(created["serial"])
+        assert scene.services.certificates.actions.was_revoked(created["serial"])
         assert (await admin.get(path))["serial"] == renewed["serial"]
         assert "PRIVATE KEY" in (await Caller(scene, Principal.OTHER_TOKEN).get(path))["private_key"]
         await admin.send("POST", "/certificates/pkcs12?owner=blog", body | {"password": "secret"}, 403)
@@ -100,7 +100,7 @@ async def test_administrator_manages_any_certificate_without_getting_its_key(tmp
         await admin.send("DELETE", path, status=204)
         await admin.send("POST", "/certificate/restore?owner=blog", body)
         await admin.send("DELETE", f"{path}&revoke=true", status=204)
-        assert scene.services.certificates.was_revoked(renewed["serial"])
+        assert scene.services.certificates.actions.was_revoked(renewed["serial"])
         await admin.get(path, 404)
         (entry,) = (await admin.get("/audit?action=certificate.renew"))["entries"]
         assert (entry["actor"], entry["owner"], entry["object"]) == ("API key", "blog", "blog/test/www.blog.example")
@@ -111,7 +111,9 @@ async def test_search_filters_sorts_and_pages(tmp_path):
     async with open_scene(tmp_path) as scene:
         admin = Caller(scene)
         params = certificate_params(domain="www.blog.example", san="news.blog.example", name="news", key_type="ec384")
-        blog = (await scene.services.certificates.request(scene.tokens[Principal.OTHER_TOKEN], params)).certificate
+        blog = (
+            await scene.services.certificates.actions.request(scene.tokens[Principal.OTHER_TOKEN], params)
+        ).certificate
         with_colons = ":".join(blog.leaf_sha256[index : index + 2] for index in range(0, 64, 2)).upper()
         (summary,) = await admin.get("/certificates?q=news.blog")
         assert summary["id"] == "blog/news"
@@ -182,7 +184,7 @@ async def test_alert_actions_resolve_the_alert(tmp_path):
         admin = Caller(scene)
         for domain in ("a.shop.example", "b.shop.example"):
             async with failing_ca(scene):
-                await scene.services.certificates.request(scene.plain_token, certificate_params(domain=domain))
+                await scene.services.certificates.actions.request(scene.plain_token, certificate_params(domain=domain))
         (alert,) = await admin.get("/alerts?q=a.shop.example")
         assert (alert["severity"], alert["certificate_count"]) == ("warning", 2)
         assert alert["title"].startswith("Request failed: ")
@@ -225,7 +227,7 @@ async def test_host_is_enrolled_listed_and_removed(tmp_path):
 
         installed = InstalledCertificate(issuer="test", domain=DOMAIN, fingerprint=scene.certificate.fingerprint)
         report = AgentHostReport(host="web-2", version="0.0.1", certificates=(installed,), undone=("reload nginx",))
-        scene.services.reports.accept_report("shop", report, sender=unreported["token_id"])
+        scene.services.activity.reports.accept_report("shop", report, sender=unreported["token_id"])
         host = await admin.get("/hosts/shop/web-2")
         assert (host["status"], host["manual_steps"], host["agent_outdated"]) == ("attention", ["reload nginx"], True)
         assert host["deployments"][0]["certificate"]["id"] == scene.certificate.key
@@ -284,9 +286,9 @@ async def test_discovery_alert_is_hidden_from_a_token_that_may_not_see_the_certi
     async with open_scene(tmp_path) as scene:
         certificate = make_certificate(DOMAIN, DOMAIN, "old.shop.example", by="Another CA")
         found = DiscoveryReportItem(certificate=pem(certificate), place="lb:443")
-        await scene.services.discovery.record_submission("shop", DiscoveryReport(by="scanner", found=(found,)))
+        await scene.services.activity.discovery.record_submission("shop", DiscoveryReport(by="scanner", found=(found,)))
         scene.services.clock.at += timedelta(days=1)
-        await scene.services.discovery.refresh_notifications()
+        await scene.services.activity.discovery.refresh_notifications()
         assert await Caller(scene, Principal.PLAIN_TOKEN).get("/alerts?q=discovered")
         assert await Caller(scene, Principal.RESTRICTED_TOKEN).get("/alerts?q=discovered") == []
 
@@ -301,7 +303,7 @@ async def test_queued_request_is_issued_after_approval(tmp_path):
         (approval_id,) = queued["approval_ids"]
         approval = await Caller(scene, Principal.PLAIN_TOKEN).json("POST", f"/approvals/{approval_id}/approve")
         assert approval["purpose"] == "checkout"
-        await scene.services.queued_requests.run_once()
+        await scene.services.certificates.queued_requests.run_once()
         await trio.testing.wait_all_tasks_blocked()
         assert await admin.list_field("/certificates?owner=blog", "domain") == [PROTECTED_DOMAIN]
 

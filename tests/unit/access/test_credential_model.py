@@ -132,7 +132,7 @@ class Site:
             await self.administer("POST", f"/certificate?owner={TEAM}", request)
 
     async def log_in(self, name):
-        sessions = self.api.services.sessions
+        sessions = self.api.services.access.sessions
         rights = LoginPermissions(owner=TEAM, scope=FULL_ACCESS_SCOPES, groups=(GROUP,))
         self.browsers[name] = Browser(self.api)
         self.browsers[name].keep(
@@ -321,7 +321,7 @@ class Site:
         form = (await browser.get("token-create")).form("token-create")
         page = await browser.submit(form, scope=("create", "read", "update"), domains="*.example.com", issuers=ISSUER)
         bearer = secret_of(page)
-        token_id = self.api.services.tokens.authenticate(bearer).id
+        token_id = self.api.services.access.tokens.authenticate(bearer).id
         self.tokens.append(ModelToken(token_id, bearer, member, lists_issuer=True, is_granted=False))
 
     async def edit_description(self):
@@ -403,7 +403,7 @@ class Site:
         body = {"code": command.code, "host": f"web{next(self.numbers)}"}
         response = await self.api.client.post("/api/v1/invitation/host", json=body)
         bearer = (await response.get_json())["token"]
-        self.hosts.append(ModelHost(self.api.services.tokens.authenticate(bearer).id, bearer, command.creator))
+        self.hosts.append(ModelHost(self.api.services.access.tokens.authenticate(bearer).id, bearer, command.creator))
         command.is_open = False
 
     async def cancel_command(self):

@@ -60,7 +60,7 @@ async def open_site(*, serve=False):
     site = Site(FirstChoice())
     async with open_acme_test_server(serve=serve, storage=site.storage) as acme_site:
         await site.connect(acme_site)
-        with site.api.services.reports.subscribed():
+        with site.api.services.activity.reports.subscribed():
             async with audited(site.api):
                 await site.prepare()
                 await site.member_creates_token()
@@ -134,7 +134,7 @@ async def test_host_to_which_a_user_added_a_certificate_counts_as_the_users(deci
         browser = site.browsers["bob"]
         form = (await browser.get(f"host-add?certificate={TEAM}/{ISSUER}/second.example.com")).form("host-add")
         code = re.search(r"/install/([\w-]+)", (await browser.submit(form)).text)[1]
-        body = {"code": code, "host": site.api.services.tokens.get_token(host.token_id).host}
+        body = {"code": code, "host": site.api.services.access.tokens.get_token(host.token_id).host}
         await site.api.client.post("/api/v1/invitation/host", json=body, headers=bearing(host.bearer))
 
         assert (await offboard(site, user="bob"))[0] == 409
@@ -170,16 +170,16 @@ async def test_member_cannot_approve_the_order_of_her_own_acme_account():
         await site.administrator_creates_token()
         await site.register_account()
         await site.accounts[-1].client.order(PROTECTED_CERTIFICATE["domain"])
-        [request] = site.api.services.approvals.list_requests()
-        assert site.api.services.approvals.is_applicant(ApprovalParticipant(name="oidc ann"), request)
-        assert not site.api.services.approvals.is_applicant(ApprovalParticipant(name="oidc bob"), request)
+        [request] = site.api.services.access.approvals.list_requests()
+        assert site.api.services.access.approvals.is_applicant(ApprovalParticipant(name="oidc ann"), request)
+        assert not site.api.services.access.approvals.is_applicant(ApprovalParticipant(name="oidc bob"), request)
 
 
 async def test_snapshot_that_changes_no_token_ends_sessions_and_opens_a_review(monkeypatch):
     async with open_site() as site:
         services = site.api.services
-        sessions = services.sessions
-        with services.restore_reviews.watch_reviews(sessions.request_key_reload):
+        sessions = services.access.sessions
+        with services.access.restore_reviews.watch_reviews(sessions.request_key_reload):
             async with run_in_background(sessions.run_key_refresh_loop):
                 await trio.testing.wait_all_tasks_blocked()
                 await site.storage.put(keys.TEAM.build_path("certificates", "deleted"), {"contact": "x"}, expected=0)
@@ -196,15 +196,15 @@ async def test_snapshot_brings_a_removed_host_back_and_the_review_shows_the_next
     async with open_site() as site:
         services = site.api.services
         token = site.tokens[0]
-        await services.fetches.flush()
-        services.reports.remove_host(f"{TEAM}/db1")  # storage still has the host, as after a snapshot restore
+        await services.activity.fetches.flush()
+        services.activity.reports.remove_host(f"{TEAM}/db1")  # storage still has the host, as after a snapshot restore
         monkeypatch.setattr(site.api.world.cluster.storage, "is_rolled_back", AsyncMock(return_value=True))
-        with services.restore_reviews.watch_reviews(lambda: None):
+        with services.access.restore_reviews.watch_reviews(lambda: None):
             await site.api.world.reconciler.resync()
-            await services.restore_reviews.record_rollback([token.id], [])
+            await services.access.restore_reviews.record_rollback([token.id], [])
         monkeypatch.setattr(type(services.clock), "now", lambda _: NOW + timedelta(minutes=1))
         assert await can_download(site, token.bearer)
-        await services.fetches.flush()
+        await services.activity.fetches.flush()
         assert [entry["used_since"] for entry in (await site.administer("GET", "/restore-review"))["tokens"]] == [True]
         await site.administer("POST", "/hosts/lock-out", {"owner": TEAM, "host": "db1"})
         assert not await can_download(site, token.bearer)
@@ -240,8 +240,8 @@ async def test_host_stays_in_the_review_of_its_enroller_after_a_rotation():
 
 async def test_tokens_of_unknown_origin_are_named_but_stay_valid():
     async with open_site() as site:
-        legacy, bearer = await site.api.services.tokens.create_token(token_params(username=TEAM))
-        await site.api.services.tokens.create_token(token_params(username="blog"))
+        legacy, bearer = await site.api.services.access.tokens.create_token(token_params(username=TEAM))
+        await site.api.services.access.tokens.create_token(token_params(username="blog"))
         _, result = await offboard(site, in_use="end")
         assert result["review"]["unattributed_tokens"] == [legacy.id]
         assert await can_download(site, bearer)
@@ -286,7 +286,7 @@ async def test_web_ui_hands_over_what_is_in_use_and_shows_the_new_secret_once():
 
 async def test_token_that_is_being_created_does_not_outlive_the_offboarding(monkeypatch):
     async with open_site() as site:
-        tokens = site.api.services.tokens
+        tokens = site.api.services.access.tokens
         origin = CredentialOrigin.for_member("ann", TEAM)
         storage_answers = trio.Event()
         put = type(site.storage).put
@@ -311,7 +311,7 @@ async def test_token_that_is_being_created_does_not_outlive_the_offboarding(monk
 async def test_new_secret_is_returned_even_if_a_later_hand_over_fails(monkeypatch):
     async with open_site() as site:
         await site.member_creates_token()
-        tokens = site.api.services.tokens
+        tokens = site.api.services.access.tokens
         rotate = tokens.rotate_secret
 
         async def fail(*_arguments, **_options):
@@ -369,7 +369,7 @@ async def test_command_line(tmp_path, monkeypatch):
         await run("user readmit ann")
         assert "is not offboarded" in await run("user readmit ann", 1)
 
-        await site.api.services.restore_reviews.record_rollback([token.id], [])
+        await site.api.services.access.restore_reviews.record_rollback([token.id], [])
         assert token.id in await run("cluster review-restore")
         assert "need a review" in await run("alert list")
         await run("cluster review-restore --complete --yes")

@@ -17,7 +17,9 @@ SHOP = "shop.example.com"
 
 async def client_late_metric(server: AcmeTestServer) -> dict[str, str]:
     """Return the value of the `client_late` metric of each certificate, keyed by its names."""
-    text = b"".join(await server.world.services.certificate_metrics.render_metrics(openmetrics=False)).decode()
+    text = b"".join(
+        await server.world.services.catalogue.certificate_metrics.render_metrics(openmetrics=False)
+    ).decode()
     lines = [line for line in text.splitlines() if line.startswith("acme_manager_certificate_client_late{")]
     names = {
         certificate.name: f"{certificate.domain} {certificate.san}".strip()
@@ -33,7 +35,7 @@ async def test_certificate_superseded_by_one_with_more_names_is_removed_but_revo
         _, old = await client.certificate(WWW)
         clock.at += timedelta(days=40)
         _, new = await client.certificate(WWW, SHOP)
-        await server.world.services.fetches.flush()
+        await server.world.services.activity.fetches.flush()
         await server.acme.clean_up_expired_records()
         assert await client_late_metric(server) == {WWW: "0", f"{WWW} {SHOP}": "0"}  # perhaps another host has it
         clock.at += timedelta(days=30, hours=12)
@@ -60,8 +62,10 @@ async def test_a_certificate_that_may_be_in_use_is_reported_as_late(new: str) ->
         if new == "on another host":
             (id,) = [certificate.id for _, certificate in server.world.state.certificates.items() if certificate.san]
             account = client.account.rpartition("/")[2]
-            services.fetches.record_fetch(id, by=f"ACME account {account}", address="192.0.2.1", user_agent="certbot/5")
-        await services.fetches.flush()
+            services.activity.fetches.record_fetch(
+                id, by=f"ACME account {account}", address="192.0.2.1", user_agent="certbot/5"
+            )
+        await services.activity.fetches.flush()
         clock.at += timedelta(days=32)
         await server.acme.clean_up_expired_records()
         assert (await client_late_metric(server))[WWW] == "1"
@@ -77,7 +81,7 @@ async def test_certificates_follow_their_token_to_another_owner_as_clients_renew
         assert (await server.http.put("/api/v1/token", json=params, headers={"X-API-Key": "admin"})).status_code == 200
         clock.at += timedelta(days=65)
         await client.certificate(WWW)
-        await server.world.services.fetches.flush()
+        await server.world.services.activity.fetches.flush()
         clock.at += timedelta(days=10)
         await server.acme.clean_up_expired_records()
         await client.certificate(WWW)

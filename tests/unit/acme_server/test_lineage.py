@@ -81,7 +81,7 @@ async def test_renewal_moves_to_new_issuer_when_old_issuer_is_removed() -> None:
         by_dns = attrs.evolve(new_issuer, dns_challenge="memory", http_challenge="")
         services.issuers.replace_all({"new": ConfiguredIssuer(by_dns, server.world.ca)})
         ((_, old),) = records.items()
-        assert services.plans.describe_renewal(old)["code"] != "no_issuer"
+        assert services.renewal.plans.describe_renewal(old)["code"] != "no_issuer"
         await client.certificate(WWW)
         assert [(record.name, record.issuer) for _, record in records.items()] == [(old.name, "new")]
 

@@ -60,12 +60,12 @@ async def test_error_names_the_identifier_that_token_may_not_request() -> None:
 async def test_order_for_a_protected_name_succeeds_after_approval() -> None:
     async with open_acme_test_server() as server:
         client = await server.registered()
-        teams = server.world.services.teams
+        teams = server.world.services.access.teams
         await teams.save_team("security", Team(guards=("pay.example.com",), contact="security@example.com"))
         response, problem = await client.order("pay.example.com")
         assert (response.status_code, problem_type(problem)) == (403, "rejectedIdentifier")
         assert "pending approval: pay.example.com is protected by the team 'security' (security@" in problem["detail"]
-        approvals = server.world.services.approvals
+        approvals = server.world.services.access.approvals
         (request,) = approvals.list_requests()
         await approvals.approve(request.id, ApprovalParticipant(name="sam", is_admin=True))
         order, _ = await client.certificate("pay.example.com")
@@ -81,7 +81,7 @@ async def test_order_for_a_protected_name_succeeds_after_approval() -> None:
 async def test_weekly_order_limit_does_not_block_renewals() -> None:
     async with open_acme_test_server() as server:
         client = await server.registered()
-        await server.world.services.teams.save_team("alice", Team(orders_a_week=1))
+        await server.world.services.access.teams.save_team("alice", Team(orders_a_week=1))
         await client.certificate("www.example.com")
         await client.certificate("www.example.com")
         response, problem = await client.order("mail.example.com")
@@ -438,7 +438,7 @@ async def test_own_order_limit_applies_unless_certificate_was_never_fetched() ->
         await client.certificate("www.example.com")
         await client.certificate("other.example.com")
         assert (await client.order("www.example.com"))[0].status_code == 201  # no download has been recorded yet
-        await server.world.services.fetches.flush()
+        await server.world.services.activity.fetches.flush()
         response, problem = await client.order("www.example.com")
         assert (response.status_code, problem_type(problem), response.headers["Retry-After"]) == (
             429,

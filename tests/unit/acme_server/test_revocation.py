@@ -281,13 +281,15 @@ async def test_key_holder_can_revoke_and_owner_is_alerted(case: Case) -> None:
             "owner": "alice",
             "object": "alice/" + (record.get("name") or f"test/{WWW}"),
         }
-        with services.catalogue.watch_state():
-            (problem,) = (await services.catalogue.build_overview(CertificateAccessFilter(owner="alice"))).problems
+        with services.catalogue.certificates.watch_state():
+            (problem,) = (
+                await services.catalogue.certificates.build_overview(CertificateAccessFilter(owner="alice"))
+            ).problems
             assert problem.condition.code is ConditionCode.REVOKED
             assert problem.condition.advice.startswith(case.advice)
             (alert,) = (
-                await services.alerts.compute_alerts(
-                    await services.alerts.take_snapshot(), lambda owner: owner == "alice"
+                await services.alerts.collector.compute_alerts(
+                    await services.alerts.collector.take_snapshot(), lambda owner: owner == "alice"
                 )
             ).values()
             assert "revoked" in alert.title

@@ -44,7 +44,7 @@ async def test_certificate_records_its_acme_client(
         await client.certificate("www.example.com")
         services = server.world.services
         account = client.account.rpartition("/")[2]
-        catalogue = services.catalogue
+        catalogue = services.catalogue.certificates
         with catalogue.watch_state():
             for word in ("caddy", account):
                 (row,) = (await catalogue.query_page(ALL_CERTIFICATES, CatalogueQuery(q=word))).rows
@@ -53,8 +53,8 @@ async def test_certificate_records_its_acme_client(
             assert (
                 await catalogue.query_page(ALL_CERTIFICATES, CatalogueQuery(traits={"client": "Caddy/2.6.2"}))
             ).total == 1
-        await services.fetches.flush()
-        (fetch,) = services.fetches.latest_fetches(row.id)
+        await services.activity.fetches.flush()
+        (fetch,) = services.activity.fetches.latest_fetches(row.id)
         assert (fetch.by, fetch.program) == (f"ACME account {account}", "Caddy/2.6.2")
         output = capsys.readouterr().out
         for action in ("acme_account.create", "acme_order.create"):
@@ -74,7 +74,7 @@ async def test_a_client_that_registers_again_at_each_start_has_one_certificate()
             client.http = program or Program(server.http)
             await client.register(eab)
             await client.certificate("www.example.com")
-            await services.fetches.flush()
+            await services.activity.fetches.flush()
             return client
 
         first = await start(timedelta())
@@ -101,7 +101,7 @@ async def test_hosts_with_the_same_names_have_their_own_certificates() -> None:
             client.http = program
             await client.register(eab)
             await client.certificate("www.example.com")
-            await server.world.services.fetches.flush()
+            await server.world.services.activity.fetches.flush()
         assert len(server.world.state.certificates) == 3
 
 
@@ -117,12 +117,12 @@ async def test_hosts_behind_one_proxy_have_their_own_certificates(apart_by: str)
             client.http = Program(server.http, host=f"10.1.0.{host}" if apart_by == "address" else "")
             await client.register(await server.eab(tokens[host if apart_by == "token" else 0]))
             await client.certificate("www.example.com")
-            await server.world.services.fetches.flush()
+            await server.world.services.activity.fetches.flush()
         assert sorted(record.renewal_count for _, record in certificates.items()) == [0, 1]
         fetched = [
             fetch
             for _, certificate in certificates.items()
-            for fetch in server.world.services.fetches.latest_fetches(certificate.id)
+            for fetch in server.world.services.activity.fetches.latest_fetches(certificate.id)
         ]
         addresses = {fetch.address.partition(" via ")[0] for fetch in fetched}
         assert addresses == ({"10.1.0.0", "10.1.0.1"} if apart_by == "address" else {""})
@@ -132,7 +132,7 @@ async def test_a_client_that_is_late_is_reported() -> None:
     clock = MovableClock()
     async with open_acme_test_server(clock=clock) as server:
         await (await server.registered()).certificate("www.example.com")
-        catalogue = server.world.services.catalogue
+        catalogue = server.world.services.catalogue.certificates
         with catalogue.watch_state():
             ((_, certificate),) = server.world.state.certificates.items()
             entry = await catalogue.get_entry(certificate.id)
@@ -151,7 +151,9 @@ async def test_a_client_that_is_late_is_reported() -> None:
 
 async def client_late_metric(server: AcmeTestServer) -> list[int]:
     """Return the value of the `client_late` metric for each certificate of an ACME client."""
-    text = b"".join(await server.world.services.certificate_metrics.render_metrics(openmetrics=False)).decode()
+    text = b"".join(
+        await server.world.services.catalogue.certificate_metrics.render_metrics(openmetrics=False)
+    ).decode()
     lines = [line for line in text.splitlines() if line.startswith("acme_manager_certificate_client_late{")]
     return [int(line.rpartition(" ")[2]) for line in lines]
 

@@ -167,7 +167,7 @@ async def test_tokens_teams_and_approvals(tmp_path):
     async with open_cli() as cli:
         with case("a new token expires, and only its secret goes to standard output"):
             result = await cli.run("token create --owner shop --name ci --scope create,read --domain '*.shop.example'")
-            assert cli.scene.services.tokens.authenticate(result.stdout.strip()).duration == "90d"
+            assert cli.scene.services.access.tokens.authenticate(result.stdout.strip()).duration == "90d"
         with case("an empty variable or an unwritable file creates no token"):
             count = len(await cli.json("token list"))
             await cli.run("token create --owner shop --scope read --domain ''", expect=2)
@@ -177,7 +177,10 @@ async def test_tokens_teams_and_approvals(tmp_path):
             await cli.confirm("token rotate shop/ci --duration 30d -o ci.token")
             token = await cli.json("token update ci --purpose deploy --renewable-for 1y")
             assert (token["domains"], token["duration"], token["purpose"]) == (["*.shop.example"], "30d", "deploy")
-            assert cli.scene.services.tokens.authenticate((tmp_path / "ci.token").read_text().strip()).id == token["id"]
+            assert (
+                cli.scene.services.access.tokens.authenticate((tmp_path / "ci.token").read_text().strip()).id
+                == token["id"]
+            )
             assert is_private("ci.token")
             assert "HMAC key" in await cli.text("acme-client eab ci")
             assert "domains" not in await cli.json("token update ci --clear domains")

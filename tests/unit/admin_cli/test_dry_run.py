@@ -34,7 +34,7 @@ TESTED_ELSEWHERE = {"apply", "certificate request", "context delete"}
 
 async def given_transferable_certificate(scene):
     await scenes.given_no_host(scene)
-    await scene.services.teams.save_team("archive", Team())
+    await scene.services.access.teams.save_team("archive", Team())
 
 
 # The arguments of each command, the texts that its dry run must show, and what the scene needs.
@@ -157,9 +157,9 @@ async def test_a_confirmation_does_not_apply_to_a_certificate_that_has_taken_the
             snapshots = []
 
             async def replace_certificate():
-                await scene.services.removal.delete(CertificateId("shop", name="web"), revoke=False)
+                await scene.services.certificates.deletion.delete(CertificateId("shop", name="web"), revoke=False)
                 params = certificate_params(domain="other.shop.example", name="web")
-                await scene.services.certificates.request(scene.plain_token, params)
+                await scene.services.certificates.actions.request(scene.plain_token, params)
                 await trio.testing.wait_all_tasks_blocked()
                 snapshots.append(scene.snapshot())
 

@@ -34,7 +34,7 @@ async def test_previews_warn_exactly_if_a_pinned_key_is_replaced():
 
 async def test_revocation_previews_name_the_other_certificates_that_the_caller_may_see():
     async with open_cli() as cli:
-        certificates = cli.scene.services.certificates
+        certificates = cli.scene.services.certificates.actions
         await cli.run(REQUEST)
         await cli.run("certificate delete shop/mx --yes")
         await cli.run(REQUEST)
@@ -55,7 +55,7 @@ async def test_key_replacement_is_refused_while_the_certificate_is_on_hold():
         await services.operations.start_operation(BulkOperationKind.REVOKE, OperationParams(names=("mx",)), "a test")
         command = "certificate replace-key shop/mx --yes --no-wait"
         assert "will revoke this certificate" in await cli.text(command, expect=1)
-        await services.restore_reviews.hold_names([services.certificates.get_metadata(MX)], ())
+        await services.access.restore_reviews.hold_names([services.certificates.actions.get_metadata(MX)], ())
         assert "is on hold" in await cli.text(command, expect=1)
 
 

@@ -28,7 +28,7 @@ async def test_misspelled_name_is_refused(field, name, advice):
 
 async def test_purpose_of_an_approval_request_is_one_printable_line():
     async with open_api() as api:
-        await api.services.teams.save_team("pay", Team(guards=("*.pay.example",)))
+        await api.services.access.teams.save_team("pay", Team(guards=("*.pay.example",)))
         purpose = "Checkout.\n\nDetails: elsewhere\x1b\u202e"
         body = {"issuer": "test", "domain": "a.pay.example", "purpose": purpose}
         await api.client.post("/api/v1/approvals", json=body, headers=api.token())
@@ -38,7 +38,7 @@ async def test_purpose_of_an_approval_request_is_one_printable_line():
             json={"issuer": "test", "domain": "b.pay.example"},
             headers=api.token(),
         )
-        purposes = [request.purpose for request in api.services.approvals.list_requests("alice")]
+        purposes = [request.purpose for request in api.services.access.approvals.list_requests("alice")]
         assert purposes == ["Checkout. Details: elsewhere"] * 2
 
 

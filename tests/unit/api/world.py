@@ -65,7 +65,7 @@ async def open_api(
     """
     async with open_world(**world) as opened:
         replaced = {"instance_id": "node-1", **(replaced or {})}
-        environment = opened.services.surroundings
+        environment = opened.services.alerts.context
         environment_overrides = {name: part for name, part in replaced.items() if hasattr(environment, name)}
         services = attrs.evolve(
             opened.services, surroundings=attrs.evolve(environment, **environment_overrides), **replaced
@@ -75,10 +75,10 @@ async def open_api(
         ) as forwarder:
             app = build_site(services, settings or ApiLimits(), forwarder)
             with (
-                services.changes.subscribed(),
-                services.reports.subscribed(),
-                services.discovery.watch_shared_map(),
-                services.signals.subscribed(),
-                services.catalogue.watch_state(),
+                services.activity.changes.subscribed(),
+                services.activity.reports.subscribed(),
+                services.activity.discovery.watch_shared_map(),
+                services.activity.signals.subscribed(),
+                services.catalogue.certificates.watch_state(),
             ):
                 yield Api(world=opened, services=services, app=app)

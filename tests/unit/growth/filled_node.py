@@ -105,10 +105,10 @@ async def open_filled_node(size: int) -> AsyncIterator[FilledNode]:
 
 
 async def _fill(api: Api, size: int) -> None:
-    await api.services.teams.save_team(OWNER, Team())
+    await api.services.access.teams.save_team(OWNER, Team())
     for number in range(size):
         team = Team(groups=(f"group{number}",), guards=(f"*.team{number}.example",))
-        await api.services.teams.save_team(f"team{number}", team)
+        await api.services.access.teams.save_team(f"team{number}", team)
     for number in range(size):
         _add_certificate_with_host(api, number)
         _add_token(api, f"token{number}", days_left=1 + number / size, domains=(f"*.client{number}.example",))
@@ -118,12 +118,12 @@ async def _fill(api: Api, size: int) -> None:
     for token_id in ("caller", ALICE.place["token"]):
         _add_token(api, token_id, days_left=80, scope=tuple(Scope))
     _add_token(api, ALICE.place["machine"], days_left=80, purpose="host new.example")
-    await api.services.approvals.flush_pending_requests()
+    await api.services.access.approvals.flush_pending_requests()
     found = tuple(
         DiscoveryReportItem(certificate=pem(make_certificate(name, name)), place=f"{name}:443")
         for name in map("found{}.example".format, range(size))
     )
-    await api.services.discovery.record_submission(OWNER, DiscoveryReport(by="scan", found=found))
+    await api.services.activity.discovery.record_submission(OWNER, DiscoveryReport(by="scan", found=found))
 
 
 def _add_token(
@@ -168,14 +168,14 @@ def _add_certificate_with_host(api: Api, number: int) -> None:
         check=f"{name}:443",
         served=ServedCertificateProbe(ok=is_healthy, fingerprint=added.fingerprint if is_healthy else "old"),
     )
-    api.services.reports.accept_report(
+    api.services.activity.reports.accept_report(
         OWNER, AgentHostReport(host=name, certificates=(installed, shared)), sender=token_id
     )
 
 
 async def _add_approval_request(api: Api, number: int) -> None:
     """Add a pending request of a team, and sometimes an approval for `OWNER`."""
-    approvals = api.services.approvals
+    approvals = api.services.access.approvals
     name = f"www.team{number}.example"
     requester = Token(id="requester", token_hash="", username=OWNER)
     with suppress(ApprovalPending):

@@ -89,7 +89,7 @@ async def test_client_disconnect_is_recorded(monkeypatch: pytest.MonkeyPatch) ->
         await trio.sleep_forever()
 
     async with open_api() as api:
-        monkeypatch.setattr(api.services.certificates, "get", hang)
+        monkeypatch.setattr(api.services.certificates.actions, "get", hang)
         caller = api.token()
         with structlog.testing.capture_logs() as lines, trio.fail_after(60):
             async with trio.open_nursery() as nursery:

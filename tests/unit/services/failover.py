@@ -45,7 +45,7 @@ class Deployment:
         ) as world:
             if content:
                 world.state.loaded.set()
-            with world.services.catalogue.watch_state():
+            with world.services.catalogue.certificates.watch_state():
                 yield world
 
     @asynccontextmanager
@@ -64,7 +64,7 @@ async def lead(world: World, *, workers: bool = True) -> AsyncIterator[None]:
         world.state.announce_load_complete(world.cluster.get_latest_stamp())
         with world.base.tasks.runs.record_run(HOSTS_WORKER, 60, leader_only=True):
             pass
-        async with run_in_background(world.services.attempts.publish_slow_steps_forever, *loops):
+        async with run_in_background(world.services.activity.attempts.publish_slow_steps_forever, *loops):
             await trio.lowlevel.checkpoint()
             yield
 

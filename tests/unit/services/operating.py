@@ -74,7 +74,7 @@ async def open_operating(*, run: bool = True, hosts_known: bool = True, **option
             open_orders=world.issuing.open_orders,
             renewals=renewing.renewals,
             revocation_queue=BulkRevocationQueue(deps=world.base, lifecycle=world.services, audit=world.audit),
-            reports=world.services.reports,
+            reports=world.services.activity.reports,
             progress_gauge=BulkOperationRunner.register_progress_gauge(renewing.registry),
         )
         leading = WorkerGroup(renewing.metrics, leader_only=True)

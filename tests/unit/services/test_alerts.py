@@ -27,9 +27,9 @@ async def failing(world: World, domain: str, **state: object) -> None:
 
 
 async def alert_titles(world: World, owner: str = "") -> Mapping[str, str]:
-    seen = await world.services.alerts.take_snapshot()
+    seen = await world.services.alerts.collector.take_snapshot()
     assert seen.is_complete
-    alerts = await world.services.alerts.compute_alerts(
+    alerts = await world.services.alerts.collector.compute_alerts(
         seen, (lambda candidate_owner: candidate_owner == owner) if owner else None
     )
     return {key: alert.title for key, alert in alerts.items()}
@@ -37,7 +37,7 @@ async def alert_titles(world: World, owner: str = "") -> Mapping[str, str]:
 
 async def test_failed_renewals_are_grouped_by_zone_or_issuer() -> None:
     async with open_world() as world:
-        with world.services.catalogue.watch_state(), world.services.reports.subscribed():
+        with world.services.catalogue.certificates.watch_state(), world.services.activity.reports.subscribed():
             assert await alert_titles(world) == {}
             for name in ("a.shop.test", "b.shop.test", "c.other.test"):
                 await failing(world, name)
@@ -55,7 +55,7 @@ async def test_failed_renewals_are_grouped_by_zone_or_issuer() -> None:
 
 async def test_only_expired_certificates_are_reported_as_expired() -> None:
     async with open_world() as world:
-        with world.services.catalogue.watch_state(), world.services.reports.subscribed():
+        with world.services.catalogue.certificates.watch_state(), world.services.activity.reports.subscribed():
             for name in ("a.shop.test", "b.shop.test", "c.shop.test"):
                 await failing(world, name)
             first = world.state.certificates.records()[0]
@@ -66,26 +66,30 @@ async def test_only_expired_certificates_are_reported_as_expired() -> None:
 
 async def test_notification_about_expired_certificates_begins_with_a_noun() -> None:
     async with open_world() as world:
-        with world.services.catalogue.watch_state(), world.services.reports.subscribed():
+        with world.services.catalogue.certificates.watch_state(), world.services.activity.reports.subscribed():
             for name, beginning in (("a.shop.test", "a.shop.test has"), ("b.shop.test", "2 certificates have")):
                 stored = await world.certificates.request(ALICE, certificate_params(domain=name))
                 world.state.publish_certificate(
                     replace(stored.certificate, expires=format_go_time(NOW - timedelta(hours=1)))
                 )
                 (alert,) = (
-                    await world.services.alerts.compute_alerts(await world.services.alerts.take_snapshot(), None)
+                    await world.services.alerts.collector.compute_alerts(
+                        await world.services.alerts.collector.take_snapshot(), None
+                    )
                 ).values()
                 assert alert.detail.startswith(f"{beginning} expired.")
 
 
 async def test_notification_lists_the_same_causes_as_the_home_page() -> None:
     async with open_world() as world:
-        with world.services.catalogue.watch_state(), world.services.reports.subscribed():
+        with world.services.catalogue.certificates.watch_state(), world.services.activity.reports.subscribed():
             await failing(world, "a.shop.test", error="no host a.shop.test", cause="challenge")
             await failing(world, "b.shop.test", error="no host b.shop.test", cause="challenge")
             await failing(world, "c.other.test", error="no host c.other.test", cause="challenge")
             await failing(world, "d.shop.test", error="it is forbidden", cause="rejected")
-            alerts = await world.services.alerts.compute_alerts(await world.services.alerts.take_snapshot(), None)
+            alerts = await world.services.alerts.collector.compute_alerts(
+                await world.services.alerts.collector.take_snapshot(), None
+            )
             shop, other = (alerts[f"certificates renewal test {zone}"] for zone in ("shop.test", "other.test"))
             assert "Certificates from test: a.shop.test, b.shop.test" in shop.detail
             assert "Certificates from test: d.shop.test" in shop.detail
@@ -95,10 +99,12 @@ async def test_notification_lists_the_same_causes_as_the_home_page() -> None:
 async def test_stalled_ca_is_notified_although_its_health_check_passes():
     stalled = {"cause": "ca_unavailable", "runbook_key": "CA stalled", "cure": "another_ca", "failures": 3}
     async with open_world() as world:
-        with world.services.catalogue.watch_state(), world.services.reports.subscribed():
+        with world.services.catalogue.certificates.watch_state(), world.services.activity.reports.subscribed():
             await failing(world, "a.test", error="the CA is still validating the names", **stalled)
             (alert,) = (
-                await world.services.alerts.compute_alerts(await world.services.alerts.take_snapshot(), None)
+                await world.services.alerts.collector.compute_alerts(
+                    await world.services.alerts.collector.take_snapshot(), None
+                )
             ).values()
             assert "`fallback`" in alert.detail
             assert alert.runbook_key == "CA stalled"
@@ -106,7 +112,7 @@ async def test_stalled_ca_is_notified_although_its_health_check_passes():
 
 async def test_ca_outage_is_one_alert_for_all_resulting_failures() -> None:
     async with open_world() as world:
-        with world.services.catalogue.watch_state(), world.services.reports.subscribed():
+        with world.services.catalogue.certificates.watch_state(), world.services.activity.reports.subscribed():
             await failing(world, "a.test", error="down", cause="ca_unavailable", cure="another_ca", failures=9)
             assert await alert_titles(world) == {}
             world.findings.record_check("test", IssuerUnavailable("down"))
@@ -121,11 +127,13 @@ async def test_ca_outage_is_one_alert_for_all_resulting_failures() -> None:
 
 async def test_expiring_token_raises_no_alert_once_replaced() -> None:
     async with open_world() as world:
-        with world.services.catalogue.watch_state(), world.services.reports.subscribed():
+        with world.services.catalogue.certificates.watch_state(), world.services.activity.reports.subscribed():
             soon, late = (format_go_time(NOW + timedelta(days=days)) for days in (5, 50))
             world.state.tokens.put("old", attrs.evolve(ALICE, id="old", expires=soon, purpose="Kim's laptop"))
             assert await alert_titles(world) == {"token old": "A token of alice expires on 29 Nov 2026"}
-            alerts = await world.services.alerts.compute_alerts(await world.services.alerts.take_snapshot(), None)
+            alerts = await world.services.alerts.collector.compute_alerts(
+                await world.services.alerts.collector.take_snapshot(), None
+            )
             assert "requests with token old (Kim's laptop) are rejected" in alerts["token old"].detail
             world.state.tokens.put("new", attrs.evolve(ALICE, id="new", expires=late))
             assert await alert_titles(world) == {}
@@ -135,7 +143,7 @@ async def test_token_still_in_use_is_not_replaced_by_another_hosts_token() -> No
     clock = MovableClock()
     async with open_world(clock=clock) as world:
         services, ends = world.services, [format_go_time(NOW + timedelta(days=days)) for days in (5, 50)]
-        with services.catalogue.watch_state(), services.reports.subscribed():
+        with services.catalogue.certificates.watch_state(), services.activity.reports.subscribed():
             for name, end, made in zip("ab", ends, (90, 40), strict=True):
                 at = to_unix_milliseconds(NOW - timedelta(days=made))
                 world.state.tokens.put(name, attrs.evolve(ALICE, id=name, expires=end, updated_at=at))
@@ -145,8 +153,8 @@ async def test_token_still_in_use_is_not_replaced_by_another_hosts_token() -> No
             ):  # maybe both come through the same proxy
                 clock.at = NOW - timedelta(days=days)
                 for name in names:
-                    services.fetches.record_token_use(name)
-                await services.fetches.flush()
+                    services.activity.fetches.record_token_use(name)
+                await services.activity.fetches.flush()
                 clock.at = NOW
                 assert list(await alert_titles(world)) == expected
 
@@ -154,12 +162,12 @@ async def test_token_still_in_use_is_not_replaced_by_another_hosts_token() -> No
 async def test_forgotten_paused_bulk_operation_raises_an_alert() -> None:
     clock = MovableClock()
     async with open_world(clock=clock) as world:
-        with world.services.catalogue.watch_state(), world.services.reports.subscribed():
+        with world.services.catalogue.certificates.watch_state(), world.services.activity.reports.subscribed():
             await world.certificates.request(ALICE, certificate_params())
             await world.operations.start_operation(BulkOperationKind.REVOKE, OperationParams(all=True), "somebody")
             await world.operations.change_state("1", BulkOperationState.PAUSED)
             assert await alert_titles(world) == {}
             clock.at += timedelta(days=60)
             [held] = world.state.certificates.records()
-            assert world.services.plans.plan_renewal(held, clock.now()) is None, "it is renewed"
+            assert world.services.renewal.plans.plan_renewal(held, clock.now()) is None, "it is renewed"
             assert (await alert_titles(world))["operation 1"] == "Bulk operation 1 is paused"

@@ -199,7 +199,7 @@ async def test_operation_replaces_all_certificates_regardless_of_clock_errors(
 async def test_login_during_clock_error_does_not_last_a_year() -> None:
     clock = MovableClock(ahead=YEAR)
     async with open_world(clock=clock) as world:
-        sessions = world.services.sessions
+        sessions = world.services.access.sessions
         cookie = await sessions.encrypt_session(sessions.log_in_with_api_key("admin"))
         assert await sessions.load_session(cookie) is not None
         clock.ahead = timedelta()

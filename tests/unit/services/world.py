@@ -238,16 +238,16 @@ async def open_world(
     base = make_node_deps(context, storage, cluster, state, issuers, solvers)
     acme_clients = AcmeClientRegistry(base)
     made = make_services(base, challenges, acme_clients, storage_health=always_healthy)
-    made.services.health.rollout_error = None  # a real node clears it when it has joined its cluster
+    made.services.health.checker.rollout_error = None  # a real node clears it when it has joined its cluster
     services = attrs.evolve(
         made.services, preflight=attrs.evolve(made.services.preflight, probe_http01=fake_http01_probe)
     )
     with (
         state.subscribed(),
-        services.approvals.subscribed(),
-        services.budgets.subscribed(),
-        services.attempts.subscribed(),
-        services.counters.subscribed(),
+        services.access.approvals.subscribed(),
+        services.limits.budgets.subscribed(),
+        services.activity.attempts.subscribed(),
+        services.activity.counters.subscribed(),
         services.audit.subscribed(),
         services.operations.progress_trackers.watch_state(),
     ):
@@ -256,27 +256,27 @@ async def open_world(
             acme_clients=acme_clients,
             cluster=cluster,
             services=services,
-            budgets=services.budgets,
+            budgets=services.limits.budgets,
             storage=storage,
             ca=ca,
             state=state,
-            issuing=services.client_orders.issuing,
-            certificates=services.certificates,
-            removal=services.removal,
+            issuing=services.certificates.client_orders.issuing,
+            certificates=services.certificates.actions,
+            removal=services.certificates.deletion,
             operations=services.operations,
-            tokens=services.tokens,
+            tokens=services.access.tokens,
             audit=services.audit,
             challenges=challenges,
-            progress=services.progress,
-            counters=services.counters,
-            rate_limits=services.rate_limits,
+            progress=services.activity.progress,
+            counters=services.activity.counters,
+            rate_limits=services.limits.rate_limits,
             registry=registry,
             jobs=base.jobs,
             reconciler=made.leader.reconciler,
             findings=context.findings,
         )
         async with (
-            run_in_background(services.attempts.publish_slow_steps_forever) if lead else nullcontext(),
+            run_in_background(services.activity.attempts.publish_slow_steps_forever) if lead else nullcontext(),
             world.jobs.open() if lead else nullcontext(),
         ):
             if load:

@@ -102,7 +102,7 @@ async def open_planted(*owners: OwnerData, **world: Any) -> AsyncIterator[Api]:
     async with open_api(common=common, **world) as api, audited(api):
         with_limits(api.services.settings, "letsencrypt")
         api.world.ca.said = replace(api.world.ca.said, account="https://ca.test/ouraccount")
-        api.services.issuer_findings.record_check("test", None)
+        api.services.issuer_health.record_check("test", None)
         _configure(api)
         add_private_ca(api.world.base, "private", RootOnlyEngine())
         planted = owners or (ALICE, BOB)
@@ -112,7 +112,7 @@ async def open_planted(*owners: OwnerData, **world: Any) -> AsyncIterator[Api]:
         await api.services.operations.start_operation(BulkOperationKind.RENEW, selected, f"zqstarter{planted[-1].harm}")
         receiver = StoredReceiver(name="planted", to="json://127.0.0.1:1/zqhidden", owners=("zqreceiver<zqtag>",))
         await api.services.receivers.save_receiver("planted", lambda _: receiver)
-        await api.services.fetches.flush()
+        await api.services.activity.fetches.flush()
         yield api
 
 
@@ -157,13 +157,13 @@ async def _plant(api: Api, things: OwnerData) -> None:
     world.state.publish_renewal_state(failing.id.key, _renewal(failing, mark))
     for key, attempts in _attempts(things, failing):
         world.cluster.put(f"attempt/{key}", json.dumps(attempts).encode())
-    services.reports.accept_report(owner, _report(things, failing.name))
+    services.activity.reports.accept_report(owner, _report(things, failing.name))
     stranger = DiscoveryReportItem(
         certificate=pem(things.stranger), place=mark("place"), program=mark("server"), file=mark("file")
     )
-    await services.discovery.record_submission(owner, DiscoveryReport(by=mark("source"), found=(stranger,)))
+    await services.activity.discovery.record_submission(owner, DiscoveryReport(by=mark("source"), found=(stranger,)))
     for one in (failing.id, issued.certificate.id):
-        services.fetches.record_fetch(
+        services.activity.fetches.record_fetch(
             one, by=f"token {mark('fetcher')}", address="192.0.2.9", user_agent=f"{mark('program')}/1 x"
         )
     fields = {name: mark(f"audit{name}") for name in ("object", "error", "source", "actor")}

@@ -254,12 +254,12 @@ def test_failures_are_grouped_by_error_message() -> None:
 
 async def test_the_confirmation_does_not_apply_to_other_certificates_of_the_same_number() -> None:
     async with open_api() as api:
-        first = await api.services.certificates.request(ALICE, certificate_params(domain="a.example.com"))
+        first = await api.services.certificates.actions.request(ALICE, certificate_params(domain="a.example.com"))
         admin = await administrator(api)
         form = (await admin.get("operation-new")).form("operation-preview")
         preview = await admin.submit(form, kind="revoke", names="*.example.com", reason="superseded")
-        await api.services.removal.delete(first.certificate.id, revoke=False)
-        await api.services.certificates.request(ALICE, certificate_params(domain="b.example.com"))
+        await api.services.certificates.deletion.delete(first.certificate.id, revoke=False)
+        await api.services.certificates.actions.request(ALICE, certificate_params(domain="b.example.com"))
         refused = await admin.submit(preview.form("operation-start"), typed="1")
         assert "select other certificates than in the preview" in refused.text
         assert not api.services.operations.list_operations()

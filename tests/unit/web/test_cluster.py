@@ -114,8 +114,8 @@ async def test_dead_node_raises_no_second_alert_from_embedded_storage() -> None:
     async with open_api(replaced={"cluster": ThreeNodeCluster()}) as api:
         for host, more in (("10.0.0.2", []), ("10.0.0.3", ["Embedded storage on this node needs attention (cluster)"])):
             servers.append(RaftServer(id=host, address=f"{host}:7949", status="voter", healthy=False))
-            await api.services.dependencies.run_probe(look)
-            alerts = compute_system_alerts(api.services.surroundings, {}, sees_all=True, is_admin=True)
+            await api.services.health.dependencies.run_probe(look)
+            alerts = compute_system_alerts(api.services.alerts.context, {}, sees_all=True, is_admin=True)
             titles = [alert.title for alert in alerts if alert.key != "voters"]
             assert titles == ["No contact with node-2", *more]
             assert ("Embedded storage reports: 1 more failure stops writes." in alerts[0].detail) is not bool(more)

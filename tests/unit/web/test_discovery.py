@@ -34,7 +34,7 @@ async def test_uploaded_certificate_can_be_taken_over_with_prefilled_request() -
 
 async def test_takeover_is_for_the_hosts_owner_or_the_viewer() -> None:
     async with open_api() as api:
-        await api.services.teams.save_team("shop", Team(names=("*.example.com",)))
+        await api.services.access.teams.save_team("shop", Team(names=("*.example.com",)))
         for by, username, more in (("nmap", "ops", {}), ("agent on web1", "web", {"file": "web1:/etc/x.pem"})):
             found = {"by": by, "found": [{"certificate": pem(SHOP), "place": "web1:443", **more}]}
             headers = api.token(Scope.REPORT, username=username)

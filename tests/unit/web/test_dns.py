@@ -136,7 +136,7 @@ async def test_page_shows_each_issuers_challenge_and_whether_it_can_work(tmp_pat
 async def test_plugins_show_checksum_missing_variables_and_last_run(tmp_path: Path) -> None:
     async with open_api(common=plugins(tmp_path)) as api:
         plugin_service, description = (
-            api.services.plugins,
+            api.services.health.plugins,
             DnsPluginDescription(summary="our IPAM", required=("IPAM_TOKEN", "IPAM_URL")),
         )
         plugin_service.context.descriptions._descriptions["quiet"] = (
@@ -198,7 +198,7 @@ async def test_generic_environment_variable_does_not_configure_a_provider() -> N
         assert not [name for name in ("ready", "credentials", "plugins") if page.root.all(id=name)]
         settings.apply_config(attrs.evolve(settings.config, environ={**environ, "RFC2136_NAMESERVER": "x"}))
         assert "rfc2136" in (await admin.get("dns")).id("ready").text
-        offered = (await api.services.request_choices.list_choices(ALICE, any_owner=False)).providers
+        offered = (await api.services.certificates.request_choices.list_choices(ALICE, any_owner=False)).providers
         assert "rfc2136" in offered
         assert "cloudflare" not in offered
 
@@ -271,7 +271,7 @@ def fail(api: Api, key: str, error: str, cause: str) -> None:
 
 async def test_records_are_counted_by_provider() -> None:
     async with open_api() as api:
-        metrics = api.services.request_choices.dns.metrics
+        metrics = api.services.certificates.request_choices.dns.metrics
         with metrics.measure_record_change("pdns", "put"):
             pass
         try:

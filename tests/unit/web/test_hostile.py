@@ -36,12 +36,12 @@ class HostileCluster(SingleNode):
 def plant_more(api: Api) -> None:
     """Add attack strings to the node's own state."""
     services = api.services
-    services.issuer_findings.record_check("test", IssuerUnavailable(f"zqdirectory{HARM}"))
-    with suppress(StorageUnavailable), services.worker_runs.record_run(f"zqworker{HARM}", 60.0):
+    services.issuer_health.record_check("test", IssuerUnavailable(f"zqdirectory{HARM}"))
+    with suppress(StorageUnavailable), services.activity.worker_runs.record_run(f"zqworker{HARM}", 60.0):
         raise StorageUnavailable(f"zqround{HARM}")
-    services.health.latest = {"storage": f"zqstorage{HARM}"}
+    services.health.checker.latest = {"storage": f"zqstorage{HARM}"}
     for plugin in services.settings.common.plugins:
-        services.plugins.context.descriptions._descriptions[plugin.name] = (
+        services.health.plugins.context.descriptions._descriptions[plugin.name] = (
             plugin,
             DnsPluginDescription(summary=f"zqsummary{HARM}"),
         )
@@ -61,7 +61,7 @@ def check(page: Page) -> set[str]:
 async def test_untrusted_text_is_escaped_on_every_page() -> None:
     async with open_planted(EVE, cluster=HostileCluster()) as api:
         plant_more(api)
-        await api.services.teams.save_team(EVE.owner, HOSTILE_TEAM)
+        await api.services.access.teams.save_team(EVE.owner, HOSTILE_TEAM)
         seen = set()
         configured = await administrator(api), await owner(api, username=EVE.owner)
         for viewer in configured:
@@ -92,7 +92,7 @@ async def test_caller_supplied_text_is_escaped() -> None:
         response = await api.client.get(path, headers=headers)
         assert response.status_code == 200
         assert "<" not in response.headers["X-Request-ID"]
-        await api.services.fetches.flush()
+        await api.services.activity.fetches.flush()
         for address in (
             "audit?q=zqforward",
             f"certificate?owner={EVE.owner}&issuer=test&domain={EVE.domain('issued')}&tab=deployments",

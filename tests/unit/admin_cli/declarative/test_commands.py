@@ -67,11 +67,11 @@ async def test_apply_is_idempotent_and_its_export_reproduces_the_server(monkeypa
         assert "+ certificate shop/test/xn--bcher-kva.example\n" in preview.stdout
         assert preview.stdout.endswith("Plan: 4 to create.\n")
         assert (await first.run("apply", FILE)).exit_code == 2, "no confirmation"
-        assert not first.services.teams.list_teams()
+        assert not first.services.access.teams.list_teams()
 
         applied = await first.run("apply", FILE, "--yes")
         assert applied.exit_code == 0, applied.stderr
-        assert first.services.tokens.authenticate(applied.stdout.split()[-1]).token_name == "ci"
+        assert first.services.access.tokens.authenticate(applied.stdout.split()[-1]).token_name == "ci"
         assert await first.run("diff", FILE, "--prune") == (0, "No changes.\n", "")
         monkeypatch.setattr(server_check, "_MAX_BATCH_BYTES", 1)
         assert await first.apply(FILE) == {}
@@ -99,7 +99,7 @@ async def test_updates_keep_secrets_and_certificates_unless_the_plan_says_otherw
             "shop/ci": ("update", "domains", "renewable_for"),
             "shop/www": ("update", "labels"),
         }
-        assert site.services.tokens.authenticate(secret).domains == ()
+        assert site.services.access.tokens.authenticate(secret).domains == ()
 
         edited = edited.replace("30d", "20d").replace("b.shop", "c.shop")
         shown = (await site.run("diff", edited)).stdout
@@ -108,19 +108,19 @@ async def test_updates_keep_secrets_and_certificates_unless_the_plan_says_otherw
         )
         assert "! certificate shop/www (is reissued)" in shown
         secret = (await site.apply(edited))["shop/ci"]["token"]
-        assert site.services.tokens.authenticate(secret).duration == "20d"
+        assert site.services.access.tokens.authenticate(secret).duration == "20d"
         assert await site.apply(edited) == {}
 
         clock.at += timedelta(days=21)
-        site.services.tokens.authenticate((await site.apply(edited))["shop/ci"]["token"])
+        site.services.access.tokens.authenticate((await site.apply(edited))["shop/ci"]["token"])
 
 
 async def test_prune_deletes_only_what_the_format_describes():
     async with open_site() as site:
         await site.apply(FILE)
-        unnamed, _ = await site.services.tokens.create_token(token_params(username="shop", duration="1d"))
-        in_use, bearer = await site.services.tokens.create_token(token_params(token_name="operator"))
-        host, _ = await site.services.tokens.create_token(token_params(token_name="host"), ("bob/a",))
+        unnamed, _ = await site.services.access.tokens.create_token(token_params(username="shop", duration="1d"))
+        in_use, bearer = await site.services.access.tokens.create_token(token_params(token_name="operator"))
+        host, _ = await site.services.access.tokens.create_token(token_params(token_name="host"), ("bob/a",))
         foreign = [
             Certificate(
                 owner="shop", name="agent", issuer="test", domain="a.example", quoted_csr=encode_quoted_text("x")
@@ -141,7 +141,7 @@ async def test_prune_deletes_only_what_the_format_describes():
 
         assert list(changes) == ["shop/www", "shop/test/xn--bcher-kva.example", "shop/ci", f"shop/{unnamed.id}", "shop"]
         assert changes[f"shop/{unnamed.id}"]["note"] == "is revoked with its team"
-        assert {token.id for token in site.services.tokens.list_tokens()} == {in_use.id, host.id}
+        assert {token.id for token in site.services.access.tokens.list_tokens()} == {in_use.id, host.id}
         assert site.list_certificates() == sorted(certificate.key for certificate in foreign)
 
 
@@ -188,7 +188,7 @@ certificates:
         assert (
             "<stdin>:13: certificates[2]: the certificate shop/test/a.shop.example is declared twice" in result.stderr
         )
-        assert not site.services.teams.list_teams()
+        assert not site.services.access.teams.list_teams()
         assert (await site.run("diff", text)).exit_code == 2
         assert (await site.run("diff", FILE, ACME_MANAGER_API_KEY="wrong")).exit_code == 3
         assert "remove the space" in (await site.run("diff", "version: 1\nteams: [{owner: 'a '}]")).stderr
@@ -201,11 +201,11 @@ async def test_new_secret_survives_failures(tmp_path, monkeypatch):
         raise IssuanceFailed("the CA refused the order")
 
     async with open_site(before=refuse_order) as site:
-        old, _ = await site.services.tokens.create_token(token_params(token_name="old"))
+        old, _ = await site.services.access.tokens.create_token(token_params(token_name="old"))
         (tmp_path / "file").touch()
         unwritable = await site.run("apply", FILE, "--yes", "--token-dir", str(tmp_path / "file"))
         assert unwritable.exit_code == 2
-        assert not site.services.teams.list_teams()
+        assert not site.services.access.teams.list_teams()
 
         result = await site.run("apply", FILE, "--yes", "--json", "--prune", "--token-dir", str(tmp_path / "tokens"))
         assert result.exit_code == 1
@@ -216,9 +216,9 @@ async def test_new_secret_survives_failures(tmp_path, monkeypatch):
         secret_file = tmp_path / "tokens/shop/ci"
         secret = secret_file.read_text().strip()
         assert stat.S_IMODE(secret_file.stat().st_mode) == 0o600
-        assert site.services.tokens.authenticate(secret).token_name == "ci"
+        assert site.services.access.tokens.authenticate(secret).token_name == "ci"
         assert secret not in result.stdout + result.stderr
-        assert site.services.tokens.get_token(old.id)
+        assert site.services.access.tokens.get_token(old.id)
 
         def fill_disk(*_):
             raise OSError(errno.ENOSPC, "No space left on device")
@@ -226,7 +226,7 @@ async def test_new_secret_survives_failures(tmp_path, monkeypatch):
         monkeypatch.setattr(Path, "replace", fill_disk)
         text = "version: 1\ntokens: [{owner: bob, name: new, scope: [read]}]"
         changes = await site.apply(text, "--token-dir", str(tmp_path / "tokens"))
-        assert site.services.tokens.authenticate(changes["bob/new"]["token"]).token_name == "new"
+        assert site.services.access.tokens.authenticate(changes["bob/new"]["token"]).token_name == "new"
 
 
 async def test_protected_name_waits_for_approval():

@@ -29,7 +29,7 @@ async def test_certificate_keeps_its_key_and_stays_revocable_through_renames():
         api = site.server.api
         await site.apply(describe("owner: web"))
         old_key = "web/test/a.example"
-        await site.services.certificates.renew(CertificateId.from_key(old_key), "it is due")
+        await site.services.certificates.actions.renew(CertificateId.from_key(old_key), "it is due")
         before = await read_key_and_serial(site, old_key)
         for keys, new_key in (
             ("owner: web, name: www", "web/www"),
@@ -84,7 +84,9 @@ async def test_impossible_renames_are_refused_before_any_change():
     async with open_site() as site:
         await site.apply(describe("owner: web, name: www", "owner: shop, name: a", "owner: shop, name: b"))
         installed = InstalledCertificate(name="www", issuer="test", domain="a.example")
-        site.services.reports.accept_report("web", AgentHostReport(host="web1", version="1", certificates=(installed,)))
+        site.services.activity.reports.accept_report(
+            "web", AgentHostReport(host="web1", version="1", certificates=(installed,))
+        )
         for certificates, message in (
             (["owner: shop, name: b, moved_from: shop/a"], "a different certificate shop/b already exists"),
             (["owner: shop, name: a", "owner: shop, name: c, moved_from: shop/a"], "is also declared or moved"),
@@ -126,7 +128,7 @@ async def test_renamed_token_keeps_its_secret_and_its_owner():
         secret = (await site.apply(template.format("owner: web, name: old")))["web/old"]["token"]
         text = template.format("owner: web, name: new, moved_from: web/old, purpose: CI")
         await site.apply(text, "--prune")
-        token = site.services.tokens.authenticate(secret)
+        token = site.services.access.tokens.authenticate(secret)
         assert (token.token_name, token.purpose) == ("new", "CI")
         assert await site.apply(text, "--prune") == {}
 

@@ -43,7 +43,7 @@ async def test_saved_plan_has_no_secrets_and_is_applied_once(tmp_path):
     path = tmp_path / "plan.json"
     async with open_site() as site:
         created = await save_plan(site, path)
-        hashes = [token.token_hash for token in site.services.tokens.list_tokens()]
+        hashes = [token.token_hash for token in site.services.access.tokens.list_tokens()]
         for secret in (created["web/pruned"]["token"], *hashes, "auditor", "PRIVATE"):
             assert secret not in path.read_text()
         await site.apply("version: 1\ntokens: [{owner: shop, name: unrelated, scope: [read]}]")
@@ -71,7 +71,7 @@ async def test_plan_is_refused_by_another_server(tmp_path):
     options = ("--plan", str(tmp_path / "plan.json"), "--dry-run")
 
     async def set_cluster_id(site, cluster_id, version):
-        path = keys.IDENTITY.build_path(site.services.teams.deps.certificate_prefix)
+        path = keys.IDENTITY.build_path(site.services.access.teams.deps.certificate_prefix)
         await site.server.api.world.storage.put(
             path, identity_to_json(StorageIdentity(id=cluster_id)), expected=version
         )
@@ -103,4 +103,4 @@ async def test_mistakes_with_plan_files_are_refused(tmp_path):
         for text in (BEFORE, path.read_text()[:-9], *(json.dumps(saved | edit) for edit in edits)):
             path.write_text(text)
             assert (await site.run("apply", None, "--plan", str(path), "--yes")).exit_code == 2
-        assert not site.services.teams.list_teams()
+        assert not site.services.access.teams.list_teams()

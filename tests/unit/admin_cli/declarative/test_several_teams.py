@@ -86,10 +86,10 @@ async def test_team_changes_and_prunes_only_its_own_resources(tmp_path):
                 write_files(tmp_path, {f"{owner}.yml": describe_team(owner, *expected[owner])})
                 options += ["-f", str(tmp_path / f"{owner}.yml"), "--owner", owner]
             await site.apply(None, *options, "--prune")
-            assert {(token.username, token.token_name) for token in site.services.tokens.list_tokens()} == {
+            assert {(token.username, token.token_name) for token in site.services.access.tokens.list_tokens()} == {
                 (owner, name) for owner, names in expected.items() for name in names
             }
-            assert set(site.services.teams.list_teams()) == set(expected)
+            assert set(site.services.access.teams.list_teams()) == set(expected)
 
         exported = (await site.run("export", None, "--owner", "web")).stdout
         assert "apply -f FILE --owner web\n" in exported
@@ -110,8 +110,8 @@ async def test_team_changes_and_prunes_only_its_own_resources(tmp_path):
 async def test_no_token_outlives_its_pruned_team():
     async with open_site() as site:
         await site.apply(describe_team("web", "ci"))
-        unnamed, _ = await site.services.tokens.create_token(token_params(username="web"))
-        host, _ = await site.services.tokens.create_token(token_params(username="web"), ("web/a",))
+        unnamed, _ = await site.services.access.tokens.create_token(token_params(username="web"))
+        host, _ = await site.services.access.tokens.create_token(token_params(username="web"), ("web/a",))
         declared_token = describe_team("web", "ci").replace("[{owner: web}]", "[]")
         refused = await site.run("apply", declared_token, "--prune", "--yes")
         assert refused.exit_code == 2
@@ -120,7 +120,7 @@ async def test_no_token_outlives_its_pruned_team():
         changes = await site.apply("version: 1\nteams: []\n", "--prune")
 
         assert set(changes) == {"web/ci", f"web/{unnamed.id}", f"web/{host.id}", "web"}
-        assert not site.services.tokens.list_tokens()
+        assert not site.services.access.tokens.list_tokens()
 
 
 async def test_plan_notes_a_new_owner_without_a_team():

@@ -120,7 +120,7 @@ async def test_idle_agent_learns_that_a_bulk_operation_needs_a_new_key(open_host
 
 async def test_idle_agent_learns_that_its_token_is_due_for_renewal(open_host, monkeypatch, autojump_clock):
     async with open_host() as (node, requests, _):
-        monkeypatch.setattr(type(node.api.services.tokens), "is_renewal_due", lambda *_: True)
+        monkeypatch.setattr(type(node.api.services.access.tokens), "is_renewal_due", lambda *_: True)
         await trio.sleep(300)
         assert requests["/api/v1/token/self/renew"] == 1
 

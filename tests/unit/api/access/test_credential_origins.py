@@ -62,7 +62,7 @@ async def test_token_with_an_unknown_issuer_gets_a_warning():
 
 async def test_administrator_cannot_approve_their_own_request_with_a_new_token():
     async with open_api() as api:
-        await api.services.teams.save_team("pay", Team(guards=("*.pay.example",)))
+        await api.services.access.teams.save_team("pay", Team(guards=("*.pay.example",)))
         _, refusal = await call(api, "POST", "/certificate?owner=shop", CERTIFICATE)
         _, token = await call(api, "POST", "/token", {"username": "pay", "scope": ["read", "update"]})
         approve = f"/approvals/{refusal['pending_approvals'][0]}/approve"
@@ -81,7 +81,7 @@ async def test_install_command_ends_with_the_api_key_that_created_it():
         assert (await call(api, *redeem))[0] == 403
         settings.apply_config(config)
         assert (await call(api, *redeem))[0] == 200
-        (token,) = api.services.tokens.list_tokens()
+        (token,) = api.services.access.tokens.list_tokens()
         assert (token.host, token.origin.parent) == ("web1", f"install command {command['id']}")
         assert await call(api, "GET", "/enrollments") == (200, [])
         assert (await call(api, "DELETE", f"/enrollments/{command['id']}"))[0] == 404

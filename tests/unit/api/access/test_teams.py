@@ -34,7 +34,7 @@ async def test_old_and_new_field_names_are_equivalent():
             await api.client.delete(SHOP, headers=ADMIN)
         await put(api, NEW)
         assert await put(api, OLD | NEW | {"most_certificates": 7}) == 204  # an old program edits what GET returned
-        assert api.services.teams.get_team("shop").most_certificates == 7
+        assert api.services.access.teams.get_team("shop").most_certificates == 7
         assert await put(api, {"most_certificates": 1, "max_certificates": 2}) == 400
         for field in ("most_certificates", "max_certificates"):
             problem = await (await api.client.put(SHOP, json={field: -1}, headers=ADMIN)).get_json()
@@ -45,7 +45,7 @@ async def test_nobody_gains_rights_from_omitted_fields():
     async with open_api() as api:
         await put(api, NEW | {"names": ["*.shop.example"], "issuers": ["test"], "groups": ["shop-team"]})
         assert await put(api, {"contact": "shop@example", "names": None}) == 204
-        assert api.services.teams.get_team("shop") == Team(
+        assert api.services.access.teams.get_team("shop") == Team(
             names=("*.shop.example",),
             issuers=("test",),
             most_certificates=3,
@@ -54,7 +54,7 @@ async def test_nobody_gains_rights_from_omitted_fields():
             contact="shop@example",
         )
         await put(api, {"names": [], "issuers": [], "guards": [], "max_certificates": 0, "orders_a_week": 0})
-        assert api.services.teams.get_team("shop") == Team()
+        assert api.services.access.teams.get_team("shop") == Team()
 
 
 async def test_unknown_issuer_is_refused_unless_the_team_already_has_it():
@@ -79,10 +79,10 @@ async def test_deletion_revokes_tokens_only_on_request(query, status, token_owne
     async with open_api() as api, audited(api):
         await put(api, NEW)
         for owner in ("shop", "blog"):
-            await api.services.tokens.create_token(token_params(username=owner))
+            await api.services.access.tokens.create_token(token_params(username=owner))
         assert (await api.client.delete(SHOP + query, headers=ADMIN)).status_code == status
-        assert sorted(token.username for token in api.services.tokens.list_tokens()) == token_owners
-        assert ("shop" in api.services.teams.list_teams()) == (status == 400)
+        assert sorted(token.username for token in api.services.access.tokens.list_tokens()) == token_owners
+        assert ("shop" in api.services.access.teams.list_teams()) == (status == 400)
         revocations = [entry for entry in await entries(api) if entry["action"] == "token.revoke"]
         assert len(revocations) == 2 - len(token_owners)
 
@@ -90,7 +90,7 @@ async def test_deletion_revokes_tokens_only_on_request(query, status, token_owne
 async def test_interrupted_deletion_keeps_the_limits_and_can_be_repeated(monkeypatch):
     async with open_api() as api:
         await put(api, NEW)
-        tokens = api.services.tokens
+        tokens = api.services.access.tokens
         for _ in range(2):
             await tokens.create_token(token_params(username="shop"))
         revoke = tokens.revoke_token
@@ -103,6 +103,6 @@ async def test_interrupted_deletion_keeps_the_limits_and_can_be_repeated(monkeyp
         with monkeypatch.context() as patch:
             patch.setattr(tokens, "revoke_token", fail_on_last_token)
             assert (await api.client.delete(f"{SHOP}?revoke_tokens=true", headers=ADMIN)).status_code == 503
-        assert api.services.teams.get_team("shop").most_certificates == 3
+        assert api.services.access.teams.get_team("shop").most_certificates == 3
         assert (await api.client.delete(f"{SHOP}?revoke_tokens=true", headers=ADMIN)).status_code == 204
-        assert (tokens.list_tokens(), api.services.teams.list_teams()) == ([], {})
+        assert (tokens.list_tokens(), api.services.access.teams.list_teams()) == ([], {})

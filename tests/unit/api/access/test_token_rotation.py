@@ -55,7 +55,7 @@ async def put_with_nulls(api, token):
 async def test_a_new_secret_keeps_every_restriction_and_ends_all_earlier_secrets(new_secret):
     clock = MovableClock()
     async with open_api(storage=MemoryStorage(clock), clock=clock) as api:
-        tokens = api.services.tokens
+        tokens = api.services.access.tokens
         _, first = await tokens.create_token(RESTRICTED, ("bob/test/example.com",))
         clock.at += timedelta(days=50)
         before, renewed = await tokens.renew_token(first)
@@ -87,14 +87,14 @@ async def test_a_new_secret_keeps_every_restriction_and_ends_all_earlier_secrets
 )
 async def test_put_changes_only_the_fields_that_are_sent(sent, changed):
     async with open_api() as api:
-        before, _ = await api.services.tokens.create_token(RESTRICTED)
+        before, _ = await api.services.access.tokens.create_token(RESTRICTED)
         assert (await put(api, before, **sent)).status_code == 200
-        assert rights(api.services.tokens.get_token(before.id)) == rights(before) | changed
+        assert rights(api.services.access.tokens.get_token(before.id)) == rights(before) | changed
 
 
 async def test_rotation_is_audited_and_honours_if_match():
     async with open_api() as api, audited(api):
-        token, bearer = await api.services.tokens.create_token(
+        token, bearer = await api.services.access.tokens.create_token(
             RESTRICTED, origin=CredentialOrigin.for_administrator("oidc anna")
         )
         stale = await api.client.post(f"{PATH}/{token.id}/rotate", headers=ADMIN | {"If-Match": '"other"'})
@@ -102,26 +102,26 @@ async def test_rotation_is_audited_and_honours_if_match():
         for name, count in (("ANNA", 1), ("ben", 0)):
             assert len(await (await api.client.get(f"{PATH}?created_by={name}", headers=ADMIN)).get_json()) == count
         await rotate(api, token)
-        assert api.services.tokens.get_token(token.id).created_by == "API key"
+        assert api.services.access.tokens.get_token(token.id).created_by == "API key"
         assert ("token.rotate", token.id, 200) in {(e["action"], e["object"], e["status"]) for e in await entries(api)}
 
 
 async def test_the_creator_is_not_stored_while_older_nodes_run(monkeypatch):
     async with open_api() as api:
         monkeypatch.setattr(api.world.cluster, "get_data_format", lambda: formats.TOKEN_CREATORS - 1)
-        token, _ = await api.services.tokens.create_token(
+        token, _ = await api.services.access.tokens.create_token(
             RESTRICTED, origin=CredentialOrigin.for_administrator("oidc anna")
         )
         assert (await rotate(api, token)).status_code == 200
         assert "created_by" not in token_to_storage_record(token) | token_to_storage_record(
-            api.services.tokens.get_token(token.id)
+            api.services.access.tokens.get_token(token.id)
         )
 
 
 @pytest.mark.parametrize(("old_name", "new_name", "detail"), [("", "ci", "none → ci"), ("ci", "", "ci → none")])
 async def test_naming_a_token_returns_its_new_secret_and_is_audited(old_name, new_name, detail, autojump_clock):
     async with open_api() as api, audited(api):
-        token, _ = await api.services.tokens.create_token(token_params(token_name=old_name))
+        token, _ = await api.services.access.tokens.create_token(token_params(token_name=old_name))
         response = await api.client.put("/api/v1/token", json={"id": token.id, "token_name": new_name}, headers=ADMIN)
         assert response.status_code == 200
         assert await works(api, (await response.get_json())["token"])

@@ -147,7 +147,7 @@ async def test_misnamed_restriction_creates_no_token() -> None:
             response = await api.client.post(PATH, json={**TOKEN_BODY, field_name: ["www.example.com"]}, headers=ADMIN)
             assert response.status_code == 400
             assert "did you mean 'domains'?" in (await response.get_json())["detail"]
-        assert api.services.tokens.list_tokens() == []
+        assert api.services.access.tokens.list_tokens() == []
         response = await api.client.post(PATH, json={**TOKEN_BODY, "name": "the web server's"}, headers=ADMIN)
         assert response.status_code == 201
 
@@ -169,7 +169,7 @@ async def test_replace_and_revoke_honor_if_match() -> None:
             await client.delete(f"{PATH}/{id}", headers=ADMIN | {"If-Match": read}),
         ):
             assert (late.status_code, late.headers["ETag"]) == (412, newer)
-        assert api.services.tokens.get_token(id).domains == ("a.test",)
+        assert api.services.access.tokens.get_token(id).domains == ("a.test",)
         weak_etag = f"W/{newer}"  # weakened by a proxy
         assert (await client.delete(f"{PATH}/{id}", headers=ADMIN | {"If-Match": weak_etag})).status_code == 204
 
@@ -180,19 +180,19 @@ async def test_stale_update_cannot_undo_change_that_kept_secret() -> None:
         for change in ({}, {"domains": ["a.test"]}, {"rate_limit_window": "1h"}, {"rate_limit_max_requests": 5}):
             tags.append((await api.client.put(PATH, json={**params, **change}, headers=ADMIN)).headers["ETag"])
         assert len(set(tags)) == len(tags)
-        of_earlier_release = f'"{compute_secret_version(api.services.tokens.get_token(params["id"]))}"'
+        of_earlier_release = f'"{compute_secret_version(api.services.access.tokens.get_token(params["id"]))}"'
         for tag, status in ((tags[0], 412), (tags[-1], 200), (of_earlier_release, 200)):
             assert (await api.client.put(PATH, json=params, headers=ADMIN | {"If-Match": tag})).status_code == status
 
 
 async def test_update_that_keeps_the_secret_reports_an_ignored_owner_or_lifetime() -> None:
     async with open_api() as api:
-        token = api.services.tokens.get_token((await create_token(api))["id"])
+        token = api.services.access.tokens.get_token((await create_token(api))["id"])
         for field, value in (("username", "other"), ("duration", "17h")):
             body = {"id": token.id, "keep_secret": True, "purpose": "changed", field: value}
             response = await api.client.put(PATH, json=body, headers=ADMIN)
             assert (response.status_code, response.headers["Ignored-Fields"]) == (200, field)
-        updated = api.services.tokens.get_token(token.id)
+        updated = api.services.access.tokens.get_token(token.id)
         assert (updated.username, updated.expires, updated.purpose) == (token.username, token.expires, "changed")
 
 
@@ -222,7 +222,7 @@ async def test_holder_gets_renewal_time_and_next_secret() -> None:
         second = {"Authorization": f"Bearer {renewed['token']}"}
         own = await api.client.get(f"{PATH}/self", headers=second)
         assert "Token-Renewal" not in own.headers
-        (token,) = api.services.tokens.list_tokens()
+        (token,) = api.services.access.tokens.list_tokens()
         assert token.renewal is not None
         for response in (own, *answers, await api.client.get(PATH, headers=ADMIN)):
             text = await response.get_data(as_text=True)

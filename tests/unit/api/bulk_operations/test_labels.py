@@ -18,13 +18,15 @@ ADMIN = {"X-API-Key": "admin"}
 
 async def create_certificates(api: Api, **labels: str) -> None:
     for name, text in labels.items():
-        await api.services.certificates.request(ALICE, certificate_params(domain=f"{name}.example.com", labels=text))
+        await api.services.certificates.actions.request(
+            ALICE, certificate_params(domain=f"{name}.example.com", labels=text)
+        )
 
 
 def labels_in(api: Api) -> dict[str, str]:
     return {
         certificate.domain.partition(".")[0]: certificate.labels
-        for certificate in api.services.certificates.list(ALICE.read_access)
+        for certificate in api.services.certificates.actions.list(ALICE.read_access)
     }
 
 
@@ -68,7 +70,9 @@ async def test_selected_certificates_are_relabeled_in_ui() -> None:
         await create_certificates(api, a="", b="", c="")
         admin = await administrator(api)
         form = (await admin.get("certificates")).form("operation-preview")
-        serials = tuple(certificate.serial for certificate in api.services.certificates.list(ALICE.read_access)[:2])
+        serials = tuple(
+            certificate.serial for certificate in api.services.certificates.actions.list(ALICE.read_access)[:2]
+        )
         form_page = await admin.post("certificates-labels", form.with_({"serials": serials}))
         assert form_page.root.one("h1").text == "Edit the labels of 2 certificates"
         error_page = await admin.submit(form_page.form("certificates-label"), add="nonsense")

@@ -32,9 +32,9 @@ async def transfer(api: Api, to: str = "web", **more: object) -> dict[str, Any]:
 async def test_certificate_is_transferred_and_transferred_back() -> None:
     async with open_api() as api, audited(api):
         alice, web = api.token(), api.token(username="web")
-        await api.services.certificates.request(ALICE, certificate_params())
+        await api.services.certificates.actions.request(ALICE, certificate_params())
         first = api.world.state.certificates.get(THEIRS.key)
-        await api.services.certificates.renew(THEIRS, "for a second one, beside the first")
+        await api.services.certificates.actions.renew(THEIRS, "for a second one, beside the first")
         before, placed = await (await api.client.get(CERTIFICATE, headers=alice)).get_json(), len(api.world.ca.placed)
 
         assert (await transfer(api, preview=True))["changed"] == 1
@@ -66,7 +66,7 @@ async def test_repeating_request_completes_interrupted_transfer(renewed: Sequenc
     clock = MovableClock()
     async with open_api(clock=clock) as api:
         web = api.token(username="web")
-        await api.services.certificates.request(ALICE, certificate_params())
+        await api.services.certificates.actions.request(ALICE, certificate_params())
         purge = api.world.storage.purge
 
         async def denied(key: str) -> None:
@@ -78,7 +78,9 @@ async def test_repeating_request_completes_interrupted_transfer(renewed: Sequenc
         latest = api.world.state.certificates.get(THEIRS.key)
         for owner in renewed:
             clock.at += timedelta(hours=1)
-            latest = (await api.services.certificates.renew(replace(THEIRS, owner=owner), "it is due")).certificate
+            latest = (
+                await api.services.certificates.actions.renew(replace(THEIRS, owner=owner), "it is due")
+            ).certificate
         api.world.state.unpublish_certificate("web/test/example.com")  # as if storage had not confirmed the copy
         assert await transfer(api) == NOTHING | {"changed": 1}
         (left,) = api.world.state.certificates.records()
@@ -91,10 +93,10 @@ async def test_repeating_request_completes_interrupted_transfer(renewed: Sequenc
 async def test_certificates_in_use_or_in_conflict_are_not_transferred(case: str) -> None:
     async with open_api() as api, audited(api):
         api.token(username="web")
-        await api.services.certificates.request(ALICE, certificate_params())
+        await api.services.certificates.actions.request(ALICE, certificate_params())
         if case == "a host":
             installed = InstalledCertificate(issuer="test", domain="example.com")
-            api.services.reports.accept_report(
+            api.services.activity.reports.accept_report(
                 "alice", AgentHostReport(host="web1", version="1", certificates=(installed,))
             )
         elif case == "an ACME client":
@@ -104,7 +106,7 @@ async def test_certificates_in_use_or_in_conflict_are_not_transferred(case: str)
             key = derive_key_identifier(api.world.state.certificates.get(THEIRS.key))
             api.world.state.disclosures.publish(THEIRS.key, KeyDisclosure(certificate=THEIRS.key, key=key, found_at=0))
         else:
-            await api.services.certificates.request(attrs.evolve(ALICE, username="web"), certificate_params())
+            await api.services.certificates.actions.request(attrs.evolve(ALICE, username="web"), certificate_params())
         result = await transfer(api, owners=["alice"])
         reasons = {
             "a host": "the host web1 uses this certificate",
@@ -123,7 +125,7 @@ async def test_certificates_in_use_or_in_conflict_are_not_transferred(case: str)
 async def test_invalid_transfer_is_rejected() -> None:
     async with open_api() as api:
         api.token(username="web-team")
-        await api.services.certificates.request(ALICE, certificate_params())
+        await api.services.certificates.actions.request(ALICE, certificate_params())
         assert "did you mean 'web-team'" in (await transfer(api, "web-taem"))["detail"]
         assert "this server's own" in (await transfer(api, "acme-server"))["detail"]
 
@@ -131,10 +133,10 @@ async def test_invalid_transfer_is_rejected() -> None:
 async def test_selected_certificates_are_transferred_in_ui() -> None:
     async with open_api() as api:
         api.token(username="web")
-        await api.services.certificates.request(ALICE, certificate_params())
+        await api.services.certificates.actions.request(ALICE, certificate_params())
         admin = await administrator(api)
         form = (await admin.get("certificates")).form("operation-preview")
-        (certificate,) = api.services.certificates.list(ALICE.read_access)
+        (certificate,) = api.services.certificates.actions.list(ALICE.read_access)
         form_page = await admin.post("certificates-owner", form.with_({"serials": certificate.serial}))
         assert form_page.root.one("h1").text == "Change the owner of 1 certificate"
         error_page = await admin.submit(form_page.form("certificates-transfer"), to="wed")

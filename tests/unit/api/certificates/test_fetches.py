@@ -16,11 +16,13 @@ async def test_only_successful_fetches_are_recorded() -> None:
         assert (await api.client.get(URL, headers={**bad, "User-Agent": "refused/1"})).status_code == 403
         assert (await api.client.get(URL + "x", headers={**good, "User-Agent": "lost/1"})).status_code == 404
         assert (await api.client.get(URL, headers={**good, "User-Agent": "wget/1.21 (linux)"})).status_code == 200
-        await api.services.fetches.flush()
-        assert [(fetch.by, fetch.program) for fetch in api.services.fetches.latest_fetches(ID)] == [
+        await api.services.activity.fetches.flush()
+        assert [(fetch.by, fetch.program) for fetch in api.services.activity.fetches.latest_fetches(ID)] == [
             ("token t-alice-read", "wget/1.21")
         ]
-        assert [api.services.fetches.last_token_use(f"t-alice-{scope}") for scope in ("create", "read", "update")] == [
+        assert [
+            api.services.activity.fetches.last_token_use(f"t-alice-{scope}") for scope in ("create", "read", "update")
+        ] == [
             NOW,
             NOW,
             None,

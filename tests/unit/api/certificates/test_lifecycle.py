@@ -287,7 +287,7 @@ async def test_issuance_error_reaches_caller(error: Exception, status: int, wait
         async def fail(*_args: Any) -> None:
             raise error
 
-        api.services.certificates.request = fail  # type: ignore[assignment, method-assign]
+        api.services.certificates.actions.request = fail  # type: ignore[assignment, method-assign]
         response = await api.client.post(PATH, json=REQUEST_BODY, headers=api.token())
         assert (response.status_code, response.headers.get("Retry-After")) == (status, wait)
         assert (await response.get_json())["err"] == str(error)
@@ -395,7 +395,7 @@ async def test_update_and_delete_honor_if_match() -> None:
         assert problem["changes"] == [{"field": "renewal_days", "now": ""}, {"field": "labels", "now": "team=a"}]
         address = f"{PATH}/test/example.com"
         assert (await client.delete(address, headers=caller | {"If-Match": f"W/{read}"})).status_code == 412
-        assert api.services.certificates.list(CertificateAccessFilter("alice"))[0].labels == "team=a"
+        assert api.services.certificates.actions.list(CertificateAccessFilter("alice"))[0].labels == "team=a"
         clock.at += timedelta(seconds=1)
         renewal = {"issuer": "test", "domain": "example.com"}, caller | {"If-Match": newer}
         renewed, again = [await client.post(f"{PATH}/renew", json=renewal[0], headers=renewal[1]) for _ in range(2)]

@@ -228,10 +228,10 @@ async def test_cached_list_entry_tracks_record_warnings_and_renewal(api: Api) ->
     def expected() -> bytes:
         certificates = [certificate for key, certificate in state.certificates.items() if key.startswith("alice/")]
         marks = [
-            dict(services.certificates.get_warning_fields(certificate, CertificateAccessFilter("alice")))
+            dict(services.certificates.actions.get_warning_fields(certificate, CertificateAccessFilter("alice")))
             for certificate in certificates
         ]
-        renewals = [{"renewal": services.plans.describe_renewal(certificate)} for certificate in certificates]
+        renewals = [{"renewal": services.renewal.plans.describe_renewal(certificate)} for certificate in certificates]
         return encode_go_json(
             [
                 certificate_to_json(certificate) | mark | renewal
@@ -260,7 +260,7 @@ async def test_cached_list_entry_tracks_record_warnings_and_renewal(api: Api) ->
 
 
 async def test_cached_list_entries_expire_and_are_rebuilt(api: Api) -> None:
-    headers, plans = api.token(Scope.CREATE), api.services.plans
+    headers, plans = api.token(Scope.CREATE), api.services.renewal.plans
     before = await (await api.client.get(PATH, headers=headers)).get_data()
     await plans.evict_idle_cache()
     assert plans._list_cache

@@ -51,7 +51,7 @@ def store_certificates(api: Api, *certificates: Certificate) -> None:
 
 def report(api: Api, host: str, **facts: Any) -> None:
     installed = InstalledCertificate(**{"issuer": "test", "domain": SHOP, "fingerprint": SHOP, "serial": "b1", **facts})
-    api.services.reports.accept_report("alice", AgentHostReport(host=host, certificates=(installed,)))
+    api.services.activity.reports.accept_report("alice", AgentHostReport(host=host, certificates=(installed,)))
 
 
 async def forecast(api: Api, headers: dict[str, str] = ADMIN) -> dict[str, Any]:
@@ -120,14 +120,14 @@ async def test_ca_outage_forecasts_first_expiry_unless_fallback_ca_exists(
 
 
 async def test_storage_outage_and_expiring_server_certificate_affect_all_owners(api: Api) -> None:
-    api.services.dependencies.expiry_times["expiry server certificate"] = (NOW + 40 * DAY).timestamp()
+    api.services.health.dependencies.expiry_times["expiry server certificate"] = (NOW + 40 * DAY).timestamp()
     result = await forecast(api)
     assert (result["until"], result["certificate"]["domain"]) == (
         80,
         MAIL,
     )  # the other certificate is renewed before then
     assert result["reason"] == "A certificate in the server's configuration is expiring: server certificate"
-    api.services.health.latest = {"storage": "Vault is sealed"}
+    api.services.health.checker.latest = {"storage": "Vault is sealed"}
     result = await forecast(api)
     assert (result["until"], result["reason"]) == (60, "Storage is unavailable")
 
@@ -138,7 +138,7 @@ async def test_broken_dependency_is_forecast_before_first_renewal_fails(api: Api
     result = await forecast(api)
     assert (result["until"], result["reason"]) == (60, "Renewals at issuer test will fail")
     api.world.findings.record_check("test", None)
-    dependencies = api.services.dependencies
+    dependencies = api.services.health.dependencies
     for part, certificate in (("dns route53", SHOP), ("dns other", None), ("plugin approval", SHOP)):
         failures: dict[str, str | None] = {part: "it can't be run"}
 
@@ -162,7 +162,10 @@ async def test_failing_renewal_worker_and_long_ca_backoff_are_forecast(
         assert (await forecast(api)).get("until") == until
     api.world.budgets.record_failure("test", [], IssuerRateLimited("too many", retry_after=0))
     assert "until" not in await forecast(api)
-    with pytest.raises(IssuerUnavailable), api.services.worker_runs.record_run("renewal", 60, leader_only=True):
+    with (
+        pytest.raises(IssuerUnavailable),
+        api.services.activity.worker_runs.record_run("renewal", 60, leader_only=True),
+    ):
         raise IssuerUnavailable("no")
     assert (await forecast(api))["reason"] == "The renewal worker is failing on alone"
     assert (await forecast(api, api.token()))["reason"] == "This server can't renew the certificate at the moment"
@@ -232,8 +235,10 @@ async def test_expiring_token_stops_delivery_unless_renewed(api: Api) -> None:
     (token,) = (candidate for _, candidate in api.world.state.tokens.items())
     assert "until" not in await forecast(api)
     certificate_id = issued(SHOP).id
-    api.services.fetches.record_fetch(certificate_id, by=f"token {token.id}", address="192.0.2.1", user_agent="curl/8")
-    await api.services.fetches.flush()
+    api.services.activity.fetches.record_fetch(
+        certificate_id, by=f"token {token.id}", address="192.0.2.1", user_agent="curl/8"
+    )
+    await api.services.activity.fetches.flush()
     result = await forecast(api)
     assert (result["until"], result["certificate"]["domain"]) == (60, SHOP)
     assert "token" in result["reason"]

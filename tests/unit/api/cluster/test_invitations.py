@@ -14,7 +14,7 @@ ID, OTHER = "1" * 32, "2" * 32
 
 async def test_audit_log_names_the_invited_node_only_for_a_known_code() -> None:
     async with open_api() as api, audited(api):
-        await api.services.invitations.create_invitation(ID, "sealed", node="192.0.2.7")
+        await api.services.access.invitations.create_invitation(ID, "sealed", node="192.0.2.7")
         for id in (ID, OTHER):
             await api.client.post(f"/api/v1/invitation/{id}")
         actors = {entry["status"]: (entry.get("actor"), entry.get("purpose")) for entry in await entries(api)}
@@ -24,7 +24,7 @@ async def test_audit_log_names_the_invited_node_only_for_a_known_code() -> None:
 async def test_an_invitation_works_once_and_for_an_hour() -> None:
     clock = MovableClock()
     async with open_api(clock=clock) as api:
-        invitations = api.services.invitations
+        invitations = api.services.access.invitations
         for id in (ID, OTHER):
             await invitations.create_invitation(id, "sealed")
         response = await api.client.post(f"/api/v1/invitation/{ID}")
@@ -45,7 +45,7 @@ async def test_an_invitation_works_once_and_for_an_hour() -> None:
 
 async def test_code_guessing_is_rate_limited() -> None:
     async with open_api() as api:
-        await api.services.invitations.create_invitation(ID, "sealed")
+        await api.services.access.invitations.create_invitation(ID, "sealed")
         tried = [
             (await api.client.post(f"/api/v1/invitation/{id}")).status_code
             for id in ["x", *map("{:032x}".format, range(9))]
@@ -58,7 +58,7 @@ async def test_code_guessing_is_rate_limited() -> None:
 
 async def test_retries_of_stale_code_do_not_block_new_code() -> None:
     async with open_api() as api:
-        await api.services.invitations.create_invitation(ID, "sealed")
+        await api.services.access.invitations.create_invitation(ID, "sealed")
         tried = [(await api.client.post(f"/api/v1/invitation/{OTHER}")).status_code for _ in range(200)]
         assert tried == [404] * 200
         assert (await api.client.post(f"/api/v1/invitation/{ID}")).status_code == 200

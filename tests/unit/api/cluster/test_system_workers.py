@@ -8,7 +8,7 @@ from tests.unit.api.world import ADMIN, open_api
 
 async def test_admin_sees_last_run_of_each_worker() -> None:
     async with open_api() as api:
-        worker_runs = api.services.worker_runs
+        worker_runs = api.services.activity.worker_runs
         with pytest.raises(StorageUnavailable), worker_runs.record_run("cleanup", 3600, leader_only=True):
             raise StorageUnavailable("Vault is sealed")
         with worker_runs.record_run("issuer health", 60) as figures:

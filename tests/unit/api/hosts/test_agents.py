@@ -23,7 +23,9 @@ def body(host: str = "web1", **facts: Any) -> dict[str, Any]:
 async def send_report(api: Api, report: dict[str, Any]) -> None:
     response = await api.client.post(REPORT, json=report, headers=api.token(Scope.CREATE))
     assert (response.status_code, await response.get_data()) == (204, b"")
-    with api.services.worker_runs.record_run("hosts", 60, leader_only=True):  # the leader has loaded the other reports
+    with api.services.activity.worker_runs.record_run(
+        "hosts", 60, leader_only=True
+    ):  # the leader has loaded the other reports
         pass
 
 
@@ -135,7 +137,7 @@ async def test_follower_does_not_store_report() -> None:
         api.world.state.loaded.set()
         response = await api.client.post(REPORT, json=body(), headers=api.token() | {"X-Acme-Manager-Hop": "b"})
         assert response.status_code == 503
-        assert api.services.reports.online_host_counts() == {}
+        assert api.services.activity.reports.online_host_counts() == {}
 
 
 def test_route_name_is_reserved_for_new_certificates() -> None:

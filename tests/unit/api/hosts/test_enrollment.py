@@ -23,7 +23,9 @@ HOST = "/api/v1/invitation/host"
 
 async def create_enrollment_code(api: Api, domain: str = "example.com") -> str:
     (certificate,) = [candidate for _, candidate in api.world.state.certificates.items() if candidate.domain == domain]
-    code, _ = await api.services.host_codes.create_enrollment_code(certificate, InstallCommandCreator(actor="API key"))
+    code, _ = await api.services.access.host_enrollment.create_enrollment_code(
+        certificate, InstallCommandCreator(actor="API key")
+    )
     return code.text
 
 
@@ -34,7 +36,7 @@ async def join(api: Api, code: str, host: str = "web-1", bearer: str = "") -> An
 
 
 def tokens_of(api: Api, host: str) -> list[Token]:
-    return [token for token in api.services.tokens.list_tokens() if token.host == host]
+    return [token for token in api.services.access.tokens.list_tokens() if token.host == host]
 
 
 async def list_visible_domains(api: Api, bearer: str) -> set[str]:
@@ -103,7 +105,7 @@ async def test_used_or_expired_code_is_rejected_with_reason() -> None:
             "create a new code with 'acme-manager-server invite' (for a node) "
             "or on the page 'Add a host' (for an agent)",
         )
-        assert len(api.services.tokens.list_tokens()) == 1
+        assert len(api.services.access.tokens.list_tokens()) == 1
 
 
 async def test_a_code_can_be_used_again_after_storage_has_failed(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -148,7 +150,7 @@ async def test_enrollment_is_rejected_for_deleted_certificate_or_host_held_key()
     async with open_api() as api:
         await api.world.certificates.request(ALICE, certificate_params())
         code = await create_enrollment_code(api)
-        metadata = api.services.certificates.get_metadata(
+        metadata = api.services.certificates.actions.get_metadata(
             next(iter(api.world.state.certificates.items()))[1].id, ALL_CERTIFICATES
         )
         await api.client.delete("/api/v1/certificate/test/example.com", headers=api.token())
@@ -157,9 +159,11 @@ async def test_enrollment_is_rejected_for_deleted_certificate_or_host_held_key()
         assert status == 404
         assert metadata.key in problem["detail"]
         await api.world.certificates.request(ALICE, certificate_params(csr=csr_for("example.com")))
-        own = api.services.certificates.get_metadata(metadata.id, ALL_CERTIFICATES)
+        own = api.services.certificates.actions.get_metadata(metadata.id, ALL_CERTIFICATES)
         with pytest.raises(InvalidRequest, match="does not have this certificate's private key"):
-            await api.services.host_codes.create_enrollment_code(own, InstallCommandCreator(actor="API key"))
+            await api.services.access.host_enrollment.create_enrollment_code(
+                own, InstallCommandCreator(actor="API key")
+            )
 
 
 async def edit(api: Api, domain: str = "example.com", **changes: Any) -> None:
@@ -180,9 +184,9 @@ async def test_host_sees_only_its_certificate_after_names_change() -> None:
 
         (token,) = tokens_of(api, "web-1")
         same = TokenParams(id=token.id, username="alice", scope=("read",), domains=token.domains, issuers=token.issuers)
-        assert (await api.services.tokens.replace_token(same))[0].certificates == token.certificates
+        assert (await api.services.access.tokens.replace_token(same))[0].certificates == token.certificates
         other = attrs.evolve(same, domains=("new.example.com",))
-        _, bearer = await api.services.tokens.replace_token(other)
+        _, bearer = await api.services.access.tokens.replace_token(other)
         assert await list_visible_domains(api, bearer) == {"new.example.com"}
 
 
@@ -205,7 +209,7 @@ async def test_recreated_certificate_reaches_old_host_only_with_same_names() -> 
             assert await list_visible_domains(api, enrollment["token"]) == set()
             await api.world.certificates.request(ALICE, certificate_params(san=san))
             assert await list_visible_domains(api, enrollment["token"]) == reached
-            await api.services.host_tokens.bind_legacy_tokens()
+            await api.services.access.host_token_binder.bind_legacy_tokens()
             assert await list_visible_domains(api, enrollment["token"]) == reached
 
 
@@ -227,7 +231,7 @@ async def test_previous_release_token_follows_its_original_certificates() -> Non
         "purpose": "host web-1",
     }
     async with open_api() as api:
-        at = api.services.host_tokens
+        at = api.services.access.host_token_binder
         await api.world.storage.put("tokens/alice/t-1", record, expected=0)
         api.world.state.tokens.publish("t-1", token_from_json("t-1", record))
         bearer = encode_bearer_token("t-1", "s")

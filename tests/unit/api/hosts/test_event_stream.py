@@ -143,7 +143,7 @@ async def test_shutdown_ends_streams_and_spreads_the_reconnects(monkeypatch, aut
         await trio.sleep(50)
         stopping = trio.Event()
         stopping.set()
-        await node.api.services.changes.close_when(stopping)
+        await node.api.services.activity.changes.close_when(stopping)
         await trio.sleep(0.1)
         assert all(stream.has_ended and not stream.events[-1].final for stream in streams)
         assert {stream.events[-1].reconnect_within for stream in streams} == {5}

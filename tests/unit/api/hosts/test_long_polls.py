@@ -118,7 +118,7 @@ async def test_token_revocation_ends_poll() -> None:
 async def test_long_polls_do_not_delay_shutdown() -> None:
     async with open_server(ConnectionTimeouts(drain=10 * SOON)) as server, trio.open_nursery() as nursery:
         headers, answers = server.api.token(), []
-        nursery.start_soon(server.api.services.changes.close_when, server.stopping)
+        nursery.start_soon(server.api.services.activity.changes.close_when, server.stopping)
         limits = httpx.Limits(max_connections=None)
         async with server.client(limits=limits) as client, trio.open_nursery() as polls:
 

@@ -37,7 +37,7 @@ def places(secret: str) -> Iterator[tuple[str, str]]:
 
 async def test_credential_in_url_is_not_logged_or_echoed() -> None:
     async with open_api() as api, audited(api):
-        _, bearer = await api.services.tokens.create_token(token_params())
+        _, bearer = await api.services.access.tokens.create_token(token_params())
         id, secret = decode_bearer_token(bearer)
         other = base64.b64encode(b"gone:long forgotten").decode()
         key, config = "the administrator's key", api.services.settings.config
@@ -58,7 +58,7 @@ async def test_credential_in_url_is_not_logged_or_echoed() -> None:
 
 async def test_credential_sent_as_id_is_not_logged() -> None:
     async with open_api() as api, audited(api):
-        _, bearer = await api.services.tokens.create_token(token_params())
+        _, bearer = await api.services.access.tokens.create_token(token_params())
         body = {"id": bearer, "username": "bob", "scope": ["read"]}
         with structlog.testing.capture_logs() as lines:
             refused = await api.client.put(LIST, json=body, headers=ADMIN)

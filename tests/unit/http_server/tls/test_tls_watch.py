@@ -42,13 +42,13 @@ def watch(world: World, tls: TlsConfig, ring: SingleNode | None = None, **flags:
         flags=parsed_flags,
         settings=settings,
         cluster=ring or Ring(),
-        plain_http=world.services.plain,
+        plain_http=world.services.activity.plain_http,
     )
 
 
 def get_alert_titles(world: World) -> list[str]:
     return [
-        alert.title for alert in compute_system_alerts(world.services.surroundings, {}, sees_all=True, is_admin=True)
+        alert.title for alert in compute_system_alerts(world.services.alerts.context, {}, sees_all=True, is_admin=True)
     ]
 
 
@@ -90,12 +90,12 @@ async def test_plain_http_callers_are_listed_during_transition() -> None:
         await api.client.get("/api/v1/certificate/metadata", headers=headers)
         await api.client.get("/.well-known/acme-challenge/x")
         await api.client.get("/ready", headers={"X-Forwarded-Proto": "https"})
-        assert [(caller.owner, caller.program) for caller in api.world.services.plain.recent_callers()] == [
-            ("alice", "acme-manager-client/0.1")
-        ]
+        assert [
+            (caller.owner, caller.program) for caller in api.world.services.activity.plain_http.recent_callers()
+        ] == [("alice", "acme-manager-client/0.1")]
         assert "The server still accepts requests without TLS" in get_alert_titles(api.world)
-        with api.world.services.catalogue.watch_state(), api.world.services.reports.subscribed():
-            needs = api.world.services.alerts
+        with api.world.services.catalogue.certificates.watch_state(), api.world.services.activity.reports.subscribed():
+            needs = api.world.services.alerts.collector
             assert await needs.compute_alerts(await needs.take_snapshot(), None) == {}, "people are at it"
 
 

@@ -40,22 +40,24 @@ async def ask(world, name=NAME, caller=ALICE, **params):
 
 
 def statuses(world):
-    return {(request.name, request.issuer): request.status for request in world.services.approvals.list_requests()}
+    return {
+        (request.name, request.issuer): request.status for request in world.services.access.approvals.list_requests()
+    }
 
 
 async def alert_titles(world, owner):
-    approvals = world.services.approvals
+    approvals = world.services.access.approvals
     alerts = await build_approval_alerts(approvals, approvals.list_requests(), owner.__eq__, world.services.clock.now())
     return [alert.title for alert in alerts]
 
 
 async def test_approval_covers_only_the_requested_issuer():
     async with open_world(fallback={"other": MemoryCa()}) as world:
-        await world.services.teams.save_team("pay", PROTECTING)
+        await world.services.access.teams.save_team("pay", PROTECTING)
         request_id = await ask(world)
         assert await ask(world) == request_id
         assert await alert_titles(world, "pay") == [f"alice requests approval for {NAME}"]
-        await world.services.approvals.approve(request_id, member_of("pay"))
+        await world.services.access.approvals.approve(request_id, member_of("pay"))
         assert await alert_titles(world, "alice") == [
             f"{NAME} for alice was approved: the certificate can now be issued"
         ]
@@ -67,7 +69,7 @@ async def test_approval_covers_only_the_requested_issuer():
 
 async def test_every_protecting_team_must_approve_and_one_denial_blocks():
     async with open_world() as world:
-        teams, approvals = world.services.teams, world.services.approvals
+        teams, approvals = world.services.access.teams, world.services.access.approvals
         await teams.save_team("pay", PROTECTING)
         await teams.save_team("security", Team(guards=(NAME,), contact="sec@example"))
         request_id = await ask(world)
@@ -95,8 +97,8 @@ async def test_reason_is_in_the_requesters_alert_and_is_ignored_by_release_0_1_0
         at: int = 0
 
     async with open_world() as world:
-        approvals = world.services.approvals
-        await world.services.teams.save_team("pay", PROTECTING)
+        approvals = world.services.access.approvals
+        await world.services.access.teams.save_team("pay", PROTECTING)
         denied = await approvals.deny(await ask(world), member_of("pay"), "Use shop.example")
         (alert,) = await build_approval_alerts(
             approvals, approvals.list_requests(), "alice".__eq__, world.services.clock.now()
@@ -110,7 +112,7 @@ async def test_reason_is_in_the_requesters_alert_and_is_ignored_by_release_0_1_0
 
 async def test_pending_count_follows_requests_and_teams():
     async with open_world() as world:
-        teams, approvals = world.services.teams, world.services.approvals
+        teams, approvals = world.services.access.teams, world.services.access.approvals
 
         async def count_pending():
             count = await approvals.count_pending_requests(ADMIN)
@@ -136,27 +138,27 @@ async def test_pending_count_follows_requests_and_teams():
 
 async def test_repeated_count_neither_decodes_requests_nor_matches_names(monkeypatch):
     async with open_world() as world:
-        await world.services.teams.save_team("pay", PROTECTING)
+        await world.services.access.teams.save_team("pay", PROTECTING)
         await ask(world)
-        assert await world.services.approvals.count_pending_requests(ADMIN) == 1
+        assert await world.services.access.approvals.count_pending_requests(ADMIN) == 1
         with monkeypatch.context() as patch:
             patch.delattr(msgspec.json, "decode")
             patch.delattr(Team, "protects_name")
-            assert await world.services.approvals.count_pending_requests(ADMIN) == 1
+            assert await world.services.access.approvals.count_pending_requests(ADMIN) == 1
 
 
 async def test_protecting_one_name_gives_no_wildcard_over_another_teams_names():
     async with open_world() as world:
-        await world.services.teams.save_team("pay", Team(guards=("pay.example",)))
-        await world.services.teams.save_team("alice", Team(guards=("www.example",)))
+        await world.services.access.teams.save_team("pay", Team(guards=("pay.example",)))
+        await world.services.access.teams.save_team("alice", Team(guards=("www.example",)))
         await world.certificates.request(ALICE, certificate_params(domain="www.example"))
         await ask(world, "*.example", dns_challenge="dns")
 
 
 async def test_requests_and_approvals_can_be_withdrawn():
     async with open_world() as world:
-        approvals = world.services.approvals
-        await world.services.teams.save_team("pay", PROTECTING)
+        approvals = world.services.access.approvals
+        await world.services.access.teams.save_team("pay", PROTECTING)
         request_id = await ask(world)
         with pytest.raises(AccessDenied, match="only 'alice' can withdraw"):
             await approvals.withdraw(request_id, member_of("pay"))
@@ -176,8 +178,8 @@ async def test_requests_and_approvals_can_be_withdrawn():
 
 async def test_approvers_own_restrictions_apply():
     async with open_world() as world:
-        approvals = world.services.approvals
-        await world.services.teams.save_team("pay", PROTECTING)
+        approvals = world.services.access.approvals
+        await world.services.access.teams.save_team("pay", PROTECTING)
         request_id = await ask(world)
         for outsider in (
             member_of("blog"),
@@ -204,21 +206,21 @@ async def test_approvers_own_restrictions_apply():
 
 async def test_repeating_requester_cannot_approve_the_request():
     async with open_world() as world:
-        await world.services.teams.save_team("pay", PROTECTING)
+        await world.services.access.teams.save_team("pay", PROTECTING)
         request_id = await ask(world)
         await ask(world, caller=attrs.evolve(ALICE, id="oidc pay-member"))
         with pytest.raises(Conflict, match="can't approve your own request"):
-            await world.services.approvals.approve(request_id, member_of("pay"))
+            await world.services.access.approvals.approve(request_id, member_of("pay"))
 
 
 async def test_concurrent_decisions_all_count():
     async with open_world() as world:
         for team in ("pay", "security"):
-            await world.services.teams.save_team(team, PROTECTING)
+            await world.services.access.teams.save_team(team, PROTECTING)
         request_id = await ask(world)
         async with trio.open_nursery() as nursery:
             for team in ("pay", "security"):
-                nursery.start_soon(world.services.approvals.approve, request_id, member_of(team))
+                nursery.start_soon(world.services.access.approvals.approve, request_id, member_of(team))
         assert statuses(world) == {(NAME, "test"): ApprovalStatus.APPROVED}
 
 
@@ -226,8 +228,8 @@ async def test_open_requests_are_limited_and_expire_but_approvals_stay(monkeypat
     monkeypatch.setattr(approvals_module, "MAX_OPEN_REQUESTS_PER_OWNER", 2)
     clock = MovableClock()
     async with open_world(clock=clock) as world:
-        approvals = world.services.approvals
-        await world.services.teams.save_team("pay", PROTECTING)
+        approvals = world.services.access.approvals
+        await world.services.access.teams.save_team("pay", PROTECTING)
         await approvals.approve(await ask(world), ADMIN)
         await approvals.deny(await ask(world, "a.pay.example"), ADMIN)
         await ask(world, "b.pay.example")
@@ -244,8 +246,8 @@ async def test_requests_survive_a_leader_change_and_a_restart():
     storage, cluster = MemoryStorage(FixedClock()), SingleNode()
     expected = {(NAME, "test"): ApprovalStatus.APPROVED, ("new.pay.example", "test"): ApprovalStatus.PENDING}
     async with open_world(storage, cluster=cluster) as world:
-        await world.services.teams.save_team("pay", PROTECTING)
-        await world.services.approvals.approve(await ask(world), ADMIN)
+        await world.services.access.teams.save_team("pay", PROTECTING)
+        await world.services.access.approvals.approve(await ask(world), ADMIN)
         await ask(world, "new.pay.example")  # the leader stops before it has stored this request
     async with open_world(storage, cluster=cluster) as successor:
         assert statuses(successor) == expected
@@ -255,9 +257,9 @@ async def test_requests_survive_a_leader_change_and_a_restart():
 
 async def test_records_of_format_16_keep_their_meaning():
     async with open_world(fallback={"other": MemoryCa()}) as world:
-        approvals, now = world.services.approvals, to_unix_milliseconds(world.services.clock.now())
-        await world.services.teams.save_team("pay", PROTECTING)
-        await world.services.teams.save_team("alice", Team(agreed=(NAME, "unused.pay.example")))
+        approvals, now = world.services.access.approvals, to_unix_milliseconds(world.services.clock.now())
+        await world.services.access.teams.save_team("pay", PROTECTING)
+        await world.services.access.teams.save_team("alice", Team(agreed=(NAME, "unused.pay.example")))
         world.cluster.put("asked/alice/open.pay.example", b'{"by":"t-1","at":%d,"person":"oidc pay-member"}' % now)
         world.cluster.put("asked/alice/no.pay.example", b'{"by":"t-1","at":%d,"refused_by":"sam"}' % now)
         ids = {request.name: request.id for request in approvals.list_requests()}
@@ -271,7 +273,7 @@ async def test_records_of_format_16_keep_their_meaning():
             await approvals.approve(ids["no.pay.example"], member_of("pay", issuers=("test",)))
         await approvals.withdraw(ids["unused.pay.example"], member_of("pay"))
         await ask(world, "open.pay.example")
-        assert world.services.teams.get_team("alice").agreed == (NAME,)
+        assert world.services.access.teams.get_team("alice").agreed == (NAME,)
         assert statuses(world) == {
             (NAME, ""): ApprovalStatus.APPROVED,
             ("no.pay.example", ""): ApprovalStatus.DENIED,
@@ -282,13 +284,16 @@ async def test_records_of_format_16_keep_their_meaning():
 async def test_only_the_old_format_is_written_while_older_nodes_run(monkeypatch):
     async with open_world() as world:
         monkeypatch.setattr(world.cluster, "get_data_format", lambda: 16)
-        teams, approvals = world.services.teams, world.services.approvals
+        teams, approvals = world.services.access.teams, world.services.access.approvals
         for team in ("pay", "security"):
             await teams.save_team(team, PROTECTING)
         request_id = await ask(world)
         assert json.loads(world.cluster.get(f"asked/alice/{NAME}"))["by"] == ALICE.id
         assert (
-            await world.services.queued_requests.add(ALICE, None, certificate_params(domain=NAME), [request_id]) is None
+            await world.services.certificates.queued_requests.add(
+                ALICE, None, certificate_params(domain=NAME), [request_id]
+            )
+            is None
         )
         await approvals.approve(request_id, member_of("pay"))
         await ask(world)

@@ -56,8 +56,8 @@ def domains_of(world, owner="alice"):
 async def test_restricted_issuer_needs_a_grant_by_name(caller, team_issuers, allowed):
     async with open_world() as world:
         restrict(world)
-        await world.services.teams.save_team("alice", Team(issuers=team_issuers))
-        choices = await world.services.request_choices.list_choices(caller, any_owner=False)
+        await world.services.access.teams.save_team("alice", Team(issuers=team_issuers))
+        choices = await world.services.certificates.request_choices.list_choices(caller, any_owner=False)
         with suppress(NameNotAllowed):
             await world.certificates.request(caller, certificate_params(domain="a.example"))
         assert bool(domains_of(world, caller.username)) is allowed
@@ -72,7 +72,9 @@ async def test_certificate_from_before_the_restriction_renews_but_gains_no_name(
         await world.certificates.update(ALICE, certificate_params(domain="a.example", key_type="ec384"))
         with pytest.raises(NameNotAllowed, match="the issuer 'test' is restricted"):
             await world.certificates.update(ALICE, certificate_params(domain="a.example", san="admin.example"))
-        choices = await world.services.request_choices.list_choices(ALICE, any_owner=False, current_issuer="test")
+        choices = await world.services.certificates.request_choices.list_choices(
+            ALICE, any_owner=False, current_issuer="test"
+        )
         assert "test" in [issuer.name for issuer in choices.issuers]
 
 
@@ -124,13 +126,13 @@ async def test_certificate_cannot_change_to_a_restricted_issuer_or_gain_names_af
 async def test_protected_name_for_a_moved_certificate_needs_approval_for_the_new_issuer():
     async with open_world(fallback={"private": MemoryCa()}) as world:
         await world.certificates.request(ALICE, certificate_params(domain="a.example"))
-        await world.services.teams.save_team("pay", Team(guards=("pay.example",)))
+        await world.services.access.teams.save_team("pay", Team(guards=("pay.example",)))
         await world.operations.start_operation(
             BulkOperationKind.MOVE, OperationParams(all=True, to="private"), "administrator"
         )
         with pytest.raises(NameNotAllowed):
             await world.certificates.update(ALICE, certificate_params(domain="a.example", san="pay.example"))
-        assert [request.issuer for request in world.services.approvals.list_requests()] == ["private"]
+        assert [request.issuer for request in world.services.access.approvals.list_requests()] == ["private"]
 
 
 async def test_acme_account_needs_a_grant_for_a_restricted_issuer():
@@ -146,7 +148,7 @@ async def test_acme_account_needs_a_grant_for_a_restricted_issuer():
 async def test_name_outside_the_team_limits_is_not_carried_to_another_issuer():
     async with open_world(fallback={"other": MemoryCa()}) as world:
         await world.certificates.request(ALICE, certificate_params(name="old", domain="old.example"))
-        await world.services.teams.save_team("alice", Team(names=("*.shop.example",)))
+        await world.services.access.teams.save_team("alice", Team(names=("*.shop.example",)))
         with pytest.raises(NameNotAllowed, match=r"may not request old\.example"):
             await world.certificates.request(ALICE, certificate_params(domain="old.example", issuer="other"))
         with pytest.raises(NameNotAllowed, match=r"may not request old\.example"):
@@ -172,13 +174,13 @@ async def test_restore_is_authorized_like_a_new_request(owner, team, expired):
         if expired:
             clock.at += timedelta(days=400)
             await world.removal.revocations.run_once()
-        await world.services.teams.save_team(owner, team)
+        await world.services.access.teams.save_team(owner, team)
         with pytest.raises(NameNotAllowed):
-            await world.services.restoration.restore(deleted, ALICE)
+            await world.services.certificates.restoration.restore(deleted, ALICE)
         await world.reconciler.resync()
         assert domains_of(world) == ["b.example"]
-        await world.services.teams.save_team(owner, Team())
-        await world.services.restoration.restore(deleted, ALICE)
+        await world.services.access.teams.save_team(owner, Team())
+        await world.services.certificates.restoration.restore(deleted, ALICE)
         assert domains_of(world) == ["a.example", "b.example"]
 
 
@@ -195,7 +197,7 @@ async def test_quota_counts_orders_in_progress():
             refusals.append(str(error))
 
     async with open_world(before=wait_for_ca) as world:
-        await world.services.teams.save_team("alice", Team(most_certificates=2))
+        await world.services.access.teams.save_team("alice", Team(most_certificates=2))
         async with trio.open_nursery() as nursery:
             for number in range(8):
                 nursery.start_soon(request, f"n{number}.example")
@@ -213,7 +215,7 @@ async def test_failed_order_frees_its_share_of_the_quota():
 
     failures = [IssuanceFailed("the CA refuses")]
     async with open_world(before=refuse_once) as world:
-        await world.services.teams.save_team("alice", Team(most_certificates=1))
+        await world.services.access.teams.save_team("alice", Team(most_certificates=1))
         with pytest.raises(IssuanceFailed):
             await world.certificates.request(ALICE, certificate_params(domain="a.example"))
         await world.certificates.request(ALICE, certificate_params(domain="b.example"))
@@ -222,13 +224,13 @@ async def test_failed_order_frees_its_share_of_the_quota():
 async def test_concurrent_transfers_and_restores_keep_to_the_quota():
     async def restore(certificate_id):
         with suppress(NameNotAllowed):
-            await world.services.restoration.restore(certificate_id, BOB)
+            await world.services.certificates.restoration.restore(certificate_id, BOB)
 
     async with open_world() as world:
         for number in range(6):
             await world.certificates.request(BOB, certificate_params(domain=f"n{number}.example"))
-        await world.services.teams.save_team("alice", Team(most_certificates=2))
-        await world.services.quick_changes.transfer_certificates(
+        await world.services.access.teams.save_team("alice", Team(most_certificates=2))
+        await world.services.metadata_changes.transfer_certificates(
             OperationParams(owners=("bob",), to="alice"), lambda *_: None
         )
         assert len(domains_of(world)) == 2
@@ -236,7 +238,7 @@ async def test_concurrent_transfers_and_restores_keep_to_the_quota():
         deleted = [certificate.id for certificate in world.state.certificates.records_of_owner("bob")]
         for certificate_id in deleted:
             await world.removal.delete(certificate_id, revoke=False)
-        await world.services.teams.save_team("bob", Team(most_certificates=2))
+        await world.services.access.teams.save_team("bob", Team(most_certificates=2))
         async with trio.open_nursery() as nursery:
             for certificate_id in deleted:
                 nursery.start_soon(restore, certificate_id)

@@ -41,7 +41,7 @@ SHOP = Team(names=("*.shop.example",), issuers=("test",), most_certificates=2, o
 )
 async def test_team_limits_restrict_requests(params: dict[str, Any], message: str) -> None:
     async with open_world(fallback={"other": MemoryCa()}) as world:
-        await world.services.teams.save_team("alice", SHOP)
+        await world.services.access.teams.save_team("alice", SHOP)
         with pytest.raises(NameNotAllowed, match=message.replace("*", r"\*")):
             await world.certificates.request(ALICE, certificate_params(**params))
         await world.certificates.request(BOB, certificate_params(**params))
@@ -50,7 +50,7 @@ async def test_team_limits_restrict_requests(params: dict[str, Any], message: st
 async def test_certificate_quota_and_weekly_order_limit_exempt_renewals() -> None:
     clock = MovableClock()
     async with open_world(clock=clock) as world:
-        await world.services.teams.save_team("alice", SHOP)
+        await world.services.access.teams.save_team("alice", SHOP)
         for name in ("a", "b"):
             await world.certificates.request(ALICE, certificate_params(domain=f"{name}.shop.example"))
         with pytest.raises(NameNotAllowed, match="has 2 certificates, and its certificate quota is"):
@@ -75,19 +75,19 @@ async def test_team_change_during_leader_load_is_preserved(monkeypatch: pytest.M
             return await is_behind()
 
         monkeypatch.setattr(world.cluster.storage, "is_rolled_back", slowly)
-        nursery.start_soon(world.services.teams.sync_with_storage)
+        nursery.start_soon(world.services.access.teams.sync_with_storage)
         await trio.testing.wait_all_tasks_blocked()
-        nursery.start_soon(world.services.teams.save_team, "alice", SHOP)
+        nursery.start_soon(world.services.access.teams.save_team, "alice", SHOP)
         await trio.testing.wait_all_tasks_blocked()
         going_on.set()
         await trio.testing.wait_all_tasks_blocked()
-        assert world.services.teams.list_teams() == {"alice": SHOP}
+        assert world.services.access.teams.list_teams() == {"alice": SHOP}
 
 
 async def test_new_team_limits_do_not_affect_existing_certificate_settings() -> None:
     async with open_world() as world:
         await world.certificates.request(ALICE, certificate_params(domain="old.example"))
-        await world.services.teams.save_team("alice", SHOP)
+        await world.services.access.teams.save_team("alice", SHOP)
         await world.certificates.update(ALICE, certificate_params(domain="old.example", san="new.shop.example"))
         with pytest.raises(NameNotAllowed):
             await world.certificates.update(
@@ -97,7 +97,7 @@ async def test_new_team_limits_do_not_affect_existing_certificate_settings() -> 
 
 async def test_bulk_operations_respect_team_limits() -> None:
     async with open_world(fallback={"other": MemoryCa()}) as world:
-        await world.services.teams.save_team("alice", SHOP)
+        await world.services.access.teams.save_team("alice", SHOP)
         await world.certificates.request(ALICE, certificate_params(domain="a.shop.example"))
         await world.certificates.request(BOB, certificate_params(domain="b.example"))
         with pytest.raises(InvalidRequest, match="alice may not use 'other'"):
@@ -107,7 +107,7 @@ async def test_bulk_operations_respect_team_limits() -> None:
                 BulkOperationKind.MOVE, OperationParams(owners=("bob",), to="other")
             )
         ).total
-        moved = await world.services.quick_changes.transfer_certificates(
+        moved = await world.services.metadata_changes.transfer_certificates(
             OperationParams(owners=("bob",), to="alice"), lambda *_: None
         )
         assert "may not request b.example" in moved.error_summary
@@ -118,7 +118,7 @@ async def test_token_chains_cannot_widen_team_limits() -> None:
     names = ("a.shop.example", "shop.example", "blog.example", "*.shop.example", "x.y.shop.example")
     patterns = (*names, "*", "*.example", "?.shop.example")
     async with open_world(fallback={"other": MemoryCa()}) as world:
-        await world.services.teams.save_team("alice", attrs.evolve(SHOP, most_certificates=0, orders_a_week=0))
+        await world.services.access.teams.save_team("alice", attrs.evolve(SHOP, most_certificates=0, orders_a_week=0))
         token, _ = await world.tokens.create_token(token_params(username="alice", scope=tuple(Scope)))
         for _ in range(60):
             domains = tuple(chance.sample(patterns, chance.randrange(3)))
@@ -138,15 +138,17 @@ async def test_token_chains_cannot_widen_team_limits() -> None:
 async def test_teams_survive_a_full_cluster_restart() -> None:
     storage = MemoryStorage(FixedClock())
     async with open_world(storage) as world:
-        await world.services.teams.save_team("alice", SHOP)
-        await world.services.teams.save_team("gone", SHOP)
-        await world.services.teams.remove_team("gone")
+        await world.services.access.teams.save_team("alice", SHOP)
+        await world.services.access.teams.save_team("gone", SHOP)
+        await world.services.access.teams.remove_team("gone")
     async with open_world(storage) as world:
-        assert world.services.teams.list_teams() == {"alice": SHOP}
+        assert world.services.access.teams.list_teams() == {"alice": SHOP}
 
 
 async def test_settings_that_can_never_apply_are_refused() -> None:
     async with open_world() as world:
         with pytest.raises(InvalidRequest) as caught:
-            await world.services.teams.save_team("alice", Team(names=("a b",), issuers=("a/b",), orders_a_week=-1))
+            await world.services.access.teams.save_team(
+                "alice", Team(names=("a b",), issuers=("a/b",), orders_a_week=-1)
+            )
         assert {error.where for error in caught.value.validation_errors} == {"names", "issuers", "orders_a_week"}

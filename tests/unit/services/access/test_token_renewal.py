@@ -20,7 +20,9 @@ RENEWABLE = token_params(duration="90d", renewable_for="1y")
 
 async def token_alerts(world: World) -> list[Alert]:
     """Return the token alerts that administrators are notified of."""
-    alerts = await world.services.alerts.compute_alerts(await world.services.alerts.take_snapshot(), None)
+    alerts = await world.services.alerts.collector.compute_alerts(
+        await world.services.alerts.collector.take_snapshot(), None
+    )
     return [alert for alert in alerts.values() if alert.key.startswith("token ")]
 
 

@@ -48,7 +48,9 @@ def send_report(operating: Operating, certificate: Certificate, host: str) -> No
         fingerprint=certificate.fingerprint,
         served=ServedCertificateProbe(ok=True, at=at),
     )
-    operating.renewing.world.services.reports.accept_report("alice", AgentHostReport(host=host, certificates=(seen,)))
+    operating.renewing.world.services.activity.reports.accept_report(
+        "alice", AgentHostReport(host=host, certificates=(seen,))
+    )
 
 
 @asynccontextmanager
@@ -59,7 +61,7 @@ async def hosts(**options: object) -> AsyncIterator[Operating]:
     """
     async with open_operating(**options) as operating, trio.open_nursery() as nursery:
         world = operating.renewing.world
-        with world.services.reports.subscribed():
+        with world.services.activity.reports.subscribed():
             made = await operating.make(HOSTS)
             for certificate in made:
                 send_report(operating, certificate, f"web-{certificate.domain[0]}")

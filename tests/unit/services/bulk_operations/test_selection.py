@@ -27,7 +27,7 @@ async def test_later_edits_change_nothing_about_the_selection(autojump_clock: tr
         await operating.start(kind, labels=("old=yes",))
         await world.certificates.change_labels(labelled.id, ["old=yes"], [])
         await world.certificates.change_labels(unlabelled.id, [], ["old"])
-        await world.services.restoration.restore(restored.id, ALICE)
+        await world.services.certificates.restoration.restore(restored.id, ALICE)
         await world.services.certificate_moves.rename(
             renamed.id, CertificateId("alice", name="new"), versions=None, preview=False
         )

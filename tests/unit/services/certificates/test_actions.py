@@ -402,7 +402,7 @@ async def test_a_failed_update_leaves_the_old_certificate_unrevoked() -> None:
         first = await world.certificates.request(ALICE, certificate_params())
         with pytest.raises(IssuanceFailed):
             await world.certificates.update(ALICE, certificate_params(san="www.example.com", revoke=True))
-        assert "request" not in world.services.attempts.latest_attempts(EXAMPLE)[0]  # the certificate shows it
+        assert "request" not in world.services.activity.attempts.latest_attempts(EXAMPLE)[0]  # the certificate shows it
         assert world.ca.revoked == []
         assert await world.certificates.get(first.certificate.id) == first
         assert await world.storage.list(ORDERS) == []
@@ -596,7 +596,7 @@ async def test_renewal_reports_a_manually_removed_secret() -> None:
         assert [entry["key"] for entry in logs if "no longer in storage" in entry["event"]] == [
             stored.certificate.id.key
         ]
-        assert world.services.attempts.latest_attempts(EXAMPLE)[0]["outcome"] == REMOVED
+        assert world.services.activity.attempts.latest_attempts(EXAMPLE)[0]["outcome"] == REMOVED
 
 
 async def test_owner_sees_only_own_certificates() -> None:

@@ -107,7 +107,7 @@ class Model:
 
     async def restore(self, world: World, entry: Deleted, new_name: str) -> None:
         target = replace(entry.id, name=new_name or entry.id.name)
-        attempt = world.services.restoration.restore(
+        attempt = world.services.certificates.restoration.restore(
             entry.id, TOKENS[entry.id.owner], deletion_id=entry.deletion_id, new_name=new_name
         )
         if target in self.current:
@@ -177,12 +177,14 @@ async def test_certificate_that_an_earlier_release_deleted_survives_the_reuse_of
             mixed_cluster.setattr(world.cluster, "get_data_format", lambda: formats.CERTIFICATE_ARCHIVE - 1)
             first = await request(world, WWW)
             await world.removal.delete(WWW, revoke=False)
-            assert await world.services.restoration.restore(WWW, ALICE) == first
+            assert await world.services.certificates.restoration.restore(WWW, ALICE) == first
             await world.removal.delete(WWW, revoke=False)
         assert not await world.storage.list(ARCHIVE)
         [entry] = (await read_page(world, search="example.com")).rows
         await request(world, WWW)
-        restored = await world.services.restoration.restore(WWW, ALICE, deletion_id=entry.deletion_id, new_name="mail")
+        restored = await world.services.certificates.restoration.restore(
+            WWW, ALICE, deletion_id=entry.deletion_id, new_name="mail"
+        )
         assert (restored.cert, restored.private_key) == (first.cert, first.private_key)
 
 
@@ -195,7 +197,7 @@ async def test_backup_has_deleted_certificates() -> None:
     storage = MemoryStorage(MovableClock(FixedClock().now() + timedelta(hours=1)))
     await restore(backup, storage, HERE)
     async with open_world(storage, ca=world.ca) as world:
-        restored = await world.services.restoration.restore(WWW, ALICE)
+        restored = await world.services.certificates.restoration.restore(WWW, ALICE)
         assert (restored.cert, restored.private_key) == (renewed.cert, renewed.private_key)
 
 
@@ -207,7 +209,7 @@ async def test_host_that_is_bound_to_an_id_cannot_restore_an_earlier_certificate
             await world.removal.delete(WWW, revoke=False)
         [entry] = (await read_page(world, search="secret")).rows
         with pytest.raises((CertificateNotFound, NameNotAllowed)):
-            await world.services.restoration.restore(WWW, host, deletion_id=entry.deletion_id)
+            await world.services.certificates.restoration.restore(WWW, host, deletion_id=entry.deletion_id)
 
 
 class InterruptedStorage(MemoryStorage):
@@ -232,12 +234,12 @@ async def test_next_leader_completes_a_restore_that_was_interrupted_at_any_reque
             second = await request(world, WWW)
             storage.requests_left = allowed_requests
             with suppress(StorageUnavailable):
-                await world.services.restoration.restore(WWW, ALICE, new_name="mail")
+                await world.services.certificates.restoration.restore(WWW, ALICE, new_name="mail")
                 return
         storage.requests_left = None
         async with open_world(storage, ca=world.ca) as world:
             if (await read_page(world)).total:
-                await world.services.restoration.restore(WWW, ALICE, new_name="mail")
+                await world.services.certificates.restoration.restore(WWW, ALICE, new_name="mail")
             await world.removal.delete(WWW, revoke=True)
             assert [cert for cert, _ in world.ca.revoked] == [second.cert]
             assert (await world.certificates.get(MAIL)).private_key == first.private_key

@@ -132,7 +132,7 @@ async def test_new_leader_restores_a_certificate_deleted_by_its_predecessor(monk
         published = dict(world.cluster._entries)
         await world.removal.delete(EXAMPLE, revoke=False)
     async with taken_over(world, published, monkeypatch) as following:
-        restored = await following.services.restoration.restore(EXAMPLE, ALICE)
+        restored = await following.services.certificates.restoration.restore(EXAMPLE, ALICE)
         assert restored.certificate.serial == first.certificate.serial
 
 
@@ -149,7 +149,7 @@ async def test_new_leader_deletes_only_the_stored_certificate(monkeypatch: pytes
             await following.removal.delete(EXAMPLE, revoke=True, wait=False)
         await following.certificates.wait_for_order(EXAMPLE)
         assert (await following.issuing.store.read_version(EXAMPLE))[0] is None
-        assert [attempt["outcome"] for attempt in following.services.attempts.latest_attempts(EXAMPLE)].count(
+        assert [attempt["outcome"] for attempt in following.services.activity.attempts.latest_attempts(EXAMPLE)].count(
             "running"
         ) == 0
 

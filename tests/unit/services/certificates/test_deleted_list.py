@@ -16,7 +16,7 @@ from tests.unit.services.world import ALICE, NOW, MovableClock, certificate_para
 
 
 async def read_page(world, access=ALL_CERTIFICATES, search="", offset=0, limit=100):
-    return await world.services.deleted_certificates.read_page(
+    return await world.services.certificates.deleted.read_page(
         access, parse_search_terms(search), PageRequest(offset, limit).select_from_sorted
     )
 
@@ -50,7 +50,9 @@ async def test_expired_certificate_is_restorable_until_the_listed_time(cleanup):
         [entry] = (await read_page(world)).rows
         assert (entry.names, entry.revoked, entry.obstacle) == (["example.com"], False, "")
         assert entry.restorable_until == (NOW + timedelta(days=398) if cleanup else None)
-        assert (await world.services.restoration.restore(entry.id, ALICE)).private_key == stored.private_key
+        assert (
+            await world.services.certificates.restoration.restore(entry.id, ALICE)
+        ).private_key == stored.private_key
 
 
 @pytest.mark.parametrize("has_csr", [False, True])
@@ -60,5 +62,5 @@ async def test_key_holder_says_whether_a_restore_returns_the_key(has_csr):
         stored = await world.certificates.request(ALICE, params)
         await world.removal.delete(stored.certificate.id, revoke=False)
         [entry] = (await read_page(world)).rows
-        restored = await world.services.restoration.restore(entry.id, ALICE)
+        restored = await world.services.certificates.restoration.restore(entry.id, ALICE)
         assert (entry.key_holder, bool(restored.private_key)) == (("requester", False) if has_csr else ("server", True))

@@ -137,24 +137,26 @@ async def queue_approved_edit(world: World) -> None:
         await world.certificates.update(ALICE, params)
     (token,) = world.tokens.list_tokens()
     edited = world.certificates.get_metadata(EXAMPLE)
-    await world.services.queued_requests.add(token, None, params, pending.value.ids, edited)
-    await world.services.approvals.approve(pending.value.ids[0], ApprovalParticipant(name="a test", is_admin=True))
+    await world.services.certificates.queued_requests.add(token, None, params, pending.value.ids, edited)
+    await world.services.access.approvals.approve(
+        pending.value.ids[0], ApprovalParticipant(name="a test", is_admin=True)
+    )
 
 
 async def create_beside_protected_names(world: World) -> None:
     await create(world)
-    await world.services.teams.save_team("pay", Team(guards=("*.pay.example",)))
+    await world.services.access.teams.save_team("pay", Team(guards=("*.pay.example",)))
     await world.tokens.create_token(token_params(username="alice", scope=tuple(Scope)))
 
 
 def replace_key(world: World) -> Awaitable[object]:
     certificate = world.certificates.get_metadata(EXAMPLE)
-    return world.services.emergencies.replace_keys([certificate], RevocationReason.keyCompromise, "a test")
+    return world.services.key_compromise.replace_keys([certificate], RevocationReason.keyCompromise, "a test")
 
 
 def order_as_acme_client(world: World) -> Awaitable[object]:
     params = certificate_params(csr=csr_for("example.com"))
-    return world.services.client_orders.issue_for_client(ALICE, params, account="account", order="order")
+    return world.services.certificates.client_orders.issue_for_client(ALICE, params, account="account", order="order")
 
 
 def start_operation(kind: BulkOperationKind, **params: Any) -> Callable[[World], Awaitable[object]]:
@@ -251,12 +253,12 @@ async def check_report(deployment: Deployment, scenario: Scenario, world: World)
     for operation in world.operations.list_operations():
         assert operation.state is (BulkOperationState.DONE if is_complete else BulkOperationState.ABORTED)
         assert not operation.left
-    assert [queued.error for queued in world.services.queued_requests.list_all() if queued.error] == []
+    assert [queued.error for queued in world.services.certificates.queued_requests.list_all() if queued.error] == []
 
-    attempts = world.services.attempts.latest_attempts(EXAMPLE)
+    attempts = world.services.activity.attempts.latest_attempts(EXAMPLE)
     outcome = attempts[0]["outcome"] if attempts else ""
     assert outcome not in {"running", "removed"}
-    overview = await world.services.catalogue.build_overview(ALL_CERTIFICATES)
+    overview = await world.services.catalogue.certificates.build_overview(ALL_CERTIFICATES)
     alerts = [case.condition for group in group_overview_problems(overview) for case in group.cases]
     if not is_complete:
         assert outcome != "deleted"

@@ -101,7 +101,7 @@ async def fail_over_after(
 
 
 def limit_to_one_certificate(world: World) -> Awaitable[object]:
-    return world.services.teams.save_team("alice", Team(most_certificates=1))
+    return world.services.access.teams.save_team("alice", Team(most_certificates=1))
 
 
 def delete(world: World) -> Awaitable[None]:
@@ -154,7 +154,7 @@ async def test_write_that_needs_all_certificates_fails_if_the_term_ends_first(au
 
 async def test_bulk_changes_select_a_certificate_that_was_not_replicated(autojump_clock: object) -> None:
     async with fail_over_after(create) as world:
-        result = await world.services.quick_changes.change_labels(LabelParams(all=True, add=("a=b",)))
+        result = await world.services.metadata_changes.change_labels(LabelParams(all=True, add=("a=b",)))
         assert result.changed == 1
     async with fail_over_after(create) as world:
         operation = await world.operations.start_operation(BulkOperationKind.REVOKE, OperationParams(all=True), "test")
@@ -174,7 +174,7 @@ async def test_earlier_versions_of_a_certificate_that_was_not_replicated_can_be_
 async def test_request_that_was_completed_can_not_be_dismissed(autojump_clock: object) -> None:
     async def announce(world: World) -> None:
         await trio.lowlevel.checkpoint()
-        world.services.attempts.announce_attempt(EXAMPLE, "requested")
+        world.services.activity.attempts.announce_attempt(EXAMPLE, "requested")
 
     async with fail_over_after(create, prepare=announce) as world:
         with pytest.raises(CertificateExists):
@@ -207,7 +207,9 @@ async def test_only_a_manual_removal_is_reported_as_such(autojump_clock: object,
     async with fail_over_after(delete if on_request else delete_manually, prepare=create) as world:
         await trio.sleep(10)
         assert world.state.certificates.get(EXAMPLE.key) is None
-        assert world.services.attempts.latest_attempts(EXAMPLE)[0]["outcome"] == ("issued" if on_request else "removed")
+        assert world.services.activity.attempts.latest_attempts(EXAMPLE)[0]["outcome"] == (
+            "issued" if on_request else "removed"
+        )
 
 
 async def test_conditional_update_is_checked_against_storage(autojump_clock: object) -> None:
@@ -265,7 +267,9 @@ async def test_node_that_leads_again_uses_the_stored_csr_of_an_acme_client(autoj
     async def order_and_give_up(world: World, csr: str, order: str) -> None:
         with trio.move_on_after(1):
             params = certificate_params(csr=csr)
-            await world.services.client_orders.issue_for_client(ALICE, params, account="account", order=order)
+            await world.services.certificates.client_orders.issue_for_client(
+                ALICE, params, account="account", order=order
+            )
 
     async with deployment.open_leader(workers=False) as world:
         await order_and_give_up(world, csr_for("example.com"), "first")
@@ -285,11 +289,11 @@ async def test_node_that_leads_again_publishes_the_key_disclosures_of_other_lead
     async with create_deployment().open_follower({}) as node:
         async with lead(node, workers=False):
             certificate = (await create(node)).certificate
-            await node.services.pasted_keys.run_once()
+            await node.services.certificates.pasted_keys.run_once()
         disclosure = KeyDisclosure(certificate=certificate.key, key=certificate.fingerprint, found_at=1)
         await node.base.make_record_store(keys.DISCLOSURE, KeyDisclosure).put(disclosure, EXAMPLE)
         async with lead(node, workers=False):
-            await node.services.pasted_keys.run_once()
+            await node.services.certificates.pasted_keys.run_once()
             assert node.state.is_key_disclosed(certificate)
 
 

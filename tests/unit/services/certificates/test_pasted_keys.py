@@ -104,7 +104,7 @@ async def test_pasted_keys_are_removed_csrs_preserved_and_certificates_marked() 
         assert base64.b64decode(csr).decode() == before[before.index("-----BEGIN CERTIFICATE REQUEST") :]
         assert keys_in(world)
         with structlog.testing.capture_logs() as logs:
-            done = await world.services.pasted_keys.run_once()
+            done = await world.services.certificates.pasted_keys.run_once()
         assert done == {"removed": 3, "waiting": 0}
         assert keys_in(world) == []
         warnings = [entry["key"] for entry in logs if entry["event"].startswith("a private key had been pasted")]
@@ -120,26 +120,26 @@ async def test_pasted_keys_are_removed_csrs_preserved_and_certificates_marked() 
         renewed = await world.certificates.renew(WEB, "test")
         assert world.state.is_key_disclosed(renewed.certificate)
         await world.certificates.update(ALICE, certificate_params(domain=WEB.domain, csr=csr_for(WEB.domain)))
-        await world.services.pasted_keys.run_once()
+        await world.services.certificates.pasted_keys.run_once()
         assert not world.state.is_key_disclosed(world.certificates.get_metadata(WEB))
         assert await world.storage.list("certificates/.acme-manager/disclosed/alice/test/web.example.com") == []
 
 
 async def test_storage_is_searched_once() -> None:
     async with after() as world:
-        await world.services.pasted_keys.run_once()
+        await world.services.certificates.pasted_keys.run_once()
     storage = cast("Counted", world.storage)
     async with open_world(storage) as following:
-        await following.services.pasted_keys.run_once()
+        await following.services.certificates.pasted_keys.run_once()
         assert {key for key, _ in following.state.disclosures.items()} == {WEB.key, MADE.key}
         storage.calls = 0
-        assert await following.services.pasted_keys.run_once() == {"removed": 0, "waiting": 0}
+        assert await following.services.certificates.pasted_keys.run_once() == {"removed": 0, "waiting": 0}
         assert storage.calls == 1
 
 
 async def test_later_key_is_removed_without_a_new_scan_unless_interrupted() -> None:
     async with after() as world:
-        await world.services.pasted_keys.run_once()
+        await world.services.certificates.pasted_keys.run_once()
     searched, ends = world.storage, list[bool]()
     for last in (None, *range(0, 24, 2)):
         storage = cast("Counted", copy.deepcopy(searched))
@@ -148,13 +148,13 @@ async def test_later_key_is_removed_without_a_new_scan_unless_interrupted() -> N
             await world.reconciler.resync()
             storage.calls, storage.last = 0, last
             with structlog.testing.capture_logs() as logs, suppress(StorageUnavailable):
-                assert await world.services.pasted_keys.run_once() == {"removed": 1, "waiting": 0}
+                assert await world.services.certificates.pasted_keys.run_once() == {"removed": 1, "waiting": 0}
                 assert keys_in(world) == []
             assert not any(entry["event"].startswith("searching") for entry in logs)
             ends.append(storage.calls == last)
         storage.last = None
         async with open_world(storage) as following:
-            await following.services.pasted_keys.run_once()
+            await following.services.certificates.pasted_keys.run_once()
             assert keys_in(following) == [], last
     assert ends[:2] == [False, True]
 
@@ -164,14 +164,14 @@ async def test_foreign_secrets_are_not_modified() -> None:
     own = {"profile": FIRST_RELEASE["storage"]["certificates/alice/test/made.example.com"][0]["profile"]}
     await storage.put("certificates/alice/notes", own, expected=0)
     async with open_world(storage) as world:
-        await world.services.pasted_keys.run_once()
+        await world.services.certificates.pasted_keys.run_once()
         assert keys_in(world) == ["certificates/alice/notes 1"]
 
 
 async def test_a_leader_of_the_first_release_brings_no_key_back() -> None:
     cluster = Mixed()
     async with after(cluster) as world:
-        keys = world.services.pasted_keys
+        keys = world.services.certificates.pasted_keys
         assert (await keys.run_once())["removed"] == 2
         # Keys in older versions only are removed once no such node can lead, since it may still add more.
         assert keys_in(world) == ["certificates/alice/test/old.example.com 1"]
@@ -202,24 +202,24 @@ async def test_a_removal_that_is_interrupted_anywhere_is_finished_by_the_next_le
     async with after() as world:
         storage = cast("Counted", world.storage)
         storage.calls = 0
-        await world.services.pasted_keys.run_once()
+        await world.services.certificates.pasted_keys.run_once()
     assert storage.calls > 30
     for last in range(0, storage.calls, 4):
         async with after() as world:
             ending = cast("Counted", world.storage)
             ending.calls, ending.last = 0, last
             with pytest.raises(StorageUnavailable):
-                await world.services.pasted_keys.run_once()
+                await world.services.certificates.pasted_keys.run_once()
         ending.last = None
         async with open_world(ending) as following:
-            await following.services.pasted_keys.run_once()
+            await following.services.certificates.pasted_keys.run_once()
             assert keys_in(following) == [], last
             assert {key for key, _ in following.state.disclosures.items()} == {WEB.key, MADE.key}, last
 
 
 async def test_busy_certificate_is_deferred_and_vault_denial_is_reported() -> None:
     async with after() as world:
-        keys, go = world.services.pasted_keys, trio.Event()
+        keys, go = world.services.certificates.pasted_keys, trio.Event()
 
         async def work(_job: Job[None]) -> None:
             await go.wait()
@@ -227,7 +227,7 @@ async def test_busy_certificate_is_deferred_and_vault_denial_is_reported() -> No
         world.jobs.start_or_join(WEB.key, "busy", work)
         assert await keys.run_once() == {"removed": 2, "waiting": 1}
         async with open_world(copy.deepcopy(world.storage)) as next_leader:
-            await next_leader.services.pasted_keys.run_once()
+            await next_leader.services.certificates.pasted_keys.run_once()
             assert keys_in(next_leader) == []
         go.set()
         await trio.testing.wait_all_tasks_blocked()
@@ -235,11 +235,11 @@ async def test_busy_certificate_is_deferred_and_vault_denial_is_reported() -> No
     async with after() as world:
         cast("Counted", world.storage).denies = True
         with structlog.testing.capture_logs() as logs:
-            assert await world.services.pasted_keys.run_once() == {"removed": 0, "waiting": 0}
+            assert await world.services.certificates.pasted_keys.run_once() == {"removed": 0, "waiting": 0}
         assert "PRIVATE" not in base64.b64decode(world.certificates.get_metadata(WEB).csr).decode()
         denied = {entry["key"] for entry in logs if "private key could not be removed" in entry["event"]}
         assert denied == {f"certificates/{certificate_id.key}" for certificate_id in (WEB, MADE)}
     cast("Counted", world.storage).denies = False
     async with open_world(world.storage) as following:
-        await following.services.pasted_keys.run_once()
+        await following.services.certificates.pasted_keys.run_once()
         assert keys_in(following) == []

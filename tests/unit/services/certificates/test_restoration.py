@@ -23,7 +23,7 @@ async def test_restore_returns_the_same_certificate_with_its_other_versions() ->
         before = await world.certificates.get(EXAMPLE)
         for _ in range(2):
             await world.removal.delete(EXAMPLE, revoke=False, caller=ALICE)
-            await world.services.restoration.restore(EXAMPLE, WILDCARD_TOKEN)
+            await world.services.certificates.restoration.restore(EXAMPLE, WILDCARD_TOKEN)
             assert await world.certificates.get(EXAMPLE) == before
             # New labels make another version, of which the next deletion has to know.
             before = await world.certificates.update(ALICE, certificate_params(san="www.example.com", labels=f"n={_}"))
@@ -36,18 +36,18 @@ async def test_restore_returns_the_same_certificate_with_its_other_versions() ->
 async def test_restore_is_refused_over_a_later_certificate_or_without_permission() -> None:
     async with open_world() as world:
         with pytest.raises(CertificateNotFound):
-            await world.services.restoration.restore(EXAMPLE, ALICE)
+            await world.services.certificates.restoration.restore(EXAMPLE, ALICE)
         await world.certificates.request(ALICE, certificate_params())
         with pytest.raises(CertificateExists):
-            await world.services.restoration.restore(EXAMPLE, ALICE)
+            await world.services.certificates.restoration.restore(EXAMPLE, ALICE)
         await world.removal.delete(EXAMPLE, revoke=False)
         with pytest.raises(NameNotAllowed):
-            await world.services.restoration.restore(EXAMPLE, SHOP_ONLY)
+            await world.services.certificates.restoration.restore(EXAMPLE, SHOP_ONLY)
         with pytest.raises(CertificateNotFound):
-            await world.services.restoration.restore(EXAMPLE, attrs.evolve(SHOP_ONLY, limits_reading=True))
+            await world.services.certificates.restoration.restore(EXAMPLE, attrs.evolve(SHOP_ONLY, limits_reading=True))
         second = await world.certificates.request(ALICE, certificate_params())
         with pytest.raises(CertificateExists):
-            await world.services.restoration.restore(EXAMPLE, ALICE)
+            await world.services.certificates.restoration.restore(EXAMPLE, ALICE)
         assert (await world.certificates.get(EXAMPLE)).cert == second.cert
 
 
@@ -60,7 +60,7 @@ async def test_revoked_certificate_cannot_be_restored_even_if_still_in_vault() -
         await world.certificates.request(ALICE, certificate_params())
         await world.removal.delete(EXAMPLE, revoke=True, reason=RevocationReason.keyCompromise)
         with pytest.raises(InputRejected, match="revoked"):
-            await world.services.restoration.restore(EXAMPLE, ALICE)
+            await world.services.certificates.restoration.restore(EXAMPLE, ALICE)
         assert (await world.storage.get(KEY)).value is None
         assert world.certificates.list(ALICE.read_access) == []
 
@@ -71,7 +71,7 @@ async def test_old_deletion_marker_does_not_revoke_a_restored_certificate() -> N
         noted = PendingDeletion(certificate=EXAMPLE.key, serial=made.certificate.serial, at=to_unix_milliseconds(NOW))
         await world.removal.pending_deletions.put(noted, noted.id)
         await world.removal.delete(EXAMPLE, revoke=False)
-        await world.services.restoration.restore(EXAMPLE, ALICE)
+        await world.services.certificates.restoration.restore(EXAMPLE, ALICE)
     async with open_world(world.storage, ca=world.ca) as world:
         await world.certificates.wait_for_order(EXAMPLE)
         assert (await world.certificates.get(EXAMPLE)).cert == made.cert

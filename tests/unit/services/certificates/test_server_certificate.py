@@ -50,7 +50,9 @@ async def test_server_certificate_keeps_its_issuer_when_the_default_changes(
     autojump_clock: MockClock,
 ) -> None:
     async with open_world(fallback={"second": (second := MemoryCa())}) as world:
-        await world.services.teams.save_team("security", Team(guards=("*.example.com",)))  # no approver is available
+        await world.services.access.teams.save_team(
+            "security", Team(guards=("*.example.com",))
+        )  # no approver is available
         settings = world.services.settings
         own = ManagedServerCertificate(
             purpose="API",

@@ -37,9 +37,11 @@ async def test_deleted_certificate_is_kept_while_a_host_reports_it():
         installed = InstalledCertificate(
             issuer="test", domain="example.com", fingerprint=stored.certificate.fingerprint
         )
-        with world.services.reports.subscribed():
+        with world.services.activity.reports.subscribed():
             for certificates, destroyed in (((installed,), []), ((), [1])):
-                world.services.reports.accept_report("alice", AgentHostReport(host="web", certificates=certificates))
+                world.services.activity.reports.accept_report(
+                    "alice", AgentHostReport(host="web", certificates=certificates)
+                )
                 await cleaning.cleanup.run_once()
                 assert await cleaning.destroyed(PATH) == destroyed
 
@@ -55,7 +57,7 @@ async def test_certificate_that_is_restored_after_the_scan_is_not_destroyed(monk
         async def restore_during_the_scan(prefix, **options):
             if "/unrevoked/" in prefix:
                 monkeypatch.undo()
-                await world.services.restoration.restore(EXAMPLE, ALICE)
+                await world.services.certificates.restoration.restore(EXAMPLE, ALICE)
             return await list_paths(prefix, **options)
 
         monkeypatch.setattr(world.storage, "list", restore_during_the_scan)

@@ -53,7 +53,7 @@ async def test_version_installed_or_served_on_a_host_is_not_revoked() -> None:
     probe = ServedCertificateProbe(why="it shows an older one", serial=f"00:{old['serial']}".upper())
     current = InstalledCertificate(issuer="test", domain="www.example.com", fingerprint="new")
     async with open_cleaning(await stored(old, new)) as cleaning:
-        reports = cleaning.world.services.reports
+        reports = cleaning.world.services.activity.reports
         with reports.subscribed():
             for has in (attrs.evolve(current, served=probe), attrs.evolve(current, fingerprint="old")):
                 reports.accept_report("alice", AgentHostReport(host="web-1", certificates=(has,)))

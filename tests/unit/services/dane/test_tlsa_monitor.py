@@ -84,7 +84,7 @@ class MailServer:
     async def alerts(self):
         """Run the check, and return the details of the alerts that administrators are notified of, by title."""
         await self.api.services.tlsa.check_due_certificates()
-        alerts = self.api.services.alerts
+        alerts = self.api.services.alerts.collector
         return {
             alert.title: alert.detail
             for alert in (await alerts.compute_alerts(await alerts.take_snapshot(), None)).values()
@@ -101,7 +101,7 @@ async def mail_server(**world):
         installed = InstalledCertificate(
             issuer="test", domain=DOMAIN, fingerprint=certificate.fingerprint, check="localhost:25/smtp"
         )
-        api.services.reports.accept_report("alice", AgentHostReport(host="mx1", certificates=(installed,)))
+        api.services.activity.reports.accept_report("alice", AgentHostReport(host="mx1", certificates=(installed,)))
         dns.asked.clear()
         yield MailServer(api, dns, certificate.id)
 

@@ -46,8 +46,8 @@ async def seeing(
 ) -> AsyncIterator[tuple[World, DiscoveryInventory, MovableClock]]:
     clock = MovableClock()
     async with open_world(storage, clock=clock, **world) as opened:
-        with opened.services.discovery.watch_shared_map():
-            yield opened, opened.services.discovery, clock
+        with opened.services.activity.discovery.watch_shared_map():
+            yield opened, opened.services.activity.discovery, clock
 
 
 async def states(
@@ -95,7 +95,7 @@ async def test_load_balancer_address_serving_the_old_certificate_is_identified()
 
 async def test_team_members_see_certificates_for_their_names_or_hosts() -> None:
     async with seeing() as (world, seen, _):
-        await world.services.teams.save_team("shop", Team(names=("*.shop.example",)))
+        await world.services.access.teams.save_team("shop", Team(names=("*.shop.example",)))
         world.state.publish_certificate(certificate("pay.example", "bank"))
         for owner, name in (("ops", "a.shop.example"), ("ops", "pay.example"), ("bank", "printer"), ("ops", "switch")):
             await seen.record_submission(owner, build_report("nmap", (make_certificate(name, name), f"{name}:443")))
@@ -173,9 +173,11 @@ async def test_dismissing_a_host_removes_its_discoveries() -> None:
     async with seeing() as (world, seen, _):
         for host, certificate in (("web1", make_certificate("a", "a")), ("web2", make_certificate("b", "b"))):
             await seen.record_submission("alice", build_report(f"agent on {host}", (certificate, f"{host}:443")))
-        with world.services.reports.subscribed():
-            world.services.reports.accept_report("alice", AgentHostReport(host="web1"))
-            await world.services.host_records.remove_hosts(world.services.reports.reports_of_host("alice", "web1"))
+        with world.services.activity.reports.subscribed():
+            world.services.activity.reports.accept_report("alice", AgentHostReport(host="web1"))
+            await world.services.activity.host_records.remove_hosts(
+                world.services.activity.reports.reports_of_host("alice", "web1")
+            )
         assert [*await states(seen)] == ["b"]
 
 
@@ -239,7 +241,7 @@ async def test_new_certificates_are_notified_daily_and_expiring_ones_weekly() ->
         await seen.refresh_notifications()
         assert not seen.get_notifications(None).new, "the day is not over"
         clock.at += timedelta(days=1)
-        alerts = world.services.alerts
+        alerts = world.services.alerts.collector
 
         async def titles() -> list[str]:
             await seen.refresh_notifications()
@@ -249,7 +251,7 @@ async def test_new_certificates_are_notified_daily_and_expiring_ones_weekly() ->
                 if alert.page == "findings"
             ]
 
-        with world.services.catalogue.watch_state(), world.services.reports.subscribed():
+        with world.services.catalogue.certificates.watch_state(), world.services.activity.reports.subscribed():
             assert await titles() == ["3 unmanaged certificates discovered since yesterday"]
             clock.at += timedelta(days=1)
             assert await titles() == []
@@ -294,7 +296,7 @@ async def test_deleted_managed_certificate_in_ct_logs_causes_no_notification() -
         places = (f"https://log.example/2026#{number}" for number in range(2))
         await seen.record_submission("", build_report("certspotter", *zip(logged, places, strict=True)))
         await seen.refresh_notifications()
-        await world.services.removal.delete(managed.id, revoke=False)
+        await world.services.certificates.deletion.delete(managed.id, revoke=False)
         clock.at += timedelta(days=1)
         for _ in range(2):
             await seen.refresh_notifications()
@@ -330,7 +332,7 @@ async def test_a_source_belongs_to_the_token_that_reports_it() -> None:
 
 async def test_a_wildcard_covers_one_label_and_only_the_protecting_team_ignores_a_protected_name() -> None:
     async with seeing() as (world, seen, _):
-        await world.services.teams.save_team("pay", Team(guards=("vault.example.com", "*.pay.example.com")))
+        await world.services.access.teams.save_team("pay", Team(guards=("vault.example.com", "*.pay.example.com")))
         world.state.publish_certificate(certificate("*.example.com", "shop"))
         names = ("www.example.com", "vault.example.com", "db.pay.example.com")
         await seen.record_submission(

@@ -82,7 +82,7 @@ async def test_differing_issuers_are_reported_after_a_propagation_delay(
         check = partial(
             check_issuers_match_across_nodes,
             ring,
-            services.node_watch,
+            services.activity.node_status,
             PersistentConditionFilter(CONFIG_ROLLOUT_GRACE_SECONDS),
         )
         ring.put("member/old/config", b"0123456789ab")
@@ -101,8 +101,8 @@ async def test_differing_issuers_are_reported_after_a_propagation_delay(
         await trio.sleep(CONFIG_ROLLOUT_GRACE_SECONDS / 2)
         message = (await check())["issuers"] or ""
         assert message == "corp: points to one CA on a, c, and to another CA on b; new, newer: missing on c"
-        await services.dependencies.run_probe(check)
-        (alert,) = (alert for alert in node_local_alerts(services.surroundings) if alert.key == "issuers")
+        await services.health.dependencies.run_probe(check)
+        (alert,) = (alert for alert in node_local_alerts(services.alerts.context) if alert.key == "issuers")
         assert alert.title == "The nodes have different issuer configurations"
         assert alert.detail.startswith(f"{message}. Use the same `issuer` section")
         for node in ("a", "b", "c"):
@@ -137,7 +137,7 @@ async def test_storage_log_errors_are_shared_cluster_wide_and_notified_if_persis
         recent_warnings.record_warning(
             NOW, "notifier", "error", "message not sent", "", is_alerted_elsewhere=False, runbook_key="messages"
         )
-        alerts = compute_system_alerts(world.services.surroundings, {}, sees_all=True, is_admin=True)
+        alerts = compute_system_alerts(world.services.alerts.context, {}, sees_all=True, is_admin=True)
         titles = {alert.title: alert.until for alert in alerts if alert.key.startswith("log")}
         assert titles.pop("Notifications can't be delivered") == NOW + timedelta(days=1)
         persistent_title = "Log message on a, b: not removed"
@@ -145,10 +145,12 @@ async def test_storage_log_errors_are_shared_cluster_wide_and_notified_if_persis
             persistent_title: None,
             "Log message on a: request failed unexpectedly": NOW + timedelta(days=1),
         }
-        others = compute_system_alerts(world.services.surroundings, {}, sees_all=True, is_admin=False)
+        others = compute_system_alerts(world.services.alerts.context, {}, sees_all=True, is_admin=False)
         assert not [alert for alert in others if alert.key.startswith("log")]
         messages = (
-            await world.services.alerts.compute_alerts(await world.services.alerts.take_snapshot(), None)
+            await world.services.alerts.collector.compute_alerts(
+                await world.services.alerts.collector.take_snapshot(), None
+            )
         ).values()
         assert [alert.title for alert in messages if alert.key.startswith("log")] == [persistent_title]
 

@@ -36,7 +36,7 @@ class Fleet:
 
     async def populate(self):
         for _ in range(3):
-            token, bearer = await self.api.services.tokens.create_token(
+            token, bearer = await self.api.services.access.tokens.create_token(
                 token_params(username="alice", scope=("create", "read", "update", "delete"), duration="300d")
             )
             self.tokens.append((token.id, {"Authorization": f"Bearer {bearer}"}))
@@ -57,7 +57,7 @@ class Fleet:
         records[name] = await self.send("GET", f"/certificate/{name}", headers)
         report = [{key: record[key] for key in ("name", "serial", "fingerprint")} for record in records.values()]
         await self.send("POST", "/certificate/report", headers, {"host": host, "certificates": report})
-        await self.api.services.fetches.flush()
+        await self.api.services.activity.fetches.flush()
 
     async def predict(self, action, **objects):
         (impact,) = (await self.send("POST", "/impact", ADMIN, {"action": action, **objects}))["impacts"]
@@ -131,12 +131,12 @@ async def test_a_script_that_downloads_a_certificate_depends_on_the_certificate_
         await fleet.send("POST", "/certificate?owner=alice", ADMIN, {"issuer": "test", "domain": "new.example.com"})
         key = "alice/test/new.example.com"
         assert not (await fleet.predict("delete", certificates=[key]))["in_use"]
-        token, bearer = await api.services.tokens.create_token(token_params(username="alice", scope=("read",)))
+        token, bearer = await api.services.access.tokens.create_token(token_params(username="alice", scope=("read",)))
         assert not (await fleet.predict("revoke", tokens=[token.id]))["in_use"]
 
         headers = {"Authorization": f"Bearer {bearer}", "User-Agent": "curl/8.5.0"}
         record = await fleet.send("GET", "/certificate/test/new.example.com", headers)
-        await api.services.fetches.flush()
+        await api.services.activity.fetches.flush()
         impact = await fleet.predict("delete", certificates=[key])
         assert "curl/8.5.0" in impact["summary"]
         assert datetime.fromisoformat(impact["outage_at"]) == parse_go_time(record["expires"])
@@ -166,7 +166,7 @@ async def test_an_agent_is_expected_to_recover_only_if_its_request_succeeds(team
         await fleet.send("POST", "/certificate", headers, request)
         report = {"host": "db", "certificates": [{"name": "db", "listed": True}]}
         await fleet.send("POST", "/certificate/report", headers, report)
-        await api.services.teams.save_team("alice", Team(names=team_names))
+        await api.services.access.teams.save_team("alice", Team(names=team_names))
         impact = await fleet.predict("revoke", certificates=["alice/db"])
         await fleet.send("DELETE", "/certificate/db?owner=alice&revoke=true", ADMIN)
         response = await api.client.post("/api/v1/certificate", json=request, headers=headers)
@@ -193,7 +193,7 @@ async def test_a_token_learns_nothing_about_other_owners_or_about_tokens():
     async with open_api(clock=MovableClock()) as api:
         fleet = Fleet(api, random.Random(0))
         await fleet.populate()
-        _, bearer = await api.services.tokens.create_token(token_params(username="bob", scope=("read",)))
+        _, bearer = await api.services.access.tokens.create_token(token_params(username="bob", scope=("read",)))
         headers = {"Authorization": f"Bearer {bearer}"}
         body = {"action": "revoke", "certificates": ["alice/www", "alice/missing"]}
         hidden, missing = (await fleet.send("POST", "/impact", headers, body))["impacts"]

@@ -23,7 +23,7 @@ from tests.unit.services.world import (
 
 
 def preload(world: World) -> StatePreloader:
-    return StatePreloader(deps=world.base, snapshot=world.reconciler.snapshot, teams=world.services.teams)
+    return StatePreloader(deps=world.base, snapshot=world.reconciler.snapshot, teams=world.services.access.teams)
 
 
 async def test_a_node_that_starts_without_a_leader_answers_reads(autojump_clock: trio.testing.MockClock) -> None:

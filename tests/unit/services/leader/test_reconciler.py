@@ -244,7 +244,7 @@ async def test_differences_after_a_storage_rollback_are_reported_on_every_node_f
         for name in ("older", "lost"):
             await world.certificates.request(ALICE, certificate_params(name=name))
         token, _ = await world.tokens.create_token(token_params())
-        await world.services.teams.save_team("alice", Team(guards=("pay.example",)))
+        await world.services.access.teams.save_team("alice", Team(guards=("pay.example",)))
         guard = world.cluster.storage
 
         async def is_behind() -> bool:
@@ -261,8 +261,8 @@ async def test_differences_after_a_storage_rollback_are_reported_on_every_node_f
         with capture_logs() as logs:
             await world.reconciler.resync()
         assert agreed == [True]
-        assert await world.services.teams.read_stored_teams() == {"alice": Team(guards=("pay.example",))}
-        message = (await world.services.health.check_optional_components())["restored"]
+        assert await world.services.access.teams.read_stored_teams() == {"alice": Team(guards=("pay.example",))}
+        message = (await world.services.health.checker.check_optional_components())["restored"]
         assert message == (
             "storage went back to an older state, noticed at 2026-11-24 12:00 UTC: "
             "certificates that reappeared after deletion or revocation: 1 (alice/revoked); "
@@ -279,7 +279,7 @@ async def test_differences_after_a_storage_rollback_are_reported_on_every_node_f
         }
         assert world.registry.get_sample_value("acme_manager_storage_setbacks_total") == 1
         clock.at += timedelta(days=1)
-        assert "restored" not in await world.services.health.check_optional_components()
+        assert "restored" not in await world.services.health.checker.check_optional_components()
 
 
 async def test_a_token_counts_only_below_its_own_username() -> None:

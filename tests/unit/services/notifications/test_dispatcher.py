@@ -37,8 +37,8 @@ def make_dispatcher(world: World, log: Callable[[Notification], None] = lambda _
     """Create the dispatcher of a node that has just started or become leader."""
     services = world.services
     return NotificationDispatcher(
-        alerts=services.alerts,
-        plans=services.plans,
+        alerts=services.alerts.collector,
+        plans=services.renewal.plans,
         notifier=services.notifier,
         deps=world.base,
         record_in_audit_log=log,
@@ -70,7 +70,7 @@ async def scene(**receiver: Any) -> AsyncIterator[Scene]:
         async with open_world(
             common=CommonConfig(notifications=(receiver_config,)), clock=clock, cluster=Ring()
         ) as world:
-            with world.services.catalogue.watch_state(), world.services.reports.subscribed():
+            with world.services.catalogue.certificates.watch_state(), world.services.activity.reports.subscribed():
                 yield Scene(world=world, box=box, clock=clock)
 
 
@@ -138,7 +138,7 @@ async def test_node_that_leads_again_resolves_the_alert_that_another_leader_has_
 async def test_without_receivers_alert_and_resolution_are_logged_once_across_leaders() -> None:
     clock, noted = MovableClock(), list[Notification]()
     async with open_world(clock=clock) as world:
-        with world.services.catalogue.watch_state(), world.services.reports.subscribed():
+        with world.services.catalogue.certificates.watch_state(), world.services.activity.reports.subscribed():
             issued = (await world.certificates.request(ALICE, certificate_params())).certificate
             for fingerprint, titles in (
                 ("before", ["web-1 serves an old certificate"]),
@@ -147,7 +147,9 @@ async def test_without_receivers_alert_and_resolution_are_logged_once_across_lea
                 has = InstalledCertificate(issuer="test", domain="example.com", fingerprint=fingerprint)
                 for _ in range(6):
                     clock.at += timedelta(hours=1)
-                    world.services.reports.accept_report("alice", AgentHostReport(host="web-1", certificates=(has,)))
+                    world.services.activity.reports.accept_report(
+                        "alice", AgentHostReport(host="web-1", certificates=(has,))
+                    )
                     await make_dispatcher(world, noted.append).send_due_notifications()  # each time another one
                 assert [notification.title for notification in noted] == titles
                 noted.clear()
@@ -175,7 +177,7 @@ async def test_node_failure_stays_one_alert_across_leaders_and_nodes() -> None:
         return {"dns route53": "lego is not installed"}
 
     async with scene() as now:
-        await now.world.services.dependencies.run_probe(lacking)
+        await now.world.services.health.dependencies.run_probe(lacking)
         node = make_dispatcher(now.world)
         assert await now.after(node) == []
         assert await now.after(node, minutes=15) == ["DNS provider route53 can't be used (alone)"]
@@ -231,11 +233,11 @@ async def test_dismissed_host_is_not_reported_as_resolved() -> None:
         has = InstalledCertificate(
             issuer=certificate.issuer, domain=certificate.domain, fingerprint=certificate.fingerprint
         )
-        services.reports.accept_report("alice", AgentHostReport(host="web-1", certificates=(has,)))
+        services.activity.reports.accept_report("alice", AgentHostReport(host="web-1", certificates=(has,)))
         now.clock.at += timedelta(days=8)
-        services.reports.mark_offline_hosts()
+        services.activity.reports.mark_offline_hosts()
         assert await now.after(node) == ["web-1 stopped reporting"]
-        services.reports.remove_host("alice/web-1")
+        services.activity.reports.remove_host("alice/web-1")
         await node.send_due_notifications()
         assert await now.after(node, minutes=16) == ["Dismissed: web-1 stopped reporting"]
 
@@ -413,7 +415,7 @@ async def test_dates_use_the_receivers_time_zone() -> None:
     kiritimati = ZoneInfo("Pacific/Kiritimati")  # 14 hours ahead of UTC
     async with open_world() as world:
         stored = await world.certificates.request(ALICE, certificate_params())
-        plans = world.services.plans
+        plans = world.services.renewal.plans
         plan = plans.plan_renewal(stored.certificate, NOW)
         assert plan is not None
         lines = await format_monthly_digest_lines(world.state, plans, plan.due, None, "2026-11", kiritimati, {})

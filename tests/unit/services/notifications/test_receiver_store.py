@@ -152,13 +152,13 @@ async def test_receiver_for_critical_alerts_is_notified_once_an_alert_becomes_cr
                 expiry = format_rfc3339(clock.at + timedelta(hours=expires_in_hours))
                 served = ServedCertificateProbe(ok=True, serial=f"{expires_in_hours:x}", not_after=expiry)
                 deleted = InstalledCertificate(issuer="test", domain="a.example", served=served)
-                services.reports.accept_report("alice", AgentHostReport(host="web", certificates=(deleted,)))
+                services.activity.reports.accept_report("alice", AgentHostReport(host="web", certificates=(deleted,)))
             for _ in range(hours):
                 clock.at += timedelta(hours=1)
                 await dispatcher.send_due_notifications()
             return [title for title, _ in box.posts]
 
-        with services.catalogue.watch_state(), services.reports.subscribed():
+        with services.catalogue.certificates.watch_state(), services.activity.reports.subscribed():
             assert await dispatch_after(2, expires_in_hours=3) == []
             (title,) = await dispatch_after(3)
             assert "a.example" in title

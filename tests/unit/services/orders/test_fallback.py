@@ -91,7 +91,7 @@ async def test_fallback_ca_is_used_for_ca_specific_errors(error: AcmeManagerErro
         certificate = stored.certificate
         assert (certificate.issuer, certificate.issued_by, certificate.id) == ("test", "second", ID)
         assert world.state.certificates.get(ID.key) == certificate
-        assert world.services.attempts.latest_attempts(ID)[0]["issuer"] == "second"
+        assert world.services.activity.attempts.latest_attempts(ID)[0]["issuer"] == "second"
         assert world.issuing.open_orders.records == {}
         await world.removal.delete(certificate.id, revoke=True)
         assert len(second.revoked) == 1  # the issuing CA revokes it
@@ -105,7 +105,7 @@ async def test_error_that_a_fallback_cannot_fix_is_raised(error: AcmeManagerErro
         with pytest.raises(type(error), match=str(error)):
             await world.certificates.request(ALICE, certificate_params())
         assert second.placed == []
-        assert world.services.attempts.latest_attempts(ID)[0]["request"]["domain"] == "example.com"
+        assert world.services.activity.attempts.latest_attempts(ID)[0]["request"]["domain"] == "example.com"
 
 
 async def test_dns_records_of_the_first_order_are_removed_before_the_fallback_order(

@@ -73,7 +73,7 @@ async def test_callers_get_a_timely_response_and_an_identical_request_joins_the_
         put = world.storage.put
         monkeypatch.setattr(world.storage, "put", slow)
         assert 1 <= await request_retry_after(world) <= 10
-        assert world.services.attempts.latest_attempts(EXAMPLE)[0]["outcome"] == RUNNING
+        assert world.services.activity.attempts.latest_attempts(EXAMPLE)[0]["outcome"] == RUNNING
         assert 1 <= await request_retry_after(world) <= 10
         ca.habits = CaQuirks()
         with capture_logs() as logs:

@@ -484,7 +484,7 @@ async def test_new_name_reports_the_number_of_host_tokens_that_lack_it(preflight
 async def test_challenge_skipped_by_the_ca_is_tested_before_the_next_validation() -> None:
     async with open_preflight() as setup:
         world = setup.world
-        ahead = SkippedChallengeMonitor(deps=setup.ready.deps, attempts=world.services.attempts, dns=setup.dns)
+        ahead = SkippedChallengeMonitor(deps=setup.ready.deps, attempts=world.services.activity.attempts, dns=setup.dns)
         for domain, provider, steps in (
             ("www.example.com", "zoned", (IssuanceStep.ORDERED, IssuanceStep.VALIDATED)),
             (
@@ -497,8 +497,8 @@ async def test_challenge_skipped_by_the_ca_is_tested_before_the_next_validation(
             certificate = Certificate(owner="alice", issuer="test", domain=domain, dns_challenge=provider)
             world.state.certificates.put(certificate.id.key, certificate)
             with (
-                world.services.attempts.subscribed(),
-                world.services.attempts.record_attempt(certificate.id, "renewal"),
+                world.services.activity.attempts.subscribed(),
+                world.services.activity.attempts.record_attempt(certificate.id, "renewal"),
             ):
                 for step in steps:
                     world.progress.publish_step(certificate.id, step)

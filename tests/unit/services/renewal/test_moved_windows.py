@@ -32,8 +32,8 @@ async def run_dispatcher(renewing: Renewing, notifications: list[Notification]) 
     """Run the dispatcher every 30 s, as a node does."""
     services = renewing.world.services
     dispatcher = NotificationDispatcher(
-        alerts=services.alerts,
-        plans=services.plans,
+        alerts=services.alerts.collector,
+        plans=services.renewal.plans,
         notifier=services.notifier,
         deps=renewing.world.base,
         record_in_audit_log=notifications.append,
@@ -64,15 +64,17 @@ async def test_moving_500_windows_causes_one_notification_within_15_minutes(
             ca.windows[certificate.serial] = RenewalInfo(
                 start=now + timedelta(days=1), end=now + timedelta(days=2), ask_again=6 * HOUR
             )
-        with world.services.catalogue.watch_state(), world.services.reports.subscribed():
+        with world.services.catalogue.certificates.watch_state(), world.services.activity.reports.subscribed():
             async with run_in_background(renewing.run, partial(run_dispatcher, renewing, notifications)):
                 await trio.sleep(15 * 60)
                 assert [notification.title for notification in notifications] == [
                     "Issuer test asks for early renewal of many certificates"
                 ]
-                alert = (await world.services.alerts.compute_alerts(await world.services.alerts.take_snapshot(), None))[
-                    "windows of test"
-                ]
+                alert = (
+                    await world.services.alerts.collector.compute_alerts(
+                        await world.services.alerts.collector.take_snapshot(), None
+                    )
+                )["windows of test"]
                 assert (alert.link, alert.page) == (
                     "Replace now",
                     "operation-new?kind=replace&ari=on&issuers=test",

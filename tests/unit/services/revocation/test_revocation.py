@@ -324,7 +324,7 @@ async def test_certificate_that_had_a_pasted_key_can_still_be_revoked() -> None:
         await world.storage.put(KEY, {**value, "labels": pasted}, expected=4)  # like a manual restore
         await world.certificates.renew(EXAMPLE, "a test")
         await world.storage.destroy_versions(KEY, [2])
-        await world.services.pasted_keys.run_once()
+        await world.services.certificates.pasted_keys.run_once()
         assert 5 not in await readable(world)
         await world.removal.delete(EXAMPLE, revoke=True)
         assert {stored.cert for stored in made} < {cert for cert, _ in world.ca.revoked}

@@ -79,7 +79,7 @@ async def next_leader(storage, shared_map: dict[str, bytes], cluster: SingleNode
         storage.read_tokens.clear()
         async with run_in_background(world.reconciler.take_over_as_leader):
             await trio.testing.wait_all_tasks_blocked()
-            assert world.services.freshness.is_ready_leader()
+            assert world.services.access.freshness.is_ready_leader()
             yield world
 
 
@@ -97,13 +97,13 @@ async def test_new_leader_knows_the_changes_that_gossip_has_lost(log, autojump_c
     cluster_type = Format18 if log == "not in the format yet" else SingleNode
     async with open_world(storage, cluster=cluster_type()) as former:
         (revoked, revoked_bearer), (narrowed, narrowed_bearer), (moved, _), *_ = await create_old_tokens(former, 30)
-        await former.services.teams.save_team("shop", Team(names=("*.a.test", "*.b.test")))
+        await former.services.access.teams.save_team("shop", Team(names=("*.a.test", "*.b.test")))
         shared_map = copy_shared_map(former)
         await former.tokens.revoke_token(revoked.id)
         await former.tokens.replace_token(token_params(id=narrowed.id, scope=("read",), keep_secret=True))
         _, moved_bearer = await former.tokens.replace_token(token_params(id=moved.id, username="carol"))
         created, created_bearer = await former.tokens.create_token(token_params())
-        await former.services.teams.save_team("shop", Team(names=("*.a.test",)))
+        await former.services.access.teams.save_team("shop", Team(names=("*.a.test",)))
     if log == "damaged":
         await storage.put(LOG_PATH, {"record": "{"}, expected=(await storage.get(LOG_PATH)).version)
 
@@ -163,7 +163,7 @@ async def test_delayed_write_of_a_former_leader_fails(change, autojump_clock):
     storage = ObservedStorage()
     async with open_world(storage, cluster=Deposed()) as former:
         token, bearer = await former.tokens.create_token(token_params())
-        teams = former.services.teams
+        teams = former.services.access.teams
         await teams.save_team("shop", Team(names=("*.a.test",)))
         changes = {
             "widen token": lambda: former.tokens.replace_token(
@@ -195,15 +195,15 @@ async def test_delayed_write_of_a_former_leader_fails(change, autojump_clock):
 async def test_partial_updates_merge_with_storage_instead_of_the_shared_map():
     async with open_world() as world:
         token, bearer = await world.tokens.create_token(token_params(scope=("read", "delete")))
-        await world.services.teams.save_team("shop", Team(names=("*.a.test", "*.b.test")))
+        await world.services.access.teams.save_team("shop", Team(names=("*.a.test", "*.b.test")))
         outdated = copy_shared_map(world)
         await world.tokens.replace_token(token_params(id=token.id, scope=("read",), keep_secret=True))
-        await world.services.teams.save_team("shop", Team(names=("*.a.test",)))
+        await world.services.access.teams.save_team("shop", Team(names=("*.a.test",)))
         world.cluster.put_all(outdated)
 
         renamed = token_params(id=token.id, purpose="renamed", keep_secret=True)
         await world.tokens.replace_token(renamed, sent_fields={"id", "purpose", "keep_secret"})
-        await world.services.teams.update_team("shop", lambda team: attrs.evolve(team, most_certificates=50))
+        await world.services.access.teams.update_team("shop", lambda team: attrs.evolve(team, most_certificates=50))
         assert world.tokens.authenticate(bearer).scope == ("read",)
         assert world.state.get_team("shop") == Team(names=("*.a.test",), most_certificates=50)
 
@@ -211,7 +211,7 @@ async def test_partial_updates_merge_with_storage_instead_of_the_shared_map():
 async def test_team_that_the_first_leader_has_preloaded_is_published():
     team = Team(names=("*.a.test",))
     async with open_world() as former:
-        await former.services.teams.save_team("shop", team)
+        await former.services.access.teams.save_team("shop", team)
     async with open_world(former.storage, load=False) as restarted:
         restarted.state.teams.put("shop", team)  # as a node does that starts without a leader
         await restarted.reconciler.take_over_as_leader()

@@ -27,13 +27,13 @@ async def request_certificate(browser, **fields):
 
 
 async def process_queue(api):
-    await api.services.queued_requests.run_once()
+    await api.services.certificates.queued_requests.run_once()
     await api.settle()
 
 
 async def approve_all(api):
-    for request in api.services.approvals.list_requests():
-        await api.services.approvals.approve(request.id, OTHER_ADMIN)
+    for request in api.services.access.approvals.list_requests():
+        await api.services.access.approvals.approve(request.id, OTHER_ADMIN)
     await process_queue(api)
 
 
@@ -44,13 +44,13 @@ def issued_names(api):
 async def test_certificate_is_issued_once_it_is_approved():
     async with member() as site, audited(site.api):
         api, shop = site.api, site.browser
-        await api.services.teams.save_team("pay", PROTECTING)
+        await api.services.access.teams.save_team("pay", PROTECTING)
         form = (await shop.get("certificate-request")).form("certificate-request")
         preflight = await shop.post("certificate-check", form.with_({"issuer": "test", "domain": NAME}))
         assert "protected by the team 'pay'" in preflight.id("approval-required").text
         assert "/api/v1" not in preflight.id("approval-required").text
         assert "to fix first" not in preflight.text
-        assert not api.services.approvals.list_requests()
+        assert not api.services.access.approvals.list_requests()
         assert "purpose" in (await request_certificate(shop, purpose="x" * 301)).wrong()
 
         sent = await request_certificate(shop, purpose="<b>Checkout</b>")
@@ -86,7 +86,7 @@ async def test_certificate_is_issued_once_it_is_approved():
         await pay.submit((await pay.get("approvals")).form("approval-approve"))
         await process_queue(api)
         assert issued_names(api) == [NAME]
-        assert not api.services.queued_requests.list_all()
+        assert not api.services.certificates.queued_requests.list_all()
         by_requester = {(it["action"], it["status"]) for it in await entries(api) if it["actor"] == "oidc alice"}
         assert {("approval.request", 202), ("certificate.request", 202)} <= by_requester
         withdrawn = await pay.submit(await pay.open_confirmation(await pay.get("approvals"), "approval-withdraw"))
@@ -98,14 +98,14 @@ async def test_denial_is_confirmed_and_its_reason_is_shown_to_the_requester():
     reason = "Use <b>shop.example</b>"
     async with member() as site, audited(site.api):
         api, shop = site.api, site.browser
-        await api.services.teams.save_team("pay", PROTECTING)
+        await api.services.access.teams.save_team("pay", PROTECTING)
         sent = await request_certificate(shop)
         pay = await owner(api, *Scope, username="pay")
         form = await pay.open_confirmation(await pay.get("approvals"), "approval-deny")
         too_long = await pay.submit(form, reason="x" * 201)
         assert "at most 200" in too_long.wrong()["reason"]
         assert too_long.form("approval-deny").values["reason"] == "x" * 201
-        assert [request.status for request in api.services.approvals.list_requests()] == ["pending"]
+        assert [request.status for request in api.services.access.approvals.list_requests()] == ["pending"]
 
         await pay.submit(form, reason=reason)
         for page in (await shop.follow(sent), await shop.get("approvals"), await shop.get(), await pay.get("audit")):
@@ -117,11 +117,11 @@ async def test_denial_is_confirmed_and_its_reason_is_shown_to_the_requester():
 
 async def test_denial_from_a_page_of_an_earlier_release_needs_no_reason():
     async with member() as site:
-        await site.api.services.teams.save_team("pay", PROTECTING)
+        await site.api.services.access.teams.save_team("pay", PROTECTING)
         await request_certificate(site.browser)
         admin = await administrator(site.api)
         await admin.post("approval-deny", (await admin.get("approvals")).form("approval-approve").values)
-        assert [request.status for request in site.api.services.approvals.list_requests()] == ["denied"]
+        assert [request.status for request in site.api.services.access.approvals.list_requests()] == ["denied"]
 
 
 @pytest.mark.parametrize(
@@ -134,47 +134,47 @@ async def test_denial_from_a_page_of_an_earlier_release_needs_no_reason():
 async def test_request_is_authorized_again_after_approval(changed_team, error):
     async with member() as site:
         api = site.api
-        await api.services.teams.save_team("pay", PROTECTING)
+        await api.services.access.teams.save_team("pay", PROTECTING)
         await request_certificate(site.browser)
-        await api.services.teams.save_team("shop", changed_team)
+        await api.services.access.teams.save_team("shop", changed_team)
         await approve_all(api)
         assert issued_names(api) == []
         admin = await administrator(api)
         page = await admin.get("approvals")
         assert error in page.id("unsuccessful").text
         await admin.submit(page.form("approval-dismiss"))
-        assert not api.services.queued_requests.list_all()
+        assert not api.services.certificates.queued_requests.list_all()
 
 
 @pytest.mark.parametrize("event", ["token revoked", "token rotated", "request withdrawn", "protecting team deleted"])
 async def test_nothing_is_issued_after(event):
     async with open_api() as api:
-        await api.services.teams.save_team("pay", PROTECTING)
-        token, bearer = await api.services.tokens.create_token(token_params(username="shop", scope=tuple(Scope)))
+        await api.services.access.teams.save_team("pay", PROTECTING)
+        token, bearer = await api.services.access.tokens.create_token(token_params(username="shop", scope=tuple(Scope)))
         shop = await Browser(api).log_in(bearer)
         pending = await shop.follow(await request_certificate(shop))
         if event == "token revoked":
-            await api.services.tokens.revoke_token(token.id)
+            await api.services.access.tokens.revoke_token(token.id)
             await approve_all(api)
         elif event == "token rotated":
-            await api.services.tokens.rotate_secret(token.id)
+            await api.services.access.tokens.rotate_secret(token.id)
             await approve_all(api)
         elif event == "request withdrawn":
             withdrawn = await shop.submit(await shop.open_confirmation(pending, "approval-withdraw"))
             assert "The approval request has been withdrawn." in (await shop.follow(withdrawn)).text
         else:
-            await api.services.teams.remove_team("pay")
+            await api.services.access.teams.remove_team("pay")
             assert "pending approval" not in (await shop.get("certificates")).text
         await process_queue(api)
         assert issued_names(api) == []
-        assert all(queued.error for queued in api.services.queued_requests.list_all())
+        assert all(queued.error for queued in api.services.certificates.queued_requests.list_all())
 
 
 @pytest.mark.parametrize("edited_meanwhile", [False, True])
 async def test_edit_is_applied_after_approval_unless_it_would_undo_another_edit(edited_meanwhile):
     async with member() as site:
         api, shop = site.api, site.browser
-        await api.services.teams.save_team("pay", PROTECTING)
+        await api.services.access.teams.save_team("pay", PROTECTING)
         form = (await shop.get("certificate-request")).form("certificate-request")
         await shop.submit(form, issuer="test", domain="shop.example")
         await api.settle()
@@ -182,7 +182,7 @@ async def test_edit_is_applied_after_approval_unless_it_would_undo_another_edit(
             "certificate-update"
         )
         assert (await shop.submit(edit, san=NAME)).goes_to == "approvals?said=approval-queued"
-        await api.services.certificates.renew(api.world.state.certificates.records()[0].id, "due")
+        await api.services.certificates.actions.renew(api.world.state.certificates.records()[0].id, "due")
         if edited_meanwhile:
             await shop.submit(edit, labels="env=prod")
         await approve_all(api)
@@ -191,12 +191,12 @@ async def test_edit_is_applied_after_approval_unless_it_would_undo_another_edit(
 
 async def test_queued_request_survives_a_restart():
     async with open_api() as api:
-        await api.services.teams.save_team("pay", PROTECTING)
+        await api.services.access.teams.save_team("pay", PROTECTING)
         await request_certificate(await administrator(api), owner="shop")
-        queued = api.services.queued_requests.list_all()
+        queued = api.services.certificates.queued_requests.list_all()
     async with open_world(api.world.storage) as restarted:
-        assert restarted.services.queued_requests.list_all() == queued != []
-        assert [request.status for request in restarted.services.approvals.list_requests()] == ["pending"]
+        assert restarted.services.certificates.queued_requests.list_all() == queued != []
+        assert [request.status for request in restarted.services.access.approvals.list_requests()] == ["pending"]
 
 
 async def test_administrator_approves_the_request_of_another_but_not_their_own():
@@ -204,7 +204,7 @@ async def test_administrator_approves_the_request_of_another_but_not_their_own()
         keys = tuple(ApiKey(hash=hash_secret(name), purpose=name) for name in ("Anna", "Ben"))
         settings = api.services.settings
         settings.apply_config(attrs.evolve(settings.config, common=attrs.evolve(settings.common, api_keys=keys)))
-        await api.services.teams.save_team("pay", PROTECTING)
+        await api.services.access.teams.save_team("pay", PROTECTING)
         anna, ben = await Browser(api).log_in("Anna"), await Browser(api).log_in("Ben")
         await request_certificate(anna, owner="shop")
         own = await anna.get("approvals")
@@ -219,7 +219,7 @@ async def test_administrator_approves_the_request_of_another_but_not_their_own()
 async def test_pending_page_leads_to_the_certificate_however_the_name_was_spelled():
     async with member() as site:
         api, shop = site.api, site.browser
-        await api.services.teams.save_team("pay", PROTECTING)
+        await api.services.access.teams.save_team("pay", PROTECTING)
         form = (await shop.get("certificate-request")).form("certificate-request")
         sent = await shop.submit(form, issuer="test", domain="Bücher.PAY.example.")
         assert "Pending approval" in (await shop.follow(sent)).root.one("h1").text
@@ -229,11 +229,11 @@ async def test_pending_page_leads_to_the_certificate_however_the_name_was_spelle
 
 async def test_approvals_and_audit_log_show_the_name_of_a_token():
     async with open_api() as api, audited(api):
-        await api.services.teams.save_team("pay", PROTECTING)
+        await api.services.access.teams.save_team("pay", PROTECTING)
         admin = await administrator(api)
         form = (await admin.get("token-create")).form("token-create")
         bearer = secret_of(await admin.submit(form, username="shop", token_name="ann", scope=("read", "create")))
-        (token,) = api.services.tokens.list_tokens()
+        (token,) = api.services.access.tokens.list_tokens()
         await api.client.post(
             "/api/v1/certificate",
             json={"issuer": "test", "domain": NAME},
@@ -249,11 +249,11 @@ async def test_approvals_and_audit_log_show_the_name_of_a_token():
 async def test_canceling_a_certificate_request_says_that_its_approval_request_stays():
     async with member() as site:
         api, shop = site.api, site.browser
-        await api.services.teams.save_team("pay", PROTECTING)
+        await api.services.access.teams.save_team("pay", PROTECTING)
         await request_certificate(shop)
         page = await shop.get("approvals")
         assert "Cancel certificate request" in page.id("queued").text
         canceled = await shop.follow(await shop.submit(page.form("approval-dismiss")))
         assert "Its approval requests are unchanged" in canceled.text
-        assert not api.services.queued_requests.list_all()
-        assert [request.status for request in api.services.approvals.list_requests()] == ["pending"]
+        assert not api.services.certificates.queued_requests.list_all()
+        assert [request.status for request in api.services.access.approvals.list_requests()] == ["pending"]

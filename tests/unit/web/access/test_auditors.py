@@ -37,7 +37,7 @@ def add_auditor_key(api: Api, *, read_only: bool = True) -> None:
 async def test_auditor_sees_every_admin_page_without_buttons() -> None:
     async with open_planted() as api:
         add_auditor_key(api)
-        await api.services.teams.save_team(BOB.place["owner"], Team())
+        await api.services.access.teams.save_team(BOB.place["owner"], Team())
         admin, auditor = await administrator(api), await Browser(api).log_in("looks")
         for path, route in get_routes(api):
             if path == "events" or path.startswith("login"):

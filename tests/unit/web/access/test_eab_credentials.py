@@ -90,7 +90,7 @@ async def test_page_lists_clients_that_used_the_eab_credentials() -> None:
             client = acme_site.client()
             await client.register(await acme_site.eab(client_token))
             await client.certificate(name)
-        await acme_site.world.services.fetches.flush()
+        await acme_site.world.services.activity.fetches.flush()
         admin = await administrator(api)
         form = Form.read((await admin.get("tokens")).root.all("form", action="acme-key")[0])
         listed = (await admin.submit(form, id=token.id)).id("accounts")
@@ -101,13 +101,15 @@ async def test_page_lists_clients_that_used_the_eab_credentials() -> None:
 async def test_token_expiry_alert_explains_the_effect_on_acme_clients() -> None:
     async with open_acme_test_server() as acme_site:
         services, state = acme_site.world.services, acme_site.world.state
-        with services.catalogue.watch_state(), services.reports.subscribed():
+        with services.catalogue.certificates.watch_state(), services.activity.reports.subscribed():
             token, unlimited = await acme_site.token(duration="3d"), await acme_site.token(domains=())
             client = acme_site.client()
             await client.register(await acme_site.eab(token))
             await client.certificate("www.example.com")
             state.tokens.put(token.id, attrs.evolve(token, updated_at=1))  # the token was created long ago
-            alerts = await services.alerts.compute_alerts(await services.alerts.take_snapshot(), None)
+            alerts = await services.alerts.collector.compute_alerts(
+                await services.alerts.collector.take_snapshot(), None
+            )
             assert "ACME clients keep their accounts" in alerts[f"token {token.id}"].detail
             api = Api(world=acme_site.world, services=services, app=acme_site.http.app)  # type: ignore[arg-type]
             admin = await administrator(api)
@@ -143,7 +145,7 @@ async def test_acme_client_certificates_are_titled_by_domain() -> None:
             raise IssuanceFailed("no")
 
     async with open_acme_test_server(before=perhaps_refuse) as acme_site:
-        with acme_site.world.services.catalogue.watch_state():
+        with acme_site.world.services.catalogue.certificates.watch_state():
             client = await acme_site.registered()
             await client.certificate("www.example.com")
             refused = True

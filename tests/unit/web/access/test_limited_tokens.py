@@ -49,7 +49,7 @@ async def member(api: Api) -> Browser:
     config = OidcConfig(issuer_url="https://login.test", client_id="acme", owners=(entry,))
     configure(api, oidc=config)
     identity = OidcIdentity(subject="1", username="ann", groups=("blog",))
-    sessions, browser = api.services.sessions, Browser(api)
+    sessions, browser = api.services.access.sessions, Browser(api)
     browser.keep(
         SESSION_COOKIE,
         await sessions.encrypt_session(sessions.log_in_with_oidc("ann", resolve_login_rights(identity, config, {}))),
@@ -98,7 +98,7 @@ async def test_hidden_certificates_are_indistinguishable_from_missing_ones(by: s
         fields = {"domains": ("mine*",), "limits_reading": True}
         alice, headers = await (member(api) if by == "group" else owner(api, **fields)), api.token(**fields)
         token = (await alice.get()).form("logout").values["form_token"]
-        await api.services.host_records.sync_to_storage()
+        await api.services.activity.host_records.sync_to_storage()
         before = snapshot(api)
         for path, route in get_routes(api):
             if route.query and not path.startswith("login"):
@@ -127,8 +127,8 @@ async def test_hidden_certificates_are_indistinguishable_from_missing_ones(by: s
                 told = {name: value for name, value in response.headers.items() if name.lower() not in own}
                 answers.append((response.status_code, told, text.replace(response.headers["X-Request-Id"], "")))
             assert answers[0] == answers[1], (method, path)
-        api.services.reports.remove_host(f"alice/{NOTHING['host']}")
-        await api.services.host_records.sync_to_storage()
+        api.services.activity.reports.remove_host(f"alice/{NOTHING['host']}")
+        await api.services.activity.host_records.sync_to_storage()
         after = snapshot(api)
         assert {key for key in before | after if before.get(key) != after.get(key)} == set()
 
@@ -260,7 +260,7 @@ async def test_host_reports_are_limited_to_covered_certificates() -> None:
         report = {"host": "web1", "certificates": installed}
         response = await api.client.post("/api/v1/certificate/report", json=report, headers=headers)
         assert response.status_code == 204
-        assert set(api.services.reports.reported_certificate_keys()) == {"alice/test/one.example"}
+        assert set(api.services.activity.reports.reported_certificate_keys()) == {"alice/test/one.example"}
 
 
 async def test_hidden_lookalikes_are_not_named() -> None:

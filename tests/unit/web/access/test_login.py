@@ -196,7 +196,7 @@ async def test_logout_invalidates_copied_cookie_on_every_node() -> None:
         cookie = browser.cookie("acme_manager_session")
         assert (await browser.submit(page.form("logout"))).goes_to == "login?ended=1"
         assert (await browser.get()).status == 303
-        assert await api.services.sessions.load_session(cookie) is None
+        assert await api.services.access.sessions.load_session(cookie) is None
 
 
 async def test_logout_works_without_leader_and_storage() -> None:
@@ -208,7 +208,7 @@ async def test_logout_works_without_leader_and_storage() -> None:
         page = await browser.submit((await browser.get()).form("logout"))
         assert page.goes_to == "login?ended=1"
         assert (await browser.get()).status == 303
-        assert await api.services.sessions.load_session(cookie) is None
+        assert await api.services.access.sessions.load_session(cookie) is None
 
 
 async def test_login_works_during_storage_outage_with_cached_session_key() -> None:

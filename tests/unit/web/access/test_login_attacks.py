@@ -68,7 +68,7 @@ async def test_login_always_creates_a_new_session() -> None:
         assert first != planted
         assert "acme_manager_login=;" in str(page.headers.getlist("Set-Cookie"))
         again = await (await administrator(api)).get()
-        (one, other) = [await api.services.sessions.load_session(value) for value in (first, planted)]
+        (one, other) = [await api.services.access.sessions.load_session(value) for value in (first, planted)]
         assert one is not None
         assert other is not None
         assert one.id != other.id

@@ -96,7 +96,7 @@ async def test_member_of_many_teams_logs_in_behind_proxy_with_small_buffers() ->
     async with open_sso_site(attrs.evolve(OIDC, owners=())) as site:
         groups = [f"cn=certificates of team {number},ou=groups,dc=example,dc=com" for number in range(80)]
         for number, group in enumerate(groups):
-            await site.api.services.teams.save_team(f"team-{number}", Team(groups=(group,)))
+            await site.api.services.access.teams.save_team(f"team-{number}", Team(groups=(group,)))
         site.provider.claims["groups"] = groups
         await site.come_back(await site.begin())
         assert "team-79" in (await site.browser.get()).text
@@ -150,7 +150,7 @@ async def test_missing_groups_claim_is_explained() -> None:
 @pytest.mark.parametrize(("scope", "has_key"), [(Scope.READ, True), (Scope.REPORT, False)])
 async def test_report_only_user_can_view_without_private_keys(scope: Scope, has_key: bool) -> None:
     async with open_sso_site(attrs.evolve(OIDC, owners=(OidcOwner("web-team", "alice", (scope,)),))) as site:
-        await site.api.services.certificates.request(ALICE, certificate_params(domain="hers.example"))
+        await site.api.services.certificates.actions.request(ALICE, certificate_params(domain="hers.example"))
         await site.come_back(await site.begin())
         page = await site.browser.get("certificate?owner=alice&issuer=test&domain=hers.example")
         assert (page.status, page.has_form("certificate-key")) == (200, has_key)

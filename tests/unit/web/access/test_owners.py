@@ -71,7 +71,7 @@ async def test_a_certificate_is_changed_and_renewed_for_exactly_its_owner(which:
 
 
 def api_id(api: Api, id: CertificateId) -> CertificateId:
-    return api.services.certificates.get_metadata(id).id
+    return api.services.certificates.actions.get_metadata(id).id
 
 
 async def test_an_owner_downloads_their_own_key() -> None:
@@ -102,10 +102,10 @@ async def test_token_keeps_its_owner_when_rotated_or_revoked() -> None:
     async with with_twins() as (api, admin):
         api.token(Scope.READ, username=TWIN)
         id = f"t-{TWIN}-read"
-        api.world.storage.seed(f"tokens/{TWIN}/{id}", token_to_storage_record(api.services.tokens.get_token(id)))
+        api.world.storage.seed(f"tokens/{TWIN}/{id}", token_to_storage_record(api.services.access.tokens.get_token(id)))
         form = (await admin.get(f"token-replace?{urlencode({'id': id})}")).form("token-replace")
         assert (await admin.submit(form, keep_secret="", duration="1d")).status == 200
-        assert api.services.tokens.get_token(id).username == TWIN
+        assert api.services.access.tokens.get_token(id).username == TWIN
         form = (await admin.get(f"token-revoke?{urlencode({'id': id})}")).form("token-revoke")
         assert (await admin.submit(form, typed=TWIN)).goes_to == "tokens?said=token-revoked"
 
@@ -137,13 +137,13 @@ async def test_lookalikes_are_marked() -> None:
 
 async def test_a_new_lookalike_is_refused_and_a_wrong_name_can_be_corrected() -> None:
     async with open_api() as api:
-        wrong, _ = await api.services.tokens.create_token(token_params(username="eve "))
+        wrong, _ = await api.services.access.tokens.create_token(token_params(username="eve "))
         response = await api.client.post("/api/v1/token", json={"username": "Eve", "scope": ["read"]}, headers=ADMIN)
         assert response.status_code == 400
         assert "similar to the existing owner 'eve '" in (await response.get_json())["detail"]
         with pytest.raises(InvalidRequest, match="'acme-server': choose a different name"):
-            await api.services.tokens.create_token(token_params(username="ACME-Server"))
-        await api.services.tokens.create_token(token_params(username="eve "))
-        replaced, _ = await api.services.tokens.create_token(token_params(username="bob "))
-        await api.services.tokens.replace_token(token_params(id=replaced.id, username="bob"))
-        assert api.services.tokens.get_token(wrong.id).username == "eve "
+            await api.services.access.tokens.create_token(token_params(username="ACME-Server"))
+        await api.services.access.tokens.create_token(token_params(username="eve "))
+        replaced, _ = await api.services.access.tokens.create_token(token_params(username="bob "))
+        await api.services.access.tokens.replace_token(token_params(id=replaced.id, username="bob"))
+        assert api.services.access.tokens.get_token(wrong.id).username == "eve "

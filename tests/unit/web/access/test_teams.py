@@ -26,7 +26,7 @@ TEAM = Team(groups=(GROUP,))
 async def member(team: Team = TEAM) -> AsyncIterator[SsoSite]:
     """Log in a member of the team `shop`, which has no entry in the configuration."""
     async with open_sso_site(BARE) as site:
-        await site.api.services.teams.save_team("shop", team)
+        await site.api.services.access.teams.save_team("shop", team)
         assert (await site.come_back(await site.begin())).goes_to == "./"
         yield site
 
@@ -42,7 +42,7 @@ async def test_team_members_are_self_sufficient_without_an_admin() -> None:
         assert "must expire" in (await site.browser.submit(form, duration="")).wrong()["duration"]
         created = await site.browser.submit(form, purpose="Kim, contractor", scope=("read",), username="blog")
         assert created.status == 200
-        (token,) = site.api.services.tokens.list_tokens()
+        (token,) = site.api.services.access.tokens.list_tokens()
         assert (token.username, token.purpose) == ("shop", "Kim, contractor, made by alice")
         listed = await site.browser.get("tokens")
         assert "Kim, contractor" in listed.text
@@ -57,8 +57,8 @@ async def test_form_offers_known_groups_and_domains_and_adds_the_checked_ones() 
         api, settings = site.api, site.api.services.settings
         credentials = DnsCredentials(name="dns", provider="route53", owners=("blog",), zones=("zone.example",))
         settings.apply_config(attrs.evolve(settings.config, dns_credentials={"dns": credentials}))
-        await api.services.teams.save_team("pay", Team(groups=("Pay Team",), guards=("*.pay.example",)))
-        await api.services.teams.save_team("shop", Team(groups=("shop-staff",), names=("shop.example",)))
+        await api.services.access.teams.save_team("pay", Team(groups=("Pay Team",), guards=("*.pay.example",)))
+        await api.services.access.teams.save_team("shop", Team(groups=("shop-staff",), names=("shop.example",)))
         for domain in ("www.shop.example", "192.0.2.1"):
             api.world.state.publish_certificate(certificate(domain, "shop"))
         admin = await administrator(api)
@@ -74,27 +74,27 @@ async def test_form_offers_known_groups_and_domains_and_adds_the_checked_ones() 
         checked = {"add_groups": ("Pay Team",), "add_names": ("*.shop.example",), "add_guards": ("shop.example",)}
         rejected = await admin.submit(page.form("team"), most_certificates="many", **checked)
         await admin.submit(rejected.form("team"), most_certificates="", guards="shop.example")
-        assert api.services.teams.get_team("shop") == Team(
+        assert api.services.access.teams.get_team("shop") == Team(
             groups=("shop-staff", "Pay Team"), names=("shop.example", "*.shop.example"), guards=("shop.example",)
         )
 
 
 async def test_members_cannot_access_tokens_of_other_teams() -> None:
     async with member() as site:
-        other, _ = await site.api.services.tokens.create_token(token_params(username="blog"))
+        other, _ = await site.api.services.access.tokens.create_token(token_params(username="blog"))
         assert other.id not in (await site.browser.get("tokens")).body
         form = (await site.browser.get("token-create")).form("token-create")
         for page in ("token-replace", "token-revoke"):
             assert (await site.browser.get(f"{page}?id={other.id}")).status == 404
             assert (await site.browser.post(page, form.with_({"id": other.id, "typed": "blog"}))).status == 404
         assert (await site.browser.post("acme-key", form.with_({"id": other.id}))).status in {403, 404}
-        assert site.api.services.tokens.get_token(other.id) == other
+        assert site.api.services.access.tokens.get_token(other.id) == other
 
 
 async def test_removing_group_from_team_ends_access_immediately() -> None:
     async with member() as site:
         assert (await site.browser.get("tokens")).status == 200
-        await site.api.services.teams.save_team("shop", Team(groups=("others",)))
+        await site.api.services.access.teams.save_team("shop", Team(groups=("others",)))
         assert (await site.browser.get("tokens")).goes_to.startswith("login")
         refused = await site.come_back(await site.begin())
         assert "not in any of the groups" in refused.text
@@ -102,7 +102,7 @@ async def test_removing_group_from_team_ends_access_immediately() -> None:
 
 async def test_member_of_two_teams_can_switch() -> None:
     async with member() as site:
-        await site.api.services.teams.save_team("blog", Team(groups=(GROUP,)))
+        await site.api.services.access.teams.save_team("blog", Team(groups=(GROUP,)))
         site.api.world.state.publish_certificate(certificate("theirs.example", "blog"))
         address = "certificate?owner=blog&issuer=le&domain=theirs.example"
         refused = (await site.browser.get(address)).root.one("main")
@@ -111,13 +111,13 @@ async def test_member_of_two_teams_can_switch() -> None:
         assert (await site.browser.get(address)).status == 200
         form = (await site.browser.get("token-create")).form("token-create")
         await site.browser.submit(form, scope=("read",))
-        assert [token.username for token in site.api.services.tokens.list_tokens()] == ["blog"]
+        assert [token.username for token in site.api.services.access.tokens.list_tokens()] == ["blog"]
 
 
 @pytest.mark.parametrize("asks_with", ["session", "token"])
 async def test_requester_cannot_self_approve_with_token_of_their_other_team(asks_with: str) -> None:
     async with member() as site:
-        client, teams = site.api.client, site.api.services.teams
+        client, teams = site.api.client, site.api.services.access.teams
         await teams.save_team("security", Team(groups=(GROUP,), guards=("*.pay.example",)))
         callers = dict[str, dict[str, str]]()
         for owner, purpose in (("shop", "robot"), ("security", "made by alice, made by bob")):
@@ -159,7 +159,7 @@ async def test_members_set_their_teams_notification_contact() -> None:
 
 async def test_list_links_to_the_teams_that_the_viewer_may_see() -> None:
     async with member(Team(groups=(GROUP,), most_certificates=5)) as site:
-        await site.api.services.teams.save_team("blog", Team(guards=("pay.example",)))
+        await site.api.services.access.teams.save_team("blog", Team(guards=("pay.example",)))
         (row,) = (await site.browser.get("teams")).id("team-list").one("tbody").all("tr")
         page = await site.browser.get(row.one("a")["href"])
         assert "Certificate quota 0 of 5" in page.id("limits").text
@@ -179,29 +179,29 @@ async def test_admin_creates_updates_and_deletes_a_team() -> None:
         assert error_page.form("team").values["most_certificates"] == "many"
         saved = await admin.submit(form, owner="shop", groups="Web Team\nothers", names="*.shop.example, shop.example")
         assert saved.goes_to == "teams?said=team-created"
-        assert site.api.services.teams.list_teams() == {
+        assert site.api.services.access.teams.list_teams() == {
             "shop": Team(groups=("Web Team", "others"), names=("*.shop.example", "shop.example"))
         }
         again = (await admin.get("team?owner=shop")).form("team")
         assert again.values["groups"] == "Web Team\nothers"
         assert "can't be renamed" in (await admin.submit(again, owner="store")).wrong()["owner"]
         assert "A team with this name exists" in (await admin.submit(form, owner="shop")).wrong()["owner"]
-        assert list(site.api.services.teams.list_teams()) == ["shop"]
+        assert list(site.api.services.access.teams.list_teams()) == ["shop"]
 
-        await site.api.services.tokens.create_token(token_params(username="shop"))
+        await site.api.services.access.tokens.create_token(token_params(username="shop"))
         page = await admin.get("team-remove?owner=shop")
         assert "Members of Web Team, others lose access" in page.text
         assert "typed" in (await admin.submit(page.form("team-remove"), typed="shp")).wrong()
-        assert site.api.services.tokens.list_tokens()
+        assert site.api.services.access.tokens.list_tokens()
         await admin.submit(page.form("team-remove"), typed="shop")
-        assert (site.api.services.teams.list_teams(), site.api.services.tokens.list_tokens()) == ({}, [])
+        assert (site.api.services.access.teams.list_teams(), site.api.services.access.tokens.list_tokens()) == ({}, [])
         assert (await admin.submit(again)).status == 404  # a form that was still open doesn't bring the team back
 
 
 async def test_team_pages_show_only_the_teams_own_tokens() -> None:
     async with open_api() as api:
-        await api.services.teams.save_team("shop", Team())
-        await api.services.tokens.create_token(token_params(username="workshop"))
+        await api.services.access.teams.save_team("shop", Team())
+        await api.services.access.tokens.create_token(token_params(username="workshop"))
         admin = await administrator(api)
         link = (await admin.get("team-details?owner=shop")).id("team-figures").all("a")[-1]
         assert "No matching tokens" in (await admin.get(link["href"])).text
@@ -212,15 +212,15 @@ async def test_team_pages_show_only_the_teams_own_tokens() -> None:
 
 async def test_saving_the_form_keeps_issuer_patterns() -> None:
     async with open_api() as api:
-        await api.services.teams.save_team("shop", Team(issuers=("te*", "bare")))
+        await api.services.access.teams.save_team("shop", Team(issuers=("te*", "bare")))
         admin = await administrator(api)
         await admin.submit((await admin.get("team?owner=shop")).form("team"), contact="shop@example.com")
-        assert api.services.teams.get_team("shop") == Team(issuers=("bare", "te*"), contact="shop@example.com")
+        assert api.services.access.teams.get_team("shop") == Team(issuers=("bare", "te*"), contact="shop@example.com")
 
 
 async def test_form_does_not_overwrite_concurrent_changes() -> None:
     async with open_sso_site(BARE) as site:
-        admin, teams = await administrator(site.api), site.api.services.teams
+        admin, teams = await administrator(site.api), site.api.services.access.teams
         await teams.save_team("shop", Team())
         form = (await admin.get("team?owner=shop")).form("team")
         await teams.save_team("shop", Team(groups=(GROUP,), contact="shop@example.com", agreed=("pay.example",)))

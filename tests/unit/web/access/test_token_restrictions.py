@@ -25,12 +25,12 @@ async def enroll(desk, host):
     form = (await desk.browser.get("host-add?certificate=shop/le/shop.example")).form("host-add")
     code = re.search(r"/install/([\w.~-]+)", (await desk.browser.submit(form)).text)[1]
     joined = await desk.api.client.post("/api/v1/invitation/host", json={"code": code, "host": host})
-    return desk.api.services.tokens.authenticate((await joined.get_json())["token"])
+    return desk.api.services.access.tokens.authenticate((await joined.get_json())["token"])
 
 
 async def test_an_enrolled_host_token_names_who_created_the_install_command():
     async with member() as site, audited(site.api):
-        await site.api.services.tokens.create_token(
+        await site.api.services.access.tokens.create_token(
             token_params(username="shop"), origin=CredentialOrigin.for_member("bob", "shop")
         )
         token = await enroll(site, "laptop")
@@ -41,12 +41,12 @@ async def test_an_enrolled_host_token_names_who_created_the_install_command():
             row = (await site.browser.get(f"tokens?{query}")).id("token-list").one("tbody").one("tr")
             assert (row["data-token"], "oidc alice" in row.text) == (token.id, True)
         await submit(site.browser, "token-rotate", token)
-        assert site.api.services.tokens.get_token(token.id).purpose == "host laptop"
+        assert site.api.services.access.tokens.get_token(token.id).purpose == "host laptop"
 
 
 async def test_a_member_rotates_only_tokens_that_expire_and_becomes_their_creator():
     async with member() as site:
-        tokens = site.api.services.tokens
+        tokens = site.api.services.access.tokens
         eternal, bearer = await tokens.create_token(token_params(username="shop"))
         assert (await submit(site.browser, "token-rotate", eternal)).status == 400
         assert await status_of(site.api, bearer) == 200
@@ -64,9 +64,9 @@ async def test_a_member_neither_sets_nor_removes_a_rate_limit():
         assert "rate_limit_max_requests" not in form.values
         assert (await site.browser.post("token-create", form.with_({"rate_limit_window": "1s"}))).status == 400
         limited = token_params(username="shop", duration="9d", renewable_for="30d", rate_limit_max_requests=1)
-        before, _ = await site.api.services.tokens.create_token(limited)
+        before, _ = await site.api.services.access.tokens.create_token(limited)
         assert (await submit(site.browser, "token-replace", before)).status == 200
-        after = site.api.services.tokens.get_token(before.id)
+        after = site.api.services.access.tokens.get_token(before.id)
         assert (after.rate_limit_max_requests, after.renewal.until) == (1, before.renewal.until)
 
 
@@ -79,7 +79,7 @@ async def test_a_report_token_submits_discovered_certificates_and_nothing_else()
         for path in ("/api/v1/issuers", "/api/v1/audit", "/ui/cluster", "/ui/dns", "/ui/hosts", "/certificates"):
             assert (await client.get(path, headers=headers)).status_code == 403, path
         report = await client.post("/api/v1/certificate/report", json={"host": "made-up"}, headers=headers)
-        assert (report.status_code, api.services.reports.all_reports()) == (403, {})
+        assert (report.status_code, api.services.activity.reports.all_reports()) == (403, {})
 
         login = await submit(Browser(api), "login", secret=headers["Authorization"].removeprefix("Bearer "))
         assert "only the scope 'report'" in login.text
@@ -89,7 +89,7 @@ async def test_a_report_token_submits_discovered_certificates_and_nothing_else()
 
 async def test_no_new_secret_outlasts_the_maximum_token_lifetime_of_its_team(monkeypatch):
     async with member() as site:
-        api, tokens = site.api, site.api.services.tokens
+        api, tokens = site.api, site.api.services.access.tokens
         older, _ = await tokens.create_token(token_params(username="shop", duration="1y"))
         foreign, _ = await tokens.create_token(token_params(username="blog"))
 
@@ -126,8 +126,8 @@ async def test_a_member_neither_sets_nor_removes_a_token_name():
         form = (await site.browser.get("token-create")).form("token-create")
         assert "token_name" not in form.values
         assert (await site.browser.submit(form, token_name="ci")).status == 400
-        token, _ = await site.api.services.tokens.create_token(
+        token, _ = await site.api.services.access.tokens.create_token(
             token_params(username="shop", duration="9d", token_name="ci")
         )
         assert (await submit(site.browser, "token-replace", token, token_name="")).status == 200
-        assert site.api.services.tokens.get_token(token.id).token_name == "ci"
+        assert site.api.services.access.tokens.get_token(token.id).token_name == "ci"

@@ -114,13 +114,13 @@ async def test_editing_permissions_keeps_the_secret() -> None:
     async with open_api() as api:
         first, second = await administrator(api), await administrator(api)
         bearer = secret_of(await first.submit((await first.get("token-create")).form("token-create"), username="web"))
-        (before,) = api.services.tokens.list_tokens()
+        (before,) = api.services.access.tokens.list_tokens()
         forms = [
             (await browser.get(f"token-replace?id={before.id}")).form("token-replace") for browser in (first, second)
         ]
         changes = {"purpose": "shop", "domains": "shop.example", "username": "other", "duration": "9y"}
         assert (await first.submit(forms[0], **changes)).goes_to == "tokens?said=token-changed"
-        after = api.services.tokens.get_token(before.id)
+        after = api.services.access.tokens.get_token(before.id)
         assert (after.purpose, after.domains, after.limits_reading) == ("shop", ("shop.example",), True)
         assert (after.username, after.expires, after.renewal) == ("web", before.expires, before.renewal)
         assert await status_of(api, bearer) == 200
@@ -209,7 +209,7 @@ async def test_restricted_token_shows_its_restrictions() -> None:
         form = (await admin.get("token-create")).form("token-create")
         page = await admin.submit(form, username="web", domains="*.a.example", issuers="te*")
         assert "Restricted to *.a.example issuer te*" in page.text
-        (token,) = api.services.tokens.list_tokens()
+        (token,) = api.services.access.tokens.list_tokens()
         assert token.limits_reading
         assert "neither read nor change other certificates" in (await admin.get("token-create")).text
 
@@ -229,7 +229,7 @@ async def test_legacy_token_gets_read_restriction_after_confirmation() -> None:
         assert "can now read only" in (await admin.follow(done)).said
         assert "token-limit" not in (await admin.get("tokens")).body
         await api.world.reconciler.resync()
-        assert api.services.tokens.get_token("old") == attrs.evolve(
+        assert api.services.access.tokens.get_token("old") == attrs.evolve(
             old, limits_reading=True, stored_provenance=old.provenance
         )
 
@@ -237,7 +237,7 @@ async def test_legacy_token_gets_read_restriction_after_confirmation() -> None:
 async def test_token_is_made_renewable_at_creation_or_with_one_click() -> None:
     clock = MovableClock()
     async with open_api(storage=MemoryStorage(clock), clock=clock) as api:
-        made, _ = await api.services.tokens.create_token(token_params(duration="300d"))
+        made, _ = await api.services.access.tokens.create_token(token_params(duration="300d"))
         admin = await administrator(api)
         done = await admin.submit((await admin.get("tokens")).form("token-renewal"))
         assert "holder can now renew it" in (await admin.follow(done)).said
@@ -251,7 +251,7 @@ async def test_token_is_made_renewable_at_creation_or_with_one_click() -> None:
         error_page = await admin.submit(form, keep_secret="", duration="", renewable_for="2y")
         assert "never expires" in error_page.text
         await admin.submit(form, keep_secret="", renewable_for="")
-        assert api.services.tokens.get_token(made.id).renewal is None
+        assert api.services.access.tokens.get_token(made.id).renewal is None
         assert (await admin.get("tokens")).has_form("token-renewal")
         clock.at += timedelta(days=300)
         assert not (await (await administrator(api)).get("tokens")).has_form("token-renewal"), "it has ended"
@@ -278,7 +278,7 @@ async def test_concurrently_rotated_token_is_not_revoked() -> None:
         form = (await second.get("token-revoke?id=web")).form("token-revoke")
         edit_form = (await first.get("token-replace?id=web")).form("token-replace")
         secret = secret_of(await first.submit(edit_form, keep_secret=""))
-        owner = api.services.tokens.get_token("web").username
+        owner = api.services.access.tokens.get_token("web").username
         reply = await second.submit(form, typed=owner)
         assert (reply.status, await status_of(api, secret)) == (409, 200)
         await second.submit(reply.form("token-revoke"), typed=owner)
@@ -290,7 +290,7 @@ async def test_named_token_is_found_renamed_and_unique() -> None:
         admin = await administrator(api)
         form = (await admin.get("token-create")).form("token-create")
         bearer = secret_of(await admin.submit(form, username="web", token_name="ci", issuers=("test", "in*, test")))
-        (token,) = api.services.tokens.list_tokens()
+        (token,) = api.services.access.tokens.list_tokens()
         assert (token.token_name, token.issuers) == ("ci", ("test", "in*"))
         assert "already has a token named 'ci'" in (await admin.submit(form, username="web", token_name="ci")).said
         assert list((await admin.submit(form, username="web", token_name="C I")).wrong()) == ["token_name"]
@@ -303,7 +303,7 @@ async def test_named_token_is_found_renamed_and_unique() -> None:
         edit_form = (await admin.get(f"token-replace?id={token.id}")).form("token-replace")
         assert edit_form.values["issuers"] == ("test", "in*")
         await admin.submit(edit_form, token_name="deploy", issuers="")
-        renamed = api.services.tokens.get_token(token.id)
+        renamed = api.services.access.tokens.get_token(token.id)
         assert (renamed.token_name, renamed.issuers) == ("deploy", ())
         assert await status_of(api, bearer) == 200
 
@@ -313,7 +313,7 @@ async def test_named_token_is_revoked_by_typing_its_name_or_its_owner(typed: str
     async with open_api() as api:
         admin = await administrator(api)
         await admin.submit((await admin.get("token-create")).form("token-create"), username="web", token_name="ann")
-        (token,) = api.services.tokens.list_tokens()
+        (token,) = api.services.access.tokens.list_tokens()
         page = await admin.get(f"token-revoke?id={token.id}")
         assert "Type ann to confirm" in page.text
         form = page.form("token-revoke")

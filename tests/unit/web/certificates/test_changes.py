@@ -36,7 +36,7 @@ async def open_with_certificate(**facts: object) -> AsyncIterator[tuple[Api, Sto
     cluster = Follower()
     cluster.leading = True
     async with open_api(cluster=cluster, waits=ForwardingTimeouts(leader_election=0.05, retry_delay=0.01)) as api:
-        yield api, await api.services.certificates.request(ALICE, certificate_params(**facts))
+        yield api, await api.services.certificates.actions.request(ALICE, certificate_params(**facts))
 
 
 async def form_on(browser: Browser, page: str, query: str = OF_EXAMPLE) -> Form:
@@ -51,7 +51,7 @@ async def test_changing_names_places_an_order_but_changing_labels_does_not() -> 
         page = await alice.post("certificate-update-check", form.with_({"labels": "env=prod"}))
         assert "No new certificate is needed" in page.said
         assert (await alice.submit(form, labels="env=prod")).goes_to == f"certificate?{OF_EXAMPLE}&said=changed"
-        assert api.services.certificates.get_metadata(EXAMPLE).labels == "env=prod"
+        assert api.services.certificates.actions.get_metadata(EXAMPLE).labels == "env=prod"
         assert len(api.world.ca.placed) == 1
 
         form = await form_on(alice, "certificate-update")
@@ -61,7 +61,7 @@ async def test_changing_names_places_an_order_but_changing_labels_does_not() -> 
         assert page.form("certificate-update").values["reason"] == "keyCompromise"
         assert (await alice.post("certificate-update", changed)).goes_to.endswith("said=changing")
         await api.settle()
-        assert api.services.certificates.get_metadata(EXAMPLE).san == "shop.example.com"
+        assert api.services.certificates.actions.get_metadata(EXAMPLE).san == "shop.example.com"
         assert api.world.ca.revoked == [(first.cert, RevocationReason.keyCompromise)]
 
 
@@ -109,7 +109,10 @@ async def test_only_named_certificates_can_change_issuer_and_domain() -> None:
         page = await alice.submit(form, domain="other.example", labels="a=b")
         assert page.goes_to == "certificate?owner=alice&name=shop&said=changing"
         await api.settle()
-        assert api.services.certificates.get_metadata(CertificateId("alice", name="shop")).domain == "other.example"
+        assert (
+            api.services.certificates.actions.get_metadata(CertificateId("alice", name="shop")).domain
+            == "other.example"
+        )
     async with open_with_certificate() as (api, _):
         admin = await administrator(api)
         form = await form_on(admin, "certificate-update")
@@ -125,10 +128,10 @@ async def test_owner_and_admin_renew_with_one_click() -> None:
             page = await browser.post("certificate-renew", {**NAMED, "form_token": token})
             assert page.goes_to == f"certificate?{OF_EXAMPLE}&said=renewing"
             await api.settle()
-        record = await api.services.certificates.get(EXAMPLE)
+        record = await api.services.certificates.actions.get(EXAMPLE)
         assert record.certificate.renewal_count == 2
         assert record.cert != first.cert
-        assert "administrator" in api.services.certificates.get_attempts(EXAMPLE)[0]["reason"]
+        assert "administrator" in api.services.certificates.actions.get_attempts(EXAMPLE)[0]["reason"]
 
 
 async def test_replaced_versions_are_listed_and_revoked_after_confirmation() -> None:
@@ -136,7 +139,7 @@ async def test_replaced_versions_are_listed_and_revoked_after_confirmation() -> 
         alice = await owner(api)
         history = f"certificate?{OF_EXAMPLE}&tab=history"
         assert "Revoke earlier versions" not in (await alice.get(history)).text
-        await api.services.certificates.renew(EXAMPLE, "a test")
+        await api.services.certificates.actions.renew(EXAMPLE, "a test")
         versions = (await alice.get(history)).id("versions")
         assert versions.text.count("Valid") == 2
         form = (await alice.get(versions.one("a", class_="danger")["href"])).form("certificate-revoke-earlier")
@@ -158,9 +161,9 @@ async def test_revocation_requires_reason_and_confirmation_and_lists_hosts() -> 
             check="www:443",
             served=ServedCertificateProbe(ok=True),
         )
-        api.services.reports.accept_report("alice", AgentHostReport(host="web1", certificates=(served,)))
+        api.services.activity.reports.accept_report("alice", AgentHostReport(host="web1", certificates=(served,)))
         old = attrs.evolve(served, fingerprint="AA", served=None)
-        api.services.reports.accept_report("alice", AgentHostReport(host="web2", certificates=(old,)))
+        api.services.activity.reports.accept_report("alice", AgentHostReport(host="web2", certificates=(old,)))
         alice = await owner(api)
         page = await alice.get(f"certificate-revoke?{OF_EXAMPLE}")
         assert "On hosts: web1 (www:443), web2 (www:443). First outage: immediately." in page.id("impact").text
@@ -175,7 +178,7 @@ async def test_revocation_requires_reason_and_confirmation_and_lists_hosts() -> 
         assert done.goes_to == "certificates?said=deleting"
         await api.settle()
         assert api.world.ca.revoked == [(first.cert, RevocationReason.keyCompromise)]
-        assert api.services.certificates.list(ALL_CERTIFICATES) == []
+        assert api.services.certificates.actions.list(ALL_CERTIFICATES) == []
 
 
 async def test_deletion_needs_the_typed_name_only_if_it_also_revokes() -> None:
@@ -191,8 +194,8 @@ async def test_deletion_needs_the_typed_name_only_if_it_also_revokes() -> None:
             assert done.goes_to.startswith("certificates?said=deleting" if revoked else "certificates?said=deleted+")
             await api.settle()
             assert [reason for _, reason in api.world.ca.revoked] == revoked
-            assert api.services.certificates.list(ALL_CERTIFICATES) == []
-            (version,) = await api.services.certificates.list_versions(EXAMPLE)
+            assert api.services.certificates.actions.list(ALL_CERTIFICATES) == []
+            (version,) = await api.services.certificates.actions.list_versions(EXAMPLE)
             assert (version.deleted, version.destroyed) == (not revoked, bool(revoked))
 
 
@@ -212,7 +215,7 @@ async def test_changes_require_ownership_scope_and_csrf_token() -> None:
             assert (await alice.post(post, values)).status == 403
             assert (await Browser(api).post(post, values)).status == 401
         await api.settle()
-        assert await api.services.certificates.get(EXAMPLE) == first
+        assert await api.services.certificates.actions.get(EXAMPLE) == first
         assert (len(api.world.ca.placed), api.world.ca.revoked) == (1, [])
 
 
@@ -240,13 +243,13 @@ async def test_certificate_is_kept_when_ca_rejects_revocation() -> None:
             raise IssuerUnavailable("the CA does not answer")
 
     async with open_api(before=before) as api:
-        await api.services.certificates.request(ALICE, certificate_params())
+        await api.services.certificates.actions.request(ALICE, certificate_params())
         alice = await owner(api)
         form = await form_on(alice, "certificate-revoke")
         assert (await alice.submit(form, reason="superseded", confirm="example.com")).status == 303
         await api.settle()
-        assert api.services.certificates.get_metadata(EXAMPLE).domain == "example.com"
-        assert "does not answer" in str(api.services.certificates.get_attempts(EXAMPLE)[0])
+        assert api.services.certificates.actions.get_metadata(EXAMPLE).domain == "example.com"
+        assert "does not answer" in str(api.services.certificates.actions.get_attempts(EXAMPLE)[0])
 
 
 async def csrf_token_of(browser: Browser) -> str:

@@ -31,14 +31,14 @@ async def test_deletion_is_undone_from_flash_message_audit_log_and_certificate_u
                 assert "Deleted by API key" in page.said
             back = await admin.submit(page.form("certificate-restore"))
             assert back.goes_to == f"certificate?{OF_EXAMPLE}&said=restored"
-            assert (await api.services.certificates.get(EXAMPLE)).cert == first.cert
+            assert (await api.services.certificates.actions.get(EXAMPLE)).cert == first.cert
             assert "Restore…" not in (await admin.get("audit")).text
         assert "Restored a deleted certificate" in (await admin.get("audit")).text
 
 
 async def test_deletion_is_shown_without_delete_scope_but_not_to_other_owners() -> None:
     async with open_with_certificate() as (api, _):
-        await api.services.removal.delete(EXAMPLE, revoke=False)
+        await api.services.certificates.deletion.delete(EXAMPLE, revoke=False)
         reader = await owner(api, Scope.READ)
         page = await reader.get(f"certificate?{OF_EXAMPLE}")
         assert ("Deleted" in page.said, page.has_form("certificate-restore")) == (True, False)
@@ -53,7 +53,7 @@ async def test_deletion_is_shown_without_delete_scope_but_not_to_other_owners() 
 async def test_deleted_certificate_page_reports_storage_outage() -> None:
     async with open_with_certificate() as (api, _):
         admin = await administrator(api)
-        await api.services.removal.delete(EXAMPLE, revoke=False)
+        await api.services.certificates.deletion.delete(EXAMPLE, revoke=False)
         api.world.storage.down = StorageUnavailable("Vault is sealed")
         page = await admin.get(f"certificate?{OF_EXAMPLE}")
         assert "whether this certificate can be restored" in page.said
@@ -64,7 +64,7 @@ async def test_deleted_certificate_page_reports_storage_outage() -> None:
 
 async def test_revoked_certificate_cannot_be_restored() -> None:
     async with open_with_certificate() as (api, _):
-        await api.services.removal.delete(EXAMPLE, revoke=True)
+        await api.services.certificates.deletion.delete(EXAMPLE, revoke=True)
         page = await (await administrator(api)).get(f"certificate?{OF_EXAMPLE}")
         assert not page.has_form("certificate-restore")
 
@@ -104,21 +104,21 @@ async def test_stale_buttons_restore_only_the_certificate_that_was_shown() -> No
             await admin.get(f"certificate?{OF_EXAMPLE}"),
         ]
         for page in pages:
-            await api.services.certificates.request(ALICE, certificate_params())
+            await api.services.certificates.actions.request(ALICE, certificate_params())
             refusal = await admin.submit(page.form("certificate-restore"))
             assert (refusal.status, "under a new name" in refusal.text) == (409, True)
-            await api.services.removal.delete(EXAMPLE, revoke=False)
+            await api.services.certificates.deletion.delete(EXAMPLE, revoke=False)
             await admin.submit(page.form("certificate-restore"))
-            assert (await api.services.certificates.get(EXAMPLE)).cert == first.cert
+            assert (await api.services.certificates.actions.get(EXAMPLE)).cert == first.cert
             assert (await admin.submit(page.form("certificate-restore"))).status == 404
-            await api.services.removal.delete(EXAMPLE, revoke=False)
+            await api.services.certificates.deletion.delete(EXAMPLE, revoke=False)
 
 
 async def test_list_restores_under_a_new_name_if_the_id_is_taken() -> None:
     async with open_with_certificate() as (api, first), audited(api):
         admin = await administrator(api)
-        await api.services.removal.delete(EXAMPLE, revoke=False)
-        second = await api.services.certificates.request(ALICE, certificate_params())
+        await api.services.certificates.deletion.delete(EXAMPLE, revoke=False)
+        second = await api.services.certificates.actions.request(ALICE, certificate_params())
         await admin.submit((await admin.get("certificates-deleted")).form("certificate-restore"), new_name="old")
-        assert (await api.services.certificates.get(CertificateId("alice", name="old"))).cert == first.cert
-        assert (await api.services.certificates.get(EXAMPLE)).cert == second.cert
+        assert (await api.services.certificates.actions.get(CertificateId("alice", name="old"))).cert == first.cert
+        assert (await api.services.certificates.actions.get(EXAMPLE)).cert == second.cert

@@ -133,8 +133,8 @@ async def test_each_step_of_an_order_shows_its_own_duration() -> None:
 
 async def test_history_marks_a_version_that_has_the_same_certificate() -> None:
     async with open_api() as api:
-        await api.services.certificates.request(ALICE, certificate_params())
-        await api.services.certificates.update(ALICE, certificate_params(labels="env=prod"))
+        await api.services.certificates.actions.request(ALICE, certificate_params())
+        await api.services.certificates.actions.update(ALICE, certificate_params(labels="env=prod"))
         page = await (await owner(api)).get("certificate?owner=alice&issuer=test&domain=example.com&tab=history")
         assert ["not reissued" in row.text for row in page.id("versions").one("tbody").all("tr")] == [True, False]
 
@@ -255,11 +255,15 @@ async def test_page_shows_host_reports_and_fetches() -> None:
         api.world.state.publish_certificate(CERTIFICATE)
         served = ServedCertificateProbe(ok=False, why="shows another one")
         old = InstalledCertificate(name="web", fingerprint="another", check="web-1:443", served=served)
-        api.services.reports.accept_report("alice", AgentHostReport(host="web-1", version="9.9", certificates=(old,)))
+        api.services.activity.reports.accept_report(
+            "alice", AgentHostReport(host="web-1", version="9.9", certificates=(old,))
+        )
         busy = attrs.evolve(old, served=None, unseen="it answered 421")
-        api.services.reports.accept_report("alice", AgentHostReport(host="mail-1", certificates=(busy,)))
-        api.services.fetches.record_fetch(CERTIFICATE.id, by="token t1", address="192.0.2.9", user_agent="curl/8 x")
-        await api.services.fetches.flush()
+        api.services.activity.reports.accept_report("alice", AgentHostReport(host="mail-1", certificates=(busy,)))
+        api.services.activity.fetches.record_fetch(
+            CERTIFICATE.id, by="token t1", address="192.0.2.9", user_agent="curl/8 x"
+        )
+        await api.services.activity.fetches.flush()
         admin = await administrator(api)
         text = (await admin.get("certificate?owner=alice&name=web&tab=deployments")).id("certificate-page").text
         for words in (
@@ -287,7 +291,7 @@ async def test_other_certificate_of_acme_client_is_not_outdated() -> None:
         api.world.state.publish_certificate(replace(CERTIFICATE, acme_account="certbot", others=f"a1:1:{until}"))
         served = ServedCertificateProbe(ok=False, why="shows another one", serial="a1")
         theirs = InstalledCertificate(name="web", fingerprint="another", serial="a1", check="web-1:443", served=served)
-        api.services.reports.accept_report("alice", AgentHostReport(host="web-1", certificates=(theirs,)))
+        api.services.activity.reports.accept_report("alice", AgentHostReport(host="web-1", certificates=(theirs,)))
         text = (
             (await (await administrator(api)).get("certificate?owner=alice&name=web&tab=deployments")).id("hosts").text
         )
@@ -355,7 +359,7 @@ async def test_deployments_are_paginated_also_with_a_url_without_tab():
         api.world.state.publish_certificate(CERTIFICATE)
         installed = (InstalledCertificate(name="web", fingerprint=CERTIFICATE.fingerprint),)
         for number in range(51):
-            api.services.reports.accept_report(
+            api.services.activity.reports.accept_report(
                 "alice", AgentHostReport(host=f"web-{number:02}", certificates=installed)
             )
         admin = await administrator(api)

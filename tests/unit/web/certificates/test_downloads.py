@@ -39,8 +39,8 @@ async def test_pem_is_the_leaf_its_chain_or_both() -> None:
         assert found["leaf"].headers["Content-Disposition"] == 'attachment; filename="example.com.crt"'
         assert found["leaf"].headers["Cache-Control"] == "no-store"
         assert "PRIVATE" not in found["fullchain"].body
-        await api.services.fetches.flush()
-        assert [fetch.by for fetch in api.services.fetches.latest_fetches(stored.certificate.id)] == [
+        await api.services.activity.fetches.flush()
+        assert [fetch.by for fetch in api.services.activity.fetches.latest_fetches(stored.certificate.id)] == [
             "token t-alice-read"
         ]
         assert (await reader.get(f"certificate-file?{QUERY}&part=key")).status == 400

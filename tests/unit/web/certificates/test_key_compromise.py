@@ -22,7 +22,7 @@ LOCK_OUT = "/api/v1/hosts/lock-out"
 
 
 async def new_token(api, *scope):
-    token, bearer = await api.services.tokens.create_token(token_params(username="alice", scope=scope))
+    token, bearer = await api.services.access.tokens.create_token(token_params(username="alice", scope=scope))
     return token, {"Authorization": f"Bearer {bearer}"}
 
 
@@ -105,7 +105,7 @@ async def test_a_token_replaces_only_keys_within_its_rights_and_only_a_few_times
 
 async def test_tokens_that_can_read_the_new_key_are_offered_for_revocation():
     async with open_api() as api:
-        await api.services.certificates.request(ALICE, certificate_params())
+        await api.services.certificates.actions.request(ALICE, certificate_params())
         leaked, _ = await new_token(api, "read")
         kept, _ = await new_token(api, "read")
         admin = await administrator(api)
@@ -121,7 +121,7 @@ async def test_tokens_that_can_read_the_new_key_are_offered_for_revocation():
 
 async def test_the_revoke_dialog_mentions_key_reuse_only_if_an_agent_will_request_a_certificate():
     async with open_api() as api:
-        await api.services.certificates.request(ALICE, certificate_params())
+        await api.services.certificates.actions.request(ALICE, certificate_params())
         _, headers = await new_token(api, "create", "read")
         admin = await administrator(api)
         await report(api, headers, "web", "example.com", listed=False)
@@ -132,7 +132,7 @@ async def test_the_revoke_dialog_mentions_key_reuse_only_if_an_agent_will_reques
 
 async def test_the_revoke_dialog_says_what_each_agent_does_and_can_revoke_its_token():
     async with open_api() as api:
-        await api.services.certificates.request(ALICE, certificate_params())
+        await api.services.certificates.actions.request(ALICE, certificate_params())
         shared, shared_headers = await new_token(api, "create", "read")
         reading, reading_headers = await new_token(api, "read")
         await report(api, shared_headers, "mail", "example.com")
@@ -149,7 +149,7 @@ async def test_the_revoke_dialog_says_what_each_agent_does_and_can_revoke_its_to
         form = page.form("certificate-revoke")
         await admin.submit(form, reason="cessationOfOperation", confirm="example.com", end_tokens=shared.id)
         await api.settle()
-        left = {token.id for token in api.services.tokens.list_tokens()}
+        left = {token.id for token in api.services.access.tokens.list_tokens()}
         assert (shared.id in left, reading.id in left, len(api.world.ca.revoked)) == (False, True, 1)
 
 
@@ -157,7 +157,7 @@ async def test_the_revoke_dialog_says_what_each_agent_does_and_can_revoke_its_to
 async def test_a_lock_out_needs_consent_for_a_shared_token_and_keeps_shared_certificates_alive(interface):
     async with open_api() as api, audited(api):
         for domain in ("own.example", "shared.example", "other.example"):
-            await api.services.certificates.request(ALICE, certificate_params(domain=domain))
+            await api.services.certificates.actions.request(ALICE, certificate_params(domain=domain))
         _, headers = await new_token(api, "read")
         bystander, other_headers = await new_token(api, "read")
         await report(api, headers, "mail", "own.example", "shared.example")
@@ -169,7 +169,7 @@ async def test_a_lock_out_needs_consent_for_a_shared_token_and_keeps_shared_cert
             preview = await (await api.client.post(LOCK_OUT, json=body | {"preview": True}, headers=ADMIN)).get_json()
             assert [token["shared_with"] for token in preview["tokens"]] == [["db"]]
             assert (await api.client.post(LOCK_OUT, json=body, headers=ADMIN)).status_code == 409
-            assert len(api.services.tokens.list_tokens()) == 2
+            assert len(api.services.access.tokens.list_tokens()) == 2
             confirmed = await api.client.post(LOCK_OUT, json=body | {"revoke_shared_tokens": True}, headers=ADMIN)
             assert confirmed.status_code == 202
         else:
@@ -181,18 +181,18 @@ async def test_a_lock_out_needs_consent_for_a_shared_token_and_keeps_shared_cert
             assert (unconfirmed.status, list(unconfirmed.wrong())) == (400, ["revoke_shared_tokens"])
             await report(api, headers, "cache")
             outdated = await admin.submit(page.form("host-lock-out"), typed="mail", revoke_shared_tokens="on")
-            assert (outdated.status, len(api.services.tokens.list_tokens())) == (409, 2)
+            assert (outdated.status, len(api.services.access.tokens.list_tokens())) == (409, 2)
             done = await admin.submit(outdated.form("host-lock-out"), typed="mail")
             assert done.goes_to == "hosts?said=locked-out"
 
-        assert api.services.tokens.list_tokens() == [bystander]
+        assert api.services.access.tokens.list_tokens() == [bystander]
         assert {
             (operation.kind, operation.selector.keys) for operation in api.services.operations.list_operations()
         } == {
             (BulkOperationKind.REVOKE, ("alice/test/own.example",)),
             (BulkOperationKind.REPLACE, ("alice/test/shared.example",)),
         }
-        assert api.services.reports.reports_of_host("alice", "mail") == []
+        assert api.services.activity.reports.reports_of_host("alice", "mail") == []
         succeeded = {entry["action"] for entry in await entries(api) if entry.get("status", 500) < 400}
         assert {"host.lock_out", "token.revoke"} <= succeeded
 

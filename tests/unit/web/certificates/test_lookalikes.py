@@ -17,7 +17,7 @@ PATH = "/api/v1/certificate"
 async def test_new_lookalike_is_refused_and_existing_ones_stay_separate() -> None:
     async with open_api() as api:
         caller, alice, admin = api.token(), await owner(api), await administrator(api)
-        first = await api.services.certificates.request(ALICE, certificate_params(name="web"))
+        first = await api.services.certificates.actions.request(ALICE, certificate_params(name="web"))
         response = await api.client.post(
             PATH, json={"domain": "a.example", "issuer": "test", "name": "Web "}, headers=caller
         )
@@ -47,7 +47,9 @@ async def test_new_lookalike_is_refused_and_existing_ones_stay_separate() -> Non
         assert "web not web␣" in (await alice.get("certificates")).text
         form = (await admin.get(f"certificate-delete?{query}")).form("certificate-delete")
         assert (await admin.submit(form, confirm="web")).goes_to.startswith("certificates?said=deleted")
-        assert [record.name for record in api.services.certificates.list(CertificateAccessFilter("alice"))] == ["web"]
+        assert [record.name for record in api.services.certificates.actions.list(CertificateAccessFilter("alice"))] == [
+            "web"
+        ]
         assert "not web" not in (await alice.get("certificates")).text
         other = await api.client.post(
             PATH, json={"domain": "a.example", "issuer": "test", "name": "Web"}, headers=api.token(username="bob")

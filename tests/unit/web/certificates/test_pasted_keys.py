@@ -63,7 +63,7 @@ async def test_the_csr_pasted_with_a_key_stays_in_the_form() -> None:
         assert api.world.ca.placed == []
         assert (await alice.submit(again)).status == 303
         await trio.testing.wait_all_tasks_blocked()
-        (stored,) = api.services.certificates.list(CertificateAccessFilter("alice"))
+        (stored,) = api.services.certificates.actions.list(CertificateAccessFilter("alice"))
         assert base64.b64decode(stored.csr).decode() == CSR
 
 

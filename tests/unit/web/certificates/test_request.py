@@ -55,7 +55,7 @@ async def test_owner_requests_certificate_with_all_form_fields() -> None:
         )
         assert page.goes_to == "certificate?owner=alice&name=shop&said=requested"
         await api.settle()
-        record = api.services.certificates.get_metadata(CertificateId("alice", name="shop"))
+        record = api.services.certificates.actions.get_metadata(CertificateId("alice", name="shop"))
         assert record.san == "www.example.com,shop.example.com,a.example.com"
         assert (record.days, record.renewal_days, record.labels) == (30, "5-10", "env=prod,team=web")
         assert (record.key_type, record.dns_challenge, record.bundle) == ("EC384", "auto", True)
@@ -82,7 +82,8 @@ async def test_pasted_names_are_normalized_and_existing_holders_are_shown() -> N
         assert (await admin.submit(form, **typed)).goes_to.startswith("certificate?owner=bob&issuer=test&domain=www")
         await api.settle()
         assert (
-            api.services.certificates.get_metadata(CertificateId("bob", "test", "www.example.com")).san == "example.com"
+            api.services.certificates.actions.get_metadata(CertificateId("bob", "test", "www.example.com")).san
+            == "example.com"
         )
         error_page = (await admin.post("certificate-check", form.with_({**typed, "domain": "a..b"}))).id(
             "preflight-results"
@@ -104,7 +105,7 @@ async def test_pasted_csr_overrides_other_key_fields() -> None:
         assert (missing.status, missing.wrong()) == (400, {"csr": "paste the CSR, or load it from a file"})
         assert (await send(alice, key="csr", csr=pem, key_type="RSA4096")).status == 303
         await api.settle()
-        record = await api.services.certificates.get(EXAMPLE)
+        record = await api.services.certificates.actions.get(EXAMPLE)
         assert base64.b64decode(record.certificate.csr).decode() == pem
         assert (record.certificate.key_type, record.private_key) == ("", "")
 
@@ -120,7 +121,7 @@ async def test_admin_requests_for_existing_or_new_owner_but_not_invalid_one() ->
             assert (refused.status, list(refused.wrong())) == (400, ["owner"])
         assert (await send(admin, owner="carol")).goes_to.startswith("certificate?owner=carol")
         await api.settle()
-        assert api.services.certificates.get_metadata(replace(EXAMPLE, owner="carol")).owner == "carol"
+        assert api.services.certificates.actions.get_metadata(replace(EXAMPLE, owner="carol")).owner == "carol"
 
 
 async def test_validation_errors_appear_at_fields_and_input_is_kept() -> None:
@@ -165,7 +166,7 @@ async def test_duplicate_links_to_existing_certificate_and_rate_limit_shows_retr
         assert page.status == 409
         assert page.root.all("a", href="certificate?owner=alice&issuer=test&domain=example.com")
         assert page.form(FORM).values["domain"] == "example.com"
-        await api.services.removal.delete(EXAMPLE, revoke=False)
+        await api.services.certificates.deletion.delete(EXAMPLE, revoke=False)
         page = await send(alice)
         assert page.status == 429
         assert "You can try again in 60 minutes" in page.said
@@ -260,7 +261,7 @@ async def test_preflight_lists_blockers_first_and_names_the_dns_record() -> None
             in (await alice.post("certificate-check", form.values)).id("preflight-results").text
         )
 
-        await api.services.certificates.request(ALICE, certificate_params())
+        await api.services.certificates.actions.request(ALICE, certificate_params())
         page = await alice.post("certificate-check", form.with_({"domain": "example.com", "issuer": "test"}))
         assert "already exists" in page.said
 
@@ -271,7 +272,7 @@ async def test_issuer_choices_show_status_in_html_and_json() -> None:
         api.world.findings.record_check("test", None)
         api.world.findings.record_check("bare", StorageUnavailable("the account can't be read"))
         error = IssuerRateLimited("slow down", retry_after=3600)
-        api.services.budgets.record_failure("other", EXAMPLE_NAMES, error)
+        api.services.limits.budgets.record_failure("other", EXAMPLE_NAMES, error)
         alice = await owner(api)
         page = await alice.get(FORM)
         assert page.id("in-issuer").one("option", value="test").text == "test"
@@ -295,7 +296,7 @@ async def test_issuers_show_description_and_last_used_is_preselected() -> None:
         page = await alice.get(FORM)
         assert (page.form(FORM).values["issuer"], "test · For tests" in page.id("in-issuer").text) == ("", True)
         assert "For tests" in (await alice.get("issuers")).text
-        await api.services.certificates.request(ALICE, certificate_params())
+        await api.services.certificates.actions.request(ALICE, certificate_params())
         assert (await alice.get(FORM)).form(FORM).values["issuer"] == "test"
         assert (await alice.get(f"{FORM}?issuer=bare")).form(FORM).values["issuer"] == "bare"
 
@@ -343,7 +344,10 @@ async def test_wildcard_selects_its_dns_provider(monkeypatch, domain, providers,
         if selected is None:
             assert "a wildcard requires dns-01" in page.wrong()["challenge"]
         else:
-            assert api.services.certificates.get_metadata(replace(EXAMPLE, domain=domain)).dns_challenge == selected
+            assert (
+                api.services.certificates.actions.get_metadata(replace(EXAMPLE, domain=domain)).dns_challenge
+                == selected
+            )
 
 
 @pytest.mark.parametrize("built_in", [True, False])
@@ -372,7 +376,10 @@ async def test_client_purpose_offers_and_uses_the_private_ca(built_in):
 async def test_failed_attempt_under_an_id_that_cannot_be_stored_can_be_opened_and_dismissed() -> None:
     async with open_api() as api:
         certificate_id = CertificateId("alice", "test", "spiffe://example.com/worker")
-        with pytest.raises(InvalidRequest), api.world.services.attempts.record_attempt(certificate_id, "requested"):
+        with (
+            pytest.raises(InvalidRequest),
+            api.world.services.activity.attempts.record_attempt(certificate_id, "requested"),
+        ):
             raise InvalidRequest("contains a slash", "domain")
         alice = await owner(api)
         page = await alice.get("certificate?owner=alice&issuer=test&domain=spiffe://example.com/worker")

@@ -23,7 +23,7 @@ async def request(api: Api, username: str, domain: str, **more: Any) -> None:
 
 
 async def needs(api: Api, *owners: str) -> list[Alert]:
-    alert_service = api.services.alerts
+    alert_service = api.services.alerts.collector
     alerts = await alert_service.compute_alerts(
         await alert_service.take_snapshot(), (lambda one: one in owners) if owners else None
     )
@@ -34,7 +34,7 @@ async def test_both_owners_are_informed_of_a_shared_name() -> None:
     clock = MovableClock()
     async with open_api(clock=clock) as api, audited(api):
         await request(api, "shop", "shop.example.com", san="pay.example.com")
-        assert await api.services.shared_names.run_once() == {"names": 0}
+        assert await api.services.certificates.shared_names.run_once() == {"names": 0}
         body = {"domain": "pay.example.com", "issuer": "test"}
         checked = await api.client.post(f"{CERTIFICATE}/check", json=body, headers=api.token(username="blog"))
         (told,) = [item for item in (await checked.get_json())["findings"] if "another owner" in item["detail"]]
@@ -44,7 +44,7 @@ async def test_both_owners_are_informed_of_a_shared_name() -> None:
         assert "another owner" not in await checked.get_data(as_text=True)
 
         await request(api, "blog", "pay.example.com")
-        assert await api.services.shared_names.run_once() == {"names": 1}
+        assert await api.services.certificates.shared_names.run_once() == {"names": 1}
         blog, shop = await owner(api, username="blog"), await owner(api, username="shop")
         page = await blog.get("certificate?owner=blog&issuer=test&domain=pay.example.com")
         assert "Another owner also has a certificate for pay.example.com." in page.said
@@ -62,7 +62,7 @@ async def test_both_owners_are_informed_of_a_shared_name() -> None:
         await request(api, "mail", "pay.example.com")  # and deletes the certificate, but still has its key
         deleted = await api.client.delete(f"{CERTIFICATE}/test/pay.example.com", headers=api.token(username="mail"))
         assert deleted.status_code == 204
-        assert await api.services.shared_names.run_once() == {"names": 2}
+        assert await api.services.certificates.shared_names.run_once() == {"names": 2}
         assert len(await needs(api, "shop")) == 2
         where = f"{CERTIFICATE}/test/pay.example.com?revoke=true"
         assert (await api.client.delete(where, headers=api.token(username="blog"))).status_code == 204
@@ -76,10 +76,10 @@ async def test_wildcards_and_names_added_later_count_as_shared(name: str, shared
     async with open_api() as api, audited(api):
         await request(api, "shop", "pay.example.com")
         await request(api, "blog", "blog.test")
-        assert await api.services.shared_names.run_once() == {"names": 0}
+        assert await api.services.certificates.shared_names.run_once() == {"names": 0}
         body = {"domain": "blog.test", "issuer": "test", "san": name, "dns_challenge": "rfc2136"}
         response = await api.client.put(CERTIFICATE, json=body, headers=api.token(username="blog"))
         assert response.status_code == 200, await response.get_data()
-        assert await api.services.shared_names.run_once() == {"names": shared}
+        assert await api.services.certificates.shared_names.run_once() == {"names": shared}
         await api.client.post(f"{CERTIFICATE}/renew", json=body, headers=api.token(username="blog"))
-        assert await api.services.shared_names.run_once() == {"names": 0}
+        assert await api.services.certificates.shared_names.run_once() == {"names": 0}

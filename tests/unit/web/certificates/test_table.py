@@ -249,7 +249,9 @@ async def test_certificate_status_and_deployment_status_do_not_hide_each_other()
                 ok=False, serial="0a", not_after=(NOW + timedelta(days=days_left)).isoformat()
             )
             installed = InstalledCertificate(issuer="test", domain=record.domain, fingerprint="old", served=probe)
-            api.services.reports.accept_report("alice", AgentHostReport(host=record.domain, certificates=(installed,)))
+            api.services.activity.reports.accept_report(
+                "alice", AgentHostReport(host=record.domain, certificates=(installed,))
+            )
         admin = await administrator(api)
         for query, expected in (
             ("deployment=expired", "valid.example Valid Expired on host 0/1 in 80 days"),

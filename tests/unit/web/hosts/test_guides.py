@@ -132,13 +132,13 @@ async def test_client_certificate_gets_recipes_for_calling_and_an_install_comman
 ) -> None:
     async with open_api() as api:
         await api.world.certificates.request(ALICE, certificate_params())
-        certificate = api.services.certificates.list(ALL_CERTIFICATES)[0]
-        leaf = replace((await api.services.certificates.get_chain(certificate.id))[0], usages=("client auth",))
+        certificate = api.services.certificates.actions.list(ALL_CERTIFICATES)[0]
+        leaf = replace((await api.services.certificates.actions.get_chain(certificate.id))[0], usages=("client auth",))
 
         async def chain(*_: object) -> list[ChainCertificate]:
             return [leaf]
 
-        monkeypatch.setattr(type(api.services.certificates), "get_chain", chain)
+        monkeypatch.setattr(type(api.services.certificates.actions), "get_chain", chain)
         page = await (await administrator(api)).get(PAGE)
         for client in ("curl", "Python", "Java", "a browser"):
             assert f"Call a service with {client}" in page.id("client-usage").text
@@ -148,7 +148,7 @@ async def test_client_certificate_gets_recipes_for_calling_and_an_install_comman
         assert f"curl --cert {AGENT_CERTIFICATE_FOLDER}test/example.com.fullchain.pem" in recipes
         assert "proxy_ssl_certificate_key" in recipes
         assert "listen 443" not in recipes
-        code, _ = await api.services.host_codes.create_enrollment_code(
+        code, _ = await api.services.access.host_enrollment.create_enrollment_code(
             certificate, InstallCommandCreator(actor="API key")
         )
         assert "web_server=none\n" in await (await api.client.get(f"/install/{code.text}")).get_data(as_text=True)
@@ -182,13 +182,13 @@ async def test_pages_explain_second_host_for_host_generated_key() -> None:
 async def test_private_ca_pages_link_to_the_setup_of_the_verifying_server(monkeypatch: pytest.MonkeyPatch) -> None:
     async with open_api() as api:
         await api.world.certificates.request(ALICE, certificate_params())
-        certificate = api.services.certificates.list(ALL_CERTIFICATES)[0]
-        leaf = replace((await api.services.certificates.get_chain(certificate.id))[0], usages=("client auth",))
+        certificate = api.services.certificates.actions.list(ALL_CERTIFICATES)[0]
+        leaf = replace((await api.services.certificates.actions.get_chain(certificate.id))[0], usages=("client auth",))
 
         async def chain(*_: object) -> list[ChainCertificate]:
             return [leaf]
 
-        monkeypatch.setattr(type(api.services.certificates), "get_chain", chain)
+        monkeypatch.setattr(type(api.services.certificates.actions), "get_chain", chain)
         admin = await administrator(api)
         revoke_page = PAGE.replace("certificate?", "certificate-revoke?")
         assert "until they load a new CRL" not in (await admin.get(revoke_page)).text

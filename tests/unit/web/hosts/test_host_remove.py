@@ -18,14 +18,16 @@ async def enroll_machine(api: Api, domain: str, host: str, *, reports: bool = Tr
     """Enroll a machine, fetch its certificate, and send its report."""
     (found,) = [
         record
-        for record in api.services.host_codes.list_installable_certificates(ALL_CERTIFICATES, 9)
+        for record in api.services.access.host_enrollment.list_installable_certificates(ALL_CERTIFICATES, 9)
         if record.domain == domain
     ]
-    code, _ = await api.services.host_codes.create_enrollment_code(found, InstallCommandCreator(actor="API key"))
+    code, _ = await api.services.access.host_enrollment.create_enrollment_code(
+        found, InstallCommandCreator(actor="API key")
+    )
     joined = await api.client.post("/api/v1/invitation/host", json={"code": code.text, "host": host})
     headers = {"Authorization": f"Bearer {(await joined.get_json())['token']}"}
     await api.client.get(f"/api/v1/certificate/test/{domain}", headers=headers)
-    await api.services.fetches.flush()
+    await api.services.activity.fetches.flush()
     if reports:
         installed: dict[str, Any] = {"issuer": "test", "domain": domain, "fingerprint": found.fingerprint}
         report = {"host": host, "version": "1", "certificates": [installed]}
@@ -98,7 +100,7 @@ async def test_host_reported_to_earlier_release_is_found_by_name() -> None:
     async with open_api() as api:
         await api.world.certificates.request(ALICE, certificate_params())
         host = await enroll_machine(api, "example.com", "web-1", reports=False)
-        api.services.reports.accept_report("alice", AgentHostReport(host="web-1"))
+        api.services.activity.reports.accept_report("alice", AgentHostReport(host="web-1"))
         admin = await administrator(api)
         page = await admin.get("hosts")
         assert not page.root.all(id="unreported-machines")
@@ -111,8 +113,8 @@ async def test_host_reported_to_earlier_release_is_found_by_name() -> None:
 async def test_key_replacement_revokes_selected_readers_in_same_step() -> None:
     async with open_api() as api, audited(api):
         await api.world.certificates.request(ALICE, certificate_params())
-        (installable,) = api.services.host_codes.list_installable_certificates(ALL_CERTIFICATES, 1)
-        code, _ = await api.services.host_codes.create_enrollment_code(
+        (installable,) = api.services.access.host_enrollment.list_installable_certificates(ALL_CERTIFICATES, 1)
+        code, _ = await api.services.access.host_enrollment.create_enrollment_code(
             installable, InstallCommandCreator(actor="API key")
         )
         joined = await api.client.post("/api/v1/invitation/host", json={"code": code.text, "host": "stranger"})

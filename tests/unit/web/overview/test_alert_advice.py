@@ -138,7 +138,7 @@ async def test_advice_for_a_failed_issuer_check_depends_on_the_error_and_the_iss
             ("private_ca", "bare", errors.AccountRefused("storage denies read on pki/issuer")),
         ):
             findings.record_check(issuer, error)
-            (for_owner,) = compute_system_alerts(api.services.surroundings, {}, sees_all=False, is_admin=False)
+            (for_owner,) = compute_system_alerts(api.services.alerts.context, {}, sees_all=False, is_admin=False)
             assert for_owner.detail == f"{str(error)[0].upper()}{str(error)[1:]}. {get_runbook_entry(key).user_advice}"
             async with view.expect_alert(key, issuer):
                 findings.record_check(issuer, None)
@@ -194,7 +194,7 @@ class AdminView:
         assert (await self.admin.json()).json["troubles"] == []
 
     async def look(self, look: Any) -> None:
-        await self.api.services.dependencies.run_probe(look)
+        await self.api.services.health.dependencies.run_probe(look)
 
 
 class Node(SingleNode):
@@ -236,13 +236,15 @@ async def test_every_host_alert_shows_remedy_until_agent_reports_the_fix() -> No
         }.items():
             with case(use):
                 undone = ("a.example: nobody lists it",) if use == "undone" else ()
-                api.services.reports.accept_report(
+                api.services.activity.reports.accept_report(
                     "alice", AgentHostReport(host="web-1", certificates=(installed,), undone=undone)
                 )
                 (home,) = (await view.admin.json()).json["troubles"]
                 assert "web-1" in home["title"]
                 assert home["detail"].endswith(get_runbook_entry(use).alert_advice)
-                api.services.reports.accept_report("alice", AgentHostReport(host="web-1", certificates=(current,)))
+                api.services.activity.reports.accept_report(
+                    "alice", AgentHostReport(host="web-1", certificates=(current,))
+                )
                 assert (await view.admin.json()).json["troubles"] == []
 
 
@@ -292,17 +294,17 @@ async def test_every_node_alert_shows_remedy_until_fixed() -> None:
                     return found
 
                 await view.look(look)
-                assert get_runbook_entry(part).alert_advice in services.dependencies.errors_with_advice()[part]
+                assert get_runbook_entry(part).alert_advice in services.health.dependencies.errors_with_advice()[part]
                 async with view.expect_alert(part, part.partition(" ")[2]):
                     found.clear()
                     await view.look(look)
             for alert, latest in (("storage", "Vault is sealed"), ("restored", "older: a. Shown until tomorrow")):
-                services.health.latest = {alert: latest}
+                services.health.checker.latest = {alert: latest}
                 async with view.expect_alert(alert):
-                    services.health.latest = {}
-            services.surroundings.backup.record = LastBackupRecord(NOW - timedelta(days=3), 3600)
+                    services.health.checker.latest = {}
+            services.alerts.context.backup.record = LastBackupRecord(NOW - timedelta(days=3), 3600)
             async with view.expect_alert("backup"):
-                services.surroundings.backup.record = LastBackupRecord(NOW, 3600)
+                services.alerts.context.backup.record = LastBackupRecord(NOW, 3600)
 
         with case("CAs"):
             findings.record_check("test", None, withdrawn={"classic": 2})
@@ -320,7 +322,7 @@ async def test_every_node_alert_shows_remedy_until_fixed() -> None:
                 clock.at += timedelta(minutes=2)
 
         with case("what a node does by itself"):
-            noted = partial(services.worker_runs.record_run, "renewal", 60, leader_only=True)
+            noted = partial(services.activity.worker_runs.record_run, "renewal", 60, leader_only=True)
             with pytest.raises(errors.IssuerUnavailable), noted():
                 raise errors.IssuerUnavailable("no")
             async with view.expect_alert("worker", "renewal", "alone"):
@@ -328,13 +330,13 @@ async def test_every_node_alert_shows_remedy_until_fixed() -> None:
                     pass
 
         with case("how it is reached"):
-            services.plain.exposed = True
+            services.activity.plain_http.exposed = True
             async with view.expect_alert("plain http"):
-                services.plain.exposed = False
-            services.plain.set_serves_plain_with_tls(True)
-            services.plain.record_caller("10.0.0.5", "alice", "acme-manager-client/1.0")
+                services.activity.plain_http.exposed = False
+            services.activity.plain_http.set_serves_plain_with_tls(True)
+            services.activity.plain_http.record_caller("10.0.0.5", "alice", "acme-manager-client/1.0")
             async with view.expect_alert("plain callers"):
-                services.plain.set_serves_plain_with_tls(False)
+                services.activity.plain_http.set_serves_plain_with_tls(False)
 
 
 async def test_unrestricted_private_ca_is_reported_with_its_tokens_until_the_advice_is_followed():
@@ -343,7 +345,7 @@ async def test_unrestricted_private_ca_is_reported_with_its_tokens_until_the_adv
         settings.apply_config(attrs.evolve(settings.config, issuers=issuers))
 
     async def reported_owners():
-        alerts = api.services.alerts
+        alerts = api.services.alerts.collector
         alert = (await alerts.compute_alerts(await alerts.take_snapshot(), None)).get("unrestricted CA bare")
         home_page = (await admin.get()).text
         assert (get_runbook_entry("unrestricted CA").format_title("bare") in home_page) is (alert is not None)
@@ -358,7 +360,7 @@ async def test_unrestricted_private_ca_is_reported_with_its_tokens_until_the_adv
         api.token(username="expired", expires=format_token_expiry(NOW))
         api.token(Scope.READ, Scope.DELETE, username="reader")
         api.token(username="shop")
-        await api.services.teams.save_team("shop", Team(names=("*.shop.example",)))
+        await api.services.access.teams.save_team("shop", Team(names=("*.shop.example",)))
         assert await reported_owners() == []
 
         configure("bare", type="vault-pki")

@@ -79,7 +79,7 @@ async def test_healthy_overview_shows_next_renewals() -> None:
                     issuer=one.issuer, domain=one.domain, name=one.name, fingerprint=one.fingerprint
                 )
                 shows = attrs.evolve(shows, served=ServedCertificateProbe(ok=True))
-                api.services.reports.accept_report(
+                api.services.activity.reports.accept_report(
                     one.owner, AgentHostReport(host=f"of-{one.domain}", certificates=(shows,))
                 )
             page = await admin.get()
@@ -101,7 +101,7 @@ async def test_key_figures_and_chart_columns_link_to_the_certificates_that_they_
         state.publish_renewal_state("alice/test/failing.example", failure)
         probe = ServedCertificateProbe(ok=False, serial="0a", not_after=format_rfc3339(NOW - timedelta(days=1)))
         installed = InstalledCertificate(issuer="test", domain="undeployed.example", fingerprint="old", served=probe)
-        api.services.reports.accept_report("alice", AgentHostReport(host="lb-1", certificates=(installed,)))
+        api.services.activity.reports.accept_report("alice", AgentHostReport(host="lb-1", certificates=(installed,)))
         alice = await owner(api)
 
         async def list_names(link: str) -> set[str]:
@@ -137,9 +137,9 @@ async def test_deleted_certificate_on_a_host_shows_expiry_and_restore_link() -> 
         has = InstalledCertificate(
             issuer=known.issuer, domain=known.domain, fingerprint=known.fingerprint, served=served
         )
-        api.services.reports.accept_report("alice", AgentHostReport(host="web-1", certificates=(has,)))
+        api.services.activity.reports.accept_report("alice", AgentHostReport(host="web-1", certificates=(has,)))
         admin = await administrator(api)
-        await api.services.removal.delete(known.id, revoke=False)
+        await api.services.certificates.deletion.delete(known.id, revoke=False)
         page = await admin.get()
         (problem,) = alerts_by_title(page).values()
         assert get_runbook_entry("deleted").format_title("web-1", "example.com") in problem.text
@@ -163,7 +163,7 @@ async def test_imported_certificate_raises_no_alert_until_request_is_overdue() -
             has = InstalledCertificate(
                 issuer="test", domain="example.com", fingerprint="of certbot", served=served, listed=True
             )
-            api.services.reports.accept_report("alice", AgentHostReport(host="web-1", certificates=(has,)))
+            api.services.activity.reports.accept_report("alice", AgentHostReport(host="web-1", certificates=(has,)))
             page = await admin.get()
             assert len(page.id("alerts").all("li")) == alert_count, page.id("alerts").text
             assert ("Outage expected in 13 days" in page.text) == bool(alert_count)
@@ -265,7 +265,7 @@ async def test_zone_failures_form_one_alert_and_are_retried_together() -> None:
         assert not any(one.failures for _, one in state.renewals.items())
         assert "being retried" in page.said
         await api.settle()
-        first = api.services.certificates.get_metadata(CertificateId("alice", "test", "new.nowhere.example"))
+        first = api.services.certificates.actions.get_metadata(CertificateId("alice", "test", "new.nowhere.example"))
         assert first.labels == "env=prod"
         noted = {(entry["action"], entry.get("object"), entry.get("status")) for entry in await entries(api)}
         assert ("certificate.request", "alice/test/new.nowhere.example", 202) in noted
@@ -278,7 +278,7 @@ async def test_host_alerts_are_per_host_not_per_certificate() -> None:
         for name in names:
             api.world.state.publish_certificate(certificate(name, issuer="test"))
         old = [InstalledCertificate(issuer="test", domain=name, fingerprint="before") for name in names]
-        api.services.reports.accept_report("alice", AgentHostReport(host="lb-1", certificates=tuple(old)))
+        api.services.activity.reports.accept_report("alice", AgentHostReport(host="lb-1", certificates=tuple(old)))
         page = await (await administrator(api)).get()
         assert status_title(page).startswith("Outage expected in ")
         assert "UTC, a.example on lb-1 will expire" in page.id("status").text
@@ -310,7 +310,7 @@ async def test_node_alerts_have_plain_descriptions() -> None:
         alerts = alerts_by_title(await (await owner(api)).get())["Issuer test is unavailable"].text
         assert "contact your administrator" in alerts
         assert "ca_dir_url" not in alerts
-        await api.services.dependencies.run_probe(lacking)
+        await api.services.health.dependencies.run_probe(lacking)
         alerts = alerts_by_title(await (await administrator(api)).get())
         assert "Lego provides it." in alerts["DNS provider route53 can't be used"].text
         assert "This node can't reach the leader" in alerts
@@ -335,7 +335,7 @@ async def test_missing_server_certificate_is_one_named_alert() -> None:
             )
         admin = await administrator(api)
         assert list(alerts_by_title(await admin.get())) == ["Request failed: acme.example.com"]
-        await api.services.dependencies.run_probe(unordered)  # which only the leader knows
+        await api.services.health.dependencies.run_probe(unordered)  # which only the leader knows
         assert list(alerts_by_title(await admin.get())) == ["The server has no TLS certificate for acme.example.com"]
 
 
@@ -347,7 +347,7 @@ async def test_foreign_and_restored_storage_are_reported_for_all_nodes() -> None
     cluster = SingleNode()
     cluster.describe_members = lambda: [{"name": "node-2", "state": "ACTIVE", "trouble": text}]  # type: ignore[method-assign]
     async with open_api(cluster=cluster, replaced={"health": NodeHealthChecker({}, [restored])}) as api:
-        await api.services.health.refresh()
+        await api.services.health.checker.refresh()
         alerts = alerts_by_title(await (await administrator(api)).get())
         assert text[1:] in alerts["Node node-2 can't use the cluster's storage"].text
         assert "certificates lost: 1 (a/b)" in alerts["Storage was restored from a snapshot"].text
@@ -460,7 +460,7 @@ async def test_certificates_of_a_test_ca_are_offered_for_replacement() -> None:
 async def test_number_of_alerts_is_not_followed_by_the_deployment_summary() -> None:
     async with open_api() as api:
         seed(api, 3)
-        await api.services.dependencies.run_probe(lacking)
+        await api.services.health.dependencies.run_probe(lacking)
         page = await (await administrator(api)).get()
         assert page.id("status").text.endswith(" attention")
 
@@ -475,7 +475,7 @@ async def test_public_certificate_list_has_no_link_to_the_audit_log() -> None:
 
 async def test_many_alerts_of_one_kind_are_summarized() -> None:
     async with open_api() as api:
-        await api.services.teams.save_team("pay", Team(guards=("*.pay.example",)))
+        await api.services.access.teams.save_team("pay", Team(guards=("*.pay.example",)))
         san = ",".join(f"n{number}.pay.example" for number in range(49))
         body = {"issuer": "test", "domain": "www.pay.example", "san": san}
         await api.client.post("/api/v1/approvals", json=body, headers=api.token())

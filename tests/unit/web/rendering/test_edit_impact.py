@@ -12,7 +12,7 @@ async def test_edit_that_affects_a_host_is_saved_only_after_its_impact_was_shown
     async with open_site() as site:
         secret = (await site.apply(FILE))["web/agent"]["token"]
         await report_host(site, secret)
-        (token,) = (token for token in site.server.api.services.tokens.list_tokens() if token.username == "web")
+        (token,) = (token for token in site.server.api.services.access.tokens.list_tokens() if token.username == "web")
         admin = await administrator(site.server.api)
         for address, query, edit in (
             ("certificate-update", "owner=web&name=www", {"domain": "typo.example"}),

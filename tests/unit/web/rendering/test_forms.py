@@ -25,13 +25,13 @@ async def test_second_edit_shows_the_conflict_and_can_continue() -> None:
         assert page.status == 412
         assert "The record was changed after you opened it" in page.said
         assert "Additional domains (SANs): was www.example.com, is now www.example.com shop.example.com" in page.said
-        assert api.services.certificates.get_metadata(EXAMPLE).labels == "env=test"
+        assert api.services.certificates.actions.get_metadata(EXAMPLE).labels == "env=test"
         again = page.form(UPDATE)
         assert (again.values["labels"], again.values["days"]) == ("env=prod", "30")
         assert again.values["san"] == "www.example.com\nshop.example.com"
         assert (await admin.submit(again)).status == 303
         await api.settle()
-        record = api.services.certificates.get_metadata(EXAMPLE)
+        record = api.services.certificates.actions.get_metadata(EXAMPLE)
         assert (record.labels, record.san, record.days) == ("env=prod", "www.example.com,shop.example.com", 30)
 
 
@@ -39,7 +39,7 @@ async def test_renewal_or_identical_change_is_no_conflict() -> None:
     async with open_with_certificate(labels="env=test") as (api, _):
         alice, admin = await owner(api), await administrator(api)
         first, second = await form_on(alice, UPDATE), await form_on(admin, UPDATE)
-        await api.services.certificates.renew(EXAMPLE, "test")
+        await api.services.certificates.actions.renew(EXAMPLE, "test")
         assert (await alice.submit(first, labels="env=prod")).status == 303
         assert (await admin.submit(second, labels="env=prod")).status == 303
         # Input from before a validation error also counts in the next attempt.
@@ -54,14 +54,14 @@ async def test_removal_is_refused_if_certificate_changed_since_confirmation_page
         admin = await administrator(api)
         for page in ("certificate-revoke", "certificate-delete"):
             form = await form_on(admin, page)
-            await api.services.certificates.renew(EXAMPLE, "test")
+            await api.services.certificates.actions.renew(EXAMPLE, "test")
             values = {"confirm": "example.com", "reason": "superseded"}
             reply = await admin.submit(form, **values)
             assert (reply.status, "Serial number: was" in reply.said) == (412, True)
             assert api.world.ca.revoked == []
         assert (await admin.submit(reply.form("certificate-delete"), **values)).status == 303
         await trio.testing.wait_all_tasks_blocked()
-        assert api.services.certificates.list(ALL_CERTIFICATES) == []
+        assert api.services.certificates.actions.list(ALL_CERTIFICATES) == []
 
 
 def test_any_form_can_have_a_baseline() -> None:

@@ -68,7 +68,7 @@ async def streams_end() -> None:
 
 async def test_change_is_streamed_only_to_affected_users() -> None:
     async with open_server() as server:
-        signals, state = server.api.services.signals, server.api.world.state
+        signals, state = server.api.services.activity.signals, server.api.world.state
         alice, bob = server.api.token(), server.api.token(username="bob")
         async with following(server, ADMIN) as admin, following(server, alice) as hers, following(server, bob) as his:
             state.publish_certificate(certificate("a.example", "bob"))
@@ -80,7 +80,7 @@ async def test_change_is_streamed_only_to_affected_users() -> None:
 
 async def test_restricted_viewer_gets_events_only_for_visible_certificates() -> None:
     async with open_server() as server:
-        signals, state = server.api.services.signals, server.api.world.state
+        signals, state = server.api.services.activity.signals, server.api.world.state
         state.publish_certificate(certificate("a.example", "alice"))
         limited = server.api.token(domains=("a.*",), limits_reading=True)
         async with following(server, limited) as stream:
@@ -103,7 +103,7 @@ async def test_restricted_viewer_gets_events_only_for_visible_certificates() -> 
 
 async def test_reconnecting_browser_gets_missed_events() -> None:
     async with open_server() as server:
-        signals, epoch = server.api.services.signals, server.api.services.signals.epoch
+        signals, epoch = server.api.services.activity.signals, server.api.services.activity.signals.epoch
         cursor = signals.cursor
         signals.announce_change("issuers")
         for query, headers in (("", {"Last-Event-ID": cursor}), (f"?after={cursor}", {})):
@@ -121,7 +121,7 @@ async def test_graceful_shutdown_closes_streams_immediately() -> None:
         following(server, ADMIN) as stream,
         trio.open_nursery() as nursery,
     ):
-        nursery.start_soon(server.api.services.signals.close_when, server.stopping)
+        nursery.start_soon(server.api.services.activity.signals.close_when, server.stopping)
         server.stopping.set()
         assert (await stream.next())[1] == "the end"
         await server.stopped.wait()
@@ -169,5 +169,5 @@ async def test_anonymous_users_get_no_stream_and_head_uses_no_slot() -> None:
 
 async def test_stream_sends_keepalives_and_ends_automatically(autojump_clock: MockClock) -> None:
     async with open_api() as api:
-        said = [piece async for piece in live._generate_event_stream(api.services.signals, None, None, 10**18)]
+        said = [piece async for piece in live._generate_event_stream(api.services.activity.signals, None, None, 10**18)]
     assert said == [b"retry: 500\n\n", *[b": still here\n\n"] * 4]

@@ -31,7 +31,7 @@ async def test_page_after_form_submission_waits_for_replication(
         async def ask() -> None:
             pages.append(await browser.get(f"{WANTED}&said=requested"))
 
-        with api.services.signals.subscribed():
+        with api.services.activity.signals.subscribed():
             nursery.start_soon(ask)
             await trio.sleep(1)
             assert pages == []

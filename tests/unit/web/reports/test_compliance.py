@@ -49,7 +49,7 @@ async def create_sample_certificates(api: Api) -> None:
         )
         for number, certificate in enumerate(issued_record[:3])
     ]
-    api.services.reports.accept_report("alice", AgentHostReport(host="web-1", certificates=tuple(installed)))
+    api.services.activity.reports.accept_report("alice", AgentHostReport(host="web-1", certificates=tuple(installed)))
 
 
 def read_counts(page: Page, card: str) -> Mapping[str, str]:
@@ -118,7 +118,7 @@ async def test_page_csv_and_cyclonedx_match_an_independent_count() -> None:
             assert len((await browser.json(link["href"])).json) == int(link.text), link["href"]
 
         clock.at += timedelta(days=8)  # the state of an offline host is unknown
-        api.services.reports.mark_offline_hosts()
+        api.services.activity.reports.mark_offline_hosts()
         assert (await api.services.compliance.build_report()).automation["renewed"] == 5
 
 
@@ -173,7 +173,7 @@ async def test_report_lists_certificates_losing_a_key_usage_and_offers_ca_move()
 async def test_report_includes_unreadable_and_discovered_certificates() -> None:
     async with open_api() as api:
         await create_sample_certificates(api)
-        witness, sightings = api.services.compliance, api.services.discovery
+        witness, sightings = api.services.compliance, api.services.activity.discovery
         gone = api.world.state.certificates.get("alice/test/4.example")
         assert gone is not None
         path = next(one for one in await api.world.storage.list("certificates") if one.endswith("4.example"))
@@ -197,7 +197,7 @@ async def test_reports_include_the_weak_key_of_a_discovered_certificate() -> Non
         await create_sample_certificates(api)
         browser = await administrator(api)
         assert "None found" in (await browser.get("inventory")).id("weaknesses").text
-        await api.services.discovery.record_submission(
+        await api.services.activity.discovery.record_submission(
             "", build_report("nmap", (printer, "10.0.0.9:443"), (LEAF, "10.0.0.4:443"))
         )
 

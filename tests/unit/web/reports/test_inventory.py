@@ -22,7 +22,9 @@ CERTIFICATES = (
 def publish_certificates(api: Api, *certificates: Certificate) -> None:
     for record in certificates:
         api.world.state.publish_certificate(record)
-    api.services.reports.accept_report("alice", AgentHostReport(host="web-1", certificates=(installed("a.example"),)))
+    api.services.activity.reports.accept_report(
+        "alice", AgentHostReport(host="web-1", certificates=(installed("a.example"),))
+    )
 
 
 def installed(domain: str) -> InstalledCertificate:
