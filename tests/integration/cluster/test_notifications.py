@@ -26,22 +26,23 @@ async def test_each_alert_notifies_once_across_leader_crash(tmp_path: Path) -> N
             async def all_notified() -> bool:
                 return box.told("Issuer", leader.name) == [expected, expected]
 
-            async def is_repeated() -> bool:
-                titles_by_receiver = [[title for title, _ in sent] for sent in (box.mails, box.posts)]
-                return all(titles.count("Issuer pebble is unavailable") > 1 for titles in titles_by_receiver)
+            async def has_first_arrived() -> bool:  # the check of either issuer can fail first
+                return all(box.told("Issuer"))
+
+            async def is_first_repeated() -> bool:
+                by_receiver = [[message for message in sent if message[0] in DOWN] for sent in (box.mails, box.posts)]
+                return all(messages.count(messages[0]) > 1 for messages in by_receiver)
 
             with case("the leader is killed when messages have arrived, but before it hears of that"):
                 box.unheard = "Issuer"
                 cluster.to_ca.plan(HangUp(), times=10**6)
-                expected = {"Issuer pebble is unavailable": 1}
-                await eventually(all_notified)
+                await eventually(has_first_arrived)
                 leader.program.kill()
                 box.unheard = "-"
                 expected = {**DOWN, f"No contact with {leader.name}": 1}
-                await eventually(all_notified)
                 # If the old leader has replicated its failure, the new leader waits for the retry delay.
-                await eventually(is_repeated, within=RETRY_TIMEOUT_SECONDS)
-                assert await all_notified()  # the repetition has the same ID
+                await eventually(is_first_repeated, within=RETRY_TIMEOUT_SECONDS)
+                await eventually(all_notified, within=RETRY_TIMEOUT_SECONDS)  # the repetition has the same ID
 
             with case("it is over"):
                 cluster.to_ca.heal()
