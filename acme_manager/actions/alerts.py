@@ -13,13 +13,13 @@ from acme_manager.actions.access.approvals import list_visible_approval_requests
 from acme_manager.actions.access.viewer import Viewer
 from acme_manager.actions.certificates.details import get_last_requested_settings
 from acme_manager.domain.access.token import Scope
+from acme_manager.domain.alerts.alert import Alert
 from acme_manager.domain.alerts.forecast import NEVER, OutageForecast, PredictedOutage
 from acme_manager.domain.alerts.severity import Severity
 from acme_manager.domain.bulk_operations.operation import BulkOperation
 from acme_manager.domain.certificates.certificate import REQUEST_FIELDS, CertificateId, CertificateParams
 from acme_manager.domain.certificates.titles import build_certificate_page_url, build_page_url
 from acme_manager.domain.health.condition import ConditionCode, ConditionRemedy
-from acme_manager.domain.notifications.schedule import Alert
 from acme_manager.errors import AcmeManagerError, CertificateExists, CertificateNotFound, OperationInProgress
 from acme_manager.http_server.requests.request import build_audit_sender_fields, current_request, current_services
 from acme_manager.services.access.approval_alerts import build_approval_alerts

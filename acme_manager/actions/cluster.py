@@ -8,7 +8,9 @@ from typing import Any
 import msgspec
 
 from acme_manager.domain.alerts.severity import Severity
-from acme_manager.http_server.requests.request import current_services
+from acme_manager.http_server.requests.request import (
+    current_services,
+)
 from acme_manager.services.runtime.readiness import get_write_unavailable_error
 
 _SEVERITIES_BY_STATE = {
@@ -88,3 +90,40 @@ def _derive_member_state(member: Mapping[str, Any]) -> str:
     fallback = {"ACTIVE": "alive", "JOINING": "alive", "LEAVING": "left"}.get(str(ring_state), "dead")
     status = member.get("status") or fallback
     return "joining" if status == "alive" and ring_state == "JOINING" else str(status)
+
+
+def build_cluster_nodes_json() -> dict[str, Any]:
+    """Return the cluster's nodes and the current time. Fields that the Go program also has keep their Go names."""
+    cluster = current_services().cluster
+    shards = list[dict[str, Any]]()
+    for member in cluster.describe_members():
+        fields = {"id": member["name"], "timestamp": member.get("heartbeat"), **member, "name": None, "heartbeat": None}
+        present_fields = {name: value for name, value in fields.items() if value is not None}
+        shards.append({**present_fields, "leader": member["name"] == cluster.get_leader_name()})
+    return {"shards": shards, "now": current_services().clock.now()}
+
+
+class WorkerRunResponse(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """The latest run of a background worker on a node. Empty fields are omitted, and times are in RFC 3339.
+
+    - `leader_only`: true if the worker runs only on the leader; all nodes then show the same run.
+    - `interval`: the seconds between runs.
+    - `late`: true if the next run is overdue.
+    - `failures`: the number of consecutive failed runs; `error` is the latest error.
+    - `figures`: counters that the worker reports.
+    - `under_way`: true if the run is still in progress; `ended` is then the time of the node's last update.
+    """
+
+    worker: str
+    node: str
+    leader_only: bool
+    interval: float
+    began: str
+    ended: str
+    next: str
+    late: bool
+    succeeded: str = ""
+    error: str = ""
+    failures: int = 0
+    figures: dict[str, int] = {}
+    under_way: bool = False

@@ -12,7 +12,7 @@ import msgspec
 import trio
 
 from acme_manager.actions.access.viewer import Viewer
-from acme_manager.api.issuers import make_issuer_filter
+from acme_manager.actions.issuers import make_issuer_filter
 from acme_manager.config.model import AUTO, Config, DnsCredentials, IssuerConfig
 from acme_manager.config.plugins import DNS
 from acme_manager.dns.challenge import split_challenge_type_and_provider

@@ -32,11 +32,11 @@ from acme_manager.actions.schemas import (
     format_optional_time,
 )
 from acme_manager.domain.access.token import Scope
+from acme_manager.domain.alerts.alert import Alert
 from acme_manager.domain.alerts.runbook import find_runbook_entry
 from acme_manager.domain.certificates.certificate import CertificateId
 from acme_manager.domain.certificates.names import normalize_for_search
 from acme_manager.domain.health.status_labels import get_condition_label
-from acme_manager.domain.notifications.schedule import Alert
 from acme_manager.domain.text.name_lists import format_truncated_name_list
 from acme_manager.domain.text.search import matches_search_terms, parse_search_terms
 from acme_manager.errors import Conflict, NotFound

@@ -9,7 +9,7 @@ import attrs
 import msgspec
 from quart import Blueprint, Response
 
-from acme_manager.api.access.teams import API_FIELD_NAMES
+from acme_manager.actions.access.teams import API_FIELD_NAMES
 from acme_manager.domain.access.team import Team
 from acme_manager.domain.certificates.certificate import CertificateParams
 from acme_manager.domain.certificates.request import TokenParams

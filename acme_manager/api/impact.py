@@ -9,27 +9,24 @@ import attrs
 import msgspec
 from quart import Blueprint, Response
 
+from acme_manager.actions.access.tokens import TokenUpdateParams, analyze_token_update
 from acme_manager.actions.access.viewer import Viewer, require_viewer
-from acme_manager.domain.access.token import Scope
 from acme_manager.domain.certificates.certificate import CertificateId, CertificateParams
 from acme_manager.domain.certificates.keys import parse_key_type
-from acme_manager.domain.certificates.request import TokenParams, parse_revocation_reason
+from acme_manager.domain.certificates.request import parse_revocation_reason
 from acme_manager.domain.limits.sizes import MAX_CSR_BYTES, limited_text_field, validate_field_sizes
 from acme_manager.domain.text.sanitize import normalize_pasted_csr
-from acme_manager.errors import CertificateNotFound, InvalidRequest, TokenNotFound
+from acme_manager.errors import CertificateNotFound, InvalidRequest
 from acme_manager.http_server.openapi import ANY_CALLER, describe_route
 from acme_manager.http_server.requests.bodies import read_json_body
 from acme_manager.http_server.requests.request import current_services
 from acme_manager.http_server.responses.json import json_response
-from acme_manager.services.access.token_validation import check_token_params, normalize_token_params
 from acme_manager.services.impact.model import Impact, ImpactAction, build_missing_impact
-from acme_manager.services.impact.updates import analyze_certificate_update, analyze_new_rights
-from acme_manager.util.concurrency import run_in_thread_if
+from acme_manager.services.impact.updates import analyze_certificate_update
 
 routes = Blueprint("impact", __name__, url_prefix="/api/v1")
 
 _MAX_OBJECTS_PER_REQUEST = 1000
-_MAX_INLINE_PATTERNS = 200  # more domain patterns are validated in a thread
 _FIELDS_BY_ACTION = {
     ImpactAction.DELETE: ("certificates", "tokens", "teams"),
     ImpactAction.REVOKE: ("certificates", "tokens", "teams", "serials"),
@@ -55,16 +52,6 @@ class CertificateUpdateParams:
     csr: str = limited_text_field(MAX_CSR_BYTES, converter=normalize_pasted_csr)
     reuse_key: bool | None = None
     revocation_reason: str = ""
-
-
-@attrs.frozen(kw_only=True)
-class TokenUpdateParams:
-    """A token's ID, and all rights that the token would have. Empty `domains` or `issuers` allow everything."""
-
-    id: str = ""
-    scope: tuple[str, ...] = ()
-    domains: tuple[str, ...] = ()
-    issuers: tuple[str, ...] = ()
 
 
 @attrs.frozen(kw_only=True)
@@ -194,28 +181,6 @@ async def _analyze_certificate_update(viewer: Viewer, update: CertificateUpdateP
         csr=update.csr,
         reuse_key=update.reuse_key,
         revoke=parse_revocation_reason(update.revocation_reason),
-    )
-
-
-async def analyze_token_update(update: TokenUpdateParams) -> Impact:
-    """Validate a token's new rights, and return their impact. Raises InvalidRequest."""
-    services = current_services()
-    try:
-        token = services.access.tokens.get_token(update.id)
-    except TokenNotFound:
-        return build_missing_impact("token", update.id)
-    rights = normalize_token_params(
-        TokenParams(
-            username=token.username,
-            scope=update.scope,
-            domains=update.domains,
-            issuers=update.issuers,
-            duration="1d",  # required by the validation, but without effect on the analysis
-        )
-    )
-    await run_in_thread_if(len(rights.domains) > _MAX_INLINE_PATTERNS, check_token_params, rights)
-    return await analyze_new_rights(
-        services.impact, token, scope=list(map(Scope, rights.scope)), domains=rights.domains, issuers=rights.issuers
     )
 
 

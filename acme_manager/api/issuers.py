@@ -2,115 +2,31 @@
 
 from __future__ import annotations
 
-import math
-from collections.abc import Callable
-from datetime import datetime
-
-import msgspec
 from quart import Blueprint, Response
 
-from acme_manager.config.model import IssuerConfig
+from acme_manager.actions.issuers import (
+    IssuerResponse,
+    RateLimitUsageResponse,
+    build_issuer_responses,
+    build_rate_limit_usage_response,
+    make_issuer_filter,
+)
 from acme_manager.domain.access.filter import ALL_CERTIFICATES
-from acme_manager.domain.access.restrictions import allows_issuer
-from acme_manager.domain.access.token import Token
-from acme_manager.domain.limits.rate_limits import RateLimitKind
-from acme_manager.domain.times import format_go_time
 from acme_manager.http_server.openapi import API_KEY_SCHEME, BEARER_SCHEME, File, Nothing, describe_route
 from acme_manager.http_server.requests.auth import require_token_or_api_key
 from acme_manager.http_server.requests.request import current_services, is_browser_request, redirect_to_page
 from acme_manager.http_server.responses.json import (
     TRANSFER_TIMEOUT_SECONDS,
-    build_struct_from_attributes,
     json_response,
 )
-from acme_manager.ports.issuance import IssuerMetadata, TrustBundle
-from acme_manager.services.limits.budgets import IssuerBudget, report_issuer_budgets
-from acme_manager.services.limits.rate_limits import Usage
-from acme_manager.util.concurrency import map_concurrently
+from acme_manager.ports.issuance import TrustBundle
 
 routes = Blueprint("issuers", __name__, url_prefix="/api/v1/issuers")
 
-_ISSUER_INFO_TIMEOUT_SECONDS = 1.0  # for a CA to return information that this node has not cached
 rate_limit_routes = Blueprint("rate_limits", __name__)
 
 
-class RateLimitUsageResponse(msgspec.Struct, frozen=True, kw_only=True):
-    """An owner's usage of this server's order rate limit for one certificate.
-
-    Times look like `2025-02-09 11:09:01 +0000 UTC`. `Remaining` is the time until the rate limit window ends: `1h5m`,
-    `5m10s`, `10s`, or `expired`.
-    """
-
-    Owner: str
-    Issuer: str
-    Domain: str
-    Name: str
-    RequestCount: int
-    MaxRequests: int
-    WindowStart: str
-    WindowEnd: str
-    Remaining: str
-
-
 RateLimitUsageListResponse = list[RateLimitUsageResponse]
-
-
-class IssuerHealthResponse(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """The result of this node's latest health check of a CA.
-
-    `warning` describes a problem that will make future renewals at this CA fail.
-    """
-
-    ok: bool
-    error: str = ""
-    warning: str = ""
-    since: str
-    checked_at: str
-
-
-class RateLimitBudgetResponse(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """The remaining capacity of one of a CA's rate limits: `left` out of `count`.
-
-    `about` is the domain, name or set of names that the limit applies to, and is omitted for the limit of the ACME
-    account. If the limit is used up, `next_free` is when the next order is possible.
-    """
-
-    limit: str
-    about: str = ""
-    count: int
-    left: int
-    next_free: str = ""
-
-
-class IssuerPauseResponse(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """A pause that a CA has imposed with a rate limit error: no orders are placed before `until`.
-
-    `about` is the affected domain or name. Without `about`, the pause applies to all orders.
-    """
-
-    about: str = ""
-    until: str
-
-
-class IssuerResponse(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """An issuer: a configured CA. Empty fields are omitted, and times are in RFC 3339.
-
-    - `account`: this server's account at the CA, if known.
-    - `restricted`: true if only tokens and teams that list the issuer in their `issuers` may use it.
-    - `health`: the latest health check; missing before the first check.
-    - `limits`: the CA's rate limits, as configured.
-    - `budget`: the remaining capacity of the account's rate limit, and of other limits that are nearly used up.
-    """
-
-    name: str
-    ca_dir_url: str
-    account: str = ""
-    fallback: list[str] = []
-    restricted: bool = False
-    health: IssuerHealthResponse | msgspec.UnsetType = msgspec.UNSET
-    limits: dict[str, str]
-    budget: list[RateLimitBudgetResponse]
-    paused: list[IssuerPauseResponse]
 
 
 IssuerListResponse = list[IssuerResponse]
@@ -169,57 +85,6 @@ async def download_crl_bundle(name: str) -> Response:
     return response
 
 
-async def build_issuer_responses(
-    is_allowed: Callable[[str], bool], *, include_names: bool
-) -> list[tuple[IssuerResponse, IssuerConfig, IssuerMetadata | None]]:
-    """Return the response, configuration and CA information of each allowed issuer, sorted by name.
-
-    `include_names` adds the rate limits of individual domains.
-    """
-    budgets = {
-        name: budget if include_names else budget.without_names()
-        for name, budget in report_issuer_budgets(current_services().limits.budgets).items()
-    }
-    configs = [config for name, config in sorted(current_services().settings.issuers.items()) if is_allowed(name)]
-    infos = await map_concurrently(_fetch_issuer_info_if_healthy, configs)
-    return [
-        (_build_issuer_response(config, info, budgets[config.name]), config, info)
-        for config, info in zip(configs, infos, strict=True)
-    ]
-
-
-def make_issuer_filter(token: Token | None) -> Callable[[str], bool]:
-    """Return a predicate for the issuer names that a token may see. Without a token, all issuers pass."""
-    return lambda name: token is None or allows_issuer(token.issuers, name)
-
-
-async def _fetch_issuer_info_if_healthy(config: IssuerConfig) -> IssuerMetadata | None:
-    """Return the CA's information, or None unless the CA is healthy: the query could create an account or be slow."""
-    health = current_services().issuer_health.get(config.name)
-    return (
-        await current_services().issuers.try_fetch_info(config.name, _ISSUER_INFO_TIMEOUT_SECONDS)
-        if health and health.ok
-        else None
-    )
-
-
-def _build_issuer_response(config: IssuerConfig, info: IssuerMetadata | None, budget: IssuerBudget) -> IssuerResponse:
-    limits = budget.limits
-    health = current_services().issuer_health.get(config.name)
-    limits_by_kind = {kind.value: str(limits.get_limit(kind) or "none") for kind in RateLimitKind}
-    return build_struct_from_attributes(
-        IssuerResponse,
-        config,
-        account=info and info.account,
-        health=health and build_struct_from_attributes(IssuerHealthResponse, health),
-        limits={"preset": limits.preset, **limits_by_kind, "renewals_exempt": limits.renewals_exempt},
-        budget=[
-            build_struct_from_attributes(RateLimitBudgetResponse, level, limit=level.kind) for level in budget.levels
-        ],
-        paused=[build_struct_from_attributes(IssuerPauseResponse, pause) for pause in budget.pauses],
-    )
-
-
 @rate_limit_routes.get("/ratelimits")
 @describe_route(
     {200: RateLimitUsageListResponse, 303: Nothing}, security=(API_KEY_SCHEME, BEARER_SCHEME), problems=(401, 503)
@@ -238,28 +103,3 @@ async def rate_limits() -> Response:
     return json_response(
         [build_rate_limit_usage_response(usage, now) for usage in current_services().limits.rate_limits.list(access)]
     )
-
-
-def build_rate_limit_usage_response(usage: Usage, now: datetime) -> RateLimitUsageResponse:
-    """Return the usage with the Go program's field names."""
-    return RateLimitUsageResponse(
-        Owner=usage.owner,
-        Issuer=usage.issuer,
-        Domain=usage.domain,
-        Name=usage.name,
-        RequestCount=usage.request_count,
-        MaxRequests=usage.max_requests,
-        WindowStart=format_go_time(usage.start),
-        WindowEnd=format_go_time(usage.end()),
-        Remaining=_format_remaining_time((usage.end() - now).total_seconds()),
-    )
-
-
-def _format_remaining_time(seconds: float) -> str:
-    """Return the time left as `1h5m`, `5m10s`, `10s`, or `expired`."""
-    if seconds <= 0:
-        return "expired"
-    minutes, remaining_seconds = divmod(math.ceil(seconds), 60)
-    if minutes >= 60:
-        return f"{minutes // 60}h{minutes % 60}m"
-    return f"{minutes}m{remaining_seconds}s" if minutes else f"{remaining_seconds}s"

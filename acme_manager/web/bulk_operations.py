@@ -16,7 +16,7 @@ import msgspec
 from quart import Blueprint, Response
 
 from acme_manager.actions.access.viewer import Viewer
-from acme_manager.api.bulk_operations import (
+from acme_manager.actions.bulk_operations import (
     build_bulk_operation_response,
     change_labels_with_audit,
     start_bulk_operation_with_audit,

@@ -9,9 +9,12 @@ import trio
 from quart import Blueprint, Response
 
 from acme_manager.actions.access.viewer import Viewer
-from acme_manager.actions.cluster import ClusterMemberRow, ClusterStatusView
-from acme_manager.api.cluster.ring import build_cluster_nodes_json
-from acme_manager.api.cluster.system import WorkerRunResponse
+from acme_manager.actions.cluster import (
+    ClusterMemberRow,
+    ClusterStatusView,
+    WorkerRunResponse,
+    build_cluster_nodes_json,
+)
 from acme_manager.domain.limits.sizes import truncate_text
 from acme_manager.errors import Conflict, NotFound
 from acme_manager.http_server.requests.request import current_request, current_services

@@ -9,8 +9,8 @@ from urllib.parse import urlsplit
 
 from quart import Blueprint, Response
 
+from acme_manager.actions.access.tokens import LegacyTokenMapResponse, token_to_json_without_hash
 from acme_manager.actions.certificates.listing import LegacyCertificateListResponse
-from acme_manager.api.access.tokens import LegacyTokenMapResponse, token_to_json_without_hash
 from acme_manager.errors import AdministratorsOnly
 from acme_manager.http_server.openapi import API_KEY_SCHEME, BEARER_SCHEME, Nothing, describe_route
 from acme_manager.http_server.requests.request import (

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from quart import Blueprint, Response
 
 from acme_manager.actions.access.viewer import Viewer
-from acme_manager.api.private_ca.administration import (
+from acme_manager.actions.private_ca import (
     PrivateCaRevokeParams,
     RetireRootParams,
     RootCertificateResponse,

@@ -9,7 +9,7 @@ import trio
 from quart import Blueprint, Response
 
 from acme_manager.actions.access.viewer import Viewer
-from acme_manager.api.issuers import make_issuer_filter
+from acme_manager.actions.issuers import make_issuer_filter
 from acme_manager.domain.access.token import Token
 from acme_manager.domain.alerts.severity import Severity
 from acme_manager.domain.certificates.certificate import Certificate

@@ -1,15 +1,25 @@
-"""The approval requests and queued certificate requests that a viewer may see and dismiss."""
+"""The approval requests and queued certificate requests that a viewer may see, decide and dismiss."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
 
+import msgspec
+
 from acme_manager.actions.access.viewer import Viewer
-from acme_manager.domain.access.approval import ApprovalParticipant, ApprovalRequest
+from acme_manager.domain.access.approval import (
+    ApprovalParticipant,
+    ApprovalRequest,
+    ApprovalStatus,
+    parse_decision_reason,
+)
 from acme_manager.domain.access.token import Scope, Token
+from acme_manager.domain.audit import describe_field_changes
 from acme_manager.domain.certificates.certificate import Certificate, CertificateId, CertificateParams
+from acme_manager.domain.times import format_rfc3339, from_unix_milliseconds
 from acme_manager.errors import ApprovalPending, CertificateNotFound
 from acme_manager.http_server.requests.request import current_request, current_services
+from acme_manager.http_server.responses.json import build_struct_from_attributes
 from acme_manager.services.certificates.queued_requests import QueuedRequest
 
 
@@ -66,3 +76,83 @@ async def queue_request_until_approved(
     )
     current_request().audit_pending_approval(pending, always=True)
     return queued
+
+
+class ApprovalDecisionResponse(msgspec.Struct, frozen=True, kw_only=True):
+    """One team's decision on an approval request.
+
+    `by` (who decided) and `at` (when) are empty if an administrator has put the name in the requesting team's
+    `approved_names`. `reason` explains a denial or withdrawal, and is empty if the team gave none.
+    """
+
+    team: str
+    status: ApprovalStatus
+    by: str
+    at: str
+    reason: str
+
+
+class ApprovalResponse(msgspec.Struct, frozen=True, kw_only=True):
+    """An approval request: an `owner` asks to get certificates for a `name` that other teams protect.
+
+    All `teams` must approve. An empty `issuer` means that the request covers all issuers.
+    """
+
+    id: str
+    status: ApprovalStatus
+    owner: str
+    name: str
+    issuer: str
+    purpose: str
+    requester: str
+    requested_at: str
+    teams: list[str]
+    decisions: list[ApprovalDecisionResponse]
+
+
+async def approve_with_audit(request_id: str, participant: ApprovalParticipant) -> ApprovalRequest:
+    """Approve a request, and describe it in the audit log. Raises as `Approvals.approve` does."""
+    _describe_decision_for_audit(request_id, participant)
+    return await current_services().access.approvals.approve(request_id, participant)
+
+
+async def deny_with_audit(request_id: str, participant: ApprovalParticipant, reason: str) -> ApprovalRequest:
+    """Deny a request, and describe it in the audit log. Raises InvalidRequest, and as `Approvals.deny` does."""
+    reason = parse_decision_reason(reason)
+    _describe_decision_for_audit(request_id, participant, reason)
+    return await current_services().access.approvals.deny(request_id, participant, reason)
+
+
+async def withdraw_with_audit(request_id: str, participant: ApprovalParticipant, reason: str) -> ApprovalRequest:
+    """Withdraw a request, and describe it in the audit log. Raises InvalidRequest, and as `Approvals.withdraw` does."""
+    reason = parse_decision_reason(reason)
+    _describe_decision_for_audit(request_id, participant, reason)
+    return await current_services().access.approvals.withdraw(request_id, participant, reason)
+
+
+def _describe_decision_for_audit(request_id: str, participant: ApprovalParticipant, reason: str = "") -> None:
+    request = current_services().access.approvals.get_request(request_id, participant)
+    current_request().audit_object = f"{request.owner}/{request.name}"
+    if participant.is_admin:
+        current_request().owner = request.owner
+    fields = {"issuer": request.issuer or "all", "status before": request.status, "reason": reason}
+    current_request().set_audit_detail(describe_field_changes(None, fields))
+
+
+def build_approval_response(request: ApprovalRequest) -> ApprovalResponse:
+    """Convert an approval request to its API response."""
+    decisions = [
+        build_struct_from_attributes(ApprovalDecisionResponse, decision, at=_format_timestamp(decision.at))
+        for decision in request.decisions
+    ]
+    return build_struct_from_attributes(
+        ApprovalResponse,
+        request,
+        requester=current_services().access.approvals.describe_requester(request),
+        requested_at=_format_timestamp(request.requested_at),
+        decisions=decisions,
+    )
+
+
+def _format_timestamp(unix_milliseconds: int) -> str:
+    return format_rfc3339(from_unix_milliseconds(unix_milliseconds)) if unix_milliseconds else ""

@@ -4,6 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Collection
 from http import HTTPStatus
+from typing import Annotated
+
+import msgspec
+from msgspec import Meta
 
 from acme_manager.actions.access.viewer import Viewer
 from acme_manager.domain.access.origin import Person
@@ -97,3 +101,12 @@ async def complete_restore_review(viewer: Viewer) -> None:
     services.certificates.actions.retry_failed_renewals(
         certificate.id for certificate in released if not certificate.csr
     )
+
+
+class AccessReviewQuery(msgspec.Struct, frozen=True, kw_only=True):
+    """The query string of GET `/api/v1/access-review`. Give exactly one parameter."""
+
+    user: Annotated[str, Meta(description="The username of an SSO user")] = ""
+    api_key: Annotated[str, Meta(description="The name (`purpose`) of an admin API key, never the key itself")] = ""
+    token: Annotated[str, Meta(description="The ID of a token, which may have been revoked")] = ""
+    team: Annotated[str, Meta(description="An owner, whose team may have been deleted")] = ""

@@ -7,6 +7,7 @@ from datetime import datetime
 from itertools import islice
 
 import msgspec
+import trio
 from msgspec.structs import replace
 
 from acme_manager.actions.access.viewer import Viewer
@@ -15,12 +16,19 @@ from acme_manager.domain.access.session import build_api_key_login
 from acme_manager.domain.access.token import Token
 from acme_manager.domain.alerts.severity import Severity
 from acme_manager.domain.certificates.certificate import Certificate, CertificateId
-from acme_manager.domain.hosts.host_report import InstalledCertificate
+from acme_manager.domain.hosts.host_report import (
+    InstalledCertificate,
+)
 from acme_manager.domain.times import format_approximate_duration, from_unix_milliseconds
-from acme_manager.errors import NotFound
+from acme_manager.errors import NotFound, RateLimited
 from acme_manager.http_server.endpoint import build_install_command
-from acme_manager.http_server.requests.request import current_request, current_services
+from acme_manager.http_server.requests.request import (
+    current_request,
+    current_services,
+    get_throttling_source,
+)
 from acme_manager.services.access.install_commands import InstallCommandCreator, OpenInstallCommand
+from acme_manager.services.access.invitations import Invitation
 from acme_manager.services.activity.host_reports import UNVERIFIED_AFTER
 from acme_manager.util.concurrency import CooperativeIterator
 
@@ -165,3 +173,28 @@ def _describe_host_setup(host: str, installed: InstalledCertificate, certificate
     return HostSetupStatus(
         host=host, severity=Severity.WARN, state=f"installed, but not served: {served.why}", advice=advice
     )
+
+
+async def find_invitation(invitation_id: str) -> Invitation:
+    """Return an invitation. Raises NotFound, RateLimited after too many wrong codes, and storage errors.
+
+    A repeated wrong code counts once: hundreds of hosts behind one address may be made from an image that contains it.
+    """
+    invitations = current_services().access.invitations
+    source = get_throttling_source()
+    now = trio.current_time()
+    is_repeated = invitations.missing_ids.get(invitation_id)
+    if not is_repeated:
+        wait_seconds = invitations.failed_lookups.compute_wait_seconds(*source, now)
+        if wait_seconds > 0:
+            raise RateLimited(
+                "too many invalid enrollment tokens or invitation codes were sent from your IP address: check the "
+                "code, and try again in a minute",
+                wait_seconds,
+            )
+    try:
+        return await invitations.get_invitation(invitation_id)
+    except NotFound:
+        if not is_repeated:
+            invitations.failed_lookups.record_failed_attempt(*source, now)
+        raise

@@ -10,16 +10,21 @@ import attrs
 import msgspec
 from quart import Blueprint, Response
 
+from acme_manager.actions.access.approvals import (
+    ApprovalResponse,
+    approve_with_audit,
+    build_approval_response,
+    deny_with_audit,
+    withdraw_with_audit,
+)
 from acme_manager.domain.access.approval import (
     ALL_ISSUERS,
     ApprovalParticipant,
     ApprovalRequest,
     ApprovalStatus,
-    parse_decision_reason,
     parse_request_purpose,
 )
 from acme_manager.domain.access.token import Scope
-from acme_manager.domain.audit import describe_field_changes
 from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.certificates.names import clean_pasted_name, clean_pasted_names
 from acme_manager.domain.limits.sizes import (
@@ -28,7 +33,7 @@ from acme_manager.domain.limits.sizes import (
     limited_text_field,
     validate_field_sizes,
 )
-from acme_manager.domain.times import format_rfc3339, from_unix_milliseconds
+from acme_manager.domain.times import from_unix_milliseconds
 from acme_manager.errors import ApprovalPending, NotFound
 from acme_manager.http_server.forwarding.forward import runs_on_leader
 from acme_manager.http_server.openapi import ANY_CALLER, WRITE_PROBLEMS, Nothing, describe_route
@@ -44,38 +49,6 @@ routes = Blueprint("approvals", __name__, url_prefix="/api/v1/approvals")
 question_routes = Blueprint("questions", __name__, url_prefix="/api/v1/question")
 
 _DECISION_PROBLEMS = (401, 403, 404, 409, 503, 504)
-
-
-class ApprovalDecisionResponse(msgspec.Struct, frozen=True, kw_only=True):
-    """One team's decision on an approval request.
-
-    `by` (who decided) and `at` (when) are empty if an administrator has put the name in the requesting team's
-    `approved_names`. `reason` explains a denial or withdrawal, and is empty if the team gave none.
-    """
-
-    team: str
-    status: ApprovalStatus
-    by: str
-    at: str
-    reason: str
-
-
-class ApprovalResponse(msgspec.Struct, frozen=True, kw_only=True):
-    """An approval request: an `owner` asks to get certificates for a `name` that other teams protect.
-
-    All `teams` must approve. An empty `issuer` means that the request covers all issuers.
-    """
-
-    id: str
-    status: ApprovalStatus
-    owner: str
-    name: str
-    issuer: str
-    purpose: str
-    requester: str
-    requested_at: str
-    teams: list[str]
-    decisions: list[ApprovalDecisionResponse]
 
 
 class ApprovalQuery(PageQuery, frozen=True, kw_only=True):
@@ -329,54 +302,6 @@ def _find_decidable_requests(
             "/api/v1/approvals lists the requests"
         )
     return sorted(requests, key=lambda request: request.status is not ApprovalStatus.PENDING)
-
-
-async def approve_with_audit(request_id: str, participant: ApprovalParticipant) -> ApprovalRequest:
-    """Approve a request, and describe it in the audit log. Raises as `Approvals.approve` does."""
-    _describe_decision_for_audit(request_id, participant)
-    return await current_services().access.approvals.approve(request_id, participant)
-
-
-async def deny_with_audit(request_id: str, participant: ApprovalParticipant, reason: str) -> ApprovalRequest:
-    """Deny a request, and describe it in the audit log. Raises InvalidRequest, and as `Approvals.deny` does."""
-    reason = parse_decision_reason(reason)
-    _describe_decision_for_audit(request_id, participant, reason)
-    return await current_services().access.approvals.deny(request_id, participant, reason)
-
-
-async def withdraw_with_audit(request_id: str, participant: ApprovalParticipant, reason: str) -> ApprovalRequest:
-    """Withdraw a request, and describe it in the audit log. Raises InvalidRequest, and as `Approvals.withdraw` does."""
-    reason = parse_decision_reason(reason)
-    _describe_decision_for_audit(request_id, participant, reason)
-    return await current_services().access.approvals.withdraw(request_id, participant, reason)
-
-
-def _describe_decision_for_audit(request_id: str, participant: ApprovalParticipant, reason: str = "") -> None:
-    request = current_services().access.approvals.get_request(request_id, participant)
-    current_request().audit_object = f"{request.owner}/{request.name}"
-    if participant.is_admin:
-        current_request().owner = request.owner
-    fields = {"issuer": request.issuer or "all", "status before": request.status, "reason": reason}
-    current_request().set_audit_detail(describe_field_changes(None, fields))
-
-
-def build_approval_response(request: ApprovalRequest) -> ApprovalResponse:
-    """Convert an approval request to its API response."""
-    decisions = [
-        build_struct_from_attributes(ApprovalDecisionResponse, decision, at=_format_timestamp(decision.at))
-        for decision in request.decisions
-    ]
-    return build_struct_from_attributes(
-        ApprovalResponse,
-        request,
-        requester=current_services().access.approvals.describe_requester(request),
-        requested_at=_format_timestamp(request.requested_at),
-        decisions=decisions,
-    )
-
-
-def _format_timestamp(unix_milliseconds: int) -> str:
-    return format_rfc3339(from_unix_milliseconds(unix_milliseconds)) if unix_milliseconds else ""
 
 
 def _authenticate_participant(scope: Scope | None) -> ApprovalParticipant:

@@ -4,14 +4,18 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from operator import attrgetter
-from typing import Annotated
 
 import attrs
 import msgspec
-from msgspec import Meta
 from quart import Blueprint, Response
 
-from acme_manager.actions.access.offboarding import offboard_person, parse_person, readmit_user, review_access
+from acme_manager.actions.access.offboarding import (
+    AccessReviewQuery,
+    offboard_person,
+    parse_person,
+    readmit_user,
+    review_access,
+)
 from acme_manager.actions.access.viewer import Viewer
 from acme_manager.domain.access.origin import CredentialOrigin
 from acme_manager.domain.certificates.certificate import Certificate
@@ -31,15 +35,6 @@ from acme_manager.util.concurrency import CooperativeIterator
 routes = Blueprint("offboarding", __name__, url_prefix="/api/v1")
 
 _MAX_LISTED_CERTIFICATES = 10_000
-
-
-class AccessReviewQuery(msgspec.Struct, frozen=True, kw_only=True):
-    """The query string of GET `/api/v1/access-review`. Give exactly one parameter."""
-
-    user: Annotated[str, Meta(description="The username of an SSO user")] = ""
-    api_key: Annotated[str, Meta(description="The name (`purpose`) of an admin API key, never the key itself")] = ""
-    token: Annotated[str, Meta(description="The ID of a token, which may have been revoked")] = ""
-    team: Annotated[str, Meta(description="An owner, whose team may have been deleted")] = ""
 
 
 class ObtainedToken(msgspec.Struct, frozen=True, kw_only=True):

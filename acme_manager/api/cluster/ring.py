@@ -9,6 +9,7 @@ import msgspec
 import trio
 from quart import Blueprint, Response
 
+from acme_manager.actions.cluster import build_cluster_nodes_json
 from acme_manager.domain.text.sanitize import refuse_private_keys
 from acme_manager.errors import InvalidRequest
 from acme_manager.http_server.forwarding.forward import runs_on_leader
@@ -155,17 +156,6 @@ async def memberlist() -> Response:
             MemberlistResponse, members=list(cluster.describe_members()), statistics=cluster.get_statistics()
         )
     )
-
-
-def build_cluster_nodes_json() -> dict[str, Any]:
-    """Return the cluster's nodes and the current time. Fields that the Go program also has keep their Go names."""
-    cluster = current_services().cluster
-    shards = list[dict[str, Any]]()
-    for member in cluster.describe_members():
-        fields = {"id": member["name"], "timestamp": member.get("heartbeat"), **member, "name": None, "heartbeat": None}
-        present_fields = {name: value for name, value in fields.items() if value is not None}
-        shards.append({**present_fields, "leader": member["name"] == cluster.get_leader_name()})
-    return {"shards": shards, "now": current_services().clock.now()}
 
 
 @resync_routes.post("/resync")

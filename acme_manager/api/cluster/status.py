@@ -6,9 +6,8 @@ import msgspec
 from quart import Blueprint, Response
 
 from acme_manager.actions.access.viewer import require_viewer
-from acme_manager.actions.cluster import ClusterStatusView
+from acme_manager.actions.cluster import ClusterStatusView, WorkerRunResponse
 from acme_manager.actions.schemas import format_optional_time
-from acme_manager.api.cluster.system import WorkerRunResponse
 from acme_manager.http_server.forwarding.forward import runs_on_leader
 from acme_manager.http_server.openapi import ANY_CALLER, Nothing, describe_route
 from acme_manager.http_server.requests.auth import describe_admin_route

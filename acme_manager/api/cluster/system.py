@@ -12,6 +12,7 @@ from msgspec import Meta
 from prometheus_client import exposition
 from quart import Blueprint, Response, abort, current_app
 
+from acme_manager.actions.cluster import WorkerRunResponse
 from acme_manager.domain.access.filter import ALL_CERTIFICATES
 from acme_manager.domain.certificates.certificate import CertificateId
 from acme_manager.domain.times import format_rfc3339
@@ -72,32 +73,6 @@ _SWAGGER_SECURITY_HEADERS = {
     "img-src 'self' data:; connect-src 'self'; frame-ancestors 'none'; base-uri 'none'",
 }
 forecast_routes = Blueprint("forecast", __name__, url_prefix="/api/v1/forecast")
-
-
-class WorkerRunResponse(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """The latest run of a background worker on a node. Empty fields are omitted, and times are in RFC 3339.
-
-    - `leader_only`: true if the worker runs only on the leader; all nodes then show the same run.
-    - `interval`: the seconds between runs.
-    - `late`: true if the next run is overdue.
-    - `failures`: the number of consecutive failed runs; `error` is the latest error.
-    - `figures`: counters that the worker reports.
-    - `under_way`: true if the run is still in progress; `ended` is then the time of the node's last update.
-    """
-
-    worker: str
-    node: str
-    leader_only: bool
-    interval: float
-    began: str
-    ended: str
-    next: str
-    late: bool
-    succeeded: str = ""
-    error: str = ""
-    failures: int = 0
-    figures: dict[str, int] = {}
-    under_way: bool = False
 
 
 WorkerRunListResponse = list[WorkerRunResponse]

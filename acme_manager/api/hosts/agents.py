@@ -17,6 +17,7 @@ from werkzeug.exceptions import NotFound as NoFile
 
 from acme_manager.actions.access.viewer import authenticate_api_caller
 from acme_manager.actions.certificates.listing import CertificateLookupQuery
+from acme_manager.actions.hosts.enrollment import find_invitation
 from acme_manager.api.certificates.lookup import authorize_owner, parse_certificate_lookup
 from acme_manager.api.hosts.agent_exchange import build_event_stream_response
 from acme_manager.build import format_install_command
@@ -38,7 +39,7 @@ from acme_manager.domain.hosts.host_report import (
 from acme_manager.domain.hosts.service_snippets import build_agent_config_entry
 from acme_manager.domain.text.go_json import encode_go_json
 from acme_manager.domain.times import from_unix_milliseconds
-from acme_manager.errors import NodeBusy, NotFound, RateLimited, Unavailable
+from acme_manager.errors import NodeBusy, NotFound, Unavailable
 from acme_manager.http_server.forwarding.forward import runs_on_leader
 from acme_manager.http_server.openapi import (
     ANY_CALLER,
@@ -58,7 +59,6 @@ from acme_manager.http_server.requests.request import (
     current_request,
     current_services,
     describe_client_address,
-    get_throttling_source,
 )
 from acme_manager.http_server.responses.json import (
     TRANSFER_TIMEOUT_SECONDS,
@@ -444,28 +444,3 @@ def _audit_host_token(token: Token, invitation: Invitation) -> None:
     current_services().audit.record_action(
         action="token.create", object=token.id, owner=token.username, detail=detail, status=201, **sender
     )
-
-
-async def find_invitation(invitation_id: str) -> Invitation:
-    """Return an invitation. Raises NotFound, RateLimited after too many wrong codes, and storage errors.
-
-    A repeated wrong code counts once: hundreds of hosts behind one address may be made from an image that contains it.
-    """
-    invitations = current_services().access.invitations
-    source = get_throttling_source()
-    now = trio.current_time()
-    is_repeated = invitations.missing_ids.get(invitation_id)
-    if not is_repeated:
-        wait_seconds = invitations.failed_lookups.compute_wait_seconds(*source, now)
-        if wait_seconds > 0:
-            raise RateLimited(
-                "too many invalid enrollment tokens or invitation codes were sent from your IP address: check the "
-                "code, and try again in a minute",
-                wait_seconds,
-            )
-    try:
-        return await invitations.get_invitation(invitation_id)
-    except NotFound:
-        if not is_repeated:
-            invitations.failed_lookups.record_failed_attempt(*source, now)
-        raise

@@ -9,6 +9,7 @@ import msgspec
 from msgspec import Meta
 from quart import Blueprint, Response
 
+from acme_manager.actions.access.tokens import revoke_tokens_with_audit
 from acme_manager.actions.access.viewer import Viewer, require_viewer
 from acme_manager.actions.certificates.listing import CertificateLookupQuery
 from acme_manager.actions.hosts.enrollment import (
@@ -31,7 +32,6 @@ from acme_manager.actions.schemas import (
     build_certificate_reference,
     build_deployment_response,
 )
-from acme_manager.api.access.tokens import revoke_tokens_with_audit
 from acme_manager.api.certificates.lookup import OwnerQuery, parse_certificate_lookup, parse_owner
 from acme_manager.build import is_older_version
 from acme_manager.domain.access.origin import CredentialOrigin

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from typing import Any
 
+from acme_manager.domain.alerts.alert import Alert
 from acme_manager.domain.alerts.runbook import get_runbook_entry
 from acme_manager.domain.alerts.severity import Severity
-from acme_manager.domain.notifications.schedule import Alert
 
 
 def build_runbook_alert(

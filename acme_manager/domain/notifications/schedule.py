@@ -17,7 +17,7 @@ from datetime import UTC, datetime, tzinfo
 import msgspec
 from msgspec.structs import replace
 
-from acme_manager.domain.alerts.runbook import build_runbook_link
+from acme_manager.domain.alerts.alert import Alert
 from acme_manager.domain.alerts.severity import Severity
 from acme_manager.domain.clock_skew import should_wait_until
 from acme_manager.util.backoff import Backoff
@@ -33,49 +33,6 @@ _MAX_TRACKED_ALERTS = 200  # per receiver, because the state is part of a storag
 _MAX_STORED_TITLE_CHARACTERS = 200
 _TIMESTAMP_FIELDS = ("since", "gone", "tried", "delivered", "over")
 _DIGEST_HOUR = 8
-_PAGE_NAMES = {"findings": "Discovery", "operations": "Bulk operations", "operation": "Bulk operation"}
-
-
-class Alert(msgspec.Struct, frozen=True, kw_only=True):
-    """An active alert. `key` identifies the alert for as long as it lasts, even if its text changes.
-
-    - `page`: the UI page with details; `action` is the action that this page offers.
-    - `until`: when the alert ends automatically.
-    - `by`: when TLS clients will be affected.
-    - `worse`: when clients of one of its certificates were last newly affected, which causes another notification.
-    - `episode`: the ID of this occurrence on all nodes, for alerts that any node may have to send.
-    - `cause`: alerts with the same non-empty cause need a single fix.
-    - `deleted`: the key of a deleted certificate, if restoring that certificate is a fix.
-    - `urgent`: notify without delay.
-    - `runbook_key`: the alert's runbook entry, if there is one.
-    """
-
-    key: str
-    severity: Severity = msgspec.field(name="tone")
-    title: str
-    detail: str = ""
-    since: datetime | None = None
-    until: datetime | None = None
-    by: datetime | None = None
-    worse: datetime | None = None
-    page: str = ""
-    episode: str = ""
-    cause: str = ""
-    deleted: str = ""
-    action: str = ""
-    urgent: bool = False
-    runbook_key: str = ""
-
-    @property
-    def link(self) -> str:
-        """The text of the link to the alert's page: the action that the page offers, or else its name."""
-        path = self.page.partition("?")[0]
-        return self.action or _PAGE_NAMES.get(path, path.capitalize())
-
-    @property
-    def runbook_link(self) -> str:
-        """The URL of the alert's troubleshooting entry, relative to `/ui/`; empty if there is none."""
-        return build_runbook_link(self.runbook_key)
 
 
 class TrackedAlert(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):

@@ -7,8 +7,8 @@ from collections.abc import Callable, Iterable
 from datetime import datetime, timedelta
 
 from acme_manager.domain.access.approval import ApprovalRequest, ApprovalStatus
+from acme_manager.domain.alerts.alert import Alert
 from acme_manager.domain.alerts.severity import Severity
-from acme_manager.domain.notifications.schedule import Alert
 from acme_manager.domain.text.name_lists import format_truncated_name_list
 from acme_manager.domain.times import from_unix_milliseconds
 from acme_manager.services.access.approvals import Approvals

@@ -20,10 +20,10 @@ import trio
 from msgspec.structs import replace
 
 from acme_manager.domain.access.token import Token, has_token_expired
+from acme_manager.domain.alerts.alert import Alert
 from acme_manager.domain.alerts.runbook_alerts import build_runbook_alert
 from acme_manager.domain.alerts.severity import Severity
 from acme_manager.domain.certificates.certificate import Certificate
-from acme_manager.domain.notifications.schedule import Alert
 from acme_manager.domain.text.name_lists import format_truncated_name_list
 from acme_manager.domain.times import to_unix_milliseconds
 from acme_manager.errors import NameOnHold, NotFound

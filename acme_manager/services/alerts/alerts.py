@@ -12,6 +12,7 @@ from msgspec.structs import replace
 
 from acme_manager.domain.access.approval import ApprovalRequest
 from acme_manager.domain.access.filter import ALL_CERTIFICATES, CertificateAccessFilter
+from acme_manager.domain.alerts.alert import Alert
 from acme_manager.domain.alerts.forecast import OutageForecast
 from acme_manager.domain.alerts.severity import Severity
 from acme_manager.domain.bulk_operations.operation import BulkOperation, BulkOperationState
@@ -19,7 +20,6 @@ from acme_manager.domain.certificates.names import guess_dns_zone
 from acme_manager.domain.certificates.titles import build_certificate_page_url, build_page_url
 from acme_manager.domain.health.condition import ConditionCode
 from acme_manager.domain.health.condition_rules import EXPIRED_SENTENCE
-from acme_manager.domain.notifications.schedule import Alert
 from acme_manager.domain.orders.causes import FailureRecovery
 from acme_manager.domain.times import from_unix_milliseconds
 from acme_manager.ports.acme_clients import AcmeClientQueries

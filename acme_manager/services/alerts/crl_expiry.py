@@ -5,12 +5,12 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from datetime import UTC, datetime
 
+from acme_manager.domain.alerts.alert import Alert
 from acme_manager.domain.alerts.forecast import PredictedOutage
 from acme_manager.domain.alerts.runbook_alerts import build_runbook_alert
 from acme_manager.domain.alerts.severity import Severity
 from acme_manager.domain.certificates.titles import build_host_page_url
 from acme_manager.domain.hosts.installed_crl import describe_expiry
-from acme_manager.domain.notifications.schedule import Alert
 from acme_manager.domain.text.name_lists import format_truncated_name_list
 from acme_manager.services.catalogue.host_status import HostStatus, parse_host_alert_owner
 

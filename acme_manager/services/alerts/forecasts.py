@@ -13,6 +13,7 @@ from msgspec.structs import replace
 
 from acme_manager.dns.challenge import split_challenge_type_and_provider
 from acme_manager.domain.access.filter import ALL_CERTIFICATES, CertificateAccessFilter
+from acme_manager.domain.alerts.alert import Alert
 from acme_manager.domain.alerts.forecast import (
     FORECAST_HORIZON_SECONDS,
     CertificateRenewalCycle,
@@ -28,7 +29,6 @@ from acme_manager.domain.certificates.certificate import Certificate, Certificat
 from acme_manager.domain.certificates.titles import build_certificate_page_url, build_host_page_url
 from acme_manager.domain.limits.budget import ACCOUNT_BUCKET, RateLimitBucket, get_pause_end, iter_buckets_for_names
 from acme_manager.domain.limits.rate_limits import RateLimitKind, RenewalExemption, TokenBucketLimit
-from acme_manager.domain.notifications.schedule import Alert
 from acme_manager.domain.renewal.plan import get_validity_period
 from acme_manager.errors import IN_CONFIG_FILE_HINT, InvalidRequest
 from acme_manager.services.activity.fetches import CertificateFetchLog

@@ -9,12 +9,12 @@ from datetime import datetime, timedelta
 
 import msgspec
 
+from acme_manager.domain.alerts.alert import Alert
 from acme_manager.domain.alerts.severity import Severity
 from acme_manager.domain.certificates.certificate import Certificate, CertificateId, is_server_certificate
 from acme_manager.domain.certificates.names import guess_dns_zone
 from acme_manager.domain.certificates.titles import format_certificate_title
 from acme_manager.domain.health.condition import CertificateCondition, ConditionCode
-from acme_manager.domain.notifications.schedule import Alert
 from acme_manager.domain.text.name_lists import format_truncated_name_list
 from acme_manager.domain.times import parse_go_time
 from acme_manager.services.catalogue.views import CatalogueEntry, DashboardOverview

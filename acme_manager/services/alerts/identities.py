@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
+from acme_manager.domain.alerts.alert import Alert
 from acme_manager.domain.alerts.runbook import get_runbook_entry
 from acme_manager.domain.alerts.severity import Severity
 from acme_manager.domain.certificates.certificate import CertificateId
 from acme_manager.domain.certificates.titles import build_certificate_page_url
-from acme_manager.domain.notifications.schedule import Alert
 from acme_manager.services.certificates.identity_scan import IdentityReport
 
 

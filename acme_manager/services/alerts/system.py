@@ -13,13 +13,13 @@ import attrs
 from msgspec.structs import replace
 
 from acme_manager.config.model import VAULT_PKI, IssuerConfig
+from acme_manager.domain.alerts.alert import Alert
 from acme_manager.domain.alerts.runbook import get_runbook_entry, load_runbook_entries
 from acme_manager.domain.alerts.runbook_alerts import build_runbook_alert, format_as_sentence
 from acme_manager.domain.alerts.severity import Severity
 from acme_manager.domain.certificates.titles import build_page_url
 from acme_manager.domain.limits.budget import ACCOUNT_BUCKET, RateLimitBucket
 from acme_manager.domain.limits.rate_limits import RateLimitKind
-from acme_manager.domain.notifications.schedule import Alert
 from acme_manager.domain.orders.causes import PRIVATE_CA
 from acme_manager.domain.text.name_lists import format_truncated_name_list
 from acme_manager.errors import StorageUnavailable, WrongStorage
@@ -66,7 +66,7 @@ class SystemAlertContext:
     issuer_findings: IssuerHealthRegistry
     worker_runs: WorkerRunTracker
     plain: PlainHttpMonitor
-    node_watch: NodeStatusExchange
+    node_status: NodeStatusExchange
     moved_windows: SharedMapRecords[MovedRenewalWindows]
     identity_reports: IdentityReports
     restore_reviews: RestoreReviews
@@ -286,7 +286,7 @@ def _log_warning_alerts(context: SystemAlertContext) -> Iterator[Alert]:
     """Yield an alert for each warning that only logs report, merged across nodes. Transient warnings have an end."""
     warnings_by_text = defaultdict[str, dict[str, LoggedWarning]](dict)
     now = context.clock.now()
-    for node, warnings in sorted(context.node_watch.log_warnings_by_node().items()):
+    for node, warnings in sorted(context.node_status.log_warnings_by_node().items()):
         for warning in warnings:
             if now < warning.until:
                 warnings_by_text[warning.text][node] = warning

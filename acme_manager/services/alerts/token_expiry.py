@@ -16,8 +16,8 @@ from acme_manager.domain.access.token import (
     is_credential_expiring_soon,
     parse_token_expiry,
 )
+from acme_manager.domain.alerts.alert import Alert
 from acme_manager.domain.alerts.severity import Severity
-from acme_manager.domain.notifications.schedule import Alert
 from acme_manager.ports.acme_clients import AcmeClientQueries
 from acme_manager.services.activity.fetches import CertificateFetchLog
 from acme_manager.services.state.token_index import TokenIndex

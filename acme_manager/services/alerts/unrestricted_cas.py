@@ -7,8 +7,8 @@ from collections.abc import Mapping
 from acme_manager.config.model import VAULT_PKI, IssuerConfig
 from acme_manager.domain.access.restrictions import allows_issuer
 from acme_manager.domain.access.token import Token, has_token_expired
+from acme_manager.domain.alerts.alert import Alert
 from acme_manager.domain.alerts.runbook_alerts import build_runbook_alert
-from acme_manager.domain.notifications.schedule import Alert
 from acme_manager.domain.text.name_lists import format_truncated_name_list
 from acme_manager.services.runtime.dependencies import NodeDeps
 from acme_manager.util.concurrency import CooperativeIterator

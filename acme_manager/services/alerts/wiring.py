@@ -55,7 +55,7 @@ def make_alert_services(  # noqa: PLR0913, PLR0917 one parameter for each source
         issuer_findings=context.findings,
         worker_runs=activity.worker_runs,
         plain=activity.plain_http,
-        node_watch=activity.node_status,
+        node_status=activity.node_status,
         moved_windows=moved_window_entries(deps.ring),
         identity_reports=IdentityReports(deps.ring),
         restore_reviews=access.restore_reviews,

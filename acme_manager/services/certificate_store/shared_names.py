@@ -13,10 +13,10 @@ from datetime import timedelta
 import attrs
 import msgspec
 
+from acme_manager.domain.alerts.alert import Alert
 from acme_manager.domain.alerts.severity import Severity
 from acme_manager.domain.certificates.certificate import SERVER_OWNER, Certificate, CertificateId
 from acme_manager.domain.certificates.titles import build_certificate_page_url
-from acme_manager.domain.notifications.schedule import Alert
 from acme_manager.domain.times import from_unix_milliseconds
 from acme_manager.services.audit.log import AuditLog
 from acme_manager.services.runtime.dependencies import NodeDeps

@@ -16,6 +16,7 @@ import trio
 from cryptography import x509
 from dns.rdtypes.tlsabase import TLSABase
 
+from acme_manager.domain.alerts.alert import Alert
 from acme_manager.domain.alerts.runbook_alerts import build_runbook_alert
 from acme_manager.domain.alerts.severity import Severity
 from acme_manager.domain.certificates.certificate import Certificate
@@ -30,7 +31,6 @@ from acme_manager.domain.dane import (
     evaluate_tlsa_records,
     list_tlsa_record_names,
 )
-from acme_manager.domain.notifications.schedule import Alert
 from acme_manager.domain.text.name_lists import format_truncated_name_list
 from acme_manager.errors import CertificateNotFound, DnsFailed, InvalidRequest
 from acme_manager.services.activity.host_reports import HostReportRegistry

@@ -20,13 +20,13 @@ from msgspec.structs import replace
 
 from acme_manager.config.model import CRITICAL_ONLY, NotificationReceiver
 from acme_manager.domain.access.patterns import NamePatternMatcher
+from acme_manager.domain.alerts.alert import Alert
 from acme_manager.domain.alerts.severity import Severity
 from acme_manager.domain.certificates.titles import format_certificate_title
 from acme_manager.domain.cluster import formats
 from acme_manager.domain.cluster.formats import RECORD_OWNER
 from acme_manager.domain.notifications.schedule import (
     DIGEST_KEY,
-    Alert,
     Notification,
     NotificationState,
     apply_send_result,

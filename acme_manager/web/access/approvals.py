@@ -11,19 +11,17 @@ import msgspec
 from quart import Blueprint, Response
 
 from acme_manager.actions.access.approvals import (
+    approve_with_audit,
+    build_approval_response,
+    deny_with_audit,
     dismiss_queued_request,
     list_visible_approval_requests,
     list_visible_queued_requests,
     queue_request_until_approved,
     to_approval_participant,
-)
-from acme_manager.actions.access.viewer import Viewer
-from acme_manager.api.access.approvals import (
-    approve_with_audit,
-    build_approval_response,
-    deny_with_audit,
     withdraw_with_audit,
 )
+from acme_manager.actions.access.viewer import Viewer
 from acme_manager.domain.access.approval import ApprovalRequest, ApprovalStatus, parse_request_purpose
 from acme_manager.domain.access.token import Scope, Token
 from acme_manager.domain.certificates.certificate import Certificate, CertificateId, CertificateParams

@@ -313,11 +313,8 @@ async def get_provider_logout_url() -> str | None:
             or {}
         )
         id_token = str(record["id_token"]) if record.get("issuer") == ui.oidc.issuer_url else ""
-        return (
-            await current_services()
-            .access.oidc.get_client(ui.oidc, environ)
-            .build_logout_url(f"{ui.external_url}/ui/login", id_token)
-        )
+        client = current_services().access.oidc.get_client(ui.oidc, environ)
+        return await client.build_logout_url(f"{ui.external_url}/ui/login", id_token)
     return None
 
 

@@ -7,6 +7,7 @@ from operator import attrgetter
 from quart import Blueprint, Response
 
 from acme_manager.actions.access.offboarding import (
+    AccessReviewQuery,
     complete_restore_review,
     offboard_person,
     parse_person,
@@ -14,7 +15,6 @@ from acme_manager.actions.access.offboarding import (
     review_access,
 )
 from acme_manager.actions.access.viewer import Viewer
-from acme_manager.api.access.offboarding import AccessReviewQuery
 from acme_manager.http_server.requests.query import parse_query
 from acme_manager.http_server.requests.request import current_request, current_services
 from acme_manager.web.access.viewer import require_admin_or_auditor

@@ -12,10 +12,15 @@ import attrs
 from quart import Blueprint, Response
 
 from acme_manager.actions.access.acme_accounts import list_active_acme_accounts
+from acme_manager.actions.access.tokens import (
+    TokenUpdateParams,
+    add_token_owner_to_audit_entry,
+    analyze_token_update,
+    audit_ended_acme_accounts,
+    audit_token_change,
+)
 from acme_manager.actions.access.viewer import Viewer
 from acme_manager.actions.certificates.details import find_visible_certificate
-from acme_manager.api.access.tokens import add_token_owner_to_audit_entry, audit_ended_acme_accounts, audit_token_change
-from acme_manager.api.impact import TokenUpdateParams, analyze_token_update
 from acme_manager.domain.access.token import (
     NEVER_EXPIRES,
     Scope,

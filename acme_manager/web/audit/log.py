@@ -13,7 +13,7 @@ from msgspec.structs import replace
 from quart import Blueprint, Response
 
 from acme_manager.actions.access.viewer import Viewer
-from acme_manager.api.audit import (
+from acme_manager.actions.audit import (
     AuditExportFormat,
     AuditFilterQuery,
     build_audit_export_response,

@@ -12,13 +12,13 @@ from typing import Any
 import attrs
 from quart import Blueprint, Response
 
+from acme_manager.actions.access.tokens import revoke_tokens_with_audit
 from acme_manager.actions.access.viewer import Viewer
 from acme_manager.actions.certificates.details import (
     audit_and_require_scope,
     check_owner_of_new_certificate,
     find_visible_certificate,
 )
-from acme_manager.api.access.tokens import revoke_tokens_with_audit
 from acme_manager.domain.access.token import Scope
 from acme_manager.domain.certificates.certificate import (
     Certificate,

@@ -7,7 +7,7 @@ import hashlib
 from quart import Blueprint, Response
 
 from acme_manager.actions.access.viewer import Viewer
-from acme_manager.api.certificates.key_compromise import (
+from acme_manager.actions.certificates.key_compromise import (
     determine_who_generates_key,
     execute_host_lock_out,
     parse_permanent_revocation_reason,

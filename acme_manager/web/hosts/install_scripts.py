@@ -11,7 +11,7 @@ from shlex import quote
 import trio
 from quart import Blueprint, Response
 
-from acme_manager.api.hosts.agents import find_invitation
+from acme_manager.actions.hosts.enrollment import find_invitation
 from acme_manager.domain.access.invitation_code import InvitationCode
 from acme_manager.domain.hosts.service_snippets import CLIENT_CERT_FILE, CLIENT_KEY_FILE, UPGRADE_SCRIPT_PATH
 from acme_manager.errors import AcmeManagerError

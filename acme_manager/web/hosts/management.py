@@ -21,6 +21,7 @@ import msgspec
 from msgspec.structs import replace
 from quart import Blueprint, Response
 
+from acme_manager.actions.access.tokens import revoke_tokens_with_audit
 from acme_manager.actions.access.viewer import Viewer
 from acme_manager.actions.hosts.enrollment import (
     cancel_install_command,
@@ -34,7 +35,6 @@ from acme_manager.actions.hosts.management import (
     find_enrolled_machines,
     request_redeployment,
 )
-from acme_manager.api.access.tokens import revoke_tokens_with_audit
 from acme_manager.build import format_install_command
 from acme_manager.domain.access.token import Token
 from acme_manager.domain.certificates.certificate import Certificate, CertificateId

@@ -10,7 +10,7 @@ import zoneinfo
 from collections.abc import Mapping, Sequence
 from urllib.parse import quote, urlencode
 
-from acme_manager.api.notifications import ReceiverParams
+from acme_manager.actions.notifications import ReceiverParams
 from acme_manager.domain.notifications.receiver_urls import ReceiverType
 from acme_manager.domain.text.validation_errors import ValidationErrorCollector
 from acme_manager.domain.times import format_approximate_duration

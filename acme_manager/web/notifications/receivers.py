@@ -7,7 +7,7 @@ from typing import Any
 from quart import Blueprint, Response
 
 from acme_manager.actions.access.viewer import Viewer
-from acme_manager.api.notifications import (
+from acme_manager.actions.notifications import (
     ReceiverParams,
     build_receiver_response,
     delete_receiver_with_audit,

@@ -20,11 +20,11 @@ from acme_manager.actions.alerts import (
     rank_alert_urgency,
 )
 from acme_manager.domain.access.token import Scope
+from acme_manager.domain.alerts.alert import Alert
 from acme_manager.domain.alerts.severity import Severity
 from acme_manager.domain.certificates.certificate import CertificateId
 from acme_manager.domain.certificates.titles import build_certificate_page_url, build_certificate_query_params
 from acme_manager.domain.health.condition import ConditionCode, ConditionRemedy
-from acme_manager.domain.notifications.schedule import Alert
 from acme_manager.domain.times import parse_timestamp
 from acme_manager.http_server.requests.request import current_services
 from acme_manager.services.activity.attempts import FAILED, REMOVED

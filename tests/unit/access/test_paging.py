@@ -146,7 +146,7 @@ async def test_every_paged_list_is_tested(tmp_path: Path) -> None:
         if any(parameter["name"] == "offset" for parameter in operations.get("get", {}).get("parameters", ()))
     }
     assert paged_routes == {name.partition("?")[0] for kind in ROW_KINDS.values() for name in kind.api_lists}
-    templates = "".join(path.read_text() for path in Path(web_paging.__file__).parent.rglob("*.html"))
+    templates = "".join(path.read_text() for path in Path(web_paging.__file__).parents[1].rglob("*.html"))
     paged_pages = set(re.findall(r"ui\.pagination\('([\w-]+)'", templates)) - {"dns"}  # the providers never change
     assert paged_pages == {name.partition("?")[0] for kind in ROW_KINDS.values() for name in kind.ui_lists}
 

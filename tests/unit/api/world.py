@@ -50,6 +50,14 @@ class Api:
         return self.services.registry.get_sample_value(name, labels)
 
 
+def _replace_attribute(instance, path, value):
+    """Return a copy of an attrs instance that has `value` at a dotted path."""
+    name, _, remaining_path = path.partition(".")
+    if remaining_path:
+        value = _replace_attribute(getattr(instance, name), remaining_path, value)
+    return attrs.evolve(instance, **{name: value})
+
+
 @asynccontextmanager
 async def open_api(
     settings: ApiLimits | None = None,
@@ -61,15 +69,19 @@ async def open_api(
 ) -> AsyncIterator[Api]:
     """Open the API on an in-memory node.
 
-    `replaced` overrides services by name. `tls` configures the connections to other nodes.
+    `replaced` overrides services by path, such as `access.tokens`. `tls` configures the connections to other nodes.
     """
     async with open_world(**world) as opened:
-        replaced = {"instance_id": "node-1", **(replaced or {})}
-        environment = opened.services.alerts.context
-        environment_overrides = {name: part for name, part in replaced.items() if hasattr(environment, name)}
-        services = attrs.evolve(
-            opened.services, surroundings=attrs.evolve(environment, **environment_overrides), **replaced
+        services = opened.services
+        for path, service in {"instance_id": "node-1", **(replaced or {})}.items():
+            services = _replace_attribute(services, path, service)
+        alert_context = attrs.evolve(
+            services.alerts.context,
+            cluster=services.cluster,
+            health=services.health.checker,
+            node_status=services.activity.node_status,
         )
+        services = _replace_attribute(services, "alerts.context", alert_context)
         async with open_leader_forwarder(
             services.cluster, tls or ServerTlsManager(Flags()), lambda: waits or ForwardingTimeouts()
         ) as forwarder:

@@ -69,11 +69,13 @@ async def open_operating(*, run: bool = True, hosts_known: bool = True, **option
                 pass
         runner = BulkOperationRunner(
             deps=world.base,
-            lifecycle=world.services,
+            lifecycle=world.services.certificates,
             operations=world.operations,
             open_orders=world.issuing.open_orders,
             renewals=renewing.renewals,
-            revocation_queue=BulkRevocationQueue(deps=world.base, lifecycle=world.services, audit=world.audit),
+            revocation_queue=BulkRevocationQueue(
+                deps=world.base, lifecycle=world.services.certificates, audit=world.audit
+            ),
             reports=world.services.activity.reports,
             progress_gauge=BulkOperationRunner.register_progress_gauge(renewing.registry),
         )

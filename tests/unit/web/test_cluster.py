@@ -204,7 +204,7 @@ class MixedConfigCluster(NodeStatusExchange):
 async def test_a_node_whose_configuration_differs_is_marked() -> None:
     cluster = Two("node-1")
     watch = MixedConfigCluster(cluster, cast("Settings", None))
-    async with open_api(replaced={"cluster": cluster, "node_watch": watch}) as api:
+    async with open_api(replaced={"cluster": cluster, "activity.node_status": watch}) as api:
         page = await (await administrator(api)).get("cluster")
         rows = [row.text for row in page.id("cluster-status").one("tbody").all("tr")]
         assert "Differs" not in rows[0]

@@ -5,7 +5,7 @@ from __future__ import annotations
 import attrs
 import pytest
 
-from acme_manager.api.private_ca.administration import RootCertificateResponse
+from acme_manager.actions.private_ca import RootCertificateResponse
 from acme_manager.config.model import VAULT_PKI
 from acme_manager.config.ui import UiConfig
 from acme_manager.domain.certificates.names import parse_identifier

@@ -112,6 +112,6 @@ async def test_the_manual_does_not_wait_for_the_storage(site, monkeypatch):
         raise StorageUnavailable("the storage is down")
 
     async with open_api() as api:
-        monkeypatch.setattr(type(api.app.extensions["acme_manager"].start), "wait_for_state", unavailable)
+        monkeypatch.setattr(type(api.services.startup_gate), "wait_for_state", unavailable)
         assert (await api.client.get("/ui/login")).status_code >= 500
         assert (await api.client.get("/ui/manual/index.html")).status_code == 200

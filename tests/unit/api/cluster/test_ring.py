@@ -169,7 +169,7 @@ async def test_node_is_ready_while_it_can_serve_reads(cluster: SingleNode, statu
         return describe_cluster_health(cluster)
 
     health = NodeHealthChecker({"ring": check}, [more])
-    async with open_api(replaced={"cluster": cluster, "health": health}) as api:
+    async with open_api(replaced={"cluster": cluster, "health.checker": health}) as api:
         response = await api.client.get("/ready")
         assert response.status_code == status
         assert words == (await response.get_json())["parts"]["ring"]

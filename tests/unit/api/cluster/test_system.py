@@ -29,19 +29,19 @@ async def test_ready_reports_status_of_each_check() -> None:
         return None
 
     async with open_api(
-        replaced={"health": NodeHealthChecker({"vault": failing_check, "state": passing_check})}
+        replaced={"health.checker": NodeHealthChecker({"vault": failing_check, "state": passing_check})}
     ) as api:
         response = await api.client.get("/ready")
         assert response.status_code == 503
         assert await response.get_json() == {"ready": False, "parts": {"vault": "sealed", "state": "ok"}}
-    async with open_api(replaced={"health": NodeHealthChecker({"state": passing_check})}) as api:
+    async with open_api(replaced={"health.checker": NodeHealthChecker({"state": passing_check})}) as api:
         response = await api.client.get("/ready")
         assert (response.status_code, (await response.get_json())["ready"]) == (200, True)
 
 
 async def test_only_the_rollout_probe_waits_for_the_rejoin_and_both_fail_while_stopping() -> None:
     health = NodeHealthChecker({})
-    async with open_api(replaced={"health": health}) as api:
+    async with open_api(replaced={"health.checker": health}) as api:
 
         async def get_statuses() -> list[int]:
             return [(await api.client.get(path)).status_code for path in ("/ready", "/ready/rollout", "/health")]
@@ -59,7 +59,7 @@ async def test_ready_does_not_wait_for_hanging_check(autojump_clock: MockClock) 
         await trio.sleep(3)
         return {"storage": "no response"}
 
-    async with open_api(replaced={"health": (health := NodeHealthChecker({}, [hanging_check]))}) as api:
+    async with open_api(replaced={"health.checker": (health := NodeHealthChecker({}, [hanging_check]))}) as api:
         await health.refresh()
         with trio.fail_after(1):
             response = await api.client.get("/ready")

@@ -6,10 +6,10 @@ import attrs
 from hypothesis import example, given
 from hypothesis import strategies as st
 
+from acme_manager.domain.alerts.alert import Alert
 from acme_manager.domain.alerts.severity import Severity
 from acme_manager.domain.notifications.schedule import (
     DIGEST_KEY,
-    Alert,
     NotificationSendResult,
     NotificationState,
     apply_send_result,

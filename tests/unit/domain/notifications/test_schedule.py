@@ -7,9 +7,9 @@ from zoneinfo import ZoneInfo
 import pytest
 from msgspec.structs import replace
 
+from acme_manager.domain.alerts.alert import Alert
 from acme_manager.domain.alerts.severity import Severity
 from acme_manager.domain.notifications.schedule import (
-    Alert,
     FailedSendAttempts,
     Notification,
     NotificationState,

@@ -162,7 +162,7 @@ async def test_leader_retry_after_is_passed_through() -> None:
         async def request(self, *_: Any) -> None:
             raise RateLimited("3 of 3 requests used", 41.2)
 
-    async with pair(replaced={"certificates": Limited()}) as nodes, nodes.follower.client() as client:
+    async with pair(replaced={"certificates.actions": Limited()}) as nodes, nodes.follower.client() as client:
         response = await client.post("/api/v1/certificate", json=BODY, headers=nodes.leader.api.token())
         assert (response.status_code, response.headers["Retry-After"]) == (429, "42")
         assert response.headers["Content-Type"] == "application/problem+json"
@@ -480,7 +480,7 @@ class HangingCertificateService:
 
 
 async def test_leader_honors_caller_deadline() -> None:
-    async with pair(replaced={"certificates": HangingCertificateService()}) as nodes:
+    async with pair(replaced={"certificates.actions": HangingCertificateService()}) as nodes:
         headers = {**nodes.leader.api.token(), "X-Acme-Manager-Deadline": str(QUICK)}
         for node in (nodes.follower, nodes.leader):
             async with node.client() as client:

@@ -254,7 +254,7 @@ class BlockingCertificateService:
 
 async def test_in_flight_request_completes_before_shutdown() -> None:
     slow = BlockingCertificateService()
-    async with open_server(ConnectionTimeouts(drain=60), replaced={"certificates": slow}) as server:
+    async with open_server(ConnectionTimeouts(drain=60), replaced={"certificates.actions": slow}) as server:
         stream = await server.connect()
         bearer = server.api.token()["Authorization"].encode()
         await stream.send_all(
@@ -273,7 +273,7 @@ async def test_in_flight_request_completes_before_shutdown() -> None:
 
 async def test_hanging_request_delays_shutdown_only_by_drain_timeout() -> None:
     slow = BlockingCertificateService()
-    async with open_server(ConnectionTimeouts(drain=QUICK), replaced={"certificates": slow}) as server:
+    async with open_server(ConnectionTimeouts(drain=QUICK), replaced={"certificates.actions": slow}) as server:
         stream = await server.connect()
         bearer = server.api.token()["Authorization"].encode()
         await stream.send_all(
@@ -288,7 +288,7 @@ async def test_hanging_request_delays_shutdown_only_by_drain_timeout() -> None:
 
 async def test_client_disconnect_cancels_read() -> None:
     slow = BlockingCertificateService()
-    async with open_server(replaced={"certificates": slow}) as server:
+    async with open_server(replaced={"certificates.actions": slow}) as server:
         stream = await server.connect()
         bearer = server.api.token()["Authorization"].encode()
         await stream.send_all(

@@ -62,7 +62,7 @@ class Failing:
 
 @pytest.mark.parametrize(("error", "status", "slug", "wait"), TABLE, ids=lambda value: str(value)[:40])
 async def test_every_error_maps_to_its_response(error: Exception, status: int, slug: str, wait: str | None) -> None:
-    async with open_api(replaced={"certificates": Failing(error)}) as api:
+    async with open_api(replaced={"certificates.actions": Failing(error)}) as api:
         response = await api.client.get(PATH, headers=api.token())
         document = await response.get_json()
         assert (response.status_code, document["status"], document["type"]) == (status, status, f"/problems/{slug}")
@@ -79,7 +79,7 @@ def test_every_error_class_has_problem_kind() -> None:
 
 
 async def test_ca_problem_document_is_passed_through() -> None:
-    async with open_api(replaced={"certificates": Failing(errors.IssuanceFailed("failed", _CAA))}) as api:
+    async with open_api(replaced={"certificates.actions": Failing(errors.IssuanceFailed("failed", _CAA))}) as api:
         document = await (await api.client.get(PATH, headers=api.token())).get_json()
         assert document["issuer_problem"] == {
             "type": "urn:ietf:params:acme:error:compound",
@@ -92,7 +92,7 @@ async def test_ca_problem_document_is_passed_through() -> None:
 
 
 async def test_unexpected_error_is_logged_once_and_not_exposed() -> None:
-    async with open_api(replaced={"certificates": Failing(RuntimeError("the password is hunter2"))}) as api:
+    async with open_api(replaced={"certificates.actions": Failing(RuntimeError("the password is hunter2"))}) as api:
         with structlog.testing.capture_logs() as lines:
             response = await api.client.get(PATH, headers=api.token() | {"X-Request-ID": "r1"})
         text = await response.get_data(as_text=True)

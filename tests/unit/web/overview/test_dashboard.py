@@ -346,7 +346,7 @@ async def test_foreign_and_restored_storage_are_reported_for_all_nodes() -> None
     text = "the storage of this node, A, is not the cluster's, B"
     cluster = SingleNode()
     cluster.describe_members = lambda: [{"name": "node-2", "state": "ACTIVE", "trouble": text}]  # type: ignore[method-assign]
-    async with open_api(cluster=cluster, replaced={"health": NodeHealthChecker({}, [restored])}) as api:
+    async with open_api(cluster=cluster, replaced={"health.checker": NodeHealthChecker({}, [restored])}) as api:
         await api.services.health.checker.refresh()
         alerts = alerts_by_title(await (await administrator(api)).get())
         assert text[1:] in alerts["Node node-2 can't use the cluster's storage"].text

@@ -1,0 +1,82 @@
+"""Describes, changes and deletes teams."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from http import HTTPStatus
+from typing import Any
+
+import attrs
+import msgspec
+
+from acme_manager.domain.access.team import Team
+from acme_manager.domain.access.token import Token
+from acme_manager.domain.audit import describe_field_changes, describe_save
+from acme_manager.http_server.requests.request import build_audit_sender_fields, current_request, current_services
+
+API_FIELD_NAMES: Mapping[str, str] = {
+    "guards": "protected_names",
+    "agreed": "approved_names",
+    "most_certificates": "max_certificates",
+    "orders_a_week": "max_orders_per_week",
+}
+
+
+async def change_team_with_audit(owner: str, update: Callable[[Team], Team]) -> None:
+    """Create or change a team, and describe the change in the audit log. Raises the team service's errors."""
+    request = current_request()
+    request.audit_object = owner
+
+    def audited_update(current: Team) -> Team:
+        before = _get_team_audit_fields(current) if owner in current_services().access.teams.list_teams() else None
+        team = update(current)
+        changes = describe_field_changes(before, _get_team_audit_fields(team)) or "nothing"
+        request.set_audit_detail(describe_save(changes, is_new=before is None))
+        return team
+
+    await current_services().access.teams.update_team(owner, audited_update)
+
+
+async def delete_team_with_audit(owner: str, *, revoke_tokens: bool) -> None:
+    """Delete a team, with an audit entry for each revoked token. Raises the errors of `TeamDeletion`."""
+    request = current_request()
+    request.audit_object = owner
+    request.set_audit_detail(
+        describe_field_changes(None, _get_team_audit_fields(current_services().access.teams.get_team(owner)))
+        or "nothing"
+    )
+
+    def record_revocation(token: Token) -> None:
+        current_services().audit.record_action(
+            **build_audit_sender_fields(request, current_services().cluster),
+            action="token.revoke",
+            owner=owner,
+            object=token.id,
+            status=HTTPStatus.NO_CONTENT.value,
+            detail=describe_field_changes(
+                None, {"owner": owner, "purpose": token.purpose, "reason": "its team was deleted"}
+            ),
+        )
+
+    await current_services().access.team_deletion.delete_team(
+        owner, revoke_tokens=revoke_tokens, on_revoked=record_revocation
+    )
+
+
+def build_team_response(owner: str, team: Team) -> dict[str, Any]:
+    """Return a team in the form of `TeamResponse`."""
+    settings = msgspec.to_builtins(team)
+    return {
+        "owner": owner,
+        **settings,
+        **{new_name: settings[field] for field, new_name in API_FIELD_NAMES.items()},
+        "certificates": current_services().certificates.actions.count_for_owner(owner),
+        "ordered_this_week": current_services().limits.rate_limits.count_orders_this_week(owner),
+    }
+
+
+def _get_team_audit_fields(team: Team) -> Mapping[str, Any]:
+    fields = {}
+    for field, value in attrs.asdict(team).items():
+        fields[API_FIELD_NAMES.get(field, field)] = str(value or "") if isinstance(value, int) else value
+    return fields
