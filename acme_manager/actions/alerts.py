@@ -39,7 +39,7 @@ from acme_manager.services.discovery.inventory import DiscoveryNotifications
 from acme_manager.services.limits.budgets import IssuerBudget, report_issuer_budgets
 from acme_manager.util.concurrency import map_concurrently
 
-MAX_GROUPED_CERTIFICATES = 10_000  # failing certificates that are searched for a common cause
+_MAX_GROUPED_CERTIFICATES = 10_000  # failing certificates that are searched for a common cause
 _RETRYABLE_REMEDIES = frozenset({ConditionRemedy.RENEW, ConditionRemedy.DNS, ConditionRemedy.CHANGE})
 _NOT_RETRYABLE_CODES = frozenset({ConditionCode.REQUEST_FAILED, ConditionCode.REMOVED})
 
@@ -51,6 +51,33 @@ class VisibleAlerts(msgspec.Struct, frozen=True, kw_only=True):
     groups: Sequence[CertificateProblemGroup]
     forecast: OutageForecast
     budgets: Mapping[str, IssuerBudget]
+
+
+class FirstPredictedOutage:
+    """The first outage that occurs if nobody intervenes: its time, certificate, host and cause.
+
+    If the outage has `begun`, `following` is the start of the next one. The attribute names are keys of the page's
+    JSON.
+    """
+
+    def __init__(self, forecast: OutageForecast, outage: PredictedOutage, cause: Alert) -> None:
+        outage_times = (*forecast.obstacles.values(), *forecast.certificates.values())
+        next_outage_time = min((at for at in outage_times if at > forecast.at), default=None)
+        self.at = datetime.fromtimestamp(outage.at, UTC)
+        self.begun = outage.at <= forecast.at
+        self.following = None if next_outage_time is None else datetime.fromtimestamp(next_outage_time, UTC)
+        self.certificate = CertificateId.from_key(outage.certificate) if outage.certificate else None
+        self.crl_issuer = outage.crl_issuer
+        self.host = outage.host
+        self.host_owner = parse_host_alert_owner(outage.obstacle)
+        self.why = cause
+
+
+async def build_overview_for_grouping(viewer: Viewer) -> DashboardOverview:
+    """Return the overview of the viewer's certificates, with enough problems to group the problems by cause."""
+    return await current_services().catalogue.certificates.build_overview(
+        viewer.read_access, max_problems=_MAX_GROUPED_CERTIFICATES
+    )
 
 
 async def collect_visible_alerts(viewer: Viewer, overview: DashboardOverview) -> VisibleAlerts:
@@ -105,6 +132,15 @@ def _build_pending_acme_client_alerts() -> list[Alert]:
         return []
     title = "1 ACME client is pending approval" if count == 1 else f"{count:,} ACME clients are pending approval"
     return [Alert(key="ACME clients", severity=Severity.WARN, title=title, page="acme-clients", action="Review")]
+
+
+async def explain_first_outage(visible: VisibleAlerts) -> FirstPredictedOutage | None:
+    """Return the first predicted outage with its cause, or None if no outage is predicted."""
+    outage = visible.forecast.first
+    if outage is None:
+        return None
+    cause = await current_services().alerts.forecasts.explain_outage(outage, visible.alerts)
+    return FirstPredictedOutage(visible.forecast, outage, cause)
 
 
 def compute_overall_severity(overview: DashboardOverview, visible: VisibleAlerts) -> Severity:
@@ -175,26 +211,6 @@ async def dismiss_failed_requests(viewer: Viewer, cases: Sequence[CertificatePro
         case for case in cases if not case.has_certificate and viewer.can_change_certificate(Scope.CREATE, case.id)
     ]
     return sum(await map_concurrently(dismiss_case, allowed))
-
-
-class FirstPredictedOutage:
-    """The first outage that occurs if nobody intervenes: its time, certificate, host and cause.
-
-    If the outage has `begun`, `following` is the start of the next one. The attribute names are keys of the page's
-    JSON.
-    """
-
-    def __init__(self, forecast: OutageForecast, outage: PredictedOutage, cause: Alert) -> None:
-        outage_times = (*forecast.obstacles.values(), *forecast.certificates.values())
-        next_outage_time = min((at for at in outage_times if at > forecast.at), default=None)
-        self.at = datetime.fromtimestamp(outage.at, UTC)
-        self.begun = outage.at <= forecast.at
-        self.following = None if next_outage_time is None else datetime.fromtimestamp(next_outage_time, UTC)
-        self.certificate = CertificateId.from_key(outage.certificate) if outage.certificate else None
-        self.crl_issuer = outage.crl_issuer
-        self.host = outage.host
-        self.host_owner = parse_host_alert_owner(outage.obstacle)
-        self.why = cause
 
 
 def rank_alert_urgency(outage_at: datetime | None, severity: Severity) -> tuple[float, int]:

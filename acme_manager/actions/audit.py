@@ -103,6 +103,13 @@ class AuditPageResponse(msgspec.Struct, frozen=True, kw_only=True, omit_defaults
     trouble: str = ""
 
 
+class AuditExportFormat(enum.StrEnum):
+    """The file format of an export: one JSON object per line, or CSV with a column for each field."""
+
+    JSONL = "jsonl"
+    CSV = "csv"
+
+
 def parse_audit_search(access: CertificateAccessFilter) -> AuditSearchCriteria:
     """Parse the query string into a search of the entries that the caller may see. Raises InvalidRequest.
 
@@ -145,13 +152,6 @@ def build_audit_page_response(page: AuditPage) -> AuditPageResponse:
         back_to=back_to,
         trouble=page.storage_error,
     )
-
-
-class AuditExportFormat(enum.StrEnum):
-    """The file format of an export: one JSON object per line, or CSV with a column for each field."""
-
-    JSONL = "jsonl"
-    CSV = "csv"
 
 
 def format_audit_entry(entry: AuditRecord) -> dict[str, Any]:

@@ -1,4 +1,4 @@
-"""The state of the cluster and its members, as this node sees it."""
+"""Describes the cluster as this node sees it, and resynchronizes with storage."""
 
 from __future__ import annotations
 
@@ -6,13 +6,17 @@ from collections.abc import Mapping
 from typing import Any
 
 import msgspec
+import trio
 
 from acme_manager.domain.alerts.severity import Severity
 from acme_manager.http_server.requests.request import (
     current_services,
 )
+from acme_manager.http_server.responses.json import build_struct_from_attributes
+from acme_manager.services.leader.differences import StorageResyncResult
 from acme_manager.services.runtime.readiness import get_write_unavailable_error
 
+RESYNC_TIMEOUT_SECONDS = 240.0  # 100,000 secrets take a minute or two
 _SEVERITIES_BY_STATE = {
     "alive": Severity.GOOD,
     "joining": Severity.BUSY,
@@ -40,6 +44,32 @@ class ClusterMemberRow(msgspec.Struct, frozen=True, kw_only=True):
     def gone(self) -> bool:
         """Whether the member is down, and so can be removed from the cluster."""
         return self.state in {"dead", "left", "missing"}
+
+
+class WorkerRunResponse(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """The latest run of a background worker on a node. Empty fields are omitted, and times are in RFC 3339.
+
+    - `leader_only`: true if the worker runs only on the leader; all nodes then show the same run.
+    - `interval`: the seconds between runs.
+    - `late`: true if the next run is overdue.
+    - `failures`: the number of consecutive failed runs; `error` is the latest error.
+    - `figures`: counters that the worker reports.
+    - `under_way`: true if the run is still in progress; `ended` is then the time of the node's last update.
+    """
+
+    worker: str
+    node: str
+    leader_only: bool
+    interval: float
+    began: str
+    ended: str
+    next: str
+    late: bool
+    succeeded: str = ""
+    error: str = ""
+    failures: int = 0
+    figures: dict[str, int] = {}
+    under_way: bool = False
 
 
 class ClusterStatusView:
@@ -103,27 +133,16 @@ def build_cluster_nodes_json() -> dict[str, Any]:
     return {"shards": shards, "now": current_services().clock.now()}
 
 
-class WorkerRunResponse(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """The latest run of a background worker on a node. Empty fields are omitted, and times are in RFC 3339.
+def describe_worker_runs() -> list[WorkerRunResponse]:
+    """Return the latest run of each background worker."""
+    now = current_services().clock.now()
+    return [
+        build_struct_from_attributes(WorkerRunResponse, run, late=run.is_overdue(now))
+        for run in current_services().activity.worker_runs.latest_runs()
+    ]
 
-    - `leader_only`: true if the worker runs only on the leader; all nodes then show the same run.
-    - `interval`: the seconds between runs.
-    - `late`: true if the next run is overdue.
-    - `failures`: the number of consecutive failed runs; `error` is the latest error.
-    - `figures`: counters that the worker reports.
-    - `under_way`: true if the run is still in progress; `ended` is then the time of the node's last update.
-    """
 
-    worker: str
-    node: str
-    leader_only: bool
-    interval: float
-    began: str
-    ended: str
-    next: str
-    late: bool
-    succeeded: str = ""
-    error: str = ""
-    failures: int = 0
-    figures: dict[str, int] = {}
-    under_way: bool = False
+async def resync_with_storage() -> StorageResyncResult:
+    """Update the shared map from storage, and return the differences. Runs on the leader. Raises TooSlowError."""
+    with trio.fail_after(RESYNC_TIMEOUT_SECONDS):
+        return await current_services().resync()

@@ -29,8 +29,14 @@ from acme_manager.services.alerts.grouping import CertificateProblemGroup, group
 from acme_manager.services.health.checks import PluginStatus
 
 _MAX_LISTED_PROBLEMS = 8
-JsonObject = dict[str, Any]
 _DNS_TEST_TIMEOUT_SECONDS = 90.0
+_COUNTERS_BY_OUTCOME = {
+    ("put", "ok"): "written",
+    ("put", "failed"): "not_written",
+    ("remove", "ok"): "removed",
+    ("remove", "failed"): "not_removed",
+}
+JsonObject = dict[str, Any]
 _name = attrgetter("name")
 
 
@@ -247,14 +253,6 @@ def count_dns_record_changes(solvers: DnsSolverFactory) -> list[JsonObject]:
                 kind = _COUNTERS_BY_OUTCOME.get((labels.get("action", ""), labels.get("outcome", "")), "left_behind")
                 counts[labels["provider"]][kind] += int(sample.value)
     return [{"provider": name, **figures} for name, figures in sorted(counts.items())]
-
-
-_COUNTERS_BY_OUTCOME = {
-    ("put", "ok"): "written",
-    ("put", "failed"): "not_written",
-    ("remove", "ok"): "removed",
-    ("remove", "failed"): "not_removed",
-}
 
 
 async def run_dns_provider_test(challenge: str, pasted_domain: str, owner: str) -> DnsTestResult:

@@ -1,10 +1,8 @@
-"""Describes the issuers that a caller may use, with their health and their rate limit usage."""
+"""Describes the issuers that a caller may use, with their health and their CAs' rate limits."""
 
 from __future__ import annotations
 
-import math
 from collections.abc import Callable
-from datetime import datetime
 
 import msgspec
 
@@ -12,35 +10,15 @@ from acme_manager.config.model import IssuerConfig
 from acme_manager.domain.access.restrictions import allows_issuer
 from acme_manager.domain.access.token import Token
 from acme_manager.domain.limits.rate_limits import RateLimitKind
-from acme_manager.domain.times import format_go_time
 from acme_manager.http_server.requests.request import current_services
 from acme_manager.http_server.responses.json import (
     build_struct_from_attributes,
 )
 from acme_manager.ports.issuance import IssuerMetadata
 from acme_manager.services.limits.budgets import IssuerBudget, report_issuer_budgets
-from acme_manager.services.limits.rate_limits import Usage
 from acme_manager.util.concurrency import map_concurrently
 
 _ISSUER_INFO_TIMEOUT_SECONDS = 1.0  # for a CA to return information that this node has not cached
-
-
-class RateLimitUsageResponse(msgspec.Struct, frozen=True, kw_only=True):
-    """An owner's usage of this server's order rate limit for one certificate.
-
-    Times look like `2025-02-09 11:09:01 +0000 UTC`. `Remaining` is the time until the rate limit window ends: `1h5m`,
-    `5m10s`, `10s`, or `expired`.
-    """
-
-    Owner: str
-    Issuer: str
-    Domain: str
-    Name: str
-    RequestCount: int
-    MaxRequests: int
-    WindowStart: str
-    WindowEnd: str
-    Remaining: str
 
 
 class IssuerHealthResponse(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -150,28 +128,3 @@ def _build_issuer_response(config: IssuerConfig, info: IssuerMetadata | None, bu
         ],
         paused=[build_struct_from_attributes(IssuerPauseResponse, pause) for pause in budget.pauses],
     )
-
-
-def build_rate_limit_usage_response(usage: Usage, now: datetime) -> RateLimitUsageResponse:
-    """Return the usage with the Go program's field names."""
-    return RateLimitUsageResponse(
-        Owner=usage.owner,
-        Issuer=usage.issuer,
-        Domain=usage.domain,
-        Name=usage.name,
-        RequestCount=usage.request_count,
-        MaxRequests=usage.max_requests,
-        WindowStart=format_go_time(usage.start),
-        WindowEnd=format_go_time(usage.end()),
-        Remaining=_format_remaining_time((usage.end() - now).total_seconds()),
-    )
-
-
-def _format_remaining_time(seconds: float) -> str:
-    """Return the time left as `1h5m`, `5m10s`, `10s`, or `expired`."""
-    if seconds <= 0:
-        return "expired"
-    minutes, remaining_seconds = divmod(math.ceil(seconds), 60)
-    if minutes >= 60:
-        return f"{minutes // 60}h{minutes % 60}m"
-    return f"{minutes}m{remaining_seconds}s" if minutes else f"{remaining_seconds}s"

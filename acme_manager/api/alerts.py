@@ -13,9 +13,9 @@ from quart import Blueprint, Response
 
 from acme_manager.actions.access.viewer import Viewer, require_viewer
 from acme_manager.actions.alerts import (
-    MAX_GROUPED_CERTIFICATES,
     VisibleAlerts,
     build_group_page_url,
+    build_overview_for_grouping,
     can_be_fixed_by_renewal,
     collect_visible_alerts,
     dismiss_failed_requests,
@@ -43,7 +43,6 @@ from acme_manager.errors import Conflict, NotFound
 from acme_manager.http_server.forwarding.forward import runs_on_leader
 from acme_manager.http_server.openapi import ANY_CALLER, describe_route
 from acme_manager.http_server.requests.query import SearchParameter, describe_choices, parse_query
-from acme_manager.http_server.requests.request import current_services
 from acme_manager.http_server.responses.json import json_response
 from acme_manager.http_server.responses.paging import PageQuery, paginate_as_json
 from acme_manager.services.alerts.grouping import CertificateProblemGroup
@@ -187,8 +186,7 @@ def _split_detail_and_remedy(alert: Alert) -> tuple[str, str]:
 
 
 async def _collect_alerts(viewer: Viewer) -> VisibleAlerts:
-    catalogue = current_services().catalogue.certificates
-    overview = await catalogue.build_overview(viewer.read_access, max_problems=MAX_GROUPED_CERTIFICATES)
+    overview = await build_overview_for_grouping(viewer)
     return await collect_visible_alerts(viewer, overview)
 
 

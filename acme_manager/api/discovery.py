@@ -1,4 +1,7 @@
-"""`/api/v1/discovery`: list, import and ignore discovered certificates. Scanners submit them through hosts.py."""
+"""`/api/v1/discovery`: list, import and ignore discovered certificates.
+
+Scanners submit certificates through the routes in hosts/agents.py.
+"""
 
 from __future__ import annotations
 

@@ -4,13 +4,8 @@ from __future__ import annotations
 
 from quart import Blueprint, Response
 
-from acme_manager.actions.issuers import (
-    IssuerResponse,
-    RateLimitUsageResponse,
-    build_issuer_responses,
-    build_rate_limit_usage_response,
-    make_issuer_filter,
-)
+from acme_manager.actions.issuers import IssuerResponse, build_issuer_responses, make_issuer_filter
+from acme_manager.actions.limits import RateLimitUsageResponse, build_rate_limit_usage_response
 from acme_manager.domain.access.filter import ALL_CERTIFICATES
 from acme_manager.http_server.openapi import API_KEY_SCHEME, BEARER_SCHEME, File, Nothing, describe_route
 from acme_manager.http_server.requests.auth import require_token_or_api_key

@@ -11,11 +11,11 @@ from quart import Blueprint, Response
 from acme_manager import __version__
 from acme_manager.actions.access.viewer import Viewer, authenticate_api_caller, require_viewer
 from acme_manager.actions.alerts import (
-    MAX_GROUPED_CERTIFICATES,
-    FirstPredictedOutage,
     VisibleAlerts,
+    build_overview_for_grouping,
     collect_visible_alerts,
     compute_overall_severity,
+    explain_first_outage,
     list_unfinished_operations,
 )
 from acme_manager.actions.cluster import ClusterStatusView
@@ -24,7 +24,6 @@ from acme_manager.actions.schemas import (
     CertificateReference,
     SeverityLevel,
     build_certificate_reference,
-    build_optional_reference,
     format_optional_time,
 )
 from acme_manager.api.cluster.status import ClusterHealth, build_cluster_health
@@ -183,8 +182,7 @@ async def show_status() -> Response:
     the figures cover the certificates that the token can see.
     """
     viewer = await require_viewer()
-    catalogue = current_services().catalogue.certificates
-    overview = await catalogue.build_overview(viewer.read_access, max_problems=MAX_GROUPED_CERTIFICATES)
+    overview = await build_overview_for_grouping(viewer)
     visible = await collect_visible_alerts(viewer, overview)
     alerts = _count_alerts(visible)
     status = StatusResponse(
@@ -233,19 +231,17 @@ def _count_alerts(visible: VisibleAlerts) -> AlertTotals:
 
 
 async def _summarize_first_outage(visible: VisibleAlerts) -> OutageSummary | None:
-    predicted = visible.forecast.first
-    if predicted is None:
+    outage = await explain_first_outage(visible)
+    if outage is None:
         return None
-    cause = await current_services().alerts.forecasts.explain_outage(predicted, visible.alerts)
-    outage = FirstPredictedOutage(visible.forecast, predicted, cause)
     return OutageSummary(
         at=format_rfc3339(outage.at),
         begun=outage.begun,
-        certificate=build_optional_reference(predicted.certificate),
+        certificate=build_certificate_reference(outage.certificate) if outage.certificate else None,
         host=outage.host,
         crl_issuer=outage.crl_issuer,
-        reason=cause.title,
-        remedy=cause.detail,
+        reason=outage.why.title,
+        remedy=outage.why.detail,
     )
 
 

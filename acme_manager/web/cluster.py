@@ -5,27 +5,25 @@ from __future__ import annotations
 import math
 from collections.abc import Sequence
 
-import trio
 from quart import Blueprint, Response
 
 from acme_manager.actions.access.viewer import Viewer
 from acme_manager.actions.cluster import (
     ClusterMemberRow,
     ClusterStatusView,
-    WorkerRunResponse,
     build_cluster_nodes_json,
+    describe_worker_runs,
+    resync_with_storage,
 )
 from acme_manager.domain.limits.sizes import truncate_text
 from acme_manager.errors import Conflict, NotFound
 from acme_manager.http_server.requests.request import current_request, current_services
-from acme_manager.http_server.responses.json import build_struct_from_attributes
 from acme_manager.web.access.viewer import get_current_viewer
 from acme_manager.web.rendering.forms import Form, form_handler, form_page
 from acme_manager.web.rendering.page import redirect_to, render_page, render_page_or_json
 
 routes = Blueprint("ui_cluster", __name__, url_prefix="/ui")
 
-_RESYNC_TIMEOUT_SECONDS = 240.0  # as in the API
 _SHAPES_BY_STATE = {
     "suspect": "triangle",
     "dead": "square",
@@ -56,9 +54,7 @@ async def show_cluster_page() -> Response:
     if viewer.sees_all:
         data |= {
             "rates": app_services.activity.node_status.traffic_rates(),
-            "workers": [
-                build_struct_from_attributes(WorkerRunResponse, run, late=run.is_overdue(now)) for run in worker_runs
-            ],
+            "workers": describe_worker_runs(),
             "parts": app_services.health.checker.latest,
             "configurations": {member.name: member.configuration for member in status.members},
         }
@@ -112,8 +108,7 @@ async def submit_remove_node(_viewer: Viewer, form: Form) -> Response:
 @form_handler(routes, "cluster-resync", "storage.resync", admin=True)
 async def submit_storage_resync(viewer: Viewer, _form: Form) -> Response:
     """Compare the shared map with everything in storage, on the leader, and show the corrections."""
-    with trio.fail_after(_RESYNC_TIMEOUT_SECONDS):
-        result = await current_services().resync()
+    result = await resync_with_storage()
     keys_by_change = {
         "Certificates updated": result.certificates_changed,
         "Certificates removed": result.certificates_gone,

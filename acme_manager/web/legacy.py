@@ -9,7 +9,7 @@ from urllib.parse import urlsplit
 
 from quart import Blueprint, Response
 
-from acme_manager.actions.access.tokens import LegacyTokenMapResponse, token_to_json_without_hash
+from acme_manager.actions.access.token_schemas import TokenResponse, token_to_json_without_hash
 from acme_manager.actions.certificates.listing import LegacyCertificateListResponse
 from acme_manager.errors import AdministratorsOnly
 from acme_manager.http_server.openapi import API_KEY_SCHEME, BEARER_SCHEME, Nothing, describe_route
@@ -23,6 +23,8 @@ from acme_manager.http_server.requests.request import (
 from acme_manager.http_server.responses.json import json_response, stream_encoded_json_list
 from acme_manager.web.access.viewer import get_current_viewer
 from acme_manager.web.certificates.table import iter_legacy_certificate_records
+
+LegacyTokenMapResponse = dict[str, TokenResponse]
 
 routes = Blueprint("original", __name__)
 

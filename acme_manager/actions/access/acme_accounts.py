@@ -36,6 +36,18 @@ class AcmeAccountUsage:
         return -self.certificates[0].issued_at, self.account
 
 
+class ActiveAcmeAccount(msgspec.Struct, frozen=True, kw_only=True):
+    """An ACME account that can order with a token's permissions. `origin` is null if it is unknown."""
+
+    account: str
+    origin: CredentialOrigin | None
+
+    @property
+    def creator_label(self) -> str:
+        """Who obtained the account's EAB credentials, for display."""
+        return self.origin.creator if self.origin and self.origin.creator else "an unknown person"
+
+
 def list_acme_accounts_using_token(token: Token) -> Sequence[AcmeAccountUsage]:
     """Return the ACME accounts that got certificates with a token's permissions, latest first."""
     accounts = current_services().acme_clients.get_account_ids_for_token(token.id)
@@ -48,18 +60,6 @@ def list_acme_accounts_using_token(token: Token) -> Sequence[AcmeAccountUsage]:
         for account_id, account_certificates in certificates_by_account.items()
     ]
     return sorted(usages, key=attrgetter("sort_key"))
-
-
-class ActiveAcmeAccount(msgspec.Struct, frozen=True, kw_only=True):
-    """An ACME account that can order with a token's permissions. `origin` is null if it is unknown."""
-
-    account: str
-    origin: CredentialOrigin | None
-
-    @property
-    def creator_label(self) -> str:
-        """Who obtained the account's EAB credentials, for display."""
-        return self.origin.creator if self.origin and self.origin.creator else "an unknown person"
 
 
 def list_active_acme_accounts(token: Token) -> Sequence[ActiveAcmeAccount]:

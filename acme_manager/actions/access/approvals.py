@@ -23,6 +23,38 @@ from acme_manager.http_server.responses.json import build_struct_from_attributes
 from acme_manager.services.certificates.queued_requests import QueuedRequest
 
 
+class ApprovalDecisionResponse(msgspec.Struct, frozen=True, kw_only=True):
+    """One team's decision on an approval request.
+
+    `by` (who decided) and `at` (when) are empty if an administrator has put the name in the requesting team's
+    `approved_names`. `reason` explains a denial or withdrawal, and is empty if the team gave none.
+    """
+
+    team: str
+    status: ApprovalStatus
+    by: str
+    at: str
+    reason: str
+
+
+class ApprovalResponse(msgspec.Struct, frozen=True, kw_only=True):
+    """An approval request: an `owner` asks to get certificates for a `name` that other teams protect.
+
+    All `teams` must approve. An empty `issuer` means that the request covers all issuers.
+    """
+
+    id: str
+    status: ApprovalStatus
+    owner: str
+    name: str
+    issuer: str
+    purpose: str
+    requester: str
+    requested_at: str
+    teams: list[str]
+    decisions: list[ApprovalDecisionResponse]
+
+
 def to_approval_participant(viewer: Viewer) -> ApprovalParticipant:
     """Return the viewer's part in approvals. Team members and tokens decide for their team; other people don't."""
     caller = viewer.get_acting_token(viewer.owner)
@@ -76,38 +108,6 @@ async def queue_request_until_approved(
     )
     current_request().audit_pending_approval(pending, always=True)
     return queued
-
-
-class ApprovalDecisionResponse(msgspec.Struct, frozen=True, kw_only=True):
-    """One team's decision on an approval request.
-
-    `by` (who decided) and `at` (when) are empty if an administrator has put the name in the requesting team's
-    `approved_names`. `reason` explains a denial or withdrawal, and is empty if the team gave none.
-    """
-
-    team: str
-    status: ApprovalStatus
-    by: str
-    at: str
-    reason: str
-
-
-class ApprovalResponse(msgspec.Struct, frozen=True, kw_only=True):
-    """An approval request: an `owner` asks to get certificates for a `name` that other teams protect.
-
-    All `teams` must approve. An empty `issuer` means that the request covers all issuers.
-    """
-
-    id: str
-    status: ApprovalStatus
-    owner: str
-    name: str
-    issuer: str
-    purpose: str
-    requester: str
-    requested_at: str
-    teams: list[str]
-    decisions: list[ApprovalDecisionResponse]
 
 
 async def approve_with_audit(request_id: str, participant: ApprovalParticipant) -> ApprovalRequest:

@@ -20,6 +20,15 @@ from acme_manager.services.access.offboarding import InUseDecision, OffboardingR
 _MAX_NAME_CHARACTERS = 200
 
 
+class AccessReviewQuery(msgspec.Struct, frozen=True, kw_only=True):
+    """The query string of GET `/api/v1/access-review`. Give exactly one parameter."""
+
+    user: Annotated[str, Meta(description="The username of an SSO user")] = ""
+    api_key: Annotated[str, Meta(description="The name (`purpose`) of an admin API key, never the key itself")] = ""
+    token: Annotated[str, Meta(description="The ID of a token, which may have been revoked")] = ""
+    team: Annotated[str, Meta(description="An owner, whose team may have been deleted")] = ""
+
+
 def parse_person(user: str, api_key: str) -> Person:
     """Return the person that one of the two fields names. Raises InvalidRequest."""
     if bool(user.strip()) == bool(api_key.strip()):
@@ -101,12 +110,3 @@ async def complete_restore_review(viewer: Viewer) -> None:
     services.certificates.actions.retry_failed_renewals(
         certificate.id for certificate in released if not certificate.csr
     )
-
-
-class AccessReviewQuery(msgspec.Struct, frozen=True, kw_only=True):
-    """The query string of GET `/api/v1/access-review`. Give exactly one parameter."""
-
-    user: Annotated[str, Meta(description="The username of an SSO user")] = ""
-    api_key: Annotated[str, Meta(description="The name (`purpose`) of an admin API key, never the key itself")] = ""
-    token: Annotated[str, Meta(description="The ID of a token, which may have been revoked")] = ""
-    team: Annotated[str, Meta(description="An owner, whose team may have been deleted")] = ""

@@ -1,16 +1,13 @@
-"""Searches, describes and revokes API tokens, and finds the impact of an update."""
+"""Searches and revokes API tokens, audits their changes, and finds the impact of an update."""
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
-from typing import Any
 
 import attrs
-import msgspec
 
-from acme_manager.domain.access.origin import CredentialOrigin
 from acme_manager.domain.access.restrictions import allows_issuer
-from acme_manager.domain.access.token import Scope, Token, estimate_renewal_period, token_to_json
+from acme_manager.domain.access.token import Scope, Token
 from acme_manager.domain.audit import describe_field_changes
 from acme_manager.domain.certificates.names import normalize_for_search
 from acme_manager.domain.certificates.request import TokenParams
@@ -19,12 +16,20 @@ from acme_manager.errors import TokenNotFound
 from acme_manager.http_server.requests.request import build_audit_sender_fields, current_request, current_services
 from acme_manager.services.access.enrollment import is_report_from_host_token
 from acme_manager.services.access.token_validation import check_token_params, normalize_token_params
-from acme_manager.services.access.tokens import get_token_audit_fields
+from acme_manager.services.access.tokens import MAX_INLINE_PATTERNS, get_token_audit_fields
 from acme_manager.services.impact.model import Impact, build_missing_impact
 from acme_manager.services.impact.updates import analyze_new_rights
 from acme_manager.util.concurrency import run_in_thread_if
 
-_MAX_INLINE_PATTERNS = 200  # more domain patterns are validated in a thread
+
+@attrs.frozen(kw_only=True)
+class TokenUpdateParams:
+    """A token's ID, and all rights that the token would have. Empty `domains` or `issuers` allow everything."""
+
+    id: str = ""
+    scope: tuple[str, ...] = ()
+    domains: tuple[str, ...] = ()
+    issuers: tuple[str, ...] = ()
 
 
 def token_matches_search(token: Token, words: SearchTerms, *, sees_people: bool) -> bool:
@@ -36,14 +41,16 @@ def token_matches_search(token: Token, words: SearchTerms, *, sees_people: bool)
     return matches_search_terms(words, text)
 
 
-@attrs.frozen(kw_only=True)
-class TokenUpdateParams:
-    """A token's ID, and all rights that the token would have. Empty `domains` or `issuers` allow everything."""
+def filter_tokens_by_creator(tokens: Iterable[Token], name: str) -> list[Token]:
+    """Return the tokens whose creator contains `name`, ignoring case; all tokens if `name` is empty."""
+    wanted = name.strip().casefold()
+    return [token for token in tokens if not wanted or wanted in token.creator.casefold()]
 
-    id: str = ""
-    scope: tuple[str, ...] = ()
-    domains: tuple[str, ...] = ()
-    issuers: tuple[str, ...] = ()
+
+def list_unknown_issuers(token: Token) -> list[str]:
+    """Return the entries of a token's `issuers` that match no configured issuer, and are probably misspelled."""
+    configured = current_services().settings.issuers
+    return [pattern for pattern in token.issuers if not any(allows_issuer((pattern,), name) for name in configured)]
 
 
 async def analyze_token_update(update: TokenUpdateParams) -> Impact:
@@ -62,62 +69,10 @@ async def analyze_token_update(update: TokenUpdateParams) -> Impact:
             duration="1d",  # required by the validation, but without effect on the analysis
         )
     )
-    await run_in_thread_if(len(rights.domains) > _MAX_INLINE_PATTERNS, check_token_params, rights)
+    await run_in_thread_if(len(rights.domains) > MAX_INLINE_PATTERNS, check_token_params, rights)
     return await analyze_new_rights(
         services.impact, token, scope=list(map(Scope, rights.scope)), domains=rights.domains, issuers=rights.issuers
     )
-
-
-class TokenResponseFields(msgspec.Struct, frozen=True, kw_only=True):
-    """The fields that all responses about a token share."""
-
-    scope: list[Scope] = []
-    expires: str = ""
-    duration: str = ""
-    updated_at: int = 0
-    rate_limit_window: str = ""
-    rate_limit_max_requests: int = 0
-    domains: list[str] = []
-    issuers: list[str] = []
-    certificates: list[str] = []
-    limits_reading: bool = False
-    purpose: str = ""
-    token_name: str = ""
-    renewal_period: str = ""  # not `renewable_for`: scripts send a response back with PUT, which would then apply it
-    renewable_until: str = ""
-    created_by: str = ""
-    origin: CredentialOrigin | None = None
-    granted_issuers: list[str] = []
-    lookalikes: list[str] = []
-
-
-class TokenResponse(TokenResponseFields, frozen=True, kw_only=True):
-    """An API token, without its secret. Empty fields are omitted.
-
-    - `domains`, `issuers`: patterns that limit which certificates the token can change.
-    - `limits_reading`: true if these patterns also limit which certificates the token can see.
-    - `certificates`: for a host's token, the only certificates that it can access.
-    - `token_name`: the name, which is unique among the owner's tokens.
-    - `renewal_period`: the `renewable_for` that the token was given.
-    - `renewable_until`: until when the token can renew itself.
-    - `lookalikes`: other owners whose names differ only in spaces, case or Unicode normalization.
-    - `created_by`: who obtained the secret, by creating, replacing or rotating the token, or by creating a host's
-      install command.
-    - `origin`: in which role and for which team the creator acted.
-    - `granted_issuers`: the `issuers` that an administrator has chosen. Only these can grant a restricted issuer.
-    """
-
-    tokenHash: str = ""  # noqa: N815 the JSON field's name
-    username: str = ""
-
-
-LegacyTokenMapResponse = dict[str, TokenResponse]
-
-
-def filter_tokens_by_creator(tokens: Iterable[Token], name: str) -> list[Token]:
-    """Return the tokens whose creator contains `name`, ignoring case; all tokens if `name` is empty."""
-    wanted = name.strip().casefold()
-    return [token for token in tokens if not wanted or wanted in token.creator.casefold()]
 
 
 def audit_token_change(token: Token, old_token: Token | None = None) -> None:
@@ -177,31 +132,3 @@ async def revoke_tokens_with_audit(
 
 def _describe_token_owner(token: Token) -> str:
     return f"owner: {token.username}" + (f"; purpose: {token.purpose}" if token.purpose else "")
-
-
-def list_unknown_issuers(token: Token) -> list[str]:
-    """Return the entries of a token's `issuers` that match no configured issuer, and are probably misspelled."""
-    configured = current_services().settings.issuers
-    return [pattern for pattern in token.issuers if not any(allows_issuer((pattern,), name) for name in configured)]
-
-
-def token_to_api_json(token: Token) -> dict[str, Any]:
-    """Return a token's record without the data from which its next secrets are derived."""
-    record = token_to_json(token)
-    record.pop("provenance", None)
-    if token.provenance.granted_issuers:
-        record["granted_issuers"] = list(token.provenance.granted_issuers)
-    if token.creator:
-        record["origin"] = msgspec.to_builtins(token.origin)
-        record["created_by"] = token.creator
-    renewal = record.pop("renewal", {})
-    renewal_period = estimate_renewal_period(token)
-    if renewal_period:
-        record["renewal_period"] = renewal_period
-    return record | ({"renewable_until": renewal["until"]} if renewal.get("until") else {})
-
-
-def token_to_json_without_hash(token: Token, *, public: bool = False) -> dict[str, Any]:
-    """Return a token's record without its hash. With `public`, also omit the fields that name people."""
-    hidden = {"tokenHash", "purpose", "token_name", "created_by", "origin"} if public else {"tokenHash"}
-    return {name: value for name, value in token_to_api_json(token).items() if name not in hidden}

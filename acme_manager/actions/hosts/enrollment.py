@@ -1,4 +1,4 @@
-"""Creates the enrollment token with which a host installs a certificate, and reports the progress of the setup."""
+"""Creates, finds and cancels enrollment tokens, and reports the progress of a host's setup."""
 
 from __future__ import annotations
 

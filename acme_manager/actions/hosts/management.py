@@ -1,4 +1,4 @@
-"""The actions on hosts that a viewer may take, and the notice about outdated agents."""
+"""Removes and redeploys hosts for a viewer, and builds the notice about outdated agents."""
 
 from __future__ import annotations
 
@@ -24,8 +24,9 @@ class AgentUpgradeAdvice(msgspec.Struct, frozen=True, kw_only=True):
     packages_are_outdated: bool
 
 
-def build_upgrade_advice(outdated_hosts: int, offered_version: str) -> AgentUpgradeAdvice:
-    """Return the upgrade notice. `offered_version` is that of this server's agent packages; empty without any."""
+def build_upgrade_advice(outdated_hosts: int) -> AgentUpgradeAdvice:
+    """Return the upgrade notice, for the version of this server's agent packages if the server has any."""
+    offered_version = current_services().agent_packages.get_upgrade_version()
     command = ""
     if offered_version:
         with suppress(InvalidRequest):  # there is no TLS

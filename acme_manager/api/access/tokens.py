@@ -9,17 +9,19 @@ from typing import Annotated, Any, NamedTuple
 import msgspec
 from quart import Blueprint, Response
 
-from acme_manager.actions.access.tokens import (
+from acme_manager.actions.access.token_schemas import (
     TokenResponse,
     TokenResponseFields,
+    token_to_api_json,
+    token_to_json_without_hash,
+)
+from acme_manager.actions.access.tokens import (
     add_token_owner_to_audit_entry,
     audit_ended_acme_accounts,
     audit_token_change,
     filter_tokens_by_creator,
     list_unknown_issuers,
     token_matches_search,
-    token_to_api_json,
-    token_to_json_without_hash,
 )
 from acme_manager.domain.access.token import Scope, Token
 from acme_manager.domain.certificates.request import RenewalParams, TokenParams

@@ -9,7 +9,7 @@ import msgspec
 import trio
 from quart import Blueprint, Response
 
-from acme_manager.actions.cluster import build_cluster_nodes_json
+from acme_manager.actions.cluster import RESYNC_TIMEOUT_SECONDS, build_cluster_nodes_json, resync_with_storage
 from acme_manager.domain.text.sanitize import refuse_private_keys
 from acme_manager.errors import InvalidRequest
 from acme_manager.http_server.forwarding.forward import runs_on_leader
@@ -28,7 +28,6 @@ from acme_manager.services.leader.differences import StorageResyncResult
 routes = Blueprint("cluster", __name__)
 resync_routes = Blueprint("resync", __name__, url_prefix="/api/v1/operations")
 
-_RESYNC_TIMEOUT_SECONDS = 240.0  # 100,000 secrets take a minute or two
 _ELECTION_TIMEOUT_SECONDS = 30.0  # a node that has just started needs a few seconds before it can lead
 _MAX_LISTED_KEYS = 1000  # in each list of the resync response; the counts are exact
 
@@ -169,9 +168,7 @@ async def resync() -> Response:
     `-check-renewal-interval`. A request that arrives during a resync waits for the next resync. Returns 504 after 240
     s.
     """
-    with trio.fail_after(_RESYNC_TIMEOUT_SECONDS):
-        result = await current_services().resync()
-    return _build_resync_response(result)
+    return _build_resync_response(await resync_with_storage())
 
 
 def _build_resync_response(result: StorageResyncResult) -> Response:
@@ -191,7 +188,7 @@ async def preview_accept_storage() -> Response:
     Compares the storage of the responding node with the certificates and tokens that this node has received from the
     cluster, and changes nothing. The entries that are listed as gone would be lost. Returns 504 after 240 s.
     """
-    with trio.fail_after(_RESYNC_TIMEOUT_SECONDS):
+    with trio.fail_after(RESYNC_TIMEOUT_SECONDS):
         result = await current_services().storage_switch_preview.compare()
     return _build_resync_response(result)
 

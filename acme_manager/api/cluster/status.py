@@ -6,7 +6,7 @@ import msgspec
 from quart import Blueprint, Response
 
 from acme_manager.actions.access.viewer import require_viewer
-from acme_manager.actions.cluster import ClusterStatusView, WorkerRunResponse
+from acme_manager.actions.cluster import ClusterStatusView, WorkerRunResponse, describe_worker_runs
 from acme_manager.actions.schemas import format_optional_time
 from acme_manager.http_server.forwarding.forward import runs_on_leader
 from acme_manager.http_server.openapi import ANY_CALLER, Nothing, describe_route
@@ -81,8 +81,6 @@ async def show_cluster() -> Response:
     viewer = await require_viewer()
     app_services = current_services()
     status = ClusterStatusView()
-    now = app_services.clock.now()
-    worker_runs = app_services.activity.worker_runs.latest_runs() if viewer.sees_all else ()
     details = build_struct_from_attributes(
         ClusterDetails,
         build_cluster_health(status),
@@ -93,7 +91,7 @@ async def show_cluster() -> Response:
         checks={name: error or "" for name, error in app_services.health.checker.latest.items()}
         if viewer.sees_all
         else {},
-        workers=[build_struct_from_attributes(WorkerRunResponse, run, late=run.is_overdue(now)) for run in worker_runs],
+        workers=describe_worker_runs() if viewer.sees_all else [],
         warnings=_collect_log_warnings() if viewer.oversees else {},
     )
     return json_response(details)

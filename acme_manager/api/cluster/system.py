@@ -12,7 +12,7 @@ from msgspec import Meta
 from prometheus_client import exposition
 from quart import Blueprint, Response, abort, current_app
 
-from acme_manager.actions.cluster import WorkerRunResponse
+from acme_manager.actions.cluster import WorkerRunResponse, describe_worker_runs
 from acme_manager.domain.access.filter import ALL_CERTIFICATES
 from acme_manager.domain.certificates.certificate import CertificateId
 from acme_manager.domain.times import format_rfc3339
@@ -304,13 +304,7 @@ async def list_workers() -> Response:
 
     Returns the workers that run only on the leader, and the workers of the node that answers.
     """
-    now = current_services().clock.now()
-    return json_response(
-        [
-            build_struct_from_attributes(WorkerRunResponse, run, late=run.is_overdue(now))
-            for run in current_services().activity.worker_runs.latest_runs()
-        ]
-    )
+    return json_response(describe_worker_runs())
 
 
 @swagger_routes.get("", defaults={"folder": "swagger/"})

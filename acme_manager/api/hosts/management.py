@@ -1,4 +1,4 @@
-"""`/api/v1/hosts` and `/api/v1/enrollments`: list, add and remove hosts. The routes for agents are in hosts.py."""
+"""`/api/v1/hosts` and `/api/v1/enrollments`: list, add and remove hosts. The routes for agents are in agents.py."""
 
 from __future__ import annotations
 
@@ -280,7 +280,7 @@ async def show_agent_upgrade() -> Response:
     """Show how many agents are outdated, and the command that upgrades an agent."""
     viewer = await require_viewer()
     totals = await current_services().catalogue.hosts.count_hosts(viewer.read_access)
-    advice = build_upgrade_advice(totals.outdated_agents, current_services().agent_packages.get_upgrade_version())
+    advice = build_upgrade_advice(totals.outdated_agents)
     upgrade = AgentUpgradeResponse(
         version=advice.version,
         command=advice.command,

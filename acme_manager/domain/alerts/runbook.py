@@ -76,7 +76,7 @@ def load_runbook_sections() -> Sequence[RunbookSection]:
 
 @cache
 def load_runbook_entries() -> Mapping[str, RunbookEntry]:
-    """Return all entries by key: the cause of a failure (causes.py), a part of `/ready`, or another name."""
+    """Return all entries by key: the cause of a failure (orders/causes.py), a part of `/ready`, or another name."""
     return {key: entry for section in load_runbook_sections() for key, entry in section.entries.items()}
 
 

@@ -2,7 +2,7 @@
 
 Each node announces the newest version that it can read (`ring/member_registry.py`). Once all nodes can read a newer
 version, the leader records that permanently in storage (`ring/storage_guard/identity.py`). From then on that version is
-written; `Cluster.format` returns it. Older versions stay readable forever.
+written; `Cluster.get_data_format` returns it. Older versions stay readable forever.
 
 | version | change |
 |---|---|

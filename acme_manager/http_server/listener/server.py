@@ -338,7 +338,7 @@ def get_connection_timeouts(flags: Flags) -> ConnectionTimeouts:
 
 def _create_hypercorn_config() -> Config:
     config = Config()
-    config.accesslog = None  # middleware.py logs every request
+    config.accesslog = None  # http_server/middleware.py logs every request
     config.errorlog = logging.getLogger("hypercorn.error")
     config.include_server_header = False
     config.h11_max_incomplete_size = _MAX_REQUEST_HEAD_BYTES

@@ -66,7 +66,7 @@ from acme_manager.storage import keys
 from acme_manager.util.concurrency import KeyedLocks, PeriodicYielder, run_in_thread_if
 
 _log = structlog.get_logger(__name__)
-_MAX_INLINE_PATTERNS = 200  # more domain patterns are validated in a thread
+MAX_INLINE_PATTERNS = 200  # more domain patterns are validated in a thread
 # A line of a certificate that contains a URL is the base64 of a text with a colon, like a bearer value.
 _PEM_CERTIFICATE = re.compile(r"-----BEGIN CERTIFICATE-----[A-Za-z0-9+/=\s]*-----END CERTIFICATE-----")
 # Shorter words can resemble a token by chance, and longer words are something else. Host names have dots.
@@ -548,7 +548,7 @@ class Tokens:
 
     async def validate_params(self, params: TokenParams, old: Token | None) -> TokenValidity:
         """Check the normalized request for a new token, or for a change of `old`. Raises InvalidRequest, Conflict."""
-        validity = await run_in_thread_if(len(params.domains) > _MAX_INLINE_PATTERNS, check_token_params, params)
+        validity = await run_in_thread_if(len(params.domains) > MAX_INLINE_PATTERNS, check_token_params, params)
         if old is None or old.username != params.username:  # earlier releases accepted such owner names
             keys.reject_reserved_owner(params.username, "username")
             if params.username == SERVER_OWNER:

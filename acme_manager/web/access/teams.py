@@ -8,9 +8,7 @@ import attrs
 from quart import Blueprint, Response
 
 from acme_manager.actions.access.approvals import list_visible_approval_requests
-from acme_manager.actions.access.teams import build_team_response
-from acme_manager.actions.access.teams import change_team_with_audit as change_team
-from acme_manager.actions.access.teams import delete_team_with_audit as delete_team
+from acme_manager.actions.access.teams import build_team_response, change_team_with_audit, delete_team_with_audit
 from acme_manager.actions.access.viewer import Viewer
 from acme_manager.domain.access.approval import ApprovalStatus
 from acme_manager.domain.access.team import Team
@@ -130,7 +128,7 @@ async def submit_save_team(_viewer: Viewer, form: Form) -> Response:
         check_no_concurrent_edit(form, _team_to_form(current))
         return _parse_team_form(form)
 
-    await change_team(owner, apply_form_to_team)
+    await change_team_with_audit(owner, apply_form_to_team)
     return redirect_to("teams", flash="team-changed" if edited else "team-created")
 
 
@@ -143,7 +141,7 @@ async def submit_team_contact(viewer: Viewer, form: Form) -> Response:
             "this form is for team members: as an administrator, change the contact address by editing the team "
             "on the Teams page"
         )
-    await change_team(viewer.owner, lambda team: attrs.evolve(team, contact=form["contact"]))
+    await change_team_with_audit(viewer.owner, lambda team: attrs.evolve(team, contact=form["contact"]))
     return redirect_to("team-details", owner=viewer.owner, flash="contact-changed")
 
 
@@ -173,7 +171,7 @@ async def submit_delete_team(_viewer: Viewer, form: Form) -> Response:
     current_request().audit_object = owner
     form.require_typed_confirmation(owner)
     revoke_tokens = form.is_checked("revoke_tokens")
-    await delete_team(owner, revoke_tokens=revoke_tokens)
+    await delete_team_with_audit(owner, revoke_tokens=revoke_tokens)
     return redirect_to("teams", flash="team-removed-with-tokens" if revoke_tokens else "team-removed")
 
 

@@ -11,12 +11,8 @@ from functools import partial
 import msgspec
 from quart import Blueprint, Response
 
-from acme_manager.actions.access.tokens import (
-    filter_tokens_by_creator,
-    list_unknown_issuers,
-    token_matches_search,
-    token_to_json_without_hash,
-)
+from acme_manager.actions.access.token_schemas import token_to_json_without_hash
+from acme_manager.actions.access.tokens import filter_tokens_by_creator, list_unknown_issuers, token_matches_search
 from acme_manager.actions.access.viewer import Viewer
 from acme_manager.domain.access.token import NEVER_EXPIRES, Token, parse_token_expiry
 from acme_manager.domain.alerts.severity import Severity

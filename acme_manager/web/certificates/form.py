@@ -147,7 +147,7 @@ def certificate_to_form(certificate: Certificate) -> Form:
 
 
 def build_certificate_baseline_form(certificate: Certificate, **extra_fields: str) -> Form:
-    """Return the values that detect concurrent edits (see forms.py). A renewal changes none but `extra_fields`."""
+    """Return the values that detect concurrent edits. A renewal changes none but `extra_fields`."""
     extra_fields |= {
         "whose_key": f"from the CSR with the key hash {derive_key_identifier(certificate)[:16]}"
         if certificate.csr

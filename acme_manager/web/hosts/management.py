@@ -101,7 +101,7 @@ async def show_hosts_page() -> Response:
         )
     page = await hosts.query_hosts(viewer.read_access, query)
     totals = await hosts.count_hosts(viewer.read_access)
-    upgrade = build_upgrade_advice(totals.outdated_agents, current_services().agent_packages.get_upgrade_version())
+    upgrade = build_upgrade_advice(totals.outdated_agents)
     removable_counts = totals.removable_by_owner.items()
     return await render_page(
         "hosts/list.html",

@@ -10,12 +10,13 @@ from quart import Blueprint, Response
 
 from acme_manager.actions.access.viewer import Viewer
 from acme_manager.actions.alerts import (
-    MAX_GROUPED_CERTIFICATES,
     FirstPredictedOutage,
     VisibleAlerts,
+    build_overview_for_grouping,
     collect_visible_alerts,
     compute_overall_severity,
     dismiss_failed_requests,
+    explain_first_outage,
     list_unfinished_operations,
     retry_failed_certificates,
 )
@@ -81,7 +82,7 @@ async def show_overview_page() -> Response:
     zone = get_browser_time_zone()
     overview = await services.catalogue.certificates.build_overview(viewer.read_access, zone=zone)
     visible = await collect_visible_alerts(viewer, overview)
-    outage = await _explain_first_outage(visible)
+    outage = await explain_first_outage(visible)
     if wants_json():
         return json_response(await _build_overview_json(viewer, overview, visible, outage))
     expiry = await services.catalogue.certificates.summarize_expiry(viewer.read_access, zone)
@@ -119,14 +120,6 @@ def _awaits_first_certificate(viewer: Viewer, overview: DashboardOverview) -> bo
         return not overview.total
     reserved = current_services().certificates.actions.list(CertificateAccessFilter(SERVER_OWNER, own=True))
     return overview.total == sum(map(is_server_certificate, reserved))
-
-
-async def _explain_first_outage(visible: VisibleAlerts) -> FirstPredictedOutage | None:
-    outage = visible.forecast.first
-    if outage is None:
-        return None
-    cause = await current_services().alerts.forecasts.explain_outage(outage, visible.alerts)
-    return FirstPredictedOutage(visible.forecast, outage, cause)
 
 
 async def _build_key_figures(viewer: Viewer, overview: DashboardOverview, expiry: ExpirySummary) -> Sequence[KeyFigure]:
@@ -247,11 +240,7 @@ async def submit_dismiss_failed_requests(viewer: Viewer, form: Form) -> Response
 
 async def _find_cases_with_same_cause(viewer: Viewer, certificate_id: CertificateId) -> Sequence[CertificateProblem]:
     """Return all cases with the same problem as a certificate or failed request."""
-    groups = group_overview_problems(
-        await current_services().catalogue.certificates.build_overview(
-            viewer.read_access, max_problems=MAX_GROUPED_CERTIFICATES
-        )
-    )
+    groups = group_overview_problems(await build_overview_for_grouping(viewer))
     return next((group.cases for group in groups if any(case.id == certificate_id for case in group.cases)), ())
 
 

@@ -5,7 +5,7 @@ from datetime import timedelta
 import attrs
 import pytest
 
-from acme_manager.actions.issuers import _format_remaining_time
+from acme_manager.actions.limits import _format_remaining_time
 from acme_manager.config.model import CommonConfig
 from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.ports.issuance import IssuanceStep
