@@ -18,7 +18,7 @@ import trio
 from msgspec.structs import replace
 from prometheus_client import Counter
 
-from acme_manager.acme_server.accounts import build_not_approved_problem
+from acme_manager.acme_server.accounts import AcmeClientAccountStore, build_not_approved_problem
 from acme_manager.acme_server.jws import decode_base64url, public_key_to_canonical_jwk
 from acme_manager.acme_server.lineage import CertificateNameResolver, extract_serial_from_ari_id
 from acme_manager.acme_server.orders import AcmeOrderTable
@@ -75,7 +75,9 @@ from acme_manager.errors import (
 from acme_manager.observability.metrics import METRIC_PREFIX as METRIC
 from acme_manager.observability.metrics import initialize_counter_labels
 from acme_manager.ports.issuance import IssuerMetadata
+from acme_manager.services.issuers.issuers import IssuerRegistry
 from acme_manager.services.preflight.dns import evaluate_caa_for_names
+from acme_manager.services.state.state import ClusterState
 from acme_manager.services.wiring import Services
 from acme_manager.util.concurrency import run_in_background
 
@@ -111,6 +113,7 @@ class AcmeOrderService:
     """
 
     services: Services
+    state: ClusterState
     orders: AcmeOrderTable
     name_resolver: CertificateNameResolver
 
@@ -139,9 +142,8 @@ class AcmeOrderService:
         """
         if account.status is not AcmeAccountStatus.VALID:
             raise build_account_deactivated_problem()
-        state = self.name_resolver.serials.state
-        state.require_loaded()
-        token = state.tokens.get(account.token)
+        self.state.require_loaded()
+        token = self.state.tokens.get(account.token)
         if account.token and (token is None or parse_token_expiry(token.expires) <= self.services.clock.now()):
             message = (
                 f"the token {account.token} of this ACME account was revoked or has expired. Get new EAB credentials"
@@ -184,7 +186,7 @@ class AcmeOrderService:
         name = await self.name_resolver.resolve_certificate_name(
             account, names, replaces=replaces, client=client, address=address
         )
-        existing = self.name_resolver.serials.state.certificates.get(CertificateId(token.username, name=name).key)
+        existing = self.state.certificates.get(CertificateId(token.username, name=name).key)
         settings = self.services.settings
         issuer = issuer or settings.config.acme_server.issuer or settings.default_issuer_for(existing)
         self._check_token_restrictions(token, issuer, names)
@@ -346,8 +348,7 @@ class AcmeOrderService:
             raise AcmeProblem(
                 "rejectedIdentifier", f"the issuer '{issuer}' is not configured to validate these names: {error}"
             ) from error
-        state = self.name_resolver.serials.state
-        existing = state.certificates.get(certificate.id.key)
+        existing = self.state.certificates.get(certificate.id.key)
         fetched = existing is None or any(
             fetch.at >= existing.issued_at for fetch in self.services.activity.fetches.latest_fetches(existing.id)
         )
@@ -357,11 +358,13 @@ class AcmeOrderService:
             if error.retry_after > _MAX_RATE_LIMIT_WAIT_SECONDS:
                 message = f"this server's own order limit is reached: {error}"
                 raise AcmeProblem("rateLimited", message, retry_after=error.retry_after) from error
-        changes_issuer = existing is not None and (existing.moved_to or state.bulk_requirements_for(existing).move_to)
+        changes_issuer = existing is not None and (
+            existing.moved_to or self.state.bulk_requirements_for(existing).move_to
+        )
         if changes_issuer or self.services.settings.issuers[issuer].fallback:
             return  # another CA may issue the certificate
         await self._check_ca_available(issuer)
-        order = state.describe_order_for_rate_limits(issuer, names, existing, self.services.limits.budgets.now())
+        order = self.state.describe_order_for_rate_limits(issuer, names, existing, self.services.limits.budgets.now())
         wait_seconds, reason = self.services.limits.budgets.delay_for_order(issuer, order)
         if wait_seconds > _MAX_RATE_LIMIT_WAIT_SECONDS:
             raise AcmeProblem(
@@ -421,7 +424,11 @@ class AcmeOrderProcessor:
     The next leader finds the unfinished orders in the shared map.
     """
 
-    def __init__(self, order_service: AcmeOrderService) -> None:
+    def __init__(
+        self, order_service: AcmeOrderService, accounts: AcmeClientAccountStore, issuers: IssuerRegistry
+    ) -> None:
+        self._accounts = accounts
+        self._issuers = issuers
         self._order_service = order_service
         self._orders = order_service.orders
         self._client_orders = order_service.services.certificates.client_orders
@@ -434,9 +441,7 @@ class AcmeOrderProcessor:
 
     async def __call__(self) -> None:
         """Process every finalized order. Never returns."""
-        initialize_counter_labels(
-            self._finished_orders, self._client_orders.issuing.deps.issuers.names(), ("issued", "failed")
-        )
+        initialize_counter_labels(self._finished_orders, self._issuers.names(), ("issued", "failed"))
         running_ids: set[str] = set()
 
         def start_if_processing(order_id: str) -> None:
@@ -519,7 +524,7 @@ class AcmeOrderProcessor:
             await trio.sleep(wait_seconds)
 
     async def _request_certificate(self, order: AcmeOrder) -> StoredCertificate:
-        account = await self._order_service.name_resolver.accounts.find_by_id(order.account)
+        account = await self._accounts.find_by_id(order.account)
         if account is None:
             raise AcmeProblem(
                 "accountDoesNotExist", "the ACME account of this order no longer exists: register a new account"

@@ -107,7 +107,7 @@ async def get_new_nonce_signed(_request: VerifiedAcmeRequest) -> Response:
 @as_acme_endpoint
 async def get_renewal_info(certificate_id: str) -> Response:
     """Return when to renew a certificate (RFC 9773)."""
-    state = current_acme_server().serials.state
+    state = current_acme_server().state
     now = current_services().clock.now()
     state.require_loaded()
     serial = extract_serial_from_ari_id(certificate_id)
@@ -437,7 +437,7 @@ async def _load_certificate_of_order(order: AcmeOrder) -> StoredCertificate:
             "orderNotReady",
             "this order has no certificate: download the certificate only after the order's status is 'valid'",
         )
-    certificate_table = current_acme_server().serials.state.certificates  # may lag behind the order's result
+    certificate_table = current_acme_server().state.certificates  # may lag behind the order's result
     await wait_for_condition(
         partial(certificate_table.get, order.certificate), certificate_table.watch_changes, _REPLICATION_TIMEOUT_SECONDS
     )

@@ -200,6 +200,7 @@ class AcmeServer:
     def __init__(self, services: Services, state: ClusterState, storage: Storage, clients: AcmeClientRegistry) -> None:
         prefix = services.settings.vault.certificate_prefix
         self.clock = services.clock
+        self.state = state
         self.settings = services.settings
         self.tokens = services.access.tokens
         self.freshness = services.access.freshness
@@ -209,9 +210,9 @@ class AcmeServer:
         self.orders = clients.orders
         self.serials = CertificateSerialIndex(state, services.certificates.actions.get)
         self.name_resolver = CertificateNameResolver(self.serials, self.accounts, services.activity.fetches, self.clock)
-        self.order_service = AcmeOrderService(services, self.orders, self.name_resolver)
+        self.order_service = AcmeOrderService(services, state, self.orders, self.name_resolver)
         self.revocations = AcmeRevocationHandler(services, self)
-        self.order_processor = AcmeOrderProcessor(self.order_service)
+        self.order_processor = AcmeOrderProcessor(self.order_service, self.accounts, services.issuers)
         self.superseded_cleaner = SupersededCertificateCleaner(services, state)
 
     @contextmanager

@@ -239,6 +239,7 @@ def make_services(
     moves = CertificateMoves(
         deps=deps,
         issuing=issuing,
+        archive=revocations.archiver.archive,
         certificates=lifecycle.actions,
         owners=access.owners,
         reports=activity.reports,
@@ -280,7 +281,12 @@ def make_services(
             revocations=revocations,
             impact=impact,
             recovered_revocations=RecoveredRevocationHandler(
-                deps=deps, take_over=issuing.take_over, revocations=revocations, restore_reviews=access.restore_reviews
+                deps=deps,
+                take_over=issuing.take_over,
+                revocations=revocations,
+                revoked_serials=revocations.revoker.revoked,
+                archive=revocations.archiver.archive,
+                restore_reviews=access.restore_reviews,
             ),
             check_managed_certificates=renewal.check_crls.notify,
         ),

@@ -10,6 +10,7 @@ import attrs
 from acme_manager.domain.access.token import Token
 from acme_manager.errors import Conflict
 from acme_manager.services.access.token_writer import TokenWriter
+from acme_manager.services.runtime.dependencies import NodeDeps
 from acme_manager.util.concurrency import KeyedLocks
 
 
@@ -17,6 +18,7 @@ from acme_manager.util.concurrency import KeyedLocks
 class TokenNameGuard:
     """Lets the leader give a name to only one token of an owner at a time."""
 
+    deps: NodeDeps
     writer: TokenWriter
     _locks: KeyedLocks = attrs.field(factory=KeyedLocks, init=False)
 
@@ -50,15 +52,15 @@ class TokenNameGuard:
 
         Storage is searched too, because a previous leader may have stored a token without publishing it.
         """
-        published = self.writer.deps.state.tokens
+        published = self.deps.state.tokens
         for token_id, other in published.items():
             if token_id != token.id and _has_same_name(other, token):
                 return token_id
         owner_folder = self.writer.build_storage_path(token).rpartition("/")[0]
-        for path in await self.writer.deps.storage.list(owner_folder):
+        for path in await self.deps.storage.list(owner_folder):
             token_id = path.rpartition("/")[2]
             if token_id != token.id and published.get(token_id) is None:
-                record = (await self.writer.deps.storage.get(path)).value or {}
+                record = (await self.deps.storage.get(path)).value or {}
                 if record.get("token_name") == token.token_name:
                     return token_id
         return ""

@@ -95,7 +95,7 @@ class Tokens:
         self._users = users
         self._settings = deps.context.settings
         self._writer = TokenWriter(deps)
-        self._names = TokenNameGuard(self._writer)
+        self._names = TokenNameGuard(deps, self._writer)
         self._quota = TokenQuota(deps.state.token_index)
         # Storage has no conditional deletion, so operations on the same token are serialized.
         self._token_locks = KeyedLocks()

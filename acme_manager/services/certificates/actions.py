@@ -63,6 +63,7 @@ from acme_manager.services.preflight.validation import (
     check_token_may_modify,
     preparse_large_san_and_csr,
 )
+from acme_manager.services.runtime.dependencies import NodeDeps
 from acme_manager.services.runtime.jobs import CertificateJobSpec, Job
 
 T = TypeVar("T")
@@ -88,8 +89,7 @@ class CertificateService(CertificateReader):
         authorization: CertificateAuthorizer,
         restore_reviews: RestoreReviews,
     ) -> None:
-        super().__init__(issuing.deps.state, issuing.store, issuing.attempts, issuing.open_orders)
-        self._deps = issuing.deps
+        super().__init__(issuing.deps, issuing.store, issuing.attempts, issuing.open_orders)
         self._issuing = issuing
         self._limits = limits
         self._restore_reviews = restore_reviews
@@ -648,6 +648,7 @@ _DUPLICATE_ORDER_WINDOW_MS = 3_600_000  # a client that repeats its order within
 class AcmeClientOrders:
     """Orders certificates with the keys of ACME clients."""
 
+    deps: NodeDeps
     certificates: CertificateService
     issuing: IssuanceService
     limits: OrderRateLimiter
@@ -675,9 +676,9 @@ class AcmeClientOrders:
         """
         await preparse_large_san_and_csr(params)
         acme_fields: dict[str, Any] = {"acme_account": account, "acme_order": order, "acme_client": client}
-        if self.issuing.deps.ring.get_data_format() >= formats.REVOCATIONS:
+        if self.deps.ring.get_data_format() >= formats.REVOCATIONS:
             acme_fields["acme_replaces"] = replaces
-        if self.issuing.deps.ring.get_data_format() >= formats.EXACT_EXPIRY:
+        if self.deps.ring.get_data_format() >= formats.EXACT_EXPIRY:
             acme_fields["acme_not_after"] = not_after
         return await self.certificates.validate_and_run(
             _certificate_id_from_params(caller, params),
@@ -692,7 +693,7 @@ class AcmeClientOrders:
         """
         if (
             fetched
-            and not self.issuing.deps.jobs.is_running(requested.id.key)
+            and not self.deps.jobs.is_running(requested.id.key)
             and self.issuing.open_orders.get_record(requested.id) is None
         ):
             self.limits.check(caller, requested)
@@ -707,11 +708,12 @@ class AcmeClientOrders:
         self, caller: Token, params: CertificateParams, acme_fields: Mapping[str, Any]
     ) -> CertificateJobSpec[StoredCertificate]:
         issuing = self.issuing
-        deps = self.issuing.deps
-        state = self.issuing.deps.state
+        state = self.deps.state
         state.require_loaded()
         current = state.certificates.get(_certificate_id_from_params(caller, params).key)
-        requested = check_certificate_params(caller, params, deps.context.settings.common, deps.issuers, current)
+        requested = check_certificate_params(
+            caller, params, self.deps.context.settings.common, self.deps.issuers, current
+        )
         requested = replace(requested, **acme_fields)
         self.certificates.authorization.authorize_certificate(caller, requested, request_approval=True)
         revoke_reason = None
@@ -750,9 +752,9 @@ class AcmeClientOrders:
             return True
         if requested.acme_replaces and requested.acme_replaces == current.serial:
             return False
-        now = self.issuing.deps.clock.now()
+        now = self.deps.clock.now()
         validity = get_validity_period(current)
         is_recent = abs(to_unix_milliseconds(now) - current.issued_at) < _DUPLICATE_ORDER_WINDOW_MS
         is_fresh = is_recent and validity is not None and now < validity.ari_deadline
         is_repeated = is_fresh and changes.is_same_client_request(current, requested)
-        return is_repeated and self.issuing.deps.state.bulk_requirements_for(current) == NO_REQUIREMENTS
+        return is_repeated and self.deps.state.bulk_requirements_for(current) == NO_REQUIREMENTS

@@ -120,7 +120,7 @@ class StorageCleanup:
         """
         started_at = trio.current_time()
         clock = self.scanner.clock
-        run = _CleanupRun(self)
+        run = _CleanupRun(self.deps, self)
         self.deps.ring.put(_LAST_RUN_KEY, str(to_unix_milliseconds(clock.now())).encode())
         secret_keys = await self.scanner.scan_secrets(run.apply_decisions, at=clock.certainly_passed_time())
         counts = {name: run.action_counts[name] for name in (*CleanupAction, _FAILED)}
@@ -133,6 +133,7 @@ class StorageCleanup:
 class _CleanupRun:
     """One cleanup pass and its results so far."""
 
+    deps: NodeDeps
     cleanup: StorageCleanup
     action_counts: Tally[str] = attrs.field(factory=Tally)
     unavailable_issuers: set[str] = attrs.field(factory=set)  # not contacted again in this run
@@ -153,7 +154,7 @@ class _CleanupRun:
         removals = [
             decision for decision in decisions if decision.action in {CleanupAction.DESTROY, CleanupAction.PURGE}
         ]
-        if secret.id is not None and self.cleanup.deps.jobs.is_running(secret.id.key):
+        if secret.id is not None and self.deps.jobs.is_running(secret.id.key):
             self._count_action(CleanupAction.SKIP, len(revocations) + len(removals))
             return
         for decision in revocations:
@@ -192,7 +193,7 @@ class _CleanupRun:
         cert_info = parse_leaf_certificate(stored.cert)
         if cert_info.serial != decision.serial:
             return  # replaced a moment ago
-        if cert_info.not_after <= self.cleanup.scanner.clock.now():
+        if cert_info.not_after <= self.deps.clock.now():
             return  # CAs don't revoke expired certificates
         issuer = stored.certificate.actual_issuer
         if issuer in self.unavailable_issuers:
@@ -213,18 +214,18 @@ class _CleanupRun:
             await self._purge_token(secret, decisions[0])
         else:  # as a job of that certificate, so that no order for it writes a version at the same time
             work = partial(self._remove_versions, secret, decisions)
-            await self.cleanup.deps.jobs.run_or_join(secret.id.key, "cleanup", work)
+            await self.deps.jobs.run_or_join(secret.id.key, "cleanup", work)
 
     async def _remove_versions(
         self, secret: ScannedSecret, decisions: Sequence[CleanupDecision], _job: Job[None]
     ) -> None:
-        storage = self.cleanup.deps.storage
-        state = self.cleanup.deps.state
+        storage = self.deps.storage
+        state = self.deps.state
         history = await storage.list_versions(secret.key)
         newest = history[-1].version if history else 0
         if newest != secret.newest or (history and history[-1].deleted != secret.was_deleted):
             return  # there is a newer version, or the certificate was restored or deleted: the next run decides again
-        await self.cleanup.deps.ring.confirm_leadership()
+        await self.deps.ring.confirm_leadership()
         if decisions[0].action is CleanupAction.PURGE:
             await storage.purge(secret.key)
         else:
@@ -241,10 +242,10 @@ class _CleanupRun:
     async def _purge_token(self, secret: ScannedSecret, decision: CleanupDecision) -> None:
         if not await self.cleanup.scanner.is_deleted(secret):
             return
-        await self.cleanup.deps.ring.confirm_leadership()
-        await self.cleanup.deps.storage.purge(secret.key)
-        if self.cleanup.deps.state.tokens.get(secret.token_id) is not None:
-            self.cleanup.deps.state.tokens.unpublish(secret.token_id)
+        await self.deps.ring.confirm_leadership()
+        await self.deps.storage.purge(secret.key)
+        if self.deps.state.tokens.get(secret.token_id) is not None:
+            self.deps.state.tokens.unpublish(secret.token_id)
         self._record_completed(secret, decision)
 
     def _record_completed(self, secret: ScannedSecret, decision: CleanupDecision) -> None:

@@ -24,6 +24,7 @@ from acme_manager.errors import CertificateNotFound, Conflict, EditConflict, Inv
 from acme_manager.services.access.owners import OwnerDirectory
 from acme_manager.services.access.restore_review import RestoreReviews
 from acme_manager.services.activity.host_reports import HostReportRegistry
+from acme_manager.services.certificate_store.archive import CertificateArchive
 from acme_manager.services.certificates.actions import CertificateService
 from acme_manager.services.orders.issuing import IssuanceService
 from acme_manager.services.preflight.validation import check_certificate_name, check_new_certificate_id
@@ -37,6 +38,7 @@ class CertificateMoves:
 
     deps: NodeDeps
     issuing: IssuanceService
+    archive: CertificateArchive
     certificates: CertificateService
     owners: OwnerDirectory
     reports: HostReportRegistry
@@ -169,7 +171,7 @@ class CertificateMoves:
             existing, version = await store.read_version(new_id)
             if existing is not None:
                 _check_is_same_certificate(current, existing.certificate)
-            await self.issuing.open_orders.revocations.archiver.archive.discard(current)  # from an interrupted deletion
+            await self.archive.discard(current)  # from an interrupted deletion
             if existing is None or existing.certificate.issued_at < current.issued_at:
                 moved = replace(current, owner=new_id.owner, name=new_id.name, updated_at=now, others="")
                 await self._move_revocation_copies(old_id, new_id, list_current_and_previous_serials(moved))

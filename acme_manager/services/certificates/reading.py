@@ -26,7 +26,7 @@ from acme_manager.services.activity.attempts import IssuanceAttemptLog
 from acme_manager.services.certificate_store.store import CertificateStore
 from acme_manager.services.certificate_store.versions import CertificateVersion, distinct_valid_versions
 from acme_manager.services.orders.open_orders import OpenOrders
-from acme_manager.services.state.state import ClusterState
+from acme_manager.services.runtime.dependencies import NodeDeps
 from acme_manager.util.concurrency import CooperativeIterator, map_concurrently
 
 _VERSION_READ_TIMEOUT_SECONDS = 5.0
@@ -39,13 +39,15 @@ class CertificateReader:
     """Read-only queries on certificates. `access` limits the results to those that a caller may see."""
 
     def __init__(
-        self, state: ClusterState, store: CertificateStore, attempts: IssuanceAttemptLog, orders: OpenOrders
+        self, deps: NodeDeps, store: CertificateStore, attempts: IssuanceAttemptLog, orders: OpenOrders
     ) -> None:
-        self._state = state
+        self._deps = deps
+        self._state = deps.state
         self._store = store
         self._attempts = attempts
         self._orders = orders
         self._revocations = orders.revocations
+        self._revoked = orders.revocations.versions.revoked
 
     async def get(self, id: CertificateId, access: CertificateAccessFilter = ALL_CERTIFICATES) -> StoredCertificate:
         """Return a certificate. Raises CertificateNotFound, StorageUnavailable."""
@@ -110,28 +112,28 @@ class CertificateReader:
 
     def was_revoked(self, serial: str) -> bool:
         """Return whether a certificate that would still be valid was revoked here, whatever became of its record."""
-        return self._revocations.versions.revoked.is_revoked(serial, self._revocations.revoker.deps.issuers.names())
+        return self._revoked.is_revoked(serial, self._deps.issuers.names())
 
     def was_revoked_by_authority(self, authority: str, serial: str) -> bool:
         """Like `was_revoked`, but only for the CA with an authority key identifier, in base64url."""
-        revoked = self._revocations.versions.revoked
-        names = self._revocations.revoker.deps.issuers.names()
-        return revoked.is_revoked(serial, [name for name in names if revoked.may_be_signed_by(serial, name, authority)])
+        names = self._deps.issuers.names()
+        return self._revoked.is_revoked(
+            serial, [name for name in names if self._revoked.may_be_signed_by(serial, name, authority)]
+        )
 
     def validate_csr_key(self, csr: str) -> None:
         """Raise InvalidRequest for a CSR that older nodes can't read, or whose key was revoked as compromised."""
-        revoker = self._revocations.revoker
-        if csr and has_wrong_version(parse_csr(csr).der) and revoker.deps.ring.get_data_format() < formats.ANY_CSR:
+        if csr and has_wrong_version(parse_csr(csr).der) and self._deps.ring.get_data_format() < formats.ANY_CSR:
             message = (
                 "the CSR has an invalid version number, which nodes of an older release can't read. Generate a "
                 "standard (version 1) CSR, or upgrade all nodes"
             )
             raise InvalidRequest(f"invalid 'csr' parameter: {message}", "csr")
-        self._revocations.versions.revoked.reject_leaked_key(csr)
+        self._revoked.reject_leaked_key(csr)
 
     def reject_revoked_key(self, csr: str) -> None:
         """Raise InvalidRequest for a CSR with the key of a certificate that was revoked while in use."""
-        self._revocations.versions.revoked.reject_retired_key(csr)
+        self._revoked.reject_retired_key(csr)
 
     def get_warning_fields(self, certificate: Certificate, access: CertificateAccessFilter) -> Mapping[str, Any]:
         """Return the warning fields that a listing adds to a certificate's record; usually none."""

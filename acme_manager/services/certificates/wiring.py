@@ -90,7 +90,9 @@ def build_certificate_services(
         deleted=DeletedCertificateList(
             deps=deps, archiver=orders.revocations.archiver, copies=orders.revocations.unrevoked, audit=audit
         ),
-        client_orders=AcmeClientOrders(certificates=certificates, issuing=issuing, limits=limits.rate_limits),
+        client_orders=AcmeClientOrders(
+            deps=deps, certificates=certificates, issuing=issuing, limits=limits.rate_limits
+        ),
         request_choices=RequestChoiceService(
             deps=deps, authorization=authorization, owners=access.owners, budgets=limits.budgets, dns=deps.solvers
         ),

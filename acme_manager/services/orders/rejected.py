@@ -42,7 +42,7 @@ async def _revoke_or_queue(revocations: RevocationService, stored: StoredCertifi
     try:
         await revocations.revoker.revoke(stored)
     except (*REVOCATION_ERRORS, StorageUnavailable) as error:
-        now = revocations.revoker.deps.clock.now()
+        now = revocations.deps.clock.now()
         never_stored = CertificateVersion(version=0, created=now, destroyed=True)
         version = LoadedVersion(info=with_certificate_details(never_stored, stored, now), stored=stored)
         await revocations.unrevoked.queue_for_retry(version, None, error)

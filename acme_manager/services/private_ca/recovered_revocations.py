@@ -18,7 +18,9 @@ from acme_manager.domain.certificates.issued import list_current_and_previous_se
 from acme_manager.domain.certificates.keys import encode_public_key_info
 from acme_manager.domain.times import from_unix_milliseconds
 from acme_manager.services.access.restore_review import RestoreReviews
+from acme_manager.services.certificate_store.archive import CertificateArchive
 from acme_manager.services.certificate_store.take_over import CertificateTakeOver
+from acme_manager.services.certificate_store.versions import RevokedSerials
 from acme_manager.services.revocation.revocation import RevocationService
 from acme_manager.services.revocation.revoked_keys import prevent_key_reuse
 from acme_manager.services.runtime.dependencies import NodeDeps
@@ -35,6 +37,8 @@ class RecoveredRevocationHandler:
     deps: NodeDeps
     take_over: CertificateTakeOver
     revocations: RevocationService
+    revoked_serials: RevokedSerials
+    archive: CertificateArchive
     restore_reviews: RestoreReviews
 
     async def block_keys_and_hold_names(self, revocation_times: Mapping[int, datetime]) -> None:
@@ -58,15 +62,15 @@ class RecoveredRevocationHandler:
             for serial in revoked_at.keys() & stored_by_serial.keys():
                 revoked = stored_by_serial[serial]
                 unknown_serials.discard(serial)
-                self.revocations.revoker.revoked.record_revocation(revoked)
-                await self.revocations.archiver.archive.discard(revoked.certificate)
+                self.revoked_serials.record_revocation(revoked)
+                await self.archive.discard(revoked.certificate)
                 if successor is not None and _is_valid_successor(successor, serial, revoked_at):
                     is_key_in_valid_use = _have_same_key(revoked, successor)
                 else:
                     is_key_in_valid_use = False
                     held.append(current or revoked.certificate)
                 if not is_key_in_valid_use:
-                    prevent_key_reuse(self.deps, self.revocations.revoker.revoked, revoked, leaked=True)
+                    prevent_key_reuse(self.deps, self.revoked_serials, revoked, leaked=True)
 
         await map_concurrently(apply_revocations, ids, max_concurrency=_MAX_CONCURRENT_READS)
         await self.restore_reviews.hold_names(held, unknown_serials)

@@ -118,6 +118,7 @@ class RevocationService:
     that dies earlier leaves them to the next leader, and CAs accept a second revocation.
     """
 
+    deps: NodeDeps
     revoker: Revoker
     versions: CertificateVersionStore
     unrevoked: UnrevokedCertificates
@@ -262,9 +263,7 @@ class RevocationService:
         `newest_record` is the content of `newest_version`, if the caller has read it. A record of an earlier release
         has no such list: then all its versions are read, once. Raises StorageUnavailable.
         """
-        if (
-            self.revoker.deps.ring.get_data_format() < formats.PREVIOUS_CERTIFICATES
-        ):  # as leaders, older nodes would drop them
+        if self.deps.ring.get_data_format() < formats.PREVIOUS_CERTIFICATES:  # as leaders, older nodes would drop them
             return new_record
         id = new_record.certificate.id
         try:

@@ -26,6 +26,8 @@ def build_revocation_service(deps: NodeDeps, progress: IssuanceStepPublisher) ->
     revoker = Revoker(deps=deps, progress=progress, revoked=revoked, signer=signer, archive=archive)
     unrevoked = UnrevokedCertificates(deps=deps, revoke=revoker.revoke)
     unrevoked.register_metrics()
-    revocations = RevocationService(revoker=revoker, versions=versions, unrevoked=unrevoked, archiver=archiver)
+    revocations = RevocationService(
+        deps=deps, revoker=revoker, versions=versions, unrevoked=unrevoked, archiver=archiver
+    )
     deps.tasks.on_leader.add_periodic_worker(_RETRY_INTERVAL_SECONDS, "revocations", revocations.run_once)
     return revocations
