@@ -22,6 +22,7 @@ from acme_manager.admin_cli.confirmation import (
     describe_changes,
     request_impacts,
 )
+from acme_manager.admin_cli.declarative.model import CERTIFICATE
 from acme_manager.admin_cli.errors import CliError, ExitCode, InvalidInput
 from acme_manager.admin_cli.files import read_input_file
 from acme_manager.admin_cli.impact import DEFAULT_KEY_TYPE
@@ -41,10 +42,7 @@ from acme_manager.admin_cli.text import format_command, format_time
 
 _PROGRESS_INTERVAL_SECONDS = 0.5
 _SPIFFE_SCHEME = "spiffe://"
-_SETTING_FIELDS = (
-    *("domain", "san", "issuer", "name", "csr", "key_type", "reuse_key", "bundle", "days", "profile"),
-    *("renewal_days", "dns_challenge", "http_challenge", "labels"),
-)
+_SETTING_FIELDS = ("csr", *(field.api_key for field in CERTIFICATE.fields if field.key != "owner"))
 _CLEARABLE_SETTINGS = ("csr", "days", "profile", "renewal-days", "dns-challenge", "http-challenge", "labels")
 _CHECK_RESULTS = {True: Colored("ok", "green"), False: Colored("failed", "red"), None: Colored("unknown", "yellow")}
 

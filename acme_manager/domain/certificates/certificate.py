@@ -25,6 +25,7 @@ from acme_manager.domain.certificates.names import (
     parse_identifier,
     parse_san,
 )
+from acme_manager.domain.cluster import formats
 from acme_manager.domain.limits.sizes import (
     MAX_CSR_BYTES,
     MAX_LABELS_BYTES,
@@ -273,6 +274,7 @@ class CertificateField(msgspec.Struct, frozen=True):
     change: FieldChangeEffect
     use: FieldUsage = FieldUsage(0)
     help: str = ""
+    min_format: int = formats.FIRST  # leaders that know only earlier formats would drop the field
 
 
 _EVERYWHERE = FieldUsage.COLUMN | FieldUsage.SEARCH | FieldUsage.API_SORT | FieldUsage.API_SEARCH
@@ -293,7 +295,9 @@ CERTIFICATE_FIELDS = (
     CertificateField("http_challenge", "HTTP challenge", FieldChangeEffect.REISSUE),
     CertificateField("csr", "CSR", FieldChangeEffect.REISSUE),
     CertificateField("key_type", "Key type", FieldChangeEffect.REISSUE_IF_DIFFERENT, FieldUsage.COLUMN),
-    CertificateField("reuse_key", "Keep the key at renewals", FieldChangeEffect.METADATA_ONLY),
+    CertificateField(
+        "reuse_key", "Keep the key at renewals", FieldChangeEffect.METADATA_ONLY, min_format=formats.KEY_REUSE
+    ),
     CertificateField(
         "labels",
         "Labels",

@@ -20,6 +20,7 @@ from acme_manager.config.model import CommonConfig
 from acme_manager.domain.access.token import Scope, Token
 from acme_manager.domain.bulk_operations.operation import NO_REQUIREMENTS
 from acme_manager.domain.certificates.certificate import (
+    CERTIFICATE_FIELDS,
     INTERNAL_TOKEN_HASH,
     RESERVED_OWNER_MESSAGE,
     SERVER_OWNER,
@@ -212,10 +213,12 @@ class CertificateService(CertificateReader):
 
     def _check_cluster_supports_settings(self, requested: Certificate) -> None:
         """Raise InvalidRequest for a setting that a leader of an earlier release would drop."""
-        if requested.reuse_key and self._deps.ring.get_data_format() < formats.KEY_REUSE:
-            raise InvalidRequest(
-                "'reuse_key' can't be set while some nodes run an older release: upgrade all nodes first", "reuse_key"
-            )
+        for field in CERTIFICATE_FIELDS:
+            if self._deps.ring.get_data_format() < field.min_format and getattr(requested, field.name):
+                raise InvalidRequest(
+                    f"'{field.name}' can't be set while some nodes run an older release: upgrade all nodes first",
+                    field.name,
+                )
 
     def _get_settings_for_caller(self, caller: Token) -> CommonConfig:
         common = self._deps.context.settings.common
