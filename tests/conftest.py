@@ -30,6 +30,7 @@ from tests.parts.zygote import NO_SERVICE_CONFIGS, forked_servers
 
 _MAX_TEMP_DIR_LENGTH = 32  # a socket path can have at most 107 bytes
 _CHARACTERS_THAT_NEED_QUOTES = frozenset(" \t\r\n=\"'")  # in a value of a log line
+_DESELECTED_LONG_CASES = pytest.StashKey[int]()
 
 _HAS_PRIVATE_NETWORK = enter_private_network()
 
@@ -190,11 +191,13 @@ def pytest_pycollect_makeitem(name: str) -> Generator[None, object, object]:
     return collected
 
 
+@pytest.hookimpl(trylast=True)  # after `-k` and `-m`, so that only selected cases are counted
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     """Deselect the tests marked `long` unless `--long` is given."""
     if not config.getoption("--long"):
         left_out = [item for item in items if item.get_closest_marker("long")]
         config.hook.pytest_deselected(items=left_out)
+        config.stash[_DESELECTED_LONG_CASES] = len(left_out)
         items[:] = [item for item in items if item not in left_out]
 
 
@@ -256,7 +259,10 @@ def _flatten_errors(error: BaseException | None) -> Iterator[BaseException]:
 
 
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter, exitstatus: int) -> None:
-    """Print free disk space and load after a failure: a program's error rarely reveals a full disk."""
+    """Explain deselected long cases. After a failure, print free disk space and load, which errors rarely reveal."""
+    long_cases = terminalreporter.config.stash.get(_DESELECTED_LONG_CASES, 0)
+    if long_cases:
+        terminalreporter.write_line(f"Add --long to run the selected cases that are marked `long`: {long_cases}")
     if exitstatus == pytest.ExitCode.TESTS_FAILED:
         folder = tempfile.gettempdir()
         free_megabytes, load = shutil.disk_usage(folder).free / 1e6, os.getloadavg()[0]

@@ -77,3 +77,4 @@ def test_function_without_a_default_case_fails_collection(tmp_path):
     assert rejected == {"test_marked", "test_in_marked_module", "test_only_large"}
     assert "test_small_and_large[1]" in output
     assert "test_small_and_large[9]" not in output
+    assert "Add --long to run the selected cases that are marked `long`: 1" in output

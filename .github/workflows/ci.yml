@@ -1,0 +1,34 @@
+# This workflow passes actionlint, but has not yet run on GitHub.
+name: CI
+
+on:
+  push:
+    branches: [main]
+  pull_request:
+
+permissions:
+  contents: read
+
+concurrency:
+  group: ${{ github.workflow }}-${{ github.ref }}
+  cancel-in-progress: ${{ github.event_name == 'pull_request' }}
+
+jobs:
+  test:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 75 # longer than the timeout of .ci/run, which reports where a test hangs
+    container:
+      image: python:3.11-bookworm # tests/parts/programs.txt names Debian's packages
+      options: --privileged --init # tests create network namespaces
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          fetch-depth: 0 # the rolling upgrade test takes the earlier release from the history
+          persist-credentials: false
+      - name: Let root use the checkout
+        run: git config --system --add safe.directory "$GITHUB_WORKSPACE"
+      - name: Install micromamba, for Vault, Traefik and Helm
+        uses: mamba-org/setup-micromamba@v2
+        with:
+          init-shell: none
+      - run: .ci/run
