@@ -274,7 +274,7 @@ class CertificateField(msgspec.Struct, frozen=True):
     change: FieldChangeEffect
     use: FieldUsage = FieldUsage(0)
     help: str = ""
-    min_format: int = formats.FIRST  # leaders that know only earlier formats would drop the field
+    min_format: int = 0  # leaders that know only earlier formats would drop the field
 
 
 _EVERYWHERE = FieldUsage.COLUMN | FieldUsage.SEARCH | FieldUsage.API_SORT | FieldUsage.API_SEARCH

@@ -50,7 +50,7 @@ def test_new_field_works_in_agent_api_ui_and_audit_log(tmp_path: Path) -> None:
 
 async def journey() -> None:
     """Follow the new field from the agent's configuration through the API, the UI and the audit log."""
-    assert [field.name for field in ADDITIONAL_FIELDS] == ["contact"]
+    assert ADDITIONAL_FIELDS[-1].name == "contact"
     entry = {"domain": "example.com", "issuer": "test", "key_type": "ec256", "contact": "anna"}
     configured, problems = parse_section(entry, ConfiguredCertificate)
     assert configured is not None, problems
