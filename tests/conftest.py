@@ -32,6 +32,9 @@ _MAX_TEMP_DIR_LENGTH = 32  # a socket path can have at most 107 bytes
 _CHARACTERS_THAT_NEED_QUOTES = frozenset(" \t\r\n=\"'")  # in a value of a log line
 _DESELECTED_LONG_CASES = pytest.StashKey[int]()
 
+# By default, pytest explains failed assertions only in test modules, and not in their helper modules.
+pytest.register_assert_rewrite("tests.browser", "tests.contracts", "tests.integration", "tests.unit")
+
 _HAS_PRIVATE_NETWORK = enter_private_network()
 
 os.environ.update(GO_VARIABLES, PATH=PATH)

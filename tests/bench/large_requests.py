@@ -30,7 +30,7 @@ from tests.bench.figures import say, table
 from tests.bench.ui_server import seed
 from tests.unit.api.served import open_server
 from tests.unit.api.world import ADMIN, Api
-from tests.unit.services.certificates.test_actions import csr_for
+from tests.unit.services.certificates.helpers import csr_for
 from tests.unit.services.world import MovableClock
 
 _THRESHOLDS = 10_000, 3  # as in cli/server.py

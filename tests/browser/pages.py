@@ -2,16 +2,21 @@
 
 from __future__ import annotations
 
+import re
 from typing import Any
 from urllib.parse import urlencode
 
 import attrs
 import httpx
+from playwright.sync_api import ViewportSize, expect
+from quart import Quart
 
 from acme_manager.domain.discovery.discovered import extract_discovery_fields
+from acme_manager.web.routes import UI_BLUEPRINTS
+from tests.browser.person import PHONE, Person
 from tests.browser.stage import Stage
 from tests.parts.node import AS_ADMINISTRATOR
-from tests.unit.domain.discovery.test_pem_files import make_certificate, pem
+from tests.unit.domain.discovery.samples import make_certificate, pem
 
 CERTIFICATES = "/api/v1/certificate"
 SHOP = {"owner": "alice", "issuer": "pebble", "domain": "www.example.test"}
@@ -21,6 +26,35 @@ NOWHERE = {"owner": "alice", "issuer": "pebble", "domain": "www.nowhere.example"
 PROTECTED = "pay.example.test"
 _APPROVED = "api.pay.example.test"
 STRANGER = make_certificate("old.example.test", "old.example.test", by="Old CA")
+# Routes for programs and downloads, and redirects.
+NO_PAGES = {
+    "events",
+    "fleet",
+    "fleet-part",
+    "audit-csv",
+    "certificate-file",
+    "certificates-csv",
+    "findings-csv",
+    "inventory-csv",
+    "readiness-csv",
+    "readiness-cyclonedx",
+    "login-oidc",
+    "login-callback",
+    "manual",
+}
+ZOOMED: ViewportSize = {"width": 320, "height": 256}  # a desktop at 400 % (WCAG 2.2, 1.4.10)
+# Finds UI words that break across two lines, because a flexible neighbour leaves them too little room.
+_BROKEN_WORDS = """
+[...document.querySelectorAll("main :is(button, .button, summary, legend, dt, .ends > span)")].flatMap((one) => {
+  const texts = [...one.childNodes].filter((node) => node.nodeType === Node.TEXT_NODE);
+  return texts.flatMap((text) => [...text.data.matchAll(/\\p{L}+/gu)].filter((word) => {
+    const range = document.createRange();
+    range.setStart(text, word.index);
+    range.setEnd(text, word.index + word[0].length);
+    return new Set([...range.getClientRects()].map((line) => line.top)).size > 1;
+  }).map((word) => `${word[0]} in ${one.outerHTML.slice(0, 80)}`));
+})
+"""
 
 
 @attrs.frozen(kw_only=True)
@@ -162,3 +196,39 @@ def owner_page_urls() -> dict[str, str]:
         "audit": "audit",
         "find": "find?q=exmaple",
     }
+
+
+def at_provider(person: Person, name: str) -> Person:
+    page = person.page
+    if "login" not in page.url:
+        person.go("login")
+    page.get_by_role("link", name="Log in with the staff directory").click()
+    page.locator("input[name=sub]").fill(f"id-{name}")
+    page.get_by_role("button", name="Authorize").click()
+    expect(page).to_have_url(re.compile(re.escape(f"{person.url}/ui/")))
+    return person
+
+
+async def issue_certificate(stage: Stage, domain: str) -> None:
+    async with stage.node.client() as client:
+        (await client.post(CERTIFICATES, json={"issuer": "pebble", "domain": domain})).raise_for_status()
+
+
+def list_page_paths() -> set[str]:
+    """Return the path below `/ui/` of every page."""
+    site = Quart("site")
+    for routes in UI_BLUEPRINTS:
+        site.register_blueprint(routes)
+    paths = {rule.rule.removeprefix("/ui/") for rule in site.url_map.iter_rules() if "GET" in (rule.methods or ())}
+    return {path for path in paths if "/" not in path} - NO_PAGES
+
+
+def too_wide_for_phone(person: Person) -> list[str]:
+    """Return a violation if the open page scrolls horizontally at 400 % zoom or on a phone. Leaves it at that width."""
+    problems = list[str]()
+    for size in (ZOOMED, PHONE):
+        person.page.set_viewport_size(size)
+        wider = person.page.evaluate("document.documentElement.scrollWidth - innerWidth")
+        problems += [f"{wider} pixels wider than {size['width']}"] if wider > 0 else []
+        problems += [f"broken at {size['width']} pixels: {word}" for word in person.page.evaluate(_BROKEN_WORDS)]
+    return problems

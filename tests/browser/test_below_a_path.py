@@ -8,7 +8,7 @@ from playwright.sync_api import expect
 
 from scripts import manual_site
 from tests.browser.conftest import NewPerson
-from tests.browser.person import Person
+from tests.browser.pages import at_provider
 from tests.browser.stage import PASSWORD, PREFIX, Stage
 
 
@@ -77,14 +77,3 @@ def test_sso_login_grants_the_roles_of_the_groups(new_person: NewPerson, stage: 
     with mallory.foreseeing(401), mallory.foreseeing(403):
         at_provider(mallory, "mallory")
         expect(mallory.page.get_by_role("alert")).to_contain_text("group")
-
-
-def at_provider(person: Person, name: str) -> Person:
-    page = person.page
-    if "login" not in page.url:
-        person.go("login")
-    page.get_by_role("link", name="Log in with the staff directory").click()
-    page.locator("input[name=sub]").fill(f"id-{name}")
-    page.get_by_role("button", name="Authorize").click()
-    expect(page).to_have_url(re.compile(re.escape(f"{person.url}/ui/")))
-    return person

@@ -18,7 +18,7 @@ from acme_manager.web.rendering.templates import FLASH_MESSAGES
 from tests.browser.backstage import Backstage, backstage
 from tests.browser.conftest import NewPerson
 from tests.browser.person import PHONE, Person
-from tests.unit.api.audit.test_audit import audited
+from tests.unit.api.audit.helpers import audited
 from tests.unit.api.served import Server, open_server
 from tests.unit.services.world import ALICE, NOW, certificate_params
 

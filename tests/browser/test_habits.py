@@ -10,7 +10,7 @@ from playwright.sync_api import Route, expect
 
 from tests.browser.backstage import Backstage
 from tests.browser.conftest import NewPerson
-from tests.browser.pages import CERTIFICATES, NOWHERE, SHOP, SampleData
+from tests.browser.pages import NOWHERE, SHOP, SampleData, issue_certificate
 from tests.browser.person import Person
 from tests.browser.stage import Stage
 
@@ -71,7 +71,7 @@ def test_live_update_keeps_scroll_position_and_selection(
     assert marked
 
     with page.expect_response(lambda one: "/certificates?" in one.url and "later." in one.text()):
-        behind.call(issue, behind.value, "later.example.test")
+        behind.call(issue_certificate, behind.value, "later.example.test")
     assert page.evaluate(state) == [place, marked]
     page.evaluate("getSelection().removeAllRanges()")
     expect(table).to_contain_text("later.example.test")
@@ -224,7 +224,7 @@ def test_open_alert_and_focus_survive_live_update(
     alert.locator("summary").click()
     dismiss.focus()
     page.evaluate("document.getElementById('alerts').title = 'before'")
-    behind.call(issue, behind.value, "ahead.example.test")
+    behind.call(issue_certificate, behind.value, "ahead.example.test")
     expect(page.locator("#alerts[title=before]")).to_have_count(0)
     expect(dismiss).to_be_focused()
 
@@ -233,11 +233,6 @@ def test_page_updates_when_proxy_buffers_events(alice: Person, behind: Backstage
     alice.page.clock.install()
     alice.page.route("**/ui/events**", lambda _: None)
     alice.go("certificates?q=held")
-    behind.call(issue, behind.value, "held.example.test")
+    behind.call(issue_certificate, behind.value, "held.example.test")
     alice.page.clock.run_for(MINUTE / 4 * 1000)
     expect(alice.page.locator("#certificate-list")).to_contain_text("held.example.test")
-
-
-async def issue(stage: Stage, domain: str) -> None:
-    async with stage.node.client() as client:
-        (await client.post(CERTIFICATES, json={"issuer": "pebble", "domain": domain})).raise_for_status()

@@ -13,37 +13,28 @@ from urllib.parse import urlencode
 from zoneinfo import ZoneInfo
 
 import pytest
-from playwright.sync_api import Route, ViewportSize, expect
-from quart import Quart
+from playwright.sync_api import Route, expect
 
-from acme_manager.web.routes import UI_BLUEPRINTS
 from tests.browser.axe import check_many, violations
 from tests.browser.backstage import Backstage
 from tests.browser.conftest import NewPerson
-from tests.browser.pages import CERTIFICATES, SHOP, SampleData, admin_page_urls, owner_page_urls
+from tests.browser.pages import (
+    CERTIFICATES,
+    SHOP,
+    ZOOMED,
+    SampleData,
+    admin_page_urls,
+    issue_certificate,
+    list_page_paths,
+    owner_page_urls,
+    too_wide_for_phone,
+)
 from tests.browser.person import DESKTOP, PHONE, TABLET, Person
 from tests.browser.stage import Stage
 from tests.browser.steady import find_layout_shifts, record_layout_shifts
-from tests.browser.test_habits import issue
 from tests.parts.checkers import HTML_CODESNIFFER
 from tests.parts.node import API_KEY
 
-# Routes for programs and downloads, and redirects.
-NO_PAGES = {
-    "events",
-    "fleet",
-    "fleet-part",
-    "audit-csv",
-    "certificate-file",
-    "certificates-csv",
-    "findings-csv",
-    "inventory-csv",
-    "readiness-csv",
-    "readiness-cyclonedx",
-    "login-oidc",
-    "login-callback",
-    "manual",
-}
 RICH = (
     "certificates",
     "certificate",
@@ -52,23 +43,8 @@ RICH = (
 )  # together, these pages have nearly all components
 # One page of each section and of each pattern: list, detail page, form, destructive action and empty state.
 MAIN = (*RICH, "home", "no certificate", "certificate-revoke", "hosts", "issuer", "approvals", "readiness", "team")
-ZOOMED: ViewportSize = {"width": 320, "height": 256}  # a desktop at 400 % (WCAG 2.2, 1.4.10)
 STILL = {"reduced_motion": "reduce"}  # colours that fade have no contrast to measure
 FAR_AWAY = {"locale": "de-DE", "timezone_id": "Asia/Tokyo"}  # a script formats times for the viewer
-
-
-# Finds UI words that break across two lines, because a flexible neighbour leaves them too little room.
-_BROKEN_WORDS = """
-[...document.querySelectorAll("main :is(button, .button, summary, legend, dt, .ends > span)")].flatMap((one) => {
-  const texts = [...one.childNodes].filter((node) => node.nodeType === Node.TEXT_NODE);
-  return texts.flatMap((text) => [...text.data.matchAll(/\\p{L}+/gu)].filter((word) => {
-    const range = document.createRange();
-    range.setStart(text, word.index);
-    range.setEnd(text, word.index + word[0].length);
-    return new Set([...range.getClientRects()].map((line) => line.top)).size > 1;
-  }).map((word) => `${word[0]} in ${one.outerHTML.slice(0, 80)}`));
-})
-"""
 
 
 def test_axe_detects_violations(admin: Person) -> None:
@@ -150,7 +126,7 @@ def test_long_name_causes_no_horizontal_overflow(
 ) -> None:
     assert furniture
     name = f"{'a' * 63}.{'b' * 63}.example.test"
-    behind.call(issue, behind.value, name)
+    behind.call(issue_certificate, behind.value, name)
     long = urlencode({**SHOP, "domain": name})
     for page in ("certificate", "certificate-update", "certificate-delete"):
         alice.go(f"{page}?{long}")
@@ -253,15 +229,6 @@ def test_phone_layout_has_collapsible_menu_and_card_tables(new_person: NewPerson
         )
 
 
-def list_page_paths() -> set[str]:
-    """Return the path below `/ui/` of every page."""
-    site = Quart("site")
-    for routes in UI_BLUEPRINTS:
-        site.register_blueprint(routes)
-    paths = {rule.rule.removeprefix("/ui/") for rule in site.url_map.iter_rules() if "GET" in (rule.methods or ())}
-    return {path for path in paths if "/" not in path} - NO_PAGES
-
-
 def seen_on_phone(person: Person) -> list[str]:
     """Return the violations of the open page at phone width."""
     return too_wide_for_phone(person) + violations(person.page)
@@ -286,15 +253,4 @@ def crowded(person: Person) -> list[str]:
               return new Set([...text.getClientRects()].map((line) => line.top)).size > 1;
             }).map((one) => `in several lines at ${innerWidth} pixels: ${one.innerText}`)"""
         )
-    return problems
-
-
-def too_wide_for_phone(person: Person) -> list[str]:
-    """Return a violation if the open page scrolls horizontally at 400 % zoom or on a phone. Leaves it at that width."""
-    problems = list[str]()
-    for size in (ZOOMED, PHONE):
-        person.page.set_viewport_size(size)
-        wider = person.page.evaluate("document.documentElement.scrollWidth - innerWidth")
-        problems += [f"{wider} pixels wider than {size['width']}"] if wider > 0 else []
-        problems += [f"broken at {size['width']} pixels: {word}" for word in person.page.evaluate(_BROKEN_WORDS)]
     return problems

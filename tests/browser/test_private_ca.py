@@ -8,7 +8,7 @@ from acme_manager.domain.private_ca.ca_hierarchy import certificate_to_pem
 from acme_manager.web.rendering.templates import FLASH_MESSAGES
 from tests.browser.axe import violations
 from tests.browser.backstage import backstage
-from tests.browser.test_pages import too_wide_for_phone
+from tests.browser.pages import too_wide_for_phone
 from tests.parts.mutual_tls import mutual_tls
 from tests.parts.node import API_KEY
 

@@ -7,7 +7,7 @@ desktop and a phone, in light and dark mode.
 from urllib.parse import urlsplit
 
 from tests.browser.axe import violations
-from tests.browser.test_pages import list_page_paths, too_wide_for_phone
+from tests.browser.pages import list_page_paths, too_wide_for_phone
 from tests.browser.tour import visit_scenes
 from tests.browser.tour.scene import show_variants
 

@@ -33,7 +33,7 @@ from tests.parts.mailbox import SECRET, mailbox
 from tests.parts.preloaded import preloaded
 from tests.parts.services import services
 from tests.parts.tls import server_files
-from tests.unit.net.test_proxy_transport import fake_proxy, proxy_error_for
+from tests.unit.net.fake_proxy import fake_proxy, proxy_error_for
 
 CONFIG = {
     "issuer": {"test": {"ca_dir_url": "https://127.0.0.1:1/dir"}},

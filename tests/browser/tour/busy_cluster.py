@@ -7,9 +7,9 @@ from urllib.parse import urlencode
 
 from tests.browser.backstage import Backstage
 from tests.browser.demo import SHOP
+from tests.browser.pages import at_provider
 from tests.browser.person import Person
 from tests.browser.stage import Stage
-from tests.browser.test_below_a_path import at_provider
 from tests.browser.tour.sample_data import SampleData, add_sample_data, add_web_team
 from tests.browser.tour.scene import Scene, Visitors, check, click, expand, fill, follow, submit, wait_for
 from tests.parts.node import API_KEY

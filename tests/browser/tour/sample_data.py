@@ -14,7 +14,7 @@ from tests.bench.acme_client import AcmeClient
 from tests.browser.stage import EVERYTHING, Stage
 from tests.integration.site import eventually
 from tests.parts.node import AS_ADMINISTRATOR
-from tests.unit.domain.discovery.test_pem_files import make_certificate, pem
+from tests.unit.domain.discovery.samples import make_certificate, pem
 
 _CERTIFICATES = "/api/v1/certificate"
 

@@ -3,58 +3,24 @@
 from __future__ import annotations
 
 import os
-import sys
 from contextlib import AsyncExitStack
 from pathlib import Path
 
-import httpx
 import pytest
-import trio
 from cryptography import x509
 from cryptography.hazmat.primitives.serialization import Encoding
 
 from acme_manager.agent.adopt import scan_for_certificates
 from acme_manager.agent.files.install import validate_key_and_chain
 from acme_manager.agent.run import INVALID
-from tests.integration.agent.test_install_command import ADDRESS, WebHost, served_certificate, web_host
-from tests.integration.site import eventually
+from tests.integration.agent.certbot_host import NAME, SERVER, certbot, reload_nginx
+from tests.integration.agent.web_host import ADDRESS, served_certificate, web_host
 from tests.parts.agent import agent_of
 from tests.parts.bind import bind
 from tests.parts.node import node
 from tests.parts.openbao import openbao
-from tests.parts.pebble import Pebble, pebble
+from tests.parts.pebble import pebble
 from tests.parts.program import LOOPBACK, free_port
-
-CERTBOT = Path(sys.executable).with_name("certbot")
-NAME = "www.example.test"
-SERVER = f"""\
-server {{ listen {ADDRESS}:80; server_name {NAME}; root /nowhere; %s }}
-server {{ listen {ADDRESS}:443 ssl; server_name {NAME}; ssl_certificate %s; ssl_certificate_key %s; }}
-"""
-
-
-async def certbot(folder: Path, ca: Pebble, *words: str) -> Path:
-    """Obtain a certificate with certbot, and return the folder that replaces /etc/letsencrypt."""
-    folders = {kind: folder / kind for kind in ("config", "work", "logs")}
-    command = [str(CERTBOT), "certonly", "--non-interactive", "--agree-tos", "--register-unsafely-without-email"]
-    command += ["--server", ca.directory, *(f"--{kind}-dir={path}" for kind, path in folders.items()), *words]
-    env = {"PATH": os.environ["PATH"], "HOME": str(folder), "REQUESTS_CA_BUNDLE": str(ca.ca_pem)}
-    with trio.fail_after(60):
-        await trio.run_process(command, env=env, capture_stdout=True, capture_stderr=True)
-    return folders["config"]
-
-
-async def serve(host: WebHost, servers: str) -> None:
-    """Reload nginx with other directives. nginx briefly keeps using the old configuration after a reload."""
-    version = str(len(servers))
-    host.site.write_text(f"{servers}\nserver {{ listen {ADDRESS}:80; server_name version; return 200 {version}; }}")
-    await trio.run_process([f"{host.folder}/bin/nginx", "-s", "reload"], capture_stderr=True)
-    async with httpx.AsyncClient(headers={"Host": "version"}, trust_env=False) as client:
-
-        async def answers() -> bool:
-            return (await client.get(f"http://{ADDRESS}/")).text == version
-
-        await eventually(answers)
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can serve ports 80 and 443")
@@ -70,7 +36,9 @@ async def test_certbot_certificate_is_imported_served_and_renewed_early(tmp_path
         issuer = {"ca_dir_url": ca.directory, "ca_bundle": str(ca.ca_pem), "http_challenge": "kvring"}
         server = await enter(node(tmp_path, bao=bao, issuers={"ca": issuer}, dns=dns))
         port = free_port()
-        await serve(host, f"server {{ listen {ADDRESS}:80; location / {{ proxy_pass http://{LOOPBACK}:{port}; }} }}")
+        await reload_nginx(
+            host, f"server {{ listen {ADDRESS}:80; location / {{ proxy_pass http://{LOOPBACK}:{port}; }} }}"
+        )
         folder = await certbot(tmp_path, ca, "--standalone", f"--http-01-port={port}", f"--domain={NAME}")
         live = folder / "live" / NAME
         finding = scan_for_certificates(folder)
@@ -88,7 +56,7 @@ async def test_certbot_certificate_is_imported_served_and_renewed_early(tmp_path
         imported = await agent.run("-import", str(folder))
         assert imported.returncode == 0, imported
         files = [agent.certificates / f"ca/{NAME}.{kind}" for kind in ("crt", "key")]
-        await serve(host, SERVER % ("", *files))
+        await reload_nginx(host, SERVER % ("", *files))
         before = x509.load_pem_x509_certificate(discovered.certificate.encode()).public_bytes(Encoding.DER)
         assert served_certificate(NAME) == before
 
@@ -101,7 +69,7 @@ async def test_certbot_certificate_is_imported_served_and_renewed_early(tmp_path
             assert (await api.get("/api/v1/certificate/metadata")).json() == []
 
             location = f"location ^~ /.well-known/acme-challenge/ {{ proxy_pass {server.url}; }}"
-            await serve(host, SERVER % (location, *files))
+            await reload_nginx(host, SERVER % (location, *files))
             renewed = await agent.run("renew", NAME)
             assert renewed.returncode == 0, renewed
             stored = (await api.get(f"/api/v1/certificate/ca/{NAME}")).json()

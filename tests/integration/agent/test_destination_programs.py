@@ -6,12 +6,10 @@ import json
 import os
 import pwd
 import ssl
-import sys
 from collections.abc import AsyncIterator, Mapping
 from contextlib import ExitStack, asynccontextmanager, suppress
 from pathlib import Path
 from shutil import which
-from typing import Any
 
 import pytest
 import trio
@@ -21,43 +19,14 @@ from moto.server import ThreadedMotoServer
 from acme_manager.agent.config.model import Destination
 from acme_manager.agent.destinations.program import DestinationProgram
 from acme_manager.plugin_runner import locate_shipped_plugin
+from tests.integration.agent.destination_programs import build_program_input, run_destination_program
 from tests.integration.dns.shipped import runner
 from tests.parts.bmc import bmc
 from tests.parts.preloaded import preloaded
 from tests.parts.program import LOOPBACK, PATH, Program, free_port, new_folder
-from tests.parts.tls import authority
 
 PROGRAMS = sorted(path.name for path in locate_shipped_plugin("destinations/ssh").parent.iterdir())
 SHARED = "# --- The same in every shipped program"
-
-
-def certificate(*names: str) -> Mapping[str, Any]:
-    """Return the input that the agent passes to a program for a new certificate."""
-    made = authority().issue_cert(*names)
-    leaf, *chain = (blob.bytes().decode() for blob in made.cert_chain_pems)
-    chain = "".join([*chain, authority().cert_pem.bytes().decode()])
-    key = made.private_key_pem.bytes().decode()
-    document = {"certificate": leaf, "chain": chain, "fullchain": leaf + chain, "key": key}
-    return {"version": 1, "name": f"ca/{names[0]}", "domain": names[0], "names": list(names), **document}
-
-
-async def ask(
-    folder: Path, program: str | Path, action: str, request: Mapping[str, Any], **env: str
-) -> Mapping[str, Any]:
-    """Run a program, or a substitute for it, as the agent does, and return its response."""
-    done = await trio.run_process(
-        [program if isinstance(program, Path) else locate_shipped_plugin(f"destinations/{program}"), action],
-        env={"PATH": f"{Path(sys.executable).parent}:{PATH}", "LANG": "C.UTF-8", **env},
-        cwd=new_folder(folder, Path(program).name),
-        stdin=json.dumps(request).encode(),
-        capture_stdout=True,
-        capture_stderr=True,
-        check=False,
-    )
-    assert b"Traceback" not in done.stderr, done.stderr.decode()
-    answer: Mapping[str, Any] = json.loads(done.stdout)
-    assert bool(done.returncode) == ("error" in answer)
-    return answer
 
 
 def test_shared_code_is_identical_in_all_programs() -> None:
@@ -112,64 +81,84 @@ async def sshd(folder: Path) -> AsyncIterator[Mapping[str, str]]:
 
 
 async def test_ssh_replaces_files_runs_a_command_and_explains_failures(tmp_path: Path) -> None:
-    payload, cert, key = certificate("nas.example.test"), tmp_path / "it's here.pem", tmp_path / "nas.key"
-    key.write_text(certificate("nas.example.test")["key"])
+    payload, cert, key = build_program_input("nas.example.test"), tmp_path / "it's here.pem", tmp_path / "nas.key"
+    key.write_text(build_program_input("nas.example.test")["key"])
     key.chmod(0o640)
     async with sshd(tmp_path) as way:
         env = {**way, "FULLCHAIN_PATH": str(cert), "KEY_PATH": str(key), "COMMAND": f"touch {tmp_path}/reloaded"}
-        assert "and run COMMAND" in (await ask(tmp_path, "ssh", "preview", payload, **env))["would"]
+        assert "and run COMMAND" in (await run_destination_program(tmp_path, "ssh", "preview", payload, **env))["would"]
         assert not cert.exists()
         with key.open() as mounted:  # by a container there, which sees no other file
-            assert await ask(tmp_path, "ssh", "deploy", payload, **env) == {}
+            assert await run_destination_program(tmp_path, "ssh", "deploy", payload, **env) == {}
             assert mounted.read() == payload["key"]
         assert (cert.read_text(), key.read_text()) == (payload["fullchain"], payload["key"])
         assert (cert.stat().st_mode & 0o777, key.stat().st_mode & 0o777) == (0o600, 0o640)
         assert (tmp_path / "reloaded").exists()
-        assert await ask(tmp_path, "ssh", "verify", payload, **env) == {}
-        for path, text in ((cert, certificate("nas.example.test")["fullchain"]), (key, "")):  # after an update there
+        assert await run_destination_program(tmp_path, "ssh", "verify", payload, **env) == {}
+        for path, text in (
+            (cert, build_program_input("nas.example.test")["fullchain"]),
+            (key, ""),
+        ):  # after an update there
             before = path.read_text()
             path.write_text(text)
-            assert (await ask(tmp_path, "ssh", "verify", payload, **env))[
+            assert (await run_destination_program(tmp_path, "ssh", "verify", payload, **env))[
                 "error"
             ] == f"{path} does not contain the delivered certificate"
             path.write_text(before)
-        answer = await ask(tmp_path, "ssh", "deploy", payload, **{**env, "COMMAND": "echo no such service; exit 3"})
+        answer = await run_destination_program(
+            tmp_path, "ssh", "deploy", payload, **{**env, "COMMAND": "echo no such service; exit 3"}
+        )
         assert answer == {"error": "no such service", "cause": ""}
         both = tmp_path / "both.pem"  # as HAProxy and Postfix have it
-        assert await ask(tmp_path, "ssh", "deploy", payload, **way, KEY_PATH=str(both), FULLCHAIN_PATH=str(both)) == {}
+        assert (
+            await run_destination_program(
+                tmp_path, "ssh", "deploy", payload, **way, KEY_PATH=str(both), FULLCHAIN_PATH=str(both)
+            )
+            == {}
+        )
         assert both.read_text() == payload["key"] + payload["fullchain"]
         for link in (cert, key):
             link.unlink()
             link.symlink_to(both)
-        assert await ask(tmp_path, "ssh", "deploy", payload, **env) == {}
+        assert await run_destination_program(tmp_path, "ssh", "deploy", payload, **env) == {}
         assert (cert.read_text(), key.read_text()) == (payload["fullchain"], payload["key"])
         for path in (way["SSH_IDENTITY"], way["SSH_IDENTITY"] + ".pub"):  # KEY_PATH is not that of the log-in's key
             for action in ("preview", "deploy"):
-                answer = await ask(tmp_path, "ssh", action, payload, **{**env, "KEY_PATH": path})
+                answer = await run_destination_program(tmp_path, "ssh", action, payload, **{**env, "KEY_PATH": path})
                 assert f"{path} is neither a certificate nor a TLS key" in answer["error"]
-        answer = await ask(tmp_path, "ssh", "preview", payload, **{**env, "SSH_IDENTITY": "/dev/null"})
+        answer = await run_destination_program(
+            tmp_path, "ssh", "preview", payload, **{**env, "SSH_IDENTITY": "/dev/null"}
+        )
         assert answer["cause"] == "credentials"
-        answer = await ask(tmp_path, "ssh", "preview", payload, **{**env, "SSH_KNOWN_HOSTS": "/dev/null"})
+        answer = await run_destination_program(
+            tmp_path, "ssh", "preview", payload, **{**env, "SSH_KNOWN_HOSTS": "/dev/null"}
+        )
         assert (answer["cause"], "not in known_hosts: as the" in answer["error"]) == ("credentials", True)
         allowed = tmp_path / (way["SSH_IDENTITY"] + ".pub")
         allowed.write_text(f'command="internal-sftp" {allowed.read_text()}')  # as storage boxes do
-        assert "SSH_HOST to a user who has a shell" in (await ask(tmp_path, "ssh", "preview", payload, **env))["error"]
-    assert (await ask(tmp_path, "ssh", "deploy", payload, **env))["cause"] == "unavailable"
+        assert (
+            "SSH_HOST to a user who has a shell"
+            in (await run_destination_program(tmp_path, "ssh", "preview", payload, **env))["error"]
+        )
+    assert (await run_destination_program(tmp_path, "ssh", "deploy", payload, **env))["cause"] == "unavailable"
 
 
 async def test_bmc_that_delays_and_restarts_is_deployed_to_or_gives_the_reason(tmp_path: Path) -> None:
-    first, second, maker = certificate("127.0.0.1"), certificate("127.0.0.1"), trustme.CA()
+    first, second, maker = build_program_input("127.0.0.1"), build_program_input("127.0.0.1"), trustme.CA()
     maker.cert_pem.write_to_path(tmp_path / "maker.pem")
     with bmc(tmp_path, password="secret") as board:
         maker.issue_cert("127.0.0.1").configure_cert(board.context)
         env = {"REDFISH_URL": f"https://{board.at}", "REDFISH_USER": "acme", "REDFISH_PASSWORD": "secret"}
         env["REDFISH_CA_FILE"] = str(tmp_path / "maker.pem")
-        assert "a different certificate" in (await ask(tmp_path, "redfish", "verify", first, **env))["error"]
-        assert await ask(tmp_path, "redfish", "deploy", first, **env) == {}
-        assert (await ask(tmp_path, "redfish", "verify", first, **env), board.replaced) == ({}, 1)
-        answer = await ask(tmp_path, "redfish", "deploy", {**second, "key": first["key"]}, **env)
+        assert (
+            "a different certificate"
+            in (await run_destination_program(tmp_path, "redfish", "verify", first, **env))["error"]
+        )
+        assert await run_destination_program(tmp_path, "redfish", "deploy", first, **env) == {}
+        assert (await run_destination_program(tmp_path, "redfish", "verify", first, **env), board.replaced) == ({}, 1)
+        answer = await run_destination_program(tmp_path, "redfish", "deploy", {**second, "key": first["key"]}, **env)
         assert "does not match the key" in answer["error"]
-    assert (await ask(tmp_path, "redfish", "verify", first, **env))["cause"] == "unavailable"
+    assert (await run_destination_program(tmp_path, "redfish", "verify", first, **env))["cause"] == "unavailable"
 
 
 async def test_acm_gets_every_version_under_the_same_arn(tmp_path: Path) -> None:
@@ -181,21 +170,24 @@ async def test_acm_gets_every_version_under_the_same_arn(tmp_path: Path) -> None
         url = "http://{}:{}".format(*server.get_host_and_port())
         env = {"AWS_REGION": "eu-central-1", "AWS_ENDPOINT_URL": url}
         env |= {"AWS_ACCESS_KEY_ID": "id", "AWS_SECRET_ACCESS_KEY": "secret"}
-        first, second = certificate("www.example.test"), certificate("www.example.test")
-        assert "under a new ARN" in (await ask(tmp_path, acm, "preview", first, **env))["would"]
-        assert "not been imported" in (await ask(tmp_path, acm, "verify", first, **env))["error"]
-        assert await ask(tmp_path, acm, "deploy", first, **env) == {}
-        assert await ask(tmp_path, acm, "verify", first, **env) == {}
+        first, second = build_program_input("www.example.test"), build_program_input("www.example.test")
+        assert "under a new ARN" in (await run_destination_program(tmp_path, acm, "preview", first, **env))["would"]
+        assert "not been imported" in (await run_destination_program(tmp_path, acm, "verify", first, **env))["error"]
+        assert await run_destination_program(tmp_path, acm, "deploy", first, **env) == {}
+        assert await run_destination_program(tmp_path, acm, "verify", first, **env) == {}
         second = {**second, "domain": "shop.example.test", "names": ["shop.example.test", "www.example.test"]}
-        assert "a different certificate" in (await ask(tmp_path, acm, "verify", second, **env))["error"]
-        arn = (await ask(tmp_path, acm, "preview", second, **env))["would"].split()[2].rstrip(",")
-        assert await ask(tmp_path, acm, "deploy", second, **env) == {}
+        assert (
+            "a different certificate"
+            in (await run_destination_program(tmp_path, acm, "verify", second, **env))["error"]
+        )
+        arn = (await run_destination_program(tmp_path, acm, "preview", second, **env))["would"].split()[2].rstrip(",")
+        assert await run_destination_program(tmp_path, acm, "deploy", second, **env) == {}
         env["ACM_ARN"] = arn  # moto forgets the tags of what it replaces, unlike the real one
-        answer = await ask(tmp_path, acm, "deploy", {**second, "key_type": "rsa4096"}, **env)
+        answer = await run_destination_program(tmp_path, acm, "deploy", {**second, "key_type": "rsa4096"}, **env)
         assert ("AWS can't change that" in answer["error"], answer["cause"]) == (True, "credentials")
-        assert await ask(tmp_path, acm, "verify", second, **env) == {}
+        assert await run_destination_program(tmp_path, acm, "verify", second, **env) == {}
         stack.close()
-        assert (await ask(tmp_path, acm, "deploy", first, **env))["cause"] == "unavailable"
+        assert (await run_destination_program(tmp_path, acm, "deploy", first, **env))["cause"] == "unavailable"
 
 
 async def test_a_playbook_gets_the_files_and_fails_with_its_reason(tmp_path: Path) -> None:
@@ -203,17 +195,20 @@ async def test_a_playbook_gets_the_files_and_fails_with_its_reason(tmp_path: Pat
     task = {"ansible.builtin.copy": {"src": "{{ fullchain_file }}", "dest": str(copied), "mode": "0600"}}
     play = {"hosts": "localhost", "connection": "local", "gather_facts": False, "tasks": [task]}
     playbook.write_text(json.dumps([play]))
-    payload = certificate("array.example.test")
+    payload = build_program_input("array.example.test")
     assert (
-        "works in check mode" in (await ask(tmp_path, "ansible", "preview", payload, PLAYBOOK=str(playbook)))["would"]
+        "works in check mode"
+        in (await run_destination_program(tmp_path, "ansible", "preview", payload, PLAYBOOK=str(playbook)))["would"]
     )
     assert not copied.exists()
-    assert await ask(tmp_path, "ansible", "deploy", payload, PLAYBOOK=str(playbook)) == {}
+    assert await run_destination_program(tmp_path, "ansible", "deploy", payload, PLAYBOOK=str(playbook)) == {}
     assert copied.read_text() == payload["fullchain"]
     play["hosts"] = "array"  # which no inventory has: Ansible does nothing, and is content
     playbook.write_text(json.dumps([play]))
     for inventory in ({}, {"INVENTORY": "/dev/null"}):
-        answer = await ask(tmp_path, "ansible", "deploy", payload, PLAYBOOK=str(playbook), **inventory)
+        answer = await run_destination_program(
+            tmp_path, "ansible", "deploy", payload, PLAYBOOK=str(playbook), **inventory
+        )
         assert "Could not match supplied host pattern" in answer["error"]
 
 
@@ -261,7 +256,7 @@ async def test_acme_sh_deploy_hook_sends_secrets_only_to_the_device(tmp_path: Pa
         await stream.send_all(b"HTTP/1.1 " + status + b"\r\nConnection: close\r\nContent-Length: " + answer)
         await stream.aclose()
 
-    payload = certificate("shelf.example.test")
+    payload = build_program_input("shelf.example.test")
     tls = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH)
     (tmp_path / "old.pem").write_text(payload["key"] + payload["certificate"])
     tls.load_cert_chain(tmp_path / "old.pem")
@@ -270,23 +265,25 @@ async def test_acme_sh_deploy_hook_sends_secrets_only_to_the_device(tmp_path: Pa
         nursery.start_soon(trio.serve_listeners, shelf, [trio.SSLListener(listener, tls, https_compatible=True)])
         env = {"ACMESH_HOME": str(home), "ACMESH_HOOK": "shelf", "PATH": f"{spy.parent}:{PATH}"}
         env |= {"SHELF_URL": f"https://{LOOPBACK}:{listener.socket.getsockname()[1]}", "SHELF_PASS": 'hush \\ "hush"'}
-        other = certificate("shelf.example.test")
-        answer = await ask(tmp_path, "acmesh", "deploy", other, **env)
+        other = build_program_input("shelf.example.test")
+        answer = await run_destination_program(tmp_path, "acmesh", "deploy", other, **env)
         assert (answer["cause"], received) == ("credentials", [])
         assert "not trusted" in answer["error"]
         assert answer["error"].endswith("HTTPS_INSECURE to 1 until the first delivery has succeeded")
-        assert await ask(tmp_path, "acmesh", "deploy", other, **env, HTTPS_INSECURE="1") == {}
+        assert await run_destination_program(tmp_path, "acmesh", "deploy", other, **env, HTTPS_INSECURE="1") == {}
         assert other["key"].encode() in received.pop()
-        assert await ask(tmp_path, "acmesh", "deploy", payload, **env) == {}
+        assert await run_destination_program(tmp_path, "acmesh", "deploy", payload, **env) == {}
         reason = "the device answered with HTTP 401: check the user name, password or token"
         for password, error in {
             "wrong": "shelf failed with exit code 1: could not authenticate: no",
             "old": reason,
         }.items():
-            answer = await ask(tmp_path, "acmesh", "deploy", payload, **{**env, "SHELF_PASS": password})
+            answer = await run_destination_program(
+                tmp_path, "acmesh", "deploy", payload, **{**env, "SHELF_PASS": password}
+            )
             assert answer == {"error": error, "cause": "credentials"}
         nursery.cancel_scope.cancel()
-    answer = await ask(tmp_path, "acmesh", "deploy", payload, **env)
+    answer = await run_destination_program(tmp_path, "acmesh", "deploy", payload, **env)
     assert (answer["error"].partition(": ")[0], answer["cause"]) == ("the device can't be reached", "unavailable")
     assert b'pass=hush \\ "hush"\r\n' + payload["key"].encode() in received[0]
     assert "hush" not in arguments.read_text()
@@ -295,6 +292,6 @@ async def test_acme_sh_deploy_hook_sends_secrets_only_to_the_device(tmp_path: Pa
 
 @pytest.mark.parametrize("name", PROGRAMS)
 async def test_every_program_describes_itself(tmp_path: Path, name: str) -> None:
-    description = await ask(tmp_path, name, "describe", {})
+    description = await run_destination_program(tmp_path, name, "describe", {})
     assert (description["name"], description["version"]) == (name, 1)
     assert f"### `{name}`" in (Path(__file__).parents[3] / "docs/deployment/destinations.md").read_text()

@@ -19,8 +19,8 @@ from httpx import URL
 from acme_manager.agent.verification import services
 from acme_manager.agent.verification.listeners import find_tcp_listeners
 from acme_manager.domain.certificates.keys import key_to_pem
-from tests.integration.agent.test_adopt import SERVER, certbot, serve
-from tests.integration.agent.test_install_command import ADDRESS, TLS, Administrator, served_certificate, web_host
+from tests.integration.agent.certbot_host import SERVER, certbot, reload_nginx
+from tests.integration.agent.web_host import ADDRESS, TLS, Administrator, served_certificate, web_host
 from tests.integration.site import eventually, leaf
 from tests.parts.agent import agent_of
 from tests.parts.bind import bind
@@ -28,7 +28,7 @@ from tests.parts.node import API_KEY, node
 from tests.parts.openbao import openbao
 from tests.parts.pebble import pebble
 from tests.parts.program import LOOPBACK, free_port
-from tests.unit.domain.discovery.test_pem_files import KEY, make_certificate, pem
+from tests.unit.domain.discovery.samples import KEY, make_certificate, pem
 
 NAMES = ("www.example.test", "shop.example.test", "old.example.test")
 
@@ -70,7 +70,9 @@ async def test_certbot_acme_sh_and_manual_certificates_are_discovered_and_taken_
         server = await enter(node(tmp_path, bao=bao, issuers={"ca": issuer}, dns=dns, sections=TLS))
 
         port = free_port()
-        await serve(host, f"server {{ listen {ADDRESS}:80; location / {{ proxy_pass http://{LOOPBACK}:{port}; }} }}")
+        await reload_nginx(
+            host, f"server {{ listen {ADDRESS}:80; location / {{ proxy_pass http://{LOOPBACK}:{port}; }} }}"
+        )
         live = await certbot(tmp_path, ca, "--standalone", f"--http-01-port={port}", f"--domain={NAMES[0]}") / "live"
         files = [live / NAMES[0] / "fullchain.pem", live / NAMES[0] / "privkey.pem"]
         for name, place in ((NAMES[1], f".acme.sh/{NAMES[1]}_ecc/fullchain.cer"), (NAMES[2], "ssl/old.crt")):
@@ -80,7 +82,7 @@ async def test_certbot_acme_sh_and_manual_certificates_are_discovered_and_taken_
             path.with_suffix(".key").write_text(key_to_pem(KEY))
             files += [path, path.with_suffix(".key")]
         blocks = zip(NAMES, files[::2], files[1::2], strict=True)
-        await serve(host, "".join(SERVER.replace(NAMES[0], name) % ("", *pair) for name, *pair in blocks))
+        await reload_nginx(host, "".join(SERVER.replace(NAMES[0], name) % ("", *pair) for name, *pair in blocks))
 
         agent = agent_of(tmp_path, server.url, server.token)
         agent.configure(look=True)

@@ -11,7 +11,7 @@ from base64 import b64decode, b64encode
 from contextlib import contextmanager
 from http.server import BaseHTTPRequestHandler, HTTPServer
 
-from tests.integration.agent.test_destination_programs import ask, certificate
+from tests.integration.agent.destination_programs import build_program_input, run_destination_program
 from tests.parts.program import PATH
 from tests.parts.tls import authority, server_context
 
@@ -76,33 +76,39 @@ def open_pod(folder):
 
 
 async def test_pod_delivers_a_labelled_secret_with_its_service_account(tmp_path):
-    first, second = certificate("www.example.test"), certificate("www.example.test")
+    first, second = build_program_input("www.example.test"), build_program_input("www.example.test")
     with open_pod(tmp_path) as (server, env):
-        assert "Secret web/www-tls" in (await ask(tmp_path, "kubernetes", "preview", first, **env))["would"]
-        missing = await ask(tmp_path, "kubernetes", "verify", first, **env)
+        assert (
+            "Secret web/www-tls"
+            in (await run_destination_program(tmp_path, "kubernetes", "preview", first, **env))["would"]
+        )
+        missing = await run_destination_program(tmp_path, "kubernetes", "verify", first, **env)
         assert missing == {"error": "the Secret web/www-tls does not exist", "cause": ""}
 
-        assert await ask(tmp_path, "kubernetes", "deploy", first, **env) == {}
+        assert await run_destination_program(tmp_path, "kubernetes", "deploy", first, **env) == {}
         assert b64decode(server.secret["data"]["tls.key"]).decode() == first["key"]
         assert server.secret["type"] == "kubernetes.io/tls"
         assert server.secret["metadata"]["labels"] == {MANAGED_BY: "acme-manager"}
         assert server.secret["metadata"]["annotations"] == {"acme-manager/certificate": first["name"]}
-        assert await ask(tmp_path, "kubernetes", "verify", first, **env) == {}
-        assert "a different certificate" in (await ask(tmp_path, "kubernetes", "verify", second, **env))["error"]
+        assert await run_destination_program(tmp_path, "kubernetes", "verify", first, **env) == {}
+        assert (
+            "a different certificate"
+            in (await run_destination_program(tmp_path, "kubernetes", "verify", second, **env))["error"]
+        )
 
         (tmp_path / "token").write_text("expired")
-        assert (await ask(tmp_path, "kubernetes", "verify", first, **env))["cause"] == "credentials"
-    assert (await ask(tmp_path, "kubernetes", "deploy", first, **env))["cause"] == "unavailable"
+        assert (await run_destination_program(tmp_path, "kubernetes", "verify", first, **env))["cause"] == "credentials"
+    assert (await run_destination_program(tmp_path, "kubernetes", "deploy", first, **env))["cause"] == "unavailable"
 
 
 async def test_secret_of_another_controller_is_overwritten_only_on_request(tmp_path):
-    request = certificate("www.example.test")
+    request = build_program_input("www.example.test")
     with open_pod(tmp_path) as (server, env):
 
         async def deploy_over(metadata, **more_env):
             server.applied = None
             server.secret = {"type": "Opaque", "metadata": {"resourceVersion": "1", **metadata}}
-            return await ask(tmp_path, "kubernetes", "deploy", request, **env, **more_env)
+            return await run_destination_program(tmp_path, "kubernetes", "deploy", request, **env, **more_env)
 
         assert "cert-manager's Certificate other" in (await deploy_over({"annotations": CERT_MANAGER}))["error"]
         owned = {"ownerReferences": [{"kind": "SealedSecret", "name": "www"}]}
@@ -118,14 +124,14 @@ async def test_secret_of_another_controller_is_overwritten_only_on_request(tmp_p
 
 
 async def test_key_in_a_secret_without_an_owner_is_overwritten_only_on_request(tmp_path):
-    request = certificate("www.example.test")
-    other_key = certificate("other.example.test")["key"]
+    request = build_program_input("www.example.test")
+    other_key = build_program_input("other.example.test")["key"]
     with open_pod(tmp_path) as (server, env):
 
         async def run_over(action, key, metadata, **more_env):
             data = {"tls.key": b64encode(key.encode()).decode()}
             server.secret = {"metadata": {"resourceVersion": "1", **metadata}, "data": data}
-            return await ask(tmp_path, "kubernetes", action, request, **env, **more_env)
+            return await run_destination_program(tmp_path, "kubernetes", action, request, **env, **more_env)
 
         server.applied = None
         for action in ("preview", "deploy"):
@@ -160,10 +166,10 @@ async def test_kubeconfig_delivers_through_kubectl_without_a_key_in_the_argument
     )
     kubectl.chmod(0o755)
     env = {"PATH": f"{tmp_path}:{PATH}", "SECRET_NAME": "www-tls", "SECRET_NAMESPACE": "web"}
-    request = certificate("www.example.test")
+    request = build_program_input("www.example.test")
 
     async def run(action, kubeconfig="right"):
-        return await ask(tmp_path, "kubernetes", action, request, KUBECONFIG=kubeconfig, **env)
+        return await run_destination_program(tmp_path, "kubernetes", action, request, KUBECONFIG=kubeconfig, **env)
 
     assert "Secret web/www-tls" in (await run("preview"))["would"]
     assert not secret_file.read_text()

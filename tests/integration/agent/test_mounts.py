@@ -14,7 +14,7 @@ from acme_manager.agent.config.model import CommonSection
 from acme_manager.agent.files.install import roll_back_to_previous_version
 from acme_manager.agent.files.layout import CertificatePaths, get_certificate_paths
 from tests.parts.mounts import MOUNTS
-from tests.unit.agent.files.test_install import put
+from tests.unit.agent.files.helpers import install_files
 from tests.unit.agent.world import Host, host
 
 __all__ = ["host"]
@@ -39,7 +39,7 @@ def test_a_mounted_file_and_a_mounted_folder_show_what_is_installed(tmp_path: Pa
     at: CertificatePaths = get_certificate_paths(
         CommonSection(certificate_dir=tmp_path / "certs", certificate_plain_files=True), "ca/example.com"
     )
-    put(at, "a first version that is longer")
+    install_files(at, "a first version that is longer")
     file, folder = tmp_path / "tls.crt", tmp_path / "tls"
     file.touch()
     folder.mkdir()
@@ -51,7 +51,7 @@ def test_a_mounted_file_and_a_mounted_folder_show_what_is_installed(tmp_path: Pa
 
         assert seen() == {"a first version that is longer .crt"}
         for text in ("two", "a third version"):
-            put(at, text)
+            install_files(at, text)
             assert seen() == {f"{text} .crt"}
         assert roll_back_to_previous_version(at)
         assert seen() == {"two .crt"}

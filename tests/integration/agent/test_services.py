@@ -9,17 +9,14 @@ import re
 import shlex
 import sys
 from collections.abc import Iterator, Mapping
-from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
 
 from scripts.manual import blocks
-from scripts.packages.system import DebianContainer, boot_container
-from tests.parts.hosts import why_no_hosts
-from tests.parts.program import find_program
+from scripts.packages.system import DebianContainer
+from tests.integration.agent.booted_machine import ROOT, UNIT, booted_machine, wait_for_shell_condition
 
-ROOT = Path(__file__).parents[3]
 PAGE = (ROOT / "docs/deployment/deploy-hooks.md").read_text(encoding="utf-8")
 NOT_STARTED = ("Apache", "Tomcat and Java keystores")  # the headings of services that this test does not run
 CONFIG = "".join(
@@ -28,7 +25,6 @@ CONFIG = "".join(
     if block.language == "yaml" and block.heading not in NOT_STARTED
 )
 FILES = re.findall(r"(?ms)^`(/\S+)`[^\n]*:\n\n```\n(.*?)^```", PAGE)
-UNIT = ROOT / "config/systemd/acme-manager-client.service"
 
 PROGRAMS = (
     *("systemd-nspawn", "nginx", "haproxy", "postfix", "dovecot"),
@@ -104,37 +100,9 @@ def machine(tmp_path: Path) -> Iterator[DebianContainer]:
         yield system
 
 
-@contextmanager
-def booted_machine(tmp_path: Path, *programs: str) -> Iterator[DebianContainer]:
-    """Boot the files of this machine, unless it lacks programs: then the test is skipped."""
-    for program in programs:
-        find_program(program)
-    if reason := why_no_hosts():
-        pytest.skip(reason)
-    root = tmp_path / "root"
-    root.mkdir()
-    mounted = ("unshare", "--mount", "sh", "-ec", 'mount --bind / "$0"; exec "$@"', str(root))
-    ours = {str(ROOT), sys.prefix, sys.base_prefix} - {"/usr"}  # may be on other disks
-    options = [
-        "--system-call-filter=fanotify_init fanotify_mark",
-        "--volatile=overlay",
-        "--tmpfs=/var/lib/apt/lists",  # or each call of apt spends seconds on indexing the packages of the mirrors
-        f"--bind={tmp_path}:/srv",
-        *(f"--bind-ro={folder}" for folder in sorted(ours)),
-    ]
-    with boot_container(
-        root, *options, "systemd.unit=basic.target", via=("setpriv", "--pdeathsig=KILL", *mounted)
-    ) as system:
-        yield system
-
-
 def write(system: DebianContainer, path: str, text: str) -> None:
     """Append to a file."""
     system.run(f"mkdir -p $(dirname {path}); printf %s {shlex.quote(text)} | tee -a {path}")
-
-
-def until(system: DebianContainer, condition: str) -> None:
-    system.run(f"for _ in $(seq 300); do if {condition}; then exit; fi; sleep 0.5; done; journalctl; exit 1")
 
 
 def served_certificates(system: DebianContainer, before: Mapping[tuple[str, str], str]) -> dict[tuple[str, str], str]:
@@ -155,7 +123,7 @@ def test_each_service_shows_its_renewed_certificate(machine: DebianContainer) ->
     write(machine, "/etc/systemd/system/acme-manager-client.service", UNIT.read_text())
     write(machine, "/etc/systemd/system/acme-manager-client.service.d/mine.conf", DROP_IN)
     machine.run("systemctl daemon-reload; systemctl start acme-manager-client")
-    until(machine, "[ -s /root/left ]")
+    wait_for_shell_condition(machine, "[ -s /root/left ]")
     machine.expect("cat /root/home", "/root\n")
     left = machine.run("cat /root/left")
 
@@ -168,7 +136,9 @@ def test_each_service_shows_its_renewed_certificate(machine: DebianContainer) ->
     machine.run(f"kill {left}")
     before = served_certificates(machine, {})
     # All commands have succeeded, and the agent's own checks.
-    until(machine, "curl -s http://127.0.0.1:8990/metrics | grep 'client_last_run_timestamp_seconds [1-9]'")
+    wait_for_shell_condition(
+        machine, "curl -s http://127.0.0.1:8990/metrics | grep 'client_last_run_timestamp_seconds [1-9]'"
+    )
 
     asking = f"curl -sSf -H 'Authorization: Bearer {token}' {url}"
     renew = asking + """/certificate/renew -d '{"name":"%s"}'"""
@@ -180,16 +150,16 @@ def test_each_service_shows_its_renewed_certificate(machine: DebianContainer) ->
     machine.run("sed -i 's/ && doveadm reload//' /etc/acme-manager/client-config.yml")
     machine.run(renew % "mail")
     reports = f"{asking}/certificate/reports?name=mail"
-    until(machine, f"{reports} | grep 'dovecot serves an outdated certificate'")
+    wait_for_shell_condition(machine, f"{reports} | grep 'dovecot serves an outdated certificate'")
     [remedy] = re.findall(r"To fix this: ([^\";]+);", machine.run(reports))
     assert remedy == "systemctl reload dovecot"
     home = asking.removesuffix("/api/v1") + "/ui/"
-    until(machine, f"{home} | grep 'dovecot serves an outdated certificate'")
+    wait_for_shell_condition(machine, f"{home} | grep 'dovecot serves an outdated certificate'")
     machine.run(remedy)
-    until(machine, f"! {reports} | grep 'serves an outdated'")
+    wait_for_shell_condition(machine, f"! {reports} | grep 'serves an outdated'")
 
     # It can do that by itself.
     machine.run("sed -i 's/cmd_enabled: true/&\\n  reload: true/' /etc/acme-manager/client-config.yml")
     machine.run(renew % "mail")
-    until(machine, "journalctl --unit=acme-manager-client | grep 'service reloaded'")
-    until(machine, f"! {reports} | grep 'serves an outdated'")
+    wait_for_shell_condition(machine, "journalctl --unit=acme-manager-client | grep 'service reloaded'")
+    wait_for_shell_condition(machine, f"! {reports} | grep 'serves an outdated'")

@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 
 from scripts.packages.system import DebianContainer
-from tests.integration.agent.test_services import UNIT, booted_machine
+from tests.integration.agent.booted_machine import UNIT, booted_machine
 
 NAME = "demo.example.test"  # the first certificate in development mode
 PREPARE = f"""

@@ -9,7 +9,7 @@ import re
 import shlex
 import sys
 
-from tests.integration.agent.test_services import UNIT, booted_machine, until
+from tests.integration.agent.booted_machine import UNIT, booted_machine, wait_for_shell_condition
 
 NAME = "demo.example.test"  # the first certificate in development mode
 CURL = "curl -fsS --cert /etc/acme-manager/client.crt --key /etc/acme-manager/client.key"
@@ -66,7 +66,7 @@ def test_agent_is_installed_and_upgraded_with_a_client_certificate(tmp_path):
         install = command_from_page(f"dev/dev/{NAME}")
         assert install.startswith(CURL)
         assert f"{NAME} is installed" in machine.run(f"{install} -s -- -yes -web-server=nginx")
-        until(machine, "systemctl is-active acme-manager-client && acme-manager-client status")
+        wait_for_shell_condition(machine, "systemctl is-active acme-manager-client && acme-manager-client status")
         assert "is up to date" in machine.run("acme-manager-client upgrade")
 
         machine.run(OFFER.format("1.10.0"))

@@ -17,11 +17,11 @@ from acme_manager.agent.server.list_cache import ServerListCache
 from acme_manager.agent.server.list_tracker import ServerListTracker
 from acme_manager.http_server.listener.hypercorn_connection import ConnectionTimeouts
 from acme_manager.util.concurrency import run_in_background
-from tests.integration.api.test_behind_proxies import open_documented_proxy
+from tests.integration.api.documented_proxies import open_documented_proxy
 from tests.parts.tls import client_context
-from tests.unit.api.hosts.test_long_polls import EVENTS, NOTHING, store_certificate
+from tests.unit.api.hosts.long_polls import EMPTY_LIST_DIGEST, EVENTS, store_certificate
 from tests.unit.api.served import SOON, open_server
-from tests.unit.http_server.listener.test_capacity import head
+from tests.unit.http_server.listener.raw_http import build_request_head
 
 BUFFERING = {"gzip off;": "proxy_buffering on; proxy_ignore_headers X-Accel-Buffering;"}
 SO_ATTACH_FILTER = 26
@@ -70,7 +70,9 @@ async def test_node_closes_the_stream_of_a_host_that_vanishes_without_closing_it
     monkeypatch.setattr("acme_manager.services.agent_streams.streams._BATCH_SECONDS", 0.01)
     async with open_server(ConnectionTimeouts(acknowledgement=0.5, drain=1)) as server:
         connection = await server.connect()
-        await connection.send_all(head(f"{EVENTS}?digest={NOTHING}&stream=600", server.api.token()))
+        await connection.send_all(
+            build_request_head(f"{EVENTS}?digest={EMPTY_LIST_DIGEST}&stream=600", server.api.token())
+        )
         await wait_until(lambda: server.api.services.agent_streams.open_count)
         program = ctypes.create_string_buffer(DROP_ALL_PACKETS)
         connection.setsockopt(socket.SOL_SOCKET, SO_ATTACH_FILTER, struct.pack("HP", 1, ctypes.addressof(program)))

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 import trio
 
-from tests.integration.cluster.test_hosts import PORT, drained, echoing, round_trip
+from tests.integration.cluster.echo import PORT, count_datagrams, open_echo_servers, round_trip
 from tests.parts.hosts import Network, open_hosts
 from tests.parts.place import Place
 
@@ -15,7 +15,7 @@ pytestmark = pytest.mark.usefixtures("hosts_can_be_made")
 
 
 async def test_blocked_port_drops_tcp_and_udp_in_both_directions_until_healed(tmp_path: Path) -> None:
-    async with open_hosts(tmp_path, ["a", "b", "c"]) as network, echoing(network):
+    async with open_hosts(tmp_path, ["a", "b", "c"]) as network, open_echo_servers(network):
         a, b, c = network.hosts
         with b.here():
             connection = await trio.open_tcp_stream(a.address, PORT)
@@ -46,4 +46,4 @@ async def datagram_arrives(network: Network, source: Place, destination: Place, 
         await receiver.bind((destination.address, port))
         await sender.sendto(b"x", (destination.address, port))
         await network.settle()
-        return await drained(receiver) == 1
+        return await count_datagrams(receiver) == 1

@@ -12,7 +12,7 @@ import trio
 
 from tests.integration.cluster.asking import is_noted, tokens_shown_by, until_written
 from tests.integration.site import eventually
-from tests.integration.storage.test_lost_storage import REFUSAL, wait_for_markers
+from tests.integration.storage.markers import REFUSAL, wait_for_markers
 from tests.parts.embedded import GAP, CommandFailed, Embedded, Traffic, open_embedded_cluster, read_start_empty_flag
 from tests.parts.node import AS_ADMINISTRATOR, Node
 from tests.parts.program import PATIENCE

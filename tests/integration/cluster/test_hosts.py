@@ -2,24 +2,21 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
 from pathlib import Path
 
 import pytest
 import trio
 
-from acme_manager.util.concurrency import run_in_background
+from tests.integration.cluster.echo import PORT, count_datagrams, open_echo_servers, round_trip
 from tests.parts.hosts import Network, open_hosts
 from tests.parts.place import THIS_MACHINE, Place
 from tests.parts.program import PATIENCE
 
 pytestmark = pytest.mark.usefixtures("hosts_can_be_made")
-PORT = 7
 
 
 async def test_hosts_reach_each_other_and_nothing_else_does(tmp_path: Path) -> None:
-    async with open_hosts(tmp_path, ["a", "b"]) as network, echoing(network):
+    async with open_hosts(tmp_path, ["a", "b"]) as network, open_echo_servers(network):
         a, b = network.hosts
         await quick_round_trip(a, b)
         await quick_round_trip(network.services, a)
@@ -30,7 +27,7 @@ async def test_hosts_reach_each_other_and_nothing_else_does(tmp_path: Path) -> N
 
 
 async def test_isolated_host_has_no_connectivity_until_healed(tmp_path: Path) -> None:
-    async with open_hosts(tmp_path, ["a", "b", "c"]) as network, echoing(network):
+    async with open_hosts(tmp_path, ["a", "b", "c"]) as network, open_echo_servers(network):
         a, b, c = network.hosts
         await network.cut_off(a)
         assert await count_received_datagrams(network, a, b) == 0
@@ -45,7 +42,7 @@ async def test_isolated_host_has_no_connectivity_until_healed(tmp_path: Path) ->
 
 
 async def test_a_one_way_cut_lets_the_other_way_through(tmp_path: Path) -> None:
-    async with open_hosts(tmp_path, ["a", "b"]) as network, echoing(network):
+    async with open_hosts(tmp_path, ["a", "b"]) as network, open_echo_servers(network):
         a, b = network.hosts
         assert await count_received_datagrams(network, a, b) == 20  # and each knows the other's hardware address now
         await network.one_way(a, b)
@@ -54,7 +51,7 @@ async def test_a_one_way_cut_lets_the_other_way_through(tmp_path: Path) -> None:
 
 
 async def test_loss_and_delay_match_the_settings(tmp_path: Path) -> None:
-    async with open_hosts(tmp_path, ["a", "b"]) as network, echoing(network):
+    async with open_hosts(tmp_path, ["a", "b"]) as network, open_echo_servers(network):
         a, b = network.hosts
         await network.delay(0.1)
         assert await quick_round_trip(a, b, below=0.5, connects=False) >= 0.2
@@ -66,29 +63,12 @@ async def test_loss_and_delay_match_the_settings(tmp_path: Path) -> None:
 
 
 async def test_a_whole_megabyte_arrives_unharmed(tmp_path: Path) -> None:
-    async with open_hosts(tmp_path, ["a", "b"]) as network, echoing(network):
+    async with open_hosts(tmp_path, ["a", "b"]) as network, open_echo_servers(network):
         a, b = network.hosts
         await network.loss(0.02)
         sent = bytes(range(256)) * 4096
         with a.here(), trio.fail_after(PATIENCE):
             assert await talk(b, sent) == sent
-
-
-@asynccontextmanager
-async def echoing(network: Network) -> AsyncIterator[None]:
-    """Send back what comes over TCP, at every host."""
-    async with run_in_background() as nursery:
-        for host in network.everybody:
-            with host.here():
-                listeners = await trio.open_tcp_listeners(PORT, host=host.address)
-                nursery.start_soon(trio.serve_listeners, _echo, listeners)
-        yield
-
-
-async def _echo(stream: trio.SocketStream) -> None:
-    async with stream:
-        async for data in stream:
-            await stream.send_all(data)
 
 
 async def talk(to: Place, payload: bytes = b"hello") -> bytes:
@@ -100,18 +80,6 @@ async def talk(to: Place, payload: bytes = b"hello") -> bytes:
                 while len(answer) < len(payload):
                     answer += await stream.receive_some()
             return answer
-
-
-async def round_trip(source: Place, to: Place, *, connects: bool = True) -> float:
-    """Seconds until an answer is there, with or without the time to connect."""
-    with source.here(), trio.fail_after(PATIENCE):
-        began = trio.current_time()
-        async with await trio.open_tcp_stream(to.address, PORT) as stream:
-            if not connects:
-                began = trio.current_time()
-            await stream.send_all(b"x")
-            await stream.receive_some()
-            return trio.current_time() - began
 
 
 async def quick_round_trip(source: Place, to: Place, *, below: float = 0.2, connects: bool = True) -> float:
@@ -135,17 +103,6 @@ async def count_received_datagrams(network: Network, source: Place, to: Place, c
             await mouth.sendto(b"%d" % number, ear.getsockname())
             if number % 50 == 49:  # more than that a socket may not hold
                 await network.settle()
-                arrived += await drained(ear)
+                arrived += await count_datagrams(ear)
         await network.settle()
-        return arrived + await drained(ear)
-
-
-async def drained(ear: trio.socket.SocketType) -> int:
-    """Return the number of datagrams that arrive until the socket is idle."""
-    arrived = 0
-    while True:
-        with trio.move_on_after(0.1) as silence:
-            await ear.recv(100)
-        if silence.cancelled_caught:
-            return arrived
-        arrived += 1
+        return arrived + await count_datagrams(ear)

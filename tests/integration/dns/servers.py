@@ -19,9 +19,12 @@ from acme_manager.config.model import DnsConfig
 from acme_manager.dns.challenge import TxtQueryResult, TxtRecord
 from acme_manager.dns.query import DnsServer as Server
 from acme_manager.dns.responses import NO_RESPONSE_YET
+from acme_manager.domain.access.token import Token
 from acme_manager.util.concurrency import run_in_background
 from tests.parts.dns_server import DnsServer
 from tests.parts.program import Address
+
+CALLER = Token(id="t", token_hash="h", username="alice")
 
 
 def environ(server: DnsServer) -> dict[str, str]:

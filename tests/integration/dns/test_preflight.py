@@ -9,7 +9,6 @@ from prometheus_client import CollectorRegistry
 from acme_manager.dns.lookup import DnsLookup
 from acme_manager.dns.metrics import DnsMetrics
 from acme_manager.dns.solver import DnsSolverFactory
-from acme_manager.domain.access.token import Token
 from acme_manager.domain.certificates.certificate import CertificateParams
 from acme_manager.domain.certificates.request import PreflightResult
 from acme_manager.services.issuers.issuers import IssuerRegistry
@@ -18,10 +17,8 @@ from acme_manager.services.preflight.check import check_name_servers
 from acme_manager.services.preflight.dns import check_challenge_setup
 from acme_manager.services.preflight.request import PreflightRequest
 from tests.fakes.single_node import SingleNode
-from tests.integration.dns.servers import config, environ
+from tests.integration.dns.servers import CALLER, config, environ
 from tests.parts.dns_server import DnsServer, TsigKey
-
-CALLER = Token(id="t", token_hash="h", username="alice")
 
 
 async def run_preflight(

@@ -25,9 +25,8 @@ from acme_manager.services.issuers.solvers import BuiltinHttpSolver
 from acme_manager.services.preflight.dns import check_challenge_setup
 from acme_manager.services.preflight.request import PreflightRequest
 from tests.fakes.single_node import SingleNode
-from tests.integration.dns.servers import TimeoutSkippingObserver, config, environ
+from tests.integration.dns.servers import CALLER, TimeoutSkippingObserver, config, environ
 from tests.integration.dns.shipped import shipped_source
-from tests.integration.dns.test_preflight import CALLER
 from tests.parts.bind import bind
 from tests.parts.dns_server import DnsServer
 from tests.parts.powerdns import PowerDns, powerdns

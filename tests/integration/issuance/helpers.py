@@ -5,11 +5,12 @@ from __future__ import annotations
 import base64
 import hashlib
 from collections.abc import AsyncIterator, Callable, Sequence
-from contextlib import AbstractAsyncContextManager, asynccontextmanager
+from contextlib import AbstractAsyncContextManager, asynccontextmanager, contextmanager
 from datetime import timedelta
 from pathlib import Path
 
 import attrs
+import pytest
 import trio
 from cryptography import x509
 from cryptography.hazmat.primitives import hashes
@@ -171,3 +172,18 @@ def opened(
         SystemClock(),
         AccountStorageLocation(storage or MemoryStorage(SystemClock()), ACCOUNT, format),
     )
+
+
+@contextmanager
+def without_csr_checks():
+    """Accept and sign any CSR that can be parsed, as releases without these checks did."""
+    places = (
+        "domain.keys.reject_hidden_csr_names",
+        "services.orders.driver.reject_hidden_csr_names",
+        "services.preflight.validation.check_csr_for_private_ca",
+        "issuance.pki_signing.check_csr_for_private_ca",
+    )
+    with pytest.MonkeyPatch.context() as patch:
+        for place in places:
+            patch.setattr(f"acme_manager.{place}", lambda *_: None)
+        yield

@@ -50,7 +50,7 @@ from tests.parts.openbao import openbao
 from tests.parts.program import PATIENCE, free_ports
 from tests.parts.reverse_proxies import apache, haproxy
 from tests.parts.zygote import completed
-from tests.unit.domain.private_ca.test_builtin import new_root, sign
+from tests.unit.domain.private_ca.external_root import new_root, sign
 from tests.unit.services.world import MovableClock, open_world
 
 PURPOSES = {"private-server": ExtendedKeyUsageOID.SERVER_AUTH, "private-client": ExtendedKeyUsageOID.CLIENT_AUTH}

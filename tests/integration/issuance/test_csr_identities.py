@@ -6,7 +6,7 @@ import ipaddress
 import random
 import warnings
 from collections import Counter
-from contextlib import contextmanager, suppress
+from contextlib import suppress
 
 import attrs
 import pytest
@@ -18,6 +18,7 @@ from acme_manager.domain.certificates.certificate import CertificateId
 from acme_manager.domain.text.encoding import encode_base64url
 from acme_manager.errors import AcmeManagerError
 from tests.fakes import unusual_csr as csrs
+from tests.integration.issuance.helpers import without_csr_checks
 from tests.integration.issuance.pki_site import open_pki_site
 from tests.unit.web.browser import Browser
 
@@ -67,21 +68,6 @@ def random_csr(rng, name):
     tag = rng.choice((csrs.UTF8_STRING, csrs.UTF8_STRING, csrs.BMP_STRING))
     attributes.append(csrs.extension_request(csrs.san(*names), *extensions, kind=request_kind))
     return csrs.build_csr([csrs.rdn(*part, tag=tag) for part in subject], attributes)
-
-
-@contextmanager
-def without_csr_checks():
-    """Accept and sign any CSR that can be parsed, as releases without these checks did."""
-    places = (
-        "domain.keys.reject_hidden_csr_names",
-        "services.orders.driver.reject_hidden_csr_names",
-        "services.preflight.validation.check_csr_for_private_ca",
-        "issuance.pki_signing.check_csr_for_private_ca",
-    )
-    with pytest.MonkeyPatch.context() as patch:
-        for place in places:
-            patch.setattr(f"acme_manager.{place}", lambda *_: None)
-        yield
 
 
 class Paths:

@@ -14,8 +14,8 @@ from acme_manager.errors import StorageUnavailable
 from acme_manager.services.certificates import identity_scan
 from acme_manager.services.certificates.identity_scan import IdentityScan
 from tests.fakes import unusual_csr as csrs
+from tests.integration.issuance.helpers import without_csr_checks
 from tests.integration.issuance.pki_site import open_pki_site
-from tests.integration.issuance.test_csr_identities import without_csr_checks
 from tests.integration.site import case
 from tests.unit.web.browser import administrator, owner
 

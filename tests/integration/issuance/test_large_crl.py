@@ -24,7 +24,7 @@ from acme_manager.domain.private_ca.ca_hierarchy import certificate_to_pem
 from acme_manager.domain.private_ca.crl_bundle import parse_crl_bundle
 from acme_manager.util.clock import SystemClock
 from acme_manager.util.concurrency import map_concurrently
-from tests.integration.issuance.test_revocation_survives_restore import back_up, lose_everything_and_restore, run_agent
+from tests.integration.issuance.recovery import back_up, lose_everything_and_restore, run_agent
 from tests.parts.mutual_tls import CLIENT_ISSUER, MutualTls, mutual_tls
 from tests.parts.node import AS_ADMINISTRATOR
 

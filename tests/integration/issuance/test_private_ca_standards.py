@@ -28,7 +28,7 @@ from acme_manager.services.private_ca.builtin_ca import BuiltinCaMaintainer
 from acme_manager.storage.vault import open_vault
 from acme_manager.util.clock import SystemClock
 from scripts.manual import blocks
-from tests.integration.issuance.test_vault_pki import SET_UP, run
+from tests.integration.issuance.vault_commands import SET_UP, run_vault_commands
 from tests.integration.site import case
 from tests.integration.storage.roles import make_role, set_policy
 from tests.parts.mutual_tls import SERVER_ISSUER, mutual_tls
@@ -116,7 +116,7 @@ async def created_by_the_server(bao):
 
 
 async def created_by_the_vault_recipe(bao, folder):
-    await run(SET_UP + VAULT_CRL_URLS, bao, folder)
+    await run_vault_commands(SET_UP + VAULT_CRL_URLS, bao, folder)
     chain = await sign(bao, "clients", "a.example.com")
     async with httpx.AsyncClient(trust_env=False, timeout=PATIENCE) as client:
         answer = await client.get(distribution_point(x509.load_pem_x509_certificate(chain.encode())))

@@ -23,7 +23,7 @@ from tests.integration.storage.roles import make_role, set_policy
 from tests.parts.faults import Answer, fault_proxy
 from tests.parts.mutual_tls import CLIENT_ISSUER, create_private_ca
 from tests.parts.openbao import OpenBao, openbao
-from tests.unit.api.audit.test_audit import audited, entries
+from tests.unit.api.audit.helpers import audited, entries
 from tests.unit.api.world import ADMIN
 from tests.unit.web.browser import administrator
 

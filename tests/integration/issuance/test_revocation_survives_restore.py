@@ -9,10 +9,9 @@ import sys
 from pathlib import Path
 
 import trio
-from pyrage import x25519
 
-from acme_manager.agent.run import OK
 from scripts.manual import blocks
+from tests.integration.issuance.recovery import back_up, lose_everything_and_restore, run_agent
 from tests.integration.site import case, csr_for, eventually
 from tests.integration.storage.roles import set_policy
 from tests.parts.mutual_tls import CLIENT_ISSUER, ClientCertificate, MutualTls, mutual_tls
@@ -22,11 +21,6 @@ from tests.parts.program import PATIENCE
 PAGE = list(blocks("docs/certificates/revocation.md"))
 [ADD_TO_CRL] = (block.text for block in PAGE if block.language == "hcl")
 REVOKE_BY_PEM, FIND_IN_CRL, ROTATE_ROOT, SEND_CRLS = (block.text for block in PAGE if block.language == "bash")
-
-
-async def run_agent(site: MutualTls) -> None:
-    result = await site.agent.once()
-    assert result.exit_code == OK, result
 
 
 async def serves_trust_bundle(site: MutualTls) -> bool:
@@ -186,22 +180,6 @@ async def test_holds_apply_to_certificates_that_were_renewed_or_deleted_and_prev
         (await admin.post("/api/v1/restore-review/complete")).raise_for_status()
         assert "keyCompromise" in (await site.api.post("/api/v1/certificate/renew", json=renewed)).text
         (await site.api.post("/api/v1/certificate/renew", json=superseded)).raise_for_status()
-
-
-async def back_up(site: MutualTls, **options) -> None:
-    identity = x25519.Identity.generate()
-    (site.folder / "backup-key.txt").write_text(str(identity))
-    await site.cluster.command(
-        site.node, "backup", f"{site.folder}/backup.age", f"-backup.recipient={identity.to_public()}", **options
-    )
-
-
-async def lose_everything_and_restore(site: MutualTls, **options) -> None:
-    site.cluster.power_off(site.node)
-    site.cluster.lose_data(site.node)
-    key = f"-backup.identity-file={site.folder}/backup-key.txt"
-    await site.cluster.command(site.node, "restore", f"{site.folder}/backup.age", key, **options)
-    await site.node.start()
 
 
 async def run_commands(commands: str, site: MutualTls) -> str:

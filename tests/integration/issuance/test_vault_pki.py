@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import shutil
 import ssl
 import sys
 from base64 import b64encode
@@ -13,7 +12,6 @@ from pathlib import Path
 from typing import Any
 
 import httpx
-import trio
 import yaml
 from cryptography import x509
 from cryptography.hazmat.primitives.asymmetric import ec
@@ -23,39 +21,24 @@ from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from acme_manager.domain.private_ca.crl_bundle import CRL_PEM_BLOCK
 from acme_manager.util.clock import SystemClock
-from scripts.manual import blocks
 from tests.integration.cluster.acme_recipes import run_client
+from tests.integration.issuance.vault_commands import PAGE, SET_UP, run_vault_commands
 from tests.integration.site import case, eventually, leaf, names
 from tests.parts.node import Node, node
-from tests.parts.openbao import OpenBao, openbao, product
-from tests.parts.program import PATIENCE, free_port
+from tests.parts.openbao import OpenBao, openbao
+from tests.parts.program import free_port
 from tests.parts.zygote import completed
-from tests.unit.domain.private_ca.test_builtin import new_root, revoked_by
+from tests.unit.domain.private_ca.external_root import build_root_crl, new_root
 
-PAGE = list(blocks("docs/certificates/private-ca.md"))
-SET_UP = next(block.text for block in PAGE if "secrets enable" in block.text)
 ANOTHER_ROOT = next(block.text for block in PAGE if "root/rotate" in block.text)
 ISSUERS = next(yaml.safe_load(block.text)["issuer"] for block in PAGE if block.text.startswith("issuer:"))
 GRANTS = ["*", *ISSUERS]  # the issuers of the manual are restricted
 
 
-async def run(commands: str, bao: OpenBao, folder: Path) -> None:
-    """Run an administrator's commands, with whatever program that server has."""
-    shutil.copy(product().binary, folder / "vault")
-    environ = {
-        "PATH": os.pathsep.join([str(folder), str(Path(sys.executable).parent), os.environ["PATH"]]),
-        "HOME": str(folder),
-        **dict.fromkeys(("VAULT_ADDR", "BAO_ADDR"), bao.url),
-        **dict.fromkeys(("VAULT_TOKEN", "BAO_TOKEN"), bao.root_token),
-    }
-    with trio.fail_after(PATIENCE):
-        await trio.run_process(["bash", "-euc", commands], capture_stdout=True, env=environ, cwd=folder)
-
-
 async def replace_root(client: httpx.AsyncClient, bao: OpenBao, folder: Path, issued: dict[str, Any]) -> None:
     """Replace the root that signs new certificates."""
     await end_with_ca(client)
-    await run(ANOTHER_ROOT, bao, folder)
+    await run_vault_commands(ANOTHER_ROOT, bao, folder)
     request = {"issuer": "private-client", "domain": "new.example.com"}
     newer = (await client.post("/api/v1/certificate", json=request)).raise_for_status().json()
     assert leaf(newer).issuer != leaf(issued).issuer
@@ -83,7 +66,7 @@ async def test_a_role_of_vault_signs_and_refuses_with_a_reason(tmp_path: Path) -
     url = f"https://127.0.0.1:{free_port()}"
     acme = {"url": url, "issuer": "private-client", "certificate_issuer": "servers"}
     async with openbao(tmp_path) as bao:
-        await run(allow, bao, tmp_path)
+        await run_vault_commands(allow, bao, tmp_path)
         await bao.api(
             "POST",
             "pki/roles/servers",
@@ -98,7 +81,7 @@ async def test_a_role_of_vault_signs_and_refuses_with_a_reason(tmp_path: Path) -
             with case("without the right"):
                 answers = await client.post("/api/v1/certificate", json=request), await client.get("/api/v1/issuers")
                 assert all("denies update on pki/sign/clients" in response.text for response in answers)
-            await run(f"vault policy read{policy}", bao, tmp_path)
+            await run_vault_commands(f"vault policy read{policy}", bao, tmp_path)
             with case("issued"):
                 issued = (await client.post("/api/v1/certificate", json=request)).raise_for_status().json()
                 assert names(issued) == {"billing.example.com"}
@@ -130,7 +113,7 @@ async def test_a_role_of_vault_signs_and_refuses_with_a_reason(tmp_path: Path) -
                 unstored = (await client.post("/api/v1/certificate", json=csr_request)).raise_for_status().json()
                 assert "without the requested clientAuth" in running.program.log()
             with case("the CRL of a root whose key is elsewhere"):
-                (tmp_path / "root.crl").write_text(crl := revoked_by(*new_root(), SystemClock().now()))
+                (tmp_path / "root.crl").write_text(crl := build_root_crl(*new_root(), SystemClock().now()))
                 done = await completed(("storage", "ca-signed", f"{tmp_path}/root.crl"), folder=running.folder, env={})
                 assert done.returncode == 0, done
             with case("revoked"):

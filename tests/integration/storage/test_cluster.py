@@ -19,7 +19,7 @@ from acme_manager.ports.storage import VersionedValue
 from acme_manager.storage import keys
 from acme_manager.storage.vault import VaultStorage, open_vault
 from tests.contracts.conftest import folder, held
-from tests.contracts.test_storage import *  # noqa: F403 the contract also holds through a standby
+from tests.contracts.storage_contract import *  # noqa: F403 the contract also holds through a standby
 from tests.integration.site import eventually
 from tests.integration.storage.roles import make_role
 from tests.parts.faults import balancer

@@ -12,7 +12,7 @@ from acme_manager.config.load import load_config
 from acme_manager.storage.vault import open_vault
 from tests.integration.site import case
 from tests.parts.embedded import CommandFailed, open_embedded_cluster
-from tests.unit.cli.test_storage_flags import DESTRUCTIVE_COMMANDS
+from tests.unit.cli.storage_commands import DESTRUCTIVE_COMMANDS
 
 
 async def test_dry_runs_change_nothing(tmp_path, monkeypatch):

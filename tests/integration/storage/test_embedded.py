@@ -7,8 +7,7 @@ import os
 import re
 import shutil
 import signal
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager, suppress
+from contextlib import suppress
 from datetime import UTC, datetime
 from functools import partial
 from pathlib import Path
@@ -19,9 +18,9 @@ import trio
 from prometheus_client import CollectorRegistry
 
 from acme_manager.config.embedded import StorageSecret
-from acme_manager.config.model import CommonConfig, Config, EmbeddedConfig, Flags, VaultConfig
+from acme_manager.config.model import VaultConfig
 from acme_manager.errors import ConfigInvalid, EmbeddedStorageUnusable, IssuanceFailed, StorageUnavailable
-from acme_manager.services.runtime.storage import open_storage, run_embedded_storage
+from acme_manager.services.runtime.storage import run_embedded_storage
 from acme_manager.storage.embedded import certificates
 from acme_manager.storage.embedded.admin_client import BaoAdminClient
 from acme_manager.storage.embedded.certificates import NodeCertificate, issue_node_certificate
@@ -33,43 +32,21 @@ from acme_manager.storage.embedded.supervisor import open_embedded_storage
 from acme_manager.storage.errors import VaultNoResponseError, is_transient_error
 from acme_manager.storage.transport import VaultTransport
 from acme_manager.storage.vault import VaultStorage
-from tests.integration.dev.processes import children
 from tests.integration.site import eventually
+from tests.integration.storage.embedded_node import FLAGS, KEY, build_config, find_openbao_pid, open_test_storage
 from tests.parts.program import free_port
 
-KEY = "certificates/alice/one"
 EARLIER = Path(__file__).parents[2] / "data" / "embedded-storage-10.zip"
-FLAGS = Flags(ring_instance_addr="127.0.0.1")
-
-
-def configured(folder: Path, secret: StorageSecret, port: int) -> Config:
-    embedded = EmbeddedConfig(path=folder, secret=secret, port=port)
-    vault = VaultConfig.for_embedded_storage(embedded.socket, "manager", secret.secret_id("manager"))
-    return Config(common=CommonConfig(), issuers={}, vault=vault, embedded=embedded)
-
-
-@asynccontextmanager
-async def opened(config: Config) -> AsyncIterator[VaultStorage]:
-    with trio.fail_after(60):
-        async with open_storage(config, FLAGS, CollectorRegistry()) as storage:
-            yield storage
-
-
-def openbao() -> int:
-    """The process id of the OpenBao that we have started."""
-    ours = b"\0server\0-config=/proc/"  # others may be kept from test to test
-    [pid] = [child for child in children(os.getpid()) if ours in Path(f"/proc/{child}/cmdline").read_bytes()]
-    return pid
 
 
 async def test_embedded_storage_needs_only_a_folder_and_a_secret(tmp_path: Path) -> None:
     folder = tmp_path / ("a long name that no socket's address could have " * 3)
-    config = configured(folder, StorageSecret(bytes(32)), free_port())
-    async with opened(config) as storage:
+    config = build_config(folder, StorageSecret(bytes(32)), free_port())
+    async with open_test_storage(config) as storage:
         assert await storage.put(KEY, {"a": "b"}, expected=0) == 1
-        async with opened(config) as beside:  # as a command does while the server runs
+        async with open_test_storage(config) as beside:  # as a command does while the server runs
             assert (await beside.get(KEY)).value == {"a": "b"}
-        os.kill(openbao(), signal.SIGKILL)
+        os.kill(find_openbao_pid(), signal.SIGKILL)
         assert await storage.put(KEY, {"a": "c"}, expected=1) == 2
 
 
@@ -83,12 +60,12 @@ def read_process_info(pid: int) -> bytes:
 
 async def test_storage_folder_contains_no_key_material(tmp_path: Path) -> None:
     new, old = StorageSecret(bytes(range(32))), StorageSecret(bytes(range(32, 64)))
-    config = configured(tmp_path, new, free_port())
+    config = build_config(tmp_path, new, free_port())
     assert config.embedded is not None
     config = attrs.evolve(config, embedded=attrs.evolve(config.embedded, previous_secret=old))
-    async with opened(config):
-        seen = everything_in(tmp_path) + read_process_info(openbao())
-        os.kill(openbao(), signal.SIGKILL)
+    async with open_test_storage(config):
+        seen = everything_in(tmp_path) + read_process_info(find_openbao_pid())
+        os.kill(find_openbao_pid(), signal.SIGKILL)
     seen += everything_in(tmp_path)
     assert b"raft" in seen
     for secret in (new, old):
@@ -113,9 +90,12 @@ async def is_upgraded_storage_usable(storage: VaultStorage) -> bool:
 async def test_an_upgrade_removes_the_keys_from_the_folder_and_warns_of_copies_that_have_them(tmp_path: Path) -> None:
     shutil.unpack_archive(EARLIER, tmp_path)
     folder = tmp_path / "storage"
-    config = configured(folder, StorageSecret(bytes(32)), free_port())
+    config = build_config(folder, StorageSecret(bytes(32)), free_port())
     for _ in range(2):
-        async with run_embedded_storage(config, FLAGS, CollectorRegistry()) as supervisor, opened(config) as storage:
+        async with (
+            run_embedded_storage(config, FLAGS, CollectorRegistry()) as supervisor,
+            open_test_storage(config) as storage,
+        ):
             await eventually(partial(is_upgraded_storage_usable, storage))
             assert supervisor is not None
             assert f"remove {folder}/data/open-copies" in str((await supervisor.check_health())["storage copies"])
@@ -139,7 +119,7 @@ async def test_peer_query_reports_why_a_certificate_was_rejected(
     expired = issue_node_certificate(secret.derive_key("ca"), "127.0.0.9")
     monkeypatch.undo()
     place = StorageNodeAddress(host="127.0.0.9", port=port, members=("127.0.0.1", "127.0.0.9"))
-    async with opened(configured(tmp_path, secret, port)):
+    async with open_test_storage(build_config(tmp_path, secret, port)):
         for presented, expected in (
             (own, PeerDataState.DATA),
             (strange, PeerDataState.OTHER_SECRET),
@@ -194,20 +174,20 @@ async def test_standby_without_leader_is_a_transient_error(tmp_path: Path, answe
 
 
 async def test_missing_secret_error_explains_how_to_create_one(tmp_path: Path) -> None:
-    config = configured(tmp_path, StorageSecret(bytes(32)), free_port())
+    config = build_config(tmp_path, StorageSecret(bytes(32)), free_port())
     assert config.embedded is not None
     lacking = attrs.evolve(config, embedded=attrs.evolve(config.embedded, secret=None))
     with pytest.raises(ConfigInvalid, match="openssl rand"):
-        async with opened(lacking):
+        async with open_test_storage(lacking):
             pass
 
 
 async def test_storage_of_an_older_release_gets_its_policies(tmp_path: Path) -> None:
-    config, path = configured(tmp_path, StorageSecret(bytes(32)), free_port()), "sys/policies/acl/manager"
+    config, path = build_config(tmp_path, StorageSecret(bytes(32)), free_port()), "sys/policies/acl/manager"
     secret_id = StorageSecret(bytes(32)).secret_id("keeper")
     for change in ({"policy": "# revision 1\n"}, None):
         keeper = BaoAdminClient(VaultConfig.for_embedded_storage(tmp_path / "api.sock", "keeper", secret_id))
-        async with opened(config), keeper:
+        async with open_test_storage(config), keeper:
             assert "secret/data/certificates" in (await keeper.send_request("GET", path))["data"]["policy"]
             if change:
                 await keeper.send_request("POST", path, change)

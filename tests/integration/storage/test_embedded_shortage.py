@@ -20,7 +20,7 @@ from acme_manager.config.embedded import StorageSecret
 from acme_manager.services.runtime.storage import run_embedded_storage
 from tests.integration.cluster.asking import until_written
 from tests.integration.site import eventually
-from tests.integration.storage.test_embedded import FLAGS, KEY, configured, openbao, opened
+from tests.integration.storage.embedded_node import FLAGS, KEY, build_config, find_openbao_pid, open_test_storage
 from tests.parts.embedded import open_embedded_cluster
 from tests.parts.mounts import MOUNTS
 from tests.parts.program import free_port
@@ -52,13 +52,13 @@ def fill(file: Path) -> None:
 @MOUNTS
 async def test_storage_starts_and_answers_on_a_full_disk(tmp_path: Path) -> None:
     with small_disk(tmp_path / "small") as disk:
-        config = configured(disk / "storage", SECRET, free_port())
-        async with opened(config) as storage:
+        config = build_config(disk / "storage", SECRET, free_port())
+        async with open_test_storage(config) as storage:
             await storage.put(KEY, {"a": "b"}, expected=0)
             await eventually((trio.Path(disk) / "storage" / "reserve").exists)
         fill(disk / "other")  # not while it runs: it would give up the reserve, and nothing would be left
         for _ in range(2):
-            async with opened(config) as storage:
+            async with open_test_storage(config) as storage:
                 assert (await storage.get(KEY)).value == {"a": "b"}
 
 
@@ -111,10 +111,10 @@ def no_more_files() -> Iterator[None]:
 
 
 async def test_too_many_open_files_in_this_process_do_not_end_openbao(tmp_path: Path) -> None:
-    config = configured(tmp_path, SECRET, free_port())
+    config = build_config(tmp_path, SECRET, free_port())
     async with run_embedded_storage(config, FLAGS, CollectorRegistry()) as supervisor:
         assert supervisor is not None
-        pid = openbao()
+        pid = find_openbao_pid()
 
         async def health_contains(words: str) -> bool:
             return words in str((await supervisor.check_health()).get("storage program"))
@@ -122,4 +122,4 @@ async def test_too_many_open_files_in_this_process_do_not_end_openbao(tmp_path: 
         with no_more_files():
             await eventually(partial(health_contains, "Too many open files"))
         await eventually(partial(health_contains, "None"))
-        assert openbao() == pid
+        assert find_openbao_pid() == pid

@@ -17,27 +17,14 @@ from acme_manager.config.model import VaultConfig
 from acme_manager.errors import StorageDenied, StorageUnavailable
 from acme_manager.ports.storage import VersionedValue
 from acme_manager.storage.login import SecretIdValidity, VaultCredentialCache
-from acme_manager.storage.vault import VaultStorage, open_vault
+from acme_manager.storage.vault import open_vault
 from acme_manager.util.concurrency import map_concurrently
+from tests.integration.storage.logins import KEY, count_logins, look_up_token, token_of
 from tests.integration.storage.roles import make_role
 from tests.parts.openbao import OpenBao
 from tests.parts.program import PATIENCE
 
-KEY = "certificates/o/le/example.com"
 DUE = 0.7 * 3600  # seconds after a login for an hour, when its token is to be renewed
-
-
-def logins(registry: CollectorRegistry, outcome: str = "success") -> float | None:
-    return registry.get_sample_value(f"acme_manager_vault_login_{outcome}_total")
-
-
-def token_of(storage: VaultStorage) -> str:
-    return storage._transport.adapter.token or ""
-
-
-async def look_up_token(bao: OpenBao, token: str) -> dict[str, object]:
-    answer = await bao.api("POST", "auth/token/lookup", {"token": token})
-    return dict(answer["data"])
 
 
 async def until(condition: Callable[[], bool]) -> None:
@@ -58,7 +45,7 @@ async def test_token_is_renewed_before_expiry(
                 await trio.sleep(0.05)
         assert await storage.check_health() is None
         assert token_of(storage) == token
-        assert logins(registry) == 1
+        assert count_logins(registry) == 1
 
 
 async def test_token_near_max_ttl_is_replaced_without_errors(
@@ -72,7 +59,7 @@ async def test_token_near_max_ttl_is_replaced_without_errors(
             await trio.sleep(1.1)  # from then on, a renewal gives less than a login
             forward_clock.jump(DUE)
             with trio.fail_after(PATIENCE):
-                while logins(registry) != number:
+                while count_logins(registry) != number:
                     await storage.get(KEY)
         assert token_of(storage) != first
         assert registry.get_sample_value("acme_manager_vault_get_secret_failed_total") == 0
@@ -85,7 +72,7 @@ async def test_a_token_that_can_not_be_renewed_is_replaced(
     async with open_vault(await make_role(bao, "batch", token_type="batch"), registry) as storage:
         await storage.get(KEY)
         forward_clock.jump(DUE)
-        await until(lambda: (logins(registry) or 0) >= 2)
+        await until(lambda: (count_logins(registry) or 0) >= 2)
         assert await storage.check_health() is None
 
 
@@ -104,7 +91,7 @@ async def test_revoked_token_causes_one_shared_login(
             for _ in range(20):
                 nursery.start_soon(read)
         assert values == [VersionedValue({"n": 1}, 1)] * 20
-        assert logins(registry) == 2
+        assert count_logins(registry) == 2
 
 
 async def test_token_use_limit_is_diagnosed(bao: OpenBao, registry: CollectorRegistry) -> None:
@@ -137,7 +124,7 @@ async def test_tasks_share_one_login_that_times_out(
     finally:
         bao.thaw()
     assert len(failed) == 20
-    assert logins(registry, "failed") == 1
+    assert count_logins(registry, "failed") == 1
 
 
 async def test_wrong_secret_id_is_reported_and_not_retried_immediately(
@@ -149,7 +136,7 @@ async def test_wrong_secret_id_is_reported_and_not_retried_immediately(
                 await storage.get(KEY)
             assert "planted-wrong-secret" not in str(caught.value)
         assert "auth/approle/login" in (await storage.check_health() or "")
-        assert logins(registry, "failed") == 1
+        assert count_logins(registry, "failed") == 1
 
 
 async def test_locked_role_id_is_reported_and_recovers_after_unlock(
@@ -188,7 +175,7 @@ async def test_a_wrapped_secret_id_is_unwrapped_once_and_used_from_then_on(
         assert await storage.check_health() is None
         await bao.api("POST", "auth/token/revoke", {"token": token_of(storage)})
         assert await storage.get(KEY) == VersionedValue(None, 0)
-        assert logins(registry) == 2
+        assert count_logins(registry) == 2
     async with open_vault(wrapped, CollectorRegistry(), credential_cache=cache) as storage:
         assert await storage.check_health() is None
     async with open_vault(wrapped, CollectorRegistry()) as storage:

@@ -9,24 +9,12 @@ import pyrage
 import pytest
 
 from tests.integration.site import case, eventually
+from tests.integration.storage.markers import REFUSAL, wait_for_markers
 from tests.parts.embedded import CommandFailed, open_embedded_cluster, read_start_empty_flag
 from tests.parts.node import AS_ADMINISTRATOR, new_node
 from tests.parts.openbao import ENGINE, openbao
 
-REFUSAL = "no new cluster is started"
 ISSUERS = {"none": {"ca_dir_url": "https://127.0.0.1:1/dir", "http_challenge": "kvring"}}
-
-
-async def wait_for_markers(node, other_than=""):
-    """Return the cluster ID, once both markers of a node have it."""
-    cluster_ids = []
-
-    async def are_written():
-        cluster_ids[:] = [file.read_text().strip() for file in node.folder.glob("**/storage-markers/[!.]*")]
-        return len(cluster_ids) == 2 and other_than not in cluster_ids
-
-    await eventually(are_written)
-    return cluster_ids[0]
 
 
 async def start_and_expect_refusal(node):

@@ -10,7 +10,7 @@ from prometheus_client import CollectorRegistry
 from acme_manager.config.model import CommonConfig, Config, VaultConfig
 from acme_manager.errors import ConfigInvalid, StorageUnavailable
 from acme_manager.storage.vault import VaultStorage, open_vault
-from tests.integration.storage.test_login import KEY, logins, look_up_token, token_of
+from tests.integration.storage.logins import KEY, count_logins, look_up_token, token_of
 from tests.parts.openbao import OpenBao
 
 
@@ -40,7 +40,7 @@ async def test_new_secret_id_applies_immediately_and_old_token_is_revoked(
             await look_up_token(bao, first)
         await bao.api("POST", "auth/token/revoke", {"token": token_of(storage)})
         await storage.put(KEY, {"logged": "in anew"}, expected=0)
-        assert logins(registry) == 3
+        assert count_logins(registry) == 3
 
 
 async def test_failed_or_abandoned_reconfiguration_leaves_no_token(
@@ -55,7 +55,7 @@ async def test_failed_or_abandoned_reconfiguration_leaves_no_token(
                 ConfigInvalid, match=r"storage\.vault: the login with .* fails: .*Check role_id, secret_id"
             ):
                 await change(storage, config, wrong_secret)
-        assert logins(registry, "failed") == 1  # a role is locked after five that are refused
+        assert count_logins(registry, "failed") == 1  # a role is locked after five that are refused
         fresh = (await bao.api("POST", "auth/approle/role/test/secret-id"))["data"]["secret_id"]
         await change(storage, config, attrs.evolve(config, secret_id=fresh), go=False)
         assert (token_of(storage), await tokens(bao)) == (first, before)
@@ -77,4 +77,4 @@ async def test_changing_retry_settings_needs_no_login(
         with pytest.raises(StorageUnavailable, match="is unavailable"):
             await storage.get(KEY)
         assert registry.get_sample_value("acme_manager_vault_request_retries_total") == 0
-        assert logins(registry) == 1
+        assert count_logins(registry) == 1

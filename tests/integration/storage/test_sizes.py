@@ -39,7 +39,7 @@ from acme_manager.storage.vault import VaultStorage, count_json_strings, open_va
 from tests.fakes.fences import MemoryFence
 from tests.fakes.network import MemoryNetwork
 from tests.parts.openbao import OpenBao
-from tests.unit.services.certificates.test_actions import csr_for
+from tests.unit.services.certificates.helpers import csr_for
 from tests.unit.services.world import ALICE, MovableClock, World, certificate_params, open_world, token_params
 
 

@@ -23,7 +23,7 @@ from tests.simulation.full_stack.network import (
     STORAGE_PORT,
     HttpTransport,
 )
-from tests.simulation.full_stack.test_lost_gossip import create_token
+from tests.simulation.full_stack.tokens import create_token
 
 CERTIFICATE = {"issuer": ISSUER, "domain": "host.example.com"}
 FAILOVER_SECONDS = 100  # a missed heartbeat and the pause between two runs; the periodic run comes much later

@@ -12,18 +12,12 @@ from acme_manager.config.ui import OidcConfig
 from acme_manager.domain.access.session import LoginPermissions
 from acme_manager.services.certificate_store.versions import LEAKED_KEY_PREFIX
 from acme_manager.storage import keys
-from tests.simulation.full_stack.cluster import API_KEY, ISSUER, run_concurrently, run_scenario
+from tests.simulation.full_stack.cluster import ISSUER, run_concurrently, run_scenario
 from tests.simulation.full_stack.network import GOSSIP_PORT, STORAGE_PORT
 from tests.simulation.full_stack.records import CERTIFICATE_PATH, create_certificate
+from tests.simulation.full_stack.tokens import ADMIN, create_token
 
-ADMIN = {"X-API-Key": API_KEY}
 REPLICATION_SECONDS = 2
-
-
-async def create_token(node, owner, scope=("create", "read")):
-    body = {"username": owner, "scope": scope}
-    response = await node.client.post("/api/v1/token", json=body, headers=ADMIN)
-    return {"Authorization": f"Bearer {response.raise_for_status().json()['token']}"}
 
 
 async def request_certificate(node, headers, domain):

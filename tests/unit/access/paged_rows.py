@@ -16,7 +16,7 @@ from acme_manager.services.access.install_commands import InstallCommandCreator
 from acme_manager.services.notifications.stored_receiver import StoredReceiver
 from tests.unit.access.principals import Principal
 from tests.unit.access.scene import DOMAIN, HOST, Scene, given_restore
-from tests.unit.domain.discovery.test_pem_files import make_certificate, pem
+from tests.unit.domain.discovery.samples import make_certificate, pem
 from tests.unit.services.cataloguing import certificate
 from tests.unit.services.world import certificate_params
 

@@ -12,7 +12,7 @@ from acme_manager.ports.issuance import TrustBundle
 from acme_manager.services.impact.model import build_impact
 from acme_manager.services.private_ca.administration import Revoked
 from acme_manager.services.private_ca.publication import PublishedCaState
-from tests.unit.domain.discovery.test_pem_files import make_certificate, pem
+from tests.unit.domain.discovery.samples import make_certificate, pem
 from tests.unit.services.world import NOW
 
 ROOT = PrivateCaAuthority(issuer_id="root", certificate=make_certificate("Root", by="Root"), is_default=True)

@@ -30,7 +30,7 @@ from tests.unit.access.principals import (
 )
 from tests.unit.access.private_cas import ROOT
 from tests.unit.access.scene import ACME_DOMAIN, DOMAIN, HOST, LABEL, PROTECTED_DOMAIN, PURPOSE, Scene
-from tests.unit.domain.discovery.test_pem_files import make_certificate, pem
+from tests.unit.domain.discovery.samples import make_certificate, pem
 
 NO_BODY: Any = object()
 
@@ -761,3 +761,13 @@ ROUTES = (
 
 LOGIN_ROUTES = {"POST /ui/login", "GET /ui/login-oidc", "GET /ui/login-callback", "POST /acme/new-account"}
 """The routes by which somebody becomes a principal. The tests of the login and of the ACME server cover them."""
+
+
+def fill_placeholders(template: Any, values: dict[str, str]) -> Any:
+    if isinstance(template, str):
+        return template.format_map(values)
+    if isinstance(template, dict):
+        return {key: fill_placeholders(value, values) for key, value in template.items()}
+    if isinstance(template, list):
+        return [fill_placeholders(item, values) for item in template]
+    return template

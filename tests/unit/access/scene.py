@@ -46,8 +46,8 @@ from tests.fakes.single_node import SingleNode
 from tests.unit.access.principals import ACME_ACCOUNTS, MEMBERS, OVERSEERS, Principal
 from tests.unit.access.private_cas import RecordingPrivateCas
 from tests.unit.acme_server.world import URL, AcmeTestServer, Client, csr_for, der, key_change, open_acme_test_server
-from tests.unit.api.audit.test_audit import audited
-from tests.unit.domain.discovery.test_pem_files import make_certificate, pem
+from tests.unit.api.audit.helpers import audited
+from tests.unit.domain.discovery.samples import make_certificate, pem
 from tests.unit.services.world import NOW, MovableClock, certificate_params
 
 DOMAIN = "store.shop.example"

@@ -5,14 +5,13 @@ from __future__ import annotations
 import json
 import logging
 from collections.abc import Iterator
-from typing import Any
 from urllib.parse import urlencode
 
 import pytest
 import structlog
 
 from tests.unit.access.principals import EVERYBODY, KEY_READERS, OTHER_TEAM, OUTSIDERS, Principal
-from tests.unit.access.routes import LOGIN_ROUTES, NO_BODY, ROUTES, Route
+from tests.unit.access.routes import LOGIN_ROUTES, NO_BODY, ROUTES, Route, fill_placeholders
 from tests.unit.access.scene import ACME_DOMAIN, CONFIDENTIAL, Reply, Scene, open_scene
 
 
@@ -27,16 +26,6 @@ def packages(tmp_path_factory):
 def _without_request_log():
     """Rendering the log of thousands of requests would take a tenth of the time."""
     structlog.configure(wrapper_class=structlog.make_filtering_bound_logger(logging.WARNING))
-
-
-def fill(template: Any, values: dict[str, str]) -> Any:
-    if isinstance(template, str):
-        return template.format_map(values)
-    if isinstance(template, dict):
-        return {key: fill(value, values) for key, value in template.items()}
-    if isinstance(template, list):
-        return [fill(item, values) for item in template]
-    return template
 
 
 def is_success(route: Route, reply: Reply) -> bool:
@@ -56,11 +45,11 @@ def is_refusal(route: Route, reply: Reply) -> bool:
 
 async def violations(scene: Scene, route: Route, principal: Principal) -> list[str]:
     """Send a route's request as a principal, and return how the outcome differs from the matrix."""
-    path = fill(route.path, scene.values) or route.rule.partition(" ")[2]
+    path = fill_placeholders(route.path, scene.values) or route.rule.partition(" ")[2]
     if route.query:
-        path += "?" + urlencode(fill(route.query, scene.values))
+        path += "?" + urlencode(fill_placeholders(route.query, scene.values))
     kind = next((kind for kind in ("json", "form", "acme") if getattr(route, kind) is not NO_BODY), "")
-    body = fill(getattr(route, kind), scene.values) if kind else None
+    body = fill_placeholders(getattr(route, kind), scene.values) if kind else None
 
     before = scene.snapshot()
     reply = await scene.send(principal, "HEAD" if route.head else route.method, path, kind, body)

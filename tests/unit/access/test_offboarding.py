@@ -21,20 +21,20 @@ from acme_manager.errors import AccessDenied, LoginDenied, StorageUnavailable
 from acme_manager.storage import keys
 from acme_manager.util.concurrency import run_in_background
 from tests.parts.admin_cli import run_cli
-from tests.unit.access.test_credential_model import (
+from tests.unit.access.credential_model import (
     ISSUER,
     MEMBERS,
     PROTECTED_CERTIFICATE,
     TEAM,
     Site,
-    bearing,
+    bearer_headers,
     get_account_id,
 )
 from tests.unit.acme_server.world import open_acme_test_server
-from tests.unit.api.audit.test_audit import audited, entries
+from tests.unit.api.audit.helpers import audited, entries
 from tests.unit.api.served import serving
 from tests.unit.api.world import ADMIN
-from tests.unit.services.certificates.test_actions import csr_for
+from tests.unit.services.certificates.helpers import csr_for
 from tests.unit.services.world import NOW, token_params
 from tests.unit.web.browser import administrator
 
@@ -68,13 +68,13 @@ async def open_site(*, serve=False):
                 await site.member_creates_command()
                 await site.enroll_host()
                 await site.member_creates_command()
-                headers = bearing(site.tokens[0].bearer)
+                headers = bearer_headers(site.tokens[0].bearer)
                 await site.api.client.post("/api/v1/certificate/report", json={"host": "db1"}, headers=headers)
                 yield site
 
 
 async def can_download(site, bearer):
-    return (await site.api.client.get(DOWNLOAD, headers=bearing(bearer))).status_code == 200
+    return (await site.api.client.get(DOWNLOAD, headers=bearer_headers(bearer))).status_code == 200
 
 
 async def offboard(site, query="", **body):
@@ -86,7 +86,7 @@ async def test_review_lists_credentials_and_keys_also_after_the_token_is_gone():
     async with open_site() as site:
         token = site.tokens[0]
         request = {"issuer": ISSUER, "domain": "laptop.example.com", "csr": csr_for("laptop.example.com")}
-        await site.api.client.post("/api/v1/certificate", json=request, headers=bearing(token.bearer))
+        await site.api.client.post("/api/v1/certificate", json=request, headers=bearer_headers(token.bearer))
         await site.administer("POST", "/certificate?owner=blog", {"issuer": ISSUER, "domain": "blog.example.com"})
         review = await site.administer("GET", "/access-review?user=ann")
         assert {entry["id"]: (entry["hosts"], entry["keeps_secret"]) for entry in review["tokens"]} == {
@@ -135,7 +135,7 @@ async def test_host_to_which_a_user_added_a_certificate_counts_as_the_users(deci
         form = (await browser.get(f"host-add?certificate={TEAM}/{ISSUER}/second.example.com")).form("host-add")
         code = re.search(r"/install/([\w-]+)", (await browser.submit(form)).text)[1]
         body = {"code": code, "host": site.api.services.access.tokens.get_token(host.token_id).host}
-        await site.api.client.post("/api/v1/invitation/host", json=body, headers=bearing(host.bearer))
+        await site.api.client.post("/api/v1/invitation/host", json=body, headers=bearer_headers(host.bearer))
 
         assert (await offboard(site, user="bob"))[0] == 409
         _, result = await offboard(site, user="bob", in_use=decision)

@@ -15,7 +15,7 @@ from acme_manager.issuance.jws import AccountKey
 from acme_manager.storage import keys
 from tests.fakes.single_node import SingleNode
 from tests.fakes.storage import MemoryStorage
-from tests.unit.acme_server.test_refusals import problem_type
+from tests.unit.acme_server.helpers import problem_type
 from tests.unit.acme_server.world import Client, key_change, open_acme_test_server
 from tests.unit.services.world import FixedClock, MovableClock, make_partial_deps
 

@@ -2,41 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
-from typing import Any
-
-import attrs
-import trio.testing
 from cryptography.hazmat.primitives.serialization import Encoding
 from cryptography.x509 import load_pem_x509_certificate
 
-from acme_manager.domain.audit import AuditRecord, AuditSearchCriteria
 from acme_manager.domain.certificates.keys import KeyType, generate_private_key
 from acme_manager.domain.text.encoding import encode_base64url
 from acme_manager.issuance.jws import AccountKey
-from acme_manager.ports.clock import Clock
-from acme_manager.util.concurrency import run_in_background
-from tests.unit.acme_server.world import AcmeTestServer, Client, csr_for, open_acme_test_server
-
-ADMIN = {"X-API-Key": "admin"}
-
-
-@asynccontextmanager
-async def open_audited(clock: Clock | None = None, **acme_server: Any) -> AsyncIterator[AcmeTestServer]:
-    """Open a test ACME server whose node writes the audit log as a leader does."""
-    async with open_acme_test_server(clock=clock) as server, run_in_background(lambda: server.world.audit(1)):
-        settings = server.world.services.settings
-        changed = attrs.evolve(settings.config.acme_server, **acme_server)
-        settings.apply_config(attrs.evolve(settings.config, acme_server=changed))
-        await trio.testing.wait_all_tasks_blocked()
-        yield server
-
-
-async def entries(server: AcmeTestServer, **search: Any) -> list[AuditRecord]:
-    """Return the matching audit entries, oldest first."""
-    result = await server.world.audit.search(AuditSearchCriteria(**search), limit=100)
-    return list(reversed(result.entries))
+from tests.unit.acme_server.helpers import ADMIN, entries, open_audited
+from tests.unit.acme_server.world import Client, csr_for
 
 
 async def test_revocation_with_certificate_key_is_audited_for_owner() -> None:

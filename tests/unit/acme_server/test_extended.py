@@ -7,7 +7,7 @@ from datetime import timedelta
 import pytest
 
 from acme_manager.domain.certificates.keys import KeyType, generate_private_key
-from tests.unit.acme_server.test_revocation import revoke, valid
+from tests.unit.acme_server.helpers import list_validity_at_ca, revoke
 from tests.unit.acme_server.world import AcmeTestServer, csr_for, open_acme_test_server
 from tests.unit.services.world import MovableClock
 
@@ -43,7 +43,7 @@ async def test_certificate_superseded_by_one_with_more_names_is_removed_but_revo
         clock.at += timedelta(days=2)
         assert await client_late_metric(server) == {f"{WWW} {SHOP}": "0"}
         assert await revoke(client, old) == (200, "")
-        assert valid(server, old, new) == [False, True]
+        assert list_validity_at_ca(server, old, new) == [False, True]
 
 
 @pytest.mark.parametrize("new", ["on another host", "with another kind of key", "renewed before", "with other names"])

@@ -6,8 +6,7 @@ import pytest
 import trio
 
 from acme_manager.errors import AcmeProblemDocument, IssuanceFailed
-from tests.unit.acme_server.test_refusals import problem_type
-from tests.unit.acme_server.test_visibility import CADDY, Program
+from tests.unit.acme_server.helpers import CADDY, Program, problem_type
 from tests.unit.acme_server.world import csr_for, open_acme_test_server
 
 

@@ -11,7 +11,7 @@ from acme_manager.domain.bulk_operations.operation import BulkOperationKind
 from acme_manager.domain.certificates.keys import KeyType, compute_ari_certificate_id, generate_private_key
 from acme_manager.domain.certificates.request import OperationParams
 from acme_manager.services.issuers.issuers import ConfiguredIssuer
-from tests.unit.acme_server.test_revocation import ari_id_of, bearer, leaf, replace_all, revoke, valid
+from tests.unit.acme_server.helpers import ari_id_of, bearer, leaf, list_validity_at_ca, replace_all, revoke
 from tests.unit.acme_server.world import AcmeTestServer, Client, csr_for, open_acme_test_server
 from tests.unit.services.world import MovableClock
 
@@ -40,7 +40,7 @@ async def test_certificates_with_different_key_types_are_renewed_separately() ->
         clock.at += timedelta(minutes=1)
         id = await replace_all(server, "superseded")
         _, new = await client.certificate(WWW, csr=csr_for(WWW), replaces=ari_id_of(chains[KeyType.EC256]))
-        assert valid(server, *chains.values(), new) == [True, False, True]
+        assert list_validity_at_ca(server, *chains.values(), new) == [True, False, True]
         progress = await server.world.operations.get_progress(server.world.operations.get_operation(id))
         assert (progress.done, progress.waiting_for_host) == (1, 1)
         assert await window_ends(server, chains[KeyType.RSA2048]) <= clock.at
@@ -65,7 +65,7 @@ async def test_order_with_unrelated_predecessor_leaves_it_unchanged() -> None:
         headers = await bearer(server)
         ((_, record),) = [item for item in server.world.state.certificates.items() if item[1].domain == SHOP]
         await server.http.delete(f"/api/v1/certificate/{record.name}?revoke=true", headers=headers)
-        assert valid(server, www, shop) == [True, False]
+        assert list_validity_at_ca(server, www, shop) == [True, False]
 
 
 async def test_renewal_moves_to_new_issuer_when_old_issuer_is_removed() -> None:
@@ -146,7 +146,7 @@ async def test_renewal_info_is_due_after_revocation(by: str) -> None:
             assert await revoke(client, chain) == (200, "")
         else:
             await server.world.removal.delete(record.id, revoke=True)
-        assert valid(server, chain) == [False]
+        assert list_validity_at_ca(server, chain) == [False]
         assert await window_ends(server, chain) <= clock.at
         await client.certificate(WWW)
         assert await window_ends(server, chain) <= clock.at

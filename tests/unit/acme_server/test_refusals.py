@@ -7,7 +7,6 @@ import ipaddress
 import json
 from contextlib import nullcontext
 from datetime import timedelta
-from typing import Any
 
 import attrs
 import pytest
@@ -38,12 +37,9 @@ from acme_manager.ports.issuance import IssuerMetadata
 from tests.fakes.ca import MemoryCa
 from tests.fakes.dns import MemoryLookup
 from tests.parts.old_csr import old_csr
+from tests.unit.acme_server.helpers import problem_type
 from tests.unit.acme_server.world import URL, AcmeTestServer, Client, csr_for, der, key_change, open_acme_test_server
 from tests.unit.services.world import ALICE, certificate_params, preflight, with_limits
-
-
-def problem_type(problem: Any) -> str:
-    return str(problem["type"]).removeprefix("urn:ietf:params:acme:error:")
 
 
 async def test_error_names_the_identifier_that_token_may_not_request() -> None:

@@ -26,55 +26,22 @@ from acme_manager.domain.certificates.certificate import CertificateId
 from acme_manager.domain.certificates.keys import (
     KeyType,
     compute_ari_certificate_id,
-    encode_der_integer,
     generate_private_key,
 )
 from acme_manager.domain.certificates.request import OperationParams
 from acme_manager.domain.health.condition import ConditionCode
-from acme_manager.domain.text.encoding import encode_base64url
-from acme_manager.issuance.jws import AccountKey
 from acme_manager.util.concurrency import run_in_background
 from tests.fakes.ca import MemoryCa
-from tests.unit.acme_server.world import AcmeTestServer, Client, csr_for, der, open_acme_test_server
+from tests.unit.acme_server.helpers import ari_id_of, bearer, leaf, list_validity_at_ca, replace_all, revoke
+from tests.unit.acme_server.world import AcmeTestServer, Client, csr_for, open_acme_test_server
 from tests.unit.services.world import MovableClock
 
-ADMIN = {"X-API-Key": "admin"}
 WWW = "www.example.com"
-
-
-def leaf(chain: str) -> x509.Certificate:
-    return x509.load_pem_x509_certificate(chain.encode())
-
-
-def ari_id_of(chain: str) -> str:
-    """Return the ID that a client uses for a certificate in `replaces` and ARI requests."""
-    return f"{encode_base64url(b'issuer')}.{encode_base64url(encode_der_integer(leaf(chain).serial_number))}"
-
-
-async def revoke(client: Client, chain: str, *, key: Any = None, **more: Any) -> tuple[int, str]:
-    """Revoke with the account's key or the certificate's own key. Return the status and the problem type."""
-    payload = {"certificate": der(chain), **more}
-    if key is not None:
-        client = Client(http=client.http, key=AccountKey.from_private_key(key))
-        more = {"kid": ""}
-    response, problem = await client.post("revoke-cert", payload, **({"kid": ""} if key is not None else {}))
-    return response.status_code, str(problem["type"]).rpartition(":")[2] if response.status_code >= 400 else ""
-
-
-def valid(server: AcmeTestServer, *chains: str) -> list[bool]:
-    """Return whether each certificate is unrevoked at the CA."""
-    return [not server.world.ca.has_revoked(chain) for chain in chains]
 
 
 def for_api(csr: str) -> str:
     """Convert an ACME CSR into the format of the REST API."""
     return base64.b64encode(x509.load_der_x509_csr(decode_base64url(csr, "it")).public_bytes(Encoding.PEM)).decode()
-
-
-async def bearer(server: AcmeTestServer, **more: Any) -> dict[str, str]:
-    payload = {"username": "alice", "scope": ["create", "read", "update", "delete"], "duration": "1d", **more}
-    response = await server.http.post("/api/v1/token", json=payload, headers=ADMIN)
-    return {"Authorization": f"Bearer {(await response.get_json())['token']}"}
 
 
 async def listed(server: AcmeTestServer, headers: Mapping[str, str]) -> list[dict[str, Any]]:
@@ -89,11 +56,11 @@ async def test_only_the_certificate_that_was_named_is_revoked(named: int, by_key
         keys = [generate_private_key(kind) for kind in (KeyType.EC256, KeyType.EC384, KeyType.EC256)]
         chains = [(await client.certificate(WWW, csr=csr_for(WWW, key=key)))[1] for key in keys]
         assert await revoke(client, chains[named], key=keys[named] if by_key else None) == (200, "")
-        assert valid(server, *chains) == [number != named for number in range(3)]
+        assert list_validity_at_ca(server, *chains) == [number != named for number in range(3)]
         assert await revoke(client, chains[named]) == (400, "alreadyRevoked")
         for chain, key in zip(chains, keys, strict=True):
             await revoke(client, chain, key=key)
-        assert valid(server, *chains) == [False] * 3
+        assert list_validity_at_ca(server, *chains) == [False] * 3
 
 
 async def test_same_serial_at_two_cas_is_revoked_at_the_right_ca() -> None:
@@ -103,7 +70,7 @@ async def test_same_serial_at_two_cas_is_revoked_at_the_right_ca() -> None:
         _, first = await client.certificate(WWW)
         await client.certificate("mail.example.com", issuer="other")
         assert await revoke(client, first) == (200, "")
-        assert (valid(server, first), other.revoked) == ([False], [])
+        assert (list_validity_at_ca(server, first), other.revoked) == ([False], [])
 
 
 async def test_revoking_current_certificate_promotes_other_hosts_certificate() -> None:
@@ -130,7 +97,7 @@ async def test_replaced_certificate_is_not_promoted_after_revocation(with_replac
         clock.at += timedelta(days=0 if with_replaces else 60)
         _, new = await client.certificate(WWW, **({"replaces": ari_id_of(old)} if with_replaces else {}))
         assert await revoke(client, new) == (200, "")
-        assert (await listed(server, headers), valid(server, old, new)) == ([], [True, False])
+        assert (await listed(server, headers), list_validity_at_ca(server, old, new)) == ([], [True, False])
         clock.at += timedelta(days=8)
         server.acme.orders.remove_expired_orders()
         assert await revoke(client, old) == (200, "")
@@ -145,7 +112,7 @@ async def test_other_accounts_need_delete_permission_to_revoke() -> None:
             403,
             "unauthorized",
         )
-        assert valid(server, chain) == [True]
+        assert list_validity_at_ca(server, chain) == [True]
         assert await revoke(await server.registered(), chain) == (200, "")
 
 
@@ -174,7 +141,7 @@ async def test_a_valid_certificate_can_be_revoked_whatever_became_of_its_record(
         server.acme.orders.remove_expired_orders()
         assert await revoke(client, chain, key=key if by_key else None, reason=1) == (200, "")
         assert len(server.world.ca.revoked) == 1
-        assert valid(server, chain) == [False]
+        assert list_validity_at_ca(server, chain) == [False]
 
 
 async def test_already_revoked_follows_the_ca() -> None:
@@ -211,7 +178,7 @@ async def test_revocation_covers_versions_beyond_storage_retention() -> None:
         assert done.headers["Still-Valid"].startswith("13 versions are still valid")
         done = await server.http.delete(f"/api/v1/certificate/test/{WWW}?revoke=true", headers=headers)
         assert (done.status_code, "Still-Valid" in done.headers) == (204, False)
-        assert valid(server, *chains) == [False] * 13
+        assert list_validity_at_ca(server, *chains) == [False] * 13
         assert await server.world.storage.list("certificates/.acme-manager/unrevoked") == []
 
 
@@ -271,7 +238,7 @@ async def test_key_holder_can_revoke_and_owner_is_alerted(case: Case) -> None:
         async with run_in_background(lambda: server.world.audit(1)):
             assert await revoke(reader, new, key=key, reason=0) == (200, "")
             (entry, *_) = (await (await server.http.get("/api/v1/audit", headers=headers)).get_json())["entries"]
-        assert valid(server, old, new) == [True, False]
+        assert list_validity_at_ca(server, old, new) == [True, False]
         (record,) = await listed(server, headers)
         assert (int(record["serial"], 16), record["revoked_at"]) == (leaf(new).serial_number, 1795521600000)
         audited = {name: entry[name] for name in ("action", "actor", "owner", "object")}
@@ -329,11 +296,6 @@ async def test_compromised_key_is_rejected_in_new_orders() -> None:
         await client.certificate(WWW)
 
 
-async def replace_all(server: AcmeTestServer, reason: str) -> str:
-    payload = OperationParams(all=True, revoke=True, reason=reason)
-    return (await server.world.operations.start_operation(BulkOperationKind.REPLACE, payload, "a test")).id
-
-
 async def test_bulk_replacement_spares_and_reports_possibly_used_certificates() -> None:
     async with open_acme_test_server(clock=(clock := MovableClock())) as server:
         client = await server.registered()
@@ -345,7 +307,7 @@ async def test_bulk_replacement_spares_and_reports_possibly_used_certificates() 
         with capture_logs() as logs:
             _, new = await client.certificate(WWW, replaces=ari_id_of(ecdsa))
         assert [len(line["serials"]) for line in logs if "serials" in line] == [1]
-        assert valid(server, rsa, ecdsa, new) == [True, False, True]
+        assert list_validity_at_ca(server, rsa, ecdsa, new) == [True, False, True]
         await operations.mark_finished(id)
         progress = await operations.get_progress(operations.get_operation(id))
         assert (progress.done, progress.failed, progress.spared) == (1, 0, 1)
@@ -355,7 +317,7 @@ async def test_bulk_replacement_spares_and_reports_possibly_used_certificates() 
         await server.world.removal.revoke_replaced_versions(
             CertificateId.from_key(remaining.key)
         )  # an administrator's decision
-        assert valid(server, rsa, ecdsa, new) == [False, False, True]
+        assert list_validity_at_ca(server, rsa, ecdsa, new) == [False, False, True]
 
 
 async def test_key_compromise_revokes_current_certificate_without_replaces() -> None:
@@ -366,7 +328,7 @@ async def test_key_compromise_revokes_current_certificate_without_replaces() -> 
         clock.at += timedelta(minutes=1)
         id = await replace_all(server, "keyCompromise")
         _, new = await client.certificate(WWW)
-        assert valid(server, rsa, ecdsa, new) == [True, False, True]
+        assert list_validity_at_ca(server, rsa, ecdsa, new) == [True, False, True]
         assert (await server.world.operations.get_progress(server.world.operations.get_operation(id))).spared == 1
 
 
@@ -378,7 +340,7 @@ async def test_bulk_revocation_revokes_all_versions() -> None:
         payload = OperationParams(all=True)
         await server.world.operations.start_operation(BulkOperationKind.REVOKE, payload, "a test")
         _, new = await client.certificate(WWW)  # before the operation reaches the certificate
-        assert valid(server, *chains, new) == [False] * 12 + [True]
+        assert list_validity_at_ca(server, *chains, new) == [False] * 12 + [True]
 
 
 async def test_after_an_account_was_deactivated_a_certificate_is_revoked_with_its_own_key() -> None:
@@ -389,9 +351,9 @@ async def test_after_an_account_was_deactivated_a_certificate_is_revoked_with_it
         _, chain = await client.certificate("www.example.com", csr=csr_for("www.example.com", key=key))
         await client.post(client.account, {"status": "deactivated"})
         assert await revoke(client, chain) == (401, "unauthorized")
-        assert valid(server, chain) == [True]
+        assert list_validity_at_ca(server, chain) == [True]
         assert await revoke(client, chain, key=key) == (200, "")
-        assert valid(server, chain) == [False]
+        assert list_validity_at_ca(server, chain) == [False]
 
 
 async def test_a_forged_certificate_with_the_serial_number_of_a_real_one_revokes_nothing() -> None:
@@ -415,4 +377,4 @@ async def test_a_forged_certificate_with_the_serial_number_of_a_real_one_revokes
             forged = builder.sign(key, hashes.SHA256()).public_bytes(Encoding.PEM).decode()
             assert await revoke(client, forged, key=key) == (404, "malformed")
             assert await revoke(await server.registered(username="bob"), forged) == (404, "malformed")
-        assert valid(server, old, new) == [True, True]
+        assert list_validity_at_ca(server, old, new) == [True, True]

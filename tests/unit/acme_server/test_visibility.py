@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from datetime import timedelta
 
-import attrs
 import pytest
 
 from acme_manager.domain.access.filter import ALL_CERTIFICATES
@@ -12,26 +11,9 @@ from acme_manager.domain.certificates.certificate import CertificateParams
 from acme_manager.domain.health.condition import ConditionCode
 from acme_manager.errors import InvalidRequest
 from acme_manager.services.catalogue.views import CatalogueQuery
+from tests.unit.acme_server.helpers import Program
 from tests.unit.acme_server.world import AcmeTestServer, Client, open_acme_test_server
 from tests.unit.services.world import MovableClock
-
-CADDY = "Caddy/2.6.2 CertMagic acmez (linux; amd64)"
-
-
-@attrs.define
-class Program:
-    """An HTTP client that sends the User-Agent of an ACME client program."""
-
-    http: object
-    agent: str = CADDY
-    host: str = ""  # the client's address in X-Forwarded-For
-
-    async def head(self, path: str) -> object:
-        return await self.http.head(path, headers={"User-Agent": self.agent})  # type: ignore[attr-defined]
-
-    async def post(self, path: str, *, data: bytes, headers: dict[str, str]) -> object:
-        more = {"User-Agent": self.agent, **({"X-Forwarded-For": self.host} if self.host else {})}
-        return await self.http.post(path, data=data, headers=headers | more)  # type: ignore[attr-defined]
 
 
 async def test_certificate_records_its_acme_client(

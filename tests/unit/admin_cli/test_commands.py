@@ -2,78 +2,29 @@
 
 from __future__ import annotations
 
-import shlex
 import shutil
 import stat
-from contextlib import asynccontextmanager
 from pathlib import Path
 
-import attrs
-import pytest
 from cryptography import x509
 from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.serialization import Encoding, load_pem_private_key, pkcs12
-from structlog.testing import capture_logs
 
 from acme_manager.admin_cli import client
 from acme_manager.domain.certificates.names import derive_certificate_name
 from acme_manager.errors import IssuanceFailed
 from tests.integration.site import case
-from tests.parts.admin_cli import CliResult, run_cli
 from tests.unit.access import scene as scenes
 from tests.unit.access.principals import Principal
-from tests.unit.access.scene import DOMAIN, HOST, PROTECTED_DOMAIN, Scene, open_scene
-from tests.unit.api.audit.test_audit import audited
-from tests.unit.api.served import serving
-from tests.unit.domain.discovery.test_pem_files import make_certificate, pem
+from tests.unit.access.scene import DOMAIN, HOST, PROTECTED_DOMAIN
+from tests.unit.admin_cli.cli import SHOP, open_cli, work_in_empty_folder
+from tests.unit.api.audit.helpers import audited
+from tests.unit.domain.discovery.samples import make_certificate, pem
 
-ADMIN = Principal.ADMINISTRATOR
-SHOP = Principal.PLAIN_TOKEN
+__all__ = ["work_in_empty_folder"]  # fixtures
+
 BLOG = Principal.OTHER_TOKEN
-
-
-@attrs.frozen
-class Cli:
-    scene: Scene
-    url: str
-
-    async def run(self, line: str, caller: Principal = ADMIN, *, expect: int = 0, stdin: str = "") -> CliResult:
-        environ = {"ACME_MANAGER_URL": self.url}
-        if caller is ADMIN:
-            environ["ACME_MANAGER_API_KEY"] = "admin"
-        else:
-            environ["ACME_MANAGER_TOKEN"] = self.scene.bearers[caller]
-        result = await run_cli(*shlex.split(line), environ=environ, stdin=stdin)
-        assert result.exit_code == expect, (line, result)
-        return result
-
-    async def text(self, line: str, caller: Principal = ADMIN, **options) -> str:
-        result = await self.run(line, caller, **options)
-        return result.stdout + result.stderr
-
-    async def json(self, line: str, caller: Principal = ADMIN, **options):
-        return (await self.run(f"{line} --json", caller, **options)).json()
-
-    async def confirm(self, line: str, caller: Principal = ADMIN, **options) -> str:
-        """Check that a command changes nothing without a terminal, then run it with --yes."""
-        before = self.scene.snapshot()
-        assert "repeat the command with --yes" in await self.text(line, caller, expect=2)
-        assert self.scene.snapshot() == before
-        command, separator, positional = line.partition(" -- ")
-        return await self.text(f"{command} --yes{separator}{positional}", caller, **options)
-
-
-@pytest.fixture(autouse=True)
-def work_in_empty_folder(tmp_path, monkeypatch):
-    monkeypatch.chdir(tmp_path)
-
-
-@asynccontextmanager
-async def open_cli():
-    with capture_logs():
-        async with open_scene(Path.cwd()) as scene, serving(scene.acme_test_server.http.app) as server:
-            yield Cli(scene, server.url)
 
 
 def is_private(name: str) -> bool:

@@ -11,7 +11,6 @@ import trio
 import trio.testing
 from structlog.testing import capture_logs
 
-from acme_manager.admin_cli.main import root
 from acme_manager.domain.access.team import Team
 from acme_manager.domain.certificates.certificate import CertificateId
 from acme_manager.suggestions import suggest_name
@@ -19,7 +18,7 @@ from tests.parts.admin_cli import run_cli
 from tests.unit.access import scene as scenes
 from tests.unit.access.private_cas import ROOT
 from tests.unit.access.scene import DOMAIN, HOST, PROTECTED_DOMAIN, open_scene
-from tests.unit.admin_cli.test_commands import Cli
+from tests.unit.admin_cli.cli import Cli, list_commands, list_options
 from tests.unit.api.served import serving
 from tests.unit.services.world import certificate_params
 
@@ -74,18 +73,6 @@ DRY_RUNS = {
     "cluster accept-storage": ("", ["loses every certificate"], None),
     "cluster review-restore": ("--complete", ["{token}"], scenes.given_restore),
 }
-
-
-def list_commands(group=root, path=()):
-    for name, command in group.commands.items():
-        if isinstance(command, click.Group):
-            yield from list_commands(command, (*path, name))
-        else:
-            yield " ".join((*path, name)), command
-
-
-def list_options(command):
-    return [name for parameter in command.params for name in parameter.opts if name.startswith("--")]
 
 
 def test_every_destructive_command_has_a_tested_dry_run():

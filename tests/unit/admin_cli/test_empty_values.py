@@ -5,7 +5,7 @@ from __future__ import annotations
 import click
 import pytest
 
-from tests.unit.admin_cli.test_dry_run import list_commands, list_options
+from tests.unit.admin_cli.cli import list_commands, list_options
 
 # Options that don't select objects. For most of these, an empty value means the default, or removes a setting.
 SETTINGS = {

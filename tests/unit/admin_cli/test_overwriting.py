@@ -22,8 +22,8 @@ from acme_manager.admin_cli.errors import InvalidInput
 from acme_manager.admin_cli.files import write_file
 from acme_manager.domain.access.token import encode_bearer_token
 from tests.parts.admin_cli import run_cli
+from tests.unit.admin_cli.cli import list_commands, list_options
 from tests.unit.admin_cli.declarative.site import open_site
-from tests.unit.admin_cli.test_dry_run import list_commands, list_options
 
 KEY = ec.generate_private_key(ec.SECP256R1())
 KEY_PEM = KEY.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption())

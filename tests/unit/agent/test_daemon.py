@@ -25,7 +25,7 @@ from acme_manager.sandbox.run import become_subreaper
 from acme_manager.util.systemd import SystemdNotifier
 from tests.parts.program import PATIENCE
 from tests.unit.agent.world import Host, host
-from tests.unit.util.test_systemd import Manager
+from tests.unit.util.fake_systemd import FakeSystemd
 
 __all__ = ["host"]
 
@@ -63,7 +63,7 @@ async def until_a_run_was_good(host: Host) -> None:
 async def test_result_of_the_last_run_is_sent_to_systemd(host: Host, tmp_path: Path) -> None:
     host.configure()
     agent = agent_of(host)
-    with closing(Manager(str(tmp_path / "notify"))) as systemd:
+    with closing(FakeSystemd(str(tmp_path / "notify"))) as systemd:
         agent.systemd = SystemdNotifier(systemd.environ)
         async with trio.open_nursery() as nursery:
             nursery.start_soon(agent.run_until_stopped)

@@ -14,7 +14,7 @@ from acme_manager.agent.files.install import roll_back_to_previous_version, vali
 from acme_manager.agent.files.layout import get_certificate_paths
 from acme_manager.agent.run import COMMAND_FAILED, INCOMPLETE, OK
 from tests.unit.agent.earlier import configure, move_in
-from tests.unit.agent.files.test_install import put
+from tests.unit.agent.files.helpers import install_files
 from tests.unit.agent.world import Host, host
 
 __all__ = ["host"]
@@ -97,9 +97,9 @@ async def test_preexisting_files_keep_their_inodes(host: Host) -> None:
 async def test_manually_edited_file_is_replaced_and_kept_for_rollback(host: Host) -> None:
     common = CommonSection(certificate_dir=host.certificates, certificate_plain_files=True)
     at = get_certificate_paths(common, "ca/example.com")
-    put(at, "one")
+    install_files(at, "one")
     at.certificate.write_text("by hand")
-    put(at, "two")
+    install_files(at, "two")
     assert at.certificate.read_text() == "two .crt"
     assert roll_back_to_previous_version(at)
     assert (at.certificate.read_text(), at.key.read_text()) == ("by hand", "one .key")

@@ -19,7 +19,7 @@ from acme_manager.agent.server.errors import ServerRejectedRequest, ServerUnavai
 from acme_manager.agent.subcommands import AgentSubcommands
 from acme_manager.errors import NotFound
 from tests.unit.agent.world import Host, host
-from tests.unit.domain.discovery.test_pem_files import BEGIN, CHAIN, KEY, LEAF, make_certificate, pem, scan
+from tests.unit.domain.discovery.samples import BEGIN, CHAIN, KEY, LEAF, make_certificate, pem, scan
 
 __all__ = ["host"]
 

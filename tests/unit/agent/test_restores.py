@@ -12,7 +12,7 @@ from msgspec.structs import replace
 
 from acme_manager.agent.run import INCOMPLETE, OK
 from acme_manager.domain.certificates.keys import hash_pem_text
-from tests.unit.agent.test_run import NAME, WWW, installed
+from tests.unit.agent.sample_certificate import NAME, WWW, read_installed_pair
 from tests.unit.agent.world import Host, host
 
 __all__ = ["host"]
@@ -29,7 +29,7 @@ async def _replaced(host: Host, *, new_key: bool) -> tuple[str, str]:
     assert (await host.run()).exit_code == OK
     host.server.stored = snapshot
     host.server.calls.clear()
-    return installed(host)
+    return read_installed_pair(host)
 
 
 @pytest.mark.parametrize("change", [{}, {"labels": "team=web"}])
@@ -43,16 +43,16 @@ async def test_a_newer_certificate_is_kept_until_the_server_has_another_for_the_
 
     host.server.failing = True
     assert (await host.run()).exit_code == INCOMPLETE
-    assert installed(host) == (newer, key)
+    assert read_installed_pair(host) == (newer, key)
 
     host.server.failing = False
     assert (await host.run()).exit_code == OK
-    latest, same = installed(host)
+    latest, same = read_installed_pair(host)
     assert same == key
     assert hash_pem_text(latest) == host.server.stored[NAME].certificate.fingerprint != hash_pem_text(newer)
     calls = len(host.server.calls)
     assert (await host.run()).exit_code == OK
-    assert installed(host) == (latest, key)
+    assert read_installed_pair(host) == (latest, key)
     assert "renew" not in host.server.calls[calls:]
 
 
@@ -63,11 +63,11 @@ async def test_pull_mode_keeps_a_newer_certificate_until_the_server_renews(host:
     outcome = await host.run(pull_only=True)
     assert outcome.exit_code == INCOMPLETE
     assert "the server has an older version of the certificate" in outcome.problems[0]
-    assert installed(host) == newer
+    assert read_installed_pair(host) == newer
     assert host.server.calls == []
     latest = host.server.renew_by_itself(NAME).cert
     assert (await host.run(pull_only=True)).exit_code == OK
-    assert installed(host)[0] == latest
+    assert read_installed_pair(host)[0] == latest
 
 
 async def test_expired_certificate_does_not_replace_a_valid_one(host: Host) -> None:
@@ -78,17 +78,17 @@ async def test_expired_certificate_does_not_replace_a_valid_one(host: Host) -> N
     host.clock.at += host.server.ahead
     host.server.renew_by_itself(NAME)
     await host.run()
-    newer = installed(host)
+    newer = read_installed_pair(host)
     host.server.stored[NAME] = attrs.evolve(
         old, certificate=replace(old.certificate, issued_at=0)
     )  # as the Go program's
     host.clock.at += timedelta(days=81)
     host.server.failing = True
     assert (await host.run()).exit_code == INCOMPLETE
-    assert installed(host) == newer
+    assert read_installed_pair(host) == newer
     host.clock.at += timedelta(days=10)  # there is nothing left to lose
     await host.run()
-    assert installed(host)[0] == old.cert
+    assert read_installed_pair(host)[0] == old.cert
 
 
 async def test_a_server_whose_clock_was_ahead_can_still_replace_a_certificate(host: Host) -> None:
@@ -100,14 +100,14 @@ async def test_a_server_whose_clock_was_ahead_can_still_replace_a_certificate(ho
     host.clock.at += host.server.ahead
     latest = host.server.renew_by_itself(NAME).cert
     assert (await host.run()).exit_code == OK
-    assert installed(host)[0] == latest
+    assert read_installed_pair(host)[0] == latest
     assert host.server.calls == ["create"]
 
 
 async def test_host_restored_with_an_earlier_key_gets_a_matching_certificate_in_time(host: Host) -> None:
     host.configure(WWW, revoke_on_update=True)
     await host.run()
-    before = installed(host)
+    before = read_installed_pair(host)
     host.certificates.rename(host.folder / "disk")
     assert (await host.run()).exit_code == OK  # with a new key, as the disk was not mounted
     shutil.rmtree(host.certificates)
@@ -118,10 +118,10 @@ async def test_host_restored_with_an_earlier_key_gets_a_matching_certificate_in_
     ):
         host.server.others = other
         assert reason in (await host.run()).problems[0]
-        assert installed(host) == before
+        assert read_installed_pair(host) == before
     host.clock.at += timedelta(days=45)
     assert (await host.run()).exit_code == OK
-    latest, key = installed(host)
+    latest, key = read_installed_pair(host)
     assert (hash_pem_text(latest), key) == (host.server.stored[NAME].certificate.fingerprint, before[1])
     assert (await host.run()).exit_code == OK
     assert (host.server.calls, host.server.revoked) == (["create", "update", "update"], [])

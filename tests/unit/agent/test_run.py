@@ -26,36 +26,27 @@ from acme_manager.agent.files.formats import (
     key_matches_certificate,
     key_matches_csr,
 )
-from acme_manager.agent.files.install import validate_key_and_chain
 from acme_manager.agent.run import COMMAND_FAILED, INCOMPLETE, OK, UNREACHABLE
 from acme_manager.agent.subcommands import AgentSubcommands
 from acme_manager.domain.certificates.keys import hash_pem_text, parse_leaf_certificate
 from acme_manager.errors import StorageUnavailable
 from acme_manager.storage.keys import build_private_key_backup_path
-from tests.unit.agent.files.test_formats import read_jks
-from tests.unit.agent.test_adopt import NOW, certbot
+from tests.unit.agent.certbot_files import NOW, certbot
+from tests.unit.agent.files.jks import read_jks
+from tests.unit.agent.sample_certificate import NAME, WWW, read_installed_pair
 from tests.unit.agent.world import Host, Server, host
 
 __all__ = ["host"]
 
-WWW: dict[str, Any] = {"domain": "www.example.com", "issuer": "ca", "san": "api.example.com"}
 OTHER: dict[str, Any] = {"domain": "other.example.com", "issuer": "ca"}
 STAYS: dict[str, Any] = {"domain": "stays.example.com", "issuer": "ca"}
-NAME = "ca/www.example.com"
 RECORD = ".acme-manager-client.json"
-
-
-def installed(host: Host, name: str = NAME) -> tuple[str, str]:
-    """Return the installed certificate and key, and assert that they match."""
-    certificate, chain, key = (host.text(f"{name}{ending}") for ending in (".crt", ".ca.crt", ".key"))
-    validate_key_and_chain(certificate, chain, key)
-    return certificate, key
 
 
 async def test_certificate_is_requested_once_and_kept(host: Host) -> None:
     host.configure(WWW, certificate_file_perm=0o644)
     assert (await host.run()).exit_code == OK
-    _, key = installed(host)
+    _, key = read_installed_pair(host)
     assert key.startswith("-----BEGIN PRIVATE KEY-----")
     assert stat.S_IMODE((host.certificates / f"{NAME}.key").stat().st_mode) == 0o600
     assert stat.S_IMODE((host.certificates / f"{NAME}.crt").stat().st_mode) == 0o644
@@ -87,7 +78,7 @@ async def test_concurrent_runs_get_one_certificate(host: Host, monkeypatch: pyte
         async with trio.open_nursery() as agents:
             agents.start_soon(run)
             agents.start_soon(run)
-    _, key = installed(host)
+    _, key = read_installed_pair(host)
     assert [key_matches_csr(key, request) for request in requests] == [True, True]
 
 
@@ -100,38 +91,38 @@ async def test_key_survives_a_lost_create_response(host: Host) -> None:
     key = waiting.read_text()
     host.server.losing_answers = False
     assert (await host.run()).exit_code == OK
-    assert installed(host)[1] == key
+    assert read_installed_pair(host)[1] == key
     assert host.server.calls == ["create"]
 
 
 async def test_new_key_survives_a_lost_update_response(host: Host) -> None:
     host.configure(WWW)
     await host.run()
-    before = installed(host)
+    before = read_installed_pair(host)
     host.configure({**WWW, "key_type": "ec384"})
     host.server.failing = True
     assert (await host.run()).exit_code == INCOMPLETE
-    assert installed(host) == before
+    assert read_installed_pair(host) == before
     host.server.failing, host.server.losing_answers = False, True
     assert (await host.run()).exit_code == INCOMPLETE
-    assert installed(host) == before
+    assert read_installed_pair(host) == before
     host.server.losing_answers = False
     assert (await host.run()).exit_code == OK
-    assert detect_key_type(installed(host)[1]) == "ec384"
+    assert detect_key_type(read_installed_pair(host)[1]) == "ec384"
     assert host.server.calls == ["create", "update", "update"]
 
 
 async def test_renewal_keeps_the_key_and_metadata_changes_keep_the_certificate(host: Host) -> None:
     host.configure(WWW)
     await host.run()
-    first, key = installed(host)
+    first, key = read_installed_pair(host)
     host.server.renew_by_itself(NAME)
     await host.run()
-    second = installed(host)
+    second = read_installed_pair(host)
     assert (second[0] != first, second[1]) == (True, key)
     host.configure({**WWW, "labels": "env=prod", "renewal_days": "10-20"})
     assert (await host.run()).exit_code == OK
-    assert installed(host) == second
+    assert read_installed_pair(host) == second
     assert host.server.stored[NAME].certificate.labels == "env=prod"
     assert host.server.stored[NAME].certificate.renewal_days == "10-20"
     assert host.server.calls == ["create", "update"]
@@ -145,7 +136,7 @@ async def test_slow_ca_is_not_a_failure(host: Host) -> None:
     assert host.counted("local_steps_total", action="create", status="under way") == 1
     host.server.slow = False
     assert (await host.run()).exit_code == OK
-    installed(host)
+    read_installed_pair(host)
 
 
 async def test_failing_order_is_retried_hourly_and_immediately_when_forced(host: Host) -> None:
@@ -160,17 +151,17 @@ async def test_failing_order_is_retried_hourly_and_immediately_when_forced(host:
     assert len((host.folder / "told").read_text().splitlines()) == 8
     host.server.failing = False
     assert (await runner.plan_and_apply(forced=True)).exit_code == OK
-    installed(host)
+    read_installed_pair(host)
 
 
 async def test_nothing_changes_while_the_server_is_down(host: Host) -> None:
     host.configure(WWW)
     await host.run()
-    before = installed(host)
+    before = read_installed_pair(host)
     host.server.away = True
     host.configure()
     assert (await host.run()).exit_code == UNREACHABLE
-    assert installed(host) == before
+    assert read_installed_pair(host) == before
     assert host.counted("client_server_unreachable") == 1
 
 
@@ -190,16 +181,16 @@ async def test_mass_deletion_requires_a_higher_limit(host: Host) -> None:
 async def test_nothing_is_deleted_until_its_replacement_exists(host: Host) -> None:
     host.configure(WWW, STAYS)
     await host.run()
-    before = installed(host)
+    before = read_installed_pair(host)
     host.configure(OTHER, STAYS)
     host.server.failing = True
     outcome = await host.run()
     assert outcome.problems[-1] == "1 deletion(s) postponed until the steps for all other certificates have succeeded"
     assert host.counted("client_deletions_held_back") == 1
-    assert installed(host) == before
+    assert read_installed_pair(host) == before
     host.server.failing = False
     assert (await host.run()).exit_code == OK
-    installed(host, "ca/other.example.com")
+    read_installed_pair(host, "ca/other.example.com")
     assert list(host.server.stored) == ["ca/stays.example.com", "ca/other.example.com"]
     assert host.counted("client_deletions_held_back") == 0
 
@@ -211,7 +202,7 @@ async def test_certificates_of_other_hosts_and_of_a_lost_state_file_are_kept(hos
     host.configure()
     assert (await host.run()).exit_code == OK
     assert list(host.server.stored) == [NAME]
-    installed(host)
+    read_installed_pair(host)
     assert (host.certificates / f"{RECORD}.unreadable").read_text() == "{"
 
 
@@ -251,37 +242,41 @@ async def test_a_clock_that_is_wrong_for_a_minute_deletes_nothing_and_delays_not
 async def test_certificate_from_a_ca_with_a_fast_clock_is_installed_once_valid(host: Host) -> None:
     host.configure(WWW)
     await host.run()
-    before, host.server.ahead = installed(host), timedelta(minutes=10)
+    before, host.server.ahead = read_installed_pair(host), timedelta(minutes=10)
     host.server.renew_by_itself(NAME)
     outcome = await host.run()
-    assert (outcome.exit_code, [result.order_pending for result in outcome.step_results], installed(host)) == (
+    assert (
+        outcome.exit_code,
+        [result.order_pending for result in outcome.step_results],
+        read_installed_pair(host),
+    ) == (
         OK,
         [True],
         before,
     )
     host.clock.at += timedelta(minutes=10)
     assert (await host.run()).exit_code == OK
-    assert installed(host) != before
+    assert read_installed_pair(host) != before
     host.server.ahead = timedelta(hours=3)  # this host's clock must be behind: the old one may have expired
-    before = installed(host)
+    before = read_installed_pair(host)
     host.server.renew_by_itself(NAME)
     assert (await host.run()).exit_code == OK
-    assert installed(host) != before
+    assert read_installed_pair(host) != before
 
 
 async def test_version_with_a_rollback_time_in_the_future_is_retried(host: Host) -> None:
     host.configure({**WWW, "rollback": True})
     await host.run()
-    before = installed(host)
+    before = read_installed_pair(host)
     host.server.renew_by_itself(NAME)
     host.clock.at += timedelta(days=30)
     host.configure({**WWW, "rollback": True}, cmd_enabled=True, post_cmd_run=host.only_with(NAME))
     assert (await host.run()).exit_code == COMMAND_FAILED
-    assert installed(host) == before
+    assert read_installed_pair(host) == before
     host.clock.at -= timedelta(days=30)
     host.configure({**WWW, "rollback": True}, cmd_enabled=True, post_cmd_run="true")
     assert (await host.run()).exit_code == OK
-    assert installed(host) != before
+    assert read_installed_pair(host) != before
 
 
 async def test_files_of_the_go_agent_are_recognized_and_unchanged(host: Host) -> None:
@@ -300,7 +295,7 @@ async def test_files_of_the_go_agent_are_recognized_and_unchanged(host: Host) ->
     assert json.loads(host.text(RECORD))["certificates"][NAME]["ours"]
     host.server.renew_by_itself(NAME)
     assert (await host.run()).exit_code == OK
-    assert installed(host)[0] != texts[".crt"]
+    assert read_installed_pair(host)[0] != texts[".crt"]
     assert host.server.calls == ["create"]
 
 
@@ -308,21 +303,23 @@ async def test_version_is_rolled_back_after_a_command_failure_until_a_forced_run
     tried = host.folder / "tried"
     host.configure({**WWW, "rollback": True})
     await host.run()
-    before = installed(host)
+    before = read_installed_pair(host)
     command = f"sh -c 'echo x >> {tried}; {host.only_with(NAME)}'"
     host.configure({**WWW, "rollback": True, "key_type": "ec384"}, cmd_enabled=True, post_cmd_run=command)
     outcome = await host.run()
     assert outcome.exit_code == COMMAND_FAILED
     assert f"rolled back to the previous version: {NAME}" in outcome.problems
-    assert installed(host) == before
+    assert read_installed_pair(host) == before
     assert tried.read_text() == "x\nx\n"
     assert host.counted("local_cmd_run_failed_total") == 1
     assert (await host.run()).exit_code == INCOMPLETE
-    assert installed(host) == before
+    assert read_installed_pair(host) == before
     assert tried.read_text() == "x\nx\n"
     host.configure({**WWW, "rollback": True, "key_type": "ec384"}, cmd_enabled=True, post_cmd_run="true")
     assert (await host.run(forced=True)).exit_code == OK
-    assert detect_key_type(installed(host)[1]) == "ec384"  # the key of the version that was given up was not lost
+    assert (
+        detect_key_type(read_installed_pair(host)[1]) == "ec384"
+    )  # the key of the version that was given up was not lost
     assert host.server.calls == ["create", "update"]
 
 
@@ -330,7 +327,7 @@ async def test_without_rollback_the_new_version_stays_and_is_reported(host: Host
     host.configure({**WWW, "post_cmd_run": "false"}, cmd_enabled=True)
     outcome = await host.run()
     assert (outcome.exit_code, outcome.problems) == (COMMAND_FAILED, ["'false' exited with code 1"])
-    installed(host)
+    read_installed_pair(host)
 
 
 async def test_failed_pre_command_blocks_server_changes_but_not_renewals(host: Host) -> None:
@@ -341,7 +338,7 @@ async def test_failed_pre_command_blocks_server_changes_but_not_renewals(host: H
     outcome = await host.run()
     assert (outcome.exit_code, outcome.problems[-1]) == (COMMAND_FAILED, "'false' exited with code 1")
     assert host.server.calls == ["create", "create"]
-    assert installed(host)[0] == renewed.cert
+    assert read_installed_pair(host)[0] == renewed.cert
 
 
 async def test_commands_run_for_what_was_installed_though_something_else_failed(host: Host) -> None:
@@ -360,7 +357,7 @@ async def test_hosts_sharing_a_certificate_do_not_keep_replacing_it(host: Host) 
     host.configure(WWW)
     host.server.others = {"theirs": ""}
     await host.run()
-    before = installed(host)
+    before = read_installed_pair(host)
     theirs = Host(folder=host.folder / "theirs", server=host.server)
     theirs.folder.mkdir()
     theirs.configure({**WWW, "key_type": "ec384"})
@@ -371,11 +368,11 @@ async def test_hosts_sharing_a_certificate_do_not_keep_replacing_it(host: Host) 
     assert outcome.exit_code == INCOMPLETE
     assert "does not match the key on this host" in outcome.problems[0]
     assert "does not match the key on this host" in host.server.reports[-1]["undone"][0]
-    assert installed(host) == before
+    assert read_installed_pair(host) == before
     assert host.server.calls == calls
     host.lose(f"{NAME}.key")
     assert (await host.run()).exit_code == OK
-    installed(host)
+    read_installed_pair(host)
 
 
 @pytest.mark.parametrize("rebuilt", [False, True])
@@ -389,17 +386,17 @@ async def test_manually_placed_key_gets_one_certificate(host: Host, rebuilt: boo
     for _ in range(3):  # as configuration management does it each time
         (host.certificates / f"{NAME}.key").write_text(given)
         assert (await host.run()).exit_code == OK
-        assert installed(host)[1] == given
+        assert read_installed_pair(host)[1] == given
     assert host.server.calls == ["create", "update"]
 
 
 async def test_a_lost_key_comes_back_from_the_backup_also_in_pull_mode(host: Host) -> None:
     host.configure(WWW, backup=True)
     await host.run()
-    certificate, key = installed(host)
+    certificate, key = read_installed_pair(host)
     (host.certificates / f"{NAME}.key").unlink()
     assert (await host.run()).exit_code == OK
-    assert installed(host) == (certificate, key)
+    assert read_installed_pair(host) == (certificate, key)
     host.configure(certificate_dir=str(host.folder / "puller"), certificate_deploy=False)
     assert (await host.run(pull_only=True)).exit_code == OK
     assert (host.folder / "puller" / f"{NAME}.key").read_text() == key
@@ -468,7 +465,7 @@ async def test_fingerprint_mismatch_is_installed_once_and_reported(host: Host) -
 async def test_formats_and_modes_are_repaired_from_the_installed_files(host: Host) -> None:
     host.configure(WWW)
     await host.run()
-    _, key = installed(host)
+    _, key = read_installed_pair(host)
     host.configure({**WWW, "formats": ["combined"]}, certificate_file_perm=0o644)
     assert (await host.run()).exit_code == OK
     assert host.text(f"{NAME}.combined.pem").startswith(key)
@@ -526,15 +523,15 @@ async def test_existing_key_format_is_preserved(host: Host) -> None:
     entry = {**WWW, "formats": ["combined"], "key_renewal": "renew"}
     host.configure({**entry, "key_format": "traditional"})
     await host.run()
-    assert installed(host)[1].startswith(old)
+    assert read_installed_pair(host)[1].startswith(old)
     host.configure({**entry, "san": "other.example.com"})
     assert [done.step.action for done in (await host.run()).step_results] == ["remake"]
-    _, key = installed(host)
+    _, key = read_installed_pair(host)
     assert key.startswith(old)
     assert host.text(f"{NAME}.combined.pem").startswith(key)
     host.configure({**entry, "san": "other.example.com", "key_format": "pkcs8"})
     assert [done.step.action for done in (await host.run()).step_results] == ["repair"]
-    assert installed(host)[1].startswith(new)
+    assert read_installed_pair(host)[1].startswith(new)
     assert [done.step.action for done in (await host.run()).step_results] == ["keep"]
 
 
@@ -621,7 +618,7 @@ async def test_a_backup_that_failed_is_made_by_the_next_run(host: Host, monkeypa
     with monkeypatch.context() as broken:
         broken.setattr(host.vault, "put", fails)
         assert (await host.run()).exit_code == INCOMPLETE
-    installed(host)
+    read_installed_pair(host)
     assert not await backed_up(host)
     assert (await host.run()).exit_code == OK
     assert await backed_up(host)
@@ -636,7 +633,7 @@ async def test_each_run_reports_the_installed_certificates(host: Host) -> None:
         else:
             host.configure(WWW | change)
         await host.run()
-        leaf, _ = installed(host)
+        leaf, _ = read_installed_pair(host)
         (reported,) = host.server.reports[-1]["certificates"]
         assert (reported["domain"], reported["fingerprint"]) == (WWW["domain"], hash_pem_text(leaf))
         assert (
@@ -653,7 +650,7 @@ async def test_certificate_lost_by_the_server_is_requested_again(host: Host, fla
     await host.run()
     host.server.stored.clear()
     assert (await host.run(**flags)).exit_code == OK
-    installed(host)
+    read_installed_pair(host)
     assert host.server.calls == ["create", "create"]
 
 
@@ -677,7 +674,7 @@ async def test_imported_certificate_follows_the_config_until_it_is_ordered(host:
 async def test_another_file_extension_renames_the_files_and_costs_no_order(host: Host, plain: bool) -> None:
     host.configure(WWW, certificate_plain_files=plain)
     await host.run()
-    certificate, key = installed(host)
+    certificate, key = read_installed_pair(host)
     (host.certificates / f"{NAME}.key").chmod(0o640)
     host.configure(WWW, certificate_plain_files=plain, certificate_keyfile_ext=".crt.key")
     assert (await host.run()).exit_code == OK

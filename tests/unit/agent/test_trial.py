@@ -7,7 +7,7 @@ import pytest
 from acme_manager.agent.adopt import run_import_command
 from acme_manager.agent.run import OK
 from acme_manager.agent.subcommands import AgentSubcommands, ImportedRenewalFailed
-from tests.unit.agent.test_adopt import NEW, NOW, certbot
+from tests.unit.agent.certbot_files import NEW, NOW, certbot
 from tests.unit.agent.world import Host, host
 
 __all__ = ["host"]

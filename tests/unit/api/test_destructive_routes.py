@@ -10,9 +10,8 @@ import pytest
 
 from acme_manager.http_server.openapi import OWN_PREVIEW, format_route_pattern, get_route_description
 from tests.unit.access.principals import Principal
-from tests.unit.access.routes import NO_BODY, ROUTES
+from tests.unit.access.routes import NO_BODY, ROUTES, fill_placeholders
 from tests.unit.access.scene import open_scene
-from tests.unit.access.test_matrix import fill
 from tests.unit.api.world import ADMIN, open_api
 from tests.unit.services.world import ALICE, certificate_params
 
@@ -82,8 +81,10 @@ async def test_a_valid_write_with_a_field_that_it_would_ignore_changes_nothing(r
         for field in ("dry_run", "only_owner") if is_destructive else ("dry_run",):
             body = {**({} if route.json is NO_BODY else route.json), field: "blog"}
             path = route.path or route.rule.partition(" ")[2]
-            url = f"{fill(path, scene.values)}?{urlencode(fill(route.query, scene.values))}"
-            response = await scene.send(Principal.ADMINISTRATOR, route.method, url, "json", fill(body, scene.values))
+            url = f"{fill_placeholders(path, scene.values)}?{urlencode(fill_placeholders(route.query, scene.values))}"
+            response = await scene.send(
+                Principal.ADMINISTRATOR, route.method, url, "json", fill_placeholders(body, scene.values)
+            )
             assert response.status == 400, response.text
             assert field in response.text or "takes no request body" in response.text
         assert scene.snapshot() == before

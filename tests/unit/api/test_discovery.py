@@ -7,7 +7,7 @@ import pytest
 from acme_manager.domain.access.filter import ALL_CERTIFICATES
 from acme_manager.domain.access.token import Scope
 from tests.unit.api.world import open_api
-from tests.unit.domain.discovery.test_pem_files import make_certificate, pem
+from tests.unit.domain.discovery.samples import make_certificate, pem
 
 SHOP = make_certificate("shop.example.com", "shop.example.com", by="Other CA")
 SCAN = {"by": "nmap", "found": [{"certificate": pem(SHOP), "place": "shop.example.com:443"}]}

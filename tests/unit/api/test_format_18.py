@@ -7,7 +7,7 @@ from pathlib import Path
 
 from acme_manager.domain.cluster import formats
 from tests.unit.api.world import ADMIN, open_api
-from tests.unit.services.test_formats import holding
+from tests.unit.services.stored_data import build_storage_with
 
 FORMAT_18 = json.loads((Path(__file__).parents[2] / "data" / "format-18.json").read_text())
 TOKEN = {"Authorization": f"Bearer {FORMAT_18['bearer']}"}
@@ -21,7 +21,7 @@ async def call(api, method, path, body=None, *, headers=ADMIN, status=200):
 
 
 async def test_records_of_format_18_are_read_changed_and_deleted():
-    storage = await holding(FORMAT_18["storage"])
+    storage = await build_storage_with(FORMAT_18["storage"])
     async with open_api(storage=storage) as api:
         assert api.services.cluster.get_data_format() >= formats.ACCESS_CHANGE_LOG
         certificate = await call(api, "GET", "/certificate/test/www.shop.example", headers=TOKEN)

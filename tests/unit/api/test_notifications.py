@@ -8,7 +8,7 @@ from structlog.testing import capture_logs
 
 from acme_manager.config.model import CommonConfig, NotificationReceiver
 from tests.parts.mailbox import SECRET, mailbox
-from tests.unit.api.audit.test_audit import audited, entries
+from tests.unit.api.audit.helpers import audited, entries
 from tests.unit.api.world import ADMIN, open_api
 
 RECEIVERS = "/api/v1/receivers"

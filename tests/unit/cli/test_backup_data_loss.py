@@ -17,7 +17,7 @@ from acme_manager.domain.cluster import formats
 from acme_manager.errors import Conflict
 from acme_manager.ring.storage_guard.identity import StorageIdentity, identity_to_json
 from acme_manager.services.backup.encryption import derive_recipient_keys, parse_private_keys
-from tests.unit.cli.test_backup_directory import CERTIFICATE, IDENTITY, Commands, create_storage
+from tests.unit.cli.backup_commands import CERTIFICATE, IDENTITY, Commands, create_storage
 
 
 @pytest.fixture

@@ -11,7 +11,7 @@ from acme_manager.cli import api_key, init, invite, join
 from acme_manager.config.secret_references import find_secret_settings
 from acme_manager.setup.other_node import RingMember, UnauthenticatedNodeClient
 from tests.parts.tls import authority
-from tests.unit.cli.test_secret_files import NEW, fixture_places, fixture_run, read_content  # noqa: F401 fixtures
+from tests.unit.cli.installation import NEW, fixture_places, fixture_run, read_content  # noqa: F401 fixtures
 
 
 def read_files():

@@ -17,33 +17,10 @@ from acme_manager.errors import Conflict
 from acme_manager.setup.files import ServerInstallationPaths
 from acme_manager.setup.installed_config import load_installed_config
 from acme_manager.setup.other_node import NodeConfigBundle
-from tests.unit.config.test_secret_references import INLINE
+from tests.unit.cli.installation import NEW, fixture_places, fixture_run, read_content
+from tests.unit.config.samples import INLINE
 
-NEW = ("-contact=me@example.com", "-ca=zerossl", "-eab-kid=1", "-storage=https://vault.example", "-check=false")
-
-
-@pytest.fixture(name="places")
-def fixture_places(tmp_path, monkeypatch):
-    monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr("sys.stdin.isatty", lambda: False, raising=False)
-    for name, value in {"VAULT_ROLE_ID": "role", "VAULT_SECRET_ID": "secret", "EAB_HMAC": "b2xk"}.items():
-        monkeypatch.setenv(name, value)
-    return ServerInstallationPaths.from_flags(str(tmp_path / "config.yml"), ".env")
-
-
-@pytest.fixture(name="run")
-def fixture_run(places, capsys):
-    def run(command, *words, exit_code=0):
-        actual_exit_code = command.main([*words, f"-config-path={places.config}"])
-        output = "".join(capsys.readouterr())
-        assert actual_exit_code == exit_code, output
-        return output
-
-    return run
-
-
-def read_content(places):
-    return yaml.safe_load(places.config.read_text())
+__all__ = ["fixture_places", "fixture_run"]  # fixtures
 
 
 def list_inline_secrets(places):

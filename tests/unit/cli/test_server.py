@@ -22,7 +22,7 @@ from acme_manager.cli import server
 from acme_manager.config.model import Config, Flags
 from acme_manager.dev import run as dev_run
 from acme_manager.errors import ConfigInvalid, StorageUnavailable, ValidationError
-from tests.unit.ring.test_seeds import adapter
+from tests.unit.ring.network_adapters import adapter
 
 CONFIG = """
 common: {rootpath_account: /var/lib/acme-manager}

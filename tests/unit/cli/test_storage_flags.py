@@ -8,13 +8,7 @@ from acme_manager.cli import server
 from acme_manager.cli.commands import parse_command_line
 from acme_manager.cli.server_commands import SERVER
 from acme_manager.cli.storage_flags import reject_flags_without_effect
-
-READ_ONLY_COMMANDS = {"storage status"}
-COMMANDS = {
-    **{name: SERVER.find_subcommand(name) for name in ("backup", "restore")},
-    **{f"storage {command.name}": command for command in SERVER.find_subcommand("storage").commands},
-}
-DESTRUCTIVE_COMMANDS = sorted(COMMANDS.keys() - READ_ONLY_COMMANDS)
+from tests.unit.cli.storage_commands import COMMANDS, DESTRUCTIVE_COMMANDS
 
 
 def build_words(name, *flags):

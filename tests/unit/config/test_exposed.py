@@ -15,7 +15,7 @@ from acme_manager.agent.config.load import load_agent_config
 from acme_manager.config.flags import Flags
 from acme_manager.config.load import ConfigSources
 from acme_manager.config.warnings import find_world_readable_secret_files, has_secrets
-from tests.unit.config.test_warnings import CLEAN
+from tests.unit.config.samples import CLEAN
 
 
 @pytest.fixture

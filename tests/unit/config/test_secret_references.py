@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-import base64
 import copy
 import os
 from functools import reduce
 from operator import getitem
 from pathlib import Path
-from typing import Any, get_args, get_origin
+from typing import get_args, get_origin
 
 import attrs
 import pytest
@@ -32,34 +31,8 @@ from acme_manager.config.secret_references import SECRET_SETTINGS, find_secret_s
 from acme_manager.config.warnings import has_secrets
 from acme_manager.errors import ConfigInvalid
 from acme_manager.workers.config_watcher import diff_configs
+from tests.unit.config.samples import INLINE, KEY, OTHER_KEY
 
-KEY = base64.b64encode(b"k" * 32).decode()
-OTHER_KEY = base64.b64encode(b"o" * 32).decode()
-INLINE: dict[str, Any] = {
-    "common": {
-        "api_key_hash": "a" * 64,
-        "api_keys": [{"hash": "b" * 64, "purpose": "Anna"}],
-        "ring_keys": [KEY, OTHER_KEY],
-        "plugins": [{"name": "dns", "path": "/opt/dns", "checksum": "c" * 64, "env": {"PASSWORD": "plugin secret"}}],
-        "notifications": [{"name": "chat", "to": "https://chat.example/hook", "signing_secret": "whsec_c2VjcmV0"}],
-    },
-    "issuer": {"le": {"ca_dir_url": "https://ca.example/dir", "eab": True, "kid": "12345", "hmac": "aG1hYw"}},
-    "storage": {
-        "vault": {
-            "url": "https://vault.example",
-            "role_id": "role-id",
-            "secret_id": "secret-id",
-            "secret_engine": "secret",
-            "certificate_prefix": "certificates",
-        }
-    },
-    "dns_credentials": {"main": {"provider": "cloudflare", "env": {"CF_DNS_API_TOKEN": "dns token"}}},
-    "ui": {
-        "external_url": "https://acme.example",
-        "oidc": {"issuer_url": "https://sso.example", "client_id": "a", "client_secret": "no", "admin_groups": ["a"]},
-    },
-    "tls": {"secret": KEY},
-}
 SECTIONS = {
     "common": CommonConfig,
     "issuer.*": IssuerConfig,

@@ -12,23 +12,7 @@ from acme_manager.config.load import ConfigSources
 from acme_manager.config.model import Config
 from acme_manager.errors import ConfigInvalid
 from tests.parts.tls import self_signed
-
-CLEAN = """\
-common:
-  server_managed_keys: true
-issuer:
-  letsencrypt:
-    ca_dir_url: https://acme-v02.api.letsencrypt.org/directory
-    contact: you@example.com
-    overall_request_limit: 18
-storage:
-  vault:
-    url: https://vault.example.com:8200
-    role_id: role
-    secret_id: secret
-    secret_engine: secret
-    certificate_prefix: certificates
-"""
+from tests.unit.config.samples import CLEAN
 
 
 def read(folder: Path, old: str = "", new: str = "", env: str | None = "") -> Config:

@@ -1,7 +1,6 @@
 from __future__ import annotations
 
 from contextlib import nullcontext
-from typing import Any
 
 import pytest
 import trio
@@ -27,10 +26,7 @@ from acme_manager.errors import DnsFailed, InvalidRequest
 from acme_manager.ports.challenges import Challenge
 from tests.fakes.zones import ServedLookup
 from tests.unit.dns.fakes import MemoryProvider
-
-OFFLINE = DnsConfig(
-    follow_cname=False, ask_authoritative=False, resolvers=(("127.0.0.1", 9),)
-)  # no server listens on this port
+from tests.unit.dns.samples import OFFLINE, challenge_records
 
 
 @pytest.fixture
@@ -55,10 +51,6 @@ def solver(solver_factory: DnsSolverFactory) -> Dns01Solver:
 
 def memory_registry(provider: MemoryProvider) -> DnsProviderRegistry:
     return DnsProviderRegistry([BuiltInProviderSource({"memory": lambda _name, _environ, _lookup: provider})])
-
-
-def challenge_records(*values: str, provider: str = "memory") -> list[Any]:
-    return [TxtRecord(provider, f"_acme-challenge.{value}.test", value).to_challenge_record() for value in values]
 
 
 async def test_plan_has_a_record_for_each_challenge_in_order(solver: Dns01Solver) -> None:

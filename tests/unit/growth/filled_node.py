@@ -29,7 +29,7 @@ from acme_manager.errors import ApprovalPending
 from acme_manager.services.runtime.background_tasks import WorkerGroup
 from tests.fakes.dns import MemoryLookup
 from tests.unit.api.world import Api
-from tests.unit.domain.discovery.test_pem_files import make_certificate, pem
+from tests.unit.domain.discovery.samples import make_certificate, pem
 from tests.unit.services.cataloguing import certificate
 from tests.unit.services.world import NOW
 from tests.unit.web.browser import Browser, administrator

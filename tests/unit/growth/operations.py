@@ -13,7 +13,7 @@ import trio.testing
 
 from acme_manager.domain.limits.sizes import KIB, MAX_BODY_BYTES
 from tests.unit.api.world import ADMIN
-from tests.unit.domain.discovery.test_pem_files import pem
+from tests.unit.domain.discovery.samples import pem
 from tests.unit.growth.elements import ElementKind, build_kind, get_expected_kinds
 from tests.unit.growth.filled_node import OWNER, FilledNode
 from tests.unit.web.browser import Element

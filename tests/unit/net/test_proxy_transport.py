@@ -3,12 +3,10 @@
 from __future__ import annotations
 
 import ssl
-from collections.abc import AsyncIterator, Mapping
-from contextlib import asynccontextmanager, suppress
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
 
-import attrs
 import httpx
 import pytest
 import trio
@@ -17,62 +15,10 @@ import trustme
 from acme_manager.agent.server.errors import describe_unexpected_response
 from acme_manager.net.errors import iter_error_chain
 from acme_manager.net.pool import ProxyAwareHttpTransport
-from acme_manager.net.proxy_config import ProxyUnusable
 from acme_manager.net.proxy_transport import _get_proxy_auth_state
 from acme_manager.net.tls import ReloadingSslContext, create_client_tls_context
 from acme_manager.util.files import write_text_atomically
-
-AUTH_REQUIRED = "407 Proxy Authentication Required"
-
-
-@attrs.define
-class FakeProxy:
-    """A proxy that answers every request with the same status."""
-
-    port: int = 0
-    status: str = AUTH_REQUIRED
-    heads: list[bytes] = attrs.field(factory=list)
-
-    def variable(self, user: str = "svc-acme:expired@", scheme: str = "http") -> Mapping[str, str]:
-        return dict.fromkeys(("HTTPS_PROXY", "http_proxy"), f"{scheme}://{user}localhost:{self.port}")
-
-    @property
-    def passwords(self) -> int:
-        return sum(b"Proxy-Authorization: Basic" in head for head in self.heads)
-
-
-@asynccontextmanager
-async def fake_proxy(status: str = AUTH_REQUIRED, tls: ssl.SSLContext | None = None) -> AsyncIterator[FakeProxy]:
-    async def serve(stream: trio.abc.Stream) -> None:
-        if tls is not None:
-            stream = trio.SSLStream(stream, tls, server_side=True, https_compatible=True)
-        async with stream:
-            with trio.move_on_after(20):
-                try:
-                    proxy.heads.append(bytes(await stream.receive_some(65536)))
-                    await stream.send_all(f"HTTP/1.1 {proxy.status}\r\nContent-Length: 0\r\n\r\n".encode())
-                except trio.BrokenResourceError:  # the client does not trust it
-                    pass
-
-    proxy = FakeProxy(status=status)
-    async with trio.open_nursery() as nursery:
-        listeners = await nursery.start(partial(trio.serve_tcp, serve, 0, host="127.0.0.1"))
-        proxy.port = listeners[0].socket.getsockname()[1]
-        yield proxy
-        nursery.cancel_scope.cancel()
-
-
-async def proxy_error_for(
-    environ: Mapping[str, str], url: str = "https://ca.example/dir", tls: ssl.SSLContext | None = None
-) -> str:
-    """Request the URL and return the proxy error. Each call has its own transport, as the server's components do."""
-    transport = ProxyAwareHttpTransport(tls or create_client_tls_context(), environ, max_connections=2, idle_timeout=5)
-    with pytest.raises(httpx.ProxyError) as caught:
-        async with httpx.AsyncClient(transport=transport) as client:
-            await client.get(url)
-    message = str(caught.value)
-    assert "expired" not in message
-    return ("final: " if isinstance(caught.value, ProxyUnusable) else "passing: ") + message
+from tests.unit.net.fake_proxy import AUTH_REQUIRED, FakeProxy, fake_proxy, proxy_error_for
 
 
 async def test_rejected_proxy_password_is_not_sent_again_for_an_hour() -> None:

@@ -30,16 +30,12 @@ from acme_manager.ring.settings import (
     detect_local_address,
     resolve_ring_address,
 )
+from tests.unit.ring.network_adapters import adapter
 
 
 def flags(memberlist: Mapping[str, Any] | None = None, **given: Any) -> Flags:
     defaults = {flag.name.removeprefix(MEMBERLIST_FLAG_PREFIX): flag.default for flag in MEMBERLIST_FLAGS}
     return Flags(ring_memberlist={**defaults, **(memberlist or {})}, **given)
-
-
-def adapter(name: str, *addresses: str) -> ifaddr.Adapter:
-    ips = [ifaddr.IP((a, 0, 0) if ":" in a else a, 64 if ":" in a else 24, name) for a in addresses]
-    return ifaddr.Adapter(name, name, ips)
 
 
 @pytest.fixture

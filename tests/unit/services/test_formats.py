@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
@@ -27,7 +26,8 @@ from acme_manager.ring.storage_guard.identity import identity_from_json
 from acme_manager.services.orders.records import OrderRecord, OrderRecordStore
 from acme_manager.storage.vault import count_json_strings, unpack_record
 from tests.fakes.storage import MemoryStorage
-from tests.unit.services.certificates.test_actions import csr_for
+from tests.unit.services.certificates.helpers import csr_for
+from tests.unit.services.stored_data import build_storage_with
 from tests.unit.services.world import FixedClock, open_world
 
 _DATA = Path(__file__).parents[2] / "data"
@@ -46,16 +46,9 @@ class Limited(MemoryStorage):
         return await super().put(key, value, expected=expected)
 
 
-async def holding(records: Mapping[str, Any]) -> MemoryStorage:
-    storage = MemoryStorage(FixedClock())
-    for key, value in records.items():
-        await storage.put(key, value, expected=0)
-    return storage
-
-
 async def test_records_of_the_first_release_are_read_completely() -> None:
     assert all(unpack_record(record) == record for record in FIRST_RELEASE.values())
-    storage = await holding(FIRST_RELEASE)
+    storage = await build_storage_with(FIRST_RELEASE)
     made, own = await OrderRecordStore(storage, "certificates", lambda: formats.NEWEST).read_all()
     assert own.csr == parse_csr(own.certificate.csr).der
     assert own.fallback_request == replace(own.certificate, issuer="other", dns_challenge="", http_challenge="kvring")
@@ -81,7 +74,7 @@ async def test_records_of_the_first_release_are_read_completely() -> None:
 
 
 async def test_records_of_format_6_are_read_completely_and_written_unchanged() -> None:
-    storage = await holding(FORMAT_6)
+    storage = await build_storage_with(FORMAT_6)
     identity = identity_from_json(FORMAT_6["certificates/.acme-manager/identity"])
     assert identity.format == formats.LEADER_HEARTBEATS
     (order,) = await OrderRecordStore(storage, "certificates", lambda: formats.NEWEST).read_all()
@@ -111,7 +104,7 @@ async def test_records_of_format_6_are_read_completely_and_written_unchanged() -
 async def test_records_of_format_16_are_read_whole_and_keep_their_meaning() -> None:
     identity = identity_from_json(FORMAT_16["certificates/.acme-manager/identity"])
     assert identity.format == formats.DISCOVERY
-    async with open_world(await holding(FORMAT_16)) as world:
+    async with open_world(await build_storage_with(FORMAT_16)) as world:
         verdict = await world.audit.verify_hash_chain()
         assert verdict.entries >= 8
         assert verdict.breaks == ()

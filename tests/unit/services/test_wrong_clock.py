@@ -18,13 +18,13 @@ from tests.fakes.ca import MemoryCa
 from tests.fakes.secrets import DAY
 from tests.fakes.single_node import SingleNode
 from tests.fakes.storage import MemoryStorage
-from tests.unit.acme_server.test_audit import open_audited
+from tests.unit.acme_server.helpers import open_audited
 from tests.unit.services.cleaning import open_cleaning, secret
-from tests.unit.services.cleanup.test_run import stored
-from tests.unit.services.notifications.test_dispatcher import make_dispatcher, scene
+from tests.unit.services.cleanup.samples import build_sample_storage
+from tests.unit.services.notifications.scene import make_dispatcher, scene
 from tests.unit.services.operating import open_operating
-from tests.unit.services.orders import test_left_records as left
-from tests.unit.services.revocation.test_revocation import EXAMPLE, LEFT, unrevoked
+from tests.unit.services.orders.leftover_records import LeftoverRecordSite, leave_records
+from tests.unit.services.revocation.samples import EXAMPLE, UNREVOKED_PATH, unrevoked
 from tests.unit.services.world import ALICE, NOW, MovableClock, audit_on, certificate_params, open_world, token_params
 
 YEAR = timedelta(days=365)
@@ -75,7 +75,7 @@ async def test_acme_clients_can_finish_their_orders_and_still_wait_for_approval(
 
 
 async def test_cleanup_keeps_versions_that_only_the_wrong_clock_considers_expired() -> None:
-    storage = await stored(secret(40), secret(60))
+    storage = await build_sample_storage(secret(40), secret(60))
     async with open_cleaning(storage, last_version=True) as cleaning:
         cleaning.clock.ahead = YEAR
         await cleaning.cleanup.run_once()
@@ -86,15 +86,15 @@ async def test_cleanup_keeps_versions_that_only_the_wrong_clock_considers_expire
 
 
 async def test_clean_up_asks_no_ca_to_revoke_what_has_expired_since() -> None:
-    async with open_cleaning(await stored(secret(5), secret(60))) as cleaning:
+    async with open_cleaning(await build_sample_storage(secret(5), secret(60))) as cleaning:
         cleaning.clock.ahead = 6 * DAY
         await cleaning.cleanup.run_once()
         assert (cleaning.revoked, await cleaning.destroyed(), cleaning.counted("failed")) == ([], [], 0)
 
 
 async def test_leftover_txt_record_is_not_abandoned(autojump_clock: MockClock) -> None:
-    site = left.Site()
-    await left.leave(leader := site.leader(), site.provider, "a")
+    site = LeftoverRecordSite()
+    await leave_records(leader := site.leader(), site.provider, "a")
     site.clock.ahead = YEAR
     assert await leader.run_once() == {"removed": 0, "left": 1}
     site.clock.ahead = timedelta()
@@ -118,7 +118,7 @@ async def test_a_certificate_that_its_ca_has_yet_to_revoke_is_not_taken_for_expi
         clock.ahead = YEAR
         await trio.sleep(3600)
         await unrevoked(world).run_once()
-        assert len(await world.storage.list(LEFT)) == 1
+        assert len(await world.storage.list(UNREVOKED_PATH)) == 1
         clock.ahead, down = timedelta(), False
         await trio.sleep(3600)
         assert await unrevoked(world).run_once() == {"revoked": 1, "left": 0}

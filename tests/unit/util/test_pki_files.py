@@ -13,7 +13,6 @@ from datetime import UTC, datetime
 from textwrap import indent
 
 import pytest
-import trustme
 from cryptography import x509
 from cryptography.hazmat.primitives.serialization import (
     BestAvailableEncryption,
@@ -45,11 +44,8 @@ from acme_manager.net.tls import create_client_tls_context, create_unverified_tl
 from acme_manager.net.tls_files import UnusableTlsFile, load_certificate_and_key
 from acme_manager.oidc.provider import create_provider_tls_context
 from acme_manager.util.pki_files import MAX_FILE_BYTES, PkiFile, PkiFileError, PkiObjectKind, encode_pem_block, to_pem
+from tests.unit.util.sample_chain import INTERMEDIATE, ISSUED, LEAF, ROOT, ROOT_CA
 
-ROOT_CA = trustme.CA()
-ISSUED = ROOT_CA.create_child_ca().issue_cert("www.example.test")
-ROOT = x509.load_pem_x509_certificate(ROOT_CA.cert_pem.bytes())
-LEAF, INTERMEDIATE = (x509.load_pem_x509_certificate(pem.bytes()) for pem in ISSUED.cert_chain_pems)
 KEY = load_pem_private_key(ISSUED.private_key_pem.bytes(), None)
 KEY_PEM = KEY.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption()).decode()
 KEY_DER = KEY.private_bytes(Encoding.DER, PrivateFormat.PKCS8, NoEncryption())

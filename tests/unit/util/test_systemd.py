@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import socket
 import time
 from collections.abc import Iterator
 from pathlib import Path
@@ -10,40 +9,18 @@ from pathlib import Path
 import pytest
 
 from acme_manager.util.systemd import SystemdNotifier, format_flag_change_hint
-
-
-class Manager:
-    """Stands in for systemd."""
-
-    def __init__(self, address: str) -> None:
-        self.environ = {"NOTIFY_SOCKET": address.replace("\0", "@")}
-        self._socket = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)
-        self._socket.bind(address)
-        self._socket.setblocking(False)
-
-    def new_messages(self) -> list[dict[str, str]]:
-        """Return the messages received since the last call."""
-        messages = []
-        while True:
-            try:
-                text = self._socket.recv(4096).decode()
-            except BlockingIOError:
-                return messages
-            messages.append(dict(line.split("=", 1) for line in text.split("\n")))
-
-    def close(self) -> None:
-        self._socket.close()
+from tests.unit.util.fake_systemd import FakeSystemd
 
 
 @pytest.fixture(params=["path", "abstract"])
-def manager(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[Manager]:
+def manager(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[FakeSystemd]:
     address = str(tmp_path / "notify")
-    opened = Manager(address if request.param == "path" else f"\0{address}")
+    opened = FakeSystemd(address if request.param == "path" else f"\0{address}")
     yield opened
     opened.close()
 
 
-def test_startup_extends_timeout_and_reports_ready_once(manager: Manager) -> None:
+def test_startup_extends_timeout_and_reports_ready_once(manager: FakeSystemd) -> None:
     systemd = SystemdNotifier(manager.environ)
     systemd.notify_starting("Vault is sealed\nREADY=1")
     systemd.notify_running("works")
@@ -55,7 +32,7 @@ def test_startup_extends_timeout_and_reports_ready_once(manager: Manager) -> Non
     ]
 
 
-def test_a_reload_is_announced_with_its_time_and_ends(manager: Manager) -> None:
+def test_a_reload_is_announced_with_its_time_and_ends(manager: FakeSystemd) -> None:
     systemd = SystemdNotifier(manager.environ)
     systemd.notify_reloading()  # during the start, which it must not end
     systemd.notify_reloaded()
@@ -70,14 +47,14 @@ def test_a_reload_is_announced_with_its_time_and_ends(manager: Manager) -> None:
     assert (begun, done) == ({"RELOADING": "1"}, {"READY": "1"})
 
 
-def test_long_status_is_truncated(manager: Manager) -> None:
+def test_long_status_is_truncated(manager: FakeSystemd) -> None:
     SystemdNotifier(manager.environ).notify_running("\N{LOCK}" * 5000)
     (message,) = manager.new_messages()
     assert message["READY"] == "1"
     assert 800 < len(message["STATUS"]) < len("".join(message.values()).encode()) < 4000
 
 
-def test_nothing_follows_the_stop(manager: Manager) -> None:
+def test_nothing_follows_the_stop(manager: FakeSystemd) -> None:
     systemd = SystemdNotifier(manager.environ)
     systemd.notify_stopping()
     systemd.notify_running("works")

@@ -25,9 +25,9 @@ from acme_manager.domain.renewal.plan import AriRenewalWindow, RenewalState
 from acme_manager.domain.times import format_rfc3339
 from acme_manager.services.notifications.stored_receiver import StoredReceiver
 from tests.fakes.pki_engine import RootOnlyEngine, add_private_ca
-from tests.unit.api.audit.test_audit import audited
+from tests.unit.api.audit.helpers import audited
 from tests.unit.api.world import Api, open_api
-from tests.unit.domain.discovery.test_pem_files import make_certificate, pem
+from tests.unit.domain.discovery.samples import make_certificate, pem
 from tests.unit.services.cataloguing import certificate
 from tests.unit.services.world import NOW, certificate_params, with_limits
 

@@ -14,7 +14,7 @@ from acme_manager.domain.certificates.request import OperationParams
 from acme_manager.web.bulk_operations import BulkOperationDraft, group_failures_by_cause
 from acme_manager.web.rendering.forms import Form
 from tests.unit.api.world import Api, open_api
-from tests.unit.services.orders.test_fallback import second_ca
+from tests.unit.services.orders.fallback_ca import second_ca
 from tests.unit.services.world import ALICE, NOW, MovableClock, certificate_params
 from tests.unit.web.browser import administrator, owner
 

@@ -9,7 +9,7 @@ from acme_manager.domain.access.team import Team
 from acme_manager.domain.access.token import Scope
 from acme_manager.domain.certificates.keys import key_to_pem
 from tests.unit.api.world import open_api
-from tests.unit.domain.discovery.test_pem_files import KEY, LEAF, make_certificate, pem, scan
+from tests.unit.domain.discovery.samples import KEY, LEAF, make_certificate, pem, scan
 from tests.unit.services.world import ALICE, NOW, certificate_params
 from tests.unit.web.browser import administrator, owner
 

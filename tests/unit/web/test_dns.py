@@ -18,7 +18,7 @@ from acme_manager.dns.providers import is_credential_variable
 from acme_manager.domain.audit import AuditSearchCriteria
 from acme_manager.errors import ConfigInvalid
 from tests.fakes.plugins import plugin
-from tests.unit.api.audit.test_audit import open_audited
+from tests.unit.api.audit.helpers import open_audited
 from tests.unit.api.served import Follower, Recorder, serving
 from tests.unit.api.world import ADMIN, Api, open_api
 from tests.unit.services.cataloguing import certificate

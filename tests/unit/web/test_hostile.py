@@ -15,7 +15,7 @@ from tests.unit.api.world import Api
 from tests.unit.web.browser import Browser, Page, administrator, owner
 from tests.unit.web.planting import OwnerData, find_marker_words, open_planted
 from tests.unit.web.routes import Role, address_of, get_routes
-from tests.unit.web.test_security import check_headers, check_markup
+from tests.unit.web.security_checks import check_headers, check_markup
 
 HARM = "<zqtag onclick=alert(1)>\"'><script>alert(2)</script>javascript:alert(3)\x1b[31m\u202e\u2066"
 EVE = OwnerData("eve<zqtag onclick=alert(1)>\"'", "zq", HARM)

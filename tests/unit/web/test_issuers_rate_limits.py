@@ -9,7 +9,7 @@ from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.ports.issuance import IssuanceStep
 from tests.unit.api.world import Api, open_api
 from tests.unit.services.world import ALICE
-from tests.unit.web.access.test_login import configure
+from tests.unit.web.access.helpers import configure
 from tests.unit.web.browser import Browser, administrator, owner
 
 LIMITED = CommonConfig(rate_limit_enabled=True, rate_limit_window=3600, rate_limit_max_requests=2)

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import itertools
 import json
-import re
 from collections.abc import Callable, Sequence
 from typing import Any
 from urllib.parse import urlencode
@@ -18,10 +17,11 @@ from acme_manager.asgi import SECURITY_HEADERS
 from acme_manager.http_server.requests import query as query_decoder
 from acme_manager.web.rendering.forms import Form
 from tests.unit.api.world import ADMIN
-from tests.unit.web.access.test_isolation import NOBODYS, snapshot
-from tests.unit.web.browser import Browser, Element, Page, administrator, owner
+from tests.unit.web.access.isolation import NONEXISTENT_NAMES, snapshot
+from tests.unit.web.browser import Browser, Page, administrator, owner
 from tests.unit.web.planting import ALICE, open_planted
 from tests.unit.web.routes import Role, address_of, fill_placeholders, get_routes, post_routes
+from tests.unit.web.security_checks import check_headers, check_link, check_markup
 
 POLICY = {
     "default-src": "'none'",
@@ -33,49 +33,6 @@ POLICY = {
     "frame-ancestors": "'none'",
     "base-uri": "'none'",
 }
-MANUAL_PAGE = re.compile(r"manual/([\w-]+/)*[\w-]+\.html(#[\w-]+)?")
-OURS = re.compile(
-    r"(\./|[a-z][a-z0-9-]*|static/[a-z.]+|\.\./swagger/index\.html|\.\./api/v1/issuers/[\w-]+/(root\.crt|crl\.pem))?"
-    r"(\?[^#\s]*)?(#[\w-]+)?"
-)
-LINKS = ("href", "src", "action", "formaction", "data-check", "data-events", "poster", "srcset", "data", "ping")
-
-
-def check_headers(page: Page) -> None:
-    wrong = {
-        name: page.headers.get(name) for name, value in SECURITY_HEADERS.items() if page.headers.get(name) != value
-    }
-    assert not wrong
-    assert len(page.headers.getlist("Content-Security-Policy")) == 1
-
-
-def check_markup(page: Page) -> None:
-    """Assert that a page can run or fetch nothing but the UI's own scripts and style sheet."""
-    elements = page.root.all()
-    assert {script["src"].partition("?")[0] for script in page.root.all("script")} <= {"static/app.js"}
-    assert not any(script.text for script in page.root.all("script"))
-    assert not {element.tag for element in elements} & {"style", "iframe", "object", "embed", "base", "frame", "applet"}
-    for element in elements:
-        assert not [name for name in element.attributes if name.startswith("on") or name in {"style", "srcdoc"}], (
-            element
-        )
-        for name in LINKS:
-            if name in element.attributes:
-                check_link(element, element[name])
-    for element in page.root.all("meta"):
-        assert element.attributes.get("http-equiv") in {None, "refresh"}
-        assert "url" not in element.attributes.get("content", "")
-    ids = [element["id"] for element in elements if "id" in element.attributes]
-    assert len(ids) == len(set(ids)), "an id that is there twice"
-
-
-def check_link(one: Element, to: str) -> None:
-    """Assert that a link stays within the UI, except for the API documentation and a CA's renewal explanation."""
-    if one.attributes.get("target") == "_blank":
-        assert to.startswith(("https://", "http://")), to
-        assert {"noopener", "noreferrer"} <= set(one["rel"].split())
-        return
-    assert OURS.fullmatch(to) or MANUAL_PAGE.fullmatch(to), to
 
 
 def check_file(page: Page) -> None:
@@ -92,7 +49,7 @@ async def test_pages_have_security_headers_and_no_inline_code() -> None:
             for path, route in get_routes(api):
                 if path == "events":
                     continue  # tests/unit/web/rendering/test_live.py
-                for places in (ALICE.place, NOBODYS):
+                for places in (ALICE.place, NONEXISTENT_NAMES):
                     page = await viewer.get(address_of(path, route, places))
                     check_headers(page)
                     if page.status == 303:

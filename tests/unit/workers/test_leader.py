@@ -12,7 +12,7 @@ from acme_manager.ports.storage import VersionedValue
 from acme_manager.util.concurrency import run_in_background
 from acme_manager.workers.leader import LeaderTermRunner
 from tests.unit.services.cleaning import WEB, open_cleaning, put, secret
-from tests.unit.services.state.test_index_snapshot import storage_with_snapshot
+from tests.unit.services.state.snapshots import storage_with_snapshot
 from tests.unit.services.world import open_world, worker_runs
 
 

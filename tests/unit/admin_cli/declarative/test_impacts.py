@@ -6,14 +6,9 @@ import pytest
 
 from acme_manager.admin_cli.declarative import impacts
 from acme_manager.admin_cli.errors import ApiError
+from tests.unit.admin_cli.declarative.sample_host import FILE, report_host
 from tests.unit.admin_cli.declarative.site import open_site
 
-FILE = """\
-version: 1
-teams: [{owner: web}]
-tokens: [{owner: web, name: agent, scope: [read], duration: 30d}]
-certificates: [{owner: web, name: www, issuer: test, domain: a.example}]
-"""
 WITHOUT_CERTIFICATE = "version: 1\ncertificates: []\n"
 DISRUPTIVE_FILES = {
     "delete certificate web/www": WITHOUT_CERTIFICATE,
@@ -21,14 +16,6 @@ DISRUPTIVE_FILES = {
     "delete token web/agent": "version: 1\ntokens: []\n",
     "delete team web": "version: 1\nteams: []\n",
 }
-
-
-async def report_host(site, secret, host="web1"):
-    report = {"host": host, "version": "1", "certificates": [{"name": "www", "issuer": "test", "domain": "a.example"}]}
-    response = await site.server.api.client.post(
-        "/api/v1/certificate/report", json=report, headers={"Authorization": f"Bearer {secret}"}
-    )
-    assert response.status_code < 300, await response.get_data()
 
 
 @pytest.mark.parametrize("title", DISRUPTIVE_FILES)

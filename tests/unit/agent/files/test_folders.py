@@ -11,8 +11,8 @@ import pytest
 from acme_manager.agent.config.load import load_agent_config
 from acme_manager.agent.run import OK
 from tests.unit.agent.earlier import configure, move_in
+from tests.unit.agent.files.helpers import add_acl_entry
 from tests.unit.agent.files.openness import open_folder
-from tests.unit.agent.files.test_permissions import let_in
 from tests.unit.agent.world import Host, host
 
 __all__ = ["host", "open_folder"]
@@ -90,5 +90,5 @@ async def test_service_that_cannot_traverse_the_folders_is_reported(host: Host, 
     host.configure({**WWW, "owner": "4711"})
     for folder in (host.certificates, host.certificates / "ca"):
         folder.chmod(0o700)
-        let_in(folder, user=4711, may=1)
+        add_acl_entry(folder, user=4711, may=1)
     assert warnings(host) == ""

@@ -6,19 +6,14 @@ import errno
 import os
 import shutil
 from concurrent.futures import ThreadPoolExecutor
-from datetime import UTC, datetime, timedelta
 from functools import partial
 from pathlib import Path
 
 import pytest
-from cryptography import x509
-from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.asymmetric import ec
-from cryptography.hazmat.primitives.serialization import Encoding
 
 from acme_manager.agent.config.model import CertificateFileFormat, CommonSection
 from acme_manager.agent.files.install import (
-    FileToInstall,
     InstallRefused,
     install_certificate_files,
     lock_certificate_folder,
@@ -30,27 +25,17 @@ from acme_manager.agent.files.install import (
 from acme_manager.agent.files.layout import CertificatePaths, get_certificate_paths
 from acme_manager.agent.files.permissions import FileOwnership
 from acme_manager.domain.certificates.keys import KeyType, generate_private_key, key_to_pem
+from tests.unit.agent.files.helpers import files, install_files, sign_certificate
 
 
 def paths(folder: Path, identity: str = "ca/example.com", *, plain: bool = False) -> CertificatePaths:
     return get_certificate_paths(CommonSection(certificate_dir=folder, certificate_plain_files=plain), identity)
 
 
-def files(at: CertificatePaths, text: str, *, chain: bool = True) -> list[FileToInstall]:
-    publics = [at.certificate, at.key, *([at.chain] if chain else [])]
-    return [
-        FileToInstall(public_path=public, content=f"{text} {public.suffix}".encode(), mode=0o640) for public in publics
-    ]
-
-
-def put(at: CertificatePaths, text: str, *, chain: bool = True) -> None:
-    install_certificate_files(at, files(at, text, chain=chain), FileOwnership(), folder_mode=0o700)
-
-
 def test_public_paths_point_to_the_newest_version_with_its_modes(tmp_path: Path) -> None:
     at = paths(tmp_path)
     for text in ("one", "two", "three"):
-        put(at, text)
+        install_files(at, text)
         assert at.certificate.read_text() == f"{text} .crt"
         assert at.key.read_text() == f"{text} .key"
     assert at.key.stat().st_mode & 0o777 == 0o640
@@ -61,26 +46,26 @@ def test_public_paths_point_to_the_newest_version_with_its_modes(tmp_path: Path)
 def test_old_version_referenced_by_a_service_config_is_kept(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("acme_manager.agent.verification.service_config._CONFIG_ROOT", tmp_path / "etc")
     at, settings = paths(tmp_path), tmp_path / "etc/nginx.conf"
-    put(at, "one")
+    install_files(at, "one")
     key = at.key.resolve()
     settings.parent.mkdir()
     settings.write_text(f"ssl_certificate_key {key};\n")
     for text in ("two", "three", "four"):
-        put(at, text)
+        install_files(at, text)
     assert key.exists()
     settings.write_text(f"ssl_certificate_key {at.key};\n")
-    put(at, "five")
+    install_files(at, "five")
     assert not key.exists()
 
 
 def test_rollback_restores_all_files_of_the_previous_version(tmp_path: Path) -> None:
     at = paths(tmp_path)
-    put(at, "one")
+    install_files(at, "one")
     assert not roll_back_to_previous_version(at)
-    put(at, "two")
+    install_files(at, "two")
     assert roll_back_to_previous_version(at)
     assert (at.certificate.read_text(), at.key.read_text()) == ("one .crt", "one .key")
-    put(at, "three")
+    install_files(at, "three")
     assert at.key.read_text() == "three .key"
     assert roll_back_to_previous_version(at)
     assert at.key.read_text() == "one .key"  # not the version that was given up
@@ -92,7 +77,7 @@ def test_existing_plain_files_become_a_rollback_version(tmp_path: Path) -> None:
     at.certificate.write_text("by the Go original")
     at.key.write_text("its key")
     at.key.chmod(0o600)
-    put(at, "new")
+    install_files(at, "new")
     assert at.key.read_text() == "new .key"
     assert roll_back_to_previous_version(at)
     assert (at.certificate.read_text(), at.key.read_text()) == ("by the Go original", "its key")
@@ -101,10 +86,10 @@ def test_existing_plain_files_become_a_rollback_version(tmp_path: Path) -> None:
 
 def test_file_that_replaced_a_link_is_overwritten_and_kept_for_rollback(tmp_path: Path) -> None:
     at = paths(tmp_path)
-    put(at, "one")
+    install_files(at, "one")
     at.certificate.unlink()
     at.certificate.write_text("by hand")
-    put(at, "two")
+    install_files(at, "two")
     assert at.certificate.read_text() == "two .crt"
     assert roll_back_to_previous_version(at)
     assert (at.certificate.read_text(), at.key.read_text()) == ("by hand", "one .key")
@@ -116,8 +101,8 @@ def test_a_copy_without_its_links_is_renewed_like_the_original(
     tmp_path: Path, *, plain: bool, inner_only: bool
 ) -> None:
     original, folder = paths(tmp_path / "old", plain=plain), tmp_path / "new"
-    put(original, "one")
-    put(original, "two")
+    install_files(original, "one")
+    install_files(original, "two")
     shutil.copytree(tmp_path / "old", folder, symlinks=inner_only)
     at = paths(folder, plain=plain)
     for marker in (at.current, at.copied):
@@ -126,7 +111,7 @@ def test_a_copy_without_its_links_is_renewed_like_the_original(
             shutil.copytree(at.versions / "2", marker)
     assert at.current.is_dir()
     assert not at.current.is_symlink()
-    put(at, "three")
+    install_files(at, "three")
     assert (at.certificate.read_text(), at.key.read_text()) == ("three .crt", "three .key")
     assert at.certificate.is_symlink() is not plain
     assert roll_back_to_previous_version(at)
@@ -135,17 +120,17 @@ def test_a_copy_without_its_links_is_renewed_like_the_original(
 
 def test_obsolete_file_name_is_removed(tmp_path: Path) -> None:
     at = paths(tmp_path)
-    put(at, "one")
-    put(at, "two", chain=False)
+    install_files(at, "one")
+    install_files(at, "two", chain=False)
     assert not at.chain.is_symlink()
     assert not at.chain.exists()
 
 
 def test_a_certificate_named_like_an_issuer_has_versions_of_its_own(tmp_path: Path) -> None:
     named, other = paths(tmp_path, "ca"), paths(tmp_path, "ca/example.com")
-    put(named, "named")
-    put(other, "other")
-    put(named, "newer")
+    install_files(named, "named")
+    install_files(other, "other")
+    install_files(named, "newer")
     assert (named.key.read_text(), other.key.read_text()) == ("newer .key", "other .key")
     remove_certificate_files(named)
     assert other.key.read_text() == "other .key"
@@ -153,7 +138,7 @@ def test_a_certificate_named_like_an_issuer_has_versions_of_its_own(tmp_path: Pa
 
 def test_only_links_created_by_the_agent_are_removed(tmp_path: Path) -> None:
     at = paths(tmp_path)
-    put(at, "one")
+    install_files(at, "one")
     at.key.unlink()
     at.key.write_text("by hand")
     assert remove_certificate_files(at) == [at.certificate, at.chain]
@@ -163,23 +148,23 @@ def test_only_links_created_by_the_agent_are_removed(tmp_path: Path) -> None:
 
 def test_unwritable_version_changes_nothing_and_reports_the_reason(tmp_path: Path) -> None:
     at = paths(tmp_path)
-    put(at, "one")
+    install_files(at, "one")
     with pytest.raises(InstallRefused, match="no-such-user"):
         install_certificate_files(at, files(at, "two"), FileOwnership(owner="no-such-user"), folder_mode=0o700)
     assert at.certificate.read_text() == "one .crt"
-    put(at, "three")
+    install_files(at, "three")
     assert at.certificate.read_text() == "three .crt"
 
 
 def test_unusable_file_name_leaves_the_installed_files_unchanged(tmp_path: Path) -> None:
     at = paths(tmp_path)
-    put(at, "one", chain=False)
+    install_files(at, "one", chain=False)
     at.chain.mkdir()
     with pytest.raises(InstallRefused, match="directory"):
-        put(at, "two")
+        install_files(at, "two")
     assert (at.certificate.read_text(), at.key.read_text()) == ("one .crt", "one .key")
     at.chain.rmdir()
-    put(at, "three")
+    install_files(at, "three")
     assert at.chain.read_text() == "three .crt"
 
 
@@ -189,7 +174,7 @@ def test_error_for_a_mounted_file_names_the_setting_to_use(tmp_path: Path, monke
 
     monkeypatch.setattr("acme_manager.agent.files.install.replace_symlink_atomically", refuse)
     with pytest.raises(InstallRefused, match=r"busy .*certificate_plain_files: true"):
-        put(paths(tmp_path), "one")
+        install_files(paths(tmp_path), "one")
 
 
 def test_folders_get_the_configured_mode(tmp_path: Path) -> None:
@@ -207,12 +192,12 @@ def test_files_stay_readable_for_services_that_do_not_run_as_root(tmp_path: Path
     at = paths(tmp_path)
     with lock_certificate_folder(at, folder_mode=0o700):
         pass
-    put(at, "one")
+    install_files(at, "one")
     below = [at.store, at.versions.parent, at.versions]
     assert {path.stat().st_mode & 0o777 for path in below} == {0o711}
     for path in below:
         path.chmod(0o700)  # as an earlier version of the agent left them
-    put(at, "two")
+    install_files(at, "two")
     assert {path.stat().st_mode & 0o777 for path in below} == {0o711}
 
 
@@ -225,40 +210,27 @@ def test_storing_the_key_first_creates_the_folder_with_the_configured_mode(tmp_p
 
 def test_leftovers_of_an_interrupted_installation_are_removed(tmp_path: Path) -> None:
     at = paths(tmp_path)
-    put(at, "one")
+    install_files(at, "one")
     (at.versions / ".new-2").mkdir()
     (at.versions / ".new-2" / "example.com.key").write_text("half")
-    put(at, "two")
+    install_files(at, "two")
     assert not (at.versions / ".new-2").exists()
-
-
-def _signed(subject: str, key: ec.EllipticCurvePrivateKey, issuer: str, by: ec.EllipticCurvePrivateKey) -> str:
-    now = datetime(2026, 11, 24, tzinfo=UTC)
-    built = x509.CertificateBuilder(
-        subject_name=x509.Name([x509.NameAttribute(x509.NameOID.COMMON_NAME, subject)]),
-        issuer_name=x509.Name([x509.NameAttribute(x509.NameOID.COMMON_NAME, issuer)]),
-        public_key=key.public_key(),
-        serial_number=x509.random_serial_number(),
-        not_valid_before=now,
-        not_valid_after=now + timedelta(days=9),
-    )
-    return built.sign(by, hashes.SHA256()).public_bytes(Encoding.PEM).decode()
 
 
 def test_key_certificate_and_chain_must_belong_together() -> None:
     leaf_key, ca_key = (ec.generate_private_key(ec.SECP256R1()) for _ in range(2))
-    leaf, ca = _signed("leaf", leaf_key, "ca", ca_key), _signed("ca", ca_key, "ca", ca_key)
+    leaf, ca = sign_certificate("leaf", leaf_key, "ca", ca_key), sign_certificate("ca", ca_key, "ca", ca_key)
     key = key_to_pem(leaf_key)
     validate_key_and_chain(leaf, ca, key)
     validate_key_and_chain(leaf + ca, "", key)
     validate_key_and_chain(leaf + ca, ca, key)
     validate_key_and_chain(
-        leaf, ca + _signed("another ca", leaf_key, "root", ca_key), key
+        leaf, ca + sign_certificate("another ca", leaf_key, "root", ca_key), key
     )  # as CAs do that change theirs
     with pytest.raises(InstallRefused, match="does not match the key"):
         validate_key_and_chain(leaf, ca, key_to_pem(generate_private_key(KeyType.EC256)))
     with pytest.raises(InstallRefused, match="not signed by"):
-        validate_key_and_chain(leaf, _signed("ca", leaf_key, "ca", leaf_key), key)
+        validate_key_and_chain(leaf, sign_certificate("ca", leaf_key, "ca", leaf_key), key)
     with pytest.raises(InstallRefused, match="can't be read"):
         validate_key_and_chain(leaf, ca, "no key")
 
@@ -267,7 +239,7 @@ def test_key_certificate_and_chain_must_belong_together() -> None:
 def test_concurrent_installations_are_serialized(tmp_path: Path, plain: bool) -> None:
     at = get_certificate_paths(CommonSection(certificate_dir=tmp_path, certificate_plain_files=plain), "ca/example.com")
     with ThreadPoolExecutor(4) as agents:
-        list(agents.map(partial(put, at), "abcdefgh"))
+        list(agents.map(partial(install_files, at), "abcdefgh"))
     assert at.certificate.read_text()[0] == at.key.read_text()[0] == at.chain.read_text()[0]
     assert len([path for path in at.versions.iterdir() if path.name.isdecimal()]) == 2
 
@@ -280,10 +252,10 @@ def test_manually_created_formats_are_kept(tmp_path: Path, plain: bool) -> None:
     at.certificate.write_text("by the Go original")
     for path in by_hand:
         path.write_text("by a script")
-    put(at, "one")
+    install_files(at, "one")
     if plain:
         replace_symlink_atomically(at.copied, 0)  # as if it had been interrupted
-    put(at, "two")
+    install_files(at, "two")
     assert at.certificate.read_text() == "two .crt"
     assert {path.read_text() for path in by_hand} == {"by a script"}
     remove_certificate_files(at)

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import errno
 import os
-import struct
 import subprocess
 from pathlib import Path
 from typing import Any
@@ -15,6 +14,7 @@ from acme_manager.agent.files.layout import STATE_FILE_NAME
 from acme_manager.agent.files.permissions import read_file_permissions
 from acme_manager.agent.run import INCOMPLETE, OK
 from tests.unit.agent.earlier import FOLDER, move_in
+from tests.unit.agent.files.helpers import GUEST, add_acl_entry
 from tests.unit.agent.files.openness import open_folder
 from tests.unit.agent.world import Host, host
 
@@ -22,7 +22,6 @@ __all__ = ["host", "open_folder"]
 
 WWW: dict[str, Any] = {"domain": "www.example.com", "issuer": "ca", "formats": ["combined", "pkcs12", "der"]}
 NAME = "ca/www.example.com"
-GUEST = 4711  # a user that no host has
 as_root = pytest.mark.skipif(os.geteuid() != 0, reason="only root gives files away")
 
 
@@ -33,18 +32,6 @@ def public(host: Host, name: str = NAME) -> dict[str, Path]:
 
 def rights(host: Host) -> dict[str, Any]:
     return {end: read_file_permissions(path) for end, path in public(host).items()}
-
-
-def let_in(path: Path, *, user: int = GUEST, may: int = 4, kind: str = "access") -> None:
-    """Add an ACL entry like `setfacl -m u:USER:…`, or like `setfacl -d` if the kind is `default`."""
-    mode, nobody = path.stat().st_mode, 2**32 - 1
-    owner, group, others = (mode >> shift & 7 for shift in (6, 3, 0))
-    entries = [(1, owner, nobody), (2, may, user), (4, group, nobody), (16, may | group, nobody), (32, others, nobody)]
-    packed = b"".join(struct.pack("<HHI", *entry) for entry in entries)
-    try:
-        os.setxattr(path, f"system.posix_acl_{kind}", struct.pack("<I", 2) + packed)
-    except OSError:
-        pytest.skip("this file system has no ACLs")
 
 
 def changed_at(folder: Path) -> dict[Path, int]:
@@ -70,7 +57,7 @@ async def test_manual_permissions_survive_renewals(host: Host, before: str) -> N
         write_plain(host)
     for number, path in enumerate(public(host).values()):
         path.chmod(0o640 + number % 5)
-        let_in(path)
+        add_acl_entry(path)
         if os.geteuid() == 0:
             os.chown(path, 1000 + number, 2000 + number)
     folders = [host.certificates, host.certificates / "ca"]
@@ -94,7 +81,7 @@ async def test_only_configured_permissions_are_enforced(host: Host) -> None:
     for path in (key, certificate):
         os.chown(path, GUEST, GUEST)
         path.chmod(0o660)
-        let_in(path)
+        add_acl_entry(path)
     host.configure({**WWW, "group": "1234"}, certificate_keyfile_perm=0o400)
     assert [result.step.action for result in (await host.run()).step_results] == ["repair"]
     assert [result.step.action for result in (await host.run()).step_results] == ["keep"]
@@ -109,7 +96,7 @@ async def test_mode_does_not_restrict_users_named_in_an_acl(host: Host) -> None:
     host.configure(WWW, certificate_keyfile_perm=0o600)
     await host.run()
     key = public(host)[".key"]
-    let_in(key)
+    add_acl_entry(key)
     assert key.stat().st_mode & 0o777 == 0o640  # as `ls` shows it
     assert [result.step.action for result in (await host.run()).step_results] == ["keep"]
 
@@ -145,7 +132,7 @@ async def test_format_version_1_folder_is_unchanged_and_keeps_working(host: Host
 @pytest.mark.parametrize("mode", [0o600, 0o640])
 async def test_a_configured_mode_holds_where_files_inherit_an_acl(host: Host, mode: int) -> None:
     host.certificates.mkdir(mode=0o700)
-    let_in(host.certificates, kind="default")
+    add_acl_entry(host.certificates, kind="default")
     host.configure(WWW, certificate_keyfile_perm=mode)
     assert (await host.run()).exit_code == OK
     assert read_file_permissions(public(host)[".key"]).mode == mode

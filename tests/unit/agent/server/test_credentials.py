@@ -29,7 +29,7 @@ from acme_manager.net.pool import ProxyAwareHttpTransport
 from tests.parts.program import LOOPBACK
 from tests.parts.tls import authority, client_context, server_files
 from tests.unit.api.served import Recorder, serving
-from tests.unit.domain.text.test_sanitize import DAMAGE, SECRET
+from tests.unit.domain.text.samples import DAMAGE, SECRET
 
 TOKEN = encode_bearer_token("id", "secret")
 

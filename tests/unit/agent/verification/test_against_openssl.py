@@ -32,9 +32,9 @@ from acme_manager.agent.verification.probe import (
 from acme_manager.domain.certificates.keys import build_x509_name, key_to_pem
 from acme_manager.domain.hosts.verification import ServedNameStatus, classify_served_certificate
 from acme_manager.util.clock import SystemClock
-from tests.unit.agent.verification.test_probe import no_haste, server
+from tests.unit.agent.verification.scripted_server import long_probe_timeout, server
 
-__all__ = ["no_haste"]
+__all__ = ["long_probe_timeout"]
 
 NAMES = ("example.test", "www.example.test", "shop.example.test", "*.example.test", "a.shop.example.test", "other.test")
 CA = "Test CA"

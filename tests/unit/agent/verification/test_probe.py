@@ -4,8 +4,7 @@ from __future__ import annotations
 
 import socket
 import ssl
-from collections.abc import AsyncIterator, Sequence
-from contextlib import AsyncExitStack, asynccontextmanager
+from contextlib import AsyncExitStack
 from datetime import datetime, timedelta
 from functools import partial
 from pathlib import Path
@@ -26,12 +25,12 @@ from acme_manager.agent.verification.probe import fetch_served_certificate as pr
 from acme_manager.errors import InvalidRequest
 from acme_manager.util.clock import SystemClock
 from tests.parts.tls import authority
+from tests.unit.agent.verification.scripted_server import LOCALHOST, Script, context, long_probe_timeout, server
 
-LOCALHOST = "127.0.0.1"
+__all__ = ["long_probe_timeout"]  # fixtures
+
 LDAP_OK = bytes.fromhex("300c02010178070a010004000400")
 LDAP_REFUSED = bytes.fromhex("308400000010020101788400000007 0a0102 0400 0400".replace(" ", ""))
-
-Script = Sequence[tuple[bytes, bytes]]  # pairs of expected input and reply
 
 
 def mysql(number: int, content: bytes) -> bytes:
@@ -59,66 +58,12 @@ SCRIPTS: dict[str, Script] = {
 }
 
 
-@pytest.fixture(autouse=True)
-def no_haste(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Raise the probe timeout for busy machines."""
-    monkeypatch.setattr("acme_manager.agent.verification.probe._ATTEMPT_TIMEOUT_SECONDS", 60.0)
-
-
 def leaf(name: str = "example.test", *, rsa: bool = False, ends: datetime | None = None) -> trustme.LeafCert:
     return authority().issue_cert(name, key_type=trustme.KeyType.RSA if rsa else trustme.KeyType.ECDSA, not_after=ends)
 
 
-def context(*leaves: trustme.LeafCert) -> ssl.SSLContext:
-    made = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH)
-    for certificate in leaves:
-        certificate.configure_cert(made)
-    return made
-
-
 def pem(of: trustme.LeafCert) -> str:
     return of.cert_chain_pems[0].bytes().decode()
-
-
-@asynccontextmanager
-async def server(
-    tls: ssl.SSLContext,
-    script: Script = (),
-    then: Script = (),
-    done: trio.Event | None = None,
-    host: str = LOCALHOST,
-    port: int = 0,
-) -> AsyncIterator[ProbeTarget]:
-    """Run a server that follows one script before TLS and another after the handshake.
-
-    Each line is sent in fragments.
-    """
-
-    async def speak(stream: trio.abc.Stream, script: Script) -> None:
-        for awaited, answer in script:
-            received = b""
-            while not received.endswith(awaited):
-                received += await stream.receive_some(1)
-            size = 1 + len(answer) // 500
-            for start in range(0, len(answer), size):
-                await stream.send_all(answer[start : start + size])
-
-    async def serve(stream: trio.SocketStream) -> None:
-        try:
-            await speak(stream, script)
-            secure = trio.SSLStream(stream, tls, server_side=True, https_compatible=True)
-            await secure.do_handshake()
-            await speak(secure, then)
-            if done is not None:
-                done.set()
-            await secure.receive_some()
-        except (trio.BrokenResourceError, trio.ClosedResourceError):
-            pass
-
-    async with trio.open_nursery() as nursery:
-        [listener] = await nursery.start(partial(trio.serve_tcp, serve, port, host=host))
-        yield ProbeTarget(host=host, port=listener.socket.getsockname()[1])
-        nursery.cancel_scope.cancel()
 
 
 async def run_probe(at: ProbeTarget, protocol: str, expected: str, name: str = "example.test") -> TlsProbeResult:

@@ -12,7 +12,7 @@ from cryptography.hazmat.primitives.serialization import Encoding
 from acme_manager.agent.verification import service_config
 from acme_manager.agent.verification.service_config import UnmanagedCertificateScanner
 from tests.parts.program import PATIENCE
-from tests.unit.domain.discovery.test_pem_files import make_certificate, pem
+from tests.unit.domain.discovery.samples import make_certificate, pem
 
 
 def test_only_unmanaged_certificates_are_found_in_service_configs(

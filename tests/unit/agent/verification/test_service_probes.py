@@ -17,7 +17,7 @@ from acme_manager.agent.verification.probe import LeafCertificate, ProbeTarget
 from acme_manager.agent.verification.services import LocalServiceProber
 from acme_manager.agent.verification.starttls import TlsHandshakeRefused, TlsUnavailable
 from acme_manager.domain.hosts.verification import ServedNameStatus
-from tests.unit.domain.discovery.test_pem_files import make_certificate
+from tests.unit.domain.discovery.samples import make_certificate
 
 NGINX, DOVECOT = LocalServiceId(unit="nginx"), LocalServiceId(unit="dovecot")
 START = datetime(2026, 1, 1, tzinfo=UTC)

@@ -15,9 +15,9 @@ from acme_manager.agent.run import INCOMPLETE, OK
 from acme_manager.agent.verification import services, verifier
 from acme_manager.agent.verification.listeners import LocalServiceId, TcpListener
 from acme_manager.agent.verification.probe import LeafCertificate
-from tests.unit.agent.verification.test_probe import context, server
+from tests.unit.agent.verification.scripted_server import context, server
 from tests.unit.agent.world import Host, host
-from tests.unit.domain.discovery.test_pem_files import make_certificate
+from tests.unit.domain.discovery.samples import make_certificate
 
 __all__ = ["host"]
 

@@ -9,7 +9,7 @@ from acme_manager.domain.access.team import Team
 from acme_manager.domain.access.token import hash_secret
 from acme_manager.domain.cluster import formats
 from tests.unit.api.world import ADMIN, open_api
-from tests.unit.services.test_formats import holding
+from tests.unit.services.stored_data import build_storage_with
 
 CERTIFICATE = {"issuer": "test", "domain": "www.pay.example"}
 
@@ -36,7 +36,7 @@ async def call(api, method, path, body=None, headers=ADMIN):
 @pytest.mark.parametrize("new_purpose", ["", "made by bob", "host web2"])
 async def test_older_token_is_migrated_before_its_description_changes(fields, origin, granted, host, new_purpose):
     record = {"id": "old", "tokenHash": hash_secret("s"), "username": "shop", "scope": ["read"], "issuers": ["test"]}
-    storage = await holding({"tokens/shop/old": record | fields})
+    storage = await build_storage_with({"tokens/shop/old": record | fields})
     async with open_api(storage=storage) as api:
         status, _ = await call(api, "PUT", "/token", {"id": "old", "purpose": new_purpose, "keep_secret": True})
         assert status == 200

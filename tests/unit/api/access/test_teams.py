@@ -7,7 +7,7 @@ import pytest
 from acme_manager.domain.access.team import Team
 from acme_manager.errors import StorageUnavailable
 from acme_manager.storage import keys
-from tests.unit.api.audit.test_audit import audited, entries
+from tests.unit.api.audit.helpers import audited, entries
 from tests.unit.api.world import ADMIN, open_api
 from tests.unit.services.world import token_params
 

@@ -9,7 +9,7 @@ from acme_manager.domain.access.origin import CredentialOrigin
 from acme_manager.domain.access.token import NEVER_EXPIRES, Scope, token_to_storage_record
 from acme_manager.domain.cluster import formats
 from tests.fakes.storage import MemoryStorage
-from tests.unit.api.audit.test_audit import audited, entries
+from tests.unit.api.audit.helpers import audited, entries
 from tests.unit.api.world import ADMIN, open_api
 from tests.unit.services.world import MovableClock, token_params
 

@@ -8,7 +8,7 @@ import pytest
 from acme_manager.domain.access.token import Scope
 from acme_manager.services.access.tokens import compute_secret_version
 from tests.fakes.storage import MemoryStorage
-from tests.unit.api.audit.test_audit import audited
+from tests.unit.api.audit.helpers import audited
 from tests.unit.api.world import ADMIN, Api, open_api
 from tests.unit.services.world import MovableClock
 

@@ -1,24 +1,20 @@
 from __future__ import annotations
 
 import json
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
 from typing import Any
 
 import httpx
 import pytest
 import structlog.testing
-import trio.testing
 from quart_trio.testing import TrioClient
 
 from acme_manager.config.model import ApiKey, CommonConfig
 from acme_manager.domain.access.invitation_code import InvitationCode
 from acme_manager.domain.access.token import Scope, decode_bearer_token, hash_secret
-from acme_manager.util.concurrency import run_in_background
+from tests.unit.api.audit.helpers import BODY, actions, audited, entries, open_audited
 from tests.unit.api.served import Follower, open_server
-from tests.unit.api.world import ADMIN, Api, open_api
+from tests.unit.api.world import ADMIN, open_api
 
-BODY = {"domain": "a.example", "issuer": "test"}
 CHANGING = {"POST", "PUT", "PATCH", "DELETE"}
 EXEMPT = {
     "check.check_certificate",
@@ -43,33 +39,6 @@ EXEMPT = {
     "ui_certificate_changes.show_certificate_update_preview",
 }
 """Endpoints that only check, preview or read, or that receive an agent's report."""
-
-
-@asynccontextmanager
-async def audited(api: Api) -> AsyncIterator[None]:
-    """Run the leader's audit log task in the background."""
-    async with run_in_background(lambda: api.world.audit(1)):
-        await trio.testing.wait_all_tasks_blocked()
-        yield
-
-
-def actions(api: Api) -> dict[str, str]:
-    """Return the audit action of each route, by endpoint."""
-    named = {name: getattr(view, "acme_manager_action", "") for name, view in api.app.view_functions.items()}
-    return {name: action for name, action in named.items() if action}
-
-
-@asynccontextmanager
-async def open_audited() -> AsyncIterator[Api]:
-    async with open_api() as api, audited(api):
-        yield api
-
-
-async def entries(api: Api, query: str = "", headers: dict[str, str] = ADMIN) -> list[dict[str, Any]]:
-    response = await api.client.get(f"/api/v1/audit{query}", headers=headers)
-    assert response.status_code == 200, await response.get_data()
-    record = await response.get_json()
-    return list(record["entries"])
 
 
 def summarize_entry(entry: dict[str, Any]) -> tuple[Any, ...]:

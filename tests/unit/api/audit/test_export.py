@@ -12,7 +12,7 @@ import trio
 from trio.testing import MockClock
 
 from acme_manager.errors import StorageUnavailable
-from tests.unit.api.audit.test_audit import audited, entries
+from tests.unit.api.audit.helpers import audited, entries
 from tests.unit.api.served import open_server
 from tests.unit.api.world import ADMIN, Api, open_api
 from tests.unit.web.browser import administrator, owner

@@ -11,9 +11,9 @@ from trio.testing import MockClock
 
 from acme_manager.domain.access.token import Scope
 from acme_manager.util.concurrency import run_in_background
-from tests.unit.api.audit.test_audit import BODY, audited, entries
+from tests.unit.api.audit.helpers import BODY, audited, entries
 from tests.unit.api.world import Api, open_api
-from tests.unit.services.certificates.test_actions import csr_for
+from tests.unit.services.certificates.helpers import csr_for
 from tests.unit.services.world import MovableClock
 
 PATH = "/api/v1/certificate/test/a.example"

@@ -14,7 +14,7 @@ from acme_manager.domain.certificates.certificate import CertificateId
 from acme_manager.domain.certificates.disclosure import KeyDisclosure, derive_key_identifier
 from acme_manager.domain.hosts.host_report import AgentHostReport, InstalledCertificate
 from acme_manager.errors import StorageDenied
-from tests.unit.api.audit.test_audit import audited, entries
+from tests.unit.api.audit.helpers import audited, entries
 from tests.unit.api.world import ADMIN, Api, open_api
 from tests.unit.services.world import ALICE, MovableClock, certificate_params
 from tests.unit.web.browser import administrator

@@ -15,9 +15,10 @@ from acme_manager.domain.access.token import Scope
 from acme_manager.domain.certificates.keys import KeyType, generate_private_key, key_to_pem
 from acme_manager.domain.text.sanitize import contains_private_key
 from acme_manager.http_server.openapi import PUBLISHED_SCHEMA_NAMES, build_openapi_document
-from tests.unit.api.audit.test_audit import audited
+from tests.unit.api.audit.helpers import audited
+from tests.unit.api.certificates.node_data import dump_node_data
 from tests.unit.api.world import ADMIN, Api, open_api
-from tests.unit.services.certificates.test_pasted_keys import first_release
+from tests.unit.services.certificates.first_release import first_release
 from tests.unit.web.browser import owner
 
 KEY = key_to_pem(generate_private_key(KeyType.EC256))
@@ -42,12 +43,6 @@ def list_body_classes(api: Api) -> dict[str, Any]:
     descriptions = (getattr(view, "acme_manager_operation", None) for view in api.app.view_functions.values())
     classes = [description.body for description in descriptions if description and description.body]
     return {PUBLISHED_SCHEMA_NAMES.get(body.__name__, body.__name__): body for body in classes}
-
-
-def dump_node_data(api: Api) -> str:
-    """Return all of the node's data in storage and in the shared map."""
-    versions = [version.value for history in api.world.storage._histories.values() for version in history]
-    return f"{versions} {list(api.world.cluster.items(''))}"
 
 
 def is_there(text: str) -> bool:

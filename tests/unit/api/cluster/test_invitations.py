@@ -5,7 +5,7 @@ from __future__ import annotations
 from datetime import timedelta
 
 from acme_manager.storage.keys import INVITATION
-from tests.unit.api.audit.test_audit import audited, entries
+from tests.unit.api.audit.helpers import audited, entries
 from tests.unit.api.world import open_api
 from tests.unit.services.world import MovableClock
 

@@ -13,9 +13,9 @@ from acme_manager.domain.access.token import Scope, Token, encode_bearer_token, 
 from acme_manager.domain.certificates.request import TokenParams
 from acme_manager.errors import InvalidRequest, StorageDenied, StorageUnavailable
 from acme_manager.services.access.install_commands import InstallCommandCreator
-from tests.unit.api.audit.test_audit import audited, entries
+from tests.unit.api.audit.helpers import audited, entries
 from tests.unit.api.world import Api, open_api
-from tests.unit.services.certificates.test_actions import csr_for
+from tests.unit.services.certificates.helpers import csr_for
 from tests.unit.services.world import ALICE, MovableClock, certificate_params
 
 HOST = "/api/v1/invitation/host"

@@ -3,13 +3,10 @@
 from __future__ import annotations
 
 import random
-from contextlib import asynccontextmanager
 from datetime import timedelta
-from functools import partial
 from itertools import pairwise
 
 import attrs
-import httpx
 import pytest
 import trio
 from msgspec.structs import replace
@@ -17,71 +14,14 @@ from msgspec.structs import replace
 from acme_manager.agent.config.model import ListedCertificate
 from acme_manager.domain.access.token import Scope
 from acme_manager.domain.certificates.certificate import Certificate, encode_quoted_text
-from acme_manager.domain.hosts.event_stream import parse_stream_line
 from acme_manager.domain.orders.causes import REFUSED_KEY
 from acme_manager.domain.renewal.plan import RenewalState
 from acme_manager.domain.times import format_go_time
 from acme_manager.http_server.listener.capacity import ConnectionLimits
 from acme_manager.services.activity.long_poll import CertificateLongPoll
-from acme_manager.util.concurrency import run_in_background
-from tests.simulation.full_stack.network import API_PORT, HttpTransport, Network, call_asgi_app
-from tests.unit.api.hosts.test_long_polls import EVENTS, NOTHING, store_certificate
-from tests.unit.api.world import Api, open_api
-from tests.unit.services.world import FixedClock
-
-NODE_HOST = "192.0.2.1"
-LIST = "/api/v1/certificate/metadata"
-
-
-class VirtualClock(FixedClock):
-    def now(self):
-        return super().now() + timedelta(seconds=trio.current_time())
-
-
-@attrs.define
-class Stream:
-    status: int = 0
-    events: list = attrs.field(factory=list)
-    times: list = attrs.field(factory=list)
-    has_ended: bool = False
-    scope: trio.CancelScope = attrs.field(factory=trio.CancelScope)
-
-
-@attrs.define
-class Node:
-    api: Api
-    network: Network
-    client: httpx.AsyncClient
-    nursery: trio.Nursery
-
-    async def open_stream(self, headers, **parameters):
-        stream = Stream()
-        self.nursery.start_soon(self._read, stream, headers, {"digest": NOTHING, "stream": 600, **parameters})
-        await trio.sleep(1)
-        return stream
-
-    async def _read(self, stream, headers, parameters):
-        with stream.scope:
-            async with self.client.stream("GET", EVENTS, params=parameters, headers=headers) as response:
-                stream.status = response.status_code
-                async for line in response.aiter_lines():
-                    if event := parse_stream_line(line):
-                        stream.events.append(event)
-                        stream.times.append(trio.current_time())
-        stream.has_ended = True
-
-
-@asynccontextmanager
-async def open_node():
-    network = Network(random.Random(0))
-    client = httpx.AsyncClient(base_url=f"http://{NODE_HOST}:{API_PORT}", transport=HttpTransport(network), timeout=60)
-    async with (
-        open_api(clock=VirtualClock()) as api,
-        network.listen((NODE_HOST, API_PORT), partial(call_asgi_app, api.app)),
-        client,
-        run_in_background(api.services.agent_streams.presence.publish_forever) as nursery,
-    ):
-        yield Node(api, network, client, nursery)
+from tests.unit.api.hosts.event_streams import LIST, open_node
+from tests.unit.api.hosts.long_polls import EMPTY_LIST_DIGEST, store_certificate
+from tests.unit.api.world import open_api
 
 
 async def test_idle_stream_has_heartbeats_until_its_time_is_over(autojump_clock):
@@ -104,7 +44,7 @@ async def test_only_a_watched_change_ends_the_stream_and_a_hidden_change_leaves_
         store_certificate(node.api, "f")
         await trio.sleep(0.1)
         assert watching.has_ended
-        assert watching.events[-1].digest != NOTHING
+        assert watching.events[-1].digest != EMPTY_LIST_DIGEST
         assert len(other.events) == len(hidden.events) == 1
         await trio.sleep(50)
         assert other.events[1].list_version != other.events[0].list_version

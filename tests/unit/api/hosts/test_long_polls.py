@@ -10,20 +10,12 @@ from trio.testing import MockClock, wait_all_tasks_blocked
 
 from acme_manager.domain.access.filter import CertificateAccessFilter
 from acme_manager.domain.access.token import Scope
-from acme_manager.domain.certificates.certificate import Certificate, compute_certificates_digest
+from acme_manager.domain.certificates.certificate import compute_certificates_digest
 from acme_manager.http_server.listener.hypercorn_connection import ConnectionTimeouts
+from tests.unit.api.hosts.long_polls import EMPTY_LIST_DIGEST, EVENTS, store_certificate
 from tests.unit.api.served import SOON, open_server
-from tests.unit.api.world import Api, open_api
+from tests.unit.api.world import open_api
 from tests.unit.services.world import ALICE, certificate_params
-
-EVENTS = "/api/v1/events"
-NOTHING = compute_certificates_digest([])
-
-
-def store_certificate(api: Api, fingerprint: str, owner: str = "alice") -> Certificate:
-    certificate = Certificate(owner=owner, issuer="test", domain="a.example", fingerprint=fingerprint, updated_at=7)
-    api.world.state.certificates.put(certificate.id.key, certificate)
-    return certificate
 
 
 async def test_poll_without_digest_returns_current_state_immediately() -> None:
@@ -55,7 +47,7 @@ async def test_poll_returns_on_change() -> None:
         answers: list[Any] = []
 
         async def poll() -> None:
-            response = await api.client.get(f"{EVENTS}?digest={NOTHING}&wait=300", headers=api.token())
+            response = await api.client.get(f"{EVENTS}?digest={EMPTY_LIST_DIGEST}&wait=300", headers=api.token())
             answers.append(await response.get_json())
 
         with trio.fail_after(SOON):
@@ -76,8 +68,8 @@ async def test_poll_times_out_and_wait_is_excluded_from_latency(
         began = trio.current_time()
         with structlog.testing.capture_logs() as lines:
             for wait in ("", "&wait=0", "&wait=300"):
-                response = await api.client.get(f"{EVENTS}?digest={NOTHING}{wait}", headers=api.token())
-                assert await response.get_json() == {"digest": NOTHING, "changed": False, "certificates": []}
+                response = await api.client.get(f"{EVENTS}?digest={EMPTY_LIST_DIGEST}{wait}", headers=api.token())
+                assert await response.get_json() == {"digest": EMPTY_LIST_DIGEST, "changed": False, "certificates": []}
         assert trio.current_time() - began == pytest.approx(325, abs=1)
         assert [line["log_level"] for line in lines if line.get("waited")] == ["debug"] * 2
         name = "acme_manager_http_request_duration_seconds_sum"
@@ -102,7 +94,7 @@ async def test_token_revocation_ends_poll() -> None:
         headers = api.token()
 
         async def poll() -> None:
-            response = await api.client.get(f"{EVENTS}?digest={NOTHING}&wait=300", headers=headers)
+            response = await api.client.get(f"{EVENTS}?digest={EMPTY_LIST_DIGEST}&wait=300", headers=headers)
             statuses.append(response.status_code)
 
         with trio.fail_after(SOON):
@@ -123,7 +115,9 @@ async def test_long_polls_do_not_delay_shutdown() -> None:
         async with server.client(limits=limits) as client, trio.open_nursery() as polls:
 
             async def poll() -> None:
-                response = await client.get(f"{EVENTS}?digest={NOTHING}&wait=300", headers=headers, timeout=60)
+                response = await client.get(
+                    f"{EVENTS}?digest={EMPTY_LIST_DIGEST}&wait=300", headers=headers, timeout=60
+                )
                 answers.append(response.json()["changed"])
 
             for _ in range(50):

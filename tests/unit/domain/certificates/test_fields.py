@@ -18,7 +18,7 @@ from acme_manager.config.schema import parse_section
 from acme_manager.domain.audit import AuditSearchCriteria
 from acme_manager.domain.certificates.certificate import ADDITIONAL_FIELDS, certificate_from_json, certificate_to_json
 from acme_manager.domain.hosts.service_snippets import build_agent_config_entry
-from tests.unit.api.audit.test_audit import open_audited
+from tests.unit.api.audit.helpers import open_audited
 from tests.unit.web.browser import administrator
 
 ROOT = Path(__file__).parents[4]

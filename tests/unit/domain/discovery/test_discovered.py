@@ -24,7 +24,7 @@ from acme_manager.domain.discovery.discovered import (
 )
 from acme_manager.errors import InvalidRequest
 from acme_manager.util.pki_files import PkiFile
-from tests.unit.domain.discovery.test_pem_files import BEGIN, END, LEAF, make_certificate, pem, scan
+from tests.unit.domain.discovery.samples import BEGIN, END, LEAF, make_certificate, pem, scan
 
 NOW = int(BEGIN.timestamp()) + 30 * DAY_SECONDS
 ON_PORT = {"place": "10.0.0.4:443"}

@@ -2,15 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from datetime import UTC, datetime, timedelta
+from datetime import datetime, timedelta
 
 import pytest
 from cryptography import x509
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.serialization import Encoding
-from cryptography.x509.oid import NameOID
 
 from acme_manager.domain.private_ca.builtin import (
     INTERMEDIATE_ACTIVATION_DELAY,
@@ -22,10 +20,8 @@ from acme_manager.domain.private_ca.builtin import (
 )
 from acme_manager.domain.private_ca.crl_bundle import CRL_PEM_BLOCK
 from acme_manager.errors import InvalidRequest
+from tests.unit.domain.private_ca.external_root import DAY, START, WITHOUT_CRL_SIGN, build_root_crl, new_root, sign
 
-START = datetime(2026, 1, 2, tzinfo=UTC)
-DAY = timedelta(days=1)
-WITHOUT_CRL_SIGN = x509.KeyUsage(*(place == 5 for place in range(9)))  # keyCertSign alone
 LACKING = (
     {x509.BasicConstraints: None},
     {x509.KeyUsage: None},
@@ -109,43 +105,10 @@ def test_intermediate_without_crl_sign_is_replaced_immediately() -> None:
     assert select_signing_intermediate(bundle, START + 9 * DAY) == split_ca_bundle(bundle)[2]
 
 
-def new_root() -> tuple[x509.Certificate, ec.EllipticCurvePrivateKey]:
-    key = ec.generate_private_key(ec.SECP256R1())
-    name = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, "Root")])
-    builder = x509.CertificateBuilder(name, name, key.public_key(), 1, START, START + 7300 * DAY)
-    return builder.add_extension(x509.BasicConstraints(ca=True, path_length=None), critical=True).sign(
-        key, SHA256()
-    ), key
-
-
-def sign(
-    root: x509.Certificate,
-    key: ec.EllipticCurvePrivateKey,
-    request: str,
-    begin: datetime,
-    instead: Mapping[type, x509.ExtensionType | None] = {},
-) -> str:
-    csr = x509.load_pem_x509_csr(request.encode())
-    builder = x509.CertificateBuilder(root.subject, csr.subject, csr.public_key(), 7, begin, begin + 1095 * DAY)
-    for extension in csr.extensions:
-        if value := instead.get(type(extension.value), extension.value):
-            builder = builder.add_extension(value, extension.critical)
-    chain = builder.sign(key, SHA256()).public_bytes(Encoding.PEM) + root.public_bytes(Encoding.PEM)
-    return chain.decode() + revoked_by(root, key, begin)
-
-
-def revoked_by(root: x509.Certificate, key: ec.EllipticCurvePrivateKey, now: datetime) -> str:
-    own = x509.AuthorityKeyIdentifier.from_issuer_public_key(key.public_key())
-    builder = x509.CertificateRevocationListBuilder(root.subject, now, now + 1095 * DAY).add_extension(
-        own, critical=False
-    )
-    return builder.sign(key, SHA256()).public_bytes(Encoding.PEM).decode()
-
-
 def test_crl_without_authority_key_id_replaces_previous_crl() -> None:
     root, key = new_root()
     bare = x509.CertificateRevocationListBuilder(root.subject, START, START + DAY).sign(key, SHA256())
-    crls = [revoked_by(root, key, START), bare.public_bytes(Encoding.PEM).decode()]
+    crls = [build_root_crl(root, key, START), bare.public_bytes(Encoding.PEM).decode()]
     bundle = ""
     for crl in (*crls, crls[0]):
         bundle = import_signed_intermediate(bundle, crl)
@@ -171,13 +134,13 @@ def test_offline_roots_sign_successive_intermediates() -> None:
         for invalid in invalid_inputs if root in crls else [*invalid_inputs, without_crl]:
             with pytest.raises(InvalidRequest):
                 import_signed_intermediate(bundle, invalid)
-        crls[root] = revoked_by(root, key, now)
+        crls[root] = build_root_crl(root, key, now)
         before = select_signing_intermediate(bundle, now) if number else ""
         bundle = import_signed_intermediate(bundle, signed + crls[root])
         certificates = [certificate(entry) for entry in split_ca_bundle(bundle)]
         assert (certificates[0], len(certificates)) == (root, number + 1 + len(crls))
         assert CRL_PEM_BLOCK.findall(bundle) == list(crls.values())
-        crls[root] = revoked_by(root, key, now + DAY)
+        crls[root] = build_root_crl(root, key, now + DAY)
         bundle = import_signed_intermediate(bundle, crls[root])
         assert CRL_PEM_BLOCK.findall(bundle) == list(crls.values())
         assert select_signing_intermediate(bundle, now) == (before or split_ca_bundle(bundle)[-1])

@@ -14,7 +14,7 @@ from acme_manager.domain.certificates.keys import CA_KEY_USAGE, build_x509_name
 from acme_manager.domain.private_ca.offline_root import validate_offline_root_import
 from acme_manager.errors import InvalidRequest
 from tests.fakes.crl_ca import CrlCa
-from tests.unit.domain.private_ca.test_builtin import WITHOUT_CRL_SIGN, new_root, revoked_by
+from tests.unit.domain.private_ca.external_root import WITHOUT_CRL_SIGN, build_root_crl, new_root
 
 NOW = datetime(2026, 6, 1, tzinfo=UTC)
 DAY = timedelta(days=1)
@@ -63,7 +63,7 @@ def test_root_without_key_usage_that_is_already_in_use_causes_only_a_warning():
 def test_expired_crl_is_refused_and_a_crl_without_number_or_from_the_future_causes_a_warning():
     with pytest.raises(InvalidRequest, match="expired on"):
         validate_offline_root_import("", CrlCa().crl(NOW - 20 * DAY), NOW)
-    [without_number] = validate_offline_root_import("", revoked_by(*new_root(), NOW), NOW)
+    [without_number] = validate_offline_root_import("", build_root_crl(*new_root(), NOW), NOW)
     assert "CRL number" in without_number
     [early] = validate_offline_root_import("", CrlCa().crl(NOW + DAY), NOW)
     assert "not valid before" in early

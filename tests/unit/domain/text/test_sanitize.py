@@ -10,7 +10,6 @@ from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric import ec, ed25519, rsa
 from cryptography.hazmat.primitives.serialization import Encoding, PrivateFormat
 
-from acme_manager.domain.access.token import encode_bearer_token
 from acme_manager.domain.certificates.keys import KeyType, create_csr, generate_private_key, parse_csr
 from acme_manager.domain.certificates.names import parse_identifier
 from acme_manager.domain.text.sanitize import (
@@ -20,24 +19,7 @@ from acme_manager.domain.text.sanitize import (
     remove_private_keys,
 )
 from acme_manager.errors import InvalidRequest
-
-SECRET = encode_bearer_token("c0ffee00-1234-4567-89ab-0123456789ab", "xYz_-" * 8 + "123")
-DAMAGE = {
-    "nothing": SECRET,
-    "a line break at the end": f"{SECRET}\r\n",
-    "wrapped by base64": f"{SECRET[:64]}\n{SECRET[64:]}\n",
-    "wrapped and indented": f"  {SECRET[:30]}\n  {SECRET[30:60]}\n  {SECRET[60:]}\n",
-    "a byte order mark": f"\ufeff{SECRET}\r\n",
-    "zero-width spaces": f"\u200b{SECRET[:9]}\u200b{SECRET[9:]}",
-    "a no-break space": f"\u00a0{SECRET}",
-    "quotes": f'"{SECRET}"',
-    "curly quotes": f"\u201c{SECRET}\u201d",
-    "a header": f"Authorization: Bearer {SECRET}",
-    "the header's value": f"Bearer {SECRET}",
-    "a line for a shell": f"export ACME_MANAGER_TOKEN='{SECRET}'",
-    "a line of YAML": f"token: {SECRET}",
-    "a line of JSON": f'  "token": "{SECRET}",',
-}
+from tests.unit.domain.text.samples import DAMAGE, SECRET
 
 
 @pytest.mark.parametrize("text", DAMAGE.values(), ids=DAMAGE)

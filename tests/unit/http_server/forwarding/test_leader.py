@@ -2,12 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from pathlib import Path
 
 import attrs
 import pytest
-import trio
 from quart import Response
 
 from acme_manager.config.model import Flags
@@ -16,18 +14,8 @@ from acme_manager.http_server.tls import contexts as api_tls
 from acme_manager.http_server.tls.contexts import ServerTlsManager
 from tests.fakes.single_node import SingleNode
 from tests.parts.tls import self_signed, server_files
-from tests.unit.api.served import SOON, Follower, Recorder, serving
-
-
-class FollowerWithLeaderCertificate(Follower):
-    """A cluster whose leader publishes a certificate."""
-
-    def __init__(self, url: str, certificate: bytes = b"") -> None:
-        super().__init__(url)
-        self.certificate = certificate
-
-    def get_authenticated_node_attribute(self, member: str | None, name: str) -> bytes | None:
-        return self.certificate if (member, name) == (self.leader_name, "tls") else None
+from tests.unit.api.served import Follower, Recorder, serving
+from tests.unit.http_server.forwarding.helpers import FollowerWithLeaderCertificate, check_forwarding, eventually
 
 
 @pytest.fixture
@@ -40,17 +28,6 @@ def flags(tmp_path: Path) -> Flags:
 @pytest.fixture(autouse=True)
 def short_check_interval(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(api_tls, "_POLL_INTERVAL_SECONDS", 0.02)
-
-
-async def eventually(true: Callable[[], bool]) -> None:
-    with trio.fail_after(SOON):
-        while not true():  # noqa: ASYNC110 files set no events
-            await trio.sleep(0.01)
-
-
-async def check_forwarding(cluster: Follower, tls: ServerTlsManager) -> str | None:
-    async with open_leader_forwarder(cluster, tls) as api:
-        return (await api.check_leader_reachable())["forwarding"]
 
 
 @pytest.mark.parametrize("client_ca", [False, True])

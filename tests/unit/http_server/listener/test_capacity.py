@@ -14,7 +14,7 @@ from acme_manager.domain.certificates.certificate import compute_certificates_di
 from acme_manager.http_server.listener.capacity import ConnectionLimits
 from tests.unit.api.served import SOON, Server, open_server
 from tests.unit.api.world import ADMIN
-from tests.unit.http_server.listener.test_server import HEALTH, closed_by_server, read_head
+from tests.unit.http_server.listener.raw_http import HEALTH, build_request_head, closed_by_server, read_head
 
 SMALL = ConnectionLimits(max_connections=12, spare_connections=2, max_requests=8, max_requests_per_owner=5)
 WAIT = f"/api/v1/events?wait=300&digest={compute_certificates_digest([])}"
@@ -34,11 +34,6 @@ def test_limits_reserve_file_descriptors_and_cap_owner_below_half(files: int) ->
         assert limits.max_requests_per_owner > 1000, "hosts of one owner that all follow one node"
 
 
-def head(path: str, headers: Mapping[str, str]) -> bytes:
-    lines = "".join(f"{name}: {value}\r\n" for name, value in headers.items())
-    return f"GET {path} HTTP/1.1\r\nHost: x\r\n{lines}\r\n".encode()
-
-
 @asynccontextmanager
 async def open_long_polls(
     server: Server, headers: Mapping[str, str], count: int
@@ -47,7 +42,7 @@ async def open_long_polls(
     before = server.api.served("acme_manager_http_requests_in_flight") or 0
     streams = [await server.connect() for _ in range(count)]
     for stream in streams:
-        await stream.send_all(head(WAIT, headers))
+        await stream.send_all(build_request_head(WAIT, headers))
     with trio.fail_after(SOON):
         while server.api.served("acme_manager_http_requests_in_flight") != before + count:  # noqa: ASYNC110 a metric
             await trio.sleep(0.01)
@@ -101,7 +96,7 @@ async def test_full_node_asks_tokens_to_retry_and_serves_health() -> None:
                 ("/api/v1/token", ADMIN, b"200"),
             ):
                 connection = await server.connect()
-                await connection.send_all(head(path, headers))
+                await connection.send_all(build_request_head(path, headers))
                 response = await closed_by_server(connection)
                 assert response.startswith(b"HTTP/1.1 " + status), response
                 assert b"connection: close" in response.lower()

@@ -23,7 +23,7 @@ from acme_manager.http_server.requests.request import HOP_HEADER
 from acme_manager.http_server.tls.contexts import ServerTlsManager
 from tests.unit.api.served import SOON, Serving, open_server, serving
 from tests.unit.api.world import ADMIN, open_api
-from tests.unit.http_server.listener.test_server import HEALTH, QUICK, closed_by_server, read_head
+from tests.unit.http_server.listener.raw_http import HEALTH, SHORT_TIMEOUT_SECONDS, closed_by_server, read_head
 
 PAGE = {"Accept": "text/html,*/*;q=0.8"}
 
@@ -152,7 +152,7 @@ async def test_silent_client_does_not_delay_shutdown(tls: bool) -> None:
 
 
 async def test_silent_client_is_disconnected() -> None:
-    async with open_server(ConnectionTimeouts(header=QUICK)) as server:
+    async with open_server(ConnectionTimeouts(header=SHORT_TIMEOUT_SECONDS)) as server:
         assert await closed_by_server(await server.connect()) == b""
 
 

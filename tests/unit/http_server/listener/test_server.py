@@ -33,9 +33,8 @@ from tests.integration.site import eventually
 from tests.parts.program import free_port
 from tests.unit.api.served import SOON, open_server, reject_challenge_lookup, serving
 from tests.unit.api.world import ADMIN, open_api
+from tests.unit.http_server.listener.raw_http import HEALTH, SHORT_TIMEOUT_SECONDS, closed_by_server, read_head
 
-HEALTH = b"GET /health HTTP/1.1\r\nHost: x\r\n\r\n"
-QUICK = 0.3  # seconds; the limit under test
 AMBIGUOUS_LENGTH_REQUESTS = (  # parsers may disagree on where these requests end
     (b"Content-Length: 0\r\nContent-Length: 34", b"400"),
     (b"Content-Length: 0, 34", b"400"),
@@ -45,28 +44,6 @@ AMBIGUOUS_LENGTH_REQUESTS = (  # parsers may disagree on where these requests en
     (b"Transfer-Encoding: chunked\r\nTransfer-Encoding: identity", b"501"),
     (b"X: y\rTransfer-Encoding: chunked", b"400"),
 )
-
-
-async def closed_by_server(stream: trio.SocketStream) -> bytes:
-    """Return the bytes received until the server closes the connection; fail if it stays open."""
-    received = b""
-    with trio.fail_after(SOON):
-        try:
-            while data := await stream.receive_some(65536):
-                received += data
-        except trio.BrokenResourceError:
-            pass
-    return received
-
-
-async def read_head(stream: trio.SocketStream) -> bytes:
-    received = b""
-    with trio.fail_after(SOON):
-        while b"Server is healthy" not in received:
-            data = await stream.receive_some(65536)
-            assert data
-            received += data
-    return received
 
 
 async def test_responses_have_no_server_header() -> None:
@@ -159,7 +136,7 @@ def test_keep_alive_outlasts_google_load_balancer() -> None:
 
 @pytest.mark.parametrize("sent", [b"", b"G", b"GET /health HTTP/1.1\r\nHost: x\r\n", HEALTH + b"GET /hea"])
 async def test_incomplete_headers_time_out(sent: bytes) -> None:
-    async with open_server(ConnectionTimeouts(header=QUICK)) as server:
+    async with open_server(ConnectionTimeouts(header=SHORT_TIMEOUT_SECONDS)) as server:
         stream = await server.connect()
         if sent:
             await stream.send_all(sent)
@@ -168,13 +145,13 @@ async def test_incomplete_headers_time_out(sent: bytes) -> None:
 
 
 async def test_trickled_headers_do_not_extend_timeout() -> None:
-    async with open_server(ConnectionTimeouts(header=QUICK)) as server, trio.open_nursery() as nursery:
+    async with open_server(ConnectionTimeouts(header=SHORT_TIMEOUT_SECONDS)) as server, trio.open_nursery() as nursery:
         stream = await server.connect()
 
         async def drip() -> None:
             for byte in HEALTH * 100:
                 await stream.send_all(bytes([byte]))
-                await trio.sleep(QUICK / 10)
+                await trio.sleep(SHORT_TIMEOUT_SECONDS / 10)
 
         async def reader() -> None:
             assert await closed_by_server(stream) == b""
@@ -273,7 +250,9 @@ async def test_in_flight_request_completes_before_shutdown() -> None:
 
 async def test_hanging_request_delays_shutdown_only_by_drain_timeout() -> None:
     slow = BlockingCertificateService()
-    async with open_server(ConnectionTimeouts(drain=QUICK), replaced={"certificates.actions": slow}) as server:
+    async with open_server(
+        ConnectionTimeouts(drain=SHORT_TIMEOUT_SECONDS), replaced={"certificates.actions": slow}
+    ) as server:
         stream = await server.connect()
         bearer = server.api.token()["Authorization"].encode()
         await stream.send_all(
@@ -301,14 +280,16 @@ async def test_client_disconnect_cancels_read() -> None:
 
 
 @pytest.mark.parametrize(
-    "limits", [ConnectionTimeouts(write=QUICK), ConnectionTimeouts(write=60, drain=QUICK)], ids=["write", "drain"]
+    "limits",
+    [ConnectionTimeouts(write=SHORT_TIMEOUT_SECONDS), ConnectionTimeouts(write=60, drain=SHORT_TIMEOUT_SECONDS)],
+    ids=["write", "drain"],
 )
 async def test_client_that_does_not_read_response_is_disconnected(limits: ConnectionTimeouts) -> None:
     async with open_server(limits, ApiLimits(response_timeout=60)) as server:
         stream = await server.connect()
         stream.setsockopt(trio.socket.SOL_SOCKET, trio.socket.SO_RCVBUF, 4096)
         await stream.send_all(b"GET /swagger/swagger-ui-bundle.js HTTP/1.1\r\nHost: x\r\n\r\n" * 20)
-        await trio.sleep(2 * limits.write if limits.write < 1 else QUICK)
+        await trio.sleep(2 * limits.write if limits.write < 1 else SHORT_TIMEOUT_SECONDS)
         server.stopping.set()
         with trio.fail_after(SOON):
             await server.stopped.wait()
@@ -316,13 +297,16 @@ async def test_client_that_does_not_read_response_is_disconnected(limits: Connec
 
 
 async def test_slow_client_receives_complete_long_list() -> None:
-    async with open_server(settings=ApiLimits(response_timeout=QUICK)) as server, server.client() as client:
+    async with (
+        open_server(settings=ApiLimits(response_timeout=SHORT_TIMEOUT_SECONDS)) as server,
+        server.client() as client,
+    ):
         for number in range(200):
             long = Certificate(owner="alice", issuer="a", domain=f"{number}.example", labels=f"note={'x' * 60_000}")
             server.api.world.state.certificates.put(long.key, long)
         path = "/api/v1/certificate/metadata"
         async with client.stream("GET", path, headers=server.api.token()) as response:
-            await trio.sleep(2 * QUICK)
+            await trio.sleep(2 * SHORT_TIMEOUT_SECONDS)
             await response.aread()
         assert len(response.json()) == 200
 
@@ -379,7 +363,7 @@ async def test_large_unread_body_closes_connection() -> None:
 
 
 async def test_a_body_that_does_not_arrive_in_time_is_a_408() -> None:
-    async with open_server(settings=ApiLimits(body_timeout=QUICK)) as server:
+    async with open_server(settings=ApiLimits(body_timeout=SHORT_TIMEOUT_SECONDS)) as server:
         stream = await server.connect()
         await stream.send_all(
             b"POST /api/v1/token HTTP/1.1\r\nHost: x\r\nX-API-Key: admin\r\nContent-Length: 99\r\n\r\n{"
@@ -551,7 +535,7 @@ def test_unusable_tls_file_error_names_flag(ca: trustme.CA, tmp_path: Path, chan
 
 async def test_idle_connections_close_under_hypercorn_worker() -> None:
     config = Config()
-    config.bind, config.errorlog, config.keep_alive_timeout = ["127.0.0.1:0"], None, QUICK
+    config.bind, config.errorlog, config.keep_alive_timeout = ["127.0.0.1:0"], None, SHORT_TIMEOUT_SECONDS
     stop = trio.Event()
     async with open_api() as api, trio.open_nursery() as nursery:
         start = partial(stock_serve, api.app, config, shutdown_trigger=stop.wait)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import ssl
-from datetime import UTC, datetime, timedelta
+from datetime import timedelta
 from ipaddress import ip_address
 from pathlib import Path
 
@@ -12,15 +12,11 @@ import pytest
 import trio
 import trustme
 from cryptography import x509
-from cryptography.hazmat.primitives import hashes
-from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.serialization import Encoding
-from cryptography.x509.oid import NameOID
 
 from acme_manager.app import list_own_host_names
 from acme_manager.config.model import Config, Flags, TlsConfig
-from acme_manager.domain.certificates.keys import compute_public_key_pin, encode_public_key_info, parse_csr
-from acme_manager.domain.certificates.names import parse_identifier
+from acme_manager.domain.certificates.keys import compute_public_key_pin, encode_public_key_info
 from acme_manager.domain.cluster.server_identity import ServerIdentity
 from acme_manager.errors import ConfigInvalid
 from acme_manager.http_server.forwarding.forward import open_leader_forwarder
@@ -29,20 +25,13 @@ from acme_manager.http_server.tls.contexts import ServerTlsManager, perform_in_m
 from tests.fakes.single_node import SingleNode
 from tests.parts.tls import self_signed
 from tests.unit.api.served import Recorder, serving
-from tests.unit.http_server.forwarding.test_leader import FollowerWithLeaderCertificate, check_forwarding, eventually
+from tests.unit.http_server.forwarding.helpers import FollowerWithLeaderCertificate, check_forwarding, eventually
+from tests.unit.http_server.tls.server_certificates import Time, issue_server_certificate
 
 SECRET = bytes(range(32))
 OWN = TlsConfig(secret=SECRET)
 NAMES = ["127.0.0.1", "node-1"]
 ACME = "acme.example.com"
-
-
-@attrs.define
-class Time:
-    at: datetime = datetime(2026, 12, 22, tzinfo=UTC)
-
-    def now(self) -> datetime:
-        return self.at
 
 
 def client(authority: x509.Certificate | None = None) -> ssl.SSLContext:
@@ -58,23 +47,6 @@ def client(authority: x509.Certificate | None = None) -> ssl.SSLContext:
 
 def der(certificate: x509.Certificate) -> bytes:
     return certificate.public_bytes(Encoding.DER)
-
-
-def issue_server_certificate(secret: bytes, *names: str) -> str:
-    """Return the certificate that a CA issues for the server's CSR."""
-    csr = x509.load_der_x509_csr(
-        parse_csr(ServerIdentity(secret).build_csr([parse_identifier(name) for name in names])).der
-    )
-    key, not_before = ec.generate_private_key(ec.SECP256R1()), Time().at
-    issuer = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, "A CA")])
-    names_in = csr.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
-    return (
-        x509.CertificateBuilder(issuer, csr.subject, csr.public_key(), 7, not_before, not_before + timedelta(days=90))
-        .add_extension(names_in, critical=False)
-        .sign(key, hashes.SHA256())
-        .public_bytes(Encoding.PEM)
-        .decode()
-    )
 
 
 def get_served_certificate(tls: ServerTlsManager, name: str | None = None) -> x509.Certificate:

@@ -16,7 +16,7 @@ from acme_manager.http_server.tls.contexts import ServerTlsManager
 from acme_manager.services.alerts.system import compute_system_alerts
 from tests.fakes.single_node import SingleNode
 from tests.unit.api.world import open_api
-from tests.unit.http_server.tls.test_contexts import issue_server_certificate
+from tests.unit.http_server.tls.server_certificates import issue_server_certificate
 from tests.unit.services.world import World, open_world
 
 ON = TlsConfig(secret=bytes(32))

@@ -17,7 +17,7 @@ from acme_manager.errors import Conflict, StorageUnavailable
 from acme_manager.services.audit.outbox import AuditedCommand, AuditInbox, describe_invoking_user
 from acme_manager.storage import keys
 from acme_manager.util.concurrency import run_in_background
-from tests.unit.services.audit.test_log import copy_of, files, leader, node
+from tests.unit.services.audit.nodes import copy_of, files, leader, node
 
 INBOX = keys.AUDIT_INBOX.build_path("certificates")
 

@@ -2,114 +2,24 @@ from __future__ import annotations
 
 import copy
 import resource
-from collections.abc import AsyncIterator, Iterator, Mapping
+from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager, contextmanager
 from datetime import timedelta
 from pathlib import Path
 from typing import Any
 
-import attrs
 import pytest
 import structlog.testing
 import trio
 import trio.testing
-from prometheus_client import CollectorRegistry
 from trio.testing import MockClock
 
 from acme_manager.domain.audit import AuditRecord, AuditSearchCriteria
 from acme_manager.domain.times import to_unix_milliseconds
-from acme_manager.errors import InvalidRequest, RecordTooLarge, StorageUnavailable
-from acme_manager.services.audit.log import AuditLog
-from acme_manager.storage.vault import count_json_strings
+from acme_manager.errors import InvalidRequest, StorageUnavailable
 from acme_manager.util.concurrency import run_in_background
-from tests.fakes.single_node import SingleNode
-from tests.fakes.storage import MemoryStorage
-from tests.unit.services.world import MovableClock, audit_on
-
-FOLDER = "certificates/.acme-manager/audit"
-
-
-class _Storage(MemoryStorage):
-    """Storage that counts reads, can fail before the head is written, and enforces OpenBao's string limit."""
-
-    reads = 0
-    headless = False
-    max_strings = 1000
-    banned = "banned"
-
-    async def get(self, key: str, version: int | None = None) -> Any:
-        self.reads += 1
-        return await super().get(key, version)
-
-    async def put(self, key: str, value: Mapping[str, Any], *, expected: int) -> int:
-        if self.headless and key.endswith("/head"):
-            raise StorageUnavailable("power is out")
-        if count_json_strings(value) > self.max_strings or self.banned in str(value):
-            raise RecordTooLarge("it exceeds max_request_json_strings")
-        return await super().put(key, value, expected=expected)
-
-
-@attrs.frozen(kw_only=True)
-class _Node:
-    """A node with its own or a shared map, on the cluster's storage."""
-
-    cluster: SingleNode
-    storage: _Storage
-    clock: MovableClock
-    audit: AuditLog
-    registry: CollectorRegistry
-
-    def does(self, object: str, **facts: Any) -> None:
-        self.audit.record_action(
-            **{"actor": "API key", "action": "token.create", "status": 201, "object": object, **facts}
-        )
-
-    def metric(self, name: str, **labels: str) -> float | None:
-        return self.registry.get_sample_value(f"acme_manager_audit_{name}", labels)
-
-    async def search_results(self, query: AuditSearchCriteria | None = None, limit: int = 1000) -> list[str]:
-        page = await self.audit.search(query or AuditSearchCriteria(), limit=limit)
-        assert page.complete
-        return [entry.object for entry in page.entries]
-
-    async def stored(self) -> list[str]:
-        """The objects of all entries in storage, the oldest first."""
-        records = [
-            (await self.storage.get(key)).value for key in await self.storage.list(FOLDER) if key != f"{FOLDER}/head"
-        ]
-        return [entry.get("object", "") for record in records for entry in (record or {})["entries"]]
-
-    async def whole(self) -> bool:
-        return not (await self.audit.verify_hash_chain()).breaks
-
-
-@asynccontextmanager
-async def node(
-    cluster: SingleNode | None = None, storage: _Storage | None = None, folder: Path | None = None
-) -> AsyncIterator[_Node]:
-    clock, cluster, registry = MovableClock(), cluster or SingleNode(), CollectorRegistry()
-    storage = storage or _Storage(clock)
-    audit = audit_on(cluster, storage, clock, registry, folder)
-    with audit.subscribed():
-        yield _Node(cluster=cluster, storage=storage, clock=clock, audit=audit, registry=registry)
-
-
-@asynccontextmanager
-async def leader(
-    cluster: SingleNode | None = None, storage: _Storage | None = None, folder: Path | None = None
-) -> AsyncIterator[_Node]:
-    async with node(cluster, storage, folder) as node_under_test, run_in_background(lambda: node_under_test.audit(1)):
-        await trio.testing.wait_all_tasks_blocked()
-        yield node_under_test
-
-
-def copy_of(cluster: SingleNode, *without: str) -> SingleNode:
-    """Return another node's copy of the map, which lacks some keys."""
-    copy = SingleNode("other")
-    for key, value in cluster.items(""):
-        if key not in without:
-            copy.put(key, value)
-    return copy
+from tests.unit.services.audit.nodes import FOLDER, AuditNode, AuditStorage, copy_of, files, leader, node
+from tests.unit.services.world import MovableClock
 
 
 async def test_entry_is_visible_and_logged_immediately_and_stored_within_seconds(autojump_clock: MockClock) -> None:
@@ -155,7 +65,7 @@ async def test_pending_entries_stay_in_the_map_during_a_storage_outage(autojump_
 async def test_oldest_of_over_a_thousand_pending_entries_is_dropped_and_reported(
     sequence_known: bool, autojump_clock: MockClock
 ) -> None:
-    storage = _Storage(MovableClock())
+    storage = AuditStorage(MovableClock())
     storage.down = (
         None if sequence_known else StorageUnavailable("sealed")
     )  # the newest sequence number is then unknown
@@ -190,7 +100,7 @@ async def test_permanently_rejected_entry_does_not_block_later_entries(autojump_
 
 
 async def test_next_leader_stores_pending_entries(autojump_clock: MockClock) -> None:
-    storage = _Storage(MovableClock())
+    storage = AuditStorage(MovableClock())
     async with leader(storage=storage) as first:
         first.does("stored")
         await trio.sleep(5)
@@ -290,15 +200,11 @@ async def test_leader_stores_pending_entries_at_shutdown(autojump_clock: MockClo
 
 
 @asynccontextmanager
-async def killed(storage: _Storage, folder: Path) -> AsyncIterator[_Node]:
+async def killed(storage: AuditStorage, folder: Path) -> AsyncIterator[AuditNode]:
     """Run a leader that exits without storing anything, as if killed."""
     async with leader(storage=storage, folder=folder) as node_under_test:
         yield node_under_test
         node_under_test.cluster.leading = False
-
-
-def files(folder: Path) -> list[Path]:
-    return [path for path in folder.rglob("*") if path.is_file()]
 
 
 @contextmanager
@@ -315,7 +221,7 @@ def full_disk(file: Path) -> Iterator[None]:
 async def test_journal_keeps_entries_of_a_node_killed_during_a_storage_outage(
     autojump_clock: MockClock, tmp_path: Path
 ) -> None:
-    storage = _Storage(MovableClock())
+    storage = AuditStorage(MovableClock())
     async with killed(storage, tmp_path) as node_under_test:
         node_under_test.does("stored")
         await trio.sleep(5)
@@ -347,7 +253,7 @@ async def test_journal_keeps_entries_of_a_node_killed_during_a_storage_outage(
 
 
 async def test_journal_entries_already_stored_are_not_replayed(autojump_clock: MockClock, tmp_path: Path) -> None:
-    storage = _Storage(MovableClock())
+    storage = AuditStorage(MovableClock())
     async with killed(storage, tmp_path) as first:
         storage.down = StorageUnavailable("sealed")
         for name in ("shared", "stored", "unheard of"):
@@ -436,7 +342,7 @@ async def test_entry_recorded_just_after_lease_loss_is_preserved(autojump_clock:
 
 
 @asynccontextmanager
-async def long_log() -> AsyncIterator[_Node]:
+async def long_log() -> AsyncIterator[AuditNode]:
     """3000 entries, ten in a segment, the newest thousand of them in the map; those of `n % 7` have one owner."""
     async with leader() as node_under_test:
         for number in range(3000):

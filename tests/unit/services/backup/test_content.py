@@ -16,10 +16,6 @@ from acme_manager.errors import BackupInvalid, Conflict, StorageUnavailable
 from acme_manager.ports.storage import VersionedValue
 from acme_manager.ring.storage_guard.identity import StorageIdentity, identity_from_json, identity_to_json
 from acme_manager.services.backup.backup import (
-    BackupCreator,
-    BackupHeader,
-    BackupReader,
-    BackupRestorer,
     BackupSecretRecord,
     LastBackupMonitor,
     track_backup_outcome,
@@ -29,10 +25,9 @@ from acme_manager.storage.keys import LAST_BACKUP
 from acme_manager.util.clock import SystemClock
 from tests.fakes.storage import MemoryStorage
 from tests.parts.program import PATIENCE
+from tests.unit.services.backup.helpers import START, STORAGE_PREFIXES, create_backup_bytes, read, restore
 
-HERE = {"certificate_prefix": "certificates", "token_prefix": "tokens"}
 THERE = {"certificate_prefix": "acme/certs", "token_prefix": "acme/t"}
-START = BackupHeader(id="b1", made="2026-12-21T22:00:00Z")
 
 
 @pytest.fixture
@@ -76,32 +71,7 @@ async def fill(storage: MemoryStorage, secrets: Mapping[str, Sequence[Any]]) -> 
                 await storage.put(key, value, expected=(await storage.get(key)).version)
 
 
-async def saved(storage: MemoryStorage, prefixes: Any = HERE) -> bytes:
-    pieces: list[bytes] = []
-
-    async def send(piece: bytes) -> None:
-        pieces.append(piece)
-
-    await BackupCreator(storage=storage, prefixes=prefixes).stream_backup(START, send)
-    return b"".join(pieces)
-
-
-async def read(content: bytes, on_secrets: Any = None) -> BackupReader:
-    reader = BackupReader(on_secrets)
-    for first in range(0, len(content), 100):  # lines are cut anywhere
-        await reader.feed_chunk(content[first : first + 100])
-    return reader
-
-
-async def restore(content: bytes, storage: MemoryStorage, prefixes: Any = HERE, *, replacing: bool = False) -> None:
-    restoring = BackupRestorer(storage=storage, prefixes=prefixes)
-    whole = await read(content)
-    await restoring.prepare_storage(*whole.finish_and_verify(), replace_existing=replacing, is_backup_empty=whole.empty)
-    await read(content, restoring.restore_secrets)
-    await restoring.finish_restore()
-
-
-async def everything(storage: MemoryStorage, prefixes: Mapping[str, str] = HERE) -> dict[str, list[Any]]:
+async def everything(storage: MemoryStorage, prefixes: Mapping[str, str] = STORAGE_PREFIXES) -> dict[str, list[Any]]:
     """The values of all versions, by path below the prefix; a deleted one is None. Omits the review of a restore."""
     return {
         key.removeprefix(prefix + "/"): [
@@ -132,7 +102,7 @@ async def test_restore_maps_all_secrets_to_the_target_prefixes(storage: MemorySt
         storage, {f"{keys.INDEX_SNAPSHOT.build_path('certificates')}/head": [{"layers": []}]}
     )  # made again from the rest
     other = MemoryStorage(SystemClock())
-    await restore(await saved(storage), other, THERE)
+    await restore(await create_backup_bytes(storage), other, THERE)
     expected = {key.split("/", 1)[1]: values for key, values in SECRETS.items()}
     expected["alice/le/gone.example"] = [{"cert": "3"}, None]  # the deleted version can't be read, the older one can
     restored = await everything(other, THERE)
@@ -148,7 +118,9 @@ async def test_nested_prefix_can_be_restored_to_a_separate_prefix(
 ) -> None:
     await fill(storage, {f"{certificates}/alice/le/a.example": [{"cert": "1"}], f"{tokens}/alice/1": [{"hash": "h"}]})
     other = MemoryStorage(SystemClock())
-    await restore(await saved(storage, {"certificate_prefix": certificates, "token_prefix": tokens}), other)
+    await restore(
+        await create_backup_bytes(storage, {"certificate_prefix": certificates, "token_prefix": tokens}), other
+    )
     assert await other.list("certificates", skip="certificates/.acme-manager") == ["certificates/alice/le/a.example"]
     assert await other.list("tokens") == ["tokens/alice/1"]
 
@@ -156,12 +128,12 @@ async def test_nested_prefix_can_be_restored_to_a_separate_prefix(
 async def test_restored_storage_has_new_identity_same_format_and_no_leader(storage: MemoryStorage) -> None:
     before = StorageIdentity(id="old", format=3)
     fence = {"term": 7, "holder": "n1", "voters": ["n1", "n2", "n3"]}
-    prefix = HERE["certificate_prefix"]
+    prefix = STORAGE_PREFIXES["certificate_prefix"]
     await fill(
         storage, {keys.IDENTITY.build_path(prefix): [identity_to_json(before)], keys.FENCE.build_path(prefix): [fence]}
     )
     other = MemoryStorage(SystemClock())
-    await restore(await saved(storage), other)
+    await restore(await create_backup_bytes(storage), other)
     restored = await everything(other)
     (path,) = restored
     identity = identity_from_json(restored[path][-1])
@@ -171,7 +143,7 @@ async def test_restored_storage_has_new_identity_same_format_and_no_leader(stora
 
 async def test_interrupted_restore_resumes(storage: MemoryStorage) -> None:
     await fill(storage, SECRETS)
-    content = await saved(storage)
+    content = await create_backup_bytes(storage)
     whole = MemoryStorage(SystemClock())
     await restore(content, whole)
     other = Unreliable(SystemClock())
@@ -179,7 +151,7 @@ async def test_interrupted_restore_resumes(storage: MemoryStorage) -> None:
         with pytest.raises(StorageUnavailable):
             await restore(content, other)
         with pytest.raises(BackupInvalid, match="a restore into this storage has not finished"):
-            await saved(other)
+            await create_backup_bytes(other)
     other.writes = 100
     await restore(content, other)
     restored, expected = await everything(other), await everything(whole)
@@ -190,7 +162,7 @@ async def test_interrupted_restore_resumes(storage: MemoryStorage) -> None:
 
 async def test_existing_data_is_removed_only_on_request(storage: MemoryStorage) -> None:
     await fill(storage, SECRETS)
-    content = await saved(storage)
+    content = await create_backup_bytes(storage)
     await fill(storage, {"tokens/eve/2": [{"hash": "later"}]})
     before = await everything(storage)
     with pytest.raises(Conflict, match=r"secrets \(9\) below certificates and tokens, such as .*-backup\.replace"):
@@ -205,8 +177,12 @@ async def test_a_backup_of_the_wrong_prefixes_replaces_no_certificates(storage: 
     before = await everything(storage)
     elsewhere = {"certificate_prefix": "certificate", "token_prefix": "token"}
     async with track_backup_outcome(storage, "certificate", AT, 86400):  # the second one has what the first one left
-        content = await saved(storage, elsewhere)
-    for empty in (content, await saved(storage, elsewhere), await saved(storage, HERE | {"certificate_prefix": "c"})):
+        content = await create_backup_bytes(storage, elsewhere)
+    for empty in (
+        content,
+        await create_backup_bytes(storage, elsewhere),
+        await create_backup_bytes(storage, STORAGE_PREFIXES | {"certificate_prefix": "c"}),
+    ):
         with pytest.raises(Conflict, match="the backup has no certificates"):
             await restore(empty, storage, replacing=True)
         assert await everything(storage) == before
@@ -214,14 +190,16 @@ async def test_a_backup_of_the_wrong_prefixes_replaces_no_certificates(storage: 
     await restore(content, storage, elsewhere, replacing=True)  # no certificate is lost
     identity = identity_to_json(StorageIdentity(id="new", format=formats.NEWEST))
     await fill(new := MemoryStorage(SystemClock()), {keys.IDENTITY.build_path("certificates"): [identity]})
-    await restore(await saved(new), storage, replacing=True)  # rollback of a cluster that had no certificates yet
+    await restore(
+        await create_backup_bytes(new), storage, replacing=True
+    )  # rollback of a cluster that had no certificates yet
 
 
 async def test_restore_removes_nothing_while_a_leader_is_active(
     storage: MemoryStorage, autojump_clock: MockClock
 ) -> None:
     await fill(storage, SECRETS)
-    content, fence = await saved(storage), keys.FENCE.build_path("certificates")
+    content, fence = await create_backup_bytes(storage), keys.FENCE.build_path("certificates")
     await storage.put(fence, {"holder": "n1"}, expected=0)
 
     async def lead() -> None:
@@ -247,7 +225,7 @@ async def test_secret_moved_during_backup_is_not_lost() -> None:
     async def collect(secrets: Sequence[BackupSecretRecord]) -> None:
         backed_up.update({secret.key: secret for secret in secrets})
 
-    (await read(await saved(storage), collect)).finish_and_verify()
+    (await read(await create_backup_bytes(storage), collect)).finish_and_verify()
     assert backed_up["moved/le/a.example"].versions == SECRETS["tokens/alice/1"]
 
 
@@ -264,24 +242,24 @@ async def test_stale_standby_read_is_repeated() -> None:
     storage, there = Standby(SystemClock()), MemoryStorage(SystemClock())
     await fill(storage, SECRETS)
     storage.late.update(SECRETS)
-    await restore(await saved(storage), there)
+    await restore(await create_backup_bytes(storage), there)
     assert len(await everything(there)) == len(SECRETS) + 1
 
 
 async def test_a_backup_of_a_newer_release_is_refused(storage: MemoryStorage, monkeypatch: pytest.MonkeyPatch) -> None:
-    key, newest = keys.IDENTITY.build_path(HERE["certificate_prefix"]), formats.NEWEST
+    key, newest = keys.IDENTITY.build_path(STORAGE_PREFIXES["certificate_prefix"]), formats.NEWEST
     await fill(storage, {key: [identity_to_json(StorageIdentity(id="x", format=newest + 1))]})
     monkeypatch.setattr(formats, "NEWEST", newest + 1)
-    content = await saved(storage)
+    content = await create_backup_bytes(storage)
     monkeypatch.setattr(formats, "NEWEST", newest)
     with pytest.raises(BackupInvalid, match=f"the backup has data format {newest + 1}, .* formats up to {newest}"):
         (await read(content)).finish_and_verify()
     with pytest.raises(BackupInvalid, match=r"storage has data format"):
-        await saved(storage)
+        await create_backup_bytes(storage)
 
 
 async def test_incomplete_backup_is_rejected(storage: MemoryStorage) -> None:
-    content = await saved(storage)
+    content = await create_backup_bytes(storage)
     with pytest.raises(BackupInvalid, match="not complete"):
         (await read(content[:-12])).finish_and_verify()
     for other in (b"PK\x03\x04", b"", b"{}"):
@@ -298,7 +276,7 @@ async def test_backup_needs_no_write_permission(storage: MemoryStorage) -> None:
     for name in ("put", "delete", "destroy_versions", "purge"):
         setattr(storage, name, refuse)
     with trio.fail_after(PATIENCE):
-        assert await saved(storage)
+        assert await create_backup_bytes(storage)
 
 
 AT = datetime(2026, 12, 21, 22, 0, tzinfo=UTC)

@@ -38,8 +38,8 @@ from acme_manager.storage import keys
 from tests.fakes.ca import MemoryCa
 from tests.fakes.single_node import SingleNode
 from tests.fakes.storage import MemoryStorage
-from tests.unit.services.backup.test_content import restore, saved
-from tests.unit.services.certificates.test_actions import csr_for
+from tests.unit.services.backup.helpers import create_backup_bytes, restore
+from tests.unit.services.certificates.helpers import csr_for
 from tests.unit.services.operating import open_operating
 from tests.unit.services.renewing import DAY, HOUR
 from tests.unit.services.world import ALICE, NOW, FixedClock, certificate_params, with_limits
@@ -357,7 +357,7 @@ async def test_aborted_operation_does_not_restart_after_a_storage_restore(autoju
         await operating.start("revoke", all=True)
         storage, operations = operating.renewing.world.storage, operating.renewing.world.operations
         where = keys.BULK_OPERATION.build_path("certificates", "1")
-        before, backup = await storage.get(where), await saved(storage)
+        before, backup = await storage.get(where), await create_backup_bytes(storage)
         await trio.sleep(HOUR)
         await operations.change_state("1", BulkOperationState.ABORTED)
         await storage.put(where, before.value or {}, expected=before.version + 1)  # Vault's own snapshot

@@ -16,7 +16,7 @@ from acme_manager.domain.cluster import formats
 from acme_manager.errors import Conflict, InvalidRequest
 from acme_manager.services.activity.host_reports import HOSTS_WORKER
 from tests.fakes.single_node import SingleNode
-from tests.unit.services.certificates.test_actions import csr_for
+from tests.unit.services.certificates.helpers import csr_for
 from tests.unit.services.operating import Operating, open_operating
 from tests.unit.services.renewing import DAY
 from tests.unit.services.world import ALICE, certificate_params

@@ -22,7 +22,7 @@ from acme_manager.services.preflight.validation import check_certificate_params
 from tests.fakes.dns import MemoryLookup
 from tests.fakes.single_node import SingleNode
 from tests.unit.services.operating import open_operating
-from tests.unit.services.orders.test_fallback import failing, second_ca
+from tests.unit.services.orders.fallback_ca import failing, second_ca
 from tests.unit.services.renewing import DAY
 from tests.unit.services.world import ALICE, certificate_params
 

@@ -22,12 +22,10 @@ from acme_manager.domain.certificates.certificate import Certificate, Certificat
 from acme_manager.domain.certificates.keys import (
     KeyType,
     PrivateKey,
-    create_csr,
     generate_private_key,
     leaf_matches_csr_key,
     split_chain,
 )
-from acme_manager.domain.certificates.names import parse_identifier
 from acme_manager.domain.certificates.request import RevocationReason
 from acme_manager.errors import (
     AcmeProblemDocument,
@@ -48,6 +46,7 @@ from tests.fakes.clock import elapsed
 from tests.fakes.single_node import SingleNode
 from tests.fakes.storage import MemoryStorage
 from tests.unit.issuance.bench import make_request
+from tests.unit.services.certificates.helpers import csr_for
 from tests.unit.services.world import ALICE, NOW, FixedClock, World, certificate_params, open_world, preflight
 
 KEY = "certificates/alice/test/example.com"
@@ -57,11 +56,6 @@ EXAMPLE = CertificateId("alice", "test", "example.com")
 
 class Killed(BaseException):
     """Simulates kill -9: no handler in the product may catch it."""
-
-
-def csr_for(*names: str, key: PrivateKey | None = None) -> str:
-    der = create_csr(key or generate_private_key(KeyType.EC256), [parse_identifier(name) for name in names])
-    return base64.b64encode(x509.load_der_x509_csr(der).public_bytes(Encoding.PEM)).decode()
 
 
 def _away_from(step: str, order: int) -> Callable[[str], Awaitable[None]]:

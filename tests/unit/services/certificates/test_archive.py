@@ -28,8 +28,8 @@ from acme_manager.services.certificate_store.archive import compute_deletion_id
 from acme_manager.storage import keys
 from tests.fakes.ca import MemoryCa
 from tests.fakes.storage import MemoryStorage
-from tests.unit.services.backup.test_content import HERE, restore, saved
-from tests.unit.services.certificates.test_deleted_list import read_page
+from tests.unit.services.backup.helpers import STORAGE_PREFIXES, create_backup_bytes, restore
+from tests.unit.services.certificates.helpers import read_page
 from tests.unit.services.world import ALICE, FixedClock, MovableClock, World, certificate_params, open_world
 
 TOKENS = {owner: attrs.evolve(ALICE, id=f"t-{owner}", username=owner) for owner in ("alice", "bob")}
@@ -193,9 +193,9 @@ async def test_backup_has_deleted_certificates() -> None:
         await request(world, WWW)
         renewed = await world.certificates.renew(WWW, "a test")
         await world.removal.delete(WWW, revoke=False)
-        backup = await saved(world.storage)
+        backup = await create_backup_bytes(world.storage)
     storage = MemoryStorage(MovableClock(FixedClock().now() + timedelta(hours=1)))
-    await restore(backup, storage, HERE)
+    await restore(backup, storage, STORAGE_PREFIXES)
     async with open_world(storage, ca=world.ca) as world:
         restored = await world.services.certificates.restoration.restore(WWW, ALICE)
         assert (restored.cert, restored.private_key) == (renewed.cert, renewed.private_key)

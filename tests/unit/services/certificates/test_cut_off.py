@@ -29,7 +29,7 @@ from acme_manager.util.concurrency import run_in_background
 from tests.fakes.ca import MemoryCa
 from tests.fakes.single_node import SingleNode
 from tests.fakes.storage import MemoryStorage
-from tests.unit.services.certificates.test_actions import csr_for
+from tests.unit.services.certificates.helpers import csr_for
 from tests.unit.services.world import ALICE, NOW, FixedClock, World, certificate_params, open_world
 
 EXAMPLE = CertificateId("alice", "test", "example.com")

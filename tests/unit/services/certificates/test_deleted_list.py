@@ -7,18 +7,9 @@ from datetime import timedelta
 import pytest
 
 from acme_manager.config.model import Flags
-from acme_manager.domain.access.filter import ALL_CERTIFICATES
-from acme_manager.domain.text.search import parse_search_terms
-from acme_manager.util.paging import PageRequest
 from tests.fakes.storage import MemoryStorage
-from tests.unit.services.certificates.test_actions import csr_for
+from tests.unit.services.certificates.helpers import csr_for, read_page
 from tests.unit.services.world import ALICE, NOW, MovableClock, certificate_params, open_world
-
-
-async def read_page(world, access=ALL_CERTIFICATES, search="", offset=0, limit=100):
-    return await world.services.certificates.deleted.read_page(
-        access, parse_search_terms(search), PageRequest(offset, limit).select_from_sorted
-    )
 
 
 async def test_page_reads_only_its_own_entries(monkeypatch):

@@ -28,7 +28,7 @@ from acme_manager.services.alerts.grouping import group_overview_problems
 from tests.fakes.ca import MemoryCa
 from tests.fakes.clock import virtual_clock
 from tests.fakes.storage import MemoryStorage
-from tests.unit.services.certificates.test_actions import csr_for
+from tests.unit.services.certificates.helpers import csr_for
 from tests.unit.services.failover import Deployment, MapContent, copy_map
 from tests.unit.services.world import ALICE, World, certificate_params, token_params
 

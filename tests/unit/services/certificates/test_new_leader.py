@@ -27,7 +27,7 @@ from acme_manager.storage import keys
 from acme_manager.util.concurrency import run_in_background
 from tests.fakes.ca import MemoryCa
 from tests.fakes.storage import MemoryStorage
-from tests.unit.services.certificates.test_actions import csr_for
+from tests.unit.services.certificates.helpers import csr_for
 from tests.unit.services.failover import Deployment, MapContent, copy_map, lead
 from tests.unit.services.world import ALICE, World, certificate_params
 

@@ -5,9 +5,8 @@ from __future__ import annotations
 import base64
 import copy
 import json
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
-from pathlib import Path
 from typing import Any, cast
 
 import pytest
@@ -16,14 +15,13 @@ import trio.testing
 
 from acme_manager.domain.certificates.certificate import CertificateId
 from acme_manager.domain.cluster import formats
-from acme_manager.errors import StorageDenied, StorageUnavailable
+from acme_manager.errors import StorageUnavailable
 from acme_manager.services.runtime.jobs import Job
 from tests.fakes.single_node import SingleNode
-from tests.fakes.storage import MemoryStorage
-from tests.unit.services.certificates.test_actions import csr_for
-from tests.unit.services.world import ALICE, FixedClock, World, certificate_params, open_world
+from tests.unit.services.certificates.first_release import FIRST_RELEASE, CountingStorage, first_release
+from tests.unit.services.certificates.helpers import csr_for
+from tests.unit.services.world import ALICE, World, certificate_params, open_world
 
-FIRST_RELEASE = json.loads((Path(__file__).parents[3] / "data" / "pasted-keys.json").read_text())
 WEB, OLD, MADE = (CertificateId("alice", "test", f"{name}.example.com") for name in ("web", "old", "made"))
 
 
@@ -34,32 +32,6 @@ class Mixed(SingleNode):
 
     def get_data_format(self) -> int:
         return self.version
-
-
-class Counted(MemoryStorage):
-    """Storage that counts calls, fails after the `last` call, and can deny destroying versions."""
-
-    calls, denies = 0, False
-    last: int | None = None
-
-    async def _checkpoint(self) -> None:
-        if self.calls == self.last:
-            raise StorageUnavailable("gone")
-        self.calls += 1
-        await super()._checkpoint()
-
-    async def destroy_versions(self, key: str, versions: Sequence[int]) -> None:
-        if self.denies:
-            raise StorageDenied("Vault denies update")
-        await super().destroy_versions(key, versions)
-
-
-async def first_release() -> Counted:
-    storage = Counted(FixedClock())
-    for key, versions in FIRST_RELEASE["storage"].items():
-        for number, value in enumerate(versions):
-            await storage.put(key, value, expected=number)
-    return storage
 
 
 @asynccontextmanager
@@ -128,7 +100,7 @@ async def test_pasted_keys_are_removed_csrs_preserved_and_certificates_marked() 
 async def test_storage_is_searched_once() -> None:
     async with after() as world:
         await world.services.certificates.pasted_keys.run_once()
-    storage = cast("Counted", world.storage)
+    storage = cast("CountingStorage", world.storage)
     async with open_world(storage) as following:
         await following.services.certificates.pasted_keys.run_once()
         assert {key for key, _ in following.state.disclosures.items()} == {WEB.key, MADE.key}
@@ -142,7 +114,7 @@ async def test_later_key_is_removed_without_a_new_scan_unless_interrupted() -> N
         await world.services.certificates.pasted_keys.run_once()
     searched, ends = world.storage, list[bool]()
     for last in (None, *range(0, 24, 2)):
-        storage = cast("Counted", copy.deepcopy(searched))
+        storage = cast("CountingStorage", copy.deepcopy(searched))
         async with open_world(storage) as world:
             await edit_as_before(world, csr=FIRST_RELEASE["storage"][f"certificates/{WEB.key}"][0]["csr"])
             await world.reconciler.resync()
@@ -200,13 +172,13 @@ async def edit_as_before(world: World, **changes: str) -> None:
 
 async def test_a_removal_that_is_interrupted_anywhere_is_finished_by_the_next_leader() -> None:
     async with after() as world:
-        storage = cast("Counted", world.storage)
+        storage = cast("CountingStorage", world.storage)
         storage.calls = 0
         await world.services.certificates.pasted_keys.run_once()
     assert storage.calls > 30
     for last in range(0, storage.calls, 4):
         async with after() as world:
-            ending = cast("Counted", world.storage)
+            ending = cast("CountingStorage", world.storage)
             ending.calls, ending.last = 0, last
             with pytest.raises(StorageUnavailable):
                 await world.services.certificates.pasted_keys.run_once()
@@ -233,13 +205,13 @@ async def test_busy_certificate_is_deferred_and_vault_denial_is_reported() -> No
         await trio.testing.wait_all_tasks_blocked()
         assert await keys.run_once() == {"removed": 1, "waiting": 0}
     async with after() as world:
-        cast("Counted", world.storage).denies = True
+        cast("CountingStorage", world.storage).denies = True
         with structlog.testing.capture_logs() as logs:
             assert await world.services.certificates.pasted_keys.run_once() == {"removed": 0, "waiting": 0}
         assert "PRIVATE" not in base64.b64decode(world.certificates.get_metadata(WEB).csr).decode()
         denied = {entry["key"] for entry in logs if "private key could not be removed" in entry["event"]}
         assert denied == {f"certificates/{certificate_id.key}" for certificate_id in (WEB, MADE)}
-    cast("Counted", world.storage).denies = False
+    cast("CountingStorage", world.storage).denies = False
     async with open_world(world.storage) as following:
         await following.services.certificates.pasted_keys.run_once()
         assert keys_in(following) == []

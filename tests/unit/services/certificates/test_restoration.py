@@ -10,7 +10,14 @@ from acme_manager.domain.times import to_unix_milliseconds
 from acme_manager.errors import CertificateExists, CertificateNotFound, InputRejected, NameNotAllowed, StorageDenied
 from acme_manager.services.certificates.deletion import PendingDeletion
 from tests.fakes.storage import MemoryStorage
-from tests.unit.services.revocation.test_revocation import EXAMPLE, KEY, LEFT, make, unrevoked, valid
+from tests.unit.services.revocation.samples import (
+    EXAMPLE,
+    KEY,
+    UNREVOKED_PATH,
+    create_sample_certificates,
+    list_valid_versions,
+    unrevoked,
+)
 from tests.unit.services.world import ALICE, NOW, FixedClock, certificate_params, open_world
 
 SHOP_ONLY = attrs.evolve(ALICE, id="t-shop", domains=("shop.example",))
@@ -19,7 +26,7 @@ WILDCARD_TOKEN = attrs.evolve(ALICE, id="t-looks", domains=("*example.com",))
 
 async def test_restore_returns_the_same_certificate_with_its_other_versions() -> None:
     async with open_world() as world:
-        made = await make(world)
+        made = await create_sample_certificates(world)
         before = await world.certificates.get(EXAMPLE)
         for _ in range(2):
             await world.removal.delete(EXAMPLE, revoke=False, caller=ALICE)
@@ -30,7 +37,7 @@ async def test_restore_returns_the_same_certificate_with_its_other_versions() ->
         assert len(world.ca.placed) == 3
         await world.removal.delete(EXAMPLE, revoke=True)
         assert {cert for cert, _ in world.ca.revoked} == {stored.cert for stored in made}
-        assert (await valid(world), await world.storage.list(LEFT)) == ([], [])
+        assert (await list_valid_versions(world), await world.storage.list(UNREVOKED_PATH)) == ([], [])
 
 
 async def test_restore_is_refused_over_a_later_certificate_or_without_permission() -> None:

@@ -7,7 +7,7 @@ from datetime import timedelta
 from acme_manager.domain.certificates.certificate import CertificateId
 from acme_manager.domain.hosts.host_report import AgentHostReport, InstalledCertificate
 from tests.unit.services.cleaning import open_cleaning
-from tests.unit.services.revocation.test_signing import Boulder
+from tests.unit.services.revocation.boulder import Boulder
 from tests.unit.services.world import ALICE, NOW, certificate_params
 
 EXAMPLE = CertificateId("alice", "test", "example.com")

@@ -20,21 +20,16 @@ from acme_manager.services.runtime.jobs import Job
 from tests.fakes.secrets import DAY
 from tests.fakes.storage import MemoryStorage
 from tests.unit.services.cleaning import WEB, open_cleaning, pem, put, secret
+from tests.unit.services.cleanup.samples import build_sample_storage
 from tests.unit.services.world import ALICE, FixedClock, MovableClock, certificate_params
 
 TOKEN_ID = "6ae1c1c4-92b9-4c3c-b0a5-6d3d1a7d0f11"
 TOKEN = f"tokens/alice/{TOKEN_ID}"
 
 
-async def stored(*values: dict[str, object], key: str = WEB) -> MemoryStorage:
-    storage = MemoryStorage(MovableClock())
-    await put(storage, key, *values)
-    return storage
-
-
 async def test_two_cycles_destroy_expired_and_revoke_expiring_versions() -> None:
     old = secret(5)
-    async with open_cleaning(await stored(secret(-30), old, secret(60))) as cleaning:
+    async with open_cleaning(await build_sample_storage(secret(-30), old, secret(60))) as cleaning:
         assert await cleaning.preview() == [(WEB, 1, CleanupAction.DESTROY), (WEB, 2, CleanupAction.REVOKE)]
         assert (cleaning.revoked, await cleaning.destroyed()) == ([], [])
         await cleaning.cleanup.run_once()
@@ -52,7 +47,7 @@ async def test_version_installed_or_served_on_a_host_is_not_revoked() -> None:
     old, new = secret(5, fingerprint="old"), secret(60, fingerprint="new")
     probe = ServedCertificateProbe(why="it shows an older one", serial=f"00:{old['serial']}".upper())
     current = InstalledCertificate(issuer="test", domain="www.example.com", fingerprint="new")
-    async with open_cleaning(await stored(old, new)) as cleaning:
+    async with open_cleaning(await build_sample_storage(old, new)) as cleaning:
         reports = cleaning.world.services.activity.reports
         with reports.subscribed():
             for has in (attrs.evolve(current, served=probe), attrs.evolve(current, fingerprint="old")):
@@ -65,7 +60,7 @@ async def test_version_installed_or_served_on_a_host_is_not_revoked() -> None:
 
 
 async def test_new_leader_remembers_earlier_revocations() -> None:
-    storage = await stored(secret(5), secret(60))
+    storage = await build_sample_storage(secret(5), secret(60))
     async with open_cleaning(storage) as first:
         await first.cleanup.run_once()
         notes = dict(first.world.cluster.items("revoked/"))
@@ -78,7 +73,7 @@ async def test_new_leader_remembers_earlier_revocations() -> None:
 
 
 async def test_version_without_a_revocation_record_is_revoked_again_and_destroyed_later() -> None:
-    storage = await stored(secret(5), secret(60))
+    storage = await build_sample_storage(secret(5), secret(60))
     async with open_cleaning(storage) as first:
         await first.cleanup.run_once()
     async with open_cleaning(storage) as second:
@@ -106,7 +101,7 @@ async def test_secret_with_only_the_current_version_costs_one_request() -> None:
 
 
 async def test_revocation_is_remembered_until_expiry() -> None:
-    async with open_cleaning(await stored(secret(5), secret(60))) as cleaning:
+    async with open_cleaning(await build_sample_storage(secret(5), secret(60))) as cleaning:
         cleaning.world.cluster.put("cleanup/" + WEB, b'["a"]')  # of an earlier release
         await cleaning.cleanup.run_once()
         await cleaning.storage.purge(WEB)
@@ -120,7 +115,7 @@ async def test_revocation_is_remembered_until_expiry() -> None:
 
 
 async def test_deleted_certificate_is_eventually_purged_and_never_restored() -> None:
-    async with open_cleaning(await stored(secret(-30), secret(60))) as cleaning:
+    async with open_cleaning(await build_sample_storage(secret(-30), secret(60))) as cleaning:
         await cleaning.storage.delete(WEB)
         await cleaning.cleanup.run_once()
         assert await cleaning.destroyed() == [1]
@@ -145,7 +140,7 @@ async def test_deleted_certificate_is_eventually_purged_and_never_restored() -> 
     ],
 )
 async def test_foreign_secrets_and_their_history_are_not_modified(key: str, others: dict[str, object]) -> None:
-    storage = await stored(secret(-30) if key == WEB else others, others, key=key)
+    storage = await build_sample_storage(secret(-30) if key == WEB else others, others, key=key)
     async with open_cleaning(storage, last_version=True) as cleaning:
         assert await cleaning.preview() == [(key, 0, CleanupAction.SKIP)]
         for _ in range(3):
@@ -170,7 +165,9 @@ async def test_paths_outside_the_certificate_prefix_are_not_read() -> None:
 
 async def test_a_secret_of_the_go_program_is_cleaned_up_like_ours() -> None:
     go = secret(-1, name="web", renewal_date="2026-10-01 07:33:00 +0200 CEST")
-    async with open_cleaning(await stored(go, secret(60, name="web"), key="certificates/alice/web")) as cleaning:
+    async with open_cleaning(
+        await build_sample_storage(go, secret(60, name="web"), key="certificates/alice/web")
+    ) as cleaning:
         await cleaning.cleanup.run_once()
         assert await cleaning.destroyed("certificates/alice/web") == [1]
 
@@ -179,7 +176,7 @@ async def test_the_copies_at_the_path_of_an_early_version_do_not_get_the_served_
     old = "certificates/alice/test/web/www.example.com"
     served = secret(5, name="web")
     async with open_cleaning(
-        await stored(served, served, key=old)
+        await build_sample_storage(served, served, key=old)
     ) as cleaning:  # it moves to its present path at the start
         assert (await cleaning.storage.get("certificates/alice/web")).value == served
         assert await cleaning.preview() == []
@@ -191,7 +188,7 @@ async def test_the_copies_at_the_path_of_an_early_version_do_not_get_the_served_
 
 async def test_copies_are_skipped_while_the_current_certificate_is_unreadable() -> None:
     old = "certificates/alice/test/web/www.example.com"
-    storage = await stored(secret(5, name="web"), secret(60, name="web"), key=old)
+    storage = await build_sample_storage(secret(5, name="web"), secret(60, name="web"), key=old)
     await put(storage, "certificates/alice/web", secret(5, name="web", cert=pem(5 * DAY)) | {"cert": "garbage"})
     async with open_cleaning(storage) as cleaning:
         assert (old, 0, CleanupAction.SKIP) in await cleaning.preview()
@@ -201,25 +198,25 @@ async def test_copies_are_skipped_while_the_current_certificate_is_unreadable() 
 
 async def test_newest_version_is_removed_and_unlisted_only_with_the_flag() -> None:
     expired = secret(-30)
-    async with open_cleaning(await stored(expired)) as cleaning:
+    async with open_cleaning(await build_sample_storage(expired)) as cleaning:
         assert await cleaning.preview() == []
-    async with open_cleaning(await stored(expired), last_version=True) as cleaning:
+    async with open_cleaning(await build_sample_storage(expired), last_version=True) as cleaning:
         assert cleaning.world.state.certificates.get("alice/test/www.example.com") is not None
         await cleaning.cleanup.run_once()
         assert cleaning.world.state.certificates.get("alice/test/www.example.com") is None
         await cleaning.cleanup.run_once()
         assert await cleaning.storage.list_versions(WEB) == []
     overdue = secret(5)
-    async with open_cleaning(await stored(overdue), last_version=True) as cleaning:
+    async with open_cleaning(await build_sample_storage(overdue), last_version=True) as cleaning:
         await cleaning.cleanup.run_once()
         assert cleaning.world.ca.revoked == [(overdue["cert"], 5)]
-    async with open_cleaning(await stored(secret(5, acme_account="a")), last_version=True) as cleaning:
+    async with open_cleaning(await build_sample_storage(secret(5, acme_account="a")), last_version=True) as cleaning:
         await cleaning.cleanup.run_once()  # its ACME client may renew it later than we would
         assert cleaning.world.ca.revoked == []
 
 
 async def test_certificate_with_a_running_job_is_skipped() -> None:
-    async with open_cleaning(await stored(secret(-30), secret(5), secret(60))) as cleaning:
+    async with open_cleaning(await build_sample_storage(secret(-30), secret(5), secret(60))) as cleaning:
         done = trio.Event()
 
         async def renewal(_: Job[None]) -> None:
@@ -334,7 +331,7 @@ async def test_one_secret_that_cannot_be_read_does_not_end_the_round() -> None:
 
 
 async def test_run_stops_destroying_when_leadership_ends() -> None:
-    async with open_cleaning(await stored(secret(-30), secret(60))) as cleaning:
+    async with open_cleaning(await build_sample_storage(secret(-30), secret(60))) as cleaning:
 
         async def confirm() -> None:
             await trio.lowlevel.checkpoint()
@@ -396,7 +393,7 @@ async def test_a_version_that_is_marked_but_still_readable_is_served_and_stays()
 
 
 async def test_shared_map_write_failure_does_not_end_the_run() -> None:
-    storage, other = await stored(secret(5), secret(60)), secret(5, name="a")
+    storage, other = await build_sample_storage(secret(5), secret(60)), secret(5, name="a")
     async with open_cleaning(storage) as cleaning:
         original = cleaning.world.cluster.put
 
@@ -414,5 +411,5 @@ async def test_shared_map_write_failure_does_not_end_the_run() -> None:
 
 async def test_expiry_is_read_from_the_certificate_not_the_record() -> None:
     lying = secret(60, expires="2020-01-01 00:00:00 +0000 UTC", cert=pem(50 * DAY))
-    async with open_cleaning(await stored(lying, secret(60))) as cleaning:
+    async with open_cleaning(await build_sample_storage(lying, secret(60))) as cleaning:
         assert await cleaning.preview() == []

@@ -23,7 +23,7 @@ from acme_manager.domain.hosts.host_report import AgentHostReport, InstalledCert
 from tests.fakes.dns import MemoryLookup
 from tests.unit.api.world import open_api
 from tests.unit.services.world import ALICE, certificate_params
-from tests.unit.util.test_pki_files import INTERMEDIATE, LEAF, ROOT
+from tests.unit.util.sample_chain import INTERMEDIATE, LEAF, ROOT
 from tests.unit.web.browser import administrator, owner
 
 DOMAIN = "mail.example.com"

@@ -7,7 +7,6 @@ from contextlib import asynccontextmanager
 from datetime import timedelta
 
 import pytest
-from cryptography import x509
 from msgspec.structs import replace
 
 from acme_manager.domain.access.filter import ALL_CERTIFICATES, CertificateAccessFilter
@@ -16,8 +15,6 @@ from acme_manager.domain.cluster.formats import SCHEDULED_BULK_OPERATIONS
 from acme_manager.domain.discovery.discovered import (
     DAY_SECONDS,
     WEB_UI_REPORTER,
-    DiscoveryReport,
-    DiscoveryReportItem,
     DiscoveryStatus,
     classify_discovered_certificate,
 )
@@ -26,18 +23,13 @@ from acme_manager.errors import Conflict, InvalidRequest, RateLimited, StillStar
 from acme_manager.services.discovery import inventory as room
 from acme_manager.services.discovery.inventory import DiscoveryInventory
 from tests.fakes.storage import MemoryStorage
-from tests.unit.domain.discovery.test_pem_files import END, LEAF, make_certificate, pem
+from tests.unit.domain.discovery.samples import END, LEAF, make_certificate
 from tests.unit.services.cataloguing import certificate
+from tests.unit.services.discovery.reports import build_report
 from tests.unit.services.world import ALICE, MovableClock, World, certificate_params, open_world, token_params
 
 PLACE = "10.0.0.{}:443"
 LATER = END + timedelta(days=90)
-
-
-def build_report(by: str, *seen: tuple[x509.Certificate, str], complete: bool = False) -> DiscoveryReport:
-    return DiscoveryReport(
-        by=by, complete=complete, found=tuple(DiscoveryReportItem(certificate=pem(leaf), place=at) for leaf, at in seen)
-    )
 
 
 @asynccontextmanager

@@ -11,19 +11,14 @@ from acme_manager.domain.access.filter import CertificateAccessFilter
 from acme_manager.errors import (
     StorageUnavailable,
 )
-from acme_manager.services.leader.preload import StatePreloader
 from tests.fakes.single_node import SingleNode
+from tests.unit.services.leader.preloader import preload
 from tests.unit.services.world import (
     ALICE,
-    World,
     certificate_params,
     open_world,
     token_params,
 )
-
-
-def preload(world: World) -> StatePreloader:
-    return StatePreloader(deps=world.base, snapshot=world.reconciler.snapshot, teams=world.services.access.teams)
 
 
 async def test_a_node_that_starts_without_a_leader_answers_reads(autojump_clock: trio.testing.MockClock) -> None:

@@ -1,15 +1,11 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from contextlib import contextmanager
-from datetime import UTC, datetime, timedelta
+from datetime import timedelta
 
 import attrs
 import pytest
 
-from acme_manager.config.model import CommonConfig, Config, IssuerConfig, VaultConfig
-from acme_manager.domain.certificates.names import Identifier, parse_identifier
-from acme_manager.domain.limits.budget import PlannedOrder
 from acme_manager.domain.limits.rate_limits import RATE_LIMIT_PRESETS, CaRateLimits, RenewalExemption, TokenBucketLimit
 from acme_manager.errors import (
     AcmeProblemDocument,
@@ -20,89 +16,23 @@ from acme_manager.errors import (
     NotLeader,
 )
 from acme_manager.services.limits import budgets as module
-from acme_manager.services.limits.budgets import CaRateLimitBudgets
-from acme_manager.services.settings import Settings
-from tests.fakes.single_node import SingleNode
-from tests.unit.services.world import MovableClock
-
-HOUR, DAY, LAG = 3600.0, 86400.0, 300.0
-VAULT = VaultConfig(
-    url="https://vault.example", role_id="r", secret_id="s", secret_engine="secret", certificate_prefix="certificates"
+from tests.unit.services.limits.nodes import (
+    DAY,
+    HOUR,
+    LAG,
+    Node,
+    ids,
+    issuance_error,
+    open_node,
+    order,
+    rate_limit_error,
 )
-
-
-@attrs.define
-class Hands(MovableClock):
-    """A clock that a test moves."""
-
-    at: datetime = datetime(2026, 11, 24, 12, tzinfo=UTC)
-
-    def forward(self, seconds: float) -> None:
-        self.at += timedelta(seconds=seconds)
-
-
-@attrs.define
-class Node:
-    budgets: CaRateLimitBudgets
-    shared: SingleNode
-    clock: Hands
-    settings: Settings
-
-    def wait(self, *names: str, renewal: bool = False, ari: bool = False, urgent: bool = False) -> tuple[float, str]:
-        can_wait = renewal and not urgent
-        return self.budgets.delay_for_order("le", order(*names, renewal=renewal, ari=ari, can_wait=can_wait))
-
-    def order(self, *names: str, renewal: bool = False, ari: bool = False) -> None:
-        self.budgets.admit_order("le", order(*names, renewal=renewal, ari=ari))
-
-    def orders(self, number: int, *names: str, renewal: bool = False) -> None:
-        """Place this many orders in a row, each as soon as the budget allows."""
-        for _ in range(number):
-            self.clock.forward(self.wait(*names, renewal=renewal)[0])
-            self.order(*names, renewal=renewal)
-
-    def refused(self, *names: str, error: IssuanceFailed) -> None:
-        self.budgets.record_failure("le", ids(*names), error)
-
-
-def ids(*names: str) -> tuple[Identifier, ...]:
-    return tuple(parse_identifier(name) for name in names)
-
-
-def order(*names: str, **how: bool) -> PlannedOrder:
-    return PlannedOrder(identifiers=ids(*names), **how)
-
-
-def settings(limits: CaRateLimits) -> Settings:
-    issuer = IssuerConfig(name="le", ca_dir_url="https://ca.example/dir", limits=limits)
-    return Settings(Config(common=CommonConfig(), issuers={"le": issuer}, vault=VAULT))
-
-
-@contextmanager
-def open_node(
-    limits: CaRateLimits = RATE_LIMIT_PRESETS["letsencrypt"], shared: SingleNode | None = None
-) -> Iterator[Node]:
-    node = Node(None, shared or SingleNode(), Hands(), settings(limits))  # type: ignore[arg-type]
-    node.budgets = CaRateLimitBudgets(node.settings, node.shared, node.clock)
-    with node.budgets.subscribed():
-        yield node
 
 
 @pytest.fixture
 def node() -> Iterator[Node]:
     with open_node() as opened:
         yield opened
-
-
-def limited(detail: str, retry_after: float | None = None, **problem: object) -> IssuerRateLimited:
-    document = AcmeProblemDocument("urn:ietf:params:acme:error:rateLimited", detail, 429, **problem)  # type: ignore[arg-type]
-    return IssuerRateLimited(detail, document, retry_after)
-
-
-def failed(code: str, identifier: str = "", *more: AcmeProblemDocument) -> IssuanceFailed:
-    return IssuanceFailed(
-        "failed", AcmeProblemDocument(f"urn:ietf:params:acme:error:{code}", "", 403, identifier, more)
-    )
 
 
 def test_the_fifth_certificate_with_the_same_names_waits_for_the_lag_and_the_sixth_for_more_than_a_day(
@@ -155,7 +85,7 @@ def test_renewals_are_exempt_from_what_the_ca_exempts_them_from() -> None:
             assert bool(node.wait("a.example", renewal=True)[0]) == bool(plain)
             assert bool(node.wait("a.example", renewal=True, ari=True)[0]) == bool(ari)
             node.clock.forward(2 * DAY)
-            node.refused("a.example", error=failed("dns", "a.example"))
+            node.refused("a.example", error=issuance_error("dns", "a.example"))
             assert node.wait("a.example", renewal=True)[0] == failures
             assert bool(node.wait("a.example", renewal=True, ari=True)[0]) == bool(exempt is RenewalExemption.NONE)
 
@@ -184,7 +114,7 @@ def test_failed_validations_count_for_the_names_that_failed(node: Node) -> None:
     for _ in range(5):
         node.refused(
             *names,
-            error=failed(
+            error=issuance_error(
                 "compound",
                 "",
                 AcmeProblemDocument("urn:ietf:params:acme:error:dns", "", 400, "a.example.com"),
@@ -201,11 +131,11 @@ def test_failed_validations_count_for_the_names_that_failed(node: Node) -> None:
 @pytest.mark.parametrize(
     ("error", "counts"),
     [
-        (failed("connection"), True),
-        (failed("dns", "a.example"), True),
-        (failed("unauthorized"), False),  # the account, for all we know
-        (failed("dns", "elsewhere.example"), False),
-        (failed("badCSR"), False),
+        (issuance_error("connection"), True),
+        (issuance_error("dns", "a.example"), True),
+        (issuance_error("unauthorized"), False),  # the account, for all we know
+        (issuance_error("dns", "elsewhere.example"), False),
+        (issuance_error("badCSR"), False),
         (IssuanceFailed("ours"), False),
         (IssuerUnavailable("away"), False),
         (BudgetSpent("ours", retry_after=60.0), False),
@@ -225,7 +155,7 @@ def test_success_resets_only_the_consecutive_failure_budget() -> None:
     )
     with open_node(limits) as node:
         for _ in range(2):
-            node.refused("a.example", error=failed("dns", "a.example"))
+            node.refused("a.example", error=issuance_error("dns", "a.example"))
         assert node.wait("a.example") == (DAY + LAG, "2 consecutive failed validations per 2 days for a.example")
         node.budgets.record_success("le", ids("a.example", "b.example"))
         seconds, reason = node.wait("a.example")
@@ -267,7 +197,7 @@ def test_success_resets_only_the_consecutive_failure_budget() -> None:
 def test_ca_rate_limit_error_applies_to_its_scope(
     node: Node, detail: str, problem: dict[str, object], stopped: list[str], goes_on: list[str]
 ) -> None:
-    node.refused("a.example.com", "a.example.org", error=limited(detail, 1234.5, **problem))
+    node.refused("a.example.com", "a.example.org", error=rate_limit_error(detail, 1234.5, **problem))
     for names in stopped:
         seconds, reason = node.wait(*names.split(","))
         assert (seconds, "the CA asked this server to wait before ordering again" in reason) == (1234.5, True)
@@ -279,7 +209,7 @@ def test_ca_rate_limit_error_applies_to_its_scope(
 
 def test_account_wide_ca_limit_applies_to_exempt_renewals_and_without_presets() -> None:
     with open_node(RATE_LIMIT_PRESETS["none"]) as node:
-        node.refused("a.example", error=limited("slow down", 60.0))
+        node.refused("a.example", error=rate_limit_error("slow down", 60.0))
         assert node.wait("b.example", renewal=True, ari=True)[0] == 60.0
 
 
@@ -287,14 +217,14 @@ def test_account_wide_ca_limit_applies_to_exempt_renewals_and_without_presets() 
 def test_ca_limit_with_missing_or_invalid_retry_time_gets_a_bounded_reported_delay(
     node: Node, retry_after: float | None, believed: float
 ) -> None:
-    error = limited("slow down", retry_after)
+    error = rate_limit_error("slow down", retry_after)
     node.refused("a.example", error=error)
     assert node.wait("a.example")[0] == error.retry_after == believed
 
 
 def test_the_next_leader_goes_on_with_the_same_budgets(node: Node) -> None:
     node.orders(5, "a.example")
-    node.refused("b.example", error=limited("busy", 60.0, identifier="b.example"))
+    node.refused("b.example", error=rate_limit_error("busy", 60.0, identifier="b.example"))
     with open_node(shared=node.shared) as next_leader:
         next_leader.clock.at = node.clock.at
         assert next_leader.wait("a.example") == node.wait("a.example") != (0.0, "")
@@ -305,14 +235,14 @@ def test_follower_cannot_spend_but_records_ca_errors_without_raising(node: Node)
     node.shared.leading = False
     with pytest.raises(NotLeader):
         node.order("a.example")
-    node.refused("a.example", error=limited("slow down", 60.0))
+    node.refused("a.example", error=rate_limit_error("slow down", 60.0))
     node.budgets.record_success("le", ids("a.example"))
     assert node.wait("a.example") == (0.0, "")
 
 
 def test_refilled_entries_are_removed(node: Node) -> None:
     node.order("a.example")
-    node.refused("a.example", error=limited("busy", 60.0))
+    node.refused("a.example", error=rate_limit_error("busy", 60.0))
     assert len(list(node.shared.items("budget/le/"))) == 5
     node.clock.forward(7 * DAY / 5 + LAG)
     node.order("b.example")
@@ -357,7 +287,7 @@ def test_least_significant_entries_are_evicted_first(node: Node, monkeypatch: py
 def test_mass_renewal_evicts_neither_pauses_nor_account_usage(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(module, "_MAX_ENTRIES_PER_ISSUER", 10)
     node.orders(100, *(f"{number}.example" for number in range(2)))
-    node.refused("a.example", error=limited("slow down", 600.0))
+    node.refused("a.example", error=rate_limit_error("slow down", 600.0))
     expected_entries = {
         key: at for key, at in node.budgets.get_ledger("le").items() if not key.startswith("certificates_per_set/")
     }
@@ -397,10 +327,12 @@ def test_orders_that_fail_leave_the_limits_on_certificates_as_they_were(node: No
 def test_paused_names_can_be_ordered_right_after_unpausing(node: Node) -> None:
     link = "https://portal.letsencrypt.org/sfe/v1/unpause?jwt=x"
     for _ in range(1152):
-        node.refused("a.example", error=failed("unauthorized", "a.example"))
+        node.refused("a.example", error=issuance_error("unauthorized", "a.example"))
     node.clock.forward(2 * HOUR)
     assert "consecutive failed validations" in node.wait("a.example")[1]
-    node.refused("a.example", error=limited(f"prevented from requesting certificates for a.example. Visit: {link}"))
+    node.refused(
+        "a.example", error=rate_limit_error(f"prevented from requesting certificates for a.example. Visit: {link}")
+    )
     assert node.wait("a.example") == (0.0, "")
 
 
@@ -421,16 +353,16 @@ def test_order_recorded_with_a_future_time_is_dropped_after_clock_correction(nod
 def test_pause_recorded_with_a_future_time_ends_after_clock_correction(node: Node, ahead: float) -> None:
     began = node.clock.at
     node.clock.forward(ahead)
-    node.refused("a.example", error=limited("slow down", HOUR))
+    node.refused("a.example", error=rate_limit_error("slow down", HOUR))
     assert node.wait("a.example")[0] == HOUR
     node.clock.at = began
     assert node.wait("a.example") == (0.0, "")
-    node.refused("a.example", error=limited("slow down", HOUR))
+    node.refused("a.example", error=rate_limit_error("slow down", HOUR))
     assert node.wait("a.example")[0] == HOUR
 
 
 def test_a_clock_that_is_ahead_for_a_minute_ends_no_pause(node: Node) -> None:
-    node.refused("a.example", error=limited("slow down", HOUR))
+    node.refused("a.example", error=rate_limit_error("slow down", HOUR))
     node.clock.ahead = timedelta(days=365)
     node.order("b.example")
     node.clock.ahead = timedelta()

@@ -18,7 +18,7 @@ from acme_manager.services.notifications.stored_receiver import StoredReceiver, 
 from tests.fakes.single_node import Seat, SingleNode
 from tests.fakes.storage import MemoryStorage
 from tests.parts.mailbox import SECRET, mailbox
-from tests.unit.services.notifications.test_dispatcher import make_dispatcher
+from tests.unit.services.notifications.scene import make_dispatcher
 from tests.unit.services.world import MovableClock, make_partial_deps, open_world, settings_with
 
 CHAT = StoredReceiver(name="chat", to="ntfys://ntfy.example.com/hidden-topic")

@@ -24,7 +24,7 @@ from tests.fakes.unusual_csr import (
     rdn,
     san,
 )
-from tests.unit.services.orders.test_fallback import failing
+from tests.unit.services.orders.fallback_ca import failing
 from tests.unit.services.world import ALICE, FixedClock, certificate_params, open_world
 
 ID = CertificateId("alice", "test", "example.com")

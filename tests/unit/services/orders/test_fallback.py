@@ -32,9 +32,9 @@ from tests.fakes.ca import MemoryCa
 from tests.fakes.dns import MemoryLookup
 from tests.fakes.storage import MemoryStorage
 from tests.unit.issuance.bench import MemorySolver
+from tests.unit.services.orders.fallback_ca import SECOND, failing, second_ca
 from tests.unit.services.world import ALICE, FixedClock, World, certificate_params, open_world
 
-SECOND = IssuerMetadata(caa_identities=("second.test",), profiles={"shared": ""}, account="https://second.test/acct/7")
 ID = CertificateId("alice", "test", "example.com")
 
 
@@ -43,24 +43,6 @@ async def settled(world: World) -> None:
     with suppress(CertificateExists):
         await world.certificates.request(ALICE, certificate_params())
     await world.certificates.wait_for_order(ID)
-
-
-def failing(*errors: AcmeManagerError, at: str = "order") -> Callable[[str], Awaitable[None]]:
-    """Return a hook that raises these errors at one step, one after the other, and then succeeds."""
-    left = list(errors)
-
-    async def before(step: str) -> None:
-        await trio.lowlevel.checkpoint()
-        if step == at and left:
-            raise left.pop(0)
-
-    return before
-
-
-def second_ca(before: Callable[[str], Awaitable[None]] | None = None, facts: IssuerMetadata = SECOND) -> MemoryCa:
-    ca = MemoryCa(before)
-    ca.said = facts
-    return ca
 
 
 BAD_CSR = IssuanceFailed("no country", AcmeProblemDocument("urn:ietf:params:acme:error:badCSR"))

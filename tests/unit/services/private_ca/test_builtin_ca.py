@@ -8,7 +8,7 @@ import attrs
 
 from acme_manager.config.model import VAULT_PKI
 from acme_manager.services.private_ca.builtin_ca import check_offline_root_crl_expiry, import_from_offline_root
-from tests.unit.domain.private_ca.test_builtin import new_root, revoked_by
+from tests.unit.domain.private_ca.external_root import build_root_crl, new_root
 from tests.unit.services.world import NOW, MovableClock, open_world
 
 
@@ -18,10 +18,12 @@ async def test_expiring_root_crl_alerts_until_a_new_one_is_uploaded() -> None:
         settings, base = world.base.context.settings, world.base
         private_ca = attrs.evolve(settings.issuers["test"], type=VAULT_PKI)
         settings.apply_config(attrs.evolve(settings.config, issuers={"house": private_ca}))
-        await import_from_offline_root(base.storage, base.certificate_prefix, revoked_by(root, key, NOW), NOW)
+        await import_from_offline_root(base.storage, base.certificate_prefix, build_root_crl(root, key, NOW), NOW)
         assert await check_offline_root_crl_expiry(base) == {}
         for days in (1085, 1100):
             clock.at = NOW + timedelta(days=days)
             assert "CN=Root expires on 23 Nov 2029" in str((await check_offline_root_crl_expiry(base))["expiry CRL"])
-        await import_from_offline_root(base.storage, base.certificate_prefix, revoked_by(root, key, clock.at), clock.at)
+        await import_from_offline_root(
+            base.storage, base.certificate_prefix, build_root_crl(root, key, clock.at), clock.at
+        )
         assert await check_offline_root_crl_expiry(base) == {}

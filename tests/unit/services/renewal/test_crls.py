@@ -18,7 +18,7 @@ from acme_manager.services.certificate_store.versions import RevokedSerials
 from acme_manager.services.renewal.ari import CrlRevocationChecker
 from acme_manager.util.concurrency import run_in_background
 from tests.fakes.ca import MemoryCa
-from tests.unit.services.certificates.test_actions import csr_for
+from tests.unit.services.certificates.helpers import csr_for
 from tests.unit.services.renewing import DAY, Renewing, open_renewing
 from tests.unit.services.world import ALICE, certificate_params
 

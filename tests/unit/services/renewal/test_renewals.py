@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from structlog.testing import capture_logs
 
 from acme_manager.config.model import CommonConfig
-from acme_manager.domain.certificates.certificate import Certificate, CertificateId
+from acme_manager.domain.certificates.certificate import CertificateId
 from acme_manager.domain.certificates.keys import split_chain
 from acme_manager.domain.renewal.plan import AriRenewalWindow, RenewalState
 from acme_manager.domain.times import parse_go_time
@@ -23,17 +23,10 @@ from acme_manager.services.runtime.background_tasks import WorkerStats
 from acme_manager.util.concurrency import run_in_background
 from tests.fakes.ca import MemoryCa
 from tests.fakes.storage import MemoryStorage
-from tests.unit.services.certificates.test_actions import csr_for
+from tests.unit.services.certificates.helpers import csr_for
+from tests.unit.services.renewal.sample_certificate import ID, current_certificate
 from tests.unit.services.renewing import DAY, HOUR, Renewing, open_renewing
 from tests.unit.services.world import ALICE, NOW, FixedClock, certificate_params
-
-ID = CertificateId("alice", "test", "example.com")
-
-
-def current_certificate(renewing: Renewing, id: CertificateId = ID) -> Certificate:
-    certificate = renewing.world.state.certificates.get(id.key)
-    assert certificate is not None
-    return certificate
 
 
 def refusing(code: str, *, until: Callable[[], bool], detail: str = "no") -> Callable[[str], Awaitable[None]]:

@@ -15,7 +15,7 @@ from acme_manager.domain.times import parse_go_time
 from acme_manager.errors import AcmeProblemDocument, IssuanceFailed, IssuerRateLimited
 from acme_manager.ports.issuance import RenewalInfo
 from tests.fakes.ca import MemoryCa
-from tests.unit.services.renewal.test_renewals import ID, current_certificate
+from tests.unit.services.renewal.sample_certificate import ID, current_certificate
 from tests.unit.services.renewing import DAY, HOUR, Renewing, open_renewing
 from tests.unit.services.world import ALICE, certificate_params
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable
 from datetime import timedelta
 from typing import Any
 from unittest.mock import ANY
@@ -13,7 +13,6 @@ import trio
 import trio.testing
 
 from acme_manager.domain.access.filter import ALL_CERTIFICATES
-from acme_manager.domain.certificates.certificate import CertificateId, StoredCertificate
 from acme_manager.domain.certificates.request import RevocationReason
 from acme_manager.errors import (
     AcmeProblemDocument,
@@ -25,15 +24,18 @@ from acme_manager.errors import (
     StorageUnavailable,
 )
 from acme_manager.ports.issuance import IssuanceStep
-from acme_manager.services.revocation.revocation import UnrevokedCertificates
 from tests.fakes.ca import MemoryCa
 from tests.fakes.storage import MemoryStorage
+from tests.unit.services.revocation.samples import (
+    EXAMPLE,
+    KEY,
+    SAME,
+    UNREVOKED_PATH,
+    create_sample_certificates,
+    list_valid_versions,
+    unrevoked,
+)
 from tests.unit.services.world import ALICE, FixedClock, MovableClock, World, certificate_params, open_world
-
-EXAMPLE = CertificateId("alice", "test", "example.com")
-KEY = "certificates/alice/test/example.com"
-SAME = {"san": "www.example.com", "labels": "env=prod"}
-LEFT = "certificates/.acme-manager/unrevoked"
 
 
 async def readable(world: World) -> list[int]:
@@ -44,39 +46,26 @@ async def readable(world: World) -> list[int]:
     ]
 
 
-async def valid(world: World) -> list[int]:
-    return [version.version for version in await world.certificates.list_versions(EXAMPLE) if version.valid]
-
-
-def unrevoked(world: World) -> UnrevokedCertificates:
-    return world.issuing.open_orders.revocations.unrevoked
-
-
-async def make(world: World) -> Sequence[StoredCertificate]:
-    """Three certificates in four versions."""
-    first = await world.certificates.request(ALICE, certificate_params())
-    second = await world.certificates.renew(EXAMPLE, "a test")
-    third = await world.certificates.update(ALICE, certificate_params(san="www.example.com"))
-    await world.certificates.update(ALICE, certificate_params(**SAME))
-    return first, second, third
-
-
 async def test_a_deletion_revokes_every_version_once_and_leaves_no_key() -> None:
     async with open_world() as world:
-        made = await make(world)
-        assert await valid(world) == [4, 3, 2, 1]
+        made = await create_sample_certificates(world)
+        assert await list_valid_versions(world) == [4, 3, 2, 1]
         await world.removal.delete(EXAMPLE, revoke=True, reason=RevocationReason.keyCompromise)
         assert {cert for cert, _ in world.ca.revoked} == {stored.cert for stored in made}
         assert [reason for _, reason in world.ca.revoked] == [RevocationReason.keyCompromise] * 3
-        assert (await readable(world), await valid(world)) == ([], [])
+        assert (await readable(world), await list_valid_versions(world)) == ([], [])
 
 
 async def test_certificate_deleted_without_revocation_can_still_be_revoked() -> None:
     async with open_world() as world:
-        made = await make(world)
+        made = await create_sample_certificates(world)
         await world.removal.delete(EXAMPLE, revoke=False)
-        assert (world.ca.revoked, await readable(world), await valid(world)) == ([], [1, 2, 3], [4, 3, 2, 1])
-        records = [(await world.storage.get(path)).value or {} for path in await world.storage.list(LEFT)]
+        assert (world.ca.revoked, await readable(world), await list_valid_versions(world)) == (
+            [],
+            [1, 2, 3],
+            [4, 3, 2, 1],
+        )
+        records = [(await world.storage.get(path)).value or {} for path in await world.storage.list(UNREVOKED_PATH)]
         assert {entry["cert"] for entry in records} == {entry.cert for entry in made}
         assert not any("private_key" in record for record in records)
     async with open_world(world.storage, ca=world.ca) as world:
@@ -88,7 +77,11 @@ async def test_certificate_deleted_without_revocation_can_still_be_revoked() -> 
             await world.removal.delete(EXAMPLE, revoke=True, caller=limited)
         await world.removal.delete(EXAMPLE, revoke=True, caller=ALICE)
         assert {cert for cert, _ in world.ca.revoked} == {stored.cert for stored in made}
-        assert (await readable(world), await valid(world), await world.storage.list(LEFT)) == ([], [], [])
+        assert (await readable(world), await list_valid_versions(world), await world.storage.list(UNREVOKED_PATH)) == (
+            [],
+            [],
+            [],
+        )
         with pytest.raises(CertificateNotFound):
             await world.removal.delete(EXAMPLE, revoke=True, caller=ALICE)
 
@@ -98,16 +91,19 @@ async def test_deleted_version_of_a_recreated_certificate_is_revoked_too() -> No
         first = await world.certificates.request(ALICE, certificate_params())
         await world.removal.delete(EXAMPLE, revoke=False)
         second = await world.certificates.request(ALICE, certificate_params())
-        assert await valid(world) == [2, 1]
+        assert await list_valid_versions(world) == [2, 1]
         await world.certificates.update(ALICE, certificate_params(revoke=True))
-        assert (world.ca.revoked, await valid(world)) == ([(first.cert, RevocationReason.superseded)], [2])
+        assert (world.ca.revoked, await list_valid_versions(world)) == (
+            [(first.cert, RevocationReason.superseded)],
+            [2],
+        )
         assert await world.certificates.get(EXAMPLE) == attrs.evolve(second, certificate=ANY)
 
 
 @pytest.mark.parametrize("changes", [{"san": "shop.example.com"}, {}])
 async def test_an_update_revokes_all_that_the_current_certificate_has_replaced(changes: dict[str, Any]) -> None:
     async with open_world() as world:
-        made = await make(world)
+        made = await create_sample_certificates(world)
         updated = await world.certificates.update(ALICE, certificate_params(**{**SAME, "revoke": True, **changes}))
         replaced = [stored.cert for stored in made if stored.cert != updated.cert]
         assert sorted(world.ca.revoked) == sorted((cert, RevocationReason.superseded) for cert in replaced)
@@ -119,7 +115,7 @@ async def test_an_update_revokes_all_that_the_current_certificate_has_replaced(c
 
 async def test_an_update_that_only_changes_labels_revokes_nothing() -> None:
     async with open_world() as world:
-        await make(world)
+        await create_sample_certificates(world)
         await world.certificates.update(
             ALICE, certificate_params(san="www.example.com", labels="env=test", revoke=True)
         )
@@ -146,7 +142,7 @@ async def test_a_version_that_its_ca_refuses_to_revoke_is_shown_and_tried_again_
     autojump_clock: trio.testing.MockClock,
 ) -> None:
     async with open_world() as world:
-        first, *_ = await make(world)
+        first, *_ = await create_sample_certificates(world)
         revoke, ca_knows_certificate = world.ca.revoke_certificate, False
 
         async def refuse(cert: str, reason: int | None = None, *, private_key: str = "", **_: object) -> None:
@@ -159,7 +155,7 @@ async def test_a_version_that_its_ca_refuses_to_revoke_is_shown_and_tried_again_
         assert (len(world.ca.revoked), await readable(world)) == (2, [])
         (left,) = [version for version in await world.certificates.list_versions(EXAMPLE) if version.valid]
         assert (left.version, left.serial, left.unrevoked) == (1, first.certificate.serial, "unknown certificate")
-        (path,) = await world.storage.list(LEFT)
+        (path,) = await world.storage.list(UNREVOKED_PATH)
         assert "private_key" not in ((await world.storage.get(path)).value or {})
         assert world.registry.get_sample_value("acme_manager_certificates_unrevoked", {"state": "refused"}) == 1
     async with open_world(world.storage, ca=world.ca) as following:
@@ -167,7 +163,11 @@ async def test_a_version_that_its_ca_refuses_to_revoke_is_shown_and_tried_again_
         ca_knows_certificate = True
         await trio.sleep(3600)
         assert await unrevoked(following).run_once() == {"revoked": 1, "left": 0}
-        assert (len(world.ca.revoked), await valid(following), await world.storage.list(LEFT)) == (3, [], [])
+        assert (
+            len(world.ca.revoked),
+            await list_valid_versions(following),
+            await world.storage.list(UNREVOKED_PATH),
+        ) == (3, [], [])
 
 
 async def test_unresponsive_ca_is_contacted_once_and_retried_later_with_the_key(
@@ -183,10 +183,10 @@ async def test_unresponsive_ca_is_contacted_once_and_retried_later_with_the_key(
 
     clock = MovableClock()
     async with open_world(before=before, clock=clock) as world:
-        await make(world)
+        await create_sample_certificates(world)
         await world.certificates.update(ALICE, certificate_params(san="shop.example.com", revoke=True))
-        assert (revoke_calls, await readable(world), await valid(world)) == (1, [5], [5, 3, 2, 1])
-        for path in await world.storage.list(LEFT):
+        assert (revoke_calls, await readable(world), await list_valid_versions(world)) == (1, [5], [5, 3, 2, 1])
+        for path in await world.storage.list(UNREVOKED_PATH):
             assert "private_key" in ((await world.storage.get(path)).value or {})
         await trio.sleep(600)
         assert (await unrevoked(world).run_once(), revoke_calls) == ({"revoked": 0, "left": 3}, 2)
@@ -210,13 +210,13 @@ async def test_version_revoked_between_retries_needs_no_further_retry(
                 await world.removal.revoke_replaced_versions(EXAMPLE)
 
     async with open_world(before=before) as world:
-        await make(world)
+        await create_sample_certificates(world)
         await world.certificates.update(ALICE, certificate_params(san="shop.example.com", revoke=True))
-        assert len(await world.storage.list(LEFT)) == 3
+        assert len(await world.storage.list(UNREVOKED_PATH)) == 3
         away = False
         await trio.sleep(600)
         assert await unrevoked(world).run_once() == {"revoked": 1, "left": 0}
-        assert (await valid(world), await world.storage.list(LEFT)) == ([5], [])
+        assert (await list_valid_versions(world), await world.storage.list(UNREVOKED_PATH)) == ([5], [])
 
 
 async def test_key_is_discarded_after_revocation_with_it_fails(autojump_clock: trio.testing.MockClock) -> None:
@@ -232,7 +232,7 @@ async def test_key_is_discarded_after_revocation_with_it_fails(autojump_clock: t
         answer = IssuanceFailed("unknown certificate")
         await trio.sleep(600)
         assert await unrevoked(world).run_once() == {"revoked": 0, "left": 1}
-        (path,) = await world.storage.list(LEFT)
+        (path,) = await world.storage.list(UNREVOKED_PATH)
         records = [
             (await world.storage.get(path, version.version)).value
             for version in await world.storage.list_versions(path)
@@ -246,7 +246,7 @@ async def test_key_is_discarded_after_revocation_with_it_fails(autojump_clock: t
 
 async def test_a_revocation_that_is_interrupted_is_finished_by_the_next_leader(monkeypatch: pytest.MonkeyPatch) -> None:
     async with open_world() as world:
-        await make(world)
+        await create_sample_certificates(world)
         with monkeypatch.context() as patch:
             patch.setattr(world.storage, "destroy_versions", _failing(StorageUnavailable("sealed")))
             await world.certificates.update(ALICE, certificate_params(san="shop.example.com", revoke=True))
@@ -263,7 +263,7 @@ async def test_a_deletion_that_is_cut_off_after_the_revocation_is_finished_by_th
         await trio.sleep_forever()
 
     async with open_world() as world:
-        await make(world)
+        await create_sample_certificates(world)
         with monkeypatch.context() as patch:
             patch.setattr(world.storage, "destroy_versions", hang)
             await world.removal.delete(EXAMPLE, revoke=True, wait=False)
@@ -286,11 +286,11 @@ async def test_undestroyable_versions_are_marked_as_revoked(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     async with open_world() as world:
-        await make(world)
+        await create_sample_certificates(world)
         with monkeypatch.context() as patch:
             patch.setattr(world.storage, "destroy_versions", _failing(StorageDenied("Vault denies update")))
             await world.certificates.update(ALICE, certificate_params(san="shop.example.com", revoke=True))
-        assert (await readable(world), await valid(world)) == ([1, 2, 3, 4, 5], [5])
+        assert (await readable(world), await list_valid_versions(world)) == ([1, 2, 3, 4, 5], [5])
         await world.services.cleanup.run_once()
         assert (await readable(world), len(world.ca.revoked)) == ([5], 3)
 
@@ -310,7 +310,7 @@ async def test_everything_is_revoked_however_few_versions_storage_keeps() -> Non
     for number in range(4):
         await storage.put("certificates/.acme-manager/fence", {}, expected=number)
     async with open_world(storage) as world:
-        made = await make(world)
+        made = await create_sample_certificates(world)
         assert len(await storage.list_versions(KEY)) == 2
         await world.removal.delete(EXAMPLE, revoke=True)
         assert {stored.cert for stored in made} == {cert for cert, _ in world.ca.revoked}
@@ -318,7 +318,7 @@ async def test_everything_is_revoked_however_few_versions_storage_keeps() -> Non
 
 async def test_certificate_that_had_a_pasted_key_can_still_be_revoked() -> None:
     async with open_world() as world:
-        made = await make(world)
+        made = await create_sample_certificates(world)
         value = (await world.storage.get(KEY, 2)).value or {}
         pasted = "-----BEGIN PRIVATE KEY-----\nAAAA\n-----END PRIVATE KEY-----"
         await world.storage.put(KEY, {**value, "labels": pasted}, expected=4)  # like a manual restore

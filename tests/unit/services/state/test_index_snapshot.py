@@ -1,8 +1,8 @@
 from __future__ import annotations
 
 import copy
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping
-from contextlib import asynccontextmanager, contextmanager, suppress
+from collections.abc import Awaitable, Callable, Mapping
+from contextlib import suppress
 from typing import Any
 
 import pytest
@@ -19,74 +19,20 @@ from acme_manager.errors import (
     StorageDenied,
     StorageUnavailable,
 )
-from acme_manager.ports.storage import VersionedValue
-from acme_manager.ring.storage_guard.identity import StorageIdentity, identity_to_json
 from acme_manager.services.state import index_snapshot as module
 from acme_manager.util.concurrency import run_in_background
 from tests.fakes.single_node import SingleNode
 from tests.fakes.storage import MemoryStorage
-from tests.unit.services.leader.test_preload import preload
+from tests.unit.services.leader.preloader import preload
+from tests.unit.services.state.snapshots import FOLDER, IDENTITY, Dying, identify, leading, storage_with_snapshot
 from tests.unit.services.world import ALICE, FixedClock, World, certificate_params, open_world, token_params
 
-IDENTITY, FOLDER = "certificates/.acme-manager/identity", "certificates/.acme-manager/picture"
 HEAD = f"{FOLDER}/head"
-
-
-class Dying(MemoryStorage):
-    """Storage whose client dies at a write.
-
-    `left` writes still succeed; `late` says whether the next one is applied.
-    """
-
-    def __init__(self) -> None:
-        super().__init__(FixedClock())
-        self.left, self.late = 10**9, False
-        self.read: list[str] = []
-
-    async def get(self, key: str, version: int | None = None) -> VersionedValue:
-        self.read.append(key)
-        return await super().get(key, version)
-
-    async def put(self, key: str, value: Mapping[str, Any], *, expected: int) -> int:
-        with self.counted() as happens:
-            return await super().put(key, value, expected=expected) if happens else 0
-
-    async def delete(self, key: str) -> None:
-        with self.counted() as happens:
-            if happens:
-                await super().delete(key)
-
-    async def purge(self, key: str) -> None:
-        with self.counted() as happens:
-            if happens:
-                await super().purge(key)
-
-    @contextmanager
-    def counted(self) -> Iterator[bool]:
-        self.left -= 1
-        yield self.left >= 0 or (self.left == -1 and self.late)
-        if self.left < 0:
-            raise StorageUnavailable("its user is dead")
 
 
 @pytest.fixture(autouse=True)
 def _worth_it(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(module, "_MIN_CHANGES_WHEN_IDLE", 1)
-
-
-async def identify(storage: MemoryStorage, format: int = formats.NEWEST, id: str = "here") -> None:
-    identity = StorageIdentity(id=id, format=format)
-    await storage.put(IDENTITY, identity_to_json(identity), expected=(await storage.get(IDENTITY)).version)
-
-
-@asynccontextmanager
-async def leading(storage: MemoryStorage, term: int = 1, **options: Any) -> AsyncIterator[World]:
-    """A term of a node that has nothing but storage."""
-    async with open_world(storage, load=False, **options) as world:
-        with world.reconciler.snapshot.track_changes(term):
-            await world.reconciler.take_over_as_leader()
-            world.state.announce_load_complete(world.cluster.get_latest_stamp())
-            yield world
 
 
 def labels_by_key(world: World) -> dict[str, str]:
@@ -96,18 +42,6 @@ def labels_by_key(world: World) -> dict[str, str]:
 def secrets_read(storage: Dying) -> set[str]:
     """Return the certificates whose secrets were read."""
     return {key for key in storage.read if key.startswith("certificates/alice/")}
-
-
-async def storage_with_snapshot(names: int = 20) -> Dying:
-    """Return storage with certificates `n0` and so on, and their index snapshot."""
-    storage = Dying()
-    await identify(storage)
-    async with leading(storage) as world:
-        for number in range(names):
-            await world.certificates.request(ALICE, certificate_params(name=f"n{number}"))
-        await world.reconciler.snapshot.update_if_worthwhile()
-    storage.read.clear()
-    return storage
 
 
 async def relabel(world: World, name: str, labels: str) -> None:

@@ -7,7 +7,7 @@ import msgspec
 import pytest
 
 from acme_manager.storage.embedded.administration import remove_storage_node
-from tests.unit.storage.embedded.test_stateful_set import build_servers
+from tests.unit.storage.embedded.raft_servers import build_servers
 
 
 @attrs.define

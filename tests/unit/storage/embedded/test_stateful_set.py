@@ -13,24 +13,12 @@ from acme_manager.errors import ConfigInvalid
 from acme_manager.services.runtime.storage_node import build_storage_node, resolve_storage_node_address
 from acme_manager.storage.embedded.decisions import (
     STEP_DOWN,
-    RaftServer,
     describe_remedy_for_down_servers,
     plan_membership_changes,
 )
 from acme_manager.storage.embedded.folder import open_storage_folder
 from tests.parts.kubernetes_api import SERVICE, kubernetes_api
-
-STATUS_BY_LETTER = {"l": "leader", "v": "voter", "n": "non-voter"}
-
-
-def build_servers(letters: str) -> list[RaftServer]:
-    """Return a server for each letter of STATUS_BY_LETTER. Upper case means healthy, and the ID is the position."""
-    return [
-        RaftServer(
-            id=str(index), address=f"{index}:8201", status=STATUS_BY_LETTER[code.lower()], healthy=code.isupper()
-        )
-        for index, code in enumerate(letters)
-    ]
+from tests.unit.storage.embedded.raft_servers import build_servers
 
 
 def plan(letters: str, replicas: int) -> list[str]:

@@ -17,7 +17,8 @@ from acme_manager.errors import IssuanceFailed
 from acme_manager.web import acme_server as pages
 from tests.unit.acme_server.world import URL, csr_for, open_acme_test_server
 from tests.unit.api.world import Api, open_api
-from tests.unit.web.browser import Form, Page, administrator, owner
+from tests.unit.web.access.helpers import copyable_texts
+from tests.unit.web.browser import Form, administrator, owner
 
 DIRECTORY = f"{URL}/acme/directory"
 
@@ -26,10 +27,6 @@ DIRECTORY = f"{URL}/acme/directory"
 async def open_shop() -> AsyncIterator[tuple[Api, AcmeServer]]:
     async with open_acme_test_server(serve=False) as acme_site:
         yield Api(world=acme_site.world, services=acme_site.world.services, app=acme_site.http.app), acme_site.acme  # type: ignore[arg-type]
-
-
-def copyable_texts(page: Page) -> list[str]:
-    return [button["data-copy"] for button in page.root.all("button") if "data-copy" in button.attributes]
 
 
 async def test_admin_gets_eab_credentials_and_client_commands_with_one_click() -> None:

@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Mapping
 from urllib.parse import urlencode
 
 from acme_manager.domain.access.token import Scope, hash_secret
-from tests.unit.api.world import Api
-from tests.unit.web.access.test_login import configure
-from tests.unit.web.browser import Browser, Page, administrator, owner
+from tests.unit.web.access.helpers import configure
+from tests.unit.web.access.isolation import NONEXISTENT_NAMES, SECRETS, dump_response, normalize_response, snapshot
+from tests.unit.web.browser import Browser, administrator, owner
 from tests.unit.web.planting import ALICE, BOB, find_marker_words, open_planted
 from tests.unit.web.routes import (
     ELSEWHERE,
@@ -28,7 +27,6 @@ PLANTED = """
     proof provider server words refusal wanted host why check fetcher program auditobject auditactor auditerror
     credential zone glob token issued
 """
-SECRETS = {"zqhidden"}  # values of variables, keys and hashes, which are never shown
 PRIVATE = {
     "zqcontact",
     "zqkid",
@@ -38,16 +36,6 @@ PRIVATE = {
     "zqstarter",
     *SECRETS,
 }  # visible to administrators only
-NOBODYS = {
-    "owner": "zqnobody",
-    "name": "zqnone",
-    "domain": "zqnowhere.example",
-    "token": "zqnotoken",
-    "operation": "99",
-    "host": "nobodys-host",
-    "machine": "zqnomachine",
-    "seen": "zqnothing",
-}
 
 # Variations of the URLs of detail pages, and queries for lists.
 TURNED = ({"owner": "{owner}"}, {"name": "{name}"}, {"name": "../{owner}/{name}"}, {"domain": "{domain}"})
@@ -71,17 +59,6 @@ VARIANTS = (
     "weakness=&expiring=9999",
     "action=certificate&from=2026-11-24&to=2026-11-24",
 )
-
-
-def snapshot(api: Api) -> dict[str, bytes]:
-    """Return all shared and stored records, except the audit log."""
-    kept = {key: value for key, value in api.world.cluster.items("") if not key.startswith(("audit/", "session-"))}
-    versions = {key: b"%d" % len(found) for key, found in api.world.storage._histories.items() if "audit" not in key}
-    return kept | versions
-
-
-def shown(page: Page) -> str:
-    return page.body + "\n".join(f"{name}: {value}" for name, value in page.headers.items())
 
 
 def places(things: Mapping[str, str]) -> dict[str, str]:
@@ -131,7 +108,7 @@ async def test_owner_sees_no_data_of_other_owners_with_any_query() -> None:
             for ask, asked in ((alice.get, [*queries, *more]), (alice.json, [queries[0], *more])):
                 for query in asked:
                     page = await ask(f"{path}?{query}")
-                    leaked = find_marker_words(shown(page)) - find_marker_words(query)
+                    leaked = find_marker_words(dump_response(page)) - find_marker_words(query)
                     assert not leaked, (path, query, page.status, leaked)
                     assert page.status < 500, (path, query)
                     assert route.who is not Role.ADMIN or page.status == 403, (path, query)
@@ -144,17 +121,12 @@ async def test_other_owners_objects_are_indistinguishable_from_missing_ones() ->
             if not route.query or path.startswith("login"):
                 continue
             for ask in (alice.get, alice.json):
-                found = [await ask(address_of(path, route, placeholders)) for placeholders in (BOB.place, NOBODYS)]
-                assert plain(found[0], BOB.place) == plain(found[1], NOBODYS), path
+                found = [
+                    await ask(address_of(path, route, placeholders)) for placeholders in (BOB.place, NONEXISTENT_NAMES)
+                ]
+                assert normalize_response(found[0], BOB.place) == normalize_response(found[1], NONEXISTENT_NAMES), path
                 if route.about_one:
                     assert found[0].status == 404, path
-
-
-def plain(page: Page, things: Mapping[str, str]) -> tuple[int, str]:
-    text = re.sub(r"after=[\w-]+", "", page.body.replace(page.headers["X-Request-ID"], ""))
-    for name in ("owner", "name", "domain", "token", "host"):
-        text = text.replace(things[name], "…")
-    return page.status, text
 
 
 async def test_owner_cannot_change_data_of_other_owners() -> None:
@@ -165,11 +137,11 @@ async def test_owner_cannot_change_data_of_other_owners() -> None:
         for path, form in post_routes(api):
             if path in {"logout", "login-owner", "findings-add"}:  # the form is not about an existing object
                 continue
-            for placeholders in (BOB.place, NOBODYS):
+            for placeholders in (BOB.place, NONEXISTENT_NAMES):
                 fields = fill_placeholders(form.fields, placeholders)
                 page = await alice.post(path, fields | {"form_token": token})
                 assert page.status == (403 if form.who is Role.ADMIN else 404), (path, page.status)
-                assert find_marker_words(shown(page)) <= find_marker_words(urlencode(fields)), path
+                assert find_marker_words(dump_response(page)) <= find_marker_words(urlencode(fields)), path
         assert snapshot(api) == before
 
 
@@ -225,7 +197,7 @@ async def test_public_access_is_limited_to_viewing_certificates() -> None:
                     assert (page.status in {303, 401, 403}) == refused, (path, page.status)
                     assert "BEGIN CERTIFICATE" not in page.body
                     assert "ouraccount" not in page.body, path
-                    assert find_marker_words(shown(page)) & hidden - find_marker_words(path) == set(), path
+                    assert find_marker_words(dump_response(page)) & hidden - find_marker_words(path) == set(), path
                     assert not page.root.all("form", method="post"), path
         for path, form in post_routes(api):
             page = await stranger.post(path, fill_placeholders(form.fields, BOB.place) | {"form_token": "x"})

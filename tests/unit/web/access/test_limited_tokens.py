@@ -14,12 +14,12 @@ from acme_manager.config.ui import OidcConfig, resolve_login_rights
 from acme_manager.domain.access.session import OidcIdentity, OidcOwner
 from acme_manager.domain.access.token import Scope
 from acme_manager.web.access.viewer import SESSION_COOKIE
-from tests.unit.api.audit.test_audit import audited
+from tests.unit.api.audit.helpers import audited
 from tests.unit.api.world import Api, open_api
 from tests.unit.services.cataloguing import certificate
 from tests.unit.services.world import ALICE, certificate_params
-from tests.unit.web.access.test_isolation import NOBODYS, plain, shown, snapshot
-from tests.unit.web.access.test_login import configure
+from tests.unit.web.access.helpers import configure
+from tests.unit.web.access.isolation import NONEXISTENT_NAMES, dump_response, normalize_response, snapshot
 from tests.unit.web.browser import Browser, owner
 from tests.unit.web.planting import ALICE as OWN
 from tests.unit.web.planting import OwnerData, find_marker_words, open_planted
@@ -68,7 +68,7 @@ async def test_restricted_token_sees_no_other_certificates_of_its_owner(by: str)
             for ask in (alice.get, alice.json):
                 address = address_of(path, route, OTHER.place)
                 page = await ask(address)
-                assert not find_marker_words(shown(page)) - find_marker_words(address), (address, page.status)
+                assert not find_marker_words(dump_response(page)) - find_marker_words(address), (address, page.status)
                 if route.about_one and path != "certificate-request":
                     assert page.status == 404, address
         for path in API:
@@ -80,7 +80,7 @@ async def test_restricted_token_sees_no_other_certificates_of_its_owner(by: str)
         assert "mineissued" in seen.text
 
 
-NOTHING = NOBODYS | {"owner": "alice"}
+NOTHING = NONEXISTENT_NAMES | {"owner": "alice"}
 WRITES: tuple[tuple[str, str, dict[str, str] | None], ...] = (
     ("PUT", "/certificate", {"issuer": "test", "domain": "{domain}", "labels": "a=b"}),
     ("PUT", "/certificate", {"issuer": "test", "domain": "{domain}", "name": "{name}"}),
@@ -104,7 +104,7 @@ async def test_hidden_certificates_are_indistinguishable_from_missing_ones(by: s
             if route.query and not path.startswith("login"):
                 for ask in (alice.get, alice.json):
                     pages = [
-                        plain(await ask(address_of(path, route, placeholders)), placeholders)
+                        normalize_response(await ask(address_of(path, route, placeholders)), placeholders)
                         for placeholders in (OTHER.place, NOTHING)
                     ]
                     assert pages[0] == pages[1], path
@@ -112,7 +112,7 @@ async def test_hidden_certificates_are_indistinguishable_from_missing_ones(by: s
             if path != "logout":
                 for placeholders in (OTHER.place, NOTHING):
                     page = await alice.post(path, fill_placeholders(form.fields, placeholders) | {"form_token": token})
-                    pages = [*pages[-1:], plain(page, placeholders)]
+                    pages = [*pages[-1:], normalize_response(page, placeholders)]
                 assert pages[0] == pages[1], path
         for method, path, body in (*(("GET", one.removeprefix("/api/v1"), None) for one in API if "{" in one), *WRITES):
             answers = []

@@ -3,28 +3,22 @@
 from __future__ import annotations
 
 from datetime import timedelta
-from typing import Any
 
 import attrs
 import pytest
 
-from acme_manager.config.ui import UiConfig
 from acme_manager.domain.access.token import Scope, hash_secret
 from acme_manager.domain.times import format_go_time
 from acme_manager.errors import StorageUnavailable
 from acme_manager.http_server.forwarding.forward import ForwardingTimeouts
 from acme_manager.web.access.login import sanitize_next_page
 from tests.unit.api.served import Follower, Recorder, serving
-from tests.unit.api.world import ADMIN, Api, open_api
+from tests.unit.api.world import ADMIN, open_api
 from tests.unit.services.world import NOW, MovableClock
+from tests.unit.web.access.helpers import configure
 from tests.unit.web.browser import Browser, administrator, owner
 
 SHORT = ForwardingTimeouts(leader_election=0.1)
-
-
-def configure(api: Api, **ui: Any) -> None:
-    settings = api.services.settings
-    settings.apply_config(attrs.evolve(settings.config, ui=UiConfig(**ui)))
 
 
 async def test_anonymous_user_is_redirected_to_login_and_back() -> None:

@@ -2,10 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
 from datetime import timedelta
-from typing import Any
 from urllib.parse import parse_qs, urlencode, urlsplit
 
 import attrs
@@ -13,61 +10,19 @@ import httpx
 import pytest
 from joserfc.jwk import KeySet
 
-from acme_manager.config.ui import OidcConfig
 from acme_manager.domain.access.session import OidcOwner
 from acme_manager.domain.access.team import Team
 from acme_manager.domain.access.token import Scope
 from acme_manager.errors import StorageUnavailable
 from acme_manager.oidc.id_token import verify_and_decode_jwt
-from acme_manager.oidc.providers import OidcClientCache
 from acme_manager.web.access.login import MAX_SEALED_COOKIE_LENGTH
-from tests.fakes.oidc import CLIENT_ID, CLIENT_SECRET, ISSUER, FakeProvider
-from tests.unit.api.audit.test_audit import audited, entries
-from tests.unit.api.world import Api, open_api
+from tests.fakes.oidc import ISSUER
+from tests.unit.api.audit.helpers import audited, entries
+from tests.unit.api.world import open_api
 from tests.unit.services.cataloguing import certificate
-from tests.unit.services.world import ALICE, FixedClock, MovableClock, certificate_params
-from tests.unit.web.access.test_login import configure
+from tests.unit.services.world import ALICE, MovableClock, certificate_params
+from tests.unit.web.access.sso import OIDC, OUTSIDE, open_sso_site
 from tests.unit.web.browser import Browser, Page
-
-OUTSIDE = "https://acme.example"
-OIDC = OidcConfig(
-    issuer_url=ISSUER,
-    client_id=CLIENT_ID,
-    client_secret=CLIENT_SECRET,
-    admin_groups=("root",),
-    owners=(OidcOwner("web-team", "web", (Scope.READ, Scope.CREATE)),),
-    label="Example",
-)
-
-
-@attrs.frozen
-class SsoSite:
-    """A browser and a node that is configured with an identity provider."""
-
-    api: Api
-    provider: FakeProvider
-    browser: Browser
-
-    async def begin(self, next: str = "") -> str:
-        """Start a login, and return the redirect target at the identity provider."""
-        address = "login-oidc" + (f"?{urlencode({'next': next})}" if next else "")
-        to = (await self.browser.get(address)).goes_to
-        assert to.startswith(f"{ISSUER}/authorize?")
-        return to
-
-    async def come_back(self, link: str, **changed: str) -> Page:
-        """Call the callback URL, as after a successful login at the identity provider."""
-        query = parse_qs(urlsplit(link).query)
-        answer = {"state": query["state"][0], "code": self.provider.authorize(link), "iss": ISSUER} | changed
-        return await self.browser.get(f"login-callback?{urlencode(answer)}")
-
-
-@asynccontextmanager
-async def open_sso_site(config: OidcConfig = OIDC, outside: str = OUTSIDE, **world: Any) -> AsyncIterator[SsoSite]:
-    provider = FakeProvider()
-    async with open_api(replaced={"access.oidc": OidcClientCache(FixedClock(), provider)}, **world) as api:
-        configure(api, oidc=config, external_url=outside)
-        yield SsoSite(api, provider, Browser(api))
 
 
 def logout_link(page: Page) -> dict[str, list[str]]:

@@ -2,33 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
-
 import attrs
 import pytest
 
 from acme_manager.config.model import DnsCredentials, NotificationReceiver
 from acme_manager.domain.access.team import Team
-from tests.unit.api.audit.test_audit import audited, entries
+from tests.unit.api.audit.helpers import audited, entries
 from tests.unit.api.world import open_api
 from tests.unit.services.cataloguing import certificate
 from tests.unit.services.world import token_params
-from tests.unit.web.access.test_login_oidc import OIDC, SsoSite, open_sso_site
+from tests.unit.web.access.sso import BARE, GROUP, OIDC, member, open_sso_site
 from tests.unit.web.browser import Form, administrator
-
-GROUP = "web-team"  # configuration of the identity provider
-BARE = attrs.evolve(OIDC, owners=())
-TEAM = Team(groups=(GROUP,))
-
-
-@asynccontextmanager
-async def member(team: Team = TEAM) -> AsyncIterator[SsoSite]:
-    """Log in a member of the team `shop`, which has no entry in the configuration."""
-    async with open_sso_site(BARE) as site:
-        await site.api.services.access.teams.save_team("shop", team)
-        assert (await site.come_back(await site.begin())).goes_to == "./"
-        yield site
 
 
 async def test_team_members_are_self_sufficient_without_an_admin() -> None:

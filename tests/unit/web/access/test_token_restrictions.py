@@ -5,12 +5,12 @@ import re
 from acme_manager.domain.access.origin import CredentialOrigin
 from acme_manager.domain.access.token import Scope
 from acme_manager.domain.cluster import formats
-from tests.unit.api.audit.test_audit import audited, entries
+from tests.unit.api.audit.helpers import audited, entries
 from tests.unit.api.world import ADMIN, open_api
 from tests.unit.services.cataloguing import certificate
 from tests.unit.services.world import token_params
-from tests.unit.web.access.test_teams import GROUP, member
-from tests.unit.web.access.test_tokens import secret_of, status_of
+from tests.unit.web.access.helpers import secret_of, status_of
+from tests.unit.web.access.sso import GROUP, member
 from tests.unit.web.browser import Browser, administrator
 
 

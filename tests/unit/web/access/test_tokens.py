@@ -15,8 +15,8 @@ from acme_manager.domain.times import format_go_time
 from tests.fakes.storage import MemoryStorage
 from tests.unit.api.world import Api, open_api
 from tests.unit.services.world import NOW, MovableClock, token_params
-from tests.unit.web.access.test_login import configure
-from tests.unit.web.browser import Browser, Page, administrator, owner
+from tests.unit.web.access.helpers import configure, secret_of, status_of
+from tests.unit.web.browser import Browser, administrator, owner
 
 INVALID_VALUES: Mapping[str, Any] = {
     "username": "team/a",
@@ -27,16 +27,6 @@ INVALID_VALUES: Mapping[str, Any] = {
     "domains": "*.a.example b.example",
     "issuers": "te*",
 }
-
-
-def secret_of(page: Page) -> str:
-    """Return the secret on the page of a new token."""
-    return page.id("secret").one("pre", aria_label="Token").text
-
-
-async def status_of(api: Api, bearer: str) -> int:
-    response = await api.client.get("/api/v1/certificate/metadata", headers={"Authorization": f"Bearer {bearer}"})
-    return int(response.status_code)
 
 
 def store_token(api: Api, id: str, expires: str = NEVER_EXPIRES) -> Token:

@@ -12,9 +12,9 @@ from acme_manager.domain.audit import AUDIT_ACTIONS, KEY_READ_ACTION, AuditRecor
 from acme_manager.errors import StorageUnavailable
 from acme_manager.http_server.middleware import WRONG_API_KEY_ACTION
 from acme_manager.web.audit.entry_text import format_audit_detail, format_audit_title
-from tests.unit.api.audit.test_audit import actions, audited
+from tests.unit.api.audit.helpers import actions, audited
 from tests.unit.api.world import ADMIN, Api, open_api
-from tests.unit.web.access.test_login import configure
+from tests.unit.web.access.helpers import configure
 from tests.unit.web.browser import Browser, Page, administrator, owner
 
 

@@ -3,44 +3,32 @@
 from __future__ import annotations
 
 import base64
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
 
 import attrs
 
 from acme_manager.domain.access.filter import ALL_CERTIFICATES
 from acme_manager.domain.access.token import Scope
-from acme_manager.domain.certificates.certificate import CertificateId, StoredCertificate
+from acme_manager.domain.certificates.certificate import CertificateId
 from acme_manager.domain.certificates.request import RevocationReason
 from acme_manager.domain.hosts.host_report import AgentHostReport, InstalledCertificate, ServedCertificateProbe
 from acme_manager.errors import IssuerUnavailable
-from acme_manager.http_server.forwarding.forward import ForwardingTimeouts
 from tests.unit.api.served import Follower
-from tests.unit.api.world import Api, open_api
-from tests.unit.services.certificates.test_actions import csr_for
+from tests.unit.api.world import open_api
+from tests.unit.services.certificates.helpers import csr_for
 from tests.unit.services.world import ALICE, certificate_params
-from tests.unit.web.browser import Browser, Form, administrator, owner
+from tests.unit.web.browser import Browser, administrator, owner
+from tests.unit.web.certificates.sample_certificate import (
+    EXAMPLE,
+    EXAMPLE_FIELDS,
+    EXAMPLE_QUERY,
+    form_on,
+    open_with_certificate,
+)
 
-EXAMPLE = CertificateId("alice", "test", "example.com")
-NAMED = {"owner": "alice", "issuer": "test", "domain": "example.com"}
-OF_EXAMPLE = "owner=alice&issuer=test&domain=example.com"
 PAGES = {"certificate-update": Scope.UPDATE, "certificate-revoke": Scope.DELETE, "certificate-delete": Scope.DELETE}
 POSTS = PAGES | dict.fromkeys(
     ("certificate-renew", "certificate-update-check", "certificate-revoke-earlier"), Scope.UPDATE
 )
-
-
-@asynccontextmanager
-async def open_with_certificate(**facts: object) -> AsyncIterator[tuple[Api, StoredCertificate]]:
-    """Open a node on which Alice has a certificate."""
-    cluster = Follower()
-    cluster.leading = True
-    async with open_api(cluster=cluster, waits=ForwardingTimeouts(leader_election=0.05, retry_delay=0.01)) as api:
-        yield api, await api.services.certificates.actions.request(ALICE, certificate_params(**facts))
-
-
-async def form_on(browser: Browser, page: str, query: str = OF_EXAMPLE) -> Form:
-    return (await browser.get(f"{page}?{query}")).form(page)
 
 
 async def test_changing_names_places_an_order_but_changing_labels_does_not() -> None:
@@ -50,7 +38,7 @@ async def test_changing_names_places_an_order_but_changing_labels_does_not() -> 
         assert (form.values["san"], form.values["labels"]) == ("bücher.example.com", "env=test")
         page = await alice.post("certificate-update-check", form.with_({"labels": "env=prod"}))
         assert "No new certificate is needed" in page.said
-        assert (await alice.submit(form, labels="env=prod")).goes_to == f"certificate?{OF_EXAMPLE}&said=changed"
+        assert (await alice.submit(form, labels="env=prod")).goes_to == f"certificate?{EXAMPLE_QUERY}&said=changed"
         assert api.services.certificates.actions.get_metadata(EXAMPLE).labels == "env=prod"
         assert len(api.world.ca.placed) == 1
 
@@ -72,7 +60,7 @@ async def test_form_input_survives_session_expiry() -> None:
         new = {"username": "bob", "purpose": "b\u00fcro", "scope": ("read", "update"), "duration": "7d"}
         ((token, _),) = api.world.state.tokens.items()
         for browser, address, query, typed in (
-            (alice, "certificate-update", OF_EXAMPLE, request_body),
+            (alice, "certificate-update", EXAMPLE_QUERY, request_body),
             (anna, "token-create", "", new),
             (anna, "token-replace", f"id={token}", new),
         ):
@@ -118,15 +106,15 @@ async def test_only_named_certificates_can_change_issuer_and_domain() -> None:
         form = await form_on(admin, "certificate-update")
         missing = await admin.submit(form, domain="other.example")
         assert missing.status == 404  # identity, which the UI never offers to change
-        assert (await admin.submit(form, days="30")).goes_to == f"certificate?{OF_EXAMPLE}&said=changing"
+        assert (await admin.submit(form, days="30")).goes_to == f"certificate?{EXAMPLE_QUERY}&said=changing"
 
 
 async def test_owner_and_admin_renew_with_one_click() -> None:
     async with open_with_certificate() as (api, first):
         for browser in (await owner(api), await administrator(api)):
             token = await csrf_token_of(browser)
-            page = await browser.post("certificate-renew", {**NAMED, "form_token": token})
-            assert page.goes_to == f"certificate?{OF_EXAMPLE}&said=renewing"
+            page = await browser.post("certificate-renew", {**EXAMPLE_FIELDS, "form_token": token})
+            assert page.goes_to == f"certificate?{EXAMPLE_QUERY}&said=renewing"
             await api.settle()
         record = await api.services.certificates.actions.get(EXAMPLE)
         assert record.certificate.renewal_count == 2
@@ -137,7 +125,7 @@ async def test_owner_and_admin_renew_with_one_click() -> None:
 async def test_replaced_versions_are_listed_and_revoked_after_confirmation() -> None:
     async with open_with_certificate() as (api, first):
         alice = await owner(api)
-        history = f"certificate?{OF_EXAMPLE}&tab=history"
+        history = f"certificate?{EXAMPLE_QUERY}&tab=history"
         assert "Revoke earlier versions" not in (await alice.get(history)).text
         await api.services.certificates.actions.renew(EXAMPLE, "a test")
         versions = (await alice.get(history)).id("versions")
@@ -165,7 +153,7 @@ async def test_revocation_requires_reason_and_confirmation_and_lists_hosts() -> 
         old = attrs.evolve(served, fingerprint="AA", served=None)
         api.services.activity.reports.accept_report("alice", AgentHostReport(host="web2", certificates=(old,)))
         alice = await owner(api)
-        page = await alice.get(f"certificate-revoke?{OF_EXAMPLE}")
+        page = await alice.get(f"certificate-revoke?{EXAMPLE_QUERY}")
         assert "On hosts: web1 (www:443), web2 (www:443). First outage: immediately." in page.id("impact").text
         form = page.form("certificate-revoke")
         error_page = await alice.submit(form, confirm="example.com")
@@ -204,11 +192,11 @@ async def test_changes_require_ownership_scope_and_csrf_token() -> None:
         alice, bob = await owner(api), await owner(api, username="bob")
         reader = await owner(api, Scope.READ, Scope.CREATE)
         for page in PAGES:
-            assert (await bob.get(f"{page}?{OF_EXAMPLE}")).status == 404
-            assert (await bob.json(f"{page}?{OF_EXAMPLE}")).status == 404
-            assert (await reader.get(f"{page}?{OF_EXAMPLE}")).status == 403
+            assert (await bob.get(f"{page}?{EXAMPLE_QUERY}")).status == 404
+            assert (await bob.json(f"{page}?{EXAMPLE_QUERY}")).status == 404
+            assert (await reader.get(f"{page}?{EXAMPLE_QUERY}")).status == 403
             assert (await alice.get(f"{page}?owner=alice&name=none")).status == 404
-        values = {**NAMED, "confirm": "example.com", "reason": "superseded", "days": "30"}
+        values = {**EXAMPLE_FIELDS, "confirm": "example.com", "reason": "superseded", "days": "30"}
         for post in POSTS:
             assert (await bob.post(post, {**values, "form_token": await csrf_token_of(bob)})).status == 404
             assert (await reader.post(post, {**values, "form_token": await csrf_token_of(reader)})).status == 403
@@ -234,7 +222,7 @@ async def test_forms_keep_input_when_there_is_no_leader() -> None:
             assert "no node leads yet" in response.said
             assert typed.items() <= response.form(page).values.items()
         token = await csrf_token_of(admin)
-        assert (await admin.post("certificate-renew", {**NAMED, "form_token": token})).status == 503
+        assert (await admin.post("certificate-renew", {**EXAMPLE_FIELDS, "form_token": token})).status == 503
 
 
 async def test_certificate_is_kept_when_ca_rejects_revocation() -> None:

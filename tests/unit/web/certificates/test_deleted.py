@@ -5,10 +5,16 @@ from __future__ import annotations
 from acme_manager.domain.access.token import Scope
 from acme_manager.domain.certificates.certificate import CertificateId
 from acme_manager.errors import StorageUnavailable
-from tests.unit.api.audit.test_audit import audited
+from tests.unit.api.audit.helpers import audited
 from tests.unit.services.world import ALICE, certificate_params
 from tests.unit.web.browser import administrator, owner
-from tests.unit.web.certificates.test_changes import EXAMPLE, NAMED, OF_EXAMPLE, form_on, open_with_certificate
+from tests.unit.web.certificates.sample_certificate import (
+    EXAMPLE,
+    EXAMPLE_FIELDS,
+    EXAMPLE_QUERY,
+    form_on,
+    open_with_certificate,
+)
 
 
 async def test_deletion_is_undone_from_flash_message_audit_log_and_certificate_url() -> None:
@@ -27,10 +33,10 @@ async def test_deletion_is_undone_from_flash_message_audit_log_and_certificate_u
                 link = next(link for link in (await admin.get("audit")).root.all("a") if link.text == "Restore…")
                 page = await admin.get(link["href"])
             else:
-                page = await admin.get(f"certificate?{OF_EXAMPLE}")
+                page = await admin.get(f"certificate?{EXAMPLE_QUERY}")
                 assert "Deleted by API key" in page.said
             back = await admin.submit(page.form("certificate-restore"))
-            assert back.goes_to == f"certificate?{OF_EXAMPLE}&said=restored"
+            assert back.goes_to == f"certificate?{EXAMPLE_QUERY}&said=restored"
             assert (await api.services.certificates.actions.get(EXAMPLE)).cert == first.cert
             assert "Restore…" not in (await admin.get("audit")).text
         assert "Restored a deleted certificate" in (await admin.get("audit")).text
@@ -40,14 +46,14 @@ async def test_deletion_is_shown_without_delete_scope_but_not_to_other_owners() 
     async with open_with_certificate() as (api, _):
         await api.services.certificates.deletion.delete(EXAMPLE, revoke=False)
         reader = await owner(api, Scope.READ)
-        page = await reader.get(f"certificate?{OF_EXAMPLE}")
+        page = await reader.get(f"certificate?{EXAMPLE_QUERY}")
         assert ("Deleted" in page.said, page.has_form("certificate-restore")) == (True, False)
         token = page.root.all("input", name="form_token")[0]["value"]
-        assert (await reader.post("certificate-restore", {**NAMED, "form_token": token})).status == 403
+        assert (await reader.post("certificate-restore", {**EXAMPLE_FIELDS, "form_token": token})).status == 403
         bob = await owner(api, username="bob")
-        assert (await bob.get(f"certificate?{OF_EXAMPLE}")).status == 404
+        assert (await bob.get(f"certificate?{EXAMPLE_QUERY}")).status == 404
         token = (await bob.get()).root.all("input", name="form_token")[0]["value"]
-        assert (await bob.post("certificate-restore", {**NAMED, "form_token": token})).status == 404
+        assert (await bob.post("certificate-restore", {**EXAMPLE_FIELDS, "form_token": token})).status == 404
 
 
 async def test_deleted_certificate_page_reports_storage_outage() -> None:
@@ -55,17 +61,17 @@ async def test_deleted_certificate_page_reports_storage_outage() -> None:
         admin = await administrator(api)
         await api.services.certificates.deletion.delete(EXAMPLE, revoke=False)
         api.world.storage.down = StorageUnavailable("Vault is sealed")
-        page = await admin.get(f"certificate?{OF_EXAMPLE}")
+        page = await admin.get(f"certificate?{EXAMPLE_QUERY}")
         assert "whether this certificate can be restored" in page.said
         assert "Vault is sealed" in page.said
-        forgotten = await admin.get(f"certificate?{OF_EXAMPLE.replace('example.com', 'other.example.com')}")
+        forgotten = await admin.get(f"certificate?{EXAMPLE_QUERY.replace('example.com', 'other.example.com')}")
         assert (forgotten.status, "Vault is sealed" in forgotten.said) == (503, True)
 
 
 async def test_revoked_certificate_cannot_be_restored() -> None:
     async with open_with_certificate() as (api, _):
         await api.services.certificates.deletion.delete(EXAMPLE, revoke=True)
-        page = await (await administrator(api)).get(f"certificate?{OF_EXAMPLE}")
+        page = await (await administrator(api)).get(f"certificate?{EXAMPLE_QUERY}")
         assert not page.has_form("certificate-restore")
 
 
@@ -101,7 +107,7 @@ async def test_stale_buttons_restore_only_the_certificate_that_was_shown() -> No
         pages = [
             await admin.follow(deleted),
             await admin.get("certificates-deleted"),
-            await admin.get(f"certificate?{OF_EXAMPLE}"),
+            await admin.get(f"certificate?{EXAMPLE_QUERY}"),
         ]
         for page in pages:
             await api.services.certificates.actions.request(ALICE, certificate_params())

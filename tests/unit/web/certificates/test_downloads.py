@@ -9,9 +9,9 @@ from cryptography.hazmat.primitives.serialization.pkcs12 import load_key_and_cer
 
 from acme_manager.domain.access.token import Scope
 from acme_manager.domain.audit import AuditSearchCriteria
-from tests.unit.api.audit.test_audit import open_audited
+from tests.unit.api.audit.helpers import open_audited
 from tests.unit.api.world import Api, open_api
-from tests.unit.services.certificates.test_actions import csr_for
+from tests.unit.services.certificates.helpers import csr_for
 from tests.unit.services.world import ALICE, certificate_params
 from tests.unit.web.browser import Browser, administrator, owner
 

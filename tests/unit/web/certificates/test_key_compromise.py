@@ -9,7 +9,7 @@ from acme_manager.domain.certificates.request import RevocationReason
 from acme_manager.domain.cluster import formats
 from acme_manager.services.bulk_operations.key_compromise import MAX_KEY_REPLACEMENTS_PER_DAY
 from tests.integration.site import csr_for
-from tests.unit.api.audit.test_audit import audited, entries
+from tests.unit.api.audit.helpers import audited, entries
 from tests.unit.api.world import ADMIN, open_api
 from tests.unit.services.world import ALICE, certificate_params, token_params
 from tests.unit.web.browser import administrator, owner

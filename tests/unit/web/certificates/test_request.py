@@ -20,11 +20,11 @@ from acme_manager.services.certificates.choices import RequestChoiceService
 from tests.fakes.ca import MemoryCa
 from tests.fakes.dns import MemoryLookup, memory_dns
 from tests.fakes.pki_engine import RootOnlyEngine, add_private_ca
-from tests.unit.api.audit.test_audit import open_audited
+from tests.unit.api.audit.helpers import open_audited
 from tests.unit.api.served import Follower
 from tests.unit.api.world import open_api
 from tests.unit.services.cataloguing import certificate
-from tests.unit.services.certificates.test_actions import csr_for
+from tests.unit.services.certificates.helpers import csr_for
 from tests.unit.services.world import ALICE, certificate_params, preflight
 from tests.unit.web.browser import Browser, Page, administrator, owner
 

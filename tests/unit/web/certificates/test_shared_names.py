@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from acme_manager.domain.alerts.alert import Alert
-from tests.unit.api.audit.test_audit import audited, entries
+from tests.unit.api.audit.helpers import audited, entries
 from tests.unit.api.world import Api, open_api
 from tests.unit.services.world import MovableClock
 from tests.unit.web.browser import administrator, owner

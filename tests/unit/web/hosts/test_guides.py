@@ -26,7 +26,7 @@ from acme_manager.services.certificates.actions import SERVER_CALLER
 from acme_manager.web.hosts.guides import SetupGuide, build_installation_guides
 from tests.parts.program import find_program
 from tests.unit.api.world import open_api
-from tests.unit.services.certificates.test_actions import csr_for
+from tests.unit.services.certificates.helpers import csr_for
 from tests.unit.services.world import ALICE, certificate_params
 from tests.unit.web.browser import Page, administrator, owner
 

@@ -23,7 +23,7 @@ from acme_manager.http_server.tls.contexts import ServerTlsManager
 from acme_manager.services.access.install_commands import InstallCommandCreator
 from tests.unit.api.world import Api, open_api
 from tests.unit.services.world import ALICE, MovableClock, certificate_params
-from tests.unit.web.access.test_login import configure
+from tests.unit.web.access.helpers import configure
 from tests.unit.web.browser import Page, administrator, owner
 
 KEY = "alice/test/example.com"

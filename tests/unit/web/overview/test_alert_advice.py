@@ -30,7 +30,7 @@ from acme_manager.services.renewal.ari import MovedRenewalWindows, moved_window_
 from acme_manager.services.runtime.readiness import HealthResults
 from tests.fakes.single_node import SingleNode
 from tests.integration.site import case
-from tests.unit.api.cluster.test_forecast import issued
+from tests.unit.api.cluster.forecasts import issued
 from tests.unit.api.world import Api, open_api
 from tests.unit.services.world import ALICE, NOW, MovableClock, certificate_params
 from tests.unit.web.browser import Browser, administrator, owner

@@ -24,21 +24,21 @@ from acme_manager.domain.times import format_rfc3339
 from acme_manager.errors import CertificateNotFound, IssuanceFailed, WrongStorage
 from acme_manager.services.certificates.actions import SERVER_CALLER
 from acme_manager.services.runtime.readiness import HealthResults, NodeHealthChecker
-from acme_manager.services.settings import Settings
 from tests.bench.ui_server import disturb, seed
 from tests.fakes.single_node import SingleNode
-from tests.unit.api.audit.test_audit import audited, entries
+from tests.unit.api.audit.helpers import audited, entries
 from tests.unit.api.world import Api, open_api
 from tests.unit.services.cataloguing import certificate
 from tests.unit.services.world import ALICE, NOW, certificate_params
 from tests.unit.web.browser import Browser, Page, administrator, owner
+from tests.unit.web.overview.public_read import enable_public_read
 
 ALL = "All 3 certificates are deployed"
-HEAVIEST = 60_000  # bytes of the page in the worst case
+MAX_PAGE_BYTES = 60_000  # bytes of the page in the worst case
 
 
 @asynccontextmanager
-async def in_disorder(number: int = 300) -> AsyncIterator[Api]:
+async def open_api_with_problems(number: int = 300) -> AsyncIterator[Api]:
     async with open_api() as api:
         seed(api, number)
         disturb(api)
@@ -54,11 +54,7 @@ def status_title(page: Page) -> str:
     return page.id("status-title").text
 
 
-def public(settings: Settings) -> None:
-    settings.apply_config(attrs.evolve(settings.config, ui=attrs.evolve(settings.config.ui, public_read=True)))
-
-
-async def lacking() -> HealthResults:
+async def report_failed_health_checks() -> HealthResults:
     return {"forwarding": "no route", "dns route53": "lego provides it", "plugin hook": None, "storage disk": "full"}
 
 
@@ -170,7 +166,7 @@ async def test_imported_certificate_raises_no_alert_until_request_is_overdue() -
 
 
 async def test_failures_with_same_cause_form_one_alert_with_remedy() -> None:
-    async with in_disorder() as api:
+    async with open_api_with_problems() as api:
         page = await (await administrator(api)).get()
         alerts = alerts_by_title(page)
         assert status_title(page) == "Outage in progress"
@@ -286,7 +282,7 @@ async def test_host_alerts_are_per_host_not_per_certificate() -> None:
 
 
 async def test_alerts_are_ordered_by_user_impact() -> None:
-    async with in_disorder() as api:
+    async with open_api_with_problems() as api:
         page = await (await administrator(api)).get()
         titles = list(alerts_by_title(page))
         assert titles[0].startswith("Expired: ")
@@ -299,7 +295,7 @@ async def test_alerts_are_ordered_by_user_impact() -> None:
 
 
 async def test_node_alerts_have_plain_descriptions() -> None:
-    async with in_disorder() as api:
+    async with open_api_with_problems() as api:
         titles = list(alerts_by_title(await (await administrator(api)).get()))
         assert {
             "Issuer test is unavailable",
@@ -310,7 +306,7 @@ async def test_node_alerts_have_plain_descriptions() -> None:
         alerts = alerts_by_title(await (await owner(api)).get())["Issuer test is unavailable"].text
         assert "contact your administrator" in alerts
         assert "ca_dir_url" not in alerts
-        await api.services.health.dependencies.run_probe(lacking)
+        await api.services.health.dependencies.run_probe(report_failed_health_checks)
         alerts = alerts_by_title(await (await administrator(api)).get())
         assert "Lego provides it." in alerts["DNS provider route53 can't be used"].text
         assert "This node can't reach the leader" in alerts
@@ -357,7 +353,7 @@ async def test_foreign_and_restored_storage_are_reported_for_all_nodes() -> None
 
 
 async def test_page_shows_running_work_and_ca_capacity() -> None:
-    async with in_disorder() as api:
+    async with open_api_with_problems() as api:
         page = await (await administrator(api)).get()
         steps = [badge.text for badge in page.id("progress").all(class_="status") if badge.text.startswith("Step")]
         assert (len(steps), steps[0]) == (3, "Step 3 of 6")
@@ -370,7 +366,7 @@ async def test_page_shows_running_work_and_ca_capacity() -> None:
 
 
 async def test_owner_sees_no_data_of_other_owners() -> None:
-    async with in_disorder() as api:
+    async with open_api_with_problems() as api:
         alice = await owner(api, Scope.READ, username="team03")
         page, reply = await alice.get(), await alice.json()
         for text in (page.body, reply.body):
@@ -387,8 +383,8 @@ async def test_owner_sees_no_data_of_other_owners() -> None:
 
 
 async def test_public_mode_shows_everything_without_buttons() -> None:
-    async with in_disorder() as api:
-        public(api.services.settings)
+    async with open_api_with_problems() as api:
+        enable_public_read(api.services.settings)
         page = await Browser(api).get()
         assert len(alerts_by_title(page)) > 1
         assert page.root.all("form", method="post") == []
@@ -420,10 +416,10 @@ async def test_certificate_of_the_server_does_not_hide_first_steps() -> None:
 
 
 async def test_page_stays_small_in_worst_case_and_matches_json() -> None:
-    async with in_disorder(1000) as api:
+    async with open_api_with_problems(1000) as api:
         admin = await administrator(api)
         page, document = await admin.get(), (await admin.json()).json
-        assert len(page.body) < HEAVIEST
+        assert len(page.body) < MAX_PAGE_BYTES
         assert document["in_order"] is False
         assert document["total"] == 1000
         assert document["cluster"] == {
@@ -460,14 +456,14 @@ async def test_certificates_of_a_test_ca_are_offered_for_replacement() -> None:
 async def test_number_of_alerts_is_not_followed_by_the_deployment_summary() -> None:
     async with open_api() as api:
         seed(api, 3)
-        await api.services.health.dependencies.run_probe(lacking)
+        await api.services.health.dependencies.run_probe(report_failed_health_checks)
         page = await (await administrator(api)).get()
         assert page.id("status").text.endswith(" attention")
 
 
 async def test_public_certificate_list_has_no_link_to_the_audit_log() -> None:
     async with open_api() as api:
-        public(api.services.settings)
+        enable_public_read(api.services.settings)
         page = await Browser(api).get("certificates?q=gone")
         assert "No matching certificates" in page.text
         assert "deleted certificates" not in page.text.lower()

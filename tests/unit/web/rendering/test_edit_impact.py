@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
+from tests.unit.admin_cli.declarative.sample_host import FILE, report_host
 from tests.unit.admin_cli.declarative.site import open_site
-from tests.unit.admin_cli.declarative.test_impacts import FILE, report_host
 from tests.unit.web.browser import administrator
-from tests.unit.web.certificates.test_changes import form_on, open_with_certificate
+from tests.unit.web.certificates.sample_certificate import form_on, open_with_certificate
 
 
 async def test_edit_that_affects_a_host_is_saved_only_after_its_impact_was_shown() -> None:

@@ -9,7 +9,7 @@ from acme_manager.domain.access.filter import ALL_CERTIFICATES
 from acme_manager.errors import EditConflict
 from acme_manager.web.rendering.forms import Form, check_no_concurrent_edit, rebase_form
 from tests.unit.web.browser import administrator, owner
-from tests.unit.web.certificates.test_changes import EXAMPLE, form_on, open_with_certificate
+from tests.unit.web.certificates.sample_certificate import EXAMPLE, form_on, open_with_certificate
 
 UPDATE = "certificate-update"
 

@@ -6,7 +6,7 @@ from acme_manager.domain.hosts.host_report import AgentHostReport
 from tests.unit.api.world import ADMIN, open_api
 from tests.unit.services.cataloguing import certificate
 from tests.unit.web.browser import Browser, Page, administrator, owner
-from tests.unit.web.overview.test_dashboard import public
+from tests.unit.web.overview.public_read import enable_public_read
 
 
 def sidebar_entries(page: Page) -> list[str]:
@@ -36,7 +36,7 @@ async def test_sidebar_shows_only_what_the_viewer_can_use_and_counts_only_what_t
         assert sidebar_entries(await admin.get("issuers")) == everything
         assert "Approvals" in sidebar_entries(await bob.get("issuers"))
 
-        public(api.services.settings)
+        enable_public_read(api.services.settings)
         for browser in (admin, bob, restricted, Browser(api)):
             for entry in (await browser.get("issuers")).id("navigation").all("a"):
                 page = await browser.get(entry["href"])

@@ -21,10 +21,10 @@ from acme_manager.config.model import CommonConfig
 from acme_manager.domain.certificates.certificate import certificate_from_json
 from acme_manager.domain.certificates.keys import build_x509_name
 from acme_manager.domain.hosts.host_report import AgentHostReport, InstalledCertificate, ServedCertificateProbe
-from tests.unit.api.audit.test_audit import audited
+from tests.unit.api.audit.helpers import audited
 from tests.unit.api.world import Api, open_api
-from tests.unit.domain.discovery.test_pem_files import BEGIN, LEAF
-from tests.unit.services.discovery.test_inventory import build_report
+from tests.unit.domain.discovery.samples import BEGIN, LEAF
+from tests.unit.services.discovery.reports import build_report
 from tests.unit.services.world import ALICE, MovableClock, certificate_params, with_limits
 from tests.unit.web.browser import Page, administrator, owner
 

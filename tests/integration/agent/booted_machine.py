@@ -1,0 +1,45 @@
+"""Boots this machine's file system in a container with systemd."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+import pytest
+
+from scripts.packages.system import DebianContainer, boot_container
+from tests.parts.hosts import why_no_hosts
+from tests.parts.program import find_program
+
+ROOT = Path(__file__).parents[3]
+UNIT = ROOT / "config/systemd/acme-manager-client.service"
+
+
+@contextmanager
+def booted_machine(tmp_path: Path, *programs: str) -> Iterator[DebianContainer]:
+    """Boot the files of this machine, unless it lacks programs: then the test is skipped."""
+    for program in programs:
+        find_program(program)
+    if reason := why_no_hosts():
+        pytest.skip(reason)
+    root = tmp_path / "root"
+    root.mkdir()
+    mounted = ("unshare", "--mount", "sh", "-ec", 'mount --bind / "$0"; exec "$@"', str(root))
+    ours = {str(ROOT), sys.prefix, sys.base_prefix} - {"/usr"}  # may be on other disks
+    options = [
+        "--system-call-filter=fanotify_init fanotify_mark",
+        "--volatile=overlay",
+        "--tmpfs=/var/lib/apt/lists",  # or each call of apt spends seconds on indexing the packages of the mirrors
+        f"--bind={tmp_path}:/srv",
+        *(f"--bind-ro={folder}" for folder in sorted(ours)),
+    ]
+    with boot_container(
+        root, *options, "systemd.unit=basic.target", via=("setpriv", "--pdeathsig=KILL", *mounted)
+    ) as system:
+        yield system
+
+
+def wait_for_shell_condition(system: DebianContainer, condition: str) -> None:
+    system.run(f"for _ in $(seq 300); do if {condition}; then exit; fi; sleep 0.5; done; journalctl; exit 1")

@@ -1,0 +1,44 @@
+"""Runs destination programs as the agent does."""
+
+from __future__ import annotations
+
+import json
+import sys
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any
+
+import trio
+
+from acme_manager.plugin_runner import locate_shipped_plugin
+from tests.parts.program import PATH, new_folder
+from tests.parts.tls import authority
+
+
+def build_program_input(*names: str) -> Mapping[str, Any]:
+    """Return the input that the agent passes to a program for a new certificate."""
+    made = authority().issue_cert(*names)
+    leaf, *chain = (blob.bytes().decode() for blob in made.cert_chain_pems)
+    chain = "".join([*chain, authority().cert_pem.bytes().decode()])
+    key = made.private_key_pem.bytes().decode()
+    document = {"certificate": leaf, "chain": chain, "fullchain": leaf + chain, "key": key}
+    return {"version": 1, "name": f"ca/{names[0]}", "domain": names[0], "names": list(names), **document}
+
+
+async def run_destination_program(
+    folder: Path, program: str | Path, action: str, request: Mapping[str, Any], **env: str
+) -> Mapping[str, Any]:
+    """Run a program, or a substitute for it, as the agent does, and return its response."""
+    done = await trio.run_process(
+        [program if isinstance(program, Path) else locate_shipped_plugin(f"destinations/{program}"), action],
+        env={"PATH": f"{Path(sys.executable).parent}:{PATH}", "LANG": "C.UTF-8", **env},
+        cwd=new_folder(folder, Path(program).name),
+        stdin=json.dumps(request).encode(),
+        capture_stdout=True,
+        capture_stderr=True,
+        check=False,
+    )
+    assert b"Traceback" not in done.stderr, done.stderr.decode()
+    answer: Mapping[str, Any] = json.loads(done.stdout)
+    assert bool(done.returncode) == ("error" in answer)
+    return answer

@@ -1,0 +1,161 @@
+"""A web server host, and the administrator who enrolls the host."""
+
+from __future__ import annotations
+
+import os
+import re
+import shlex
+import socket
+import ssl
+import subprocess
+import sys
+from base64 import b64encode
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from html import unescape
+from pathlib import Path
+
+import attrs
+import httpx
+import trio
+
+from acme_manager.config import dotenv
+from tests.parts.preloaded import preloaded
+from tests.parts.program import Program, new_folder
+
+ROOT = Path(__file__).parents[3]
+CLIENT = Path(sys.executable).with_name("acme-manager-client")
+ADDRESS = f"127.{os.getpid() >> 16 & 127 | 64}.{os.getpid() >> 8 & 255}.{os.getpid() & 127 | 2}"
+"""Where nothing else has port 443."""
+IMPORTS = f"""
+from acme_manager.cli import agent, setup_host
+from acme_manager.agent import run, subcommands
+from acme_manager.agent.verification import listeners, service_config
+from tests.parts.zygote import NO_SERVICE_CONFIGS
+
+service_config._CONFIG_ROOT = NO_SERVICE_CONFIGS
+read_all = listeners._read_listening_sockets
+listeners._read_listening_sockets = lambda process: (row for row in read_all(process) if row[1][0] == {ADDRESS!r})
+"""
+"""The agent sees what the test has started, and neither the other services of this machine nor their certificates."""
+PLAIN = f"""\
+    server {{
+        listen {ADDRESS}:80 default_server;
+        root /nowhere;
+        server_name _;
+        location / {{ return 200 "hello"; }}
+    }}
+"""
+SECRET = b64encode(os.urandom(32)).decode()
+TLS = {"tls": {"secret": SECRET}}
+
+
+@attrs.frozen(kw_only=True)
+class WebHost:
+    """A host with nginx and the agent's program, whose files are in a folder."""
+
+    folder: Path
+    site: Path
+    nginx: Program
+
+    async def enter(self, line: str, *flags: str) -> subprocess.CompletedProcess[str]:
+        """Run an install command with flags for `setup`, without a terminal."""
+        line = line.replace(
+            "| sudo sh", f"| sh -s -- -root={shlex.quote(str(self.folder))} -web-server=nginx {shlex.join(flags)}"
+        )
+        path = f"{self.folder}/bin:{os.environ['PATH']}"
+        environ = {"PATH": path, "PYTHONPATH": str(ROOT), "no_proxy": "*", "SUDO_USER": "admin"}
+        run = subprocess.run
+        return await trio.to_thread.run_sync(
+            lambda: run(
+                ["setsid", "--wait", "sh", "-c", line],
+                env=environ,
+                stdin=subprocess.DEVNULL,
+                stdout=subprocess.PIPE,
+                stderr=subprocess.STDOUT,
+                text=True,
+                timeout=120,
+                check=False,
+            )
+        )
+
+    async def run_agent(self) -> int:
+        """Run the agent once as the service does, and return its exit code."""
+        etc = self.folder / "etc"
+        variables = dotenv.read_dotenv(etc / "default/acme-manager-client")
+        files = {"config-path": "client-config.yml", "token-file": "token"}
+        flags = [f"-client.{flag}={etc}/acme-manager/{name}" for flag, name in files.items()]
+        command = [f"{self.folder}/bin/acme-manager-client", *variables["FLAGS"].split(), *flags, "-client.once"]
+        environ = {"PATH": f"{self.folder}/bin:{os.environ['PATH']}", "PYTHONPATH": str(ROOT), **variables}
+        return (await trio.run_process(command, env=environ, check=False)).returncode
+
+
+@asynccontextmanager
+async def web_host(folder: Path) -> AsyncIterator[WebHost]:
+    where = new_folder(folder, "host")
+    where.chmod(0o755)
+    for name in ("bin", "etc/acme-manager", "etc/default"):
+        (where / name).mkdir(parents=True)
+    site, config = where / "site.conf", where / "nginx.conf"
+    site.write_text(PLAIN)
+    config.write_text(
+        f"worker_processes 1;\npid {where}/pid;\nerror_log stderr;\nevents {{}}\nhttp {{\n    access_log off;\n"
+        + "".join(
+            f"    {kind}_temp_path {where}/{kind};\n" for kind in ("client_body", "proxy", "fastcgi", "uwsgi", "scgi")
+        )
+        + f"    include {site};\n}}\n"
+    )
+    command = where / "bin/nginx"
+    command.write_text(f'#!/bin/sh\nexec /usr/sbin/nginx -e stderr -p {where} -c {config} "$@"\n')
+    command.chmod(0o755)
+    argv = ("nginx", "-e", "stderr", "-p", str(where), "-c", str(config), "-g", "daemon off;")
+    nginx = Program(argv=argv, folder=where)
+    nginx.start()
+
+    async def listens() -> None:
+        await (await trio.open_tcp_stream(ADDRESS, 80)).aclose()
+
+    await nginx.ready(listens)
+    try:
+        with preloaded(folder, CLIENT, IMPORTS) as program:
+            (where / "bin/acme-manager-client").symlink_to(program)
+            yield WebHost(folder=where, site=site, nginx=nginx)
+    finally:
+        nginx.kill()
+
+
+class Administrator:
+    """An administrator who uses the web UI."""
+
+    def __init__(self, client: httpx.AsyncClient) -> None:
+        self.client = client
+
+    async def send(self, page: str, **fields: str) -> str:
+        """Fill in the form of a page that is sent to the same address."""
+        html_page = (await self.client.get(f"/ui/{page}")).text
+        token = re.search(r'name="form_token" value="([^"]+)"', html_page)
+        assert token, html_page
+        answer = await self.client.post(f"/ui/{page}", data={"form_token": token[1], **fields})
+        return answer.text
+
+    async def line(self, certificate: str) -> str:
+        """Return the install command for a host."""
+        page = await self.send("host-add", certificate=certificate)
+        match = re.search(r"<pre[^>]*>(curl .*)</pre>", page)
+        assert match, page
+        return unescape(match[1])
+
+    async def sees(self, certificate: str, text: str) -> bool:
+        """Return True if the page with the install command now contains the text."""
+        return text in unescape((await self.client.get("/ui/host-add", params={"certificate": certificate})).text)
+
+
+def served_certificate(name: str) -> bytes:
+    """Return the certificate that the host serves for a name, in DER."""
+    context = ssl.create_default_context()
+    context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
+    with (
+        socket.create_connection((ADDRESS, 443), timeout=30) as raw,
+        context.wrap_socket(raw, server_hostname=name) as connection,
+    ):
+        return connection.getpeercert(binary_form=True) or b""

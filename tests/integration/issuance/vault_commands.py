@@ -1,0 +1,30 @@
+"""Runs the manual's commands for a Vault PKI engine."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import sys
+from pathlib import Path
+
+import trio
+
+from scripts.manual import blocks
+from tests.parts.openbao import OpenBao, product
+from tests.parts.program import PATIENCE
+
+PAGE = list(blocks("docs/certificates/private-ca.md"))
+SET_UP = next(block.text for block in PAGE if "secrets enable" in block.text)
+
+
+async def run_vault_commands(commands: str, bao: OpenBao, folder: Path) -> None:
+    """Run an administrator's commands, with whatever program that server has."""
+    shutil.copy(product().binary, folder / "vault")
+    environ = {
+        "PATH": os.pathsep.join([str(folder), str(Path(sys.executable).parent), os.environ["PATH"]]),
+        "HOME": str(folder),
+        **dict.fromkeys(("VAULT_ADDR", "BAO_ADDR"), bao.url),
+        **dict.fromkeys(("VAULT_TOKEN", "BAO_TOKEN"), bao.root_token),
+    }
+    with trio.fail_after(PATIENCE):
+        await trio.run_process(["bash", "-euc", commands], capture_stdout=True, env=environ, cwd=folder)

@@ -1,0 +1,10 @@
+"""Builds the state preloader of a test node."""
+
+from __future__ import annotations
+
+from acme_manager.services.leader.preload import StatePreloader
+from tests.unit.services.world import World
+
+
+def preload(world: World) -> StatePreloader:
+    return StatePreloader(deps=world.base, snapshot=world.reconciler.snapshot, teams=world.services.access.teams)
