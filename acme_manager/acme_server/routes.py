@@ -36,7 +36,7 @@ from acme_manager.domain.certificates.issued import get_metadata_for_serial
 from acme_manager.domain.certificates.names import Identifier, IdentifierType
 from acme_manager.domain.renewal.plan import EMPTY_RENEWAL_STATE, RenewalPlan, RenewalState
 from acme_manager.domain.text.encoding import encode_base64url, parse_json_or_none
-from acme_manager.domain.times import format_rfc3339, from_unix_milliseconds
+from acme_manager.domain.times import format_rfc3339, format_unix_milliseconds
 from acme_manager.errors import CertificateNotFound
 from acme_manager.http_server.forwarding.forward import serve_on_leader
 from acme_manager.http_server.middleware import with_audit_action
@@ -556,7 +556,7 @@ def build_order_object(server: AcmeServer, order: AcmeOrder) -> Mapping[str, Any
     """
     document: dict[str, Any] = {
         "status": order.status.value,
-        "expires": _format_timestamp(order.expires_at),
+        "expires": format_unix_milliseconds(order.expires_at),
         "identifiers": [_build_identifier_object(identifier) for identifier in order.identifiers],
         "authorizations": [server.build_url("authz", order.id, str(index)) for index in range(len(order.names))],
         "finalize": server.build_url("order", order.id, "finalize"),
@@ -566,7 +566,7 @@ def build_order_object(server: AcmeServer, order: AcmeOrder) -> Mapping[str, Any
     if order.replaces:
         document["replaces"] = order.replaces
     if order.granted_not_after:
-        document["notAfter"] = _format_timestamp(order.granted_not_after)
+        document["notAfter"] = format_unix_milliseconds(order.granted_not_after)
     if order.status is AcmeOrderStatus.VALID:
         document["certificate"] = server.build_url("order", order.id, "certificate")
     if order.error is not None:
@@ -582,7 +582,7 @@ def build_authorization_object(server: AcmeServer, order: AcmeOrder, index: int)
         challenge_types = ("http-01", "tls-alpn-01")  # RFC 8738 section 7
     document: dict[str, Any] = {
         "status": AcmeOrderStatus.VALID.value,
-        "expires": _format_timestamp(order.expires_at),
+        "expires": format_unix_milliseconds(order.expires_at),
         "identifier": {**_build_identifier_object(identifier), "value": identifier.base},
         "challenges": [
             build_challenge_object(server, order, index, challenge_type) for challenge_type in challenge_types
@@ -601,7 +601,7 @@ def build_challenge_object(server: AcmeServer, order: AcmeOrder, index: int, cha
         "url": server.build_url("challenge", order.id, str(index), challenge_type),
         "status": AcmeOrderStatus.VALID.value,
         "token": encode_base64url(token_bytes),
-        "validated": _format_timestamp(order.created_at),
+        "validated": format_unix_milliseconds(order.created_at),
     }
 
 
@@ -631,7 +631,3 @@ def _build_suggested_window(start: datetime, end: datetime) -> dict[str, Any]:
 
 def _build_identifier_object(identifier: Identifier) -> dict[str, str]:
     return {"type": identifier.type.value, "value": identifier.value}
-
-
-def _format_timestamp(milliseconds: int) -> str:
-    return format_rfc3339(from_unix_milliseconds(milliseconds))

@@ -24,7 +24,7 @@ from acme_manager.agent.crl_metrics import CrlMetrics
 from acme_manager.agent.flags import AgentFlags
 from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.certificates.labels import split_labels
-from acme_manager.domain.times import parse_go_time
+from acme_manager.domain.times import SECONDS_PER_DAY, parse_go_time
 from acme_manager.errors import AGENT_LOG_HINT, ConfigInvalid, make_setting_error
 from acme_manager.net.tls import create_server_tls_context
 from acme_manager.net.tls_files import UnusableTlsFile, load_certificate_and_key
@@ -35,7 +35,6 @@ from acme_manager.util.sockets import open_listeners
 
 ROLE_FULL = 1
 ROLE_PULL_ONLY = 2
-_SECONDS_PER_DAY = 86400.0
 _CERTIFICATE_LABELS = ("issuer", "name", "domain")
 
 
@@ -219,7 +218,7 @@ class _CertificateExpiryCollector(Collector):
                 "encryption": certificate.encryption,
                 "serial": certificate.serial,
             }
-            family.add_sample(family.name, labels, float(int(remaining.total_seconds() / _SECONDS_PER_DAY)))
+            family.add_sample(family.name, labels, float(int(remaining.total_seconds() / SECONDS_PER_DAY)))
         yield family
         yield mismatch
 

@@ -26,6 +26,7 @@ from acme_manager.domain.certificates.names import parse_identifier
 from acme_manager.domain.dane import SMTP_PORT, build_recommended_tlsa_record, list_tlsa_record_names, parse_check_ports
 from acme_manager.domain.hosts.installed_crl import InstalledCrl
 from acme_manager.domain.hosts.verification import ServedNameStatus
+from acme_manager.domain.times import format_utc_time
 from acme_manager.errors import InvalidRequest
 from acme_manager.util.pki_files import PkiFile
 
@@ -132,7 +133,7 @@ def _is_next_run_overdue(state: AgentState, now: float) -> bool:
 
 
 def _describe_last_run(state: AgentState, now: float) -> str:
-    text = f"the last run was at {datetime.fromtimestamp(state.ran_at, UTC):%Y-%m-%d %H:%M} UTC"
+    text = f"the last run was at {format_utc_time(datetime.fromtimestamp(state.ran_at, UTC))}"
     if _is_next_run_overdue(state, now):
         text += ", and no further run is scheduled: start the agent (systemctl start acme-manager-client) or its timer"
     return text

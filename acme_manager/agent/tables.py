@@ -17,7 +17,8 @@ from rich.text import Text
 
 from acme_manager.agent.planning.model import StepAction
 from acme_manager.domain.certificates.certificate import Certificate
-from acme_manager.domain.times import parse_go_time
+from acme_manager.domain.text.comma_lists import split_comma_list
+from acme_manager.domain.times import SECONDS_PER_DAY, parse_go_time
 
 _NON_TERMINAL_WIDTH = 1000  # columns, so that nothing is cut off or wrapped
 _NO_CERTIFICATES_MESSAGE = (
@@ -26,7 +27,6 @@ _NO_CERTIFICATES_MESSAGE = (
 )
 _EXPIRY_WARNING_DAYS = 14
 _EXPIRY_CRITICAL_DAYS = 3
-_SECONDS_PER_DAY = 86400.0
 _ACTION_COLOURS = {
     StepAction.KEEP: "dim",
     StepAction.CREATE: "green",
@@ -55,7 +55,7 @@ def build_status_row(identity: str, server_certificate: Certificate | None, now:
     """Return a row with the names, expiry and renewal date that the server reports for a certificate."""
     if server_certificate is None:
         return StatusRow(certificate=identity)
-    names = [server_certificate.domain, *(name.strip() for name in server_certificate.san.split(",") if name.strip())]
+    names = [server_certificate.domain, *split_comma_list(server_certificate.san)]
     days_left: int | None = None
     with suppress(ValueError):
         days_left = days_until(parse_go_time(server_certificate.expires), now)
@@ -65,7 +65,7 @@ def build_status_row(identity: str, server_certificate: Certificate | None, now:
 
 def days_until(end: datetime, now: datetime) -> int:
     """Return the number of whole days until a time; negative once the time has passed."""
-    return int((end - now).total_seconds() // _SECONDS_PER_DAY)
+    return int((end - now).total_seconds() // SECONDS_PER_DAY)
 
 
 def print_certificate_table(rows: Sequence[StatusRow], *, as_json: bool) -> None:

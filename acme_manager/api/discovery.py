@@ -8,7 +8,6 @@ from __future__ import annotations
 import base64
 import enum
 from collections.abc import Mapping
-from datetime import UTC, datetime
 from functools import partial
 from operator import attrgetter
 from typing import Annotated
@@ -37,7 +36,7 @@ from acme_manager.actions.schemas import (
 from acme_manager.domain.certificates.keys import encryption_to_key_type
 from acme_manager.domain.discovery.discovered import WEB_UI_REPORTER, DiscoveryStatus
 from acme_manager.domain.limits.sizes import validate_field_sizes
-from acme_manager.domain.times import format_rfc3339, parse_timestamp
+from acme_manager.domain.times import format_rfc3339, format_unix_seconds, parse_timestamp
 from acme_manager.errors import InvalidRequest
 from acme_manager.http_server.forwarding.forward import runs_on_leader
 from acme_manager.http_server.openapi import ANY_CALLER, WRITE_PROBLEMS, Csv, describe_route
@@ -257,15 +256,11 @@ def _get_status(entry: DiscoveryEntry) -> DiscoveredStatus:
     return DiscoveredStatus.REPLACED if entry.replaced else _STATUSES_BY_VERDICT[entry.verdict]
 
 
-def _format_unix_seconds(seconds: int) -> str:
-    return format_rfc3339(datetime.fromtimestamp(seconds, UTC))
-
-
 def _convert_entry(entry: DiscoveryEntry) -> DiscoveredCertificateResponse:
     details = entry.about
     ignored = None
     if entry.left is not None and entry.verdict is DiscoveryStatus.IGNORED:
-        until = _format_unix_seconds(entry.left.until)
+        until = format_unix_seconds(entry.left.until)
         ignored = IgnoreRuleResponse(reason=entry.left.reason, by=entry.left.by, until=until)
     locations = [
         DiscoveredLocation(
@@ -274,8 +269,8 @@ def _convert_entry(entry: DiscoveryEntry) -> DiscoveredCertificateResponse:
             program=observation.program,
             source=observation.by,
             owner=observation.owner,
-            first_seen_at=_format_unix_seconds(observation.since),
-            last_seen_at=_format_unix_seconds(observation.seen),
+            first_seen_at=format_unix_seconds(observation.since),
+            last_seen_at=format_unix_seconds(observation.seen),
         )
         for observation in entry.seen
     ]
@@ -289,8 +284,8 @@ def _convert_entry(entry: DiscoveryEntry) -> DiscoveredCertificateResponse:
         serial=details.serial,
         key_type=encryption_to_key_type(details.encryption) or details.encryption.lower(),
         weaknesses=list_weakness_codes(entry),
-        not_before=_format_unix_seconds(details.begins),
-        not_after=_format_unix_seconds(details.ends),
+        not_before=format_unix_seconds(details.begins),
+        not_after=format_unix_seconds(details.ends),
         managed_certificate=build_optional_reference(entry.ours),
         ignored=ignored,
         locations=locations,

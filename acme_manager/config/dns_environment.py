@@ -8,6 +8,7 @@ from acme_manager.config import readers
 from acme_manager.config.environment import EnvironmentReader
 from acme_manager.config.model import DnsConfig
 from acme_manager.config.readers import parse_dns_server_address, parse_port
+from acme_manager.domain.text.comma_lists import split_comma_list
 from acme_manager.errors import ValidationError
 
 _DNS_VARIABLE_PREFIX = "ACME_MANAGER_DNS_"
@@ -54,4 +55,4 @@ def read_dns_config(environ: Mapping[str, str], errors: list[ValidationError]) -
 
 def _parse_resolver_list(text: str) -> tuple[tuple[str, int], ...]:
     """Parse `address[:port]`, separated by commas; an IPv6 address with a port must be in brackets."""
-    return tuple(parse_dns_server_address(part.strip()) for part in text.split(",") if part.strip())
+    return tuple(parse_dns_server_address(part) for part in split_comma_list(text))

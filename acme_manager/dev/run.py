@@ -43,6 +43,7 @@ from acme_manager.dev.zone import run_dev_nameserver
 from acme_manager.domain.access.token import hash_secret
 from acme_manager.domain.certificates.certificate import CertificateId
 from acme_manager.domain.certificates.chain import describe_chain
+from acme_manager.domain.times import format_utc_time
 from acme_manager.errors import EmbeddedStorageFailed
 from acme_manager.http_server.tls.contexts import build_tls_credentials, create_peer_ssl_context
 from acme_manager.observability import logs
@@ -314,7 +315,7 @@ def format_certificate_summary(chain_pem: str) -> str:
     """Return names, issuer and expiry of the first certificate in a PEM text."""
     leaf = describe_chain(chain_pem)[0]
     issuer = leaf.issuer.removeprefix("CN=")
-    expiry = f"{leaf.not_after:%Y-%m-%d %H:%M} UTC"
+    expiry = format_utc_time(leaf.not_after)
     return f"  names    {', '.join(leaf.names)}\n  issuer   {issuer}\n  expires  {expiry}\n"
 
 

@@ -10,6 +10,9 @@ from datetime import UTC, datetime, tzinfo
 from email.utils import parsedate_to_datetime
 from fractions import Fraction
 
+SECONDS_PER_DAY = 86400
+MILLISECONDS_PER_DAY = 1000 * SECONDS_PER_DAY
+
 _MAX_NANOSECONDS = 2**63 - 1  # both programs count in 64-bit nanoseconds: about 292 years
 
 _GO_UNITS = {
@@ -24,15 +27,22 @@ _GO_UNITS = {
 }
 _GO_PART = re.compile(r"([0-9]*)(?:\.([0-9]*))?([^0-9.+-]*)")
 
-_PROMETHEUS_UNITS = {"y": 365 * 86400, "w": 7 * 86400, "d": 86400, "h": 3600, "m": 60, "s": 1}
+_PROMETHEUS_UNITS = {
+    "y": 365 * SECONDS_PER_DAY,
+    "w": 7 * SECONDS_PER_DAY,
+    "d": SECONDS_PER_DAY,
+    "h": 3600,
+    "m": 60,
+    "s": 1,
+}
 _PROMETHEUS_DURATION = re.compile(
     "".join(rf"(?:([0-9]+){unit}(?!s))?" for unit in "ywdhm") + r"(?:([0-9]+)s)?(?:([0-9]+)ms)?"
 )
 _GO_TIME = re.compile(r"(\d{4}-\d\d-\d\d) (\d\d:\d\d:\d\d)(?:\.\d+)? ([+-]\d\d)(\d\d)(?: \S+)?(?: m=\S+)?")
 _DISPLAY_UNITS = (
-    (86400 * 365.25, "year"),
-    (86400 * 30.44, "month"),
-    (86400, "day"),
+    (SECONDS_PER_DAY * 365.25, "year"),
+    (SECONDS_PER_DAY * 30.44, "month"),
+    (SECONDS_PER_DAY, "day"),
     (3600, "hour"),
     (60, "minute"),
     (1, "second"),
@@ -117,6 +127,26 @@ def format_go_time(at: datetime) -> str:
 def format_rfc3339(at: datetime) -> str:
     """Format an aware time like `2025-02-09T11:09:01Z`."""
     return at.astimezone(UTC).isoformat(timespec="seconds").replace("+00:00", "Z")
+
+
+def format_unix_seconds(unix_seconds: float) -> str:
+    """Format a Unix time in RFC 3339, to the second."""
+    return format_rfc3339(datetime.fromtimestamp(unix_seconds, UTC))
+
+
+def format_unix_milliseconds(unix_ms: int) -> str:
+    """Format Unix milliseconds in RFC 3339, to the second."""
+    return format_rfc3339(from_unix_milliseconds(unix_ms))
+
+
+def format_utc_time(at: datetime) -> str:
+    """Format an aware time for a message, like `2025-02-09 11:09 UTC`."""
+    return f"{at.astimezone(UTC):%Y-%m-%d %H:%M} UTC"
+
+
+def format_utc_time_with_month_name(at: datetime) -> str:
+    """Format an aware time like `9 Feb 2025 11:09 UTC`."""
+    return f"{at.astimezone(UTC):%-d %b %Y %H:%M} UTC"
 
 
 def parse_go_time(text: str) -> datetime:

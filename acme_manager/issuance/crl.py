@@ -17,6 +17,7 @@ from cryptography.hazmat.primitives.asymmetric import ec, ed25519, rsa
 from cryptography.hazmat.primitives.serialization import load_der_public_key
 
 from acme_manager.config.model import IssuerConfig
+from acme_manager.domain.times import format_utc_time
 from acme_manager.errors import IssuerUnavailable
 from acme_manager.issuance.transport import (
     CA_HTTP_TIMEOUT,
@@ -99,7 +100,7 @@ def find_revoked_serials(
         parsed_crl = x509.load_der_x509_crl(crl)
         _verify_crl_signature(parsed_crl, _extract_tbs_cert_list(crl), ca_public_key)
         if parsed_crl.next_update_utc is not None and parsed_crl.next_update_utc <= now:
-            raise ValueError(f"the CRL expired on {parsed_crl.next_update_utc:%Y-%m-%d %H:%M} UTC")
+            raise ValueError(f"the CRL expired on {format_utc_time(parsed_crl.next_update_utc)}")
         return {entry.serial_number: _parse_crl_entry(entry) for entry in parsed_crl if entry.serial_number in serials}
     except InvalidSignature:
         raise ValueError("the CRL was not signed by the issuer of the certificates") from None

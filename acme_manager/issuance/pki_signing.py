@@ -19,6 +19,7 @@ from acme_manager.domain.certificates.keys import load_der_csr, requests_client_
 from acme_manager.domain.certificates.validation import check_csr_for_private_ca, validate_issued_certificate
 from acme_manager.domain.private_ca.builtin import is_root_ca
 from acme_manager.domain.renewal.plan import MAX_LIFETIME_DAYS
+from acme_manager.domain.times import format_utc_time
 from acme_manager.errors import AccountRefused, CertificateRejected, IssuanceFailed, PrivateCaFault, PrivateCaRefused
 from acme_manager.issuance.pki_engine import PkiEngineApi
 from acme_manager.ports.clock import Clock
@@ -163,7 +164,7 @@ class PkiSigner:
         if ca_expiry <= self._clock.now():
             engine = self._config.engine
             raise self._build_ca_fault(
-                f"the CA certificate of the engine '{engine}' expired on {ca_expiry:%Y-%m-%d %H:%M} UTC"
+                f"the CA certificate of the engine '{engine}' expired on {format_utc_time(ca_expiry)}"
             )
 
     def _build_generate_lease_error(self) -> PrivateCaFault:

@@ -14,6 +14,7 @@ import msgspec
 from acme_manager.config.flags import MEMBERLIST_FLAG_PREFIX, MEMBERLIST_FLAGS, Flags
 from acme_manager.config.model import PLAINTEXT, Config
 from acme_manager.domain.cluster import formats
+from acme_manager.domain.text.comma_lists import split_comma_list
 from acme_manager.domain.text.encoding import decode_base64_or_empty
 from acme_manager.errors import make_flag_error, make_setting_error
 from acme_manager.ring.config import RingConfig
@@ -173,7 +174,7 @@ def resolve_ring_address(flags: Flags) -> RingAddress:
             raise make_flag_error(
                 f"-{name}", f"'{text}' is not an IP address; host names are not resolved here"
             ) from None
-    interfaces = [name.strip() for name in flags.ring_instance_interface_names.split(",") if name.strip()]
+    interfaces = split_comma_list(flags.ring_instance_interface_names)
     detected_address = "" if listen_address and advertise_address else detect_local_address(interfaces, listen_address)
     listen_address = listen_address or detected_address
     is_wildcard = ipaddress.ip_address(listen_address).is_unspecified

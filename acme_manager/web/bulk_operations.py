@@ -40,6 +40,7 @@ from acme_manager.domain.certificates.request import (
     parse_revocation_reason,
 )
 from acme_manager.domain.certificates.titles import format_certificate_title
+from acme_manager.domain.text.comma_lists import split_comma_list
 from acme_manager.domain.text.name_lists import format_truncated_name_list
 from acme_manager.domain.text.search import parse_pasted_serial
 from acme_manager.domain.times import format_rfc3339
@@ -450,7 +451,7 @@ async def show_bulk_labels_form(viewer: Viewer, form: Form) -> Response:
 @form_handler(routes, "certificates-label", "certificate.label", _render_labels_form, admin=True)
 async def submit_bulk_label_change(viewer: Viewer, form: Form) -> Response:
     """Add and remove labels on the selected certificates."""
-    add, remove = (tuple(part.strip() for part in form[name].split(",") if part.strip()) for name in ("add", "remove"))
+    add, remove = (tuple(split_comma_list(form[name])) for name in ("add", "remove"))
     params = LabelParams.from_selection(BulkOperationDraft.from_form(form).params, add=add, remove=remove)
     return await _render_labels_form(viewer, form, result=await change_labels_with_audit(params))
 

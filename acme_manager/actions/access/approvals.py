@@ -16,7 +16,7 @@ from acme_manager.domain.access.approval import (
 from acme_manager.domain.access.token import Scope, Token
 from acme_manager.domain.audit import describe_field_changes
 from acme_manager.domain.certificates.certificate import Certificate, CertificateId, CertificateParams
-from acme_manager.domain.times import format_rfc3339, from_unix_milliseconds
+from acme_manager.domain.times import format_unix_milliseconds
 from acme_manager.errors import ApprovalPending, CertificateNotFound
 from acme_manager.http_server.requests.request import current_request, current_services
 from acme_manager.http_server.responses.json import build_struct_from_attributes
@@ -155,4 +155,4 @@ def build_approval_response(request: ApprovalRequest) -> ApprovalResponse:
 
 
 def _format_timestamp(unix_milliseconds: int) -> str:
-    return format_rfc3339(from_unix_milliseconds(unix_milliseconds)) if unix_milliseconds else ""
+    return format_unix_milliseconds(unix_milliseconds) if unix_milliseconds else ""

@@ -36,6 +36,7 @@ from acme_manager.agent.server.connection import ServerConnectionSettings
 from acme_manager.agent.server.errors import PIN_MISMATCH_VERIFY_CODE, ServerRejectedRequest, ServerUnavailable
 from acme_manager.config import readers
 from acme_manager.domain.certificates.keys import PIN_PREFIX, compute_public_key_pin, encode_public_key_info
+from acme_manager.domain.text.comma_lists import split_comma_list
 from acme_manager.domain.text.sanitize import clean_pasted_secret
 from acme_manager.errors import ConfigInvalid, ValidationError, make_setting_error
 from acme_manager.net.proxy_config import ProxyUnusable, select_proxy_for_url
@@ -95,7 +96,7 @@ def _resolve_server_urls(flags: AgentFlags, environ: Mapping[str, str]) -> tuple
             setting = "ACME_MANAGER_URL"
             url_list = from_environment
     try:
-        urls = tuple(readers.read_http_url(url.strip()) for url in url_list.split(",") if url.strip())
+        urls = tuple(readers.read_http_url(url) for url in split_comma_list(url_list))
     except ValueError as error:
         raise _build_setting_error(setting, str(error)) from None
     if not urls:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import re
 import socket
 from collections.abc import Mapping, Sequence
-from datetime import UTC, datetime
 
 import httpx
 import structlog
@@ -21,7 +20,7 @@ from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.clock_skew import should_wait_until
 from acme_manager.domain.discovery.discovered import AGENT_SOURCE_TEMPLATE
 from acme_manager.domain.hosts import host_report
-from acme_manager.domain.times import format_rfc3339
+from acme_manager.domain.times import format_rfc3339, format_unix_seconds
 from acme_manager.errors import AcmeManagerError
 
 _log = structlog.get_logger(__name__)
@@ -145,7 +144,7 @@ def _build_certificate_report_entry(
         serial=server_certificate.serial
         if server_certificate is not None and server_certificate.fingerprint == fingerprint
         else "",
-        installed_at=_format_unix_time(entry.installed_at) if entry is not None and entry.installed_at else "",
+        installed_at=format_unix_seconds(entry.installed_at) if entry is not None and entry.installed_at else "",
         check=configured.check.partition(" ")[0] if configured is not None else "",
         served=None
         if probe_result is None or probe_result.unverified
@@ -166,7 +165,7 @@ def convert_probe_result_for_report(
         ok=result.ok,
         why=sanitize_report_text(reason),
         serial="" if result.foreign else result.serial,
-        at=_format_unix_time(probed_at),
+        at=format_unix_seconds(probed_at),
         not_after=format_rfc3339(result.not_after) if result.not_after and not result.foreign else "",
     )
 
@@ -176,7 +175,3 @@ def sanitize_report_text(text: str) -> str:
     return "".join(character if character.isprintable() else "?" for character in text)[
         : host_report.MAX_REASON_CHARACTERS
     ]
-
-
-def _format_unix_time(seconds: float) -> str:
-    return format_rfc3339(datetime.fromtimestamp(seconds, UTC))

@@ -51,6 +51,7 @@ from acme_manager.domain.hosts.verification import (
     shares_name,
 )
 from acme_manager.domain.text.name_lists import format_truncated_name_list
+from acme_manager.domain.times import format_utc_time
 from acme_manager.errors import InvalidRequest
 from acme_manager.net.errors import describe_connection_error
 from acme_manager.net.tls import create_unverified_tls_context
@@ -502,7 +503,7 @@ def _evaluate_served_certificate(
     validity = "expired on" if status is ServedNameStatus.EXPIRED else "valid until"
     message = (
         f"{check} serves a different certificate for {name}{issued_for}: serial {served.serial}, {validity} "
-        f"{served.ends:%Y-%m-%d %H:%M} UTC, instead of serial {expected.serial}"
+        f"{format_utc_time(served.ends)}, instead of serial {expected.serial}"
     )
     return TlsProbeResult(
         ok=False,

@@ -28,7 +28,7 @@ from acme_manager.agent.verification.starttls import (
 )
 from acme_manager.domain.hosts.host_report import MAX_NAMES_CHARACTERS, MAX_UNMANAGED_CERTIFICATES, UnmanagedCertificate
 from acme_manager.domain.hosts.verification import ServedNameStatus, is_name_covered, shares_name
-from acme_manager.domain.times import format_rfc3339
+from acme_manager.domain.times import SECONDS_PER_DAY, format_rfc3339
 from acme_manager.util.concurrency import map_concurrently, run_folder_io_in_thread
 
 _STARTTLS_PROTOCOL_BY_PORT = {
@@ -60,7 +60,6 @@ _MAX_READERS = 200
 _QUICK_RETRIES = 6  # runs in a row that repeat a probe with an unchanged bad result; after that, once an hour
 _PROBES_PER_LIFETIME = 10  # at least, for an unmanaged certificate
 _HOUR_SECONDS = 3600.0
-_DAY_SECONDS = 86400.0
 
 ServicePort = tuple[LocalServiceId, int]
 
@@ -375,16 +374,16 @@ def _should_probe_again(
     service_changed = response.service_state != service_state
     if not response.leaves and _STARTTLS_PROTOCOL_BY_PORT.get(response.listener.port) == "mysql":
         # MySQL logs each probe as a failed login, and counts each failed handshake towards blocking this host.
-        return service_changed or (age > _DAY_SECONDS and not response.handshake_refused)
+        return service_changed or (age > SECONDS_PER_DAY and not response.handshake_refused)
     if matches and all(_is_served_correctly(match, name, installed) for match in matches):
-        return age > _DAY_SECONDS or (installed.has_few_certificates and service_changed)
+        return age > SECONDS_PER_DAY or (installed.has_few_certificates and service_changed)
     if not response.leaves or any(
         not match.is_current and match.status is not ServedNameStatus.FOREIGN for match in matches
     ):
         max_age = _HOUR_SECONDS if response.repeats > _QUICK_RETRIES else 0.0
     else:  # an unmanaged certificate can be renewed without a trace
         lifetime = response.leaves[0].ends - response.leaves[0].begins
-        max_age = min(_DAY_SECONDS, lifetime.total_seconds() / _PROBES_PER_LIFETIME)
+        max_age = min(SECONDS_PER_DAY, lifetime.total_seconds() / _PROBES_PER_LIFETIME)
     return age > max_age or service_changed
 
 

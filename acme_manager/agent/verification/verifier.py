@@ -36,6 +36,7 @@ from acme_manager.agent.verification.service_config import UnmanagedCertificateS
 from acme_manager.agent.verification.services import LocalServiceProber, ServedCertificateObservation
 from acme_manager.domain.hosts.verification import ServedNameStatus, is_name_covered
 from acme_manager.domain.text.name_lists import format_truncated_name_list
+from acme_manager.domain.times import format_utc_time
 from acme_manager.util.concurrency import map_concurrently, run_folder_io_in_thread
 
 _log = structlog.get_logger(__name__)
@@ -76,7 +77,7 @@ class DeploymentVerificationResult(msgspec.Struct, frozen=True, kw_only=True):
                 problems[identity] = result.message
             elif result.status is ServedNameStatus.EXPIRED:
                 problems[identity] = (
-                    f"the installed certificate is in use, but expired on {result.not_after:%Y-%m-%d %H:%M} UTC. "
+                    f"the installed certificate is in use, but expired on {format_utc_time(result.not_after)}. "
                     f"Renew it: acme-manager-client renew {quote(identity)}"
                 )
         return problems
@@ -428,7 +429,7 @@ async def _describe_wrong_served_certificate(observation: ServedCertificateObser
         return f"{observation.listener} serves {description} for {observation.name}: {_USE_INSTALLED_FILES}"
     return (
         f"{observation.listener} serves an {observation.status} certificate for {observation.name}, valid until "
-        f"{served.ends:%Y-%m-%d %H:%M} UTC. To fix this: {await get_reload_instruction(observation.listener)}; if "
+        f"{format_utc_time(served.ends)}. To fix this: {await get_reload_instruction(observation.listener)}; if "
         f"that doesn't help, check the service's log, and {_USE_INSTALLED_FILES}"
     )
 

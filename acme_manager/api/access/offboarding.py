@@ -19,7 +19,7 @@ from acme_manager.actions.access.offboarding import (
 from acme_manager.actions.access.viewer import Viewer
 from acme_manager.domain.access.origin import CredentialOrigin
 from acme_manager.domain.certificates.certificate import Certificate
-from acme_manager.domain.times import format_rfc3339, from_unix_milliseconds
+from acme_manager.domain.times import format_rfc3339, format_unix_milliseconds
 from acme_manager.http_server.forwarding.forward import runs_on_leader
 from acme_manager.http_server.openapi import WRITE_PROBLEMS, Nothing
 from acme_manager.http_server.requests.auth import describe_admin_route, require_api_key
@@ -283,7 +283,7 @@ async def _convert_review(review: AccessReview) -> AccessReviewResponse:
         deleted_certificates=_list_certificate_ids(review.deleted_certificates),
         unattributed_tokens=[token.id for token in review.unattributed_tokens],
         history_complete=review.history.is_complete,
-        history_since=format_rfc3339(from_unix_milliseconds(searched_back_to)) if searched_back_to else None,
+        history_since=format_unix_milliseconds(searched_back_to) if searched_back_to else None,
     )
 
 

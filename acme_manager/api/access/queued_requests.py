@@ -22,7 +22,7 @@ from acme_manager.api.certificates.lookup import OwnerQuery, parse_certificate_l
 from acme_manager.domain.access.approval import parse_request_purpose
 from acme_manager.domain.access.token import Scope, Token
 from acme_manager.domain.certificates.certificate import Certificate, CertificateParams
-from acme_manager.domain.times import format_rfc3339, from_unix_milliseconds
+from acme_manager.domain.times import format_unix_milliseconds
 from acme_manager.errors import ApprovalPending
 from acme_manager.http_server.forwarding.forward import runs_on_leader
 from acme_manager.http_server.openapi import ANY_CALLER, Nothing, describe_route
@@ -130,7 +130,7 @@ def _convert_queued_request(queued: QueuedRequest) -> QueuedRequestResponse:
         certificate=build_certificate_reference(queued.certificate_id),
         names=[str(identifier) for identifier in queued.certificate.identifiers],
         approval_ids=list(queued.approval_ids),
-        queued_at=format_rfc3339(from_unix_milliseconds(queued.queued_at)),
+        queued_at=format_unix_milliseconds(queued.queued_at),
         is_update=bool(queued.edited),
         error=queued.error,
     )

@@ -15,7 +15,7 @@ from acme_manager.actions.certificates.listing import OwnerParameter
 from acme_manager.actions.schemas import CertificateReference, build_certificate_reference
 from acme_manager.api.certificates.lookup import parse_optional_owner
 from acme_manager.domain.audit import format_actor_name
-from acme_manager.domain.times import format_rfc3339, from_unix_milliseconds
+from acme_manager.domain.times import format_rfc3339, format_unix_milliseconds
 from acme_manager.http_server.openapi import ANY_CALLER, describe_route
 from acme_manager.http_server.requests.query import SearchParameter, parse_query
 from acme_manager.http_server.responses.paging import PageQuery, Pager
@@ -94,7 +94,7 @@ def _convert_entry(entry: DeletedCertificate) -> DeletedCertificateResponse:
         id_taken=entry.is_id_taken,
         names=entry.names,
         valid_until=_format_optional_time(entry.valid_until),
-        deleted_at=format_rfc3339(from_unix_milliseconds(deletion.at)) if deletion else "",
+        deleted_at=format_unix_milliseconds(deletion.at) if deletion else "",
         deleted_by=format_actor_name(deletion.actor, deletion.purpose) if deletion else "",
         revoked=entry.revoked,
         restorable=not entry.obstacle,

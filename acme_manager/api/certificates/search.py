@@ -44,6 +44,7 @@ from acme_manager.domain.certificates.names import clean_pasted_name, normalize_
 from acme_manager.domain.certificates.request import RenewParams
 from acme_manager.domain.health.condition import ConditionCode
 from acme_manager.domain.health.status_labels import get_condition_label
+from acme_manager.domain.text.comma_lists import split_comma_list
 from acme_manager.domain.text.search import parse_pasted_serial
 from acme_manager.http_server.middleware import with_audit_action
 from acme_manager.http_server.openapi import ANY_CALLER, Csv, File, describe_route
@@ -431,10 +432,10 @@ def _parse_expiry_range(after: str, before: str) -> tuple[float, float] | None:
 def _build_certificate_summary(entry: CatalogueEntry) -> CertificateSummary:
     certificate = entry.certificate
     condition = entry.condition
-    names = (name.strip() for name in (certificate.domain, *certificate.san.split(",")))
+    names = split_comma_list(f"{certificate.domain},{certificate.san}")
     return CertificateSummary(
         **msgspec.structs.asdict(build_certificate_reference(certificate)),
-        names=list(dict.fromkeys(filter(None, names))),
+        names=list(dict.fromkeys(names)),
         status=condition.code,
         status_label=get_condition_label(condition.code),
         severity=SEVERITY_LEVELS[condition.severity],

@@ -16,6 +16,7 @@ from acme_manager.dns.providers import (
     ProviderVariableReader,
 )
 from acme_manager.dns.sources.base import BundledPluginSource, get_http_plugin_variables
+from acme_manager.domain.text.comma_lists import split_comma_list
 
 _PROVIDER_NAME = "acmesh"
 _REQUIRED_VARIABLES = {
@@ -45,7 +46,7 @@ class AcmeShProviderSource(BundledPluginSource):
         }
         env["ACMESH_VARIABLES"] = settings.read_string("ACMESH_VARIABLES")
         timing = settings.read_propagation_timing(PropagationTiming(timeout=120.0), "ACMESH_")
-        for variable in filter(None, map(str.strip, env["ACMESH_VARIABLES"].split(","))):
+        for variable in split_comma_list(env["ACMESH_VARIABLES"]):
             env[variable] = settings.read_required_string(variable, "set, because ACMESH_VARIABLES lists it")
         settings.raise_if_invalid(f"DNS provider {_PROVIDER_NAME}")
         return self._create_plugin_provider(

@@ -15,6 +15,8 @@ from datetime import datetime, timedelta
 import msgspec
 from msgspec.structs import replace
 
+from acme_manager.domain.times import format_utc_time
+
 MAX_PUBLIC_LIFETIME = timedelta(days=398)
 """The maximum lifetime for public CAs since September 2020 (CA/Browser Forum Baseline Requirements, section 6.3.2)."""
 
@@ -155,11 +157,9 @@ def decide_archive_cleanup(retained_until: datetime, now: datetime, *, is_deploy
         return CleanupDecision(CleanupAction.KEEP, 0, "deleted, but a host still reports the certificate")
     if retained_until > now:
         return CleanupDecision(
-            CleanupAction.KEEP, 0, f"deleted, and restorable until {_format_utc_time(retained_until)}"
+            CleanupAction.KEEP, 0, f"deleted, and restorable until {format_utc_time(retained_until)}"
         )
-    return CleanupDecision(
-        CleanupAction.PURGE, 0, f"deleted; its retention ended on {_format_utc_time(retained_until)}"
-    )
+    return CleanupDecision(CleanupAction.PURGE, 0, f"deleted; its retention ended on {format_utc_time(retained_until)}")
 
 
 def _decide_deleted_version_cleanup(
@@ -171,12 +171,12 @@ def _decide_deleted_version_cleanup(
         return _build_keep_decision(
             version,
             "deleted, so its expiry date can't be read; "
-            f"the certificate is assumed to be valid until {_format_utc_time(assumed_expiry)}",
+            f"the certificate is assumed to be valid until {format_utc_time(assumed_expiry)}",
         )
     return CleanupDecision(
         CleanupAction.DESTROY,
         version.number,
-        f"deleted; created on {_format_utc_time(version.created)}, so its certificate has expired",
+        f"deleted; created on {format_utc_time(version.created)}, so its certificate has expired",
     )
 
 
@@ -214,7 +214,7 @@ def _decide_superseded_version_cleanup(
 ) -> CleanupDecision:
     if content.not_after <= now:
         return CleanupDecision(
-            CleanupAction.DESTROY, version.number, f"expired on {_format_utc_time(content.not_after)}"
+            CleanupAction.DESTROY, version.number, f"expired on {format_utc_time(content.not_after)}"
         )
     if content.serial in served_serials:
         return _build_keep_decision(version, "its certificate is in use, or is being revoked with another version")
@@ -225,24 +225,20 @@ def _decide_superseded_version_cleanup(
     if revoke_at > now:
         return _build_keep_decision(
             version,
-            f"valid until {_format_utc_time(content.not_after)}; to be revoked after {_format_utc_time(revoke_at)}",
+            f"valid until {format_utc_time(content.not_after)}; to be revoked after {format_utc_time(revoke_at)}",
         )
     if content.issuer not in rules.issuers:
         reason = (
             f"can't be revoked, because the issuer '{content.issuer}' is not configured; it is removed when it "
             "expires, on "
         )
-        return CleanupDecision(CleanupAction.SKIP, version.number, reason + _format_utc_time(content.not_after))
+        return CleanupDecision(CleanupAction.SKIP, version.number, reason + format_utc_time(content.not_after))
     return CleanupDecision(
         CleanupAction.REVOKE,
         version.number,
-        f"expires on {_format_utc_time(content.not_after)}, and is no longer needed",
+        f"expires on {format_utc_time(content.not_after)}, and is no longer needed",
     )
 
 
 def _build_keep_decision(version: CleanupSecretVersion, reason: str) -> CleanupDecision:
     return CleanupDecision(CleanupAction.KEEP, version.number, reason)
-
-
-def _format_utc_time(at: datetime) -> str:
-    return f"{at:%Y-%m-%d %H:%M} UTC"

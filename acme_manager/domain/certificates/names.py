@@ -24,6 +24,7 @@ import idna
 from publicsuffixlist import PublicSuffixList
 
 from acme_manager.domain.limits.sizes import MAX_NAMES_BYTES, MAX_NAMES_PER_CERTIFICATE, truncate_text
+from acme_manager.domain.text.comma_lists import split_comma_list
 from acme_manager.errors import InvalidRequest
 
 # Host names can't have underscores, but private CAs issue for them and the Go original accepted them.
@@ -190,7 +191,7 @@ def parse_san(text: str) -> tuple[Identifier, ...]:
 
     Results are cached, because the list of a request may be long, and is parsed repeatedly.
     """
-    return tuple(dict.fromkeys(parse_identifier(part.strip(), "san") for part in text.split(",") if part.strip()))
+    return tuple(dict.fromkeys(parse_identifier(part, "san") for part in split_comma_list(text)))
 
 
 def parse_san_leniently(san: str) -> frozenset[str]:
@@ -198,7 +199,7 @@ def parse_san_leniently(san: str) -> frozenset[str]:
     try:
         return frozenset(identifier.value for identifier in parse_san(san))
     except InvalidRequest:
-        return frozenset(part.strip() for part in san.split(",") if part.strip())
+        return frozenset(split_comma_list(san))
 
 
 def collect_certificate_names(domain: str, san: str) -> AbstractSet[str]:
@@ -206,7 +207,7 @@ def collect_certificate_names(domain: str, san: str) -> AbstractSet[str]:
     text = f"{domain},{san}"
     if not text.isascii():
         return parse_san_leniently(text)
-    return set(filter(None, map(str.strip, text.lower().split(","))))
+    return set(split_comma_list(text.lower()))
 
 
 def _domain_to_ascii(text: str) -> str:

@@ -29,13 +29,13 @@ from acme_manager.domain.hosts.verification import (
     shares_name,
 )
 from acme_manager.domain.text.encoding import encode_base64url
+from acme_manager.domain.times import SECONDS_PER_DAY
 from acme_manager.errors import InvalidRequest
 from acme_manager.util.pki_files import PkiFile, PkiFileError
 
-DAY_SECONDS = 86400
 AGENT_SOURCE_TEMPLATE = "agent on {}"  # the source name of a host's agent
 _LATEST_TIMESTAMP = 253402214400  # 9999-12-31
-_UNSEEN_RETENTION_SECONDS = 30 * DAY_SECONDS
+_UNSEEN_RETENTION_SECONDS = 30 * SECONDS_PER_DAY
 WEB_UI_REPORTER = "web UI"  # the reporter of uploaded files
 _INTERNED_FIELDS = frozenset({"owner", "by", "reporter", "issuer", "encryption", "program", "place"})
 
@@ -320,7 +320,7 @@ def classify_discovered_certificate(
     if managed is not None:
         is_current = origin is not None and origin.serial.lower().lstrip("0") == records[0].serial
         grace_end = min(
-            managed.issued_at // 1000 + DAY_SECONDS, records[0].ends
+            managed.issued_at // 1000 + SECONDS_PER_DAY, records[0].ends
         )  # hosts get a day, or until the expiry
         is_served_late = bool(served_times) and max(served_times) > grace_end
         return DiscoveryStatus.REPLACED if is_served_late and not is_current else DiscoveryStatus.MANAGED

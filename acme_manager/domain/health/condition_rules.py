@@ -24,6 +24,7 @@ from acme_manager.domain.health.condition import (
 )
 from acme_manager.domain.hosts.host_report import HostDeploymentStatus, get_deployment_advice
 from acme_manager.domain.text.name_lists import format_truncated_name_list
+from acme_manager.domain.times import format_utc_time
 from acme_manager.errors import LEADER_LOG_HINT
 
 
@@ -241,7 +242,7 @@ def _check_deployment_overdue(inputs: ConditionInputs, now: datetime) -> Certifi
     expired = inputs.predecessor_end is not None and inputs.predecessor_end <= now
     sentences = (
         f"The previous certificate is still served by {outdated_hosts}." if outdated_hosts else "",
-        f"The outdated certificate expired on {inputs.predecessor_end:%Y-%m-%d %H:%M} UTC." if expired else "",
+        f"The outdated certificate expired on {format_utc_time(inputs.predecessor_end)}." if expired else "",
         f"The certificate is not served by {unserved_hosts}." if unserved_hosts else "",
     )
     if HostDeploymentStatus.OLD_SERVED in overdue:
@@ -326,7 +327,7 @@ def _check_deployment_in_progress(inputs: ConditionInputs, now: datetime) -> Cer
     hosts = _format_host_names(pending_hosts) or "its hosts"
     sentence = (
         f"The certificate is being deployed to {hosts}. This should finish by "
-        f"{inputs.deployment_deadline:%Y-%m-%d %H:%M} UTC."
+        f"{format_utc_time(inputs.deployment_deadline)}."
     )
     return CertificateCondition(code=ConditionCode.ARRIVING, severity=Severity.BUSY, sentence=sentence)
 

@@ -11,6 +11,8 @@ from functools import lru_cache
 
 import attrs
 
+from acme_manager.domain.times import format_utc_time
+
 CRL_EXPIRY_NOTICE = timedelta(days=4)
 """How long before its expiry a CRL causes a warning: three days, plus one for the warning to reach an operator."""
 _OVERDUE_SHARE = 0.3  # of the lifetime left; servers of earlier releases replace a CRL when a third is left
@@ -59,4 +61,4 @@ def _compute_overdue_time(this_update: str, next_update: str) -> datetime:
 def describe_expiry(expires_at: datetime, *, expired: bool) -> str:
     """Return, for example, `expires on 2027-01-08 09:30 UTC`."""
     verb = "expired" if expired else "expires"
-    return f"{verb} on {expires_at:%Y-%m-%d %H:%M} UTC"
+    return f"{verb} on {format_utc_time(expires_at)}"

@@ -14,6 +14,7 @@ from typing import Any
 import attrs
 import msgspec
 
+from acme_manager.domain.text.comma_lists import split_comma_list
 from acme_manager.errors import ValidationError, raise_validation_errors
 
 KIB = 1024
@@ -117,7 +118,7 @@ def _count_bytes(value: _FieldValue) -> int:
 
 def _count_elements(value: _FieldValue) -> int:
     if isinstance(value, str):
-        return sum(1 for part in value.split(",") if part.strip())
+        return len(split_comma_list(value))
     return len(value)
 
 

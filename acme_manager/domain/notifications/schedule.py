@@ -20,12 +20,12 @@ from msgspec.structs import replace
 from acme_manager.domain.alerts.alert import Alert
 from acme_manager.domain.alerts.severity import Severity
 from acme_manager.domain.clock_skew import should_wait_until
+from acme_manager.domain.times import SECONDS_PER_DAY, format_utc_time_with_month_name
 from acme_manager.util.backoff import Backoff
 
 RESOLVED_ID_SUFFIX = "-over"  # all notification IDs of one alert are equal up to the first dash
 DIGEST_KEY = "digest"  # represents the monthly digest among the alert keys
 MAX_RETRY_DELAY_SECONDS = 3600.0
-_DAY_SECONDS = 86400.0
 _ESCALATION_BACKOFF = Backoff(10.0, 3600.0)  # between notifications about an alert that has become worse
 _MAX_SEPARATE_NOTIFICATIONS = 10  # of one kind; if more are due together, they are merged
 _MAX_LISTED_TITLES = 50  # per notification
@@ -131,7 +131,7 @@ def track_active_alerts(
             should_keep = True
             tracked = replace(tracked, over=now)  # noqa: PLW2901
         ended_as_planned = 0 < tracked.ends <= inactive_since
-        resolved_long_ago = tracked.over and now - tracked.over >= _DAY_SECONDS
+        resolved_long_ago = tracked.over and now - tracked.over >= SECONDS_PER_DAY
         if should_keep and not ended_as_planned and not resolved_long_ago:
             updated[key] = replace(tracked, gone=inactive_since)
     attempts = {key: failures for key, failures in state.attempts.items() if key in updated or key == DIGEST_KEY}
@@ -182,7 +182,7 @@ def merge_states_from_other_nodes(
         for key, remote in other_state.problems.items():
             local = merged.get(key)
             is_newer = local is None or not local.delivered or (local.over and local.over < remote.delivered)
-            if is_newer and (is_leader or not remote.over) and now - remote.delivered < _DAY_SECONDS:
+            if is_newer and (is_leader or not remote.over) and now - remote.delivered < SECONDS_PER_DAY:
                 merged[key] = replace(remote, gone=0.0, over=0.0)
     return replace(state, problems=merged)
 
@@ -243,7 +243,7 @@ def is_retry_delayed(state: NotificationState, subject_key: str, now: float) -> 
 
 def _compute_resolve_delay(tracked: TrackedAlert, delay_seconds: float) -> float:
     """Return how many seconds an alert must be inactive to count as resolved. Recurrences lengthen the delay."""
-    return max(delay_seconds, Backoff(delay_seconds, _DAY_SECONDS / 2).get_delay(tracked.returns))
+    return max(delay_seconds, Backoff(delay_seconds, SECONDS_PER_DAY / 2).get_delay(tracked.returns))
 
 
 def _build_alert_notification(alert: Alert, tracked: TrackedAlert, base_url: str) -> Notification:
@@ -426,7 +426,7 @@ def build_test_notification(now: float, sender: str) -> Notification:
 
 def format_timestamp(unix_seconds: float) -> str:
     """Format a time for display, such as `24 Nov 2026 17:05 UTC`."""
-    return f"{datetime.fromtimestamp(unix_seconds, UTC):%-d %b %Y %H:%M} UTC"
+    return format_utc_time_with_month_name(datetime.fromtimestamp(unix_seconds, UTC))
 
 
 def _format_notification_footer(notification_id: str) -> str:

@@ -15,6 +15,7 @@ from cryptography.hazmat.primitives.asymmetric import rsa
 
 from acme_manager.domain.private_ca.builtin import split_ca_bundle
 from acme_manager.domain.private_ca.crl_bundle import CRL_PEM_BLOCK, BundledCrl, parse_crl_bundle
+from acme_manager.domain.times import format_utc_time
 from acme_manager.errors import InvalidRequest
 
 E = TypeVar("E", bound=x509.ExtensionType)
@@ -109,7 +110,7 @@ def _find_crl_warnings(crl: BundledCrl, now: datetime) -> Iterator[str]:
         )
     if crl.this_update > now:
         yield (
-            f"{name} is not valid before {crl.this_update:%Y-%m-%d %H:%M} UTC, so agents won't install it until "
+            f"{name} is not valid before {format_utc_time(crl.this_update)}, so agents won't install it until "
             "then: check the clock of the machine that has the root key"
         )
 

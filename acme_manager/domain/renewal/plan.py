@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import hashlib
 from collections.abc import Mapping
-from datetime import UTC, datetime, timedelta
+from datetime import datetime, timedelta
 from sys import intern
 from typing import Any
 
@@ -23,7 +23,7 @@ from msgspec.structs import replace
 from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.clock_skew import is_recorded_in_future
 from acme_manager.domain.renewal.calendar import RenewalCalendar
-from acme_manager.domain.times import format_go_time, from_unix_milliseconds, parse_go_time
+from acme_manager.domain.times import format_go_time, format_utc_time, from_unix_milliseconds, parse_go_time
 from acme_manager.errors import InvalidRequest
 
 _MAX_ATTEMPT_INTERVAL = timedelta(days=199)  # half the maximum lifetime at a public CA
@@ -307,13 +307,13 @@ def plan_renewal(
     earliest_renewal = validity.start + min(validity.length / 20, _MIN_RENEWAL_INTERVAL)
     if certificate.renewal_count and planned.due < earliest_renewal:
         reason = (
-            f"{planned.reason}; not before {_format_utc_time(earliest_renewal)}, because the certificate has just "
+            f"{planned.reason}; not before {format_utc_time(earliest_renewal)}, because the certificate has just "
             "been renewed"
         )
         planned = replace(planned, due=earliest_renewal, reason=reason)
     if planned.due > validity.latest_first_attempt:
         reason = (
-            f"{planned.reason}; no later than {_format_utc_time(validity.latest_first_attempt)}, to leave time for "
+            f"{planned.reason}; no later than {format_utc_time(validity.latest_first_attempt)}, to leave time for "
             "another attempt"
         )
         planned = replace(planned, due=validity.latest_first_attempt, code="last_moment", reason=reason)
@@ -423,9 +423,9 @@ def _apply_ari_window(
     suggested = ari.start + (ari.end - ari.start) * compute_jitter_fraction(
         f"{certificate.id.key} {ari.start.timestamp():.0f}"
     )
-    reason = f"the CA suggests renewal between {_format_utc_time(ari.start)} and {_format_utc_time(ari.end)} (ARI)"
+    reason = f"the CA suggests renewal between {format_utc_time(ari.start)} and {format_utc_time(ari.end)} (ARI)"
     if ari.revoked:
-        reason = f"the CA revoked the certificate at {_format_utc_time(ari.start)}"
+        reason = f"the CA revoked the certificate at {format_utc_time(ari.start)}"
     latest = max(planned.due, validity.ari_deadline)
     if suggested <= latest:
         return RenewalPlan(due=suggested, code="ari", reason=reason, start=ari.start, end=ari.end)
@@ -441,7 +441,7 @@ def _describe_failed_attempts(state: RenewalState, retry_at: datetime) -> str:
     summary = f"failed {state.failures} times" if state.failures > 1 else "failed once"
     if not state.failures:
         summary = f"could not be attempted: {state.error}"
-    return f"{summary}, next attempt at {_format_utc_time(retry_at)}"
+    return f"{summary}, next attempt at {format_utc_time(retry_at)}"
 
 
 def _apply_renewal_calendar(
@@ -505,14 +505,10 @@ def _pick_previous_allowed_time(
 
 
 def _reschedule_for_calendar(planned: RenewalPlan, due: datetime, restriction: str) -> RenewalPlan:
-    reason = f"{planned.reason}; moved from {_format_utc_time(planned.due)} because of {restriction}"
+    reason = f"{planned.reason}; moved from {format_utc_time(planned.due)} because of {restriction}"
     return replace(planned, due=due, code="calendar", reason=reason)
 
 
 def _mark_calendar_overridden(planned: RenewalPlan, restriction: str) -> RenewalPlan:
     reason = f"{planned.reason}; overrides {restriction}, because waiting would risk expiry"
     return replace(planned, code="overridden", reason=reason)
-
-
-def _format_utc_time(at: datetime) -> str:
-    return f"{at.astimezone(UTC):%Y-%m-%d %H:%M} UTC"

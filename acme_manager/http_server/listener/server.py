@@ -27,6 +27,7 @@ from acme_manager.config.address import LISTEN_ADDRESS, join_host_port, parse_li
 from acme_manager.config.flags import list_ineffective_flags
 from acme_manager.config.model import Config as Configuration
 from acme_manager.config.model import Flags
+from acme_manager.domain.text.comma_lists import split_comma_list
 from acme_manager.errors import make_flag_error
 from acme_manager.http_server.listener.hypercorn_connection import (
     ConnectionTimeouts,
@@ -350,7 +351,7 @@ def _create_hypercorn_config() -> Config:
 
 def _parse_ip_networks(flag: str, text: str) -> tuple[Network, ...]:
     try:
-        return tuple(ip_network(network.strip(), strict=False) for network in text.split(",") if network.strip())
+        return tuple(ip_network(network, strict=False) for network in split_comma_list(text))
     except ValueError as error:
         raise make_flag_error(flag, str(error)) from None
 

@@ -38,7 +38,7 @@ from acme_manager.domain.hosts.host_report import (
     validate_host_report,
 )
 from acme_manager.domain.limits.sizes import MAX_MAP_KEY_BYTES
-from acme_manager.domain.times import from_unix_milliseconds, to_unix_milliseconds
+from acme_manager.domain.times import MILLISECONDS_PER_DAY, from_unix_milliseconds, to_unix_milliseconds
 from acme_manager.errors import InvalidRequest
 from acme_manager.ports.clock import Clock
 from acme_manager.ports.cluster import SharedMap
@@ -60,7 +60,6 @@ _MAX_REPORT_BYTES = 512 * 1024  # enough for the maximum number of certificates
 _REFRESH_INTERVAL_MS = 3600 * 1000  # an unchanged report is stored only if the last one is older
 OFFLINE_AFTER = timedelta(days=7)  # without a report
 UNVERIFIED_AFTER = timedelta(days=1)  # without a report; agents report once an hour
-_DAY_MS = 24 * 3600 * 1000
 _REDELIVERY_WINDOW_MS = 600 * 1000  # how long agents are notified of a redelivery request
 _OFFLINE_CHECK_INTERVAL_SECONDS = 60.0
 _MIN_HOSTS_FOR_CACHED_TOTALS = 4  # smaller totals are recomputed, because most certificates have a single host
@@ -114,8 +113,8 @@ class HostReport(msgspec.Struct, frozen=True, kw_only=True):
             for max_age in (UNVERIFIED_AFTER, OFFLINE_AFTER):
                 yield (reported_at + 1) / 1000 + max_age.total_seconds()
         for setback in self.setbacks[-1:]:
-            yield (setback - _DAY_MS + 1) / 1000
-            yield (setback + _DAY_MS) / 1000
+            yield (setback - MILLISECONDS_PER_DAY + 1) / 1000
+            yield (setback + MILLISECONDS_PER_DAY) / 1000
 
 
 class _CachedTotals(msgspec.Struct, kw_only=True, eq=False):
@@ -276,7 +275,7 @@ class HostReportRegistry:
         if len(host.setbacks) < 2:
             return False
         times = (*host.setbacks, to_unix_milliseconds(self._clock.now()))
-        return all(abs(later - earlier) < _DAY_MS for earlier, later in pairwise(times))
+        return all(abs(later - earlier) < MILLISECONDS_PER_DAY for earlier, later in pairwise(times))
 
     def online_host_counts(self) -> Mapping[str, int]:
         """Return the number of hosts that are not offline, by owner."""
@@ -393,7 +392,9 @@ class HostReportRegistry:
         if host.last_reported_at(installed) >= issued:
             return False
         missed_renewal = issued <= to_unix_milliseconds(self._clock.now()) - _REFRESH_INTERVAL_MS
-        return missed_renewal and self._is_other_serial_valid(installed.serial, certificate, issued + 14 * _DAY_MS)
+        return missed_renewal and self._is_other_serial_valid(
+            installed.serial, certificate, issued + 14 * MILLISECONDS_PER_DAY
+        )
 
     def is_not_served(self, installed: InstalledCertificate, certificate: Certificate) -> bool:
         """Return whether a host was checked, and does not serve what it should."""

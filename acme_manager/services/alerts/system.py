@@ -22,6 +22,7 @@ from acme_manager.domain.limits.budget import ACCOUNT_BUCKET, RateLimitBucket
 from acme_manager.domain.limits.rate_limits import RateLimitKind
 from acme_manager.domain.orders.causes import PRIVATE_CA
 from acme_manager.domain.text.name_lists import format_truncated_name_list
+from acme_manager.domain.times import format_utc_time
 from acme_manager.errors import StorageUnavailable, WrongStorage
 from acme_manager.observability.recent_warnings import LoggedWarning
 from acme_manager.ports.clock import Clock
@@ -165,7 +166,7 @@ def _previous_ca_certificate_alerts(context: SystemAlertContext) -> Iterator[Ale
     for name, finding in context.issuer_findings.all().items():
         if finding.from_before and finding.new_ca_since is not None:
             subject = "A certificate" if finding.from_before == 1 else f"{finding.from_before} certificates"
-            detail = f"Issued before {finding.new_ca_since:%Y-%m-%d %H:%M} UTC."
+            detail = f"Issued before {format_utc_time(finding.new_ca_since)}."
             since = finding.new_ca_since
             yield build_runbook_alert(
                 f"other CA of {name}", "other CA", subject, name, reason=detail, since=since, page="operations"

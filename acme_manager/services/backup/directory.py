@@ -16,6 +16,7 @@ from pathlib import Path
 import msgspec
 
 from acme_manager.domain.clock_skew import is_recorded_in_future
+from acme_manager.domain.times import format_utc_time
 
 UNKNOWN_CLUSTER = "unknown"  # backups of earlier releases, and of storage without an identity
 
@@ -144,5 +145,5 @@ def describe_cluster_backups(backups: Sequence[BackupFile]) -> str:
     if newest.cluster == UNKNOWN_CLUSTER:
         origin = "an unknown cluster (no cluster ID in the file name)"
     if len(backups) == 1:
-        return f"1 backup of {origin}, from {newest.made:%Y-%m-%d %H:%M} UTC"
-    return f"{len(backups)} backups of {origin}, from {oldest.made:%Y-%m-%d %H:%M} to {newest.made:%Y-%m-%d %H:%M} UTC"
+        return f"1 backup of {origin}, from {format_utc_time(newest.made)}"
+    return f"{len(backups)} backups of {origin}, from {oldest.made:%Y-%m-%d %H:%M} to {format_utc_time(newest.made)}"

@@ -32,7 +32,7 @@ from acme_manager.domain.cluster import formats
 from acme_manager.domain.limits.sizes import MAX_MAP_ENTRY_BYTES, validate_field_sizes
 from acme_manager.domain.text.name_lists import format_truncated_name_list
 from acme_manager.domain.text.search import parse_pasted_serial
-from acme_manager.domain.times import to_unix_milliseconds
+from acme_manager.domain.times import MILLISECONDS_PER_DAY, to_unix_milliseconds
 from acme_manager.errors import (
     AcmeManagerError,
     BulkOperationNotFound,
@@ -67,7 +67,6 @@ _MAX_OPEN_OPERATIONS = 20
 _MAX_RETAINED_OPERATIONS = 50  # finished or aborted; drills and emergencies are counted separately
 _STORAGE_TIMEOUT_SECONDS = 30.0
 _MAX_INLINE_SELECTOR_ITEMS = 1000  # more serials and names are parsed in a thread
-_MILLISECONDS_PER_DAY = 86_400_000
 _MAX_SPREAD_DAYS = 90  # over a longer period, regular renewals do the job
 
 
@@ -414,7 +413,7 @@ class BulkOperations:
             same_key=params.same_key,
             to=self._validate_target_issuer(kind, params),
             new_key_type=parse_key_type(params.new_key_type).lower() if params.new_key_type else "",
-            until=now + params.days * _MILLISECONDS_PER_DAY if params.days else 0,
+            until=now + params.days * MILLISECONDS_PER_DAY if params.days else 0,
             calm=bool(params.days or params.share) and not params.any_time,
             share=params.share,
             created_by=created_by,

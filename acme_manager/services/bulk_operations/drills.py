@@ -23,12 +23,10 @@ from acme_manager.domain.bulk_operations.operation import (
 from acme_manager.domain.certificates.certificate import Certificate, CertificateId
 from acme_manager.domain.hosts.host_report import HostDeploymentStatus
 from acme_manager.domain.renewal.plan import compute_jitter_fraction
-from acme_manager.domain.times import from_unix_milliseconds, to_unix_milliseconds
+from acme_manager.domain.times import MILLISECONDS_PER_DAY, from_unix_milliseconds, to_unix_milliseconds
 from acme_manager.ports.clock import Clock
 from acme_manager.services.activity.host_reports import HostReportRegistry
 from acme_manager.services.state.state import ClusterState
-
-_MILLISECONDS_PER_DAY = 86_400_000
 
 
 def sample_certificates_for_drill(
@@ -87,7 +85,7 @@ class ReplacementDrills:
             if served_at:
                 self.state.record_drill_deployment(operation, key, served_at - operation.started_at)
         now = to_unix_milliseconds(self.clock.now())
-        return operation.compute_running_time(now) >= _MILLISECONDS_PER_DAY + max(
+        return operation.compute_running_time(now) >= MILLISECONDS_PER_DAY + max(
             operation.until - operation.started_at, 0
         )
 

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
-from datetime import timedelta
 
 import attrs
 from msgspec.structs import replace
@@ -23,7 +22,7 @@ from acme_manager.domain.bulk_operations.operation import (
 from acme_manager.domain.certificates.certificate import Certificate, StoredCertificate
 from acme_manager.domain.certificates.request import RevocationReason
 from acme_manager.domain.cluster import formats
-from acme_manager.domain.times import to_unix_milliseconds
+from acme_manager.domain.times import MILLISECONDS_PER_DAY, to_unix_milliseconds
 from acme_manager.errors import AcmeManagerError, Conflict, RateLimited
 from acme_manager.services.bulk_operations.actions import BulkOperations
 from acme_manager.services.bulk_operations.progress import BulkProgressTracker
@@ -33,7 +32,6 @@ from acme_manager.services.runtime.dependencies import NodeDeps
 # Without these limits, a token could use key replacements to get around its rate limit, or to slow down the leader.
 MAX_KEY_REPLACEMENTS_PER_DAY = 5  # for each certificate
 MAX_OPEN_PER_OWNER = 100
-_DAY_MILLISECONDS = timedelta(days=1) // timedelta(milliseconds=1)
 
 Preparation = Callable[[], Awaitable[None]]
 
@@ -165,12 +163,12 @@ class KeyCompromiseActions:
                 "this key"
             )
         starts = [operation.started_at for operation in earlier if operation.selector == draft.selector]
-        recent = [start for start in starts if 0 <= draft.started_at - start < _DAY_MILLISECONDS]
+        recent = [start for start in starts if 0 <= draft.started_at - start < MILLISECONDS_PER_DAY]
         if len(recent) >= MAX_KEY_REPLACEMENTS_PER_DAY:
             raise RateLimited(
                 f"the key of this certificate was replaced {len(recent)} times within a day: ask an administrator to "
                 "replace it again",
-                (min(recent) + _DAY_MILLISECONDS - draft.started_at) / 1000,
+                (min(recent) + MILLISECONDS_PER_DAY - draft.started_at) / 1000,
             )
 
     async def _wake_agents(self, certificate: Certificate) -> None:

@@ -41,7 +41,7 @@ from acme_manager.domain.limits.rate_limits import (
 from acme_manager.domain.orders.caa import CaaCheckResult
 from acme_manager.domain.orders.http_challenge import to_display_challenge_name
 from acme_manager.domain.text.name_lists import format_truncated_name_list
-from acme_manager.domain.times import to_unix_milliseconds
+from acme_manager.domain.times import SECONDS_PER_DAY, to_unix_milliseconds
 from acme_manager.errors import IN_CONFIG_FILE_HINT, AcmeManagerError, InvalidRequest
 from acme_manager.services.access.authorization import CertificateAuthorizer
 from acme_manager.services.bulk_operations.progress import BulkProgressTracker
@@ -57,7 +57,6 @@ from acme_manager.util.concurrency import CooperativeIterator, map_concurrently
 _MAX_LISTED_OWNERS = 100
 _DEFAULT_ORDER_SECONDS = 10.0  # assumed until the CA has completed an order
 _REVOCATION_SECONDS = 1.0  # assumed
-_SECONDS_PER_DAY = 86400.0
 ESTIMATE_EXPLANATION = (
     "CAs are processed in parallel, so the estimate is the time for the slowest CA. For each CA, the longer of two"
     " times applies. Order time: the number of orders times the CA's average order duration (10 s until measured),"
@@ -170,7 +169,7 @@ class BulkOperationPreviewer:
             selection=await compute_selection_digest(selected) if is_selection_fixed else "",
             impact=await self._analyze_impact(operation, selected_keys, tracker.beside) if operation.revokes else None,
             unable=tuple(unable[:MAX_RECORDED_FAILURES]),
-            per_day=math.ceil(issuers.total() / max(spread_seconds, seconds) * _SECONDS_PER_DAY)
+            per_day=math.ceil(issuers.total() / max(spread_seconds, seconds) * SECONDS_PER_DAY)
             if spread_seconds
             else 0,
             issuers=issuer_previews,

@@ -35,7 +35,7 @@ from acme_manager.domain.renewal.plan import (
     get_validity_period,
     plan_renewal,
 )
-from acme_manager.domain.times import parse_go_time
+from acme_manager.domain.times import SECONDS_PER_DAY, parse_go_time
 from acme_manager.ports.clock import Clock
 from acme_manager.ports.cluster import Cluster
 from acme_manager.services.activity.counters import (
@@ -63,7 +63,6 @@ Forecaster = Callable[[Iterable[ForecastCertificate]], Awaitable[OutageForecast]
 
 _SAMPLES_PER_CHECKPOINT = 500  # samples rendered before other tasks may run: about a millisecond
 _ROW_BUILD_COST_SAMPLES = 20  # samples that could be rendered in the time it takes to make a row
-_SECONDS_PER_DAY = 86400.0
 _MAX_EXACT_TOKEN_SAMPLES = 1000
 _MAX_TOKEN_SAMPLE_AGE_SECONDS = 600.0  # with more tokens than that; less than 0.01 of the metric's unit, a day
 
@@ -402,7 +401,7 @@ def _build_token_sample(token_id: str, token: Token) -> TokenSample | None:
 
 def _format_token_samples(now: float, samples: Iterable[TokenSample]) -> bytes:
     lines = [
-        b"%b+Inf\n" % start if expiry == math.inf else b"%b%.5f\n" % (start, (expiry - now) / _SECONDS_PER_DAY)
+        b"%b+Inf\n" % start if expiry == math.inf else b"%b%.5f\n" % (start, (expiry - now) / SECONDS_PER_DAY)
         for start, expiry in samples
     ]
     return b"".join(lines)
@@ -575,7 +574,7 @@ def _parse_unix_seconds(text: str) -> float | None:
 
 
 def _seconds_to_days(seconds: float) -> float:
-    return round(seconds / _SECONDS_PER_DAY, 5)
+    return round(seconds / SECONDS_PER_DAY, 5)
 
 
 def _compute_overdue_ratio(due: float, expires: float, now: float) -> float:

@@ -29,6 +29,7 @@ from acme_manager.domain.health.condition import (
     ConditionInputs,
 )
 from acme_manager.domain.renewal.plan import get_validity_period
+from acme_manager.domain.times import SECONDS_PER_DAY
 from acme_manager.util.concurrency import CooperativeIterator
 from acme_manager.util.paging import MAX_SORT_TEXT_LENGTH, SortKey
 
@@ -36,7 +37,6 @@ ROWS_PER_BATCH = 500
 # Sorting samples this many rows, and chooses at most this many pivots from them.
 _SORT_SAMPLE_ROWS = 2000
 _MAX_PIVOTS = 64
-_SECONDS_PER_DAY = 86400.0
 _split_labels_cached = lru_cache(maxsize=4096)(split_labels)  # most certificates share their labels with others
 _SEARCHED_FIELDS = list_fields_with_usage(FieldUsage.SEARCH)
 USER_CHOSEN_FIELD_COUNT = _SEARCHED_FIELDS.index("serial")
@@ -95,7 +95,7 @@ class CatalogueRow(msgspec.Struct, kw_only=True, eq=False, gc=False):
     @property
     def lifetime_days(self) -> float:
         """The lifetime in days."""
-        return (self.expires - self.issued) / _SECONDS_PER_DAY
+        return (self.expires - self.issued) / SECONDS_PER_DAY
 
     @property
     def severity(self) -> Severity:
@@ -266,7 +266,7 @@ def is_short_rsa_key(key_type: str) -> bool:
 
 def _estimate_key_age_days(row: CatalogueRow, now: float) -> float:
     """Return the minimum age in days: hosts send a key once, and renewals come after half of the lifetime at least."""
-    return (now - row.issued) / _SECONDS_PER_DAY + row.certificate.renewal_count * row.lifetime_days / 2
+    return (now - row.issued) / SECONDS_PER_DAY + row.certificate.renewal_count * row.lifetime_days / 2
 
 
 class WeaknessRule(msgspec.Struct, frozen=True):

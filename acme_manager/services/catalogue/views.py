@@ -18,6 +18,7 @@ from acme_manager.domain.health.certificate_status import CertificateStatus, Dep
 from acme_manager.domain.health.condition import CertificateCondition, ConditionCode, IssuanceAttempt
 from acme_manager.domain.renewal.plan import RenewalPlan, ValidityPeriod
 from acme_manager.domain.text.search import matches_search_terms, parse_search_terms
+from acme_manager.domain.times import SECONDS_PER_DAY
 from acme_manager.services.catalogue.row import (
     EMPTY_FILTER_VALUE,
     FILTER_PROPERTIES,
@@ -31,8 +32,6 @@ from acme_manager.services.catalogue.row import (
     iter_row_batches,
 )
 from acme_manager.util.paging import Page, SortKey
-
-_SECONDS_PER_DAY = 86400.0
 
 
 class CatalogueQuery(msgspec.Struct, frozen=True, kw_only=True):
@@ -88,7 +87,7 @@ class CatalogueQuery(msgspec.Struct, frozen=True, kw_only=True):
         if self.expired:
             rows = [row for row in rows if row.expires_in_use <= now]
         if self.expiring is not None:
-            until = now + self.expiring * _SECONDS_PER_DAY
+            until = now + self.expiring * SECONDS_PER_DAY
             rows = [row for row in rows if row.expires <= until]
         if self.expires is not None:
             first, last = self.expires
@@ -288,17 +287,17 @@ async def build_renewal_calendar(rows: Sequence[CatalogueRow], now: datetime, da
     renewals = Counter[float]()
     forced = Counter[float]()
     utc_offset = (now.utcoffset() or timedelta()).total_seconds()
-    today = int((now.timestamp() + utc_offset) // _SECONDS_PER_DAY)
-    until = (today + days) * _SECONDS_PER_DAY - utc_offset
+    today = int((now.timestamp() + utc_offset) // SECONDS_PER_DAY)
+    until = (today + days) * SECONDS_PER_DAY - utc_offset
     async for batch in iter_row_batches(rows):
-        renewals.update([(row.due + utc_offset) // _SECONDS_PER_DAY for row in batch if row.due < until])
+        renewals.update([(row.due + utc_offset) // SECONDS_PER_DAY for row in batch if row.due < until])
         forced.update(
-            [max(today, (row.due + utc_offset) // _SECONDS_PER_DAY) for row in batch if row.forced and row.due < until]
+            [max(today, (row.due + utc_offset) // SECONDS_PER_DAY) for row in batch if row.forced and row.due < until]
         )
     overdue = sum(count for day, count in renewals.items() if day < today)
     return [
         RenewalCalendarDay(
-            datetime.fromtimestamp(day * _SECONDS_PER_DAY, UTC).date(),
+            datetime.fromtimestamp(day * SECONDS_PER_DAY, UTC).date(),
             renewals[day] + (overdue if day == today else 0),
             forced[day],
         )

@@ -6,7 +6,8 @@ from collections import Counter
 from collections.abc import Iterable, Mapping
 
 from acme_manager.domain.certificates.keys import encryption_to_key_type
-from acme_manager.domain.discovery.discovered import DAY_SECONDS, DiscoveryStatus
+from acme_manager.domain.discovery.discovered import DiscoveryStatus
+from acme_manager.domain.times import SECONDS_PER_DAY
 from acme_manager.services.catalogue.row import is_long_lifetime, is_short_rsa_key
 from acme_manager.services.discovery.inventory import DiscoveryEntry
 from acme_manager.util.concurrency import CooperativeIterator
@@ -27,7 +28,7 @@ def list_weakness_codes(certificate: DiscoveryEntry) -> list[str]:
     codes = []
     if is_short_rsa_key(encryption_to_key_type(details.encryption)):
         codes.append("short_rsa")
-    if is_long_lifetime((details.ends - details.begins) / DAY_SECONDS):
+    if is_long_lifetime((details.ends - details.begins) / SECONDS_PER_DAY):
         codes.append("long_life")
     return codes
 

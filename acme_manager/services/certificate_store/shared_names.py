@@ -17,6 +17,7 @@ from acme_manager.domain.alerts.alert import Alert
 from acme_manager.domain.alerts.severity import Severity
 from acme_manager.domain.certificates.certificate import SERVER_OWNER, Certificate, CertificateId
 from acme_manager.domain.certificates.titles import build_certificate_page_url
+from acme_manager.domain.text.comma_lists import split_comma_list
 from acme_manager.domain.times import from_unix_milliseconds
 from acme_manager.services.audit.log import AuditLog
 from acme_manager.services.runtime.dependencies import NodeDeps
@@ -118,5 +119,5 @@ async def find_shared_names(state: ClusterState, certificates: Collection[Certif
     return list(shared.values())
 
 
-def _lowercase_names(certificate: Certificate) -> Iterator[str]:
-    return filter(None, map(str.strip, f"{certificate.domain},{certificate.san}".lower().split(",")))
+def _lowercase_names(certificate: Certificate) -> list[str]:
+    return split_comma_list(f"{certificate.domain},{certificate.san}".lower())

@@ -28,6 +28,7 @@ from acme_manager.domain.certificates.certificate import (
 from acme_manager.domain.certificates.confusables import format_did_you_mean, normalize_confusable_name
 from acme_manager.domain.certificates.labels import split_labels
 from acme_manager.domain.certificates.request import TokenParams
+from acme_manager.domain.text.comma_lists import split_comma_list
 from acme_manager.errors import AccessDenied, Conflict, InputRejected, InvalidRequest, Unavailable, ValidationError
 from acme_manager.ring.storage_guard.identity import identity_from_json
 from acme_manager.services.access.teams import TeamStore
@@ -301,7 +302,7 @@ def _to_comparable_values(team: Team) -> Mapping[str, object]:
 def _get_comparable_settings(certificate: Certificate | CertificateParams) -> Mapping[str, object]:
     """Return a certificate's settings, without the spaces and empty entries that an export leaves out."""
     return {field: getattr(certificate, field) for field in REQUEST_FIELDS} | {
-        "san": [name.strip() for name in certificate.san.split(",") if name.strip()],
+        "san": split_comma_list(certificate.san),
         "labels": split_labels(certificate.labels),
     }
 

@@ -23,7 +23,6 @@ from acme_manager.domain.certificates.names import collect_certificate_names, gu
 from acme_manager.domain.cluster import formats
 from acme_manager.domain.discovery.discovered import (
     AGENT_SOURCE_TEMPLATE,
-    DAY_SECONDS,
     WEB_UI_REPORTER,
     DiscoveredCertificate,
     DiscoveryIgnoreRule,
@@ -37,6 +36,7 @@ from acme_manager.domain.discovery.discovered import (
     parse_discovery_report,
 )
 from acme_manager.domain.hosts.verification import get_covering_wildcard
+from acme_manager.domain.times import SECONDS_PER_DAY
 from acme_manager.errors import Conflict, InvalidRequest, NotFound, RateLimited
 from acme_manager.services.discovery.ownership import OwnedNames, find_other_protecting_teams
 from acme_manager.services.runtime.background_tasks import Loop, run_and_save_on_shutdown
@@ -58,7 +58,7 @@ _MAX_CHANGES_PER_DAY = 4 * _MAX_OBSERVATIONS
 _MAX_IGNORED_CERTIFICATES = 1000
 _STORAGE_SHARDS = 1024
 # A certificate should have been replaced by 14 days before its expiry, or by the last fifth of a short lifetime.
-_EXPIRY_WARNING_SECONDS = 14 * DAY_SECONDS
+_EXPIRY_WARNING_SECONDS = 14 * SECONDS_PER_DAY
 _EXPIRY_WARNING_LIFETIME_DIVISOR = 5
 _MAX_NOTIFIED_CERTIFICATES = 1000  # for which the owners are looked up
 
@@ -205,7 +205,7 @@ class DiscoveryInventory:
             updated = replace(observation, since=since)
             if existing is not None:
                 is_unchanged = replace(updated, seen=existing.seen) == existing
-                if is_unchanged and updated.seen - existing.seen < DAY_SECONDS:
+                if is_unchanged and updated.seen - existing.seen < SECONDS_PER_DAY:
                     continue
             self._observations.entries.put(key, updated)
             self._mark_shard_dirty(key)
@@ -236,13 +236,13 @@ class DiscoveryInventory:
 
     def _charge_daily_change_limit(self, owner: str, changes: int, now: int) -> None:
         """Count an owner's changes, and raise RateLimited if there are too many: all nodes retain each for a day."""
-        if self._changes_day != now // DAY_SECONDS:
-            self._changes_day = now // DAY_SECONDS
+        if self._changes_day != now // SECONDS_PER_DAY:
+            self._changes_day = now // SECONDS_PER_DAY
             self._changes = Counter()
         if changes and self._changes[owner] + changes > _MAX_CHANGES_PER_DAY:
             raise RateLimited(
                 "too many discovered certificates were added or removed for this owner today: try again tomorrow (UTC)",
-                DAY_SECONDS - now % DAY_SECONDS,
+                SECONDS_PER_DAY - now % SECONDS_PER_DAY,
             )
         self._changes[owner] += changes
 
@@ -422,7 +422,7 @@ class DiscoveryInventory:
             self._observations.change_count,
             self._ignore_rules.change_count,
             self.deps.state.certificates.change_count,
-            self._get_unix_seconds() // DAY_SECONDS,
+            self._get_unix_seconds() // SECONDS_PER_DAY,
         )
         if version == self._notifications_version:
             return
@@ -433,7 +433,7 @@ class DiscoveryInventory:
         now = self._get_unix_seconds()
         first_seen = dict[tuple[str, str], int]()
         latest_expiry = Counter[str]()
-        today = now - now % DAY_SECONDS
+        today = now - now % SECONDS_PER_DAY
         async for observation in CooperativeIterator(self._observations.records()):
             first_seen[observation.issuer, observation.names] = min(
                 observation.since, first_seen.get((observation.issuer, observation.names), now)
@@ -454,7 +454,7 @@ class DiscoveryInventory:
                 continue
             if (
                 row.verdict is DiscoveryStatus.UNMANAGED
-                and today - DAY_SECONDS <= first_seen[details.issuer, details.names] < today
+                and today - SECONDS_PER_DAY <= first_seen[details.issuer, details.names] < today
             ):
                 new[details.certificate] = row
             expires_soon = details.ends - now < min(

@@ -9,6 +9,7 @@ from datetime import datetime
 import msgspec
 
 from acme_manager.domain.text.name_lists import format_truncated_name_list
+from acme_manager.domain.times import format_utc_time
 
 MAX_LISTED_DEPENDENTS = 100
 _NOT_IN_USE_SUMMARY = "No host, ACME client or API client is known to depend on it."
@@ -130,5 +131,5 @@ def _summarize(dependents: Sequence[Dependent], outage_at: datetime | None, now:
     elif outage_at <= now:
         sentences.append("First outage: immediately.")
     else:
-        sentences.append(f"First outage: {outage_at:%Y-%m-%d %H:%M} UTC.")
+        sentences.append(f"First outage: {format_utc_time(outage_at)}.")
     return " ".join(sentences)

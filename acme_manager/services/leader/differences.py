@@ -12,6 +12,7 @@ from msgspec.structs import replace
 from prometheus_client import CollectorRegistry, Counter, Gauge
 
 from acme_manager.domain.clock_skew import should_wait_until
+from acme_manager.domain.times import format_utc_time
 from acme_manager.ports.clock import Clock
 from acme_manager.ports.cluster import SharedMap
 from acme_manager.services.runtime.readiness import HealthResults
@@ -117,7 +118,7 @@ class StorageRollback(msgspec.Struct, frozen=True, kw_only=True):
 
     def __str__(self) -> str:
         differences = "; ".join(map(str, self.found)) or "nothing differs"
-        return f"storage went back to an older state, noticed at {self.at:%Y-%m-%d %H:%M} UTC: {differences}"
+        return f"storage went back to an older state, noticed at {format_utc_time(self.at)}: {differences}"
 
 
 class StorageRollbackTracker:
@@ -167,7 +168,7 @@ class StorageRollbackTracker:
             return {}
         return {
             "restored": (
-                f"{rollback}. This notice is shown until {rollback.at + _ROLLBACK_NOTICE_DURATION:%Y-%m-%d %H:%M} UTC"
+                f"{rollback}. This notice is shown until {format_utc_time(rollback.at + _ROLLBACK_NOTICE_DURATION)}"
             )
         }
 

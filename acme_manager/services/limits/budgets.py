@@ -31,6 +31,7 @@ from acme_manager.domain.limits.budget import (
 )
 from acme_manager.domain.limits.rate_limits import RATE_LIMIT_PRESETS, CaRateLimits, RateLimitKind
 from acme_manager.domain.orders.causes import is_paused_names_problem
+from acme_manager.domain.times import format_utc_time
 from acme_manager.errors import AcmeManagerError, BudgetSpent, IssuanceFailed, IssuerRateLimited, Unavailable
 from acme_manager.observability.metrics import METRIC_PREFIX
 from acme_manager.ports.clock import Clock
@@ -87,7 +88,7 @@ class CaRateLimitBudgets:
 
     def format_wait_end(self, seconds: float) -> str:
         """Format the absolute time at which a wait ends, since the message may be read days later."""
-        return f"{self._clock.now() + timedelta(seconds=seconds + 60):%Y-%m-%d %H:%M} UTC"
+        return format_utc_time(self._clock.now() + timedelta(seconds=seconds + 60))
 
     def spend(self, issuer: str, order: PlannedOrder) -> None:
         """Record an order that is about to be placed. Raises NotLeader, NoQuorum."""

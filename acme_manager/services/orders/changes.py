@@ -17,6 +17,7 @@ from acme_manager.domain.certificates.certificate import (
     encode_quoted_text,
 )
 from acme_manager.domain.certificates.keys import DEFAULT_KEY_TYPE, csrs_have_same_key, extract_csr_signed_content
+from acme_manager.domain.text.comma_lists import split_comma_list
 from acme_manager.errors import ChangedField
 
 _USER_SETTABLE_FIELDS = ("domain", *REISSUE_FIELDS, "san", "key_type", *METADATA_ONLY_FIELDS)
@@ -99,11 +100,11 @@ def describe_update(current: Certificate, requested: Certificate) -> str:
 
 def _fields_for_audit(certificate: Certificate) -> Mapping[str, Any]:
     fields = {name: getattr(certificate, name) for name in REQUEST_FIELDS}
-    names = (fields.pop("domain"), *fields.pop("san").split(","))
+    names = split_comma_list(f"{fields.pop('domain')},{fields.pop('san')}")
     labels = fields.pop("labels").split(",")
     days = fields.pop("days")
     return {
-        "names": [name.strip() for name in names if name.strip()],
+        "names": names,
         "labels": [label.strip() for label in labels if label.strip()],
         "lifetime": f"{days} days" if days else "",
         **{name.replace("_", " "): "yes" if value is True else value for name, value in fields.items()},

@@ -23,6 +23,7 @@ from acme_manager.domain.certificates.request import PreflightResult
 from acme_manager.domain.certificates.validation import check_csr_for_private_ca
 from acme_manager.domain.limits.rate_limits import ClientAuthSupport, get_ca_capabilities
 from acme_manager.domain.orders.causes import PRIVATE_CA
+from acme_manager.domain.text.comma_lists import split_comma_list
 from acme_manager.domain.text.name_lists import format_truncated_name_list
 from acme_manager.errors import (
     IN_CONFIG_FILE_HINT,
@@ -66,7 +67,7 @@ class PreflightRequest(msgspec.Struct, frozen=True, kw_only=True):
     @classmethod
     def from_params(cls, caller: Token, params: CertificateParams) -> PreflightRequest:
         """Parse a request, and collect the errors of invalid names instead of raising them."""
-        texts = [("domain", params.domain), *(("san", part.strip()) for part in params.san.split(",") if part.strip())]
+        texts = [("domain", params.domain), *(("san", part) for part in split_comma_list(params.san))]
         names: dict[Identifier, None] = {}
         errors = []
         for field, text in texts:

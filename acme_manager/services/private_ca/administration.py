@@ -20,6 +20,7 @@ from acme_manager.domain.private_ca.builtin import get_newest_root
 from acme_manager.domain.private_ca.ca_hierarchy import PrivateCaAuthority, is_issued_by
 from acme_manager.domain.renewal.plan import get_validity_period
 from acme_manager.domain.text.name_lists import format_truncated_name_list
+from acme_manager.domain.times import format_utc_time
 from acme_manager.errors import Conflict, InvalidRequest, NotFound, Unavailable
 from acme_manager.issuance.vault_pki import PkiIssuer
 from acme_manager.ports.issuance import TrustBundle
@@ -231,7 +232,7 @@ class PrivateCaService:
         serial = f"{certificate.serial_number:x}"
         expiry = certificate.not_valid_after_utc
         if expiry <= self._deps.clock.now():
-            message = f"certificate {serial} expired on {expiry:%Y-%m-%d %H:%M} UTC, so there is nothing to revoke"
+            message = f"certificate {serial} expired on {format_utc_time(expiry)}, so there is nothing to revoke"
             raise InvalidRequest(message, field)
         await self._deps.ring.confirm_leadership()
         managed = await self._find_managed_record(certificate)

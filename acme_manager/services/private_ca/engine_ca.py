@@ -8,6 +8,7 @@ from contextlib import suppress
 import trio
 from cryptography import x509
 
+from acme_manager.domain.times import format_utc_time
 from acme_manager.errors import Conflict, IssuanceFailed, Unavailable
 from acme_manager.issuance.pki_engine import PkiEngineApi
 from acme_manager.ports.clock import Clock
@@ -117,7 +118,7 @@ class EnginePrivateCa:
             if ca.crl and ca.crl.remaining_lifetime_share(now) < _ALERT_AT_LIFETIME_FRACTION_LEFT:
                 return (
                     f"the engine has not rebuilt the CRL of {ca.name}, which expires on "
-                    f"{ca.crl.next_update:%Y-%m-%d %H:%M} UTC. Allow 'read' on \"{self.path}/crl/rotate\" in the "
+                    f"{format_utc_time(ca.crl.next_update)}. Allow 'read' on \"{self.path}/crl/rotate\" in the "
                     "policy of the server's AppRole, and check the clocks"
                 )
         return None

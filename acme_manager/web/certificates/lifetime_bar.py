@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from datetime import datetime
 
+from acme_manager.domain.times import format_utc_time_with_month_name
 from acme_manager.services.catalogue.views import CertificateTimeline
 
 TIMELINE_LENGTH = 1000  # the same for every lifetime, so that renewal windows can be compared
@@ -50,17 +51,17 @@ def _describe_certificate_timeline(title: str, timeline: CertificateTimeline, st
         ""
         if timeline.window is None
         else (
-            f" Its renewal window is from {_format_utc_time(timeline.window[0])} to "
-            f"{_format_utc_time(timeline.window[1])}."
+            f" Its renewal window is from {format_utc_time_with_month_name(timeline.window[0])} to "
+            f"{format_utc_time_with_month_name(timeline.window[1])}."
         )
     )
-    planned = "" if timeline.planned is None else f" Renewal is planned for {_format_utc_time(timeline.planned)}."
+    planned = (
+        ""
+        if timeline.planned is None
+        else f" Renewal is planned for {format_utc_time_with_month_name(timeline.planned)}."
+    )
     elapsed = f"{timeline.get_relative_position(timeline.now):.0%} of its lifetime has passed"
     return (
-        f"{title} is valid from {_format_utc_time(timeline.issued)} to "
-        f"{_format_utc_time(timeline.expiry)}.{window}{planned} {elapsed}; {_TIMELINE_STATE_DESCRIPTIONS[state]}."
+        f"{title} is valid from {format_utc_time_with_month_name(timeline.issued)} to "
+        f"{format_utc_time_with_month_name(timeline.expiry)}.{window}{planned} {elapsed}; {_TIMELINE_STATE_DESCRIPTIONS[state]}."
     )
-
-
-def _format_utc_time(at: datetime) -> str:
-    return f"{at:%-d %b %Y %H:%M} UTC"

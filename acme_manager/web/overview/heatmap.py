@@ -17,7 +17,7 @@ from quart import Blueprint, Response
 from acme_manager.domain.alerts.forecast import NEVER
 from acme_manager.domain.alerts.severity import Severity
 from acme_manager.domain.certificates.titles import build_certificate_page_url
-from acme_manager.domain.times import format_rfc3339
+from acme_manager.domain.times import SECONDS_PER_DAY, format_rfc3339
 from acme_manager.http_server.requests.query import DEFAULT_IF_INVALID, parse_query
 from acme_manager.http_server.requests.request import current_services
 from acme_manager.services.catalogue.row import CatalogueRow
@@ -28,7 +28,6 @@ from acme_manager.web.rendering.page import redirect_to
 routes = Blueprint("ui_heatmap", __name__, url_prefix="/ui")
 
 MAX_HEATMAP_DAYS_AHEAD = 90
-_SECONDS_PER_DAY = 86400.0
 _MAX_CELLS_WITH_GAPS = 2000  # with more certificates, each cell is a single pixel
 _HEATMAP_ASPECT_RATIO = 16  # width to height
 _SEVERITY_COLORS = {
@@ -77,7 +76,7 @@ async def serve_heatmap_image() -> Response:
     for row in rows:
         cells.append(
             _PALETTE_SEVERITIES.index(
-                _project_severity(row, now + days_ahead * _SECONDS_PER_DAY) if days_ahead else row.severity
+                _project_severity(row, now + days_ahead * SECONDS_PER_DAY) if days_ahead else row.severity
             )
         )
         await checkpoints.yield_if_due()
@@ -135,7 +134,7 @@ def _project_severity(row: CatalogueRow, timestamp: float) -> Severity:
     """Return a certificate's severity at a future time if nothing changes. It is BUSY on the day of a renewal."""
     if row.severity.needs_attention:
         return Severity.BAD if row.expires <= timestamp else row.severity
-    renewal_interval = max(_SECONDS_PER_DAY, (row.due - row.issued))
-    if timestamp >= row.due and (timestamp - row.due) % renewal_interval < _SECONDS_PER_DAY:
+    renewal_interval = max(SECONDS_PER_DAY, (row.due - row.issued))
+    if timestamp >= row.due and (timestamp - row.due) % renewal_interval < SECONDS_PER_DAY:
         return Severity.BUSY
     return Severity.GOOD if row.is_verified else Severity.QUIET

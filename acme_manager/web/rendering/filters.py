@@ -30,6 +30,7 @@ from acme_manager.domain.certificates.titles import (
 from acme_manager.domain.health.condition import ConditionCode
 from acme_manager.domain.health.status_labels import CONDITION_BADGES, HOST_USE_LABELS, get_condition_label
 from acme_manager.domain.orders.http_challenge import format_challenge
+from acme_manager.domain.text.comma_lists import split_comma_list
 from acme_manager.domain.times import (
     format_approximate_duration,
     format_rfc3339,
@@ -200,11 +201,6 @@ def explain_unmatchable_pattern(pattern: str, field: str) -> str:
     return ""
 
 
-def split_san_list(san: str) -> list[str]:
-    """Return the names in a comma-separated list."""
-    return [part.strip() for part in san.split(",") if part.strip()]
-
-
 FILTERS: Mapping[str, Callable[..., Any]] = {
     "instant": format_absolute_time,
     "condition": get_condition_label,
@@ -217,7 +213,7 @@ FILTERS: Mapping[str, Callable[..., Any]] = {
     "subtitle_of": format_certificate_subtitle,
     "moment": parse_timestamp,
     "unicode": domain_to_unicode,
-    "split_names": split_san_list,
+    "split_names": split_comma_list,
     "owner": reveal_hidden_whitespace,
     "why_useless": explain_unmatchable_pattern,
     "challenge": format_challenge,

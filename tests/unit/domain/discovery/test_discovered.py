@@ -8,7 +8,6 @@ from msgspec.structs import replace
 
 from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.discovery.discovered import (
-    DAY_SECONDS,
     DiscoveredCertificate,
     DiscoveryIgnoreRule,
     DiscoveryReport,
@@ -22,11 +21,12 @@ from acme_manager.domain.discovery.discovered import (
     join_names_for_storage,
     parse_discovery_report,
 )
+from acme_manager.domain.times import SECONDS_PER_DAY
 from acme_manager.errors import InvalidRequest
 from acme_manager.util.pki_files import PkiFile
 from tests.unit.domain.discovery.samples import BEGIN, END, LEAF, make_certificate, pem, scan
 
-NOW = int(BEGIN.timestamp()) + 30 * DAY_SECONDS
+NOW = int(BEGIN.timestamp()) + 30 * SECONDS_PER_DAY
 ON_PORT = {"place": "10.0.0.4:443"}
 IN_CT_LOG = {"place": "https://log.example/2026#7"}
 
@@ -41,8 +41,8 @@ def make_managed(serial: str, issued: int) -> Certificate:
     return Certificate(owner="alice", domain="www.example.com", serial=serial, issued_at=issued * 1000)
 
 
-CURRENT = make_managed("4d", NOW - 9 * DAY_SECONDS)
-RENEWED = make_managed("99", NOW - 2 * DAY_SECONDS)
+CURRENT = make_managed("4d", NOW - 9 * SECONDS_PER_DAY)
+RENEWED = make_managed("99", NOW - 2 * SECONDS_PER_DAY)
 
 
 @pytest.mark.parametrize(
@@ -59,7 +59,7 @@ RENEWED = make_managed("99", NOW - 2 * DAY_SECONDS)
         ({"file": "web1:/etc/www.pem"}, None, RENEWED, None, "ours"),  # a leftover file of the predecessor
         (
             ON_PORT,
-            make_managed("99", NOW - DAY_SECONDS // 2),
+            make_managed("99", NOW - SECONDS_PER_DAY // 2),
             None,
             None,
             "ours",
@@ -109,14 +109,14 @@ def test_successor_must_cover_every_name(discovered: str, managed: list[str], su
 def test_discovered_certificate_becomes_obsolete_when_unseen_or_expired() -> None:
     end = int(END.timestamp())
     for discovered, obsolete_at in (
-        (make_discovered(**ON_PORT), NOW + 30 * DAY_SECONDS),
+        (make_discovered(**ON_PORT), NOW + 30 * SECONDS_PER_DAY),
         (make_discovered(**IN_CT_LOG), end),
-        (make_discovered(file="a.pem"), NOW + 30 * DAY_SECONDS),
+        (make_discovered(file="a.pem"), NOW + 30 * SECONDS_PER_DAY),
     ):
         assert not discovered.is_obsolete(obsolete_at)
         assert discovered.is_obsolete(obsolete_at + 1)
-    late = replace(make_discovered(**ON_PORT), seen=end + DAY_SECONDS)
-    assert not late.is_obsolete(end + 2 * DAY_SECONDS), "clients get an expired one"
+    late = replace(make_discovered(**ON_PORT), seen=end + SECONDS_PER_DAY)
+    assert not late.is_obsolete(end + 2 * SECONDS_PER_DAY), "clients get an expired one"
 
 
 def test_file_report_keeps_source_and_round_trips() -> None:

@@ -13,12 +13,12 @@ from acme_manager.domain.access.filter import ALL_CERTIFICATES, CertificateAcces
 from acme_manager.domain.access.team import Team
 from acme_manager.domain.cluster.formats import SCHEDULED_BULK_OPERATIONS
 from acme_manager.domain.discovery.discovered import (
-    DAY_SECONDS,
     WEB_UI_REPORTER,
     DiscoveryStatus,
     classify_discovered_certificate,
 )
 from acme_manager.domain.hosts.host_report import AgentHostReport
+from acme_manager.domain.times import SECONDS_PER_DAY
 from acme_manager.errors import Conflict, InvalidRequest, RateLimited, StillStarting
 from acme_manager.services.discovery import inventory as room
 from acme_manager.services.discovery.inventory import DiscoveryInventory
@@ -144,7 +144,7 @@ async def test_discovered_certificates_survive_a_cluster_restart_until_they_age_
             if candidate.names == ["other"]
         ]
         await seen.ignore_certificate(
-            discovered, "the printer's own", "API key", int(clock.at.timestamp()) + 60 * DAY_SECONDS
+            discovered, "the printer's own", "API key", int(clock.at.timestamp()) + 60 * SECONDS_PER_DAY
         )
         assert (await states(seen))["other"] == ("known", 1)
         assert "left-alone/" in world.base.tasks.persisted_prefixes
