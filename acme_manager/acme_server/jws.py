@@ -223,32 +223,34 @@ class ReplayNonceManager:
         self._previously_used = set[str]()
         self._rotated_at = 0.0
 
-    def issue_nonce(self, now: float) -> str:
+    def issue_nonce(self, unix_now: float) -> str:
         """Return a new nonce."""
-        header = _NONCE_HEADER.pack(int(now), secrets.token_bytes(12))
+        header = _NONCE_HEADER.pack(int(unix_now), secrets.token_bytes(12))
         return encode_base64url(header + self._compute_mac(header))
 
-    def consume_nonce(self, nonce: str, now: float) -> bool:
+    def consume_nonce(self, nonce: str, unix_now: float) -> bool:
         """Return whether a nonce is authentic, unexpired and new to this node. If so, mark it as used."""
-        if not self._is_authentic_and_fresh(nonce, now):
+        if not self._is_authentic_and_fresh(nonce, unix_now):
             return False
-        self._rotated_at = min(self._rotated_at, now)  # the clock was ahead
-        if now - self._rotated_at > NONCE_LIFETIME_SECONDS:  # all nonces used before the last rotation have expired
+        self._rotated_at = min(self._rotated_at, unix_now)  # the clock was ahead
+        if (
+            unix_now - self._rotated_at > NONCE_LIFETIME_SECONDS
+        ):  # all nonces used before the last rotation have expired
             self._previously_used = self._used
             self._used = set()
-            self._rotated_at = now
+            self._rotated_at = unix_now
         if nonce in self._used or nonce in self._previously_used:
             return False
         self._used.add(nonce)
         return True
 
-    def _is_authentic_and_fresh(self, nonce: str, now: float) -> bool:
+    def _is_authentic_and_fresh(self, nonce: str, unix_now: float) -> bool:
         try:
             data = base64.b64decode(nonce + "=" * (-len(nonce) % 4), altchars=b"-_", validate=True)
             issued_at, _ = _NONCE_HEADER.unpack(data[:-_NONCE_MAC_BYTES])
         except (ValueError, struct.error):
             return False
-        is_fresh = now - NONCE_LIFETIME_SECONDS < issued_at <= now + _MAX_CLOCK_SKEW_SECONDS
+        is_fresh = unix_now - NONCE_LIFETIME_SECONDS < issued_at <= unix_now + _MAX_CLOCK_SKEW_SECONDS
         return is_fresh and hmac.compare_digest(self._compute_mac(data[:-_NONCE_MAC_BYTES]), data[-_NONCE_MAC_BYTES:])
 
     def _compute_mac(self, header: bytes) -> bytes:

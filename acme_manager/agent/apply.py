@@ -100,7 +100,7 @@ class PlanExecutor:
         return (
             step.action in _ORDERING_ACTIONS
             and not self.context.forced
-            and should_wait_until(retry_state.retry_at, self.context.now, _ORDER_BACKOFF.max_delay)
+            and should_wait_until(retry_state.retry_at, self.context.unix_now, _ORDER_BACKOFF.max_delay)
         )
 
     async def repair_damaged_links(self, plan_input: PlanInput) -> None:
@@ -131,8 +131,8 @@ class PlanExecutor:
         if self.is_in_order_backoff(step):
             retry_state = self.failed_orders[step.identity]
             retry_hint = (
-                f"the order is retried in {format_approximate_duration(retry_state.retry_at - self.context.now)}. To "
-                "retry now, run:"
+                f"the order is retried in {format_approximate_duration(retry_state.retry_at - self.context.unix_now)}. "
+                "To retry now, run:"
             )
             return PlannedStepResult(
                 step=step, problem=f"{retry_state.problem}; {retry_hint} systemctl reload acme-manager-client"
@@ -168,7 +168,7 @@ class PlanExecutor:
             if isinstance(error, OrderFailed):
                 attempts = self.failed_orders.get(step.identity, OrderRetryState()).attempts
                 self.failed_orders[step.identity] = OrderRetryState(
-                    problem, attempts + 1, self.context.now + _ORDER_BACKOFF.get_delay(attempts)
+                    problem, attempts + 1, self.context.unix_now + _ORDER_BACKOFF.get_delay(attempts)
                 )
             elif isinstance(error, ServerRejectedRequest):
                 self.failed_orders.pop(step.identity, None)
@@ -586,7 +586,7 @@ class PlanExecutor:
             fingerprint=installed_fingerprint,
             issued_at=metadata.issued_at,
             files=files,
-            installed_at=self.context.now if files else 0.0,
+            installed_at=self.context.unix_now if files else 0.0,
         )
         await self.context.state_file.set_entry(step.identity, entry)
 

@@ -25,7 +25,7 @@ class RunContext(msgspec.Struct, frozen=True):
     forced: bool = False
 
     @property
-    def now(self) -> float:
+    def unix_now(self) -> float:
         """The current time in Unix seconds."""
         return self.clock.now().timestamp()
 

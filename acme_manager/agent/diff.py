@@ -88,13 +88,13 @@ def is_older_than_installed(
 
 
 def has_server_version_regressed(
-    server_certificate: Certificate, entry: CertificateStateEntry | None, now: float
+    server_certificate: Certificate, entry: CertificateStateEntry | None, unix_now: float
 ) -> bool:
     """Return whether the server now has an older version of a device's certificate than the state file records.
 
-    The certificate is only on the device, so only the server's issue times can be compared. A recorded time after `now`
-    (Unix seconds) comes from a clock that was ahead, and is ignored.
+    The certificate is only on the device, so only the server's issue times can be compared. A recorded time after
+    `unix_now` comes from a clock that was ahead, and is ignored.
     """
-    if entry is None or is_recorded_in_future(entry.issued_at / 1000, now):
+    if entry is None or is_recorded_in_future(entry.issued_at / 1000, unix_now):
         return False
     return 0 < server_certificate.issued_at < entry.issued_at

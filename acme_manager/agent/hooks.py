@@ -60,7 +60,7 @@ class HookRunner:
     def due_deployments(self) -> LocalDeployments:
         """The deployments to attempt now. A deployment waits while its command is configured but not enabled."""
         deployments = select_due_deployments(
-            self.context.state_file.state.deliveries, self.context.now, forced=self.context.forced
+            self.context.state_file.state.deliveries, self.context.unix_now, forced=self.context.forced
         )
         return {
             identity: deployment
@@ -116,8 +116,8 @@ class HookRunner:
             )
             for identity, deployment in self.context.state_file.state.deliveries.items()
             if not deployment.served
-            and deployment.is_in_backoff(self.context.now)
-            and not deployment.may_hook_be_running(self.context.now, self.common.post_cmd_timeout)
+            and deployment.is_in_backoff(self.context.unix_now)
+            and not deployment.may_hook_be_running(self.context.unix_now, self.common.post_cmd_timeout)
             and self._build_command_if_enabled(
                 self._post_commands_by_identity.get(identity, "") or self.common.post_cmd_run, 0
             )
@@ -131,13 +131,13 @@ class HookRunner:
         if command is not None:
             await self._save_deployments(
                 {
-                    identity: deployment.with_attempt_started(self.context.now)
+                    identity: deployment.with_attempt_started(self.context.unix_now)
                     for identity, deployment in previous.items()
                 }
             )
         errors = await self._run_and_log_command(command, list(hooks_by_identity))
         updated = {
-            identity: deployment.without(hooks_by_identity[identity], self.context.now)
+            identity: deployment.without(hooks_by_identity[identity], self.context.unix_now)
             for identity, deployment in previous.items()
         }
         if errors:
@@ -288,7 +288,7 @@ async def record_rollback(identity: str, newer_version: PemBundle, context: RunC
         certificate=identity,
     )
     context.metrics.rollbacks.inc()
-    times = {"issued_at": 0, "installed_at": context.now, "given_up_at": context.now}
+    times = {"issued_at": 0, "installed_at": context.unix_now, "given_up_at": context.unix_now}
     await context.state_file.update_entry(
         identity, fingerprint=installed_fingerprint, given_up=rejected_fingerprint, files=(), **times
     )
@@ -351,7 +351,7 @@ def _is_rollout_in_progress(identity: str, entry: CertificateStateEntry, context
     state = context.state_file.state
     destinations = configured.destinations if configured else ()
     deliveries = [state.get_destination_delivery(name, identity) for name in destinations]
-    active_hosts = (section for section in state.others.values() if section.get("next_by", 0.0) > context.now)
+    active_hosts = (section for section in state.others.values() if section.get("next_by", 0.0) > context.unix_now)
     if any(identity in section["commands"] for section in active_hosts):
         return True
     return not all(

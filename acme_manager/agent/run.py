@@ -217,7 +217,9 @@ class AgentRunner:
                 self.metrics.config_error.set(prepared.loaded.load_error is not None)
                 with suppress(OSError):
                     record_start = partial(
-                        AgentState.with_run_started, now=prepared.context.now, interval=self.flags.check_config_interval
+                        AgentState.with_run_started,
+                        unix_now=prepared.context.unix_now,
+                        interval=self.flags.check_config_interval,
                     )
                     await prepared.context.state_file.apply_change(record_start)
                 return await self.apply_plan(prepared)
@@ -291,7 +293,7 @@ class AgentRunner:
             server=server,
             disk={},
             record=context.state_file.entries,
-            now=self.clock.now().timestamp(),
+            unix_now=self.clock.now().timestamp(),
             server_now=None if server_time is None else server_time.timestamp(),
             max_deletions=self.flags.deletion_limit,
             order_now=order_now,
@@ -317,15 +319,15 @@ class AgentRunner:
         )
 
     def _report_clock_skew(self, plan_input: PlanInput) -> None:
-        server_now = plan_input.now if plan_input.server_now is None else plan_input.server_now
-        self.metrics.clock_ahead.set(plan_input.now - server_now)
+        server_now = plan_input.unix_now if plan_input.server_now is None else plan_input.server_now
+        self.metrics.clock_ahead.set(plan_input.unix_now - server_now)
         if len(plan_input.clock_readings) > 1:
             _log.warning(
                 "the clocks of this host and the server differ: check NTP on both. Until the clocks agree, scheduled "
                 "certificate deletions may be late",
-                ahead_by=format_approximate_duration(plan_input.now - server_now)
-                if plan_input.now > server_now
-                else f"-{format_approximate_duration(server_now - plan_input.now)}",
+                ahead_by=format_approximate_duration(plan_input.unix_now - server_now)
+                if plan_input.unix_now > server_now
+                else f"-{format_approximate_duration(server_now - plan_input.unix_now)}",
             )
 
     @cached_property
@@ -490,20 +492,22 @@ class AgentRunner:
         If every run since the agent's start has failed, the report is built from the state file.
         """
         config = (await trio.to_thread.run_sync(self.load_config)).config
-        now = self.clock.now().timestamp()
+        unix_now = self.clock.now().timestamp()
         last_report = self.reporter.last
         if last_report is None:
             entries = (await open_state_file(config.common)).entries
             disk = {identity: InstalledFilesState(fingerprint=entry.fingerprint) for identity, entry in entries.items()}
-            plan_input = PlanInput(config=config, server={}, disk=disk, record=entries, now=now)
-            last_report = build_host_report(get_reported_host_name(), plan_input, {}, now, pull=self.flags.pull_only)
+            plan_input = PlanInput(config=config, server={}, disk=disk, record=entries, unix_now=unix_now)
+            last_report = build_host_report(
+                get_reported_host_name(), plan_input, {}, unix_now, pull=self.flags.pull_only
+            )
         last_report = attrs.evolve(
             last_report, crls=await self.trust_files.list_crls_for_report(config.common.certificate_dir)
         )
         if self.reporter.last or last_report.certificates or last_report.crls:
             async with self.open_server_client(config.common) as server_client:
                 report = attrs.evolve(last_report, undone=(sanitize_report_text(f"run failed: {reason}"),))
-                await self.reporter.send_report_if_due(server_client, report, now)
+                await self.reporter.send_report_if_due(server_client, report, unix_now)
 
     async def _deliver_to_destinations(self, prepared: PreparedRun) -> DeliveryPassResult:
         """Deliver certificates to their destinations, and report the results to the server. May outlive the run."""
@@ -520,7 +524,7 @@ class AgentRunner:
             if not isinstance(server, FailedServerQuery):
                 with isolate_optional_task(OptionalTask.REPORTING, self.metrics, REPORT_TIMEOUT_SECONDS):
                     for report in build_destination_reports(statuses, server, redelivers=not self.flags.once):
-                        await self.reporter.send_report_if_due(server_client, report, prepared.context.now)
+                        await self.reporter.send_report_if_due(server_client, report, prepared.context.unix_now)
         return summarize_delivery_pass(statuses, delivery_pass.errors)
 
     def create_delivery_pass(self, context: RunContext, selected: Collection[str] = ()) -> DestinationDeliveryPass:
@@ -587,17 +591,17 @@ class AgentRunner:
         open_problems = [*(f"{identity}: {reason}" for identity, reason in prepared.manual_actions.items()), *messages]
         report = attrs.evolve(
             build_host_report(
-                get_reported_host_name(), plan_input, verification.results, context.now, pull=self.flags.pull_only
+                get_reported_host_name(), plan_input, verification.results, context.unix_now, pull=self.flags.pull_only
             ),
             foreign=tuple(self.verifier.prober.unmanaged) if context.config.common.discover else (),
             undone=tuple(map(sanitize_report_text, open_problems[:MAX_UNDONE_ITEMS])),
             crls=await self.trust_files.list_crls_for_report(context.config.common.certificate_dir),
         )
         self.reporter.last = report
-        await self.reporter.send_report_if_due(context.server_client, report, context.now)
+        await self.reporter.send_report_if_due(context.server_client, report, context.unix_now)
         if verification.discovery_complete:  # otherwise the server would forget the certificates that were missed
             await self.reporter.send_discovery_if_due(
-                context.server_client, self.verifier.prober.discovered, context.now
+                context.server_client, self.verifier.prober.discovered, context.unix_now
             )
 
     async def _apply_steps_in_safe_order(

@@ -62,7 +62,7 @@ async def show_status(runner: AgentRunner, names: Collection[str]) -> int:
         }
         for name, crl in crls.items():
             warning = format_crl_expiry_warning(
-                crl, context.clock.now(), agent_stopped=_is_next_run_overdue(state, context.now)
+                crl, context.clock.now(), agent_stopped=_is_next_run_overdue(state, context.unix_now)
             )
             if warning:
                 to_do[name] = warning
@@ -78,7 +78,7 @@ async def show_status(runner: AgentRunner, names: Collection[str]) -> int:
         if not names:
             sys.stderr.writelines(f"warning: {warning}\n" for warning in state.warnings)
         if state.ran_at:
-            print(_describe_last_run(state, context.now), file=sys.stderr)
+            print(_describe_last_run(state, context.unix_now), file=sys.stderr)
         return _compute_status_exit_code(prepared, selected, {*to_do, *verification.problems}, whole_host=not names)
 
 
@@ -116,8 +116,8 @@ def _get_deliveries_by_destination(prepared: PreparedRun, identity: str) -> Mapp
 def _list_host_problems(prepared: PreparedRun) -> Sequence[str]:
     state = prepared.context.state_file.state
     problems = list(state.problems)
-    if _is_next_run_overdue(state, prepared.context.now):
-        problems.insert(0, _describe_last_run(state, prepared.context.now))
+    if _is_next_run_overdue(state, prepared.context.unix_now):
+        problems.insert(0, _describe_last_run(state, prepared.context.unix_now))
     if prepared.context.config == AgentConfig():
         problems.append(EMPTY_CONFIGURATION)
     if prepared.loaded.load_error and not any(str(prepared.loaded.load_error) in problem for problem in problems):
@@ -128,13 +128,13 @@ def _list_host_problems(prepared: PreparedRun) -> Sequence[str]:
     return problems
 
 
-def _is_next_run_overdue(state: AgentState, now: float) -> bool:
-    return bool(state.ran_at) and state.next_by < now
+def _is_next_run_overdue(state: AgentState, unix_now: float) -> bool:
+    return bool(state.ran_at) and state.next_by < unix_now
 
 
-def _describe_last_run(state: AgentState, now: float) -> str:
+def _describe_last_run(state: AgentState, unix_now: float) -> str:
     text = f"the last run was at {format_utc_time(datetime.fromtimestamp(state.ran_at, UTC))}"
-    if _is_next_run_overdue(state, now):
+    if _is_next_run_overdue(state, unix_now):
         text += ", and no further run is scheduled: start the agent (systemctl start acme-manager-client) or its timer"
     return text
 

@@ -11,14 +11,14 @@ TOLERATED_CLOCK_SKEW_SECONDS = 300.0  # tolerated difference between the clocks 
 _MIN_CLOCK_JUMP_SECONDS = 60.0  # smaller jumps are ignored: they delay due work by no more than this
 
 
-def is_recorded_in_future(recorded_at: float, now: float) -> bool:
+def is_recorded_in_future(recorded_at: float, unix_now: float) -> bool:
     """Return True if the time of a past event lies in the future, so a clock that was ahead must have recorded it."""
-    return recorded_at > now + TOLERATED_CLOCK_SKEW_SECONDS
+    return recorded_at > unix_now + TOLERATED_CLOCK_SKEW_SECONDS
 
 
-def should_wait_until(deadline: float, now: float, max_wait_seconds: float) -> bool:
+def should_wait_until(deadline: float, unix_now: float, max_wait_seconds: float) -> bool:
     """Return True if the deadline is in the future, but no further away than the longest possible wait."""
-    return now < deadline <= now + max_wait_seconds + TOLERATED_CLOCK_SKEW_SECONDS
+    return unix_now < deadline <= unix_now + max_wait_seconds + TOLERATED_CLOCK_SKEW_SECONDS
 
 
 class ClockJumpDetector:

@@ -115,15 +115,15 @@ def validate_id_token_claims(
         raise LoginFailed("the ID token was issued to a different application (claim 'azp'): check ui.oidc.client_id")
     if not hmac.compare_digest(str(claims.get("nonce")).encode(), nonce.encode()):
         raise LoginFailed("the ID token belongs to a different login attempt (wrong nonce): log in again")
-    now = at.timestamp()
-    if _get_timestamp_claim(claims, "exp") + MAX_CLOCK_SKEW_SECONDS <= now:
-        seconds_late = now - _get_timestamp_claim(claims, "exp")
+    unix_now = at.timestamp()
+    if _get_timestamp_claim(claims, "exp") + MAX_CLOCK_SKEW_SECONDS <= unix_now:
+        seconds_late = unix_now - _get_timestamp_claim(claims, "exp")
         raise LoginFailed(
             f"the ID token expired {seconds_late:.0f} s ago: synchronize the clocks of the identity provider and this "
             "server"
         )
     for name in ("iat", "nbf"):
-        seconds_early = _get_timestamp_claim(claims, name) - now if name == "iat" or name in claims else 0.0
+        seconds_early = _get_timestamp_claim(claims, name) - unix_now if name == "iat" or name in claims else 0.0
         if seconds_early > MAX_CLOCK_SKEW_SECONDS:
             raise LoginFailed(
                 f"the ID token is dated {seconds_early:.0f} s in the future (claim '{name}'): synchronize the clocks "

@@ -128,7 +128,7 @@ def situations(draw: st.DrawFn) -> PlanInput:
         server=listed if draw(st.booleans()) else FailedServerQuery("connection refused"),
         disk={identity: draw(disks) for identity in identities if draw(st.booleans())},
         record=record,
-        now=100.0,
+        unix_now=100.0,
         max_deletions=draw(st.sampled_from([1, 0, 2, None])),
         config_doubt=draw(st.sampled_from(["", "", "an unknown key"])),
         previously_configured=draw(st.sampled_from([frozenset(), frozenset(identities)])),
@@ -245,7 +245,7 @@ def _after(situation: PlanInput, step: PlannedStep) -> PlanInput:
                 key_type=(step.configured.key_type if step.configured else "").lower() or DEFAULT_KEY_TYPE,
                 formats=frozenset(step.configured.formats if step.configured else ()),
             )
-    return replace(situation, server=server, disk=disk, record=record, now=situation.now)
+    return replace(situation, server=server, disk=disk, record=record, unix_now=situation.unix_now)
 
 
 def _made(common: CommonSection, configured: ConfiguredCertificate) -> Certificate:

@@ -189,7 +189,7 @@ class LastValidConfigCache:
         return [file for destination in destinations for file in destination.files]
 
     def load_or_use_last_valid(
-        self, path: Path, load: Callable[[Path], LoadedAgentConfig], now: float
+        self, path: Path, load: Callable[[Path], LoadedAgentConfig], unix_now: float
     ) -> LoadedAgentConfig:
         """Load the file, or return the last valid configuration if the file is invalid.
 
@@ -200,7 +200,7 @@ class LastValidConfigCache:
             if self._loaded is None and cache_file:
                 cached = load(cache_file)
                 self.previous_destinations = cached.config.destinations
-                self._loaded = cached if now - path.stat().st_ctime > _RECENT_CHANGE_SECONDS else None
+                self._loaded = cached if unix_now - path.stat().st_ctime > _RECENT_CHANGE_SECONDS else None
         try:
             loaded = load(path)
             is_empty = loaded.config == AgentConfig()

@@ -118,7 +118,7 @@ class DestinationDeliveryPass:
                 output = await program.run_action("preview", **build_program_payload(configured, parts))
                 preview = f"the login works; a delivery {output.get('would', 'would replace the certificate')}"
         except DestinationProgramFailed as error:
-            delivery = delivery.failed(str(error), error.cause, self.context.now)
+            delivery = delivery.failed(str(error), error.cause, self.context.unix_now)
             probe_result = None
         if probe_result is not None:
             preview += (
@@ -129,7 +129,7 @@ class DestinationDeliveryPass:
             destination=destination,
             delivery=delivery,
             probe_result=None,
-            at=self.context.now,
+            at=self.context.unix_now,
             preview=preview,
         )
 
@@ -145,7 +145,7 @@ class DestinationDeliveryPass:
                 status = await self._verify_and_deliver_if_due(
                     configured, parts, self.context.config.destinations[name], held=held and name not in self.redeliver
                 )
-            held = held or status.delivery.blocks_later_destinations(self.context.now)
+            held = held or status.delivery.blocks_later_destinations(self.context.unix_now)
             labels = (name, configured.issuer, configured.name, configured.domain)
             served = status.delivery.done and not status.error
             self.context.metrics.destinations.set_verification_result(
@@ -168,13 +168,13 @@ class DestinationDeliveryPass:
         probe_result = await _verify_destination(
             self.context, program, configured, parts, avoid_login=in_backoff or held or partly_delivered
         )
-        now = self.context.now
+        unix_now = self.context.unix_now
         responds = probe_result is not None and bool(probe_result.serial)
         delivery = _apply_probe_result(
-            delivery, probe_result, now, serves_other_certificate=responds or not destination.check
+            delivery, probe_result, unix_now, serves_other_certificate=responds or not destination.check
         )
         if delivery.done and not (in_backoff or destination.check):
-            delivery = attrs.evolve(delivery, next_try=now + _PROGRAM_VERIFY_INTERVAL_SECONDS)
+            delivery = attrs.evolve(delivery, next_try=unix_now + _PROGRAM_VERIFY_INTERVAL_SECONDS)
         past_deadline = trio.current_time() > self._start_deadline
         requested = destination.name in {*self.selected, *self.redeliver, *self.reconfigured}
         confirmed = delivery.stage is DeliveryStage.SERVED and not (
@@ -197,14 +197,14 @@ class DestinationDeliveryPass:
             or held
             or past_deadline
             or conflicting_identity
-            or (in_backoff and delivery.is_in_backoff(now, destination_responds=responds))
+            or (in_backoff and delivery.is_in_backoff(unix_now, destination_responds=responds))
         ):
-            delivery = delivery.with_attempt_started(now)
+            delivery = delivery.with_attempt_started(unix_now)
             await self._save_delivery_state(key, delivery)
             try:
                 self._require_device_compatibility(configured, parts, program)
                 await program.deliver_certificate(build_program_payload(configured, parts))
-                delivery = delivery.delivered(self.context.now)
+                delivery = delivery.delivered(self.context.unix_now)
                 probe_result = await _verify_destination(self.context, program, configured, parts, just_delivered=True)
             except DestinationProgramFailed as error:
                 probe_result = await _verify_destination(
@@ -220,7 +220,7 @@ class DestinationDeliveryPass:
                     and not (probe_result.serial or probe_result.unverified)
                 )
                 cause = DeliveryFailureCause.UNAVAILABLE if is_down else error.cause
-                delivery = delivery.failed(str(error), cause, self.context.now, destination_down=is_down)
+                delivery = delivery.failed(str(error), cause, self.context.unix_now, destination_down=is_down)
                 device_refused = (
                     configured.device_key and not cause and (probe_result is None or probe_result.is_failure)
                 )
@@ -232,7 +232,7 @@ class DestinationDeliveryPass:
             delivery = _apply_probe_result(
                 delivery,
                 probe_result,
-                self.context.now,
+                self.context.unix_now,
                 serves_other_certificate=probe_result is not None and bool(probe_result.serial),
             )
             log = _log.info if delivery.stage is DeliveryStage.SERVED else _log.warning
@@ -248,7 +248,7 @@ class DestinationDeliveryPass:
             destination=destination,
             delivery=delivery,
             probe_result=probe_result,
-            at=self.context.now,
+            at=self.context.unix_now,
             conflicting_identity=conflicting_identity,
         )
 
@@ -287,7 +287,7 @@ class DestinationDeliveryPass:
                 f"certificate for a new device key failed: {error}"
             )
             return delivery
-        return attrs.evolve(delivery, next_try=self.context.now + DEPLOYMENT_BACKOFF.max_delay)
+        return attrs.evolve(delivery, next_try=self.context.unix_now + DEPLOYMENT_BACKOFF.max_delay)
 
     def _require_device_compatibility(
         self, configured: ConfiguredCertificate, parts: PemBundle, program: DestinationProgram
@@ -305,12 +305,12 @@ class DestinationDeliveryPass:
 
     async def _is_destination_in_backoff(self, delivery: DestinationDeliveryState, program: DestinationProgram) -> bool:
         """Return whether a destination's next attempt is not due yet. A change of its settings ends the backoff."""
-        now = self.context.now
+        unix_now = self.context.unix_now
         requested = program.destination.name in {*self.redeliver, *self.reconfigured}
-        if self.context.forced or requested or not delivery.is_in_backoff(now, destination_responds=False):
+        if self.context.forced or requested or not delivery.is_in_backoff(unix_now, destination_responds=False):
             return False
         changed_at = await trio.to_thread.run_sync(program.read_last_change_time, self.config_changed_at)
-        changed_since_last_attempt = delivery.tried < changed_at <= now
+        changed_since_last_attempt = delivery.tried < changed_at <= unix_now
         return not changed_since_last_attempt
 
     def _selected_destination_names(self, configured: ConfiguredCertificate) -> Sequence[str]:
@@ -325,7 +325,7 @@ class DestinationDeliveryPass:
             if configured.device_key:
                 entry = self.context.state_file.entries.get(configured.identity)
                 stored = None if entry is None else await self.context.server_client.fetch_certificate(entry)
-                if stored is None or has_server_version_regressed(stored.certificate, entry, self.context.now):
+                if stored is None or has_server_version_regressed(stored.certificate, entry, self.context.unix_now):
                     return None
                 parts = PemBundle.from_stored_certificate(stored)
             else:
@@ -380,7 +380,7 @@ async def _verify_destination(
 def _apply_probe_result(
     delivery: DestinationDeliveryState,
     probe_result: TlsProbeResult | None,
-    now: float,
+    unix_now: float,
     *,
     serves_other_certificate: bool,
 ) -> DestinationDeliveryState:
@@ -389,5 +389,5 @@ def _apply_probe_result(
     if probe_result.unverified:
         return delivery.not_verified(probe_result.message) if delivery.done else delivery
     return delivery.with_verification_result(
-        probe_result.message, now, serves_other_certificate=serves_other_certificate
+        probe_result.message, unix_now, serves_other_certificate=serves_other_certificate
     )

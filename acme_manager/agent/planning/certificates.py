@@ -113,7 +113,7 @@ def plan_imported_certificate(plan_input: PlanInput, subject: CertificatePlanInp
         and disk.key_type == (configured.key_type.lower() or disk.key_type)
         and frozenset(imported.names) == get_certificate_names(configured)
     )
-    if not as_configured or plan_input.order_now == subject.identity or plan_input.now >= imported.order_from:
+    if not as_configured or plan_input.order_now == subject.identity or plan_input.unix_now >= imported.order_from:
         return None
     defect = _describe_file_defect(subject)
     if defect:
@@ -166,7 +166,7 @@ def plan_configured_certificate(plan_input: PlanInput, subject: CertificatePlanI
     if (
         server_certificate
         and configured.device_key
-        and has_server_version_regressed(server_certificate, subject.entry, plan_input.now)
+        and has_server_version_regressed(server_certificate, subject.entry, plan_input.unix_now)
     ):
         # The server's version may have been revoked.
         return subject.make_step(StepAction.REISSUE, "the server has an older version than the device", new_key=True)

@@ -169,7 +169,7 @@ class PlanInput(msgspec.Struct, frozen=True, kw_only=True):
     server: Mapping[str, Certificate] | FailedServerQuery  # by identity
     disk: Mapping[str, InstalledFilesState]
     record: EntriesByIdentity
-    now: float  # Unix seconds
+    unix_now: float
     server_now: float | None = None  # the server's time; None: unknown
     max_deletions: int | None = 1  # per run; None: unlimited
     config_doubt: str = ""  # why the configuration may be incomplete
@@ -188,9 +188,9 @@ class PlanInput(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def clock_readings(self) -> tuple[float, ...]:
         """This host's time, followed by the server's time if the two differ by more than the tolerated skew."""
-        if self.server_now is not None and abs(self.now - self.server_now) > TOLERATED_CLOCK_SKEW_SECONDS:
-            return (self.now, self.server_now)
-        return (self.now,)
+        if self.server_now is not None and abs(self.unix_now - self.server_now) > TOLERATED_CLOCK_SKEW_SECONDS:
+            return (self.unix_now, self.server_now)
+        return (self.unix_now,)
 
     def find_other_config_listing(self, identity: str) -> OtherAgentConfig | None:
         """Return the other configuration that a certificate belongs to, if there is one."""

@@ -39,7 +39,7 @@ def would_reinstall_rolled_back_version(plan_input: PlanInput, step: PlannedStep
     if plan_input.forced or step.action not in {StepAction.FETCH, StepAction.RESTORE} or not (entry and entry.given_up):
         return False
     waiting = should_wait_until(
-        entry.given_up_at + ROLLBACK_RETRY_DELAY_SECONDS, plan_input.now, ROLLBACK_RETRY_DELAY_SECONDS
+        entry.given_up_at + ROLLBACK_RETRY_DELAY_SECONDS, plan_input.unix_now, ROLLBACK_RETRY_DELAY_SECONDS
     )
     return waiting and step.server_certificate is not None and step.server_certificate.fingerprint == entry.given_up
 

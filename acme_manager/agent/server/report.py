@@ -81,11 +81,11 @@ class HostReportSender:
         self._sent_discovery: tuple[Sequence[Mapping[str, str]], float] = (), 0.0  # with the next due time
 
     async def send_report_if_due(
-        self, server_client: ServerClient, report: host_report.AgentHostReport, now: float
+        self, server_client: ServerClient, report: host_report.AgentHostReport, unix_now: float
     ) -> None:
-        """Send a report if it is due; `now` is in Unix seconds. Failures are only logged."""
+        """Send a report if it is due; `unix_now` is in Unix seconds. Failures are only logged."""
         last_facts, due_at = self._sent_by_host.get(report.host, (None, 0.0))
-        if report.facts == last_facts and should_wait_until(due_at, now, _REPORT_INTERVAL_SECONDS):
+        if report.facts == last_facts and should_wait_until(due_at, unix_now, _REPORT_INTERVAL_SECONDS):
             return
         try:
             await server_client.send_host_report(host_report.host_report_to_json(report))
@@ -105,14 +105,14 @@ class HostReportSender:
                 alerted_as="silent",
             )
             return
-        self._sent_by_host[report.host] = report.facts, now + _REPORT_INTERVAL_SECONDS
+        self._sent_by_host[report.host] = report.facts, unix_now + _REPORT_INTERVAL_SECONDS
 
     async def send_discovery_if_due(
-        self, server_client: ServerClient, discovered: Sequence[Mapping[str, str]], now: float
+        self, server_client: ServerClient, discovered: Sequence[Mapping[str, str]], unix_now: float
     ) -> None:
         """Report this host's discovered certificates if they have changed, otherwise once a day."""
         last_discovered, due_at = self._sent_discovery
-        if discovered == last_discovered and should_wait_until(due_at, now, _DISCOVERY_REPORT_INTERVAL_SECONDS):
+        if discovered == last_discovered and should_wait_until(due_at, unix_now, _DISCOVERY_REPORT_INTERVAL_SECONDS):
             return
         interval = _DISCOVERY_REPORT_INTERVAL_SECONDS
         try:
@@ -122,7 +122,7 @@ class HostReportSender:
         except AcmeManagerError as error:  # the server may be older
             _log.debug("discovered certificates could not be reported to the server", err=str(error))
             interval = _REPORT_INTERVAL_SECONDS
-        self._sent_discovery = discovered, now + interval
+        self._sent_discovery = discovered, unix_now + interval
 
 
 def _build_certificate_report_entry(

@@ -92,13 +92,13 @@ class AgentState:
     ran_at: float = 0.0  # when the last run began, in Unix seconds
     next_by: float = 0.0  # when the next run is overdue; 0: the service was stopped
 
-    def with_run_started(self, now: float, interval: float) -> AgentState:
+    def with_run_started(self, unix_now: float, interval: float) -> AgentState:
         """Return the state after a run has started.
 
         A timer may have any interval, so the next run counts as overdue after three times the last observed interval.
         """
-        expected_interval = max(interval, min(now - self.ran_at, _MAX_RUN_INTERVAL_SECONDS))
-        return attrs.evolve(self, ran_at=now, next_by=now + 3 * expected_interval + _MAX_RUN_DURATION_SECONDS)
+        expected_interval = max(interval, min(unix_now - self.ran_at, _MAX_RUN_INTERVAL_SECONDS))
+        return attrs.evolve(self, ran_at=unix_now, next_by=unix_now + 3 * expected_interval + _MAX_RUN_DURATION_SECONDS)
 
     def with_entry(self, identity: str, entry: CertificateStateEntry | None) -> AgentState:
         """Return the state with a certificate's entry replaced, or removed if `entry` is None."""
@@ -256,32 +256,32 @@ class LocalDeploymentState:
     served: bool = False  # at the last verification
     blameless: bool = False  # the commands fail with the previous version, too
 
-    def with_attempt_started(self, now: float) -> LocalDeploymentState:
+    def with_attempt_started(self, unix_now: float) -> LocalDeploymentState:
         """Return the state to store while a command runs, which remains if the agent is stopped meanwhile."""
         reason = "the agent was stopped while post_cmd_run was running"
         return attrs.evolve(
-            self, tries=self.tries + 1, next_try=now + DEPLOYMENT_BACKOFF.get_delay(self.tries), why=reason
+            self, tries=self.tries + 1, next_try=unix_now + DEPLOYMENT_BACKOFF.get_delay(self.tries), why=reason
         )
 
-    def without(self, succeeded: frozenset[PostDeployHook], now: float) -> LocalDeploymentState:
+    def without(self, succeeded: frozenset[PostDeployHook], unix_now: float) -> LocalDeploymentState:
         """Return the state after commands have succeeded. After the last, the service has until the next attempt."""
         remaining = self.left - succeeded
-        return attrs.evolve(self if remaining else self.with_attempt_started(now), left=remaining)
+        return attrs.evolve(self if remaining else self.with_attempt_started(unix_now), left=remaining)
 
-    def may_hook_be_running(self, now: float, timeout: float) -> bool:
+    def may_hook_be_running(self, unix_now: float, timeout: float) -> bool:
         """Return whether a started command may still be running, for example in another agent with this folder."""
         started_at = self.next_try - DEPLOYMENT_BACKOFF.get_delay(self.tries - 1)
-        return bool(self.left and self.next_try) and should_wait_until(started_at + timeout, now, timeout)
+        return bool(self.left and self.next_try) and should_wait_until(started_at + timeout, unix_now, timeout)
 
-    def is_in_backoff(self, now: float) -> bool:
+    def is_in_backoff(self, unix_now: float) -> bool:
         """Return whether the time of the next attempt has not come yet."""
-        return should_wait_until(self.next_try, now, DEPLOYMENT_BACKOFF.max_delay)
+        return should_wait_until(self.next_try, unix_now, DEPLOYMENT_BACKOFF.max_delay)
 
 
 LocalDeployments = Mapping[str, LocalDeploymentState]  # by the identity of the certificate
 
 
-def select_due_deployments(deployments: LocalDeployments, now: float, *, forced: bool = False) -> LocalDeployments:
+def select_due_deployments(deployments: LocalDeployments, unix_now: float, *, forced: bool = False) -> LocalDeployments:
     """Return the deployments to attempt now; `forced` ignores the backoff.
 
     A deployment whose commands all succeeded without effect starts again with the first command.
@@ -289,7 +289,7 @@ def select_due_deployments(deployments: LocalDeployments, now: float, *, forced:
     return {
         identity: attrs.evolve(deployment, left=deployment.left or frozenset(PostDeployHook), next_try=0.0, why="")
         for identity, deployment in deployments.items()
-        if not deployment.served and (forced or not deployment.is_in_backoff(now))
+        if not deployment.served and (forced or not deployment.is_in_backoff(unix_now))
     }
 
 
@@ -416,32 +416,32 @@ class DestinationDeliveryState:
         """Return this state if it is about the given version, otherwise a new, due delivery of that version."""
         return self if self.version == fingerprint else DestinationDeliveryState(version=fingerprint, has=self.has)
 
-    def is_in_backoff(self, now: float, *, destination_responds: bool) -> bool:
+    def is_in_backoff(self, unix_now: float, *, destination_responds: bool) -> bool:
         """Return whether the next attempt is not due yet. A destination that was down is due once it responds."""
         return not (self.off and destination_responds) and should_wait_until(
-            self.next_try, now, DEPLOYMENT_BACKOFF.max_delay
+            self.next_try, unix_now, DEPLOYMENT_BACKOFF.max_delay
         )
 
-    def blocks_later_destinations(self, now: float) -> bool:
+    def blocks_later_destinations(self, unix_now: float) -> bool:
         """Return whether later destinations must not get the certificate yet."""
-        return not self.done and should_wait_until(self.held_until, now, _ROLLOUT_HOLD_SECONDS)
+        return not self.done and should_wait_until(self.held_until, unix_now, _ROLLOUT_HOLD_SECONDS)
 
-    def with_attempt_started(self, now: float) -> DestinationDeliveryState:
+    def with_attempt_started(self, unix_now: float) -> DestinationDeliveryState:
         """Return the state to store while the program runs, which remains if the agent is stopped meanwhile.
 
         An attempt that a user requests before it is due does not lengthen the backoff.
         """
-        is_early = self.tries and should_wait_until(self.next_try, now, DEPLOYMENT_BACKOFF.max_delay)
+        is_early = self.tries and should_wait_until(self.next_try, unix_now, DEPLOYMENT_BACKOFF.max_delay)
         reason = "the agent was stopped while the destination's program was running"
         attempts = self.tries if is_early else self.tries + 1
         failed = attrs.evolve(self, stage=DeliveryStage.FAILED, why=reason, tries=attempts, halfway=True)
-        return failed.not_verified("").paused(now)
+        return failed.not_verified("").paused(unix_now)
 
     def failed(
-        self, reason: str, cause: DeliveryFailureCause, now: float, *, destination_down: bool = False
+        self, reason: str, cause: DeliveryFailureCause, unix_now: float, *, destination_down: bool = False
     ) -> DestinationDeliveryState:
         """Return the state after the destination's program has failed."""
-        held_until = self._rollout_hold_deadline(now) if cause is DeliveryFailureCause.UNKNOWN else self.held_until
+        held_until = self._rollout_hold_deadline(unix_now) if cause is DeliveryFailureCause.UNKNOWN else self.held_until
         may_be_busy = (
             cause is DeliveryFailureCause.UNAVAILABLE and not destination_down
         )  # no probe shows when that ends
@@ -450,18 +450,18 @@ class DestinationDeliveryState:
         failed = attrs.evolve(
             self, stage=DeliveryStage.FAILED, why=reason, tries=attempts, off=destination_down, halfway=partly_delivered
         )
-        return attrs.evolve(failed, held_until=held_until).paused(now)
+        return attrs.evolve(failed, held_until=held_until).paused(unix_now)
 
-    def delivered(self, now: float) -> DestinationDeliveryState:
+    def delivered(self, unix_now: float) -> DestinationDeliveryState:
         """Return the state after the destination's program has succeeded."""
-        return attrs.evolve(self, stage=DeliveryStage.DELIVERED, why="", off=False, has=self.version).paused(now)
+        return attrs.evolve(self, stage=DeliveryStage.DELIVERED, why="", off=False, has=self.version).paused(unix_now)
 
-    def paused(self, now: float) -> DestinationDeliveryState:
-        """Return the state with the next attempt scheduled, after an attempt that ended `now`."""
-        return attrs.evolve(self, next_try=now + DEPLOYMENT_BACKOFF.get_delay(self.tries - 1))
+    def paused(self, unix_now: float) -> DestinationDeliveryState:
+        """Return the state with the next attempt scheduled, after an attempt that ended `unix_now`."""
+        return attrs.evolve(self, next_try=unix_now + DEPLOYMENT_BACKOFF.get_delay(self.tries - 1))
 
     def with_verification_result(
-        self, fault: str, now: float, *, serves_other_certificate: bool
+        self, fault: str, unix_now: float, *, serves_other_certificate: bool
     ) -> DestinationDeliveryState:
         """Return the state after the destination was verified. `fault` is empty if it serves the certificate."""
         cleared = self.not_verified("")
@@ -474,15 +474,15 @@ class DestinationDeliveryState:
         ):  # down, and probably still has the certificate
             return self.not_verified(fault, unreachable=True)
         return attrs.evolve(
-            cleared, stage=DeliveryStage.DELIVERED, why=fault, held_until=self._rollout_hold_deadline(now)
+            cleared, stage=DeliveryStage.DELIVERED, why=fault, held_until=self._rollout_hold_deadline(unix_now)
         )
 
     def not_verified(self, reason: str, *, unreachable: bool = False) -> DestinationDeliveryState:
         """Return the state after verification failed for this reason; an empty reason clears an earlier failure."""
         return attrs.evolve(self, unverified=reason, unreachable=unreachable)
 
-    def _rollout_hold_deadline(self, now: float) -> float:
-        return self.held_until or now + _ROLLOUT_HOLD_SECONDS
+    def _rollout_hold_deadline(self, unix_now: float) -> float:
+        return self.held_until or unix_now + _ROLLOUT_HOLD_SECONDS
 
 
 def destination_delivery_key(destination: str, identity: str) -> str:

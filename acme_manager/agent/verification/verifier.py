@@ -75,7 +75,7 @@ class DeploymentVerificationResult(msgspec.Struct, frozen=True, kw_only=True):
         for identity, result in self.results.items():
             if result.is_failure:
                 problems[identity] = result.message
-            elif result.status is ServedNameStatus.EXPIRED:
+            elif result.status is ServedNameStatus.EXPIRED and result.not_after:
                 problems[identity] = (
                     f"the installed certificate is in use, but expired on {format_utc_time(result.not_after)}. "
                     f"Renew it: acme-manager-client renew {quote(identity)}"

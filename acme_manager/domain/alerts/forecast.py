@@ -43,17 +43,17 @@ class CertificateRenewalCycle(msgspec.Struct, frozen=True, gc=False):
         """The age, in seconds, at which the next certificate is renewed."""
         return max(_LATEST_RENEWAL_SHARE, 1 - (self.expires - self.due) / self.lifetime) * self.lifetime
 
-    def predict_expiry(self, works_until: float, now: float) -> float:
+    def predict_expiry(self, works_until: float, unix_now: float) -> float:
         """Return when the certificate or its last successor expires; NEVER if that is beyond the horizon.
 
         Orders and deployments are assumed to work until `works_until`, and never again.
         """
         end = self.expires
-        due = max(self.due, now)
+        due = max(self.due, unix_now)
         if due + self.slack < min(works_until, end):
             # Later renewals happen at a similar age, but the exact day is unknown.
             end = max(due + self.lifetime, works_until + self.lifetime - self.renewal_age - self.slack)
-        return end if end < now + FORECAST_HORIZON_SECONDS else NEVER
+        return end if end < unix_now + FORECAST_HORIZON_SECONDS else NEVER
 
 
 class ForecastCertificate(NamedTuple):

@@ -239,10 +239,12 @@ def _check_deployment_overdue(inputs: ConditionInputs, now: datetime) -> Certifi
         [names for status, names in overdue.items() if status.is_outdated], excluded=set(inputs.never_delivered)
     )
     unserved_hosts = _format_host_names([overdue.get(HostDeploymentStatus.NOT_SERVED, ()), inputs.never_delivered])
-    expired = inputs.predecessor_end is not None and inputs.predecessor_end <= now
+    expiry_note = ""
+    if inputs.predecessor_end is not None and inputs.predecessor_end <= now:
+        expiry_note = f"The outdated certificate expired on {format_utc_time(inputs.predecessor_end)}."
     sentences = (
         f"The previous certificate is still served by {outdated_hosts}." if outdated_hosts else "",
-        f"The outdated certificate expired on {format_utc_time(inputs.predecessor_end)}." if expired else "",
+        expiry_note,
         f"The certificate is not served by {unserved_hosts}." if unserved_hosts else "",
     )
     if HostDeploymentStatus.OLD_SERVED in overdue:

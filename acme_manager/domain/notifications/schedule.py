@@ -109,7 +109,7 @@ class Notification(msgspec.Struct, frozen=True, kw_only=True):
 def track_active_alerts(
     state: NotificationState,
     alerts: Mapping[str, Alert],
-    now: float,
+    unix_now: float,
     delay_seconds: float,
     hidden_keys: Container[str] = (),
 ) -> NotificationState:
@@ -120,38 +120,38 @@ def track_active_alerts(
     if len(alerts) > _MAX_TRACKED_ALERTS:
         keys_by_priority = sorted(alerts, key=lambda key: (key not in state.problems, alerts[key].severity.rank))
         alerts = {key: alerts[key] for key in keys_by_priority[:_MAX_TRACKED_ALERTS]}
-    previous = {key: _clamp_future_timestamps(tracked, now) for key, tracked in state.problems.items()}
-    updated = {key: _track_active_alert(previous.get(key), alert, now) for key, alert in alerts.items()}
+    previous = {key: _clamp_future_timestamps(tracked, unix_now) for key, tracked in state.problems.items()}
+    updated = {key: _track_active_alert(previous.get(key), alert, unix_now) for key, alert in alerts.items()}
     for key, tracked in previous.items():
         if key in alerts:
             continue
-        inactive_since = tracked.gone or (0.0 if key in hidden_keys else now)
-        should_keep = tracked.tried or tracked.over or not inactive_since or now - inactive_since < delay_seconds
+        inactive_since = tracked.gone or (0.0 if key in hidden_keys else unix_now)
+        should_keep = tracked.tried or tracked.over or not inactive_since or unix_now - inactive_since < delay_seconds
         if not should_keep and tracked.returns:
             should_keep = True
-            tracked = replace(tracked, over=now)  # noqa: PLW2901
+            tracked = replace(tracked, over=unix_now)  # noqa: PLW2901
         ended_as_planned = 0 < tracked.ends <= inactive_since
-        resolved_long_ago = tracked.over and now - tracked.over >= SECONDS_PER_DAY
+        resolved_long_ago = tracked.over and unix_now - tracked.over >= SECONDS_PER_DAY
         if should_keep and not ended_as_planned and not resolved_long_ago:
             updated[key] = replace(tracked, gone=inactive_since)
     attempts = {key: failures for key, failures in state.attempts.items() if key in updated or key == DIGEST_KEY}
     return replace(state, problems=updated, attempts=attempts)
 
 
-def _clamp_future_timestamps(tracked: TrackedAlert, now: float) -> TrackedAlert:
-    """Return the history with future timestamps set to `now`: a clock that was ahead may have recorded them."""
-    clamped = {field: now for field in _TIMESTAMP_FIELDS if getattr(tracked, field) > now}
+def _clamp_future_timestamps(tracked: TrackedAlert, unix_now: float) -> TrackedAlert:
+    """Return the history with future timestamps set to `unix_now`: a clock that was ahead may have recorded them."""
+    clamped = {field: unix_now for field in _TIMESTAMP_FIELDS if getattr(tracked, field) > unix_now}
     return replace(tracked, **clamped)
 
 
-def _track_active_alert(tracked: TrackedAlert | None, alert: Alert, now: float) -> TrackedAlert:
+def _track_active_alert(tracked: TrackedAlert | None, alert: Alert, unix_now: float) -> TrackedAlert:
     """Return the history of an alert that is active now. `tracked` is None for a new alert."""
     title = alert.title[:_MAX_STORED_TITLE_CHARACTERS]
-    since = min(now, alert.since.timestamp()) if alert.since else now
+    since = min(unix_now, alert.since.timestamp()) if alert.since else unix_now
     escalated_at = alert.worse.timestamp() if alert.worse else 0.0
     if tracked is None or tracked.over:  # new, or recurred after its resolution was sent
         return TrackedAlert(
-            id=_derive_notification_id(alert.key, alert.episode or now),
+            id=_derive_notification_id(alert.key, alert.episode or unix_now),
             title=title,
             since=since,
             ends=alert.until.timestamp() if alert.until else 0.0,
@@ -160,7 +160,9 @@ def _track_active_alert(tracked: TrackedAlert | None, alert: Alert, now: float) 
         )
     if not tracked.tried:
         return replace(tracked, title=title, since=min(since, tracked.since), gone=0.0, worse=escalated_at)
-    if escalated_at > tracked.worse and 0 < tracked.delivered <= now - _ESCALATION_BACKOFF.get_delay(tracked.returns):
+    if escalated_at > tracked.worse and 0 < tracked.delivered <= unix_now - _ESCALATION_BACKOFF.get_delay(
+        tracked.returns
+    ):
         return replace(tracked, title=title, gone=0.0, delivered=0.0, returns=tracked.returns + 1, worse=escalated_at)
     return replace(tracked, gone=0.0, returns=tracked.returns + bool(tracked.gone))
 
@@ -170,7 +172,7 @@ def _derive_notification_id(key: str, occurrence: object) -> str:
 
 
 def merge_states_from_other_nodes(
-    state: NotificationState, other_states: Iterable[NotificationState], now: float, *, is_leader: bool
+    state: NotificationState, other_states: Iterable[NotificationState], unix_now: float, *, is_leader: bool
 ) -> NotificationState:
     """Add the notifications that other nodes sent during the last day, while there was no leader.
 
@@ -182,7 +184,7 @@ def merge_states_from_other_nodes(
         for key, remote in other_state.problems.items():
             local = merged.get(key)
             is_newer = local is None or not local.delivered or (local.over and local.over < remote.delivered)
-            if is_newer and (is_leader or not remote.over) and now - remote.delivered < SECONDS_PER_DAY:
+            if is_newer and (is_leader or not remote.over) and unix_now - remote.delivered < SECONDS_PER_DAY:
                 merged[key] = replace(remote, gone=0.0, over=0.0)
     return replace(state, problems=merged)
 
@@ -190,7 +192,7 @@ def merge_states_from_other_nodes(
 def list_due_notifications(
     state: NotificationState,
     alerts: Mapping[str, Alert],
-    now: float,
+    unix_now: float,
     delay_seconds: float,
     base_url: str = "",
     is_dismissed: Callable[[str], bool] = lambda _key: False,
@@ -205,8 +207,8 @@ def list_due_notifications(
     """
     new_by_cause: dict[str, list[Notification]] = {}
     for key, tracked in state.problems.items():
-        has_lasted = key in alerts and (alerts[key].urgent or now - tracked.since >= delay_seconds)
-        if has_lasted and not tracked.delivered and not is_retry_delayed(state, key, now):
+        has_lasted = key in alerts and (alerts[key].urgent or unix_now - tracked.since >= delay_seconds)
+        if has_lasted and not tracked.delivered and not is_retry_delayed(state, key, unix_now):
             new_by_cause.setdefault(alerts[key].cause or key, []).append(
                 _build_alert_notification(alerts[key], tracked, base_url)
             )
@@ -218,8 +220,8 @@ def list_due_notifications(
             sent_by_id.setdefault(notification_id, []).append((key, tracked))
             if (
                 not tracked.gone
-                or now - tracked.gone < _compute_resolve_delay(tracked, delay_seconds)
-                or is_retry_delayed(state, key, now)
+                or unix_now - tracked.gone < _compute_resolve_delay(tracked, delay_seconds)
+                or is_retry_delayed(state, key, unix_now)
             ):
                 unresolved_ids.add(notification_id)
     resolutions = [
@@ -235,10 +237,10 @@ def list_due_notifications(
     ]
 
 
-def is_retry_delayed(state: NotificationState, subject_key: str, now: float) -> bool:
+def is_retry_delayed(state: NotificationState, subject_key: str, unix_now: float) -> bool:
     """Return True if it is too early to retry the notification about an alert or the digest."""
     failures = state.attempts.get(subject_key)
-    return failures is not None and should_wait_until(failures.again, now, MAX_RETRY_DELAY_SECONDS)
+    return failures is not None and should_wait_until(failures.again, unix_now, MAX_RETRY_DELAY_SECONDS)
 
 
 def _compute_resolve_delay(tracked: TrackedAlert, delay_seconds: float) -> float:
@@ -335,28 +337,30 @@ def _format_title_list(notifications: Sequence[Notification]) -> Sequence[str]:
 
 
 def mark_notifications_attempted(
-    state: NotificationState, notifications: Iterable[Notification], now: float
+    state: NotificationState, notifications: Iterable[Notification], unix_now: float
 ) -> NotificationState:
     """Return the state to store before these notifications are sent."""
     return _set_timestamp_if_unset(
         state,
         [key for notification in notifications if not notification.over for key in notification.about],
         "tried",
-        now,
+        unix_now,
     )
 
 
-def mark_notification_delivered(state: NotificationState, notification: Notification, now: float) -> NotificationState:
+def mark_notification_delivered(
+    state: NotificationState, notification: Notification, unix_now: float
+) -> NotificationState:
     """Return the state after a notification has reached the receiver."""
     attempts = {key: failures for key, failures in state.attempts.items() if key not in notification.subject_keys}
     state = replace(state, attempts=attempts)
     if notification.digest:
         return replace(state, digest=notification.digest)
     updated = _set_timestamp_if_unset(
-        mark_notifications_attempted(state, [notification], now),
+        mark_notifications_attempted(state, [notification], unix_now),
         notification.about,
         "over" if notification.over else "delivered",
-        now,
+        unix_now,
     )
     if notification.over or len(notification.about) == 1:
         return updated
@@ -365,14 +369,14 @@ def mark_notification_delivered(state: NotificationState, notification: Notifica
 
 
 def _set_timestamp_if_unset(
-    state: NotificationState, alert_keys: Iterable[str], field: str, now: float
+    state: NotificationState, alert_keys: Iterable[str], field: str, unix_now: float
 ) -> NotificationState:
-    """Set a timestamp field of these alerts to `now`, unless the field is already set."""
+    """Set a timestamp field of these alerts to `unix_now`, unless the field is already set."""
     changed = {}
     for key in alert_keys:
         tracked = state.problems[key]
         if not getattr(tracked, field):
-            changed[key] = replace(tracked, **{field: now})
+            changed[key] = replace(tracked, **{field: unix_now})
     return replace(state, problems={**state.problems, **changed})
 
 
@@ -415,9 +419,9 @@ def build_digest_notification(month: str, lines: Iterable[str], receiver: str) -
     )
 
 
-def build_test_notification(now: float, sender: str) -> Notification:
+def build_test_notification(unix_now: float, sender: str) -> Notification:
     """Return a test notification."""
-    notification_id = _derive_notification_id("test", now)
+    notification_id = _derive_notification_id("test", unix_now)
     text = f"Notifications from {sender} work. You will be notified of each alert, and again when it is resolved."
     return Notification(
         id=notification_id, title="Test notification", text=f"{text}\n\n{_format_notification_footer(notification_id)}"
@@ -452,35 +456,35 @@ class NotificationSendResult(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def apply_send_result(
-    state: NotificationState, target: str, notification: Notification, result: NotificationSendResult, now: float
+    state: NotificationState, target: str, notification: Notification, result: NotificationSendResult, unix_now: float
 ) -> NotificationState:
     """Return a receiver's state after an attempt to notify one lagging `target`, or all targets if that is empty."""
     if target:
         target_state = state.apart[target]
         done = result.reached or result.refused
         target_state = (
-            mark_notification_delivered(target_state, notification, now)
+            mark_notification_delivered(target_state, notification, unix_now)
             if done
-            else _record_failed_send(target_state, notification, now, uncertain=result.uncertain)
+            else _record_failed_send(target_state, notification, unix_now, uncertain=result.uncertain)
         )
         return replace(state, apart={**state.apart, target: target_state})
     if not result.reached:
-        return _record_failed_send(state, notification, now, uncertain=result.uncertain)
+        return _record_failed_send(state, notification, unix_now, uncertain=result.uncertain)
     lagging = dict(state.apart)
     for missed_target, uncertain in result.missed_targets.items():
         lagging[missed_target] = _record_failed_send(
             _add_missed_notification(lagging.get(missed_target, NotificationState()), state, notification),
             notification,
-            now,
+            unix_now,
             uncertain=uncertain,
         )
-    for delayed_target in iter_targets_in_backoff(state, now):
+    for delayed_target in iter_targets_in_backoff(state, unix_now):
         target_state = _add_missed_notification(lagging[delayed_target], state, notification)
         latest_retry = max(target_state.attempts.values(), key=lambda failures: failures.again)
         lagging[delayed_target] = replace(
             target_state, attempts={**target_state.attempts, **dict.fromkeys(notification.subject_keys, latest_retry)}
         )
-    return replace(mark_notification_delivered(state, notification, now), apart=lagging)
+    return replace(mark_notification_delivered(state, notification, unix_now), apart=lagging)
 
 
 def _add_missed_notification(
@@ -496,7 +500,7 @@ def _add_missed_notification(
 
 
 def _record_failed_send(
-    state: NotificationState, notification: Notification, now: float, *, uncertain: bool
+    state: NotificationState, notification: Notification, unix_now: float, *, uncertain: bool
 ) -> NotificationState:
     """Return the state after a failed attempt.
 
@@ -508,18 +512,18 @@ def _record_failed_send(
     if uncertain:
         uncertain_count += 1
     if uncertain_count >= _MAX_UNCERTAIN_ATTEMPTS:
-        return mark_notification_delivered(state, notification, now)
+        return mark_notification_delivered(state, notification, unix_now)
     delay = Backoff(
         _FIRST_RETRY_DELAY_SECONDS, MAX_RETRY_DELAY_SECONDS, growth_factor=4.0 if uncertain else 2.0
     ).get_delay(attempt_count - 1)
-    attempts = FailedSendAttempts(number=attempt_count, unsure=uncertain_count, again=now + delay)
+    attempts = FailedSendAttempts(number=attempt_count, unsure=uncertain_count, again=unix_now + delay)
     return replace(state, attempts={**state.attempts, **dict.fromkeys(notification.subject_keys, attempts)})
 
 
-def iter_targets_in_backoff(state: NotificationState, now: float) -> Iterator[str]:
+def iter_targets_in_backoff(state: NotificationState, unix_now: float) -> Iterator[str]:
     """Yield the lagging targets whose next retry is not due yet."""
     for target, target_state in state.apart.items():
-        if any(is_retry_delayed(target_state, key, now) for key in target_state.attempts):
+        if any(is_retry_delayed(target_state, key, unix_now) for key in target_state.attempts):
             yield target
 
 

@@ -197,11 +197,11 @@ class WebSessions:
         if not cookie or len(cookie) > _MAX_COOKIE_CHARACTERS:
             return None
         fernet = Fernet(await self._get_encryption_key())
-        now = self._clock.now().timestamp()
+        unix_now = self._clock.now().timestamp()
         try:
             text = fernet.decrypt(cookie.encode())
             record = json.loads(text if text.startswith(b"{") else zlib.decompress(text))
-            if is_recorded_in_future(fernet.extract_timestamp(cookie.encode()), now):
+            if is_recorded_in_future(fernet.extract_timestamp(cookie.encode()), unix_now):
                 return None
         except (InvalidToken, ValueError):
             return None

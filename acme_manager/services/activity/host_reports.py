@@ -312,12 +312,12 @@ class HostReportRegistry:
         if installed_by_host is None:
             return _NO_DEPLOYMENTS
         self.mark_offline_hosts()
-        now = self._clock.now().timestamp()
+        unix_now = self._clock.now().timestamp()
         cached = self._cached_totals.get(key)
-        if cached is None or cached.certificate is not certificate or now not in cached.period:
+        if cached is None or cached.certificate is not certificate or unix_now not in cached.period:
             cached = _CachedTotals(
                 certificate=certificate,
-                period=find_stable_period(iter_deployment_transition_times(certificate), now),
+                period=find_stable_period(iter_deployment_transition_times(certificate), unix_now),
                 totals=DeploymentTotals(),
                 changed_hosts=set(installed_by_host),
             )

@@ -64,8 +64,8 @@ class OutageForecaster:
         """Return the forecast for these certificates, which must be all that `access` can see."""
         current_time = self.context.clock.now()
         unverified_count = 0
-        now = current_time.timestamp()
-        outages = _EarliestOutageCollector(now + FORECAST_HORIZON_SECONDS)
+        unix_now = current_time.timestamp()
+        outages = _EarliestOutageCollector(unix_now + FORECAST_HORIZON_SECONDS)
         blockers = RenewalBlockers.collect(self.context, self.state.token_index, self.fetches, self.budgets)
         renewal_queues = RateLimitedRenewalSimulator(self.budgets, blockers.issuers_without_fallback, current_time)
         async for managed in CooperativeIterator(certificates):
@@ -75,22 +75,22 @@ class OutageForecaster:
             if not managed.seen:
                 unverified_count += 1
             certificate_blockers = blockers.blockers_for_certificate(managed)
-            if certificate.revoked_at or certificate_blockers is None or self._is_renewal_stuck(managed, now):
+            if certificate.revoked_at or certificate_blockers is None or self._is_renewal_stuck(managed, unix_now):
                 outages.record_if_earliest(certificate.revoked_at / 1000 or expires, certificate.key)
                 continue
             validity = get_validity_period(certificate) if certificate_blockers else None
             if validity is not None:
                 term = CertificateRenewalCycle(expires, managed.due, validity.length.total_seconds())
                 for blocker, works_until in certificate_blockers.items():
-                    outages.record_if_earliest(term.predict_expiry(works_until, now), certificate.key, blocker)
+                    outages.record_if_earliest(term.predict_expiry(works_until, unix_now), certificate.key, blocker)
         if access != ALL_CERTIFICATES and renewal_queues.has_limited_renewals:
             await renewal_queues.replace_certificates(await self.catalogue.list_forecast_inputs(ALL_CERTIFICATES))
         for outage in await renewal_queues.predict_outages(access):
             outages.record_if_earliest(outage.at, outage.certificate, outage.obstacle)
         hosts = await self.hosts.get_index_for_forecast(access, self._issuers_without_new_crls())
-        all_outages = [*outages.earliest.values(), *hosts.list_earliest_outages(now)]
-        forecast = OutageForecast.from_outages(now, all_outages, unverified_count)
-        return replace(forecast, find_host_outage=partial(hosts.find_outage_time, now=now))
+        all_outages = [*outages.earliest.values(), *hosts.list_earliest_outages(unix_now)]
+        forecast = OutageForecast.from_outages(unix_now, all_outages, unverified_count)
+        return replace(forecast, find_host_outage=partial(hosts.find_outage_time, unix_now=unix_now))
 
     async def explain_outage(self, outage: PredictedOutage, active_alerts: Iterable[Alert]) -> Alert:
         """Return the alert that explains an outage and its remedy, preferably one of `active_alerts`."""
@@ -135,11 +135,11 @@ class OutageForecaster:
             page=page,
         )
 
-    def _is_renewal_stuck(self, managed: ForecastCertificate, now: float) -> bool:
+    def _is_renewal_stuck(self, managed: ForecastCertificate, unix_now: float) -> bool:
         """Return whether a certificate has expired, or its renewal is late, fails, or waits for a person."""
         certificate = managed.certificate
         renewal_state = self.state.renewals.get(certificate.key)  # most have none
-        if min(managed.expires, managed.late) <= now or (
+        if min(managed.expires, managed.late) <= unix_now or (
             renewal_state is not None and renewal_state.for_fingerprint(certificate.fingerprint).error
         ):
             return True
@@ -323,7 +323,7 @@ class RateLimitedRenewalSimulator:
     def __init__(self, budgets: CaRateLimitBudgets, issuers: Collection[str], at: datetime) -> None:
         self._budgets = budgets
         self._at = at
-        self._now = at.timestamp()
+        self._unix_now = at.timestamp()
         limits = {name: budgets.get_limits(name) for name in issuers}
         self._limits = {
             name: issuer_limits
@@ -352,7 +352,7 @@ class RateLimitedRenewalSimulator:
             limits.renewals_exempt is not RenewalExemption.NONE and certificate.actual_issuer == issuer
         ):
             return  # with Exempt.ARI, too, as they are renewed in the window that the CA suggests
-        if min(managed.expires, managed.late) > self._now:
+        if min(managed.expires, managed.late) > self._unix_now:
             self._certificates_by_issuer[issuer].append(managed)
 
     async def predict_outages(self, access: CertificateAccessFilter) -> Sequence[PredictedOutage]:
@@ -386,7 +386,7 @@ class RateLimitedRenewalSimulator:
         refilled_at = self._budgets.get_ledger(issuer).get(bucket.key, self._at)
         refilled_at = refilled_at if refilled_at <= limit.compute_latest_plausible_full_time(self._at) else self._at
         terms = [term for term, _ in renewals]
-        end = self._now + FORECAST_HORIZON_SECONDS
+        end = self._unix_now + FORECAST_HORIZON_SECONDS
         late_key = ""
         async for at, outage_at, index in CooperativeIterator(
             simulate_rate_limited_orders(terms, limit, refilled_at.timestamp(), resume_at)

@@ -202,9 +202,9 @@ class _CertificateMetricsRow(msgspec.Struct, gc=False):
         """Return True if the row was built from these same objects."""
         return self.certificate is certificate and self.renewal is renewal and self.policy is policy
 
-    def is_renewal_due(self, now: float) -> bool:
+    def is_renewal_due(self, unix_now: float) -> bool:
         """Return True if the renewal is due or failing, or can't be planned."""
-        return self.failures > 0 or self.due is None or now >= min(self.due, self.overdue_at or self.due)
+        return self.failures > 0 or self.due is None or unix_now >= min(self.due, self.overdue_at or self.due)
 
     def to_forecast_input(self) -> ForecastCertificate:
         """Return the certificate's input for the outage forecast."""
@@ -280,12 +280,12 @@ class CertificateMetrics:
         series.
         """
         rows = await self._refresh_rows()
-        now = self._clock.now().timestamp()
+        unix_now = self._clock.now().timestamp()
         outage = await forecast(row.to_forecast_input() for row in rows) if forecast else None
         totals: Sequence[_CertificateMetricsRow | _IssuerOwnerTotal]
         if due_only:
             totals, counts = await _sum_by_issuer_and_owner(rows, self._counters.all_counts())
-            rows = await _select_and_label_rows(rows, now)
+            rows = await _select_and_label_rows(rows, unix_now)
         else:
             rows = await _select_and_label_rows(rows, None)
             # Skip summed counts: a certificate's counts would increase there again once it was deleted.
@@ -296,14 +296,14 @@ class CertificateMetrics:
         leader_factor = int(self._leader == self._cluster.name)
         certificates = chain(
             _collect_total_series(totals, leader_factor),
-            _collect_certificate_series(rows, now),
+            _collect_certificate_series(rows, unix_now),
             [self._collect_disclosed_key_series()],
         )
         deleted_labels = await _find_labels_of_deleted_certificates(totals, counts)
         others = chain(
             _collect_event_series(totals, deleted_labels, counts, rows),
             await self._collect_host_series(due_only=due_only),
-            self._collect_node_series(now),
+            self._collect_node_series(unix_now),
         )
         if outage is not None and self._state.loaded.is_set():
             others = chain(others, [(OUTAGE, [("", outage.first.at if outage.first else "+Inf")])])
@@ -369,8 +369,8 @@ class CertificateMetrics:
             (NOT_SERVED, [(labels, count) for labels, count in not_served if count or not due_only]),
         ]
 
-    def _collect_node_series(self, now: float) -> Iterator[tuple[MetricFamily, Series]]:
-        yield NODE_TIME, [("", now)]
+    def _collect_node_series(self, unix_now: float) -> Iterator[tuple[MetricFamily, Series]]:
+        yield NODE_TIME, [("", unix_now)]
         yield LOADED, [("", int(self._state.loaded.is_set()))]
 
     def _on_token_changed(self, token_id: str) -> None:
@@ -399,9 +399,9 @@ def _build_token_sample(token_id: str, token: Token) -> TokenSample | None:
     return start.encode(errors="replace"), expires_at
 
 
-def _format_token_samples(now: float, samples: Iterable[TokenSample]) -> bytes:
+def _format_token_samples(unix_now: float, samples: Iterable[TokenSample]) -> bytes:
     lines = [
-        b"%b+Inf\n" % start if expiry == math.inf else b"%b%.5f\n" % (start, (expiry - now) / SECONDS_PER_DAY)
+        b"%b+Inf\n" % start if expiry == math.inf else b"%b%.5f\n" % (start, (expiry - unix_now) / SECONDS_PER_DAY)
         for start, expiry in samples
     ]
     return b"".join(lines)
@@ -496,7 +496,7 @@ def _collect_event_series(
 
 
 def _collect_certificate_series(
-    rows: list[_CertificateMetricsRow], now: float
+    rows: list[_CertificateMetricsRow], unix_now: float
 ) -> Iterator[tuple[MetricFamily, Series]]:
     failing = [row for row in rows if row.failures]
     yield (
@@ -508,17 +508,20 @@ def _collect_certificate_series(
         (
             (
                 f"{row.identity_labels},{format_prometheus_labels({'client': row.certificate.acme_client})}",
-                int(now >= row.overdue_at),
+                int(unix_now >= row.overdue_at),
             )
             for row in rows
             if row.overdue_at is not None and row.certificate.acme_account
         ),
     )
-    yield EXPIRY, ((row.detail_labels, _seconds_to_days(row.expires - now)) for row in rows if row.expires is not None)
+    yield (
+        EXPIRY,
+        ((row.detail_labels, _seconds_to_days(row.expires - unix_now)) for row in rows if row.expires is not None),
+    )
     yield (
         OVERDUE,
         (
-            (row.identity_labels, _compute_overdue_ratio(row.due, row.expires, now))
+            (row.identity_labels, _compute_overdue_ratio(row.due, row.expires, unix_now))
             for row in rows
             if row.expires is not None and row.due is not None
         ),
@@ -577,7 +580,7 @@ def _seconds_to_days(seconds: float) -> float:
     return round(seconds / SECONDS_PER_DAY, 5)
 
 
-def _compute_overdue_ratio(due: float, expires: float, now: float) -> float:
-    if now < due:
+def _compute_overdue_ratio(due: float, expires: float, unix_now: float) -> float:
+    if unix_now < due:
         return 0.0
-    return 1.0 if now >= expires else round((now - due) / (expires - due), 5)
+    return 1.0 if unix_now >= expires else round((unix_now - due) / (expires - due), 5)

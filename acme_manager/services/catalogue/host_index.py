@@ -141,7 +141,7 @@ class HostIndex:
         host = self._evaluator.reports.all_reports().get(key)
         if host is None:
             return None
-        now = self._evaluator.clock.now().timestamp()
+        unix_now = self._evaluator.clock.now().timestamp()
         try:
             result = build_host_row(self._evaluator, host, self._access, self._unavailable_issuers)
         except Exception:  # noqa: BLE001 an unexpected report must not hide the other hosts
@@ -154,22 +154,22 @@ class HostIndex:
         if result is None:
             return None
         row, transition_times = result
-        self._transitions.track(key, transition_times, now)
+        self._transitions.track(key, transition_times, unix_now)
         return row
 
-    def list_earliest_outages(self, now: float) -> Iterator[PredictedOutage]:
+    def list_earliest_outages(self, unix_now: float) -> Iterator[PredictedOutage]:
         """Yield the earliest outage that has begun, one without a known start, and the next outage, if they exist."""
         for phase, rows in self._by_outage_phase.groups.items():
-            outage = next(outage for outage in rows[0].outages if outage.phase is phase).predict_at(now)
-            if outage.at < now + FORECAST_HORIZON_SECONDS:
+            outage = next(outage for outage in rows[0].outages if outage.phase is phase).predict_at(unix_now)
+            if outage.at < unix_now + FORECAST_HORIZON_SECONDS:
                 yield outage
 
-    def find_outage_time(self, alert_key: str, now: float) -> float:
+    def find_outage_time(self, alert_key: str, unix_now: float) -> float:
         """Return when the problem with a host's alert key causes an outage; NEVER if none is predicted."""
         row = self._rows.get(parse_host_alert_key(alert_key) or "")
         for outage in row.outages if row else ():
-            prediction = outage.predict_at(now)
-            if prediction.obstacle == alert_key and prediction.at < now + FORECAST_HORIZON_SECONDS:
+            prediction = outage.predict_at(unix_now)
+            if prediction.obstacle == alert_key and prediction.at < unix_now + FORECAST_HORIZON_SECONDS:
                 return prediction.at
         return NEVER
 

@@ -47,9 +47,9 @@ class HostOutage(msgspec.Struct, frozen=True):
         """Sorts outages by their start, whenever they were predicted."""
         return self.phase, 0.0 if self.phase is OutagePhase.NOW else self.prediction.at
 
-    def predict_at(self, now: float) -> PredictedOutage:
-        """Return the outage for a forecast that is made at `now`."""
-        return replace(self.prediction, at=now) if self.phase is OutagePhase.NOW else self.prediction
+    def predict_at(self, unix_now: float) -> PredictedOutage:
+        """Return the outage for a forecast that is made at `unix_now`."""
+        return replace(self.prediction, at=unix_now) if self.phase is OutagePhase.NOW else self.prediction
 
 
 class HostOutagePredictor(msgspec.Struct, frozen=True, kw_only=True):

@@ -264,9 +264,9 @@ def is_short_rsa_key(key_type: str) -> bool:
     return bits != key_type and bits.isdecimal() and int(bits) < _MIN_RSA_BITS
 
 
-def _estimate_key_age_days(row: CatalogueRow, now: float) -> float:
+def _estimate_key_age_days(row: CatalogueRow, unix_now: float) -> float:
     """Return the minimum age in days: hosts send a key once, and renewals come after half of the lifetime at least."""
-    return (now - row.issued) / SECONDS_PER_DAY + row.certificate.renewal_count * row.lifetime_days / 2
+    return (unix_now - row.issued) / SECONDS_PER_DAY + row.certificate.renewal_count * row.lifetime_days / 2
 
 
 class WeaknessRule(msgspec.Struct, frozen=True):
@@ -287,8 +287,8 @@ WEAKNESSES: Mapping[str, WeaknessRule] = {
     ),
     "old_key": WeaknessRule(
         "Host keys reused for about two years or longer",
-        lambda rows, now: [
-            row for row in rows if row.certificate.csr and _estimate_key_age_days(row, now) >= _OLD_KEY_AGE_DAYS
+        lambda rows, unix_now: [
+            row for row in rows if row.certificate.csr and _estimate_key_age_days(row, unix_now) >= _OLD_KEY_AGE_DAYS
         ],
     ),
     "no_expiry": WeaknessRule(

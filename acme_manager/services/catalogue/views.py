@@ -68,7 +68,7 @@ class CatalogueQuery(msgspec.Struct, frozen=True, kw_only=True):
         parse_search_terms(self.q)  # refuses a search beyond the limits, even if there are no rows
 
     def filter_rows(
-        self, rows: Sequence[CatalogueRow], now: float, reported_keys: Collection[str]
+        self, rows: Sequence[CatalogueRow], unix_now: float, reported_keys: Collection[str]
     ) -> Sequence[CatalogueRow]:
         """Return the rows that match, whatever their condition. Hosts report the certificates in `reported_keys`.
 
@@ -85,9 +85,9 @@ class CatalogueQuery(msgspec.Struct, frozen=True, kw_only=True):
             trait = FILTER_PROPERTIES[name]
             rows = [row for row in rows if (trait(row) or EMPTY_FILTER_VALUE) == value]
         if self.expired:
-            rows = [row for row in rows if row.expires_in_use <= now]
+            rows = [row for row in rows if row.expires_in_use <= unix_now]
         if self.expiring is not None:
-            until = now + self.expiring * SECONDS_PER_DAY
+            until = unix_now + self.expiring * SECONDS_PER_DAY
             rows = [row for row in rows if row.expires <= until]
         if self.expires is not None:
             first, last = self.expires
@@ -95,7 +95,7 @@ class CatalogueQuery(msgspec.Struct, frozen=True, kw_only=True):
         if self.labels:
             rows = [row for row in rows if matches_label_filter(row.labels, self.labels)]
         if self.weakness:
-            rows = WEAKNESSES[self.weakness].select_affected_rows(rows, now)
+            rows = WEAKNESSES[self.weakness].select_affected_rows(rows, unix_now)
         if self.reported is not None:
             rows = [row for row in rows if (row.key in reported_keys) is self.reported]
         return rows

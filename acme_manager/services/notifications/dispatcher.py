@@ -152,7 +152,7 @@ class NotificationDispatcher:
         for _, message in outgoing[_AUDIT_LOG_RECEIVER.name]:
             self.record_in_audit_log(message)
             states[_AUDIT_LOG_RECEIVER.name] = mark_notification_delivered(
-                states[_AUDIT_LOG_RECEIVER.name], message, self._now_unix_seconds()
+                states[_AUDIT_LOG_RECEIVER.name], message, self._unix_now()
             )
         await self._send_to_all_receivers(states, outgoing)
         await self._store_states(states)
@@ -165,7 +165,7 @@ class NotificationDispatcher:
         same_address = (other for other in self._states.values() if address and other.address == address)
         state = (previous or next(same_address, NotificationState())).for_address(address)
         current_time = self.context.clock.now()
-        now = self._now_unix_seconds()
+        unix_now = self._unix_now()
         calendar = _quiet_hours_calendar(receiver)
         owner_filter = functools.cache(NamePatternMatcher(receiver.owners).matches_name) if receiver.owners else None
         incidents = self.notifier.is_incident_receiver(receiver)
@@ -183,7 +183,7 @@ class NotificationDispatcher:
                 )
             }
             state = merge_states_from_other_nodes(
-                state, self._published_leaderless_states(receiver), now, is_leader=True
+                state, self._published_leaderless_states(receiver), unix_now, is_leader=True
             )
         if receiver.name in self.notifier.tested:  # a test has succeeded, so retry failed notifications now
             self.notifier.tested.discard(receiver.name)
@@ -195,7 +195,7 @@ class NotificationDispatcher:
         selected = _select_alerts_by_severity(alerts, receiver, state)
         state = prune_lagging_targets(
             track_active_alerts(
-                state, selected, now, receiver.after, node_alert_keys if snapshot.is_complete else state.problems
+                state, selected, unix_now, receiver.after, node_alert_keys if snapshot.is_complete else state.problems
             )
         )
         if calendar.describe_restriction_at(current_time) is not None:
@@ -203,7 +203,7 @@ class NotificationDispatcher:
         outgoing = list[TargetedMessage]()
         for target, target_state in {"": state, **state.apart}.items():
             messages = list_due_notifications(
-                target_state, selected, now, receiver.after, self._server_url(), is_dismissed, incidents=incidents
+                target_state, selected, unix_now, receiver.after, self._server_url(), is_dismissed, incidents=incidents
             )
             outgoing += ((target, message) for message in messages)
             month = (
@@ -211,13 +211,13 @@ class NotificationDispatcher:
                 if receiver.digest and not incidents
                 else ""
             )
-            if month and not is_retry_delayed(target_state, DIGEST_KEY, now):
+            if month and not is_retry_delayed(target_state, DIGEST_KEY, unix_now):
                 lines = await format_monthly_digest_lines(
                     self.deps.state, self.plans, current_time, owner_filter, month, calendar.zone, alerts
                 )
                 outgoing.append((target, build_digest_notification(month, lines, receiver.name)))
         return mark_notifications_attempted(
-            state, (message for target, message in outgoing if not target), now
+            state, (message for target, message in outgoing if not target), unix_now
         ), outgoing
 
     async def _store_states(self, states: StatesByReceiver) -> None:
@@ -248,7 +248,7 @@ class NotificationDispatcher:
             return
         alerts = {} if alert is None else {alert.key: alert}
         delay = self._leaderless_notification_delay() if alert else 0.0
-        now = self._now_unix_seconds()
+        unix_now = self._unix_now()
         states = dict[str, NotificationState]()
         outgoing = dict[str, Sequence[TargetedMessage]]()
         for receiver in self.notifier.receivers:
@@ -258,20 +258,20 @@ class NotificationDispatcher:
             state = merge_states_from_other_nodes(
                 self._leaderless_states.get(name, NotificationState()),
                 self._published_leaderless_states(receiver, alive_only=True),
-                now,
+                unix_now,
                 is_leader=False,
             )
-            state = prune_lagging_targets(track_active_alerts(state, alerts, now, receiver.after))
+            state = prune_lagging_targets(track_active_alerts(state, alerts, unix_now, receiver.after))
             messages = [
                 (target, message)
                 for target, target_state in {"": state, **state.apart}.items()
                 for message in list_due_notifications(
-                    target_state, alerts, now, receiver.after + delay, self._server_url()
+                    target_state, alerts, unix_now, receiver.after + delay, self._server_url()
                 )
             ]
             if alert is None:  # the leader reports the recovery
                 for _, message in messages:
-                    state = mark_notification_delivered(state, message, now)
+                    state = mark_notification_delivered(state, message, unix_now)
             elif _quiet_hours_calendar(receiver).describe_restriction_at(self.context.clock.now()) is None:
                 outgoing[name] = [(target, message) for target, message in messages if not message.over]
             states[name] = state
@@ -313,9 +313,9 @@ class NotificationDispatcher:
                 if unreachable & {"", target}:
                     continue
                 state = states[receiver.name]
-                excluded = () if target else [*iter_targets_in_backoff(state, self._now_unix_seconds())]
+                excluded = () if target else [*iter_targets_in_backoff(state, self._unix_now())]
                 outcome = await self.notifier.send(receiver, message, only_target=target, excluded_targets=excluded)
-                states[receiver.name] = apply_send_result(state, target, message, outcome, self._now_unix_seconds())
+                states[receiver.name] = apply_send_result(state, target, message, outcome, self._unix_now())
                 if not outcome.reached and not outcome.refused:
                     unreachable.add(target)
 
@@ -324,7 +324,7 @@ class NotificationDispatcher:
     def _server_url(self) -> str:
         return server_url(self.context.settings, self.context.cluster)
 
-    def _now_unix_seconds(self) -> float:
+    def _unix_now(self) -> float:
         return self.context.clock.now().timestamp()
 
     def _publish_attribute_if_needed(self, attribute: NodeAttribute, value: bytes, empty_value: bytes) -> None:

@@ -76,23 +76,23 @@ class MovedRenewalWindows(msgspec.Struct, frozen=True, kw_only=True):
     latest: tuple[float, ...] = ()  # at most _MOVED_WINDOWS_ALERT_COUNT
     many_since: float = 0.0
 
-    def should_alert(self, now: float) -> bool:
+    def should_alert(self, unix_now: float) -> bool:
         """Return True if the alert threshold was reached and the last move is recent."""
         return bool(self.many_since) and should_wait_until(
-            self.latest[-1] + _ALERT_DURATION_SECONDS, now, _ALERT_DURATION_SECONDS
+            self.latest[-1] + _ALERT_DURATION_SECONDS, unix_now, _ALERT_DURATION_SECONDS
         )
 
-    def with_additional_move(self, now: float) -> MovedRenewalWindows:
-        """Return a copy that counts one more move at `now`. The count restarts if the last move is too old."""
+    def with_additional_move(self, unix_now: float) -> MovedRenewalWindows:
+        """Return a copy that counts one more move at `unix_now`. The count restarts if the last move is too old."""
         if self.latest and not should_wait_until(
-            self.latest[-1] + _ALERT_DURATION_SECONDS, now, _ALERT_DURATION_SECONDS
+            self.latest[-1] + _ALERT_DURATION_SECONDS, unix_now, _ALERT_DURATION_SECONDS
         ):
-            return MovedRenewalWindows().with_additional_move(now)
-        latest = (*self.latest, now)[-_MOVED_WINDOWS_ALERT_COUNT:]
+            return MovedRenewalWindows().with_additional_move(unix_now)
+        latest = (*self.latest, unix_now)[-_MOVED_WINDOWS_ALERT_COUNT:]
         is_above_threshold = (
-            len(latest) == _MOVED_WINDOWS_ALERT_COUNT and now - latest[0] <= _MOVED_WINDOWS_PERIOD_SECONDS
+            len(latest) == _MOVED_WINDOWS_ALERT_COUNT and unix_now - latest[0] <= _MOVED_WINDOWS_PERIOD_SECONDS
         )
-        many_since = self.many_since or (now if is_above_threshold else 0.0)
+        many_since = self.many_since or (unix_now if is_above_threshold else 0.0)
         return MovedRenewalWindows(number=self.number + 1, latest=latest, many_since=many_since)
 
 

@@ -22,7 +22,7 @@ class DelayQueue:
 
     def __init__(self) -> None:
         self._due_times: dict[str, float] = {}
-        self._now = self._horizon = -math.inf
+        self._unix_now = self._horizon = -math.inf
         self._heap: list[tuple[float, str]] = []  # keys due before `_horizon`; may contain outdated entries
 
     def schedule(self, key: str, due_at: float) -> None:
@@ -47,10 +47,10 @@ class DelayQueue:
             self._rebuild_heap()
         return self._heap[0][0] if self._heap else None
 
-    def pop_due(self, now: float) -> Iterator[str]:
+    def pop_due(self, unix_now: float) -> Iterator[str]:
         """Remove and yield the keys whose time has come, earliest first. There may be very many."""
-        self._now = now
-        while (at := self.next_due_time()) is not None and at <= now:
+        self._unix_now = unix_now
+        while (at := self.next_due_time()) is not None and at <= unix_now:
             key = heapq.heappop(self._heap)[1]
             del self._due_times[key]
             yield key
@@ -59,7 +59,7 @@ class DelayQueue:
         return len(self._due_times)
 
     def _rebuild_heap(self) -> None:
-        self._horizon = max(min(self._due_times.values()), self._now) + _HEAP_HORIZON_SECONDS
+        self._horizon = max(min(self._due_times.values()), self._unix_now) + _HEAP_HORIZON_SECONDS
         self._heap = [(at, key) for key, at in self._due_times.items() if at < self._horizon]
         heapq.heapify(self._heap)
 
@@ -175,9 +175,9 @@ class IssuerPriorityQueue:
             heapq.heappush(self._closed_groups, (until, limit))
         self._enqueue(limit, key, urgency)
 
-    def pop(self, now: float) -> tuple[float, str] | None:
+    def pop(self, unix_now: float) -> tuple[float, str] | None:
         """Remove and return the most urgent key that need not wait, as (urgency, key)."""
-        while (until := self._next_group_reopening_time()) is not None and until <= now:
+        while (until := self._next_group_reopening_time()) is not None and until <= unix_now:
             _, name = heapq.heappop(self._closed_groups)
             self._groups[name].until = _WAIT_ELAPSED
             self._push_group_head(name)

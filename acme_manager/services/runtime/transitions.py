@@ -17,14 +17,14 @@ class StablePeriod(msgspec.Struct, frozen=True, gc=False):
     start: float
     end: float
 
-    def __contains__(self, now: float) -> bool:
-        return self.start <= now < self.end
+    def __contains__(self, unix_now: float) -> bool:
+        return self.start <= unix_now < self.end
 
 
-def find_stable_period(transition_times: Iterable[float], now: float) -> StablePeriod:
-    """Return the period around `now` that has none of the times at which a result can change."""
+def find_stable_period(transition_times: Iterable[float], unix_now: float) -> StablePeriod:
+    """Return the period around `unix_now` that has none of the times at which a result can change."""
     times = sorted(transition_times)
-    past_count = bisect_right(times, now)
+    past_count = bisect_right(times, unix_now)
     start = times[past_count - 1] if past_count else -math.inf
     end = times[past_count] if past_count < len(times) else math.inf
     return StablePeriod(start, end)
@@ -38,9 +38,9 @@ class TransitionSchedule:
         self._starts: dict[str, float] = {}
         self._latest_start = -math.inf
 
-    def track(self, key: str, transition_times: Iterable[float], now: float) -> None:
-        """Record the times at which a result that was computed at `now` can change, in Unix seconds."""
-        period = find_stable_period(transition_times, now)
+    def track(self, key: str, transition_times: Iterable[float], unix_now: float) -> None:
+        """Record the times at which a result that was computed at `unix_now` can change, in Unix seconds."""
+        period = find_stable_period(transition_times, unix_now)
         self._ends.schedule(key, period.end)
         self._starts[key] = period.start
         self._latest_start = max(self._latest_start, period.start)
@@ -50,9 +50,9 @@ class TransitionSchedule:
         self._ends.remove(key)
         self._starts.pop(key, None)
 
-    def pop_outdated(self, now: float) -> Iterator[str]:
-        """Yield the keys of the results that may be wrong at `now`. Call `track` or `forget` for each."""
-        if now < self._latest_start:
-            self._latest_start = now
-            yield from [key for key, start in self._starts.items() if start > now]
-        yield from self._ends.pop_due(now)
+    def pop_outdated(self, unix_now: float) -> Iterator[str]:
+        """Yield the keys of the results that may be wrong at `unix_now`. Call `track` or `forget` for each."""
+        if unix_now < self._latest_start:
+            self._latest_start = unix_now
+            yield from [key for key, start in self._starts.items() if start > unix_now]
+        yield from self._ends.pop_due(unix_now)

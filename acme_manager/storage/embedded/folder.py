@@ -310,44 +310,45 @@ class SnapshotSchedule(msgspec.Struct, frozen=True, kw_only=True):
     keep: int
     cluster: str = ""
 
-    def find_latest_snapshot_time(self, now: float) -> float:
+    def find_latest_snapshot_time(self, unix_now: float) -> float:
         """Return the Unix time of the latest snapshot, or 0 if there is none.
 
         A snapshot from the future, saved while the clock was ahead, counts as old.
         """
         made = (file.stat().st_mtime for file in self._list_snapshot_files())
-        return max((at for at in made if not is_recorded_in_future(at, now)), default=0.0)
+        return max((at for at in made if not is_recorded_in_future(at, unix_now)), default=0.0)
 
     def make_snapshot_path(self, at: datetime) -> Path:
         """Return the path for a snapshot that is saved at this time."""
         file = self.folder / format_snapshot_file_name(at)
         return file.with_stem(f"{file.stem}-{self.cluster}")
 
-    def remove_excess_snapshots(self, now: float) -> None:
+    def remove_excess_snapshots(self, unix_now: float) -> None:
         """Remove the oldest snapshots if there are too many."""
-        for file in self._list_snapshots_oldest_first(now)[: -self.keep]:
+        for file in self._list_snapshots_oldest_first(unix_now)[: -self.keep]:
             file.unlink(missing_ok=True)
 
-    def remove_oldest_for_space(self, now: float) -> None:
+    def remove_oldest_for_space(self, unix_now: float) -> None:
         """Remove the oldest snapshot, because a new snapshot does not fit on the disk. At least half of them stay."""
-        files = self._list_snapshots_oldest_first(now)
+        files = self._list_snapshots_oldest_first(unix_now)
         if len(files) > (self.keep + 1) // 2:
             files[0].unlink(missing_ok=True)
 
-    def prepare_snapshot_folder(self, now: float) -> None:
+    def prepare_snapshot_folder(self, unix_now: float) -> None:
         """Create the folder, and remove partial snapshots of killed nodes, which could fill the disk."""
         self.folder.mkdir(mode=0o700, parents=True, exist_ok=True)
         for file in self.folder.glob(".storage-*.snapshot.*.new"):
-            if abs(now - file.stat().st_mtime) > _ABANDONED_SNAPSHOT_AGE_SECONDS:
+            if abs(unix_now - file.stat().st_mtime) > _ABANDONED_SNAPSHOT_AGE_SECONDS:
                 file.unlink(missing_ok=True)
 
     def count_foreign_snapshots(self) -> int:
         """Return the number of snapshots that are never removed, because their name lacks this cluster's ID."""
         return len(set(self.folder.glob("storage-*.snapshot")).difference(self._list_snapshot_files()))
 
-    def _list_snapshots_oldest_first(self, now: float) -> list[Path]:
+    def _list_snapshots_oldest_first(self, unix_now: float) -> list[Path]:
         return sorted(
-            self._list_snapshot_files(), key=lambda file: (not is_recorded_in_future(file.stat().st_mtime, now), file)
+            self._list_snapshot_files(),
+            key=lambda file: (not is_recorded_in_future(file.stat().st_mtime, unix_now), file),
         )
 
     def _list_snapshot_files(self) -> list[Path]:

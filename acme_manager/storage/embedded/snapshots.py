@@ -86,16 +86,16 @@ async def run_scheduled_snapshots(node: StorageNode, bao: RunningBao, metrics: E
     started_at = SystemClock().now().timestamp()
     while schedule is not None:
         at = SystemClock().now()
-        now = at.timestamp()
+        unix_now = at.timestamp()
         within = partial(run_folder_io_in_thread, schedule.folder)
         try:
             schedule = replace(schedule, cluster=await _fetch_short_cluster_id(bao))
-            latest = await within(schedule.find_latest_snapshot_time, now)
+            latest = await within(schedule.find_latest_snapshot_time, unix_now)
             metrics.snapshot.labels(str(node.folder.path)).set(latest)
-            if now >= latest + schedule.interval and (await bao.admin_client.send_request("GET", "sys/leader")).get(
-                "is_self"
-            ):
-                await within(schedule.prepare_snapshot_folder, now)
+            if unix_now >= latest + schedule.interval and (
+                await bao.admin_client.send_request("GET", "sys/leader")
+            ).get("is_self"):
+                await within(schedule.prepare_snapshot_folder, unix_now)
                 await within(
                     trio.run,
                     save_snapshot,
@@ -104,7 +104,7 @@ async def run_scheduled_snapshots(node: StorageNode, bao: RunningBao, metrics: E
                     timeout=_SNAPSHOT_TIMEOUT_SECONDS,
                 )
                 node.unaudited_snapshots.append(file)
-                await within(schedule.remove_excess_snapshots, now)
+                await within(schedule.remove_excess_snapshots, unix_now)
                 if foreign_count := await within(schedule.count_foreign_snapshots):
                     _log.info(
                         "kept snapshots that lack this cluster's ID in their name; delete them when you no longer need "
@@ -124,9 +124,9 @@ async def run_scheduled_snapshots(node: StorageNode, bao: RunningBao, metrics: E
                 alerted_as="storage",
             )
             if isinstance(error, OSError) and error.errno in DISK_FULL_ERRNOS:
-                schedule.remove_oldest_for_space(now)
+                schedule.remove_oldest_for_space(unix_now)
         else:  # another node may save them elsewhere, or none
-            late = now - max(latest, started_at) > 2 * schedule.interval
+            late = unix_now - max(latest, started_at) > 2 * schedule.interval
             message = (
                 f"no recent snapshot in {schedule.folder}: set snapshot_path on every node to a directory that all "
                 "nodes share"

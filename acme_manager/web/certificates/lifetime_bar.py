@@ -63,5 +63,6 @@ def _describe_certificate_timeline(title: str, timeline: CertificateTimeline, st
     elapsed = f"{timeline.get_relative_position(timeline.now):.0%} of its lifetime has passed"
     return (
         f"{title} is valid from {format_utc_time_with_month_name(timeline.issued)} to "
-        f"{format_utc_time_with_month_name(timeline.expiry)}.{window}{planned} {elapsed}; {_TIMELINE_STATE_DESCRIPTIONS[state]}."
+        f"{format_utc_time_with_month_name(timeline.expiry)}.{window}{planned} {elapsed}; "
+        f"{_TIMELINE_STATE_DESCRIPTIONS[state]}."
     )

@@ -68,7 +68,7 @@ class HeatmapLayout(msgspec.Struct, frozen=True):
 async def serve_heatmap_image() -> Response:
     """Return the heatmap for now, or as projected for `ahead` days from now."""
     viewer = await get_current_viewer()
-    now = current_services().clock.now().timestamp()
+    unix_now = current_services().clock.now().timestamp()
     rows = await current_services().catalogue.certificates.list_rows_by_expiry(viewer.read_access)
     days_ahead = min(MAX_HEATMAP_DAYS_AHEAD, parse_query(HeatmapQuery).ahead)
     checkpoints = PeriodicYielder()
@@ -76,7 +76,7 @@ async def serve_heatmap_image() -> Response:
     for row in rows:
         cells.append(
             _PALETTE_SEVERITIES.index(
-                _project_severity(row, now + days_ahead * SECONDS_PER_DAY) if days_ahead else row.severity
+                _project_severity(row, unix_now + days_ahead * SECONDS_PER_DAY) if days_ahead else row.severity
             )
         )
         await checkpoints.yield_if_due()

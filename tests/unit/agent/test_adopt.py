@@ -193,7 +193,7 @@ def test_configured_certificate_is_imported_and_not_ordered_until_due(
         )
         now = (NOW + timedelta(days=days)).timestamp()
         [step] = plan_steps(
-            PlanInput(config=config, server={}, disk={IDENTITY: disk}, record={IDENTITY: entry}, now=now)
+            PlanInput(config=config, server={}, disk={IDENTITY: disk}, record={IDENTITY: entry}, unix_now=now)
         )
         if step.action is StepAction.KEEP:
             assert "valid until 2027-02-12; a new certificate will be ordered on 2027-01-" in step.reason
@@ -235,7 +235,7 @@ def test_exported_copy_is_matched_to_the_certificate_on_the_server(
     assert result.entry is not None
     record = {IDENTITY: result.entry}
     [step] = plan_steps(
-        PlanInput(config=config, server={IDENTITY: there}, disk={IDENTITY: disk}, record=record, now=0.0)
+        PlanInput(config=config, server={IDENTITY: there}, disk={IDENTITY: disk}, record=record, unix_now=0.0)
     )
     assert (step.action, step.reason) == (StepAction.KEEP, "up to date")
 

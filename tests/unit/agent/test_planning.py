@@ -83,7 +83,7 @@ def situation(
         "disk": dict.fromkeys(stays, ON_DISK) | ({} if disk is None else {NAME: replace(ON_DISK, **disk)}),
         "record": {} if entry is None else {NAME: attrs.evolve(ENTRY, **entry)},
         "previously_configured": frozenset({NAME, *stays}),
-        "now": NOW,
+        "unix_now": NOW,
     }
     return PlanInput(**facts | more)
 
@@ -162,7 +162,7 @@ ORPHAN = beside(OtherConfigStatus.GONE)
         ("create", "", {**NOT_THERE, "entry": IMPORTED, "config_changes": ONE_MORE}),
         ("create new_key", "", {**NOT_THERE, "entry": IMPORTED, "config_changes": OTHER_KEY}),
         ("create", "", {**NOT_THERE, "entry": IMPORTED, "order_now": NAME}),
-        ("create", "", {**NOT_THERE, "entry": IMPORTED, "now": NOW + 1}),
+        ("create", "", {**NOT_THERE, "entry": IMPORTED, "unix_now": NOW + 1}),
         # The certificate exists, but differs from the configuration.
         ("remake", "^san changed$", {"config_changes": ONE_MORE}),
         ("remake final", "^san changed$", {"present": ONE_MORE}),
@@ -245,7 +245,7 @@ ORPHAN = beside(OtherConfigStatus.GONE)
         ("fetch", "^the installed version ends$", {**OLD, "rollback_unusable_reasons": {NAME: "ends"}}),
         ("fetch", "", {**OLD, "forced": True}),
         ("fetch", "", {"entry": None, "disk": {"fingerprint": "e"}}),
-        ("fetch", "", {**OLD, "now": NOW + DAY}),
+        ("fetch", "", {**OLD, "unix_now": NOW + DAY}),
         ("fetch", "", {**OLD, "present": {"fingerprint": "g"}}),
         ("remake", "", {"entry": GIVEN_UP, "config_changes": ONE_MORE}),
         # A new entry may be a mistake.

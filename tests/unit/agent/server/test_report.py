@@ -36,7 +36,7 @@ def situation(**changes: Any) -> PlanInput:
         "record": {
             WWW.identity: CertificateStateEntry(issuer="le", domain="www.example.com", installed_at=1795521600.0)
         },
-        "now": 0.0,
+        "unix_now": 0.0,
     }
     return PlanInput(**{**facts, **changes})
 

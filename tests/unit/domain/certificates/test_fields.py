@@ -66,7 +66,7 @@ async def journey() -> None:
 
         other = AgentConfig(common=config.common, certificates=(attrs.evolve(configured, contact="ben"),))
         (step,) = plan_steps(
-            PlanInput(config=other, server={configured.identity: present}, disk={}, record={}, now=0.0)
+            PlanInput(config=other, server={configured.identity: present}, disk={}, record={}, unix_now=0.0)
         )
         assert (step.action, step.reason) == (StepAction.CHANGE, "contact changed")
 
