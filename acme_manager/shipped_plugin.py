@@ -1,12 +1,11 @@
 """Describes the shipped DNS plugins (plugins/), and provides the code that they share.
 
-Each plugin runs as a short-lived process, so this module imports only the standard library.
+Each plugin runs as a short-lived process, so this module imports only the standard library and `no_proxy`.
 """
 
 from __future__ import annotations
 
 import http.client
-import ipaddress
 import json
 import math
 import os
@@ -19,6 +18,8 @@ import urllib.request
 from collections.abc import Callable, Collection, Mapping
 from contextlib import suppress
 from typing import Any, NamedTuple
+
+from acme_manager.no_proxy import should_bypass_proxy
 
 Answer = tuple[int, Mapping[str, str], Any]
 _PROXY_VARIABLES = ("HTTP_PROXY", "HTTPS_PROXY", "NO_PROXY", "http_proxy", "https_proxy", "no_proxy")
@@ -233,17 +234,7 @@ def proxy_handlers(url: urllib.parse.SplitResult) -> list[urllib.request.BaseHan
 
     urllib alone doesn't understand all forms of NO_PROXY entries.
     """
-    host = url.hostname or ""
-    no_proxy = (os.environ.get("no_proxy") or os.environ.get("NO_PROXY", "")).lower()
-    entries = no_proxy.replace(",", " ").split()
-    try:
-        address = ipaddress.ip_address(host)
-        is_direct = address.is_loopback or any(
-            address in ipaddress.ip_network(entry, False) for entry in entries if "/" in entry
-        )
-    except ValueError:  # a host name, or an invalid network
-        is_direct = host == "localhost" or any(host.endswith(entry[1:]) for entry in entries if entry.startswith("*."))
-    if is_direct or urllib.request.proxy_bypass(url.netloc):
+    if should_bypass_proxy(url, os.environ):
         return [urllib.request.ProxyHandler({})]
     proxy = urllib.request.getproxies().get(url.scheme, "")
     try:

@@ -15,6 +15,7 @@ from urllib.parse import SplitResult, unquote, urlsplit
 
 from acme_manager.admin_cli.contexts import PIN_PREFIX, Context
 from acme_manager.admin_cli.errors import InvalidInput, NoAccess
+from acme_manager.no_proxy import should_bypass_proxy
 
 _CONNECT_TIMEOUT_SECONDS = 10.0
 _DER_VERSION_TAG = 0xA0
@@ -179,28 +180,18 @@ def _locate_der_content(data: bytes, position: int) -> tuple[int, int]:
     return start, start + length
 
 
-def is_local_host(host: str) -> bool:
-    """Return whether a connection to a host stays on this machine."""
-    import ipaddress
-
-    try:
-        return ipaddress.ip_address(host).is_loopback
-    except ValueError:
-        return f".{host}".endswith(".localhost")
-
-
 def _select_proxy(server: SplitResult) -> SplitResult | None:
     """Return the proxy for a server from `https_proxy` and related variables, or from the system's settings."""
     has_system_settings = sys.platform in {"darwin", "win32"}
     if not has_system_settings and not any(name.lower().endswith("_proxy") for name in os.environ):
         return None
-    if is_local_host(server.hostname or ""):
+    if should_bypass_proxy(server, os.environ):
         return None
     import urllib.request
 
     proxies = urllib.request.getproxies()
     proxy_url = proxies.get(server.scheme) or proxies.get("all")
-    if not proxy_url or urllib.request.proxy_bypass(server.netloc):
+    if not proxy_url or (has_system_settings and urllib.request.proxy_bypass(server.netloc)):
         return None
     with suppress(ValueError):
         proxy = urlsplit(proxy_url if "://" in proxy_url else f"http://{proxy_url}")

@@ -18,7 +18,7 @@ from acme_manager.agent.config.model import CommonSection
 from acme_manager.agent.flags import AgentFlags
 from acme_manager.agent.run import AgentRunner
 from acme_manager.errors import InputRejected
-from acme_manager.net.proxy_config import is_loopback
+from acme_manager.no_proxy import is_loopback
 
 _SHELL = "/bin/sh"
 _PIN_DIGEST = re.compile(r"[A-Za-z0-9+/]{43}(?==)")

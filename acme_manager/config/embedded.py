@@ -12,9 +12,9 @@ from typing import Annotated, Any
 import attrs
 
 from acme_manager.config import readers
+from acme_manager.config.kubernetes import SERVICE_ACCOUNT_PATH
 from acme_manager.config.readers import Duration
 from acme_manager.config.schema import register_required_keys, register_section
-from acme_manager.config.vault import SERVICE_ACCOUNT_PATH
 from acme_manager.domain.text.encoding import decode_base64_or_empty
 from acme_manager.domain.text.sanitize import clean_pasted_secret
 from acme_manager.util.files import convert_utf16_to_utf8, describe_read_error

@@ -18,8 +18,8 @@ from acme_manager.domain.renewal.calendar import parse_time_span, parse_time_zon
 from acme_manager.domain.renewal.plan import parse_renewal_window
 from acme_manager.domain.times import parse_go_duration, parse_prometheus_duration
 from acme_manager.errors import InvalidRequest
-from acme_manager.net.proxy_config import is_loopback
 from acme_manager.net.tls_files import check_ca_file
+from acme_manager.no_proxy import is_loopback
 
 Reader = Callable[[Any], Any]
 """Parses a value. A key that needs more than its type names its reader in the annotation: `Annotated[str, reader]`."""

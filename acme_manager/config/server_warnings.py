@@ -29,7 +29,7 @@ from acme_manager.config.warnings import (
 from acme_manager.domain.certificates.certificate import RESERVED_OWNER_MESSAGE, SERVER_OWNER
 from acme_manager.domain.certificates.confusables import format_did_you_mean
 from acme_manager.domain.orders.http_challenge import to_display_challenge_name
-from acme_manager.net.proxy_config import is_loopback
+from acme_manager.no_proxy import is_loopback
 
 _UNENCRYPTED_MAIL_URL = re.compile(r"mailto://[^:/?]*:[^/?]*@([^@:/?]+)(?!.*[?&]mode=)")
 

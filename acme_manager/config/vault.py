@@ -9,6 +9,7 @@ from typing import Annotated
 import attrs
 
 from acme_manager.config import readers
+from acme_manager.config.kubernetes import SERVICE_ACCOUNT_PATH
 from acme_manager.config.readers import (
     CertificateFile,
     Count,
@@ -18,7 +19,6 @@ from acme_manager.config.readers import (
 )
 from acme_manager.util.backoff import Backoff
 
-SERVICE_ACCOUNT_PATH = Path("/var/run/secrets/kubernetes.io/serviceaccount")
 EMBEDDED_STORAGE_HOST = "embedded-storage"
 """The host name under which embedded storage appears in the log."""
 

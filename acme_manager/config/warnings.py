@@ -23,8 +23,8 @@ from acme_manager.config.document import KeyPath, YamlDocument
 from acme_manager.config.schema import SettingError
 from acme_manager.config.vault import VaultConfig
 from acme_manager.errors import ValidationError
-from acme_manager.net.proxy_config import is_loopback
 from acme_manager.net.tls_files import check_ca_file
+from acme_manager.no_proxy import is_loopback
 from acme_manager.sandbox.masking import is_location_variable
 
 _TYPOGRAPHIC_QUOTES = "\u201c\u201d\u201e\u00ab\u00bb\u2018\u2019\u201a"  # double, angle and single ones

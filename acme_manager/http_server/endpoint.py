@@ -18,7 +18,7 @@ from acme_manager.errors import (
 )
 from acme_manager.http_server.requests.request import ApiRequest, current_request, current_services
 from acme_manager.http_server.tls.contexts import ServerTlsManager
-from acme_manager.net.proxy_config import is_loopback
+from acme_manager.no_proxy import is_loopback
 
 TLS_EXTENSION = "acme_manager_tls"  # key of the app extension that holds this server's TLS identity
 

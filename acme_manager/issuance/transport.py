@@ -34,9 +34,10 @@ from acme_manager.net.errors import (
     iter_error_chain,
 )
 from acme_manager.net.pool import ProxyAwareHttpTransport, build_http_request, parse_url, read_response_body
-from acme_manager.net.proxy_config import ProxyUnusable, is_loopback
+from acme_manager.net.proxy_config import ProxyUnusable
 from acme_manager.net.tls import ReloadingSslContext, create_client_tls_context, normalize_verify_flags
 from acme_manager.net.tls_files import UnusableTlsFile, load_ca_file
+from acme_manager.no_proxy import is_loopback
 from acme_manager.ports.clock import Clock
 from acme_manager.util.concurrency import FastAcquire
 

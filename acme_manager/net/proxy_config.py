@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import ipaddress
 import re
-import socket
 from collections.abc import Mapping
 from importlib.util import find_spec
 from typing import NamedTuple
@@ -12,11 +10,10 @@ from urllib.parse import urlsplit
 
 import httpx
 
-IpAddress = ipaddress.IPv4Address | ipaddress.IPv6Address
+from acme_manager.no_proxy import select_no_proxy_variable, should_bypass_proxy
 
 _LOWERCASE_VARIABLES = ("http_proxy", "https_proxy", "all_proxy", "no_proxy")
 PROXY_VARIABLES = (*_LOWERCASE_VARIABLES, *map(str.upper, _LOWERCASE_VARIABLES))
-_HOST_AND_PORT_PATTERN = re.compile(r"(\[[^]]+\]|[^:]+):(\d+)")  # IPv6 addresses need brackets
 _QUOTE_CHARACTERS = "\"'\u201c\u201d\u201e\u2018\u2019"  # some programs keep them as part of a value
 
 
@@ -59,12 +56,10 @@ def select_proxy_for_url(url: str, environ: Mapping[str, str]) -> ProxySetting |
     if variable is None:
         return None
     parts = urlsplit(url)
-    host = (parts.hostname or "").rstrip(".")
-    port = parts.port or (443 if scheme == "https" else 80)
-    no_proxy_variable = "no_proxy" if environ.get("no_proxy") else "NO_PROXY"
-    no_proxy_entries = re.split(r"[\s,]+", environ.get(no_proxy_variable, ""))
-    if _is_local_host(host) or any(_matches_no_proxy_entry(entry, host, port) for entry in no_proxy_entries):
+    if should_bypass_proxy(parts, environ):
         return None
+    host = (parts.hostname or "").rstrip(".")
+    no_proxy_variable = select_no_proxy_variable(environ)
     remedy = f"specify an HTTP proxy, or list {host} in {no_proxy_variable}"
     return ProxySetting(
         _validate_proxy_url(variable, environ[variable].strip().strip(_QUOTE_CHARACTERS), remedy),
@@ -76,55 +71,6 @@ def select_proxy_for_url(url: str, environ: Mapping[str, str]) -> ProxySetting |
 def get_proxy_variables(environ: Mapping[str, str]) -> dict[str, str]:
     """Return the proxy variables that are set. A service does not inherit the variables of a shell."""
     return {name: environ[name] for name in PROXY_VARIABLES if environ.get(name)}
-
-
-def is_loopback(host: str) -> bool:
-    """Return whether a URL's host is a loopback address, or `localhost`."""
-    address = _parse_ip_address(host)
-    return host == "localhost" if address is None else address.is_loopback
-
-
-def _is_local_host(host: str) -> bool:
-    """Return whether a connection to a host stays on this machine. `0.0.0.0` and `*.localhost` do, too."""
-    address = _parse_ip_address(host)
-    if address is None:
-        return f".{host}".endswith(".localhost")
-    return address.is_loopback or address.is_unspecified
-
-
-def _matches_no_proxy_entry(entry: str, host: str, port: int) -> bool:
-    """Return whether a `no_proxy` entry matches a host.
-
-    An entry is a domain with its subdomains, an address, a network, or `*`.
-    """
-    entry = entry.rpartition("://")[2].rstrip("/").lower()
-    match = _HOST_AND_PORT_PATTERN.fullmatch(entry)
-    if match:
-        entry = match[1]
-        if int(match[2]) != port:
-            return False
-    address = _parse_ip_address(host)
-    if entry == "*":
-        return True
-    if address is None:
-        name = entry.removeprefix("*").strip(".")
-        return bool(name) and f".{host}".endswith(f".{name}")
-    try:
-        return address in ipaddress.ip_network(re.sub(r"[][]", "", entry), strict=False)
-    except ValueError:
-        return False
-
-
-def _parse_ip_address(host: str) -> IpAddress | None:
-    """Parse a URL's host as an IP address, also in a short form such as `127.1`. Return None for a host name."""
-    try:
-        address = ipaddress.ip_address(host)
-    except ValueError:
-        try:
-            return ipaddress.IPv4Address(socket.inet_aton(host))
-        except (OSError, ValueError):
-            return None
-    return getattr(address, "ipv4_mapped", None) or address
 
 
 def _validate_proxy_url(variable: str, value: str, socks_advice: str) -> str:

@@ -34,8 +34,8 @@ import requests
 
 from acme_manager.domain.notifications.receiver_urls import ALLOWED_SCHEMES, are_options_allowed
 from acme_manager.net.errors import describe_error_with_system_trust_advice, iter_error_chain
-from acme_manager.net.proxy_config import is_loopback
 from acme_manager.net.tls import create_client_tls_context, normalize_verify_flags
+from acme_manager.no_proxy import is_loopback
 from acme_manager.shipped_plugin import hurried
 
 _IMPLICIT_MARKDOWN_SERVICES = frozenset(

@@ -21,7 +21,7 @@ from joserfc.jws import JWSRegistry
 from acme_manager.config.ui import OidcConfig
 from acme_manager.domain.access.session import OidcIdentity
 from acme_manager.errors import IdentityProviderUnavailable, LoginFailed
-from acme_manager.net.proxy_config import is_loopback
+from acme_manager.no_proxy import is_loopback
 
 ALGORITHMS = frozenset(
     {f"{kind}{size}" for kind in ("RS", "PS", "ES") for size in (256, 384, 512)} | {"EdDSA", "Ed25519"}

@@ -16,6 +16,7 @@ from acme_manager.config import dotenv
 from acme_manager.config.address import parse_listen_address
 from acme_manager.config.flag_types import FlagType, flag, list_declared_flags
 from acme_manager.config.flags import Flags
+from acme_manager.config.kubernetes import is_in_pod
 from acme_manager.errors import ConfigInvalid, ValidationError, make_flag_error
 from acme_manager.setup.host_commands import SYSTEMD_RUNTIME_DIR
 from acme_manager.util.files import open_for_atomic_replace, read_text_file
@@ -84,7 +85,7 @@ class ServerInstallationPaths:
         if not self.config_dir.is_dir():
             raise make_flag_error("-config-path", f"the directory {self.config_dir} does not exist; create it first")
         if not os.access(self.config_dir, os.W_OK):
-            message = _READ_ONLY_IN_POD_MESSAGE if "KUBERNETES_SERVICE_HOST" in os.environ else NOT_WRITABLE_MESSAGE
+            message = _READ_ONLY_IN_POD_MESSAGE if is_in_pod() else NOT_WRITABLE_MESSAGE
             raise make_flag_error("-config-path", f"{self.config_dir} {message}")
 
     def list_systemd_drop_ins(self) -> list[Path]:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import secrets
 from base64 import b64decode, b64encode
 from collections.abc import Iterator, Mapping
@@ -12,14 +11,12 @@ from typing import Any
 import httpx
 from cryptography.hazmat.primitives.serialization import Encoding
 
-from acme_manager.config.address import join_host_port
-from acme_manager.config.vault import SERVICE_ACCOUNT_PATH
+from acme_manager.config.kubernetes import SERVICE_ACCOUNT_PATH, find_api_server_url, read_api_client_options
 from acme_manager.domain.access.token import hash_secret
 from acme_manager.domain.cluster.server_identity import ServerIdentity
 from acme_manager.domain.text.encoding import decode_base64_or_empty, parse_json_object_or_none
 from acme_manager.errors import Conflict, Unavailable
 from acme_manager.net.errors import describe_connection_error
-from acme_manager.net.tls import create_client_tls_context
 
 _REQUEST_TIMEOUT_SECONDS = 30.0
 _SECRET_BYTES = 32
@@ -31,18 +28,14 @@ KubernetesObject = dict[str, Any]
 @contextmanager
 def open_namespace_client() -> Iterator[httpx.Client]:
     """Yield a client for the core API of this pod's namespace. Raises Unavailable and OSError."""
-    host = os.environ.get("KUBERNETES_SERVICE_HOST")
-    port = os.environ.get("KUBERNETES_SERVICE_PORT", "443")
-    if not host or not port.isdecimal():
+    server_url = find_api_server_url()
+    if server_url is None:
         raise Unavailable("KUBERNETES_SERVICE_HOST and _PORT do not name an API server: run this command in a pod")
     namespace = (SERVICE_ACCOUNT_PATH / "namespace").read_text().strip()
-    token = (SERVICE_ACCOUNT_PATH / "token").read_text().strip()
     with httpx.Client(
-        base_url=f"https://{join_host_port(host, int(port))}/api/v1/namespaces/{namespace}",
-        headers={"Authorization": f"Bearer {token}"},
-        verify=create_client_tls_context(SERVICE_ACCOUNT_PATH / "ca.crt"),
+        base_url=f"{server_url}/api/v1/namespaces/{namespace}",
         timeout=_REQUEST_TIMEOUT_SECONDS,
-        trust_env=False,
+        **read_api_client_options(SERVICE_ACCOUNT_PATH),
     ) as client:
         yield client
 

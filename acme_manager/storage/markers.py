@@ -20,6 +20,7 @@ import structlog
 import trio
 
 from acme_manager.build import locate_manual_page
+from acme_manager.config.kubernetes import is_in_pod
 from acme_manager.config.model import Config, Flags
 from acme_manager.errors import StorageDenied, StorageUnavailable
 from acme_manager.storage.keys import strip_slashes
@@ -58,9 +59,8 @@ class StorageMarkers:
     @classmethod
     def from_config(cls, config: Config, flags: Flags, config_map: MarkerConfigMap | None = None) -> StorageMarkers:
         """Return markers beside the configuration file, which is read-only in a pod, and in the node's own folder."""
-        is_in_pod = "KUBERNETES_SERVICE_HOST" in os.environ
         config_file = Path(flags.config_path).absolute()
-        parents = [config_file.parent] if config_file.is_file() and not is_in_pod else []
+        parents = [config_file.parent] if config_file.is_file() and not is_in_pod() else []
         if config.common.rootpath_certificate is not None:
             parents.append(config.common.rootpath_certificate)
         return cls(
@@ -68,7 +68,7 @@ class StorageMarkers:
             folders=[] if flags.dev else [parent / MARKER_FOLDER_NAME for parent in parents],
             config_map=config_map,
             start_empty=flags.storage_start_empty,
-            is_in_pod=is_in_pod,
+            is_in_pod=is_in_pod(),
         )
 
     def read_local_clusters(self) -> frozenset[str]:

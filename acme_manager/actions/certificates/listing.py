@@ -11,8 +11,9 @@ from typing import Annotated, Any, NamedTuple
 import msgspec
 from msgspec import Meta
 
-from acme_manager.domain.access.filter import CertificateAccessFilter, normalize_primary_name
+from acme_manager.domain.access.filter import CertificateAccessFilter
 from acme_manager.domain.certificates.certificate import Certificate, CertificateId, FieldUsage, list_fields_with_usage
+from acme_manager.domain.certificates.field_filter import CertificateFieldFilter
 from acme_manager.domain.certificates.labels import matches_label_filter, parse_label_filter, parse_labels
 from acme_manager.domain.certificates.names import clean_pasted_name, normalize_for_search, normalize_name
 from acme_manager.domain.text.go_json import JsonFragments
@@ -265,19 +266,12 @@ class CertificateListRequest:
         )
 
     def _filter_and_sort(self, certificates: list[Certificate]) -> list[Certificate]:
-        for field in ("issuer", "name"):
-            required_value = getattr(self, field)
-            if required_value:
-                certificates = [
-                    certificate for certificate in certificates if getattr(certificate, field) == required_value
-                ]
-        if self.domain:
-            stored_domain = normalize_name(self.domain)
-            certificates = [
-                certificate
-                for certificate in certificates
-                if certificate.domain == self.domain or normalize_primary_name(certificate) == stored_domain
-            ]
+        """Apply the catalogue's field and label filters, and this route's own rules for search and cursors."""
+        if self.issuer or self.name or self.domain:
+            field_filter = CertificateFieldFilter(
+                issuer=self.issuer, name=self.name, domain=normalize_name(self.domain), literal_domain=self.domain
+            )
+            certificates = list(filter(field_filter.matches, certificates))
         if self.q:
             certificates = [certificate for certificate in certificates if self._matches_search_text(certificate)]
         if self.labels:

@@ -12,11 +12,12 @@ import click
 
 from acme_manager.admin_cli.command import command
 from acme_manager.admin_cli.commands.context import describe_identity
-from acme_manager.admin_cli.connection import Connection, UntrustedServer, is_local_host
+from acme_manager.admin_cli.connection import Connection, UntrustedServer
 from acme_manager.admin_cli.contexts import Context, ContextStore, parse_pins, parse_server_urls
 from acme_manager.admin_cli.errors import ApiError, InvalidInput, NoAccess
 from acme_manager.admin_cli.output import can_prompt, confirm, print_note, read_secret
 from acme_manager.admin_cli.session import Session
+from acme_manager.no_proxy import is_local_host
 
 _OVERRIDING_VARIABLES = ("ACME_MANAGER_URL", "ACME_MANAGER_API_KEY", "ACME_MANAGER_TOKEN")
 _FILE = click.Path(readable=False)

@@ -48,7 +48,7 @@ from acme_manager.http_server.tls.alpn_challenge import (
     serve_tls_alpn_challenge,
 )
 from acme_manager.http_server.tls.contexts import ServerTlsManager
-from acme_manager.net.proxy_config import is_loopback
+from acme_manager.no_proxy import is_loopback
 from acme_manager.ring.settings import RingSettings, build_gossip_keyring
 from acme_manager.util.concurrency import unwrap_single_exception
 from acme_manager.util.sockets import open_listeners

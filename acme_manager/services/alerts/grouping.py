@@ -15,6 +15,7 @@ from acme_manager.domain.certificates.certificate import Certificate, Certificat
 from acme_manager.domain.certificates.names import guess_dns_zone
 from acme_manager.domain.certificates.titles import format_certificate_title
 from acme_manager.domain.health.condition import CertificateCondition, ConditionCode
+from acme_manager.domain.text.comma_lists import split_comma_list
 from acme_manager.domain.text.name_lists import format_truncated_name_list
 from acme_manager.domain.times import parse_go_time
 from acme_manager.services.catalogue.views import CatalogueEntry, DashboardOverview
@@ -75,7 +76,7 @@ class CertificateProblem(msgspec.Struct, frozen=True, kw_only=True):
         issuer = self.issuer
         if condition.cause in _ZONE_CAUSES:
             return condition.cause, guess_dns_zone(self.domain)
-        names = (self.id.domain, self.about.domain, self.id.name, *self.about.san.split(","))
+        names = (self.id.domain, self.about.domain, self.id.name, *split_comma_list(self.about.san))
         reason = mask_names_and_numbers(condition.error or condition.sentence, names)
         return issuer_wide_cause(condition, issuer) or (condition.cause or condition.code, issuer, reason)
 

@@ -9,9 +9,9 @@ from datetime import UTC, date, datetime, timedelta
 
 import msgspec
 
-from acme_manager.domain.access.filter import normalize_primary_name
 from acme_manager.domain.certificates.certificate import Certificate, CertificateId
 from acme_manager.domain.certificates.confusables import suggest_typo_correction
+from acme_manager.domain.certificates.field_filter import CertificateFieldFilter
 from acme_manager.domain.certificates.labels import LabelFilter, matches_label_filter
 from acme_manager.domain.certificates.names import normalize_for_search
 from acme_manager.domain.health.certificate_status import CertificateStatus, DeploymentSummary
@@ -80,7 +80,11 @@ class CatalogueQuery(msgspec.Struct, frozen=True, kw_only=True):
                 for row in rows
                 if word in row.search_text or (variants and any(variant in row.search_text for variant in variants))
             ]
-        rows = self._filter_by_exact_fields(rows)
+        if self.domain or self.name or self.serial or self.fingerprint:
+            field_filter = CertificateFieldFilter(
+                domain=self.domain.lower(), name=self.name, serial=self.serial, fingerprint=self.fingerprint
+            )
+            rows = [row for row in rows if field_filter.matches(row.certificate)]
         for name, value in self.traits.items():
             trait = FILTER_PROPERTIES[name]
             rows = [row for row in rows if (trait(row) or EMPTY_FILTER_VALUE) == value]
@@ -98,19 +102,6 @@ class CatalogueQuery(msgspec.Struct, frozen=True, kw_only=True):
             rows = WEAKNESSES[self.weakness].select_affected_rows(rows, unix_now)
         if self.reported is not None:
             rows = [row for row in rows if (row.key in reported_keys) is self.reported]
-        return rows
-
-    def _filter_by_exact_fields(self, rows: Sequence[CatalogueRow]) -> Sequence[CatalogueRow]:
-        if self.domain:
-            rows = [row for row in rows if normalize_primary_name(row.certificate) == self.domain.lower()]
-        if self.name:
-            rows = [row for row in rows if row.certificate.name == self.name]
-        if self.serial:
-            rows = [row for row in rows if row.certificate.serial == self.serial]
-        if self.fingerprint:
-            rows = [
-                row for row in rows if self.fingerprint in {row.certificate.fingerprint, row.certificate.leaf_sha256}
-            ]
         return rows
 
 

@@ -6,26 +6,22 @@ ConfigMap `NAME-storage` beside the StatefulSet holds the storage markers (stora
 
 from __future__ import annotations
 
-import os
 import re
-import ssl
 from collections.abc import Mapping, Sequence
+from typing import Any
 
 import httpx
 import msgspec
 import trio
 
-from acme_manager.config.address import join_host_port
 from acme_manager.config.embedded import KubernetesConfig
+from acme_manager.config.kubernetes import HOST_VARIABLE, PORT_VARIABLE, find_api_server_url, read_api_client_options
 from acme_manager.errors import StorageDenied, StorageUnavailable
 from acme_manager.net.errors import describe_connection_error
-from acme_manager.net.tls import create_client_tls_context
 from acme_manager.net.tls_files import UnusableTlsFile
 from acme_manager.util.files import describe_read_error
 
 _REQUEST_TIMEOUT_SECONDS = 3.0
-_HOST_VARIABLE = "KUBERNETES_SERVICE_HOST"
-_PORT_VARIABLE = "KUBERNETES_SERVICE_PORT"
 
 
 class StatefulSetUnavailable(Exception):
@@ -124,24 +120,19 @@ class StatefulSet:
             ) from None
 
     async def _send_request(self, method: str, path: str, patch: object = None) -> httpx.Response:
-        host = os.environ.get(_HOST_VARIABLE)
-        port = os.environ.get(_PORT_VARIABLE, "443")
-        if not host or not port.isdecimal():
+        server_url = find_api_server_url()
+        if server_url is None:
             raise self._build_error(
-                f"{_HOST_VARIABLE} and {_PORT_VARIABLE} do not name an API server. Outside Kubernetes, replace "
+                f"{HOST_VARIABLE} and {PORT_VARIABLE} do not name an API server. Outside Kubernetes, replace "
                 "storage.embedded.kubernetes with storage.embedded.members"
             )
-        server = join_host_port(host, int(port))
-        url = f"https://{server}/{path}"
-        token, tls = await trio.to_thread.run_sync(self._read_service_account)
-        headers = {b"Authorization": b"Bearer " + token}
-        if patch is not None:
-            headers[b"Content-Type"] = b"application/merge-patch+json"
+        options = await trio.to_thread.run_sync(self._read_client_options)
+        headers = {} if patch is None else {"Content-Type": "application/merge-patch+json"}
         reason = f"no response within {_REQUEST_TIMEOUT_SECONDS:g} s"
         try:
             with trio.move_on_after(_REQUEST_TIMEOUT_SECONDS):
-                async with httpx.AsyncClient(verify=tls, trust_env=False) as client:
-                    return await client.request(method, url, headers=headers, json=patch)
+                async with httpx.AsyncClient(**options) as client:
+                    return await client.request(method, f"{server_url}/{path}", headers=headers, json=patch)
         except httpx.LocalProtocolError:  # its message would contain the token
             reason = "the service account's token is not valid in an HTTP header"
         except httpx.HTTPError as error:
@@ -150,11 +141,10 @@ class StatefulSet:
             f"the API server can't be reached ({reason}). Check that network policies allow the connection"
         )
 
-    def _read_service_account(self) -> tuple[bytes, ssl.SSLContext]:
-        """Return the token and a TLS context for the API server. The kubelet replaces both files regularly."""
+    def _read_client_options(self) -> dict[str, Any]:
         folder = self.config.service_account_path
         try:
-            return (folder / "token").read_bytes().strip(), create_client_tls_context(folder / "ca.crt")
+            return read_api_client_options(folder)
         except UnusableTlsFile as error:
             reason = str(error)
         except OSError as error:
