@@ -336,6 +336,7 @@ async def run_node(context: NodeContext, stopping: trio.Event, on_started: Calla
         _register_storage_monitors(deps, ring, services.audit, storage, embedded)
 
         ring_keys = ConfigSubscriber(lambda changed: ring.set_keyring(build_gossip_keyring(changed)))
+        # Storage comes last, because preparing storage logs in.
         components = (
             solvers,
             ConfigSubscriber(context.descriptions.reconfigure),
@@ -345,7 +346,7 @@ async def run_node(context: NodeContext, stopping: trio.Event, on_started: Calla
             tls,
             tls_subscriber,
             storage,
-        )  # preparing storage logs in
+        )
         await register_config_watcher(deps, components, storage, services.audit)
         register_leader_term(deps, node.leader, ring.replica.mark_reconciled)
 

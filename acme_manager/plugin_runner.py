@@ -44,10 +44,11 @@ with open(sys.argv[0], "rb") as file: exec(compile(file.read(), sys.argv[0], "ex
 # Runs the shipped plugins. They can import this package wherever it is installed, but nothing from the environment or
 # from their own folder.
 SHIPPED_PLUGIN_INTERPRETER = (sys.executable, "-I", "-c", _BOOTSTRAP_CODE, str(_PACKAGE_FOLDER.parent))
+# The first folder exists in an installed wheel, and the second in a checkout.
 _PLUGIN_FOLDERS = (
     _PACKAGE_FOLDER / "_plugins",
     _PACKAGE_FOLDER.parent / "plugins",
-)  # in an installed wheel, in a checkout
+)
 _KILL_GRACE_SECONDS = 2.0  # between SIGTERM and SIGKILL
 _DURATION_BUCKETS_SECONDS = (0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1, 2.5, 5, 10, 30, 60)
 _MAX_LOGGED_STDOUT_CHARS = 8192  # the end of the output is logged

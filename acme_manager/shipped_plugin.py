@@ -347,7 +347,8 @@ def main(describe: Callable[[], dict[str, Any]], change: Callable[[str, str, str
         KeyError,
         TypeError,
         ValueError,
-    ) as error:  # unexpected format of a response
+    ) as error:
+        # A response has an unexpected format.
         reported_error = Refused(
             f"the DNS provider's response has an unexpected format ({type(error).__name__}): check the configured API "
             "URL",

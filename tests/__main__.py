@@ -122,9 +122,8 @@ class Run:
 
     def show(self) -> None:
         """Print the output that is new since the last call."""
-        while text := os.pread(
-            self.output_file.fileno(), 1 << 16, self._printed_bytes
-        ):  # a seek would move the writer's position
+        # A seek would move the writer's position.
+        while text := os.pread(self.output_file.fileno(), 1 << 16, self._printed_bytes):
             self._printed_bytes += len(text)
             sys.stdout.buffer.write(text)
         sys.stdout.flush()

@@ -183,9 +183,8 @@ class AcmeClientAccountStore:
         self._shared_accounts = SharedMapRecords(deps.ring, _ACCOUNT_PREFIX, AcmeAccount)  # by ID
         self.pending = PendingAccounts(deps.ring, deps.clock)
         self._token_by_account: dict[str, str] = {}
-        self._accounts_by_token: defaultdict[str, dict[str, int]] = defaultdict(
-            dict
-        )  # values: creation time by account ID
+        # Each value maps account IDs to creation times.
+        self._accounts_by_token: defaultdict[str, dict[str, int]] = defaultdict(dict)
         self._certificates_by_account = LazyCertificateIndex(
             deps.state.certificates, lambda certificate: (certificate.acme_account,) if certificate.acme_account else ()
         )

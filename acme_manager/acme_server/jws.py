@@ -233,9 +233,8 @@ class ReplayNonceManager:
         if not self._is_authentic_and_fresh(nonce, unix_now):
             return False
         self._rotated_at = min(self._rotated_at, unix_now)  # the clock was ahead
-        if (
-            unix_now - self._rotated_at > NONCE_LIFETIME_SECONDS
-        ):  # all nonces used before the last rotation have expired
+        # All nonces used before the last rotation have expired.
+        if unix_now - self._rotated_at > NONCE_LIFETIME_SECONDS:
             self._previously_used = self._used
             self._used = set()
             self._rotated_at = unix_now

@@ -157,9 +157,8 @@ class AcmeOrderTable(ReplicatedTable[AcmeOrder]):
                 order = self.get(order.id) or order
                 if order.status is not AcmeOrderStatus.PROCESSING or self._waits.closed:
                     break
-                if (
-                    order.csr_withheld and order.id not in self._awaited_order_ids
-                ):  # the leader asks whether the client is here
+                # The leader asks whether the client is here.
+                if order.csr_withheld and order.id not in self._awaited_order_ids:
                     awaited_orders = filter(None, map(self.get, self._awaited_order_ids))
                     still_processing = {
                         other.id for other in awaited_orders if other.status is AcmeOrderStatus.PROCESSING

@@ -354,9 +354,8 @@ async def _write_order_until_replicated(write: Callable[[], Awaitable[Response]]
                     and cluster.is_leader()
                     and HOP_HEADER not in current_request().headers
                 ):
-                    with trio.move_on_after(
-                        _REPLICATION_TIMEOUT_SECONDS
-                    ):  # this node may die, and the client continue at another
+                    # This node may die, and the client continue at another.
+                    with trio.move_on_after(_REPLICATION_TIMEOUT_SECONDS):
                         await cluster.wait_until_replicated()
                 return response
             if cluster.get_leader_name() not in {leader, None}:

@@ -95,9 +95,8 @@ class CertificateFileScan:
 
     def __init__(self, password: str = "") -> None:
         self.by_names: dict[frozenset[str], ImportableCertificate] = {}
-        self.by_names_and_key_type: dict[
-            tuple[frozenset[str], str], ImportableCertificate
-        ] = {}  # a service may have several key types
+        # A service may have several key types.
+        self.by_names_and_key_type: dict[tuple[frozenset[str], str], ImportableCertificate] = {}
         self.errors: list[str] = []
         self.needs_password = False
         self._password = password

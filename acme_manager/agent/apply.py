@@ -88,9 +88,8 @@ class PlanExecutor:
     pull_only: bool = False
     refusal_reasons: Mapping[str, str] = attrs.field(factory=dict)  # by identity; these certificates are not ordered
     nonfatal_errors: list[str] = attrs.field(factory=list)  # errors that did not make a step fail
-    received_certificates: dict[str, Certificate] = attrs.field(
-        factory=dict
-    )  # from the server in this run, by identity
+    # Received from the server in this run, by identity.
+    received_certificates: dict[str, Certificate] = attrs.field(factory=dict)
     failed_orders: dict[str, OrderRetryState] = attrs.field(factory=dict)  # by identity, including earlier runs
     _unrepaired_links: dict[str, str] = attrs.field(factory=dict, init=False)  # the error, by identity
 
@@ -221,9 +220,8 @@ class PlanExecutor:
         }
 
     async def _keep_certificate(self, step: PlannedStep) -> None:
-        if (
-            self._installs_files and step.identity in self.context.state_file.entries
-        ):  # permissions may have been changed manually
+        # Permissions may have been changed manually.
+        if self._installs_files and step.identity in self.context.state_file.entries:
             await trio.to_thread.run_sync(
                 sync_permissions_of_stored_versions, self.context.certificate_files(step.identity).paths
             )
@@ -473,9 +471,8 @@ class PlanExecutor:
                 "repeats; in that case, renew the certificate on the server",
                 certificate=step.identity,
             )
-        on_device = (
-            step.configured is not None and step.configured.device_key
-        )  # `destinations` delivers the certificate
+        # `destinations` delivers the certificate.
+        on_device = step.configured is not None and step.configured.device_key
         backed_up = on_device or await self._back_up_certificate(step, stored, key)
         if on_device or not self._installs_files:
             await self._write_state_entry(step, metadata, metadata.fingerprint, ())
@@ -558,9 +555,8 @@ class PlanExecutor:
                 await self.context.state_file.reload_from_disk()
             if self.context.state_file.entries.get(step.identity) != entry:
                 return  # another host with this folder has installed the version meanwhile
-            list_existing_files = self.context.certificate_files(
-                step.identity
-            ).list_existing_files  # services may not have loaded these files
+            # Services may not have loaded these files.
+            list_existing_files = self.context.certificate_files(step.identity).list_existing_files
             files = (
                 await self._change_files_and_queue_hooks(step, list_existing_files)
                 if self._installs_files and not on_device

@@ -155,9 +155,8 @@ async def run_hook_command(command: HookCommand, changed_identities: Sequence[st
         )
     env = {name: value for name, value in environ.items() if name not in _AGENT_ONLY_ENV_VARS}
     env |= {CHANGED_ENV_VAR: "\n".join(changed_identities), "PATH": build_program_search_path(environ)}
-    with (
-        _open_output_capture_file() as output
-    ):  # not a pipe: a process that the command leaves running would keep it open
+    # Output goes to a file, because a process that the command leaves running would keep a pipe open.
+    with _open_output_capture_file() as output:
         try:
             process = await trio.lowlevel.open_process(
                 command.arguments,

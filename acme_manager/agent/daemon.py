@@ -219,9 +219,8 @@ class AgentService:
                 continue
             previous_digest = digest
             digest = await compute_file_sha256(path)
-            if (
-                digest and digest != self._config_digest and digest == previous_digest
-            ):  # a digest that keeps changing means a write in progress
+            # A digest that keeps changing means a write in progress.
+            if digest and digest != self._config_digest and digest == previous_digest:
                 _log.info("configuration file changed; the agent reloads it now", path=str(path))
                 self.request_run(forced=True)
                 self._config_digest = digest
@@ -303,9 +302,8 @@ async def watch_server_for_changes(
         if not event.changed:
             repeats = 0
             last_digest = ""
-            await trio.sleep_until(
-                started_at + timings.min_poll_interval
-            )  # a node that is stopping answers immediately
+            # A node that is stopping answers immediately.
+            await trio.sleep_until(started_at + timings.min_poll_interval)
             continue
         if followed_at_request != list_tracker.followed or list_tracker.follow_all_if_filter_ignored(event.digest):
             continue  # the response is about other certificates than those that are followed now

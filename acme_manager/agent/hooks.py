@@ -333,9 +333,8 @@ async def revoke_replaced_versions(context: RunContext, still_served: Collection
             }:
                 continue
             server_certificate = (await server_client.fetch_certificate(entry)).certificate
-            if (
-                server_certificate.fingerprint == entry.fingerprint
-            ):  # otherwise the installed version would be revoked too
+            # Otherwise the installed version would be revoked too.
+            if server_certificate.fingerprint == entry.fingerprint:
                 await server_client.update_certificate(
                     build_request_params(server_certificate, csr=server_certificate.csr, revoke=True)
                 )

@@ -513,9 +513,8 @@ class AgentRunner:
         """Deliver certificates to their destinations, and report the results to the server. May outlive the run."""
         server = prepared.plan_input.server
         with suppress(OSError, ValueError):
-            await (
-                prepared.context.state_file.reload_from_disk()
-            )  # the previous pass may have ended after this run began
+            # The previous pass may have ended after this run began.
+            await prepared.context.state_file.reload_from_disk()
         async with self.open_server_client(prepared.context.config.common) as server_client:
             delivery_pass = self.create_delivery_pass(replace(prepared.context, server_client=server_client))
             statuses = await delivery_pass.deliver_and_verify_all()

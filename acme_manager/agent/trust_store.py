@@ -172,9 +172,8 @@ async def _install_trust_files(context: RunContext, issuer: str, files: Mapping[
     if not changed:
         return
     due = dict.fromkeys((trust_files_identity(issuer), *context.state_file.entries), LocalDeploymentState())
-    await context.state_file.apply_change(
-        partial(AgentState.with_deployments, changes=due)
-    )  # first, to survive a crash
+    # Record the deployments first, to survive a crash.
+    await context.state_file.apply_change(partial(AgentState.with_deployments, changes=due))
     await trio.to_thread.run_sync(_write_world_readable_files, changed, context.config.common.certificate_dir_perm)
     await context.state_file.apply_change(partial(AgentState.with_hooks_due_on_other_hosts, identities=due))
     _log.info("trust files installed", issuer=issuer, files=", ".join(path.name for path in changed))

@@ -103,9 +103,8 @@ def _create_or_rotate_api_key(flags: ApiKeyFlags, purpose: str) -> int:
         print(f"All old API keys from earlier rotations stop working on every node {_RELOAD_DELAY_TEXT}.")
         return 0
     admin_keys = config.common.administrators
-    has_no_key_to_rotate = not admin_keys or (
-        config.admin_lockout_error and not purpose
-    )  # read-only keys may still exist
+    # read-only keys may still exist.
+    has_no_key_to_rotate = not admin_keys or (config.admin_lockout_error and not purpose)
     old_key = None if has_no_key_to_rotate or flags.new else _find_key_by_purpose(admin_keys, purpose)
     key, new_hash = generate_api_key()
     text = read_text_file(places.config)

@@ -127,9 +127,8 @@ async def find_broken_plugins(config: Config) -> Sequence[tuple[KeyPath, str]]:
 
 def parse_provider_and_domain(text: str) -> tuple[str, str]:
     """Split `PROVIDER:ZONE` into a `dns_challenge` value and a valid certificate domain. Raises InvalidRequest."""
-    before_scheme_separator, scheme_separator, after_scheme_separator = text.strip().partition(
-        "://"
-    )  # the zone may be a pasted URL
+    # The zone may be a pasted URL.
+    before_scheme_separator, scheme_separator, after_scheme_separator = text.strip().partition("://")
     provider, colon, domain = before_scheme_separator.rpartition(":")
     if not (provider and colon and domain):
         raise InvalidRequest(f"'{text}' is not in the form PROVIDER:ZONE, such as ovh:example.com", "dns.check")

@@ -172,9 +172,8 @@ def reveal_api_key_on_success(key: str, label: str, key_file: str) -> Iterator[N
     if not key_file:
         yield
         print(f"\n{label} follows. Save it, because it is shown only now:\n\n    {key}")
-    elif key_file.startswith("/dev/") or (
-        path.exists() and not path.is_file()
-    ):  # device or pipe: the key stays off disk
+    elif key_file.startswith("/dev/") or (path.exists() and not path.is_file()):
+        # With a device or a pipe, the key stays off the disk.
         with path.open("a") as stream:
             yield
             stream.write(f"{key}\n")

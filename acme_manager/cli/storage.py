@@ -293,9 +293,10 @@ async def _reset_node_storage(config: Config, flags: DryRunFlags) -> None:
             return
         folder.move_data_aside(completed)
         command = AuditedCommand("storage reset", "storage.reset", str(old_data_path))
+        # The entry reaches the audit log at the next start.
         open_outbox_journal(config.common.rootpath_certificate, get_node_name(flags)).append_entry(
             command.to_audit_record()
-        )  # audited at next start
+        )
     print(f"The old data was moved to {old_data_path}. Start the server to rejoin the cluster")
 
 

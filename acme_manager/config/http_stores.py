@@ -29,9 +29,8 @@ Server = tuple[str, int]
 class WebrootConfig:
     """`http_challenge: webroot`."""
 
-    roots: Annotated[
-        tuple[Path, ...], _read_document_roots
-    ]  # document roots; responses go to .well-known/acme-challenge below each
+    # Document roots; responses go to .well-known/acme-challenge below each.
+    roots: Annotated[tuple[Path, ...], _read_document_roots]
 
 
 @attrs.frozen(kw_only=True)

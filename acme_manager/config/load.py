@@ -324,9 +324,8 @@ def _check_common(raw: dict[Any, Any], *, allow_unverified_plugins: bool, strict
             yield ("http_client_retry_status_code", index), "must be an HTTP error status, between 400 and 599"
     yield from _check_api_keys(raw)
     for index, key in _enumerate_list_value(raw, "ring_keys"):
-        if (
-            isinstance(key, str) and key != PLAINTEXT and len(decode_base64_or_empty(key)) not in {16, 24, 32}
-        ):  # for AES
+        # These are the key sizes of AES.
+        if isinstance(key, str) and key != PLAINTEXT and len(decode_base64_or_empty(key)) not in {16, 24, 32}:
             yield (
                 ("ring_keys", index),
                 (

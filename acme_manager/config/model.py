@@ -103,9 +103,8 @@ class DnsZone:
     # The servers that must return a record before the CA validates it: authoritative, resolvers or none.
     check: Annotated[str, readers.make_choice_reader(CHECKS)] = ""
     resolvers: Annotated[tuple[tuple[str, int], ...], _read_dns_servers] = ()  # addresses and ports
-    servers: Annotated[
-        tuple[tuple[str, int], ...], _read_dns_servers
-    ] = ()  # used instead of those in the zone's NS records
+    # These servers are used instead of those in the zone's NS records.
+    servers: Annotated[tuple[tuple[str, int], ...], _read_dns_servers] = ()
     wait: Annotated[float, readers.make_seconds_reader(1, 3600)] = (
         0.0  # seconds; above 0: wait that long instead of checking
     )
@@ -187,9 +186,8 @@ class CommonConfig:
     rootpath_account: Folder = None
     rootpath_certificate: Folder = None
     plugins: tuple[Plugin, ...] = ()
-    notifications: tuple[
-        NotificationReceiver, ...
-    ] = ()  # the receivers of notifications (docs/operations/notifications.md)
+    # The receivers of notifications (docs/operations/notifications.md).
+    notifications: tuple[NotificationReceiver, ...] = ()
     http_client_retry_max: Count = 5
     http_client_retry_wait_min: RetryDelay = 1.0
     http_client_retry_wait_max: RetryDelay = 10.0

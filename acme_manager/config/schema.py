@@ -200,9 +200,8 @@ def _make_section_hook(converter: Converter, section: type[attrs.AttrsInstance])
         read, type_names = build_structure_function()
 
         def counts_as_absent(key: str, value: Any) -> bool:
-            if key not in valid_keys or (
-                type_names[key].startswith("bool") and value == 0 and value is not None
-            ):  # `false`
+            # The comparison with 0 matches `false`.
+            if key not in valid_keys or (type_names[key].startswith("bool") and value == 0 and value is not None):
                 return False
             return is_unset(value) or (value == "0" and type_names[key].startswith(("int", "float")))
 

@@ -57,9 +57,8 @@ class UiConfig:
     """`ui`."""
 
     public_read: bool = False  # show metadata of all certificates to people who are not logged in
-    session_duration: Annotated[float, _read_session_duration] = (
-        12 * 3600.0
-    )  # seconds; a session ends earlier if its token does
+    # In seconds; a session ends earlier if its token does.
+    session_duration: Annotated[float, _read_session_duration] = 12 * 3600.0
     external_url: Annotated[str, _read_external_url] = ""  # of the server in browsers, without a trailing slash
     oidc: OidcConfig | None = None
 
@@ -156,10 +155,11 @@ def resolve_login_rights(identity: OidcIdentity, grants: OidcConfig, teams: Mapp
     auditor = bool(set(identity.groups) & set(grants.auditor_groups))
     entries = tuple(number for number, mapping in enumerate(grants.owners) if mapping.group in identity.groups)
     team_grants = map_groups_to_team_owners(identity.groups, teams)
+    # Members of a team have all permissions for the team.
     if granted := {
         **merge_owner_grants(grants.owners, entries),
         **team_grants,
-    }:  # members of a team have all permissions for the team
+    }:
         (first, *others), groups = (
             granted.values(),
             {group for team_name in team_grants for group in teams[team_name].groups},

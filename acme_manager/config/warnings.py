@@ -57,9 +57,8 @@ def find_syntax_warnings(document: YamlDocument) -> Iterator[SettingError]:
     for key_path, value in walk_strings(document.content):
         if is_in_typographic_quotes(value):
             yield key_path, "is in typographic quotes, which become part of the value: use ' or \""
-        for_shell = (
-            str(key_path[-1]).endswith("_cmd_run") and "${" in value
-        )  # the agent has its own warning for commands
+        # The agent has its own warning for commands.
+        for_shell = str(key_path[-1]).endswith("_cmd_run") and "${" in value
         if _PLACEHOLDER.fullmatch(value) and not for_shell:
             yield (
                 key_path,
@@ -157,7 +156,6 @@ def is_world_accessible(file: Path, permission_bit: int = stat.S_IROTH) -> bool:
         passable = all(folder.stat().st_mode & stat.S_IXOTH for folder in real.parents)
     except OSError:  # the file is missing, or not accessible to this process
         return False
-    mounted = str(real).startswith(_CONTAINER_SECRET_PREFIXES) or any(
-        part.startswith("..") for part in real.parts
-    )  # Kubernetes' links
+    # Kubernetes mounts secrets through links whose names start with two dots.
+    mounted = str(real).startswith(_CONTAINER_SECRET_PREFIXES) or any(part.startswith("..") for part in real.parts)
     return stat.S_ISREG(mode) and bool(mode & permission_bit) and passable and not mounted

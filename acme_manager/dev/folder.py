@@ -109,10 +109,11 @@ def _create_data_folder(requested_path: str) -> Path:
         raise DevModeFailed(
             f"-dev.data: {path} can't be used as a folder: {error.strerror}; specify a folder that you can write to"
         ) from error
+    # A copied folder may lack either file.
     if file_names - {_LOST_AND_FOUND} and not file_names & {
         _LOCK_FILE,
         _STATE_FILE,
-    }:  # a copied folder may lack either file
+    }:
         raise DevModeFailed(f"-dev.data: {path} contains other files; specify a new or empty folder")
     return path
 

@@ -157,9 +157,8 @@ async def _create_tokens_and_print_welcome(
     async with DevApiClient(
         base_url=url, verify=_build_self_trusting_tls_context(flags), timeout=_REQUEST_TIMEOUT_SECONDS, trust_env=False
     ) as api:
-        await api.request_when_ready(
-            "GET", "/ready", {}, {200}
-        )  # the server accepts requests before it has loaded its storage
+        # The server accepts requests before it has loaded its storage.
+        await api.request_when_ready("GET", "/ready", {}, {200})
         bearer = await api.reuse_or_create_token(state.api_key, state.bearer)
         acme_bearer = await api.reuse_or_create_token(
             state.api_key, state.acme_bearer, domains=["example.test", "*.example.test"]

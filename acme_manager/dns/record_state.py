@@ -137,9 +137,7 @@ class SharedTxtRecordState:
     ref_counts: TxtRecordRefCounts = attrs.field(factory=TxtRecordRefCounts)
     value_slots: TxtValueSlots = attrs.field(factory=TxtValueSlots)
     rate_limiters: dict[DnsProviderBinding, DnsProviderRateLimiter] = attrs.field(factory=dict)
-    leftover_records: dict[TxtRecord, None] = attrs.field(
-        factory=dict
-    )  # services/orders/open_orders.py retries the removal
-    leftover_wakeup: WakeupEvent = attrs.field(
-        factory=WakeupEvent
-    )  # notified when there are leftover records to remove
+    # services/orders/open_orders.py retries the removal.
+    leftover_records: dict[TxtRecord, None] = attrs.field(factory=dict)
+    # Notified when there are leftover records to remove.
+    leftover_wakeup: WakeupEvent = attrs.field(factory=WakeupEvent)

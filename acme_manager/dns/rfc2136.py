@@ -260,11 +260,12 @@ class Rfc2136DnsProvider:
             )
         if code == REFUSED:
             key = self._settings.key.name.to_text(omit_final_dot=True) if self._settings.key else ""
+            # Servers return REFUSED for all these causes.
             return (
                 f"refuses to change {record_text}. Allow the TSIG key '{key}' in the zone's update policy or, if you "
                 f"delegate challenges to another zone, add the missing CNAME record for {name}. Other causes: the "
                 "zone is frozen ('rndc thaw'), or PowerDNS needs dnsupdate=yes"
-            )  # servers return REFUSED for all these causes
+            )
         if code in {NOTAUTH, NOTZONE}:
             return (
                 f"does not change {record_text}: it is not the primary server of that zone; set RFC2136_NAMESERVER to "

@@ -363,9 +363,8 @@ class Dns01Solver:
             record_by_binding: dict[DnsProviderBinding, TxtRecord] = {}
             for record in txt_records:
                 record_by_binding.setdefault(get_provider_binding(record), record)
-            for (
-                record
-            ) in record_by_binding.values():  # nothing is written unless every secret that it needs can be read
+            # Nothing is written unless every secret that it needs can be read.
+            for record in record_by_binding.values():
                 try:
                     provider = await self._writer.get_provider_for_record(record)
                 except DnsFailed:

@@ -79,9 +79,8 @@ class TxtRecordWriter:
         try:
             async with self._state.ref_counts.lock_record(record):
                 time_left = min(trio.current_effective_deadline() - trio.current_time(), DEFAULT_ORDER_TIMEOUT_SECONDS)
-                await self._run_rate_limited_change(
-                    record, "put", reference_and_write, time_left / 2
-                )  # the other half is for propagation
+                # The other half of the time is for propagation.
+                await self._run_rate_limited_change(record, "put", reference_and_write, time_left / 2)
         except DnsFailed as error:
             if error.cause in _NO_CHANGE_CAUSES and record in attempted:
                 del attempted[record]
@@ -126,9 +125,8 @@ class TxtRecordWriter:
                 )
                 self._metrics.left_behind.labels(record.provider).inc()
                 provider = self._providers.get(get_provider_binding(record))
-                if not (
-                    isinstance(provider, PluginDnsProvider) and provider.sessions
-                ):  # a session's process has exited
+                # A session's process has exited.
+                if not (isinstance(provider, PluginDnsProvider) and provider.sessions):
                     self._state.leftover_records[record] = None
             if self._state.leftover_records:
                 self._state.leftover_wakeup.notify()

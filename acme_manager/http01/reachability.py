@@ -56,9 +56,8 @@ async def _probe_http01_address(domain: str, address: str) -> ReachabilityResult
                         f"{address} reaches a different server, which answers with status {response.status_code}"
                     )
                 url = url.join(response.headers["location"])
-                if (
-                    url.host != domain or url.port is not None
-                ):  # a CA would follow the redirect, but this probe does not
+                # A CA would follow the redirect, but this probe does not.
+                if url.host != domain or url.port is not None:
                     return None, (
                         f"{address} redirects the challenge request to {url.scheme}://{url.netloc.decode('ascii')}"
                     )

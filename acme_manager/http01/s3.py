@@ -79,10 +79,11 @@ class S3ChallengeStore(Http01ResponseStore):
     @override
     async def put_response(self, token: str, key_authorization: str) -> None:
         headers = {"x-amz-acl": self.config.acl} if self.config.acl else {}
+        # No cache on the way to the CA may keep the response.
         headers |= {
             "content-type": "text/plain",
             "cache-control": "no-store",
-        }  # no cache on the way to the CA may keep it
+        }
         await self._send_with_retries("PUT", token, headers, key_authorization.encode())
 
     @override

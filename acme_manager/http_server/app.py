@@ -355,9 +355,8 @@ def redirect_to_https_or_refuse(request: ApiRequest) -> Response:
         response = Response(b"", 307, headers={"Location": f"https://{request.host}{target}"})
     else:
         response = build_problem_response(TlsRequired(), request)
-        if (
-            HOP_HEADER in request.headers
-        ):  # forwarded by another node, which soon learns that TLS is required and retries
+        # The request was forwarded by another node, which soon learns that TLS is required and retries.
+        if HOP_HEADER in request.headers:
             response.headers[HOP_HEADER] = HOP_REFUSED
     response.headers["Connection"] = "close"
     return response

@@ -81,9 +81,8 @@ class RequestLogAndMetrics:
             "Number of HTTP requests currently in progress",
             registry=registry,
         )
-        self._get_cached_metrics = functools.cache(
-            self._get_labeled_metrics
-        )  # each lookup takes a lock, and there are few label sets
+        # Each lookup takes a lock, and there are few label sets.
+        self._get_cached_metrics = functools.cache(self._get_labeled_metrics)
 
     def _get_labeled_metrics(self, method: str, path: str, status: int) -> tuple[Counter, Histogram]:
         return self._total.labels(method, path, status), self._duration.labels(method, path)

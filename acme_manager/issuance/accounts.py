@@ -48,9 +48,8 @@ _ACCOUNT_DOES_NOT_EXIST = "accountDoesNotExist"
 _EAB_REQUIRED = "externalAccountRequired"
 _POSSIBLE_ACCOUNT_ERROR_CODES = frozenset({_ACCOUNT_DOES_NOT_EXIST, "unauthorized", "malformed", "badPublicKey"})
 _ACCOUNT_REJECTED_CODES = frozenset({_ACCOUNT_DOES_NOT_EXIST, "unauthorized"})
-_INCOMPLETE_LOOKUP_CODES = frozenset(
-    {_EAB_REQUIRED, "malformed", "userActionRequired"}
-)  # the CA requires a full registration
+# These codes mean that the CA requires a full registration.
+_INCOMPLETE_LOOKUP_CODES = frozenset({_EAB_REQUIRED, "malformed", "userActionRequired"})
 _HTTP_CREATED = 201
 _NEW_ACCOUNT_ADVICE = (
     f"to register a new account, set 'unregister: true' for the issuer {IN_CONFIG_FILE_HINT}, wait for 'account "

@@ -47,11 +47,12 @@ class AccountKey:
                 return cls._from_josepy_jwk(JWKEC(key=key), _EC_ALGORITHMS[key.curve.name], key)
             case ed25519.Ed25519PrivateKey():
                 raw = key.public_key().public_bytes(serialization.Encoding.Raw, serialization.PublicFormat.Raw)
+                # RFC 8037; josepy does not support these keys.
                 jwk = {
                     "crv": "Ed25519",
                     "kty": "OKP",
                     "x": encode_base64url(raw),
-                }  # RFC 8037; josepy does not support these keys
+                }
                 return cls("EdDSA", jwk, _compute_jwk_thumbprint(jwk), key.sign)
         raise ValueError("an account key must be RSA, ECDSA (P-256, P-384 or P-521) or Ed25519")
 

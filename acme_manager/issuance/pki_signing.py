@@ -61,9 +61,8 @@ class PkiSigner:
         leaf = signed["certificate"]
         authorities = signed.get("ca_chain") or [signed["issuing_ca"]]
         self._validate_issued_chain(_join_pem_certificates(leaf, *authorities), request)
-        self._check_ca_not_expired(
-            _parse_certificate_expiry(authorities[0])
-        )  # an issuer can be configured to sign past its expiry
+        # An issuer can be configured to sign past its expiry.
+        self._check_ca_not_expired(_parse_certificate_expiry(authorities[0]))
         if signed.get("lease_id"):  # the engine revokes this certificate itself, when the lease ends
             raise self._build_generate_lease_error()
         if requests_client_auth(request.csr) and "client auth" not in describe_chain(leaf)[0].usages:

@@ -38,9 +38,8 @@ from acme_manager.net.tls import create_client_tls_context, normalize_verify_fla
 from acme_manager.no_proxy import is_loopback
 from acme_manager.shipped_plugin import hurried
 
-_IMPLICIT_MARKDOWN_SERVICES = frozenset(
-    {"Discord", "Fluxer", "Guilded", "Mattermost"}
-)  # Apprise does not escape for them
+# Apprise does not escape Markdown for these services.
+_IMPLICIT_MARKDOWN_SERVICES = frozenset({"Discord", "Fluxer", "Guilded", "Mattermost"})
 _MENTION_TAG_OR_LINK_START = re.compile(r"(?<!\w)@(?=[\w*&!{])|<(?=[^\s\d])|](?=\()")
 _URL_OR_MARKDOWN_CHARACTER = re.compile(r"(?P<url>https?://[^\s|<>]+)|[\\`*_~|\[\]]|^[#>+-]", re.MULTILINE)
 _URL = re.compile(r"(?P<page>https?://[^\s|<>()?]*[^\s|<>()?.,;:!])(\?[^\s|<>()]*[^\s|<>().,;:!?])?")

@@ -227,9 +227,10 @@ async def send_webhook(url: str, secret: str, message: Notification, at: datetim
                 await response.aclose()  # the body is not needed, and may be endless
     except (httpx.HTTPError, httpx.InvalidURL, OSError, trio.TooSlowError) as error:
         maybe_delivered = isinstance(error, httpx.ReadTimeout | httpx.RemoteProtocolError | trio.TooSlowError)
+        # Drop the original error, which contains the URL.
         raise NotificationFailed(
             mask_url_secrets(_describe_webhook_error(error), url), unsure=maybe_delivered
-        ) from None  # the original error has the URL
+        ) from None
     if not response.is_success:
         raise NotificationFailed(
             f"the webhook responded with status {response.status_code}; check the webhook URL and the receiver's log",

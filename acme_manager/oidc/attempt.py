@@ -24,10 +24,11 @@ _OAUTH_ERROR_EXPLANATIONS = {
         "the identity provider rejected this server's credentials: ask an administrator to check ui.oidc.client_id "
         "and ui.oidc.client_secret"
     ),
+    # Keycloak returns this for a wrong client secret.
     "unauthorized_client": (
         "the identity provider rejected this server: ask an administrator to check ui.oidc.client_id and "
         "ui.oidc.client_secret, and that the client may use the authorization code flow"
-    ),  # Keycloak returns this for a wrong client secret
+    ),
     "invalid_scope": "the identity provider rejected a requested scope: ask an administrator to correct ui.oidc.scopes",
     "redirect_uri_mismatch": (
         "the redirect URI is not registered at the identity provider: ask an administrator to register it, or to "

@@ -190,9 +190,8 @@ def build_identity_from_claims(claims: Mapping[str, Any], config: OidcConfig) ->
 def _parse_groups_claim(claims: Mapping[str, Any], config: OidcConfig) -> tuple[str, ...]:
     name = config.groups_claim
     distributed_claims = claims.get("_claim_names")
-    if (
-        name not in claims and isinstance(distributed_claims, Mapping) and name in distributed_claims
-    ):  # Core 1.0 section 5.6.2
+    # See OpenID Connect Core 1.0 section 5.6.2.
+    if name not in claims and isinstance(distributed_claims, Mapping) and name in distributed_claims:
         raise LoginFailed(
             f"you are in too many groups for the identity provider to send them in the claim '{name}'. Ask an "
             "administrator to configure the provider to send only the groups that are assigned to this application"
@@ -225,10 +224,11 @@ class OidcProviderMetadata(msgspec.Struct, frozen=True, kw_only=True):
     jwks_uri: str
     userinfo_endpoint: str = ""
     end_session_endpoint: str = ""
+    # The methods for clients with a secret, in order of preference.
     authentication: tuple[str, str] = (
         CLIENT_SECRET_BASIC,
         CLIENT_SECRET_POST,
-    )  # for clients with a secret, in order of preference
+    )
     scopes: frozenset[str] | None = None  # None: the document has no list
 
 

@@ -75,10 +75,11 @@ class ElectionDriver:
         self.leader_change_waiters = trio.lowlevel.ParkingLot()  # also woken when the leader is lost
         self._published_fence: FenceRecord | None = None
         self._leaderless_since: float | None = trio.current_time()  # None while a leader is known
+        # `reason` holds the last error.
         self.write_failure_log = DeduplicatingErrorLogger(
             _log,
             "can't confirm that the leader lock (fence record) was written to storage; check that storage is available",
-        )  # `reason` holds the last error
+        )
         self._is_claiming = False  # whether this node tries to take over without a majority
         self._confirm_lock = trio.Lock()
         # Fence reads by `confirm_leadership`, numbered from 1.
@@ -257,9 +258,8 @@ class ElectionDriver:
                     term=write.fence.term,
                 )
                 return
-            await trio.sleep(
-                _VACATE_RETRY_DELAY_SECONDS
-            )  # a last write of the term was still in flight, or the read was stale
+            # A last write of the term was still in flight, or the read was stale.
+            await trio.sleep(_VACATE_RETRY_DELAY_SECONDS)
 
     # --- internal
 
@@ -339,9 +339,8 @@ class ElectionDriver:
                         error=self.read_error,
                     )
             now = trio.current_time()
-            if (
-                isinstance(error, WrongStorage) and self.leader_term() is not None
-            ):  # treat the record as gone: the term ends
+            # Treat the record as gone: the term ends.
+            if isinstance(error, WrongStorage) and self.leader_term() is not None:
                 self._perform_effects(self._state_machine.on_fence_read(None, 0, now))
             else:
                 self._perform_effects(self._state_machine.on_fence_read_failed(now))

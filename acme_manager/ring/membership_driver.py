@@ -97,12 +97,13 @@ class SwimMembershipDriver:
         serve = partial(
             self._message_transport.serve_requests, self._handle_tcp_request, _INCOMING_REQUEST_TIMEOUT_SECONDS
         )
+        # An exception in any loop is fatal.
         self.loops = (
             self._timer.run,
             self._receive_packets_forever,
             serve,
             self._send_map_summaries_forever,
-        )  # an exception is fatal
+        )
         self._active_exchanges = 0
         self._departure_sent = trio.Event()
         self._logged_rejections = ExpiringCache[bool](_REJECTION_LOG_INTERVAL_SECONDS, _MAX_LOGGED_REJECTIONS)

@@ -151,9 +151,8 @@ class SharedMapReplica:
         self._assembler = LargeValueAssembler(self.local_map.get)
         self._change_waiters = trio.lowlevel.ParkingLot()
         self._packet_sender, self._packet_receiver = trio.open_memory_channel[bytes](settings.config.handoff_queue)
-        self._pending_syncs: dict[
-            str, tuple[Member, bytes]
-        ] = {}  # by name: the peer, and the root hash that it reported
+        # Keyed by name: the peer, and the root hash that it reported.
+        self._pending_syncs: dict[str, tuple[Member, bytes]] = {}
         self._announcer = MapChangeAnnouncer(transport.announce_map_summary)
         self._sync_requested = WakeupEvent()
         self._leader_sync_lock = trio.Lock()
@@ -375,9 +374,8 @@ class SharedMapReplica:
         self._watchers.notify(self._assembler.assemble_changed_values(entries))
         self._change_waiters.unpark_all()
         for entry in entries:
-            if (
-                entry.key in self._local_attributes and entry.value != self._local_attributes[entry.key]
-            ):  # left over from a previous process
+            # Such an entry is left over from a previous process.
+            if entry.key in self._local_attributes and entry.value != self._local_attributes[entry.key]:
                 self.publish_node_attribute(
                     entry.key.removeprefix(self._attribute_prefix), self._local_attributes[entry.key]
                 )

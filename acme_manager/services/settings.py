@@ -45,9 +45,8 @@ class Settings:
 
         Adding an issuer at the top of the file must not move existing certificates to that issuer.
         """
-        preferred_issuers: tuple[str, ...] = (
-            (existing.issuer, existing.next_issuer) if existing else ()
-        )  # a moved one keeps its CA
+        # A moved certificate keeps its CA.
+        preferred_issuers: tuple[str, ...] = (existing.issuer, existing.next_issuer) if existing else ()
         return next(issuer for issuer in (*preferred_issuers, *self.issuers) if issuer in self.issuers)
 
     def valid_api_keys(self, at: datetime) -> tuple[ApiKey, ...]:

@@ -96,9 +96,8 @@ class ServerInstallationPaths:
         """Return the flags of the service, if there is one. Raises OSError and ValueError."""
         if self.defaults_file is None or not self.defaults_file.exists():
             return []
-        return split(
-            dotenv.read_dotenv(self.defaults_file, literal=True).get(FLAGS_VARIABLE, "")
-        )  # quotes are interpreted as by systemd
+        # Quotes are interpreted as by systemd.
+        return split(dotenv.read_dotenv(self.defaults_file, literal=True).get(FLAGS_VARIABLE, ""))
 
     def write_service_flags_if_unset(self, flags: Sequence[str]) -> bool:
         """Write the service's flags and return True, unless it already has flags or has no defaults file.

@@ -113,9 +113,8 @@ class VaultClient:
                 delay = backoff.next_retry_delay(error)
                 if delay is None and isinstance(error, VaultResponseError) and error.is_standby_lagging:
                     self._transport.consistency.mark_index_unreliable()
-                self._is_unreachable = self._is_unreachable or (
-                    delay is None and may_have_succeeded
-                )  # one failure, as in `health`, proves little
+                # One failure, as in `health`, proves little.
+                self._is_unreachable = self._is_unreachable or (delay is None and may_have_succeeded)
                 seconds_left = trio.current_effective_deadline() - trio.current_time()
                 if delay is None or 0 < seconds_left <= delay:  # this says more than the caller's timeout would
                     self._log_request_failure("storage request failed", permission, error)
@@ -230,9 +229,8 @@ class VaultClient:
         except VaultResponseError as error:
             if is_transient_error(error):
                 raise
-            self._next_engine_check_at = (
-                trio.current_time() + _ENGINE_RECHECK_SECONDS
-            )  # the request itself will show what is wrong
+            # The request itself will show what is wrong.
+            self._next_engine_check_at = trio.current_time() + _ENGINE_RECHECK_SECONDS
             return
         mount = response.get("data") or {}
         kind = mount.get("type", "kv")
@@ -430,6 +428,5 @@ class RateLimitQueue:
         self._rate_limited_at = now
         self._max_in_flight = 1
         if now >= self._opens_at:  # otherwise the request was sent before the last rate limit error
-            self._opens_at = now + compute_retry_delay(
-                error, config.retry_wait_min
-            )  # always: refused requests don't count
+            # The delay applies always: refused requests don't count.
+            self._opens_at = now + compute_retry_delay(error, config.retry_wait_min)

@@ -210,9 +210,8 @@ class VaultLoginManager:
         try:
             if get_login_credentials(config) != get_login_credentials(self._config):
                 try:
-                    async with (
-                        self._login_lock
-                    ):  # released before the yield: other components may need a login to prepare
+                    # The lock is released before the yield: other components may need a login to prepare.
+                    async with self._login_lock:
                         token_lease = await self._request_token(config)
                 except (StorageUnavailable, StorageDenied) as error:
                     message = f"the login with the new settings fails: {error}"

@@ -115,10 +115,11 @@ class VaultTransport:
 
     def __init__(self, config: VaultConfig, *, io_timeout: float, max_connections: int) -> None:
         self.consistency = ConsistencyIndexTracker()
+        # The latest response's Date, and trio.current_time() then.
         self.last_date_header: tuple[str, float] = (
             "",
             -math.inf,
-        )  # the latest response's Date, and trio.current_time() then
+        )
         self._new_adapter = partial(RequestBuildingAdapter, config.url, config.namespace, io_timeout, self.consistency)
         self.adapter = self._new_adapter()
         self._is_embedded = config.socket is not None or config.member_tls is not None
@@ -420,9 +421,8 @@ class ActiveNodeResolver:
     async def _find_active_node_url(self) -> str:
         """Return the active node's URL, or an empty string if standbys can be used."""
         health = await self._fetch_json("sys/health?standbyok=true")
-        if (
-            not str(health.get("version")).startswith(_STALE_STANDBY_VERSIONS) or "performance_standby" in health
-        ):  # which only Vault has
+        # Only Vault reports `performance_standby`.
+        if not str(health.get("version")).startswith(_STALE_STANDBY_VERSIONS) or "performance_standby" in health:
             return ""
         address = str((await self._fetch_json("sys/leader")).get("leader_address") or "")
         return "" if self._url.startswith("https:") and not address.startswith("https:") else address.rstrip("/")

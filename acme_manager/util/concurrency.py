@@ -251,9 +251,8 @@ class CooperativeIterator(PeriodicYielder, Generic[T]):
         return self
 
     async def __anext__(self) -> T:
-        if (
-            time.perf_counter() - self._slice_started_at > _TIME_SLICE_SECONDS
-        ):  # checked inline: a call per item would double the cost
+        # The time is checked inline: a call per item would double the cost.
+        if time.perf_counter() - self._slice_started_at > _TIME_SLICE_SECONDS:
             await self.yield_if_due()
         for item in self._items:
             return item

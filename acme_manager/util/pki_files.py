@@ -254,9 +254,8 @@ class PkiFile:
                 continue
             if _get_der_sequence_content(der).startswith(_PKCS7_START):  # Active Directory labels PKCS#7 as CERTIFICATE
                 kind = PkiObjectKind.PKCS7
-            yield _EncodedPkiObject(
-                kind, der[:length], label
-            )  # a TRUSTED CERTIFICATE has OpenSSL's settings after its end
+            # A TRUSTED CERTIFICATE has OpenSSL's settings after its end.
+            yield _EncodedPkiObject(kind, der[:length], label)
 
     def _parse_block(self, block: _EncodedPkiObject, load: Callable[[bytes], T]) -> list[T]:
         """Return the parsed object in a list, or an empty list if the block is damaged."""

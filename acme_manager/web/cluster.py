@@ -24,12 +24,13 @@ from acme_manager.web.rendering.page import redirect_to, render_page, render_pag
 
 routes = Blueprint("ui_cluster", __name__, url_prefix="/ui")
 
+# All other states are circles.
 _SHAPES_BY_STATE = {
     "suspect": "triangle",
     "dead": "square",
     "missing": "square",
     "left": "dashed",
-}  # the others are circles
+}
 _CONFIG_WORKER_NAME = "config watcher"
 _MAX_HORIZONTAL_LABELS = 12  # with more, names are rotated to point outwards
 _MAX_LABEL_LENGTH = 16  # the list next to the diagram has the full names

@@ -291,9 +291,8 @@ def diff_configs(old: Config, new: Config) -> list[ConfigChange]:
         *_diff_mappings("issuer.", old.issuers, new.issuers),
         *_diff_section_fields("storage.vault", old.vault, new.vault),
         *_diff_values("storage.embedded", old.embedded, new.embedded, is_secret=True),
-        *_diff_section_fields(
-            "dns", *(attrs.evolve(config.dns, zones={}) for config in (old, new))
-        ),  # from variables and their files
+        # These settings come from variables and their files.
+        *_diff_section_fields("dns", *(attrs.evolve(config.dns, zones={}) for config in (old, new))),
         *_diff_mappings("dns_zones.", old.dns.zones, new.dns.zones),
         *_diff_mappings("dns_credentials.", old.dns_credentials, new.dns_credentials),
         *_diff_section_fields("ui", old.ui, new.ui),

@@ -39,9 +39,8 @@ class LeaderTermRunner:
     worker_runs: WorkerRunTracker
     on_reconciled: Callable[[int], None]  # called with the term when the shared map agrees with storage
     reconcile_interval: float  # seconds between two comparisons with storage
-    background_loops: Sequence[
-        Callable[[], Awaitable[None]]
-    ] = ()  # started once the certificates are known; never return
+    # The loops start once the certificates are known, and never return.
+    background_loops: Sequence[Callable[[], Awaitable[None]]] = ()
     restore_shared_map: Callable[[], Awaitable[None]] | None = None  # restores persisted entries in a new cluster
 
     async def __call__(self, term: int) -> None:

@@ -23,9 +23,10 @@ _INSTALLER_METADATA_FILES = frozenset(
     {"RECORD", "WHEEL", "INSTALLER", "REQUESTED", "direct_url.json", "uv_cache.json", "uv_build.json"}
 )
 
+# Hatchling and its dependencies.
 _BUILD_DEPENDENCIES = frozenset(
     {"editables", "hatchling", "packaging", "pathspec", "pluggy", "tomlkit", "trove-classifiers"}
-)  # hatchling and its dependencies
+)
 
 
 class WheelConflictError(Exception):

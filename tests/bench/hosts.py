@@ -135,9 +135,8 @@ class Fleet:
         """Let time pass while reports arrive. As on a real node, the host index lags by at most one second."""
         if seconds > 1:
             self._advance(seconds - 1)
-            await self.api.services.catalogue.hosts.count_hosts(
-                ALL_CERTIFICATES
-            )  # stands in for the background refresh
+            # Stands in for the background refresh.
+            await self.api.services.catalogue.hosts.count_hosts(ALL_CERTIFICATES)
         self._advance(1)
 
     def _advance(self, seconds: int) -> None:

@@ -35,12 +35,13 @@ from tests.browser.steady import find_layout_shifts, record_layout_shifts
 from tests.parts.checkers import HTML_CODESNIFFER
 from tests.parts.node import API_KEY
 
+# Together, these pages have nearly all components.
 RICH = (
     "certificates",
     "certificate",
     "certificate-request",
     "audit",
-)  # together, these pages have nearly all components
+)
 # One page of each section and of each pattern: list, detail page, form, destructive action and empty state.
 MAIN = (*RICH, "home", "no certificate", "certificate-revoke", "hosts", "issuer", "approvals", "readiness", "team")
 STILL = {"reduced_motion": "reduce"}  # colours that fade have no contrast to measure

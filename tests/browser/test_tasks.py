@@ -31,9 +31,8 @@ async def neglect(stage: Stage) -> None:
             fields["issued_at"] = to_unix_milliseconds(now + (left - 90) * DAY)
             await stage.cluster.bao.write(f"certificates/alice/pebble/{name}", secret(left, now=now, **fields))
     async with stage.leader.anonymous(**AS_ADMINISTRATOR) as client:
-        for item in (
-            await client.get("/api/v1/operations")
-        ).json():  # operations of other tests would replace these certificates too
+        # Operations of other tests would replace these certificates too.
+        for item in (await client.get("/api/v1/operations")).json():
             if item["state"] == "running":
                 (await client.post(f"/api/v1/operations/{item['id']}/abort")).raise_for_status()
         (await client.post("/api/v1/operations/resync")).raise_for_status()

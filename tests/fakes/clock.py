@@ -51,9 +51,8 @@ def _jump(clock: MockClock) -> None:
     """Jump to the next deadline like Trio, after a grace period if threads or other processes may be working."""
     runner = GLOBAL_RUN_CONTEXT.runner  # Trio's statistics would iterate over all sockets and tasks to get this
     sockets = len(runner.io_manager._registered)
-    grace_seconds = (
-        _THREAD_GRACE_SECONDS if _working else _SOCKET_GRACE_SECONDS if sockets > 1 else 0.0
-    )  # one socket is Trio's own wakeup socket
+    # One socket is Trio's own wakeup socket.
+    grace_seconds = _THREAD_GRACE_SECONDS if _working else _SOCKET_GRACE_SECONDS if sockets > 1 else 0.0
     before = _read_thread_cpu_times()
     readable, _, _ = select.select([runner.io_manager._epoll], [], [], grace_seconds)
     if readable or None in (after := _read_thread_cpu_times()) or after != before:

@@ -167,9 +167,8 @@ async def test_a_password_that_the_proxy_refuses_is_sent_with_the_first_message_
             with pytest.raises(NotificationFailed, match="407 Proxy Authentication Required"):
                 await send_via_apprise("jsons://chat.example/a-token", message(), proxy.variable())
         assert len(proxy.heads) == 2
-        assert "rejects the user name and password" in await proxy_error_for(
-            proxy.variable()
-        )  # the CA's connections know it, too
+        # The CA's connections know it, too.
+        assert "rejects the user name and password" in await proxy_error_for(proxy.variable())
         assert proxy.passwords == 1
 
 
@@ -229,9 +228,8 @@ async def test_failure_of_one_chat_or_sms_target_does_not_affect_others(tmp_path
             long = message(text=" ".join(map(str, range(1200))))
             report = await send_via_apprise(f"{to}/15551111111/15552222222", long, environ)
             assert ["error=503" in failure.reason for failure in report.failed.values()] == [True], to
-            assert ["15552222222" in body for body in got].count(True) == 1, (
-                to
-            )  # nothing follows a part that is refused
+            # Nothing follows a part that is refused.
+            assert ["15552222222" in body for body in got].count(True) == 1, to
             assert len(got) < 8, to  # all of it would be 30 SMS
 
 

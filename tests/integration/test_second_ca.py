@@ -41,11 +41,12 @@ async def test_fallback_ca_issues_where_caa_records_allow(tmp_path: Path) -> Non
         client = await enter(running.client())
         first.plan(busy("3600"), on="POST /order-plz", times=100)
 
+        # So that the certificate is not renewed meanwhile.
         one_day_request = {
             "issuer": "first",
             "domain": "www.example.test",
             "days": 1,
-        }  # so that the certificate is not renewed meanwhile
+        }
         created = await client.post("/api/v1/certificate", json=one_day_request)
         assert created.status_code == 201, created.text
         assert created.json()["issued_by"] == "second"

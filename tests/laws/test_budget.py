@@ -116,12 +116,10 @@ def test_reserved_share_stays_available(count: int, period: float, orders: int) 
     assert limit.count_available_tokens(full_at, now + limit.lag) >= int(count * 0.1)
 
 
-@example(
-    TokenBucketLimit(1, 3600.0), [(0.0, False, 2.2), (2.0, True, 1.0), (0.3, True, 1.0)]
-)  # its token was back by itself
-@example(
-    TokenBucketLimit(2, 3600.0), [(0.0, False, 0.75), (0.5, True, 0.0), (0.0, True, 0.0), (0.0, True, 0.0)]
-)  # half of it was
+# The token has already been refilled.
+@example(TokenBucketLimit(1, 3600.0), [(0.0, False, 2.2), (2.0, True, 1.0), (0.3, True, 1.0)])
+# Half of the token has been refilled.
+@example(TokenBucketLimit(2, 3600.0), [(0.0, False, 0.75), (0.5, True, 0.0), (0.0, True, 0.0), (0.0, True, 0.0)])
 @given(small_limits, st.lists(st.tuples(st.floats(0, 2), st.booleans(), st.floats(0, 3)), max_size=40))
 def test_refunding_failed_orders_causes_no_refusal(
     limit: TokenBucketLimit, orders: list[tuple[float, bool, float]]

@@ -76,10 +76,11 @@ def test_incremental_catalogue_equals_rebuilt_catalogue(
             incremental, another = await _seen(shelf.catalogue, owner, sort), shelf.another()
             with another.watch_state():
                 rebuilt = await _seen(another, owner, sort)
+            # Only a catalogue that saw a failure before the certificate's removal knows of that failure.
             for seen in (
                 incremental,
                 rebuilt,
-            ):  # what failed before a certificate was removed is known to who has seen it only
+            ):
                 seen["overview"] = replace(seen["overview"], requests=[])
             assert incremental == rebuilt
             page, overview = incremental["page"], incremental["overview"]

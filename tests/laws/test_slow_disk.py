@@ -15,9 +15,8 @@ from acme_manager.storage.embedded.timeouts import (
 def test_disk_that_recovers_in_time_causes_no_leader_change() -> None:
     ring = LeaseConfig()
     assert ring.storage_outage_timeout > DISK_PROBE_TIMEOUT_SECONDS
-    assert (
-        ring.fence_heartbeat_interval + ring.fence_write_timeout < ring.storage_outage_timeout
-    )  # one sign of life may be lost
+    # One sign of life may be lost.
+    assert ring.fence_heartbeat_interval + ring.fence_write_timeout < ring.storage_outage_timeout
 
 
 def test_a_node_whose_disk_goes_on_in_time_is_vouched_for_again_before_its_storage_ends() -> None:

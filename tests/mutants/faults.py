@@ -60,9 +60,8 @@ def faults(root: Path, file: Path) -> Iterator[Fault]:
             start = lines[old.lineno - 1] + old.col_offset
             end = lines[(old.end_lineno or 0) - 1] + (old.end_col_offset or 0)
             before = code[start:end].decode(errors="replace")
-            if isinstance(old, ast.expr) and not _parses_to(
-                before, old
-            ):  # inside f-strings, Python 3.11 has wrong places
+            # Inside f-strings, Python 3.11 has wrong places.
+            if isinstance(old, ast.expr) and not _parses_to(before, old):
                 continue
             after = f"({ast.unparse(new)})" if isinstance(old, ast.expr) else ast.unparse(new)
             yield Fault(file, kind, before, after, old.lineno, function, start, end)

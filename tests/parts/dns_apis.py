@@ -175,9 +175,8 @@ class Cloudflare:
     )
     email: str = "ops@example.org"
     key: str = attrs.field(factory=lambda: secrets.token_hex(18), repr=False)
-    tokens: dict[str, str] = attrs.field(
-        factory=dict, repr=False
-    )  # token to its permissions: `zone`, `dns`, `zone dns`; with `some`, for these zones but not for all of an account
+    # Token to its permissions: `zone`, `dns`, `zone dns`; with `some`, for these zones but not for all of an account.
+    tokens: dict[str, str] = attrs.field(factory=dict, repr=False)
     _ids: itertools.count[int] = attrs.field(factory=itertools.count)
 
     def token(self, permissions: str) -> str:

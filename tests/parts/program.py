@@ -150,9 +150,8 @@ class Program:
                         if self.alive:  # or another process has responded on that port
                             return
                     await trio.sleep(pause)
-                    pause = min(
-                        1.4 * pause, _MAX_POLL_INTERVAL_SECONDS
-                    )  # each poll takes CPU time that the program needs
+                    # Each poll takes CPU time that the program needs.
+                    pause = min(1.4 * pause, _MAX_POLL_INTERVAL_SECONDS)
             how = "did not answer" if self.alive else f"ended with status {self.returncode}"
             log = self.log()
             error = PortTaken if "in use" in log else PartFailed

@@ -52,9 +52,8 @@ def main(port: int, bucket: str, key_file: Path) -> None:
     boto3.client("s3", **access).create_bucket(Bucket=bucket)
     writer = _user(boto3.client("iam", **access), "writer", ["s3:PutObject", "s3:DeleteObject"])
     application.reader = Credentials(*_user(boto3.client("iam", **access), "reader", ["s3:GetObject"]))
-    httpx.post(
-        f"{url}/moto-api/reset-auth", content=b"0", trust_env=False, timeout=60
-    )  # from here on, moto checks authentication
+    # From here on, moto checks authentication.
+    httpx.post(f"{url}/moto-api/reset-auth", content=b"0", trust_env=False, timeout=60)
     key_file.with_suffix(".new").write_text("\n".join(writer))
     key_file.with_suffix(".new").rename(key_file)
     thread.join()

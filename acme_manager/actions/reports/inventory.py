@@ -48,9 +48,8 @@ class CertificateCountGroup(msgspec.Struct, frozen=True, kw_only=True):
 
 def build_count_groups(inventory: CryptoInventory, viewer: Viewer) -> Sequence[CertificateCountGroup]:
     """Return the non-empty groups of counts on the page, except the counts by label."""
-    issued_by = (
-        inventory.issued_by if inventory.issued_by != inventory.issuers else {}
-    )  # they differ only after a CA failover
+    # The two counts differ only after a CA failover.
+    issued_by = inventory.issued_by if inventory.issued_by != inventory.issuers else {}
     groups = (
         CertificateCountGroup(title="Issuer", filter="issuer", counts=inventory.issuers),
         CertificateCountGroup(title="Actually issued by", filter="issued_by", counts=issued_by),

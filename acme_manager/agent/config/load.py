@@ -261,9 +261,8 @@ def _read_destination_sections(reader: _AgentConfigReader, raw: Any) -> dict[str
         if "/" in destination.program:
             program = {"path": destination.program, "checksum": destination.checksum}
             for (*_, key), message in validate_plugins([program], allow_unverified=False):
-                reader.add_strict_warning(
-                    (*steps, str(key).replace("path", "program")), message
-                )  # the program would not run
+                # The program would not run.
+                reader.add_strict_warning((*steps, str(key).replace("path", "program")), message)
     return destinations
 
 

@@ -166,9 +166,8 @@ class CertificateFiles(msgspec.Struct, frozen=True, kw_only=True):
             FileToInstall(public_path=paths.key, content=parts.key.encode(), mode=key_mode),
             FileToInstall(public_path=paths.certificate, content=parts.certificate.encode(), mode=certificate_mode),
         ]
-        if (parts.chain and not bundle) or _is_referenced_by_service_config(
-            paths, paths.chain
-        ):  # a bundle has the chain after the leaf
+        # A bundle has the chain after the leaf.
+        if (parts.chain and not bundle) or _is_referenced_by_service_config(paths, paths.chain):
             chain = (parts.chain or self._read_file_text(paths.chain)).encode()
             files.append(FileToInstall(public_path=paths.chain, content=chain, mode=certificate_mode))
         try:
@@ -388,9 +387,8 @@ def _does_key_match_certificate(
     """Return True if the key matches the installed certificate or, if none is installed, the server's certificate."""
     if certificate or server_certificate is None:
         return bool(key) and key_matches_certificate(key, certificate)
-    return (
-        has_pending_key or not server_certificate.csr or key_matches_csr(key, server_certificate.csr)
-    )  # without a CSR, the server has made the key
+    # Without a CSR, the server has made the key.
+    return has_pending_key or not server_certificate.csr or key_matches_csr(key, server_certificate.csr)
 
 
 def _is_other_version_of_server_certificate(

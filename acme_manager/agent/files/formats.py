@@ -30,10 +30,11 @@ from acme_manager.domain.certificates.keys import (
 )
 from acme_manager.domain.certificates.names import parse_identifier, parse_san
 
+# A new format is secret by default.
 FORMATS_WITH_PRIVATE_KEY = frozenset(CertificateFileFormat) - {
     CertificateFileFormat.FULLCHAIN,
     CertificateFileFormat.DER,
-}  # a new format is secret by default
+}
 DEFAULT_JKS_PASSWORD = "changeit"  # noqa: S105 Java's tools expect it; the file's mode protects the key
 
 _TRIPLE_DES_OID = bytes.fromhex("060a2a864886f70d010c0103")  # the algorithm's identifier in a PKCS#12 file

@@ -363,11 +363,12 @@ def _recover_interrupted_install(paths: CertificatePaths) -> None:
     for unfinished_folder in paths.versions.glob(".new-*"):
         shutil.rmtree(unfinished_folder)
     restore_marker_symlinks(paths)
+    # Temporary files may exist beside the public paths.
     for path in (
         *_list_current_and_former_paths(paths),
         paths.current,
         paths.copied,
-    ):  # temporary files beside the public paths
+    ):
         if _get_temporary_path(path).is_symlink() or (
             _read_version_marker(paths.copied) is not None and _get_temporary_path(path).is_file()
         ):

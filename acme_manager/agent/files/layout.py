@@ -33,9 +33,8 @@ class CertificatePaths(msgspec.Struct, frozen=True, kw_only=True):
     certificate: Path
     key: Path
     chain: Path
-    formats: Mapping[
-        CertificateFileFormat, Path
-    ]  # omits formats whose extension is configured for the certificate, key or chain
+    # Omits formats whose extension is configured for the certificate, key or chain.
+    formats: Mapping[CertificateFileFormat, Path]
     versions: Path
     current: Path  # link to the installed version; public paths that are links point through it
     pending_key: Path  # the key of a certificate that is being requested

@@ -103,9 +103,8 @@ def _plan_deletion(plan_input: PlanInput, subject: CertificatePlanInput, entry: 
     if subject.server_certificate is None:
         return subject.make_step(StepAction.REMOVE, f"{UNCONFIGURED_REASON}, and not on the server either", final=True)
     delete_at = max(plan_input.clock_readings) + plan_input.config.common.delay_before_delete
-    if (
-        0 < entry.delete_from <= delete_at + _MAX_EXTRA_DELETION_DELAY_SECONDS
-    ):  # a later date was recorded while a clock was ahead
+    # A later date was recorded while a clock was ahead.
+    if 0 < entry.delete_from <= delete_at + _MAX_EXTRA_DELETION_DELAY_SECONDS:
         delete_at = entry.delete_from
     if min(plan_input.clock_readings) >= delete_at:  # by both clocks, this host's and the server's
         return subject.make_step(StepAction.DELETE, UNCONFIGURED_REASON, final=True)

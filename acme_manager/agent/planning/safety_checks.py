@@ -92,9 +92,8 @@ def block_if_other_host_affected(plan_input: PlanInput, step: PlannedStep) -> Pl
         if requires_new_key(server_certificate)
         else find_differing_fields(common, step.configured, server_certificate)
     )
-    if (
-        other_host and changed_fields and entry and entry.asked == digest_configured_settings(common, step.configured)
-    ):  # only the server's copy changed
+    # Only the server's copy changed.
+    if other_host and changed_fields and entry and entry.asked == digest_configured_settings(common, step.configured):
         subject = plan_input.for_certificate(step.identity)
         if (
             subject.disk.fingerprint

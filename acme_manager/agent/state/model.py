@@ -329,9 +329,8 @@ def update_deployments_after_verification(
         if not fault:
             served = attrs.evolve(deployment, left=frozenset(), served=True, why="")
             changed[identity] = served if identity in faults else None
-        elif (
-            identity in serving_other_certificate or not deployment.served
-        ):  # a service that served the certificate before may just be stopped
+        elif identity in serving_other_certificate or not deployment.served:
+            # A service that served the certificate before may just be stopped.
             changed[identity] = attrs.evolve(deployment, served=False, why=fault)
     return changed
 
@@ -442,9 +441,8 @@ class DestinationDeliveryState:
     ) -> DestinationDeliveryState:
         """Return the state after the destination's program has failed."""
         held_until = self._rollout_hold_deadline(unix_now) if cause is DeliveryFailureCause.UNKNOWN else self.held_until
-        may_be_busy = (
-            cause is DeliveryFailureCause.UNAVAILABLE and not destination_down
-        )  # no probe shows when that ends
+        # No probe shows when that ends.
+        may_be_busy = cause is DeliveryFailureCause.UNAVAILABLE and not destination_down
         attempts = min(self.tries, _MAX_BACKOFF_STEPS_WHEN_BUSY) if may_be_busy else self.tries
         partly_delivered = cause is not DeliveryFailureCause.UNAVAILABLE
         failed = attrs.evolve(
@@ -469,9 +467,8 @@ class DestinationDeliveryState:
             return attrs.evolve(cleared, stage=DeliveryStage.SERVED, why="", off=False, has=self.version)
         if self.stage in {DeliveryStage.DUE, DeliveryStage.FAILED}:  # the cause is already recorded
             return self
-        if (
-            self.stage is DeliveryStage.SERVED and not serves_other_certificate
-        ):  # down, and probably still has the certificate
+        # The destination is down, and probably still has the certificate.
+        if self.stage is DeliveryStage.SERVED and not serves_other_certificate:
             return self.not_verified(fault, unreachable=True)
         return attrs.evolve(
             cleared, stage=DeliveryStage.DELIVERED, why=fault, held_until=self._rollout_hold_deadline(unix_now)

@@ -44,9 +44,8 @@ class AgentStateFile:
         self._file = file
         self._folder_mode = folder_mode
         self.state = AgentState(host=get_reported_host_name())
-        self._unwritten_changes = (
-            [] if unwritten_changes is None else unwritten_changes
-        )  # shared by all runs of this process
+        # The list is shared by all runs of this process.
+        self._unwritten_changes = [] if unwritten_changes is None else unwritten_changes
         self._lock = trio.Lock()
         self._last_written_text: str | None = None
         self._last_written_state = self.state  # saves parsing while no other agent has changed the file

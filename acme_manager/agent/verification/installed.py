@@ -41,14 +41,12 @@ class InstalledCertificateIndex:
         now: datetime | None = None,
     ) -> None:
         self.leaves = leaves
-        self.has_few_certificates = (
-            len(leaves) <= _MAX_CERTIFICATES_TO_PROBE_EVERYWHERE
-        )  # every service can be probed for all of them
+        # With few certificates, every service can be probed for each certificate.
+        self.has_few_certificates = len(leaves) <= _MAX_CERTIFICATES_TO_PROBE_EVERYWHERE
         self._now = now or SystemClock().now()
         self._by_fingerprint = {leaf.fingerprint: identity for identity, leaf in reversed([*leaves.items()])}
-        self.unmanaged = {
-            file: leaf for file, leaf in unmanaged.items() if not self.is_installed(leaf)
-        }  # some were imported
+        # Some of the files may have been imported.
+        self.unmanaged = {file: leaf for file, leaf in unmanaged.items() if not self.is_installed(leaf)}
         self._by_name: dict[str, list[str]] = defaultdict(list)
         self._below_wildcard: dict[str, set[str]] = defaultdict(set)
         for identity, leaf in leaves.items():

@@ -98,13 +98,11 @@ class LocalServiceProber:
     """Probes the services of this host as seldom as possible, and caches their responses."""
 
     file_reads: dict[LocalServiceId, Counter[str]] = attrs.field(factory=lambda: defaultdict(Counter))  # by identity
-    _responses: dict[ServicePort, dict[str, _PortProbeResponse]] = attrs.field(
-        factory=lambda: defaultdict(dict)
-    )  # by name
+    # Each port's responses are keyed by name.
+    _responses: dict[ServicePort, dict[str, _PortProbeResponse]] = attrs.field(factory=lambda: defaultdict(dict))
     _protocols: dict[ServicePort, tuple[object, str | None]] = attrs.field(factory=dict)
-    unmanaged: list[UnmanagedCertificate] = attrs.field(
-        factory=list
-    )  # served certificates that the agent did not install
+    # Served certificates that the agent did not install.
+    unmanaged: list[UnmanagedCertificate] = attrs.field(factory=list)
     discovered: list[dict[str, str]] = attrs.field(factory=list)  # served or in files, for `POST /findings`
     outdated_identities: frozenset[str] = frozenset()  # certificates of which a service serves a predecessor
 

@@ -213,16 +213,14 @@ _NEGOTIATORS: Mapping[str, _Negotiator] = {
     "smtp": _make_line_based_starttls_negotiator(
         b"220", (b"4", b"5"), (b"EHLO localhost", b"250", b"250-"), (b"STARTTLS", b"220", b"220-")
     ),
-    "imap": _make_line_based_starttls_negotiator(
-        b"* OK", (b"* BYE",), (b"a STARTTLS", b"a OK", b"* ")
-    ),  # RFC 9051 section 6.2.1
+    # RFC 9051 section 6.2.1.
+    "imap": _make_line_based_starttls_negotiator(b"* OK", (b"* BYE",), (b"a STARTTLS", b"a OK", b"* ")),
     "pop3": _make_line_based_starttls_negotiator(b"+OK", (b"-ERR",), (b"STLS", b"+OK", b"")),  # RFC 2595 section 4
     "ldap": _negotiate_ldap_starttls,
     "postgres": _negotiate_postgres_tls,
     "mysql": _negotiate_mysql_tls,
-    "ftp": _make_line_based_starttls_negotiator(
-        b"220", (b"4", b"5"), (b"AUTH TLS", b"234", b"234-")
-    ),  # RFC 4217 section 4
+    # RFC 4217 section 4.
+    "ftp": _make_line_based_starttls_negotiator(b"220", (b"4", b"5"), (b"AUTH TLS", b"234", b"234-")),
     "xmpp": _negotiate_xmpp_starttls,
 }
 

@@ -385,9 +385,8 @@ def _check_if_match_token_version(token_id: str) -> str:
         return ""
     token = current_services().access.tokens.get_token(token_id)
     current_version = compute_token_version(token)
-    if (
-        current_version not in versions and compute_secret_version(token) not in versions
-    ):  # the ETag of earlier releases
+    # The secret version is the ETag of earlier releases.
+    if current_version not in versions and compute_secret_version(token) not in versions:
         raise EditConflict(current_version)
     return current_version
 

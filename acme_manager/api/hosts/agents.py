@@ -244,9 +244,8 @@ async def list_hosts() -> Response:
     viewer = authenticate_api_caller()
     certificate_id = parse_certificate_lookup(authorize_owner(viewer, Scope.READ))
     certificate = current_services().certificates.actions.get_metadata(certificate_id, viewer.read_access)
-    if not current_services().activity.worker_runs.has_finished_a_run(
-        HOSTS_WORKER
-    ):  # agents delete certificates that no other host lists
+    # Agents delete certificates that no other host lists.
+    if not current_services().activity.worker_runs.has_finished_a_run(HOSTS_WORKER):
         raise Unavailable("the server is still loading the hosts' reports from storage: retry in a few seconds", 1.0)
     is_connected = current_services().agent_streams.presence.build_connected_check()
     return json_response(

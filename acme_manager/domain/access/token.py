@@ -500,9 +500,8 @@ def is_token_renewal_due(token: Token, secret: str, now: datetime) -> bool:
     renewal = token.renewal
     if renewal is None or token.expires == NEVER_EXPIRES:
         return False
-    if renewal.hash and not secret_matches_hash(
-        secret, renewal.hash
-    ):  # another holder has renewed, or a response was lost
+    # Another holder has renewed, or a response was lost.
+    if renewal.hash and not secret_matches_hash(secret, renewal.hash):
         return True
     if not renewal.until or (renewal.earlier_expires and parse_go_time(renewal.earlier_expires) > now):
         return False

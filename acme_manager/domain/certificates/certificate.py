@@ -229,12 +229,10 @@ class CertificateParams:
     issuer: str = ""
     name: str = ""
     bundle: bool = False
-    san: str = limited_text_field(
-        MAX_NAMES_BYTES, MAX_NAMES_PER_CERTIFICATE, converter=clean_pasted_names
-    )  # comma-separated
-    csr: str = limited_text_field(
-        MAX_CSR_BYTES, converter=normalize_pasted_csr
-    )  # base64 of PEM; empty: the server makes key and CSR
+    # The names are comma-separated.
+    san: str = limited_text_field(MAX_NAMES_BYTES, MAX_NAMES_PER_CERTIFICATE, converter=clean_pasted_names)
+    # Base64 of PEM. If empty, the server creates the key and the CSR.
+    csr: str = limited_text_field(MAX_CSR_BYTES, converter=normalize_pasted_csr)
     days: int = 0
     renewal_days: str = ""  # N or MIN-MAX
     dns_challenge: str = ""
@@ -311,9 +309,8 @@ CERTIFICATE_FIELDS = (
     CertificateField(
         "renewal_date", "Renewal date", FieldChangeEffect.READ_ONLY, FieldUsage.COLUMN | FieldUsage.API_SORT
     ),
-    CertificateField(
-        "serial", "Serial", FieldChangeEffect.READ_ONLY, _EVERYWHERE
-    ),  # searches correct typos with the words of the fields above
+    # Searches correct typos only with the words of the fields above this line.
+    CertificateField("serial", "Serial", FieldChangeEffect.READ_ONLY, _EVERYWHERE),
     CertificateField("updated_at", "Changed", FieldChangeEffect.READ_ONLY, FieldUsage.COLUMN | FieldUsage.API_SORT),
     CertificateField("renewal_count", "Renewals", FieldChangeEffect.READ_ONLY, FieldUsage.COLUMN | FieldUsage.API_SORT),
     CertificateField("encryption", "Encryption", FieldChangeEffect.READ_ONLY, FieldUsage.COLUMN),

@@ -182,13 +182,11 @@ class OperationParams:
     all: bool = False  # select everything; otherwise, at least one field up to `issued_before` is required
     issuers: tuple[str, ...] = ()
     owners: tuple[str, ...] = ()
-    names: tuple[str, ...] = attrs.field(
-        default=(), converter=clean_pasted_patterns
-    )  # for any of its domains or its name
+    # The patterns match any of a certificate's domains, or its name.
+    names: tuple[str, ...] = attrs.field(default=(), converter=clean_pasted_patterns)
     key_types: tuple[str, ...] = ()  # ec256, rsa2048, ...
-    serials: tuple[str, ...] = limited_list_field(
-        2 * MAX_SELECTION_BYTES, MAX_SELECTED_SERIALS
-    )  # hexadecimal, with or without colons
+    # Hexadecimal, with or without colons.
+    serials: tuple[str, ...] = limited_list_field(2 * MAX_SELECTION_BYTES, MAX_SELECTED_SERIALS)
     labels: tuple[str, ...] = ()  # name=value, or name; all must match
     ari: bool = False  # certificates that the CA wants renewed early (RFC 9773)
     issued_before: str = ""  # RFC 3339

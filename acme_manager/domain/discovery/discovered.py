@@ -319,9 +319,8 @@ def classify_discovered_certificate(
         managed = successor
     if managed is not None:
         is_current = origin is not None and origin.serial.lower().lstrip("0") == records[0].serial
-        grace_end = min(
-            managed.issued_at // 1000 + SECONDS_PER_DAY, records[0].ends
-        )  # hosts get a day, or until the expiry
+        # Hosts get a day, or until the expiry.
+        grace_end = min(managed.issued_at // 1000 + SECONDS_PER_DAY, records[0].ends)
         is_served_late = bool(served_times) and max(served_times) > grace_end
         return DiscoveryStatus.REPLACED if is_served_late and not is_current else DiscoveryStatus.MANAGED
     return DiscoveryStatus.IGNORED if ignore_rule is not None and ignore_rule.until > now else DiscoveryStatus.UNMANAGED

@@ -270,9 +270,8 @@ def _format_host_names(groups: Sequence[Collection[str]], excluded: Collection[s
 
 
 def _check_request_failed(inputs: ConditionInputs, now: datetime) -> CertificateCondition | None:
-    due = (
-        inputs.plan is not None and inputs.plan.due <= now and not inputs.has_acme_client
-    )  # then it is retried automatically
+    # A due renewal is retried automatically.
+    due = inputs.plan is not None and inputs.plan.due <= now and not inputs.has_acme_client
     restored = inputs.attempt is not None and inputs.attempt.outcome == "removed"
     return None if inputs.attempt is None or due or restored else evaluate_failed_request(inputs.attempt, now)
 

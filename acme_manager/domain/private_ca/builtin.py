@@ -102,15 +102,13 @@ def select_signing_intermediate(bundle: str, now: datetime, retired_roots: Colle
     candidates = [
         pem for pem in intermediates if _load_ca_certificate(pem).issuer not in retired_names
     ] or intermediates
-    signer, *successors = [
-        pem for pem in candidates if can_sign_crls(_load_ca_certificate(pem))
-    ] or candidates  # prefer CRL signers
+    # Prefer CRL signers.
+    signer, *successors = [pem for pem in candidates if can_sign_crls(_load_ca_certificate(pem))] or candidates
     for successor in successors:
         since = _load_ca_certificate(successor).not_valid_before_utc
         end = _load_ca_certificate(signer).not_valid_after_utc
-        if (
-            since + min(INTERMEDIATE_ACTIVATION_DELAY, (end - since) / 2) <= now
-        ):  # an administrator may have imported it late
+        # An administrator may have imported it late.
+        if since + min(INTERMEDIATE_ACTIVATION_DELAY, (end - since) / 2) <= now:
             signer = successor
     return signer
 

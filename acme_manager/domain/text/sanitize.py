@@ -82,9 +82,8 @@ _PRIVATE_KEY_BLOCK = re.compile(
 )
 _CERTIFICATE_OR_CSR_BLOCK = re.compile(r"-----BEGIN ([A-Z ]*CERTIFICATE[A-Z ]*)-----[^-]*-----END \1-----\r?\n?")
 _BASE64_RUN = re.compile(f"{_BASE64_CHARACTER}(?:{_BASE64_CHARACTER}|{_LINE_BREAKS[:-1]})*={{0,2}}")
-_BASE64_DER_SEQUENCE = re.compile(
-    f"M(?<!{_BASE64_CHARACTER}M){_BASE64_CHARACTER}{{15}}"
-)  # how the base64 of a DER sequence begins
+# Matches how the base64 of a DER sequence begins.
+_BASE64_DER_SEQUENCE = re.compile(f"M(?<!{_BASE64_CHARACTER}M){_BASE64_CHARACTER}{{15}}")
 
 
 def _iter_base64_alignments(content: bytes) -> Iterator[str]:

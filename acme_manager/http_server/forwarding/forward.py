@@ -410,10 +410,11 @@ class LeaderForwarder:
         except NotLeader as error:
             return {READINESS_COMPONENT: str(error)}
         try:
+            # A new connection rechecks the certificate.
             headers = {
                 "Connection": "close",
                 HOP_HEADER: self._cluster.name,
-            }  # a new connection rechecks the certificate
+            }
             probe = httpx.Request("GET", url, headers=headers, extensions={"timeout": HTTP_TIMEOUT.as_dict()})
             with trio.fail_after(_HEALTH_PROBE_TIMEOUT_SECONDS):
                 status = (await self._send_with_certificate_pinning(probe, leader)).status_code

@@ -97,12 +97,10 @@ class PortConnectionHandler:
     admits_plain: Callable[[], bool] = lambda: False  # whether requests without TLS are served
     validation: ChallengeCertificateLookup | None = None  # finds tls-alpn-01 challenge certificates
     proxies: tuple[Network, ...] = ()  # may send PROXY headers
-    _unintroduced: LogThrottle = attrs.field(
-        factory=LogThrottle, init=False
-    )  # for PROXY headers from untrusted clients
-    _unknown: LogThrottle = attrs.field(
-        factory=LogThrottle, init=False
-    )  # for TLS connections while there is no certificate
+    # Throttles log lines for PROXY headers from untrusted clients.
+    _unintroduced: LogThrottle = attrs.field(factory=LogThrottle, init=False)
+    # Throttles log lines for TLS connections while there is no certificate.
+    _unknown: LogThrottle = attrs.field(factory=LogThrottle, init=False)
     _refused: LogThrottle = attrs.field(factory=LogThrottle, init=False)  # for connections over the limit
 
     async def serve_connection(self, stream: trio.SocketStream) -> None:
@@ -173,12 +171,10 @@ class PortConnectionHandler:
                 client=_get_peer_address(stream),
             )
         with trio.move_on_after(self.shared.timeouts.header), suppress(trio.BrokenResourceError):
-            await client_stream.receive_some(
-                _MAX_PEEK_BYTES
-            )  # closing with unread data would reset the connection before the reply
-            await client_stream.send_all(
-                _PLAIN_BAD_REQUEST if self.admits_plain() else _TLS_INTERNAL_ERROR_ALERT
-            )  # so that the client knows why
+            # Closing with unread data would reset the connection before the reply.
+            await client_stream.receive_some(_MAX_PEEK_BYTES)
+            # Tell the client why the connection is closed.
+            await client_stream.send_all(_PLAIN_BAD_REQUEST if self.admits_plain() else _TLS_INTERNAL_ERROR_ALERT)
 
     async def _run_http_connection(
         self,

@@ -208,9 +208,8 @@ def authenticate_api_key(header: str) -> ApiKey:
             ) from None
         throttle.record_failed_attempt(*source, now)
         raise
-    if (
-        api_key.hash in current_services().settings.replaced_keys
-    ):  # the address is in the message, so that the Cluster page lists each caller
+    # The address is in the message, so that the Cluster page lists each caller.
+    if api_key.hash in current_services().settings.replaced_keys:
         user_agent = current_request().headers.get("User-Agent", "")
         _log.warning(
             f"{describe_client_address()} still uses an admin API key that was rotated: give that client the new key "

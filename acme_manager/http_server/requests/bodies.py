@@ -189,9 +189,8 @@ def _index_restricting_fields_by_spelling(params_class: type[attrs.AttrsInstance
 def _generate_spelling_variants(key: str) -> set[str]:
     """Return a key's letters, and each variant with one letter removed. A key and its misspelling share a variant."""
     letters = re.sub(r"[^a-z]", "", key[:50].lower())
-    letters = (
-        letters.removesuffix("s") if len(letters) > _MAX_EXACT_MATCH_LETTERS else letters
-    )  # `names` is a restriction, `name` is not
+    # `names` is a restriction, `name` is not.
+    letters = letters.removesuffix("s") if len(letters) > _MAX_EXACT_MATCH_LETTERS else letters
     return {
         letters,
         *(

@@ -26,19 +26,19 @@ from acme_manager.services.wiring import Services
 BEARER_CHALLENGE = 'Bearer realm="acme-manager"'
 API_KEY_CHALLENGE = 'ApiKey realm="acme-manager", header="X-API-Key"'
 ACME_CHALLENGE_PATH = "/.well-known/acme-challenge/"  # CAs fetch this without TLS (RFC 8555 section 8.3)
+# Fetching a CRL over TLS would need a CRL first (RFC 5280 section 8).
 PATHS_WITHOUT_TLS = (
     ACME_CHALLENGE_PATH,
     CRL_PATH,
-)  # fetching a CRL over TLS would need a CRL first (RFC 5280 section 8)
+)
 INTERNAL_HEADER_PREFIX = "X-Acme-Manager-"
 HOP_HEADER = INTERNAL_HEADER_PREFIX + "Hop"  # the node that has forwarded a request
 # Extensions in the ASGI scope of a request:
 NEEDS_TLS_EXTENSION = "acme_manager.needs_tls"  # the request came without TLS, but TLS is required
 OVER_CAPACITY_EXTENSION = "acme_manager.no_room"  # the connection exceeds the node's limit
 _CREDENTIAL_PLACEHOLDER = "[a credential]"
-_ETAG_COMPRESSION_SUFFIX = re.compile(
-    "-(gzip|br|zstd|deflate)$"
-)  # added by Apache and Caddy; nginx and HAProxy use `W/`
+# The suffix is added by Apache and Caddy; nginx and HAProxy use `W/`.
+_ETAG_COMPRESSION_SUFFIX = re.compile("-(gzip|br|zstd|deflate)$")
 _HTTP_1_0 = "1.0"  # nginx's default towards upstream servers; hardly any client uses it
 _PROXY_HEADER_NAME = re.compile(r"Via|Forwarded|X-Forwarded-.+|X-Real-IP", re.IGNORECASE)
 _MIN_CREDENTIAL_LENGTH = 8  # in characters

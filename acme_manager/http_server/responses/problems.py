@@ -31,9 +31,8 @@ _log = structlog.get_logger(__name__)
 _MAX_DETAIL_CHARACTERS = 4000
 _MAX_ITEM_CHARACTERS = 500  # of each validation error, name or message of the CA
 _MAX_FIELD_NAME_CHARACTERS = 100
-_PREFIXED_ROUTE = re.compile(
-    r"/(?!api/|ui/).+/(?:ui|api/v1|swagger)(?:/|$)"
-)  # one of this server's paths, after a prefix
+# Matches one of this server's paths, after a prefix.
+_PREFIXED_ROUTE = re.compile(r"/(?!api/|ui/).+/(?:ui|api/v1|swagger)(?:/|$)")
 _MAX_ITEMS = 100  # validation errors, or messages of the CA
 
 

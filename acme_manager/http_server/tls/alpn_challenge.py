@@ -199,9 +199,8 @@ def _parse_client_hello_body(body: bytes) -> ClientHello:
     extensions = BytesIO(_read_length_prefixed_field(hello, 2) if hello.tell() < len(body) else b"")
     while extension_type := extensions.read(2):
         content = BytesIO(_read_length_prefixed_field(extensions, 2))
-        if (
-            int.from_bytes(extension_type, "big") == _SERVER_NAME_EXTENSION
-        ):  # a list, with one host name at most (RFC 6066 section 3)
+        # The extension is a list, with one host name at most (RFC 6066 section 3).
+        if int.from_bytes(extension_type, "big") == _SERVER_NAME_EXTENSION:
             names = BytesIO(_read_length_prefixed_field(content, 2))
             server_name = _read_length_prefixed_field(names, 2).decode("ascii") if names.read(1) == b"\0" else ""
         elif int.from_bytes(extension_type, "big") == _ALPN_EXTENSION:

@@ -107,9 +107,8 @@ class ElectionStateMachine:
         """Return the name of a leader that this node can't reach, but that keeps writing the fence record."""
         fence = self._fence
         has_no_leader = self.get_leader_name(now) is None
-        if (
-            fence is None or fence.claimant or fence.holder == self._local_name
-        ):  # its own last writes show no other leader
+        # This node's own last writes show no other leader.
+        if fence is None or fence.claimant or fence.holder == self._local_name:
             return None
         return fence.holder if has_no_leader and self._takeover.has_rival_writer(now) else None
 
@@ -212,9 +211,8 @@ class ElectionStateMachine:
         if self._leader_term is not None:
             if self._leader_term.handle_write_outcome(write, outcome, now):
                 self._effects.append(ReadFence())
-            self._write_fence_if_due(
-                self._leader_term, now
-            )  # if two voters left, remove the second before its promise expires
+            # If two voters left, remove the second before its promise expires.
+            self._write_fence_if_due(self._leader_term, now)
         elif (
             candidacy is not None
             and candidacy.pending_write is not None

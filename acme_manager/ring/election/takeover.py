@@ -71,9 +71,8 @@ class TakeoverTracker:
         return max(0.0, claims_start_at + self._compute_required_wait(now) - now)
 
     def _was_changed_recently(self, now: float) -> bool:
-        return (
-            0 <= now - self._unchanged_since < 2 * self.config.takeover_quiet_period
-        )  # reads may be rarer than changes
+        # Reads may be rarer than changes.
+        return 0 <= now - self._unchanged_since < 2 * self.config.takeover_quiet_period
 
     def _compute_required_wait(self, now: float) -> float:
         """Return twice the longest time that a leader can lead without a write, by the slowest clock, plus the gap.

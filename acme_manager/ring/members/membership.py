@@ -292,9 +292,8 @@ class FailureDetector:
         self._probe: _PendingProbe | None = None
         self._relays: dict[int, tuple[Address, int]] = {}  # by local sequence: requester's address and sequence
         self.tcp_only_acks = Counter[str]()  # by member name: consecutive acks that came over TCP only
-        self._last_sequence = state.rng.randrange(
-            _SEQUENCE_MODULUS
-        )  # random: late acks for a previous process must not match
+        # The start is random: late acks for a previous process must not match.
+        self._last_sequence = state.rng.randrange(_SEQUENCE_MODULUS)
         first_probe_at = now + state.rng.uniform(0, state.config.probe_interval)
         state.timers.schedule("probe", first_probe_at, self._start_next_probe)
 
@@ -312,9 +311,8 @@ class FailureDetector:
             state.counters.probes += 1
             self._probe = _PendingProbe(member=member, sequence=self._next_sequence_number(), deadline=deadline)
             suspect_message = SuspectMessage(incarnation=member.incarnation, node=member.name, by=state.name)
-            piggybacked = (
-                [suspect_message] if member.status is MemberStatus.SUSPECT else []
-            )  # so that it can refute in time
+            # Tell a suspect member, so that it can refute in time.
+            piggybacked = [suspect_message] if member.status is MemberStatus.SUSPECT else []
             state.send_with_piggybacked_gossip(
                 member.address, Ping(sequence=self._last_sequence, node=member.name), *piggybacked
             )

@@ -281,9 +281,8 @@ class MemberClaimRules:
         if incarnation >= member.incarnation:
             return False
         if source is not None and member.name == self._state.name and not self._state.leaving:
-            self._state.send_packet(
-                source, encode_message(build_alive_message(member))
-            )  # the sender missed the refutation
+            # The sender missed the refutation.
+            self._state.send_packet(source, encode_message(build_alive_message(member)))
         return True
 
     def _refute_claim_about_self(self, claimed_incarnation: int, source: Address | None) -> None:

@@ -121,9 +121,8 @@ class KeyedTimers:
 
     def __init__(self) -> None:
         self._sequence = itertools.count()
-        self._timers: dict[
-            Hashable, tuple[float, int, Hashable, TimerCallback]
-        ] = {}  # due time, sequence, key, callback
+        # Each value has the due time, sequence number, key and callback.
+        self._timers: dict[Hashable, tuple[float, int, Hashable, TimerCallback]] = {}
 
     def schedule(self, key: Hashable, due_at: float, action: TimerCallback) -> None:
         """Run `action(now)` once, at `due_at` or later."""

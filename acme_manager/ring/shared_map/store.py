@@ -55,9 +55,8 @@ class ReplicatedMap:
         self.digest = SharedMapDigest()
         self.value_counts = Counter[str]()  # keys with a value, by key kind
         self.tombstone_counts = Counter[str]()  # by key kind
-        self._buckets: tuple[dict[str, dict[str, SharedMapEntry]], ...] = tuple(
-            {} for _ in range(BUCKET_COUNT)
-        )  # by kind, then key
+        # Entries are grouped by kind, then key.
+        self._buckets: tuple[dict[str, dict[str, SharedMapEntry]], ...] = tuple({} for _ in range(BUCKET_COUNT))
         self._member_tombstones: dict[str, float] = {}  # time of deletion by member key, oldest first
         self._leader_tombstones: dict[str, tuple[int, int, float, str]] = {}  # term, sequence, time and key
         self._size = 0

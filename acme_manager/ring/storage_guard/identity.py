@@ -128,9 +128,8 @@ class StorageVerificationState(msgspec.Struct, frozen=True, kw_only=True):
                 proven = True
             if status is StorageStatus.COPY and proven:
                 status = StorageStatus.RESTORED
-        is_rolled_back = status is StorageStatus.RESTORED or (
-            self.is_rolled_back and is_leader
-        )  # else the new leader handles it
+        # If this node no longer leads, the new leader handles the rollback.
+        is_rolled_back = status is StorageStatus.RESTORED or (self.is_rolled_back and is_leader)
         return replace(self, status=status, is_proven_original=proven, is_rolled_back=is_rolled_back)
 
     def _classify_storage(

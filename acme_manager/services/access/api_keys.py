@@ -67,10 +67,11 @@ class ApiKeyRotationLoader(Reconfigurable):
 
         Otherwise the file alone would decide which keys are valid until the next refresh.
         """
+        # Each periodic refresh raises the ValueError again.
         with (
             trio.move_on_after(_STORAGE_TIMEOUT_SECONDS),
             suppress(ValueError),
-        ):  # each periodic refresh raises the ValueError again
+        ):
             await self.refresh_rotations()
 
     @override

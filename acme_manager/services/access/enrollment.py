@@ -148,9 +148,8 @@ class HostEnrollment:
                 host=host,
             )
             try:
-                await self.invitations.redeem_invitation(
-                    invitation, by
-                )  # last, so that the code can be used again after a failure
+                # Redeem the invitation last, so that the code can be used again after a failure.
+                await self.invitations.redeem_invitation(invitation, by)
             except AcmeManagerError:
                 await self.tokens.revoke_token(token.id)  # noqa: ASYNC120 nobody has its secret
                 raise

@@ -97,9 +97,8 @@ class InvitationStore:
     storage: Storage
     clock: Clock
     prefix: str
-    failed_lookups: FailedAuthenticationThrottle = attrs.field(
-        factory=FailedAuthenticationThrottle
-    )  # throttles callers that ask for unknown invitations
+    # Throttles callers that ask for unknown invitations.
+    failed_lookups: FailedAuthenticationThrottle = attrs.field(factory=FailedAuthenticationThrottle)
     missing_ids: ExpiringCache[bool] = attrs.field(
         factory=lambda: ExpiringCache(_MISSING_ID_CACHE_SECONDS, _MAX_CACHED_MISSING_IDS)
     )

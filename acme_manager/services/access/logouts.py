@@ -55,9 +55,10 @@ class RevokedSessions:
         self._clock = deps.clock
         ring = deps.ring
         root = deps.context.settings.common.rootpath_certificate
+        # The records have the same form as `_revoked`.
         self._shared = SharedMapRecords(
             ring, "session-ended/", _parse_session_expiry, lambda expires_at: b"%d" % expires_at
-        )  # as `_revoked`
+        )
         self._gossip = NodeAttribute(ring, "ended-sessions")  # the sessions that a node has revoked without a leader
         self._folder = keys.ENDED_SESSION.build_path(deps.certificate_prefix)
         name = f"ended-sessions-{quote(ring.name, safe='')}.json"

@@ -73,6 +73,7 @@ _PEM_CERTIFICATE = re.compile(r"-----BEGIN CERTIFICATE-----[A-Za-z0-9+/=\s]*----
 _WORD = re.compile(r"(?<![\w.+/-])[\w+/-]{16,200}={0,2}(?![\w.+/=-])")
 _MIN_SECRET_CHARACTERS = 43  # a token's secret is this long, and hardly any other word
 _FORMAT_UPGRADE_TIMEOUT_SECONDS = 5.0  # a cluster that still writes an older format after this has older nodes
+# These fields stay unchanged with `keep_secret`.
 _SECRET_BOUND_FIELDS = (
     "token_hash",
     "username",
@@ -80,7 +81,7 @@ _SECRET_BOUND_FIELDS = (
     "duration",
     "updated_at",
     "renewal",
-)  # unchanged with `keep_secret`
+)
 
 
 class Tokens:

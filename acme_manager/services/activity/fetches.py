@@ -84,12 +84,10 @@ class CertificateFetchLog:
         self._state = state
         self._clock = clock
         self._restored_at = 0  # Unix milliseconds
-        self._pending: dict[
-            tuple[str, tuple[str, str, str]], CertificateFetch
-        ] = {}  # by the certificate's key and the caller
-        self._shared = SharedMapRecords(
-            ring, "fetch/", lambda _, value: decode(value, type=list[CertificateFetch])
-        )  # by key
+        # Keyed by the certificate's key and the caller.
+        self._pending: dict[tuple[str, tuple[str, str, str]], CertificateFetch] = {}
+        # Keyed by the certificate's key.
+        self._shared = SharedMapRecords(ring, "fetch/", lambda _, value: decode(value, type=list[CertificateFetch]))
         self._attribute = NodeAttribute(ring, FETCHES_ATTRIBUTE)
         self._batches: dict[str, bytes] = {}  # the latest batch of each node
         self._next_batch = -math.inf  # trio.current_time() from which it may be sent

@@ -64,9 +64,8 @@ class NodeStatusExchange:
         """Return the configuration's digest, which is all that earlier releases write and read, and the issuers."""
         urls = {name: issuer.ca_dir_url.encode(errors="replace") for name, issuer in self._settings.issuers.items()}
         issuers = {name: hashlib.sha256(url).hexdigest()[:_DIGEST_LENGTH] for name, url in urls.items()}
-        return (self.config_digest.encode() + json.dumps(issuers).encode())[
-            :MAX_MAP_ENTRY_BYTES
-        ]  # a truncated list is ignored
+        # A truncated list is ignored.
+        return (self.config_digest.encode() + json.dumps(issuers).encode())[:MAX_MAP_ENTRY_BYTES]
 
     @property
     def config_digest(self) -> str:

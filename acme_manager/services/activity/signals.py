@@ -43,9 +43,8 @@ class UiChangeNotifier:
         self.epoch = secrets.token_hex(4)  # numbers of another node, or of an earlier process, mean nothing here
         self._sequence = 0
         self._last_changes: dict[str | None, dict[str, int]] = {}  # by topic, for each owner and for administrators
-        self._certificate_changes = deque[tuple[int, str, str]](
-            maxlen=_MAX_CERTIFICATE_CHANGES
-        )  # number, topic, and the certificate's key
+        # Each change has a number, topic, and the certificate's key.
+        self._certificate_changes = deque[tuple[int, str, str]](maxlen=_MAX_CERTIFICATE_CHANGES)
         self._waits = ChangeWaiters[None]()
         self.close_when = self._waits.close_on_shutdown
 

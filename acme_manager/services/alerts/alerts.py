@@ -63,9 +63,8 @@ _TRANSIENT_FAILURE_THRESHOLD = 3  # consecutive failures before an alert; that t
 _LEADERLESS_ALERT_KEYS = frozenset({"leader", "storage"})  # the leader can't see these: see dispatcher.py
 _ISSUER_ALERT_CAUSES = frozenset({"ca_unavailable", "private_ca", "account"})  # covered by the issuer's alert
 _RENEWAL_CODES = frozenset({ConditionCode.EXPIRED, ConditionCode.FAILING, ConditionCode.LATE, ConditionCode.WAITING})
-_USER_CAUSED_CODES = frozenset(
-    {ConditionCode.REQUEST_FAILED, ConditionCode.HELD}
-)  # the user who caused these already knows
+# The user who caused these conditions already knows about them.
+_USER_CAUSED_CODES = frozenset({ConditionCode.REQUEST_FAILED, ConditionCode.HELD})
 
 OwnerFilter = Callable[[str], bool]
 """Returns whether an owner's alerts are included."""

@@ -146,9 +146,8 @@ class AuditSegmentStore:
 
     async def verify_hash_chain(self, first_segment: int, max_segments: int) -> AuditChainVerification:
         """Check the hash chain from `first_segment` on, for at most `max_segments` segments."""
-        await self._storage.get_consistent(
-            keys.AUDIT_HEAD.build_path(self._prefix)
-        )  # else the newest could seem to be missing
+        # Without a consistent read, the newest segment could seem to be missing.
+        await self._storage.get_consistent(keys.AUDIT_HEAD.build_path(self._prefix))
         head = await self.read_head()
         first_segment = max(first_segment, head.first)
         end = min(head.last, first_segment + max_segments - 1)
@@ -182,9 +181,8 @@ class AuditSegmentStore:
         head = await self.read_head()
         number = head.first
         chain_digest = head.before
-        while number < min(
-            head.last, head.first + _MAX_PURGED_SEGMENTS
-        ):  # the last one stays: the next one is chained to it
+        # The last segment stays, because the next segment is chained to it.
+        while number < min(head.last, head.first + _MAX_PURGED_SEGMENTS):
             record = await self._read_segment_record(number)
             if any(entry.at >= cutoff_ms for entry in parse_segment_entries(record)):
                 break

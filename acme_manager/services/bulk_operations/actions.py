@@ -330,9 +330,8 @@ class BulkOperations:
                     number += 1
                 except StorageUnavailable:  # the write may have succeeded, and the next leader would start it
                     self._unconfirmed_ids.add(operation.id)
-                    aborted = operation.transition_to(
-                        BulkOperationState.ABORTED, operation.since + 1
-                    )  # + 1 makes it the newer version
+                    # Adding 1 makes the aborted operation the newer version.
+                    aborted = operation.transition_to(BulkOperationState.ABORTED, operation.since + 1)
                     self.deps.state.publish_bulk_operation(aborted)
                     raise
                 else:

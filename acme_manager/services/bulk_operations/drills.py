@@ -67,9 +67,8 @@ class ReplacementDrills:
             )
         )
         keys = tuple(sample_certificates_for_drill(hosts_by_certificate, draft.share, salt))
-        return attrs.evolve(
-            draft, selector=CertificateSelector(keys=keys or ("",))
-        )  # an empty selector would select everything
+        # An empty selector would select everything.
+        return attrs.evolve(draft, selector=CertificateSelector(keys=keys or ("",)))
 
     def record_deployments_and_check_deadline(self, operation: BulkOperation) -> bool:
         """As the leader, record newly served certificates, and return True if the drill's time is up.

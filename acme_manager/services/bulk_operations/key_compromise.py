@@ -107,9 +107,8 @@ class KeyCompromiseActions:
     def _build_draft_operation(
         self, kind: BulkOperationKind, certificates: Sequence[Certificate], reason: RevocationReason, by: str
     ) -> BulkOperation:
-        if (
-            self.deps.ring.get_data_format() < formats.SCHEDULED_BULK_OPERATIONS
-        ):  # older nodes would select all of the owner's
+        # Older nodes would select all of the owner's certificates.
+        if self.deps.ring.get_data_format() < formats.SCHEDULED_BULK_OPERATIONS:
             raise Conflict(
                 "this action is not possible until every node runs this version of ACME Manager: upgrade the other"
                 " nodes and retry, or use a bulk operation instead"

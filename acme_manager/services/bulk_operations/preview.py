@@ -455,9 +455,8 @@ async def _build_challenge_warnings(
     async for certificate in CooperativeIterator(certificates):
         try:
             issuers.solver_for(replace(certificate, issuer=target_issuer))
-            old = (
-                certificate.next_issuer if certificate.next_issuer in issuers.names() else target_issuer
-            )  # unknown: it is no longer configured
+            # The previous issuer may no longer be configured.
+            old = certificate.next_issuer if certificate.next_issuer in issuers.names() else target_issuer
             before, after = (
                 issuers.resolve_challenges(replace(certificate, issuer=name)) for name in (old, target_issuer)
             )

@@ -171,9 +171,8 @@ class BulkOperationRunner:
 
     async def _check_operation(self, operation: BulkOperation) -> None:
         is_target_missing = operation.to and operation.to not in self._deps.context.settings.issuers
-        if (
-            is_target_missing and operation.state is BulkOperationState.RUNNING
-        ):  # otherwise nothing would be renewed until it is back
+        # Otherwise nothing would be renewed until the target issuer is back.
+        if is_target_missing and operation.state is BulkOperationState.RUNNING:
             operation = await self._operations.change_state(operation.id, BulkOperationState.PAUSED)
             _log.error(
                 "bulk operation paused: its target issuer is not configured; add the issuer to config.yml, then resume",

@@ -173,9 +173,8 @@ class ComplianceReporter:
     activity: ActivityServices
     audit: AuditLog
     budgets: CaRateLimitBudgets
-    _leaves: dict[str, LeafCertificateDetails] = attrs.field(
-        factory=dict, init=False
-    )  # by the certificate's fingerprint
+    # Keyed by the certificate's fingerprint.
+    _leaves: dict[str, LeafCertificateDetails] = attrs.field(factory=dict, init=False)
 
     async def build_report(self) -> ComplianceReport:
         """Collect all figures of the compliance report. Raises StorageUnavailable, StorageDenied."""

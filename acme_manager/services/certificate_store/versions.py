@@ -58,11 +58,12 @@ class RevokedSerials:
     Vault denies that, they are revoked again after a restart of the whole cluster, which CAs accept.
     """
 
+    # If storage is short of space, the last are dropped first.
     PERSISTED_PREFIXES = (
         LEAKED_KEY_PREFIX,
         _REVOKED_CLIENT_PREFIX,
         _RETIRED_KEY_PREFIX,
-    )  # if storage is short of space, the last are dropped first
+    )
 
     def __init__(self, shared: SharedMap, clock: Clock) -> None:
         self._shared = shared

@@ -191,9 +191,8 @@ class DeletionService:
         pending = PendingSerialRevocation(
             certificate=id.key, serial=serial, reason=reason, at=at, key_compromised=key_compromised
         )
-        job_key = keys.REVOCATION.build_path(
-            self.deps.certificate_prefix, id, serial
-        )  # a separate key, so it can run during an order
+        # The job has a separate key, so it can run during an order.
+        job_key = keys.REVOCATION.build_path(self.deps.certificate_prefix, id, serial)
         await self.deps.jobs.wait_until_admitted(id.key)
         return await self.deps.jobs.start_or_join(
             job_key, (reason, key_compromised), lambda _: self._run_serial_revocation(version, pending)
@@ -279,9 +278,10 @@ class DeletionService:
     async def resume_deletions(self) -> None:
         """As a new leader, restart unfinished deletions with revocation. Raises StorageUnavailable, StorageDenied."""
         await self.finish_pending_deletions()
+        # These attempts were recorded before format 11.
         for id in await self.issuing.attempts.find_interrupted_after_step(
             REVOKE_AND_DELETE_REASON, IssuanceStep.REVOKED
-        ):  # recorded before format 11
+        ):
             newest = await self.revocations.versions.read_newest(id)  # perhaps a later certificate
             if not self.deps.jobs.is_running(id.key) and not any(version.info.valid for version in newest):
                 self.deps.jobs.start_or_join(

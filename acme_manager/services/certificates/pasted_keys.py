@@ -45,9 +45,8 @@ class PastedKeyRemover:
     audit: AuditLog
     revocations: RevocationService
     wakeup: WakeupEvent = attrs.field(factory=WakeupEvent)
-    _pending_removals: dict[str, CertificateId] = attrs.field(
-        factory=dict, init=False
-    )  # secrets with a key, by their path
+    # Secrets with a key, by their path.
+    _pending_removals: dict[str, CertificateId] = attrs.field(factory=dict, init=False)
     _loaded: bool = attrs.field(default=False, init=False)
     _denied: bool = attrs.field(default=False, init=False)  # whether Vault has refused a removal
 

@@ -191,11 +191,12 @@ class ApprovalRequestQueue:
         expired = self._deps.clock.certainly_passed_time() - from_unix_milliseconds(queued.queued_at) >= RETENTION
         exists = self._deps.state.certificates.get(queued.certificate_id.key) is not None
         obsolete = exists != bool(queued.edited)  # a new certificate was issued meanwhile, or an edited one deleted
+        # A denial can be reversed.
         can_be_approved = statuses <= {
             ApprovalStatus.PENDING,
             ApprovalStatus.APPROVED,
             ApprovalStatus.DENIED,
-        }  # a denial can be reversed
+        }
         if expired or obsolete or not can_be_approved:
             await self._entries.remove(queued)
         elif statuses == {ApprovalStatus.APPROVED} and not queued.error:

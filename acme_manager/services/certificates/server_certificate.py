@@ -159,8 +159,9 @@ def _matches_request(certificate: Certificate, params: CertificateParams) -> boo
     """Return True if a certificate has the requested issuer, names and key. Users may change its other fields."""
     names = {parse_identifier(params.domain), *parse_san(params.san)}
     has_same_key = not params.csr or (bool(certificate.csr) and csrs_have_same_key(certificate.csr, params.csr))
+    # The certificate may be moving to another issuer.
     has_same_issuer = params.issuer in {
         certificate.issuer,
         certificate.next_issuer,
-    }  # it may be moving to another issuer
+    }
     return has_same_key and has_same_issuer and set(certificate.identifiers) == names

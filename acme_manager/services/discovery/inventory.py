@@ -124,9 +124,8 @@ class DiscoveryInventory:
     _entries: dict[str, DiscoveryEntry] = attrs.field(factory=dict, init=False)  # by certificate
     _rows: Sequence[DiscoveryEntry] = attrs.field(default=(), init=False)  # the same entries, the most urgent first
     _notifications_version: tuple[int, ...] = attrs.field(default=(), init=False)  # of their inputs
-    _notifications: Mapping[str | None, DiscoveryNotifications] = attrs.field(
-        factory=dict, init=False
-    )  # by owner; None: admins
+    # Keyed by owner; None stands for the administrators.
+    _notifications: Mapping[str | None, DiscoveryNotifications] = attrs.field(factory=dict, init=False)
     _removed_first_seen: dict[str, int] = attrs.field(factory=dict, init=False)  # by subject: the service may return
     _changes_day: int = attrs.field(default=0, init=False)  # the day that `_changes` counts
     _changes: Counter[str] = attrs.field(factory=Counter, init=False)  # by owner

@@ -106,9 +106,8 @@ class IssuerHealthChecker:
             return
         except AcmeManagerError as check_error:
             error = check_error
-        if self._issuers.is_current(
-            name, issuer
-        ):  # else it was replaced meanwhile: the result is not about its successor
+        # If the issuer was replaced meanwhile, the result does not apply to its successor.
+        if self._issuers.is_current(name, issuer):
             previous = self._findings.get(name)
             previous_error = previous.error if previous else ""
             previous_warning = previous.warning if previous else ""

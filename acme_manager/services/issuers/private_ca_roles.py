@@ -32,11 +32,12 @@ _COMMON_ROLE_SETTINGS = {
 ROLES: Mapping[str, Mapping[str, Any]] = {
     "servers": {**_COMMON_ROLE_SETTINGS, "server_flag": True, "client_flag": False},
     "clients": {**_COMMON_ROLE_SETTINGS, "server_flag": False, "client_flag": True},
+    # An X.509-SVID must have both purposes.
     "workloads": {
         **_COMMON_ROLE_SETTINGS,
         "server_flag": True,
         "client_flag": True,
-    },  # an X.509-SVID must have both purposes
+    },
 }
 
 

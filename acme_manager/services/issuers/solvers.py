@@ -140,10 +140,11 @@ class NullSolver(ChallengeSolver):
 _TLS_ALPN_PREFIX = "tls-alpn/"
 _ACME_IDENTIFIER = x509.ObjectIdentifier("1.3.6.1.5.5.7.1.31")
 _SHA256_OCTET_STRING_HEADER = bytes([4, 32])  # DER: the type, and the length of a SHA-256
+# CAs don't check the validity period, and clocks differ.
 _VALIDITY_PERIOD = (
     datetime(2000, 1, 1, tzinfo=UTC),
     datetime(2099, 1, 1, tzinfo=UTC),
-)  # CAs don't check it; clocks differ
+)
 _HTTP_PREFIX = "challenge/"
 _REPLICATION_TIMEOUT_SECONDS = 2.0  # for a response to arrive from the leader
 _MAX_WAITING_REQUESTS = 64  # more than this means that a client is guessing tokens

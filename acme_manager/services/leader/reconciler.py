@@ -76,9 +76,8 @@ class StorageReconciler:
     restore_reviews: RestoreReviews
     _lock: trio.Lock = attrs.field(factory=trio.Lock, init=False)
     _started_count: int = attrs.field(default=0, init=False)  # of comparisons
-    _current_result: StorageResyncResult = attrs.field(
-        factory=StorageResyncResult, init=False
-    )  # of the comparison that started last
+    # The result of the comparison that started last.
+    _current_result: StorageResyncResult = attrs.field(factory=StorageResyncResult, init=False)
     # The number and the result of the comparison that finished last:
     _last_finished: tuple[int, StorageResyncResult] = attrs.field(
         factory=lambda: (0, StorageResyncResult()), init=False

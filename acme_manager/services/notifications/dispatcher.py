@@ -189,9 +189,8 @@ class NotificationDispatcher:
             self.notifier.tested.discard(receiver.name)
             state = replace(state, attempts={})
         state = initialize_digest_month(state, current_time, calendar.zone)
-        node_alert_keys = {
-            alert.key for node_alerts in alerts_by_node.values() for alert in node_alerts
-        }  # also of nodes that are down
+        # Includes the alerts of nodes that are down.
+        node_alert_keys = {alert.key for node_alerts in alerts_by_node.values() for alert in node_alerts}
         selected = _select_alerts_by_severity(alerts, receiver, state)
         state = prune_lagging_targets(
             track_active_alerts(

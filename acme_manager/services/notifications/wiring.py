@@ -29,9 +29,8 @@ def make_notifier_and_dispatcher(
     def record_alert_in_audit_log(message: Notification) -> None:
         owners = {key.partition("/")[0] for key in message.about if key.startswith(HOST_ALERT_PREFIX)} or {""}
         is_single_host = all(key.startswith(f"{owner}/") for owner in owners for key in message.about)
-        host = (
-            message.about[0].removeprefix(HOST_ALERT_PREFIX) if is_single_host else ""
-        )  # so its owner sees the entry, too
+        # Name the host, so its owner sees the entry, too.
+        host = message.about[0].removeprefix(HOST_ALERT_PREFIX) if is_single_host else ""
         if message.over:
             audit.record_system_action("problem.end", host, detail=message.title)
         else:

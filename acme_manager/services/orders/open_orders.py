@@ -50,9 +50,8 @@ class OpenOrders:
     orphaned_txt_records: OrphanedTxtRecords
     acme_clients: AcmeClientQueries
     records: dict[str, OrderRecord] = attrs.field(factory=dict)  # by the certificate's key
-    to_revoke: set[str] = attrs.field(
-        factory=set
-    )  # keys whose new certificate is stored, but the old one not yet revoked
+    # Keys whose new certificate is stored, but the old one not yet revoked.
+    to_revoke: set[str] = attrs.field(factory=set)
     latest_client_requests: dict[str, Certificate] = attrs.field(factory=dict)  # of ACME clients, by key
 
     @property

@@ -266,9 +266,8 @@ class CertificateSpool:
         try:
             path.parent.mkdir(mode=0o750, parents=True, exist_ok=True)
             write_text_atomically(path, chain)
-            write_text_atomically(
-                path.with_suffix(_ORDER_URL_SUFFIX), order_url
-            )  # last, so that it never goes with an older copy
+            # Write the URL last, so that it never goes with an older copy.
+            write_text_atomically(path.with_suffix(_ORDER_URL_SUFFIX), order_url)
         except OSError as error:
             _log.warning(
                 "the issued certificate could not be backed up to disk while storage is unavailable; if this node "

@@ -102,9 +102,8 @@ class BuiltinCaMaintainer:
         with suppress(IssuanceFailed):  # already mounted; if not, the next request reports the error
             mount_options = {"config": {"max_lease_ttl": "175200h"}}
             await self._get_engine("sys/mounts").send_request("POST", engine.path, {"type": "pki", **mount_options})
-        await engine.send_request(
-            "POST", "config/crl", _CRL_CONFIG
-        )  # first, or the first CRLs would expire after three days
+        # Configure CRLs first, or the first CRLs would expire after three days.
+        await engine.send_request("POST", "config/crl", _CRL_CONFIG)
         issuer_ids = dict[str, str]()
         for authority_pem in split_ca_bundle(bundle):
             response = await engine.send_request("POST", "issuers/import/bundle", {"pem_bundle": authority_pem})

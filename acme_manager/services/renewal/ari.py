@@ -125,9 +125,8 @@ class AriPoller:
         self._clock = clock
         self._on_window_moved = on_window_moved  # called with the issuer for each window moved forward
         self._started_at = clock.now()
-        self.pending = PerIssuerWorkQueue(
-            lambda _issuer: _MAX_CONCURRENT_REQUESTS_PER_CA
-        )  # keys that are queued or being fetched
+        # Keys that are queued or being fetched.
+        self.pending = PerIssuerWorkQueue(lambda _issuer: _MAX_CONCURRENT_REQUESTS_PER_CA)
         self._retry_not_before: dict[str, datetime] = {}  # by key, after an internal failure
         self._issuers_without_ari: dict[str, datetime] = {}  # and when to check them again
         self._ari_supported_since: dict[str, datetime] = {}  # for CAs that added ARI support later

@@ -120,9 +120,8 @@ class RenewalScheduler:
     _clock: Clock
     _metrics: RenewalMetrics
     _interval: float  # maximum seconds between two runs
-    wakeup: WakeupEvent = attrs.field(
-        factory=WakeupEvent, init=False
-    )  # signalled when a run is due, or the clock was set
+    # Signalled when a run is due, or the clock was set.
+    wakeup: WakeupEvent = attrs.field(factory=WakeupEvent, init=False)
     _timetable: DelayQueue = attrs.field(factory=DelayQueue, init=False)
     _queues: dict[str, IssuerPriorityQueue] = attrs.field(factory=dict, init=False)  # by issuer
     _slots_in_use: Tally[str] = attrs.field(factory=Tally, init=False)  # by issuer; slow orders have none
@@ -387,9 +386,8 @@ class RenewalScheduler:
         else:
             self._metrics.count_success(issuer)
             self._clear_renewal_state(certificate)
-            if operation_ids_at_start.issuperset(
-                operation.id for operation in self._state.open_operations
-            ):  # else another may be needed
+            # If an operation has started meanwhile, another run may be needed.
+            if operation_ids_at_start.issuperset(operation.id for operation in self._state.open_operations):
                 self._delay_if_already_due(key)
         finally:
             self._in_progress.discard(key)

@@ -57,9 +57,8 @@ def plan_apache_certificate_change(
     names: Sequence[str], paths: Sequence[str], policy: CertificateRetentionPolicy = REPLACE_ALL
 ) -> WebServerConfigChange:
     """Return the change that makes Apache serve these names with a certificate and key. Raises WebServerRefused."""
-    program = (
-        "httpd" if _RED_HAT_SERVER_ROOT.is_dir() else "apachectl"
-    )  # Red Hat's apachectl only starts and stops Apache
+    # Red Hat's apachectl only starts and stops Apache.
+    program = "httpd" if _RED_HAT_SERVER_ROOT.is_dir() else "apachectl"
     sites = _load_virtual_hosts(run_host_command([program, "-t", "-D", "DUMP_VHOSTS"]))
     matching_sites = [
         site for site in sites if any(matches_any_name_pattern(names, name) for name in site.server_names)

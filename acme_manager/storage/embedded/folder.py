@@ -85,9 +85,8 @@ class StorageFolder(msgspec.Struct, frozen=True):
     socket = ChildPathDescriptor(SOCKET_NAME)  # at which OpenBao answers this host's requests
     temporary = ChildPathDescriptor("tmp")  # OpenBao passes all data of a snapshot through this folder
     log = ChildPathDescriptor("log")  # OpenBao's
-    exposed_copies_marker = ChildPathDescriptor(
-        f"{DATA_FOLDER}/open-copies"
-    )  # exists if copies of the data may have been made while its keys were beside it
+    # The marker exists if copies of the data may have been made while its keys were beside it.
+    exposed_copies_marker = ChildPathDescriptor(f"{DATA_FOLDER}/open-copies")
 
     @property
     def is_locked_by_this_process(self) -> bool:

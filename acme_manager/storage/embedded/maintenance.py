@@ -102,7 +102,8 @@ class _RaftMaintenance:
             except (
                 VaultNoResponseError,
                 VaultResponseError,
-            ):  # there is no leader, or one of which our OpenBao does not know
+            ):
+                # There is no leader, or one of which our OpenBao does not know.
                 state = None
             try:
                 membership = await (
@@ -253,9 +254,8 @@ class _RaftMaintenance:
 
     async def _check_membership_without_leader(self) -> RaftMembership:
         """Query the other members while no leader is known here, because they may have removed this node."""
-        if (
-            not await self.bao.admin_client.is_responding()
-        ):  # the supervisor reports that, and the other nodes are not at fault
+        # The supervisor reports that, and the other nodes are not at fault.
+        if not await self.bao.admin_client.is_responding():
             return RaftMembership.MEMBER
         peers = await self.node.make_peer_client().query_peers(set(self._hosts) - {self._place.host})
         for member, peer in peers.items():

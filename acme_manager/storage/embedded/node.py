@@ -361,14 +361,12 @@ class StorageNode:
     markers: StorageMarkers | None = None  # None if storage may be created even though the cluster has had data
     dev_options: DevModeOptions = attrs.field(factory=DevModeOptions)
     snapshots: SnapshotSchedule | None = None
-    hosts_to_remove: set[str] = attrs.field(
-        factory=set
-    )  # hosts that the ring has forgotten, until the storage has as well
+    # Hosts that the ring has forgotten, until the storage has as well.
+    hosts_to_remove: set[str] = attrs.field(factory=set)
     unaudited_snapshots: list[Path] = attrs.field(factory=list)  # scheduled snapshots that are not in the audit log yet
     hosts_with_free_disk: set[str] = attrs.field(factory=set)  # other nodes only
-    problems: dict[str, str | None] = attrs.field(
-        factory=dict
-    )  # by component of `/ready`; None if the component is healthy
+    # Keyed by component of `/ready`; None if the component is healthy.
+    problems: dict[str, str | None] = attrs.field(factory=dict)
 
     @classmethod
     def from_config(cls, config: EmbeddedConfig, folder: StorageFolder) -> StorageNode:

@@ -9,7 +9,6 @@ from acme_manager.storage.embedded import parent_watchdog
 REQUEST_TIMEOUT_SECONDS = 3.0  # for each phase of a request to OpenBao
 DISK_PROBE_INTERVAL_SECONDS = 4.0  # between two test writes of the storage leader
 DISK_PROBE_TIMEOUT_SECONDS = 12.0  # for a test write; then the heartbeats to the watchdog stop
-WATCHDOG_TIMEOUT_SECONDS = (
-    parent_watchdog.HEARTBEAT_TIMEOUT_SECONDS
-)  # after the last heartbeat; then the watchdog stops OpenBao, and another node takes over
+# Counted after the last heartbeat; then the watchdog stops OpenBao, and another node takes over.
+WATCHDOG_TIMEOUT_SECONDS = parent_watchdog.HEARTBEAT_TIMEOUT_SECONDS
 UNRESPONSIVE_TIMEOUT_SECONDS = 30.0  # without any response; then OpenBao is killed and restarted

@@ -103,9 +103,8 @@ async def show_login_page() -> Response:
     request = current_request()
     query = parse_query(LoginPageQuery)
     ended = query.ended is not None
-    session_expired = (
-        not ended and SESSION_COOKIE in request.cookies
-    )  # a user with a valid session is never redirected here
+    # A user with a valid session is never redirected here.
+    session_expired = not ended and SESSION_COOKIE in request.cookies
     return await render_login_page(sanitize_next_page(query.next), ended=ended, session_expired=session_expired)
 
 

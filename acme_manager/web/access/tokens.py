@@ -194,9 +194,8 @@ async def submit_rotate_token(viewer: Viewer, form: Form) -> Response:
                 "and set 'Valid for'"
             )
         current_services().access.tokens.check_lifetime(old_token)
-        if not (
-            old_token.host and old_token.scope == (Scope.READ,)
-        ):  # before format 20, only the purpose names the host
+        # Before format 20, only the purpose names the host.
+        if not (old_token.host and old_token.scope == (Scope.READ,)):
             purpose = append_creator_to_purpose(purpose, viewer.name)
     token, bearer = await current_services().access.tokens.rotate_secret(
         old_token.id,

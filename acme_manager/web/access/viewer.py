@@ -24,9 +24,8 @@ SESSION_COOKIE = "acme_manager_session"
 async def get_current_viewer() -> Viewer:
     """Return the viewer of this request. Raises NotAuthenticated, or StorageUnavailable if sessions can't be read."""
     if "viewer" not in g:
-        g.change_cursor = (
-            current_services().activity.signals.cursor
-        )  # before the page's data is read, so that it misses no change
+        # Take the cursor before the page's data is read, so that the page misses no change.
+        g.change_cursor = current_services().activity.signals.cursor
         await _set_current_viewer(await _authenticate_viewer(strict=False))
     return cast("Viewer", g.viewer)
 

@@ -120,9 +120,8 @@ async def submit_certificate_request(viewer: Viewer, form: Form) -> Response:
         certificate_id = await current_services().certificates.actions.begin_request(caller, params)
     except ApprovalPending as pending:
         return await queue_for_approval(viewer, caller, params, pending, purpose=purpose)
-    await current_services().certificates.queued_requests.dismiss(
-        certificate_id
-    )  # this request replaces an earlier one
+    # This request replaces an earlier one.
+    await current_services().certificates.queued_requests.dismiss(certificate_id)
     usage = form["usage"] if form["usage"] == CertificatePurpose.CLIENT else ""
     return redirect_to(build_certificate_page_url(certificate_id, usage=usage, flash="requested"))
 

@@ -30,13 +30,14 @@ routes = Blueprint("ui_heatmap", __name__, url_prefix="/ui")
 MAX_HEATMAP_DAYS_AHEAD = 90
 _MAX_CELLS_WITH_GAPS = 2000  # with more certificates, each cell is a single pixel
 _HEATMAP_ASPECT_RATIO = 16  # width to height
+# The colors are legible in the light and the dark theme.
 _SEVERITY_COLORS = {
     Severity.BAD: 0xD1343A,
     Severity.WARN: 0xE0A030,
     Severity.BUSY: 0x8F63D8,
     Severity.QUIET: 0x8A93A0,
     Severity.GOOD: 0x3FA66A,
-}  # legible in the light and the dark theme
+}
 _PALETTE_SEVERITIES = list(_SEVERITY_COLORS)
 
 

@@ -95,10 +95,11 @@ async def test_ssh_replaces_files_runs_a_command_and_explains_failures(tmp_path:
         assert (cert.stat().st_mode & 0o777, key.stat().st_mode & 0o777) == (0o600, 0o640)
         assert (tmp_path / "reloaded").exists()
         assert await run_destination_program(tmp_path, "ssh", "verify", payload, **env) == {}
+        # Simulate an update of the device.
         for path, text in (
             (cert, build_program_input("nas.example.test")["fullchain"]),
             (key, ""),
-        ):  # after an update there
+        ):
             before = path.read_text()
             path.write_text(text)
             assert (await run_destination_program(tmp_path, "ssh", "verify", payload, **env))[

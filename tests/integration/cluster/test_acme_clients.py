@@ -247,9 +247,8 @@ async def test_clients_get_certificates_from_any_node_and_through_the_death_of_t
         with case("every node says when to renew a certificate whose record was deleted"):
             ari_path = f"/acme/renewal-info/{compute_ari_certificate_id(chain)}"
             before = (await client.http.get(ari_path)).json()
-            async with (await cluster.wait_for_leader()).client(
-                acme_cluster.token
-            ) as api:  # others know it a moment later
+            # Ask the leader, because the other nodes lag briefly.
+            async with (await cluster.wait_for_leader()).client(acme_cluster.token) as api:
                 (record,) = (await api.get("/api/v1/certificate/metadata")).json()
                 deleted = await api.delete(f"/api/v1/certificate/{record['name']}")
                 assert deleted.is_success, deleted.text

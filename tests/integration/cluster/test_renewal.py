@@ -80,9 +80,8 @@ async def test_certificates_stay_valid_while_leaders_die_in_the_middle_of_renewi
                     watcher.paths.append(path_of(domain))
                 await trio.sleep(life / 3 / CERTIFICATES)  # so that at any time one of them is renewed soon
             await kill_the_leader(cluster, cluster.to_ca, "POST /finalize-order/", life)
-            await kill_the_leader(
-                cluster, cluster.to_bao, f"{WRITES}{OWNER}/", life
-            )  # the certificate is issued, but no node has it
+            # The certificate is issued, but no node has it.
+            await kill_the_leader(cluster, cluster.to_bao, f"{WRITES}{OWNER}/", life)
             await eventually(partial(all_renewed, cluster.nodes[0]), within=life)
         await eventually(partial(at_rest, cluster, book, domains))
         assert [refusal for watcher in watchers for refusal in watcher.refused] == []

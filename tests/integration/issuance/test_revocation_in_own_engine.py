@@ -213,9 +213,8 @@ async def leader_reconciles_engine_and_storage(bao: OpenBao, leader: CaNode) -> 
 
 async def pages_revoke_and_retire(bao: OpenBao, leader: CaNode, monkeypatch) -> None:
     admin = await administrator(leader.api)
-    leaf = await issue_directly(
-        bao, "pasted", uri="spiffe://example.com" + "/ns:a" * 30
-    )  # its PEM has lines like tokens
+    # Its PEM has lines like tokens.
+    leaf = await issue_directly(bao, "pasted", uri="spiffe://example.com" + "/ns:a" * 30)
     page = await admin.get(f"private-ca-revoke?issuer={CLIENT_ISSUER}")
     assert "set 'force'" in (await admin.submit(page.form("private-ca"), serial="abcdef")).text
     assert (

@@ -114,9 +114,8 @@ def test_one_day_certificates_are_renewed_for_a_week_across_leader_changes() -> 
         mock.patch.object(year, "_WEEK", DAY),
     ):
         outcome = simulate(plan)
-    assert [
-        violation for violation in find_violations(outcome) if "never issued" not in violation
-    ] == []  # which arrive only later
+    # Certificates that were never issued arrive only later.
+    assert [violation for violation in find_violations(outcome) if "never issued" not in violation] == []
     assert outcome.handovers >= 5
     assert len(outcome.book.renewals) > 100
 

@@ -94,12 +94,10 @@ def simulate(plan: Plan) -> Outcome:
 
     # Trio starts tasks in a random order of its own; hypothesis pins it down by the same two names.
     pinned = mock.patch.object(scheduler, "_ALLOW_DETERMINISTIC_SCHEDULING", new=True)
-    fast = mock.patch(
-        "acme_manager.util.concurrency._TIME_SLICE_SECONDS", math.inf
-    )  # or turns would depend on how fast this machine is
-    few = mock.patch(
-        "acme_manager.services.state.index_snapshot._MIN_CHANGES_WHEN_IDLE", 5
-    )  # so that many pictures are made
+    # Otherwise scheduling would depend on the speed of this machine.
+    fast = mock.patch("acme_manager.util.concurrency._TIME_SLICE_SECONDS", math.inf)
+    # A low threshold causes many index snapshots.
+    few = mock.patch("acme_manager.services.state.index_snapshot._MIN_CHANGES_WHEN_IDLE", 5)
     here = mock.patch.object(trio.to_thread, "run_sync", _run_here)
     with pinned, fast, few, here, mock.patch("acme_manager.services.orders.key_reuse.generate_private_key", make_key):
         scheduler._r.seed(plan.seed)

@@ -107,9 +107,8 @@ CERTIFICATE_API = (
         shows="you may request these names",
         changes=False,
     ),
-    Route(
-        "POST /api/v1/certificate/replace-key", WRITERS, json=OF_SHOP, refused_with=400
-    ),  # a token names another owner
+    # A token names another owner.
+    Route("POST /api/v1/certificate/replace-key", WRITERS, json=OF_SHOP, refused_with=400),
     Route("GET /api/v1/certificate/metadata", READERS, shows=DOMAIN),
     Route("GET /api/v1/certificate/attempts", READERS, query=OF_SHOP),
     Route("GET /api/v1/certificate/<issuer>/<domain>", READERS, path=f"/api/v1/certificate/test/{DOMAIN}", query=SHOP),

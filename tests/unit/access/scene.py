@@ -228,9 +228,8 @@ async def open_scene(packages_folder, given=None) -> AsyncIterator[Scene]:
 def _configure(settings) -> None:
     config = settings.config
     auditor = ApiKey(hash=hash_secret(_API_KEYS[Principal.AUDITOR]), purpose="auditor", read_only=True)
-    receiver = NotificationReceiver(
-        name="chat", to=SecretSource("notifications", "chat")
-    )  # not in storage, so nothing is sent
+    # Not in storage, so nothing is sent.
+    receiver = NotificationReceiver(name="chat", to=SecretSource("notifications", "chat"))
     settings.apply_config(
         attrs.evolve(
             config,

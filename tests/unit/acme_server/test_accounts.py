@@ -55,14 +55,14 @@ async def test_accounts_outlive_a_restart_of_all_nodes() -> None:
                 make_partial_deps(storage, cluster, FixedClock(), server.world.services.settings, server.world.state)
             )
 
-        await server.world.storage.purge(
-            keys.ACME_ACCOUNT.build_path("certificates", id)
-        )  # as if an older snapshot was restored
+        # As if an older snapshot was restored.
+        await server.world.storage.purge(keys.ACME_ACCOUNT.build_path("certificates", id))
         await server.acme.clean_up_expired_records()
+        # On first use, or soon after startup.
         for learn in (
             lambda store: store.find_by_id(id),
             AcmeClientAccountStore.clean_up_accounts,
-        ):  # on first use, or soon after startup
+        ):
             cluster = SingleNode()
             await learn(accounts(server.world.storage, cluster))
             assert await accounts(nothing_stored, cluster).find_by_id(id) == account

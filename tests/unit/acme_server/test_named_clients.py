@@ -47,7 +47,6 @@ async def test_proxmox_ve_orders_renews_and_revokes() -> None:
 async def test_dehydrated_0_6_finds_its_account_again() -> None:
     async with open_acme_test_server() as server:
         client = await server.registered()
-        client.account = client.account.replace(
-            "/account/", "/new-account/"
-        )  # the URL that dehydrated derives on its second run
+        # The URL that dehydrated derives on its second run.
+        client.account = client.account.replace("/account/", "/new-account/")
         assert (await client.order("www.example.com"))[0].status_code == 201

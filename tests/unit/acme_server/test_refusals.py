@@ -66,9 +66,8 @@ async def test_order_for_a_protected_name_succeeds_after_approval() -> None:
         await approvals.approve(request.id, ApprovalParticipant(name="sam", is_admin=True))
         order, _ = await client.certificate("pay.example.com")
         assert order["status"] == "valid"
-        await teams.save_team(
-            "alice", Team(names=("*.shop.example",), most_certificates=1)
-        )  # existing certificates stay allowed
+        # Existing certificates stay allowed.
+        await teams.save_team("alice", Team(names=("*.shop.example",), most_certificates=1))
         again = await server.registered()  # the client has lost its account
         assert (await again.order("pay.example.com"))[0].status_code == 201
         assert (await again.order("www.example.com"))[0].status_code == 403
@@ -294,9 +293,8 @@ async def test_new_account_requires_eab() -> None:
         client = server.client()
         response, problem = await client.post("new-account", {}, kid="")
         assert (response.status_code, problem_type(problem)) == (403, "externalAccountRequired")
-        manual_path = next(
-            word for word in problem["detail"].split() if word.startswith("/")
-        )  # also served on the ACME listener
+        # Also served on the ACME listener.
+        manual_path = next(word for word in problem["detail"].split() if word.startswith("/"))
         assert b"## Get EAB credentials" in await (await server.http.get(manual_path)).get_data(as_text=False)
         response, problem = await client.post("new-account", {"onlyReturnExisting": True}, kid="")
         assert (response.status_code, problem_type(problem)) == (400, "accountDoesNotExist")
@@ -482,9 +480,8 @@ def test_a_used_nonce_is_remembered_as_long_as_it_is_fresh() -> None:
     nonces.consume_nonce(nonces.issue_nonce(10_000), 10_000)  # the first rotation
     late = nonces.issue_nonce(10_000 + NONCE_LIFETIME_SECONDS)
     assert nonces.consume_nonce(late, 10_000 + NONCE_LIFETIME_SECONDS)
-    assert nonces.consume_nonce(
-        nonces.issue_nonce(10_001 + NONCE_LIFETIME_SECONDS), 10_001 + NONCE_LIFETIME_SECONDS
-    )  # the second rotation
+    # The second rotation.
+    assert nonces.consume_nonce(nonces.issue_nonce(10_001 + NONCE_LIFETIME_SECONDS), 10_001 + NONCE_LIFETIME_SECONDS)
     assert not nonces.consume_nonce(late, 10_002 + NONCE_LIFETIME_SECONDS)
 
 

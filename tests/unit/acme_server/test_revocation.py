@@ -314,9 +314,8 @@ async def test_bulk_replacement_spares_and_reports_possibly_used_certificates() 
         assert progress.summary == "1 of 1 done, 1 with earlier versions that were not revoked"
         (remaining,) = progress.failures
         assert "has not confirmed the replacement" in remaining.error
-        await server.world.removal.revoke_replaced_versions(
-            CertificateId.from_key(remaining.key)
-        )  # an administrator's decision
+        # An administrator's decision.
+        await server.world.removal.revoke_replaced_versions(CertificateId.from_key(remaining.key))
         assert list_validity_at_ca(server, rsa, ecdsa, new) == [False, False, True]
 
 

@@ -414,9 +414,8 @@ async def test_unknown_issuer_is_reported_immediately(host: Host, tmp_path: Path
     assert text.endswith("the server has no issuer 'ca' for this token: set 'issuer' to one of le, other")
     _, text = await run_import(attrs.evolve(host, config=AgentConfig()), tmp_path / "letsencrypt")
     assert "with an issuer (ca, other), and run -import again:" in text
-    code, text = await run_import(
-        attrs.evolve(host, offered=()), tmp_path / "letsencrypt"
-    )  # the server lists no issuers
+    # The server lists no issuers.
+    code, text = await run_import(attrs.evolve(host, offered=()), tmp_path / "letsencrypt")
     assert (code, "ca/example.com imported" in text) == (OK, True)
 
 

@@ -56,6 +56,5 @@ def test_uncommented_example_config_loads_and_has_every_key(tmp_path: Path) -> N
     assert loaded.config.vault is not None
     documented_keys = set(re.findall(r"^[ #-]*(\w+):", EXAMPLE, re.MULTILINE))
     for section in (*SECTIONS["docs/reference/agent-configuration.md"].values(), VaultConfig):
-        assert (
-            set(list_section_keys(section)) - {"look"} <= documented_keys
-        )  # the example uses `verify` and `discover` instead
+        # The example uses `verify` and `discover` instead.
+        assert set(list_section_keys(section)) - {"look"} <= documented_keys

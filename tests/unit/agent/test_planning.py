@@ -456,10 +456,11 @@ def test_certificate_stays_if_a_new_entry_may_be_a_rename(new: dict[str, str], a
     given = situation(config_changes=None, alone=alone)
     config = attrs.evolve(given.config, certificates=(*given.config.certificates, certificate))
     record = {NAME: ENTRY, STAYS.identity: attrs.evolve(ENTRY, ours=False)}
+    # Without the previous configuration, the state file is used.
     for listed in (
         given.previously_configured,
         frozenset(),
-    ):  # without the previous configuration, the state file is used
+    ):
         step = step_for(NAME, replace(given, config=config, previously_configured=listed, record=record))
         assert step is not None
         assert (in_short(step), step.replaced_by) == (

@@ -79,9 +79,8 @@ async def test_expired_certificate_does_not_replace_a_valid_one(host: Host) -> N
     host.server.renew_by_itself(NAME)
     await host.run()
     newer = read_installed_pair(host)
-    host.server.stored[NAME] = attrs.evolve(
-        old, certificate=replace(old.certificate, issued_at=0)
-    )  # as the Go program's
+    # Records of the Go program have no issuance time.
+    host.server.stored[NAME] = attrs.evolve(old, certificate=replace(old.certificate, issued_at=0))
     host.clock.at += timedelta(days=81)
     host.server.failing = True
     assert (await host.run()).exit_code == INCOMPLETE

@@ -317,9 +317,8 @@ async def test_version_is_rolled_back_after_a_command_failure_until_a_forced_run
     assert tried.read_text() == "x\nx\n"
     host.configure({**WWW, "rollback": True, "key_type": "ec384"}, cmd_enabled=True, post_cmd_run="true")
     assert (await host.run(forced=True)).exit_code == OK
-    assert (
-        detect_key_type(read_installed_pair(host)[1]) == "ec384"
-    )  # the key of the version that was given up was not lost
+    # The key of the version that was given up was not lost.
+    assert detect_key_type(read_installed_pair(host)[1]) == "ec384"
     assert host.server.calls == ["create", "update"]
 
 
@@ -710,9 +709,8 @@ async def test_renewals_arrive_though_a_change_of_the_certificate_fails(host: Ho
 async def test_lost_state_file_is_rebuilt_from_the_installed_files(host: Host) -> None:
     host.configure(WWW)
     await host.run()
-    host.server.stored[NAME] = attrs.evolve(
-        host.server.stored[NAME], ca_issuer=""
-    )  # as from a CA that signs with its root
+    # As from a CA that signs with its root.
+    host.server.stored[NAME] = attrs.evolve(host.server.stored[NAME], ca_issuer="")
     host.lose(f"{NAME}.ca.crt")
     (host.certificates / RECORD).unlink()
     steps = [result.step.action for _ in range(3) for result in (await host.run()).step_results]

@@ -126,9 +126,8 @@ async def test_second_installation_of_the_same_version_leaves_the_first_intact(
         assert (await agent.apply_plan(view)).exit_code == OK
         assert (host.folder / "told").read_text() == "a\nb\n"
     assert [await run_host("a"), await run_host("b")] == [(OK, "")] * 2
-    assert (
-        CertificateFiles(common=view.context.config.common, identity=NAME).read_previous_certificate() == old
-    )  # for a rollback
+    # The previous certificate is kept for a rollback.
+    assert CertificateFiles(common=view.context.config.common, identity=NAME).read_previous_certificate() == old
 
 
 async def test_old_version_is_revoked_after_all_hosts_have_reloaded(host: Host, run_host: Callable[..., Any]) -> None:

@@ -202,9 +202,8 @@ class Client:
             headers=self.callers[recorded["who"]],
         )
         text = await response.get_data(as_text=True)
-        kind = (
-            response.headers["Content-Type"].partition(";")[0] if text else ""
-        )  # the test client invents a content type for an empty body
+        # The test client invents a content type for an empty body.
+        kind = response.headers["Content-Type"].partition(";")[0] if text else ""
         return RecordedResponse(response.status_code, kind, text)
 
     def _csr(self, name: str, body: Mapping[str, str]) -> str:

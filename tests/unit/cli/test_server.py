@@ -496,6 +496,7 @@ def test_package_runs_as_a_module(config: Path) -> None:
 def test_an_interrupt_while_the_configuration_is_read_ends_with_130(tmp_path: Path) -> None:
     fifo = tmp_path / "config.yml"
     os.mkfifo(fifo)
+    # Opening the FIFO returns when the program has opened it for reading.
     with (
         subprocess.Popen(
             [sys.executable, "-m", "acme_manager", f"-config-path={fifo}"],
@@ -503,7 +504,7 @@ def test_an_interrupt_while_the_configuration_is_read_ends_with_130(tmp_path: Pa
             stderr=subprocess.PIPE,
         ) as process,
         fifo.open("wb"),
-    ):  # returns when the program has opened it for reading
+    ):
         process.send_signal(signal.SIGINT)
         stdout, stderr = process.communicate(timeout=120)
     assert (process.returncode, stdout, stderr) == (130, b"", b"")

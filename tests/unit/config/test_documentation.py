@@ -66,9 +66,8 @@ def test_uncommented_example_config_loads(tmp_path: Path) -> None:
     bundle.write_text("-----BEGIN CERTIFICATE-----\n")
     text = re.sub(r"/etc/acme-manager/\S+\.pem", str(bundle), text)
     path.write_text(text)
-    with pytest.raises(
-        ConfigInvalid
-    ) as caught:  # the plugin that it shows is not there, and it shows alternatives together
+    # The example names a missing plugin, and shows alternatives together.
+    with pytest.raises(ConfigInvalid) as caught:
         load_config(path, {}, strict=True)
     assert {error.where for error in caught.value.validation_errors} == {
         "common.plugins[0].path",

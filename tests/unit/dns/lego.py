@@ -70,9 +70,8 @@ def defaults(library: bytes) -> dict[str, int]:
             start = address - data.address + data.offset
             if length < 100 and _NAME.fullmatch(name := library[start : start + length]):
                 seconds = int.from_bytes(match[3] or match[4], "little") // 10**9
-                seconds_by_variable[name.decode()] = max(
-                    seconds, seconds_by_variable.get(name.decode(), 0)
-                )  # Hetzner has two APIs
+                # Hetzner has two APIs.
+                seconds_by_variable[name.decode()] = max(seconds, seconds_by_variable.get(name.decode(), 0))
     return seconds_by_variable
 
 

@@ -7,9 +7,8 @@ from typing import Any
 from acme_manager.config.model import DnsConfig
 from acme_manager.dns.challenge import TxtRecord
 
-OFFLINE = DnsConfig(
-    follow_cname=False, ask_authoritative=False, resolvers=(("127.0.0.1", 9),)
-)  # no server listens on this port
+# No server listens on this port.
+OFFLINE = DnsConfig(follow_cname=False, ask_authoritative=False, resolvers=(("127.0.0.1", 9),))
 
 
 def challenge_records(*values: str, provider: str = "memory") -> list[Any]:

@@ -68,9 +68,8 @@ async def test_concurrency_adapts_to_provider_and_is_remembered(
     async with solver_factory.create_solver("memory").present(many):
         pass
     assert provider.busiest == 16
-    assert (
-        solver_factory.record_state.rate_limiters[DnsProviderBinding("memory")].max_concurrency == 2
-    )  # 4 were tried again, and refused
+    # 4 were tried again, and refused.
+    assert solver_factory.record_state.rate_limiters[DnsProviderBinding("memory")].max_concurrency == 2
 
 
 async def test_outage_is_retried_for_half_of_order_timeout(

@@ -73,7 +73,6 @@ async def test_one_wrong_server_fails_the_check_and_no_response_is_inconclusive(
 
 
 async def test_link_local_address_is_not_probed(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(
-        "acme_manager.http01.reachability.HttpConnectionPool", None
-    )  # any probe would fail before connecting
+    # Any probe would fail before connecting.
+    monkeypatch.setattr("acme_manager.http01.reachability.HttpConnectionPool", None)
     assert await check_http01_reachability(NAME, ["fe80::1"]) == (None, "a CA can't connect to the address fe80::1")

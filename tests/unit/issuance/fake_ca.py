@@ -47,9 +47,8 @@ class FakeCa(httpx.AsyncBaseTransport):
     habits: CaQuirks = attrs.field(factory=CaQuirks)
     failures: list[dict[str, Any]] = attrs.field(factory=list)  # the errors of the next validations
     paused: dict[str, str] = attrs.field(factory=dict)  # names, and the links that unpause them
-    faults: list[Fault] = attrs.field(
-        factory=list
-    )  # each is called for one request, and may return a response or error instead
+    # Each is called for one request, and may return a response or error instead.
+    faults: list[Fault] = attrs.field(factory=list)
     always: Fault = lambda _: None  # called for every request; its responses have no nonce
     lost: list[str] = attrs.field(factory=list)  # paths whose next request is processed but loses its response
     order_overrides: dict[str, Any] = attrs.field(factory=dict)  # merged into every order

@@ -77,9 +77,8 @@ CAS: Mapping[str, CaQuirks] = {
             "register contact": _NO_BINDING,
             "register externalAccountBinding": _NO_BINDING,
         },
-        canned_responses={
-            "keyChange": refusal("serverInternal", "Not yet implemented", 500)
-        },  # acme.sh pull request 7080
+        # acme.sh pull request 7080.
+        canned_responses={"keyChange": refusal("serverInternal", "Not yet implemented", 500)},
         processing=14,
         retry_after="15",  # acme.sh issue 3802
         rate=7,  # lego, certificate/certificates.go; the page: node-acme-client issue 89

@@ -686,9 +686,8 @@ def test_a_node_comes_back_under_its_name_with_its_own_facts() -> None:
         old.ring.publish_node_attribute("colour", b"red")
         key = f"member/{old.name}/colour"
         await until(the_others_have(world, key, b"red"), 1.0)
-        assert (
-            world.followers()[0].ring.get_authenticated_node_attribute(old.name, "colour") is None
-        )  # there is no key, so anyone could send this
+        # There is no key, so anyone could send this.
+        assert world.followers()[0].ring.get_authenticated_node_attribute(old.name, "colour") is None
         world.kill(old)
         await trio.sleep(2)
         again = await world.start(int(old.name[1:]))

@@ -58,9 +58,8 @@ async def test_a_huge_file_is_refused_unread(tmp_path: Path, monkeypatch: pytest
         file.truncate(600 << 20)
     assert "is larger than 512 MiB" in await refusal(huge)
     monkeypatch.setattr(programs, "_MAX_PROGRAM_BYTES", 10)
-    monkeypatch.setattr(
-        programs, "open_executable_file", lambda path: path.open("rb")
-    )  # as if it had been small a moment ago
+    # As if it had been small a moment ago.
+    monkeypatch.setattr(programs, "open_executable_file", lambda path: path.open("rb"))
     assert "is larger than 0 MiB" in await refusal(script(tmp_path / "growing", "true"))
 
 

@@ -119,9 +119,8 @@ async def test_ca_outage_is_one_alert_for_all_resulting_failures() -> None:
             assert await alert_titles(world) == {"issuer test": "Issuer test is unavailable"}
             await failing(world, "b.test", error="it is not validated there", cause="account")
             assert await alert_titles(world) == {"issuer test": "Issuer test is unavailable"}
-            world.state.publish_certificate(
-                world.state.certificates.records()[1].with_renewal_issuer("bare")
-            )  # as during a migration away from that CA
+            # As during a migration away from that CA.
+            world.state.publish_certificate(world.state.certificates.records()[1].with_renewal_issuer("bare"))
             assert (await alert_titles(world))["certificates account bare"] == "b.test: the renewal is failing"
 
 
@@ -147,10 +146,11 @@ async def test_token_still_in_use_is_not_replaced_by_another_hosts_token() -> No
             for name, end, made in zip("ab", ends, (90, 40), strict=True):
                 at = to_unix_milliseconds(NOW - timedelta(days=made))
                 world.state.tokens.put(name, attrs.evolve(ALICE, id=name, expires=end, updated_at=at))
+            # Maybe both come through the same proxy.
             for days, names, expected in (
                 (40, "a", []),
                 (0, "ab", ["token a"]),
-            ):  # maybe both come through the same proxy
+            ):
                 clock.at = NOW - timedelta(days=days)
                 for name in names:
                     services.activity.fetches.record_token_use(name)

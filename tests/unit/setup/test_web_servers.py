@@ -179,9 +179,8 @@ def test_a_service_is_reloaded_by_the_name_that_the_system_has_for_it(
     assert apache.WEB_SERVER.build_reload_command() == ["systemctl", "reload", service]
     ran = list[str]()
     monkeypatch.setattr(change, "run_host_command", lambda command: ran.append(" ".join(command)))
-    apache.WEB_SERVER.apply_config_change(
-        WebServerConfigChange(edits=[], check="")
-    )  # also to undo a set-up after which it does not start
+    # Also to undo a set-up after which it does not start.
+    apache.WEB_SERVER.apply_config_change(WebServerConfigChange(edits=[], check=""))
     assert ran[-1] == f"systemctl try-reload-or-restart {service}"
 
 

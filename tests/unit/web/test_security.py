@@ -200,9 +200,8 @@ async def test_no_query_parameter_causes_a_server_error(monkeypatch: pytest.Monk
                     check_headers(page)
             page = await admin.get(f"{path}?{'&'.join(f'{name}=%ff&%ff={name}' for name in found[path])}")
             assert page.status < 500, path
-        assert {"q", "sort", "limit", "offset", "columns"} <= set(
-            found["certificates"]
-        )  # otherwise the test would prove nothing
+        # Otherwise the test would prove nothing.
+        assert {"q", "sort", "limit", "offset", "columns"} <= set(found["certificates"])
         assert {"from", "to", "cursor"} <= set(found["audit"])
         assert (await admin.get(f"?{urlencode({'said': MIXED})}")).status == 200
 

@@ -224,9 +224,8 @@ def test_key_certificate_and_chain_must_belong_together() -> None:
     validate_key_and_chain(leaf, ca, key)
     validate_key_and_chain(leaf + ca, "", key)
     validate_key_and_chain(leaf + ca, ca, key)
-    validate_key_and_chain(
-        leaf, ca + sign_certificate("another ca", leaf_key, "root", ca_key), key
-    )  # as CAs do that change theirs
+    # CAs send such chains while they change their certificates.
+    validate_key_and_chain(leaf, ca + sign_certificate("another ca", leaf_key, "root", ca_key), key)
     with pytest.raises(InstallRefused, match="does not match the key"):
         validate_key_and_chain(leaf, ca, key_to_pem(generate_private_key(KeyType.EC256)))
     with pytest.raises(InstallRefused, match="not signed by"):

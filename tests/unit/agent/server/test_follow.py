@@ -208,9 +208,8 @@ async def test_response_from_before_the_first_list_read_is_ignored(autojump_cloc
         requests.append((known_digest, sight.followed))
         if len(requests) > 1:
             await trio.sleep_forever()
-        sight.record_list_read(
-            [*OLD, other], {"le/a.example"}
-        )  # the agent's first run reads the list while this request is in flight
+        # The agent's first run reads the list while this request is in flight.
+        sight.record_list_read([*OLD, other], {"le/a.example"})
         return change_event([*OLD, other])
 
     with trio.move_on_after(60):

@@ -71,9 +71,8 @@ def test_certificate_is_redeployed_when_replaced_but_not_when_the_service_is_dow
     assert update_deployments_after_verification({"web": served}, {"web": "connection refused"}, ()) == {}
     again = update_deployments_after_verification({"web": served}, {"web": "old"}, {"web"})
     assert again == {"web": attrs.evolve(served, served=False, why="old")}
-    assert (
-        select_due_deployments(again, HOUR)["web"].with_attempt_started(HOUR).next_try == HOUR + 480
-    )  # the state is not reset
+    # The state is not reset.
+    assert select_due_deployments(again, HOUR)["web"].with_attempt_started(HOUR).next_try == HOUR + 480
 
 
 def test_command_that_kills_the_agent_is_done_once_the_certificate_is_served() -> None:

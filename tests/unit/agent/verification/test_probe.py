@@ -238,9 +238,8 @@ async def test_wrong_certificate_on_any_address_is_a_mismatch() -> None:
             await stack.enter_async_context(server(context(other), host=f"127.0.0.{host}", port=at.port))
         name, others = ProbeTarget(host="www.example.test", port=at.port), ("127.0.0.2", "127.0.0.3")
         for last, expected_error in (("127.0.0.4", ""), ("127.0.0.5", "instead of"), ("127.0.0.6", "for shop.test)")):
-            trio.socket.set_custom_hostname_resolver(
-                Names("127.0.0.4", LOCALHOST, *others, last)
-            )  # nothing listens on .4
+            # Nothing listens on .4.
+            trio.socket.set_custom_hostname_resolver(Names("127.0.0.4", LOCALHOST, *others, last))
             served = await run_probe(name, "", pem(server_leaf))
             assert (served.ok, expected_error in served.message) == (not expected_error, True), served.message
             assert not expected_error or served.message.startswith(f"{name} at {last} serves a different certificate")

@@ -80,9 +80,8 @@ async def test_selected_certificates_are_relabeled_in_ui() -> None:
         done = await admin.submit(error_page.form("certificates-label"), add="env=prod")
         assert "Changed the labels of 2 certificates" in done.said
         assert labels_in(api) == {"a": "env=prod", "b": "env=prod", "c": ""}
-        more = await admin.submit(
-            done.form("certificates-label"), add="team=web", remove="env"
-        )  # for the same certificates
+        # For the same certificates.
+        more = await admin.submit(done.form("certificates-label"), add="team=web", remove="env")
         assert "Changed the labels of 2 certificates" in more.said
         assert labels_in(api) == {"a": "team=web", "b": "team=web", "c": ""}
 

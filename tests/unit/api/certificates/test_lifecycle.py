@@ -109,12 +109,13 @@ async def test_certificate_is_addressable_by_name() -> None:
 async def test_delete_accepts_all_spellings_of_revoke() -> None:
     async with open_api() as api:
         caller, client = api.token(), api.client
+        # The counts include the earlier versions.
         for query, revoked in (
             ("", 0),
             ("?revoke=0", 0),
             ("?revoke=True", 3),
             ("?revoke=1", 4),
-        ):  # including the earlier versions
+        ):
             assert (await client.post(PATH, json=REQUEST_BODY, headers=caller)).status_code == 201
             refused = await client.delete(f"{PATH}/test/example.com?revoke=ture", headers=caller)
             assert (refused.status_code, (await refused.get_json())["error"]) == (400, "'revoke' must be true or false")

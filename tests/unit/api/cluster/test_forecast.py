@@ -85,10 +85,11 @@ async def test_ca_outage_forecasts_first_expiry_unless_fallback_ca_exists(
 async def test_storage_outage_and_expiring_server_certificate_affect_all_owners(api: Api) -> None:
     api.services.health.dependencies.expiry_times["expiry server certificate"] = (NOW + 40 * DAY).timestamp()
     result = await forecast(api)
+    # The other certificate is renewed before then.
     assert (result["until"], result["certificate"]["domain"]) == (
         80,
         MAIL,
-    )  # the other certificate is renewed before then
+    )
     assert result["reason"] == "A certificate in the server's configuration is expiring: server certificate"
     api.services.health.checker.latest = {"storage": "Vault is sealed"}
     result = await forecast(api)

@@ -97,9 +97,8 @@ async def test_request_during_startup_waits_for_state_with_timeout(autojump_cloc
         await ask("/health")
         assert statuses[2:] == [200]
         for _, token in tuple(api.world.state.tokens.items()):
-            api.world.state.tokens.publish(
-                token.id, token
-            )  # publish like a leader, because local-only state is dropped
+            # Publish like a leader, because local-only state is dropped.
+            api.world.state.tokens.publish(token.id, token)
         api.world.state.announce_load_complete(api.world.cluster.get_latest_stamp())
         await trio.sleep(0.1)
         assert statuses[2:] == [200, 200]

@@ -23,9 +23,8 @@ def body(host: str = "web1", **facts: Any) -> dict[str, Any]:
 async def send_report(api: Api, report: dict[str, Any]) -> None:
     response = await api.client.post(REPORT, json=report, headers=api.token(Scope.CREATE))
     assert (response.status_code, await response.get_data()) == (204, b"")
-    with api.services.activity.worker_runs.record_run(
-        "hosts", 60, leader_only=True
-    ):  # the leader has loaded the other reports
+    # The leader has loaded the other reports.
+    with api.services.activity.worker_runs.record_run("hosts", 60, leader_only=True):
         pass
 
 

@@ -43,14 +43,16 @@ def alice(*groups: str, username: str = "alice") -> OidcIdentity:
         (("web-team", "admins"), LoginPermissions(admin=True)),
         (("web-team",), LoginPermissions(owner="web", scope=(Scope.READ,))),
         (("other", "mail-team"), LoginPermissions(owner="mail", scope=(Scope.READ, Scope.DELETE))),
+        # The union of both scopes.
         (
             ("web-leads", "web-team"),
             LoginPermissions(owner="web", scope=(Scope.CREATE, Scope.READ)),
-        ),  # the union of both scopes
+        ),
+        # The first entry in the file; the user can switch to the other.
         (
             ("web-leads", "mail-team"),
             LoginPermissions(owner="mail", scope=(Scope.READ, Scope.DELETE), entries=(1, 2)),
-        ),  # the first entry in the file; the user can switch to the other
+        ),
     ],
 )
 def test_groups_determine_permissions(groups: tuple[str, ...], permissions: LoginPermissions) -> None:

@@ -54,9 +54,8 @@ def test_certificate_rotates_long_before_expiry_with_same_key() -> None:
         assert identity.matches_certificate_key(identity.build_certificate_chain(NAMES, at))
         assert certificate.not_valid_before_utc < compute_rotation_period_start(at) - timedelta(days=1)
         assert certificate.not_valid_after_utc > at + timedelta(days=170)
-        assert certificate.not_valid_after_utc - certificate.not_valid_before_utc < timedelta(
-            days=398
-        )  # browsers refuse more
+        # Browsers refuse longer lifetimes.
+        assert certificate.not_valid_after_utc - certificate.not_valid_before_utc < timedelta(days=398)
         serials.add(certificate.serial_number)
         at += timedelta(days=20)
     assert len(serials) in {7, 8}

@@ -57,13 +57,14 @@ RENEWED = make_managed("99", NOW - 2 * SECONDS_PER_DAY)
         (ON_PORT, None, RENEWED, None, "old"),  # it was taken over
         (IN_CT_LOG, None, RENEWED, None, "unknown"),  # anybody could have obtained it
         ({"file": "web1:/etc/www.pem"}, None, RENEWED, None, "ours"),  # a leftover file of the predecessor
+        # The new certificate is being deployed.
         (
             ON_PORT,
             make_managed("99", NOW - SECONDS_PER_DAY // 2),
             None,
             None,
             "ours",
-        ),  # the new certificate is being deployed
+        ),
     ],
 )
 def test_classification_depends_on_location_and_managed_certificates(

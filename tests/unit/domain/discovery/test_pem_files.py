@@ -102,10 +102,11 @@ def test_names_that_share_an_address_keep_their_certificates_apart() -> None:
     ("certificates", "expected_count"),
     [
         ([make_certificate("router.example.com", ca=True)], 1),  # as `openssl req -x509` makes it
+        # The CAs of a system.
         (
             [make_certificate("Root", ca=True), make_certificate("Root.com", ca=True, signs=True)],
             0,
-        ),  # the CAs of a system
+        ),
         ([LEAF, LEAF, make_certificate("shop.example.com", "shop.example.com", by="E7")], 2),
     ],
 )

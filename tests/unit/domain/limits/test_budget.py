@@ -112,10 +112,11 @@ def test_ledger_entries_expire_or_are_reset_by_validation() -> None:
         OTHER.pause_recorded_key: NOW,
         DOMAIN.pause_recorded_key: NOW,
     }
+    # A clock was ahead.
     for seconds, waits in (
         (MAX_CA_PAUSE_SECONDS, True),
         (MAX_CA_PAUSE_SECONDS + TOLERATED_CLOCK_SKEW_SECONDS + 1, False),
-    ):  # a clock was ahead
+    ):
         assert (get_pause_end(record_ca_pause([FIRST_NAME], seconds, NOW), FIRST_NAME, NOW) > NOW) is waits
     assert list_expired_ledger_keys(ledger, NOW) == [
         DOMAIN.key,

@@ -288,9 +288,10 @@ def test_notification_sent_without_leader_is_not_repeated_by_other_nodes() -> No
         list_due_notifications(track_active_alerts(ours, {}, START + 1050, 0.0), {}, START + 1050, 0.0)[0],
         START + 1050,
     )
+    # The next occurrence is a new alert.
     assert (
         merge_states_from_other_nodes(NotificationState(), [ours], START + 1100, is_leader=False) == NotificationState()
-    )  # the next occurrence is a new alert
+    )
     # The next leader sends the resolution, once.
     leader = track_active_alerts(
         merge_states_from_other_nodes(NotificationState(), [ours], START + 1100, is_leader=True),

@@ -178,9 +178,8 @@ def test_ari_window_applies_unless_too_close_to_expiry() -> None:
     assert make_plan(
         make_certificate(90), replace(window_of(0, 0), ari=AriRenewalWindow(start=START, end=START, revoked=True))
     ).reason == ("the CA revoked the certificate at 2026-11-02 12:00 UTC")
-    assert (
-        make_plan(make_certificate(45), window_of(29, 31)).code == "ari"
-    )  # renewal_days would have it on day 15 to 25
+    # renewal_days would have it on day 15 to 25.
+    assert make_plan(make_certificate(45), window_of(29, 31)).code == "ari"
     late = make_plan(make_certificate(90), window_of(85, 89))
     assert (late.code, late.due <= START + timedelta(days=70)) == ("ari_late", True)
     assert late.reason.endswith(
@@ -238,9 +237,8 @@ def test_a_freeze_moves_a_renewal_behind_it_or_before_it_or_is_overridden() -> N
     assert make_plan(inside, policy=policy_with_freezes("jan"), now=missed) == before
     failed = RenewalState(failures=1, retry_at=datetime(2027, 1, 3, tzinfo=UTC))
     assert make_plan(inside, failed, policy_with_freezes("jan")).code == "overridden"
-    overridden = make_plan(
-        inside, policy=policy_with_freezes("2026-11-20..2027-01-31")
-    )  # before the freeze is the first third of the lifetime
+    # Before the freeze is the first third of the lifetime.
+    overridden = make_plan(inside, policy=policy_with_freezes("2026-11-20..2027-01-31"))
     assert (overridden.code, overridden.due) == ("overridden", parse_go_time(inside.renewal_date))
     suffix = "; overrides the renewal freeze '2026-11-20..2027-01-31' (UTC), because waiting would risk expiry"
     assert overridden.reason.endswith(suffix)

@@ -82,9 +82,8 @@ def test_oversized_fields_are_a_bad_packet() -> None:
 )
 def test_messages_are_compatible_with_first_release(ours: Message, sent: list[object]) -> None:
     assert parse_election_message_untrusted(msgspec.msgpack.encode(("node1", sent))) == ("node1", ours)
-    assert (
-        msgspec.msgpack.decode(encode_election_message("node1", ours))[1][: len(sent)] == sent
-    )  # it ignores what follows
+    # The receiver ignores additional fields.
+    assert msgspec.msgpack.decode(encode_election_message("node1", ours))[1][: len(sent)] == sent
 
 
 @given(st.binary(max_size=100))

@@ -37,9 +37,8 @@ def test_node_writing_fence_twice_in_short_time_is_rival_until_it_stops() -> Non
     takeover.record_read_version(4, 2 * LATELY)
     takeover.record_successful_claim(5, 2 * LATELY, 2 * LATELY)
     assert takeover.has_rival_writer(2 * LATELY)
-    takeover.record_successful_claim(
-        6, 2 * LATELY + 1, 2 * LATELY + 1
-    )  # no other node has written the record in between
+    # No other node has written the record in between.
+    takeover.record_successful_claim(6, 2 * LATELY + 1, 2 * LATELY + 1)
     assert not takeover.has_rival_writer(2 * LATELY + 1)
 
 

@@ -51,9 +51,8 @@ def test_renewal_is_sent_to_all_and_resent_to_silent_nodes() -> None:
     assert due_renewals(again) == dict.fromkeys(["node2", "node3", "node4"], LeaseRenewalRequest(5, 8, 2, 7, 2000, ""))
     term.lease.record_promise("node2", 2)
     again += CONFIG.resend_interval
-    assert due_renewals(again) == {
-        "node4": LeaseRenewalRequest(5, 8, 3, 7, 2000, "node2")
-    }  # node3 is dead, and there is a majority
+    # node3 is dead, and there is a majority.
+    assert due_renewals(again) == {"node4": LeaseRenewalRequest(5, 8, 3, 7, 2000, "node2")}
     term.lease.record_promise("node4", 3)
     assert due_renewals(BEGAN + CONFIG.renew_interval - 0.1) == {}
     assert term.next_deadline() == BEGAN + CONFIG.renew_interval

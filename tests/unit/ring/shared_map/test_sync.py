@@ -230,9 +230,8 @@ def test_diverged_node_does_not_adopt_horizon() -> None:
     request = course.start(away)
     for _ in range(10):
         reply, _ = answer_sync_request(leader, request, DAY)
-        away.merge_entries(
-            [SharedMapEntry(f"certificate/old-{course!r}-{away.version}", Stamp(1, 1), b"")], DAY
-        )  # from another such node
+        # The entry comes from another such node.
+        away.merge_entries([SharedMapEntry(f"certificate/old-{course!r}-{away.version}", Stamp(1, 1), b"")], DAY)
         further, _ = course.handle_reply(away, reply, DAY)
         if further is None:
             break
@@ -246,9 +245,8 @@ def test_change_during_reply_postpones_horizon() -> None:
     leader, away = _after_a_deletion()
     course = DeltaSyncInitiator()
     reply, _ = answer_sync_request(leader, course.start(away), DAY)
-    away.merge_entries(
-        [SharedMapEntry("certificate/old", Stamp(1, 1), b"")], DAY
-    )  # gossip of another node that was away
+    # Gossip of another node that was away.
+    away.merge_entries([SharedMapEntry("certificate/old", Stamp(1, 1), b"")], DAY)
     course.handle_reply(away, reply, DAY)
     assert away.horizon == ZERO_STAMP
     sync(away, leader, DAY)
@@ -259,14 +257,12 @@ def test_change_during_reply_postpones_horizon() -> None:
 def test_tombstone_is_kept_until_covering_horizon_is_adopted() -> None:
     leader, away = _after_a_deletion()
     key = next(key for key, _ in away.items() if leader.get(key) is None)
-    away.merge_entries(
-        [SharedMapEntry(key, Stamp(2, 31), None)], DAY
-    )  # the node has received the deletion that the leader has forgotten
+    # The node has received the deletion that the leader has forgotten.
+    away.merge_entries([SharedMapEntry(key, Stamp(2, 31), None)], DAY)
     course = DeltaSyncInitiator()
     reply, _ = answer_sync_request(leader, course.start(away), DAY)
-    away.merge_entries(
-        [SharedMapEntry("certificate/new", Stamp(2, 90), b"")], DAY
-    )  # so the copies are not equal after this reply
+    # So the copies are not equal after this reply.
+    away.merge_entries([SharedMapEntry("certificate/new", Stamp(2, 90), b"")], DAY)
     course.handle_reply(away, reply, DAY)
     assert away.horizon == ZERO_STAMP
     away.merge_entries([SharedMapEntry(key, Stamp(1, 1), b"revived")], DAY)  # gossip of another node that was away

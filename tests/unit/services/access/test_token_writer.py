@@ -195,9 +195,8 @@ async def test_leader_of_the_first_release_does_not_drop_token_restrictions() ->
         # The old leader publishes the token without the fields that it does not know.
         world.state.tokens.publish(token.id, as_before)
         assert world.tokens.get_token(token.id).limits_reading
-        await world.storage.put(
-            key, token_to_storage_record(as_before), expected=1
-        )  # the old leader replaces a token in the same way
+        # The old leader replaces a token in the same way.
+        await world.storage.put(key, token_to_storage_record(as_before), expected=1)
         await world.reconciler.resync()
         assert world.tokens.get_token(token.id).limits_reading
     async with open_world(world.storage) as restarted:

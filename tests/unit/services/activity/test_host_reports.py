@@ -293,9 +293,8 @@ def test_another_sender_cannot_mask_a_stopped_agent(shelf: Shelf) -> None:
     shelf.reports.mark_offline_hosts()
     (host,) = shelf.reports.offline_hosts()
     assert shelf.reports.is_offline(host, (OTHER, INSTALLED))
-    assert not shelf.reports.is_offline(
-        host, (INSTALLED,)
-    )  # as seen by a viewer without access to the other agent's certificate
+    # As seen by a viewer without access to the other agent's certificate.
+    assert not shelf.reports.is_offline(host, (INSTALLED,))
     assert shelf.reports.online_host_counts() == {"alice": 1}
     newer = replace(NEW, fingerprint="newer")
     assert shelf.reports.count_outdated_hosts(newer) == HostDeploymentCounts(outdated=1, not_served=0)

@@ -115,9 +115,8 @@ async def test_failed_delivery_alerts_immediately_and_unverified_delivery_is_nev
     assert "The agent reports: the import was refused. Fix the deployment error" in failed.detail
     assert (condition.severity, condition.advice in failed.detail) == (Severity.WARN, True)
     assert blind.title == get_runbook_entry("unseen").format_title("fw")
-    behind = {
-        certificate.domain: shelf.reports.has_unconfirmed_deployment(certificate) for certificate in CERTIFICATES
-    }  # bulk operations wait a day for these
+    # Bulk operations wait a day for these.
+    behind = {certificate.domain: shelf.reports.has_unconfirmed_deployment(certificate) for certificate in CERTIFICATES}
     assert behind == {"a.example": True, "b.example": True, "c.example": False}
 
 
@@ -166,11 +165,12 @@ async def test_two_hosts_with_one_acme_account_are_no_problem(shelf: CatalogueSe
     ("installed", "served", "advice"),
     [
         ("", ServedCertificateProbe(serial="1"), "Reload the service"),
+        # It may also serve an even older one.
         (
             "before",
             ServedCertificateProbe(serial="1"),
             "The agent has not installed",
-        ),  # it may also serve an even older one
+        ),
         (
             "",
             ServedCertificateProbe(why="connection refused"),

@@ -66,9 +66,8 @@ async def test_oldest_of_over_a_thousand_pending_entries_is_dropped_and_reported
     sequence_known: bool, autojump_clock: MockClock
 ) -> None:
     storage = AuditStorage(MovableClock())
-    storage.down = (
-        None if sequence_known else StorageUnavailable("sealed")
-    )  # the newest sequence number is then unknown
+    # The newest sequence number is then unknown.
+    storage.down = None if sequence_known else StorageUnavailable("sealed")
     async with leader(storage=storage) as node_under_test:
         node_under_test.storage.down = StorageUnavailable("sealed")
         with structlog.testing.capture_logs() as logged:

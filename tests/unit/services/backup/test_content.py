@@ -98,9 +98,8 @@ SECRETS = {
 async def test_restore_maps_all_secrets_to_the_target_prefixes(storage: MemoryStorage) -> None:
     await fill(storage, SECRETS)
     await fill(storage, {"tokens/alice/revoked": [{"hash": "x"}, None], "others/secret": [{"a": "b"}]})
-    await fill(
-        storage, {f"{keys.INDEX_SNAPSHOT.build_path('certificates')}/head": [{"layers": []}]}
-    )  # made again from the rest
+    # The index snapshot is rebuilt from the other records.
+    await fill(storage, {f"{keys.INDEX_SNAPSHOT.build_path('certificates')}/head": [{"layers": []}]})
     other = MemoryStorage(SystemClock())
     await restore(await create_backup_bytes(storage), other, THERE)
     expected = {key.split("/", 1)[1]: values for key, values in SECRETS.items()}
@@ -190,9 +189,8 @@ async def test_a_backup_of_the_wrong_prefixes_replaces_no_certificates(storage: 
     await restore(content, storage, elsewhere, replacing=True)  # no certificate is lost
     identity = identity_to_json(StorageIdentity(id="new", format=formats.NEWEST))
     await fill(new := MemoryStorage(SystemClock()), {keys.IDENTITY.build_path("certificates"): [identity]})
-    await restore(
-        await create_backup_bytes(new), storage, replacing=True
-    )  # rollback of a cluster that had no certificates yet
+    # Rollback of a cluster that had no certificates yet.
+    await restore(await create_backup_bytes(new), storage, replacing=True)
 
 
 async def test_restore_removes_nothing_while_a_leader_is_active(

@@ -342,9 +342,8 @@ async def test_an_operation_does_not_wait_because_an_earlier_one_has_just_renewe
         await operating.make(1)
         await operating.start(all=True, revoke=True)
         await trio.sleep(0.5)
-        assert [certificate.renewal_count for certificate in operating.certificates] == [
-            1
-        ]  # and the old one is being revoked
+        # The old certificate is being revoked.
+        assert [certificate.renewal_count for certificate in operating.certificates] == [1]
         await operating.start(all=True)
         await trio.sleep(600)
         assert [certificate.renewal_count for certificate in operating.certificates] == [2]
@@ -586,9 +585,8 @@ async def test_failed_item_shows_its_cause_is_retried_and_survives_an_abort(
         assert ends_at is None  # needs manual action first
         (failure,) = progress.failures
         assert (failure.key, failure.cause, failure.error) == ("alice/test/1.example", "caa", "refused: caa")
-        assert (
-            operating.renewing.world.state.get_renewal_state(operating.certificates[1]).failures == 3
-        )  # 1 min, 10 min, 100 min
+        # The retry delays are 1 min, 10 min, 100 min.
+        assert operating.renewing.world.state.get_renewal_state(operating.certificates[1]).failures == 3
         await operating.renewing.world.operations.change_state("1", BulkOperationState.ABORTED)
         operating.renewing.world.state.publish_renewal_state(
             failure.key, operating.renewing.world.state.get_renewal_state(operating.certificates[0])
@@ -751,16 +749,16 @@ async def test_preview_reports_scope_and_duration_under_rate_limits(autojump_clo
         preview = await world.operations.preview_operation(BulkOperationKind.RENEW, params)
         (at_ca,) = preview.issuers.values()
         assert (preview.total, dict(preview.owners), preview.host_keys) == (20, {"alice": 20}, 0)
+        # 10 s each, with growing concurrency.
         assert (at_ca.certificates, at_ca.seconds, at_ca.limit) == (
             20,
             12.5,
             "",
-        )  # 10 s each, with growing concurrency
+        )
         set_limit = attrs.evolve(settings.issuers["test"], max_orders=8)
         settings.apply_config(attrs.evolve(settings.config, issuers={"test": set_limit}))
-        assert (
-            await world.operations.preview_operation(BulkOperationKind.RENEW, params)
-        ).seconds == 25.0  # 20 / 8 x 10 s
+        # 20 / 8 x 10 s.
+        assert (await world.operations.preview_operation(BulkOperationKind.RENEW, params)).seconds == 25.0
         settings.apply_config(attrs.evolve(settings.config, issuers={"test": attrs.evolve(set_limit, max_orders=0)}))
         with_limits(settings, "letsencrypt-staging")
         limits = attrs.evolve(settings.issuers["test"].limits, new_orders=None)

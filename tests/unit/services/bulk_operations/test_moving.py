@@ -49,9 +49,8 @@ async def test_certificates_move_once_stay_there_and_keep_their_addresses(autoju
             ("test", "second", "second")
         }
         assert (len(first.placed), len(second.placed)) == (5, 5)
-        with pytest.raises(
-            InvalidRequest, match="nothing to do"
-        ):  # moved certificates keep working after the old CA is removed
+        # Moved certificates keep working after the old CA is removed.
+        with pytest.raises(InvalidRequest, match="nothing to do"):
             await operating.start("revoke", issuers=["test"])
         assert (
             len(

@@ -36,10 +36,11 @@ async def test_refused_server_certificate_is_retried_within_ca_rate_limits(
         )
         with trio.move_on_after(3 * HOUR):
             await own.run_order_loop()
+    # Let's Encrypt: failed validations of a name, of which one comes back every 12 minutes.
     left, at = (
         5.0,
         request_times[0],
-    )  # Let's Encrypt: failed validations of a name, of which one comes back every 12 minutes
+    )
     for time in request_times:
         left, at = min(5.0, left + (time - at) / 720) - 1, time
         assert left >= 0
@@ -50,9 +51,8 @@ async def test_server_certificate_keeps_its_issuer_when_the_default_changes(
     autojump_clock: MockClock,
 ) -> None:
     async with open_world(fallback={"second": (second := MemoryCa())}) as world:
-        await world.services.access.teams.save_team(
-            "security", Team(guards=("*.example.com",))
-        )  # no approver is available
+        # No approver is available.
+        await world.services.access.teams.save_team("security", Team(guards=("*.example.com",)))
         settings = world.services.settings
         own = ManagedServerCertificate(
             purpose="API",

@@ -175,9 +175,8 @@ async def test_a_secret_of_the_go_program_is_cleaned_up_like_ours() -> None:
 async def test_the_copies_at_the_path_of_an_early_version_do_not_get_the_served_certificate_revoked() -> None:
     old = "certificates/alice/test/web/www.example.com"
     served = secret(5, name="web")
-    async with open_cleaning(
-        await build_sample_storage(served, served, key=old)
-    ) as cleaning:  # it moves to its present path at the start
+    # The record moves to its current path at startup.
+    async with open_cleaning(await build_sample_storage(served, served, key=old)) as cleaning:
         assert (await cleaning.storage.get("certificates/alice/web")).value == served
         assert await cleaning.preview() == []
         cleaning.clock.at += 6 * DAY

@@ -53,9 +53,8 @@ async def states(
 
 async def test_certificate_from_four_sources_is_merged_with_four_locations() -> None:
     async with seeing() as (_, seen, _):
-        poisoned = make_certificate(
-            "www.example.com", "www.example.com", by="E7", poisoned=True
-        )  # CT logs get this first
+        # CT logs get this first.
+        poisoned = make_certificate("www.example.com", "www.example.com", by="E7", poisoned=True)
         for by, certificate, at in (
             ("agent on web1", LEAF, "web1:443"),
             ("nmap", LEAF, PLACE.format(1)),
@@ -253,9 +252,8 @@ async def test_new_certificates_are_notified_daily_and_expiring_ones_weekly() ->
             )
             assert await titles() == ["3 discovered certificates will expire soon"]
             more = make_certificate("a.example.com", "a.example.com", "www.a.example.com", ends=LATER)
-            await seen.record_submission(
-                "", build_report("nmap", (more, "a.example.com:443"))
-            )  # it was replaced by one with more names
+            # It was replaced by one with more names.
+            await seen.record_submission("", build_report("nmap", (more, "a.example.com:443")))
             assert await titles() == ["2 discovered certificates will expire soon"]
             alone, successor = (
                 make_certificate("d.example.com", "d.example.com"),

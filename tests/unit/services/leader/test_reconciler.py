@@ -65,11 +65,12 @@ async def test_foreign_secrets_are_ignored() -> None:
     storage = MemoryStorage(FixedClock())
     strangers: dict[str, dict[str, str]] = {
         "certificates/alice/test/a.example": {"cert": "C", "key": "K"},  # an agent's backup
+        # Stored at another path.
         "certificates/alice/test/b.example": {
             "domain": "a.example",
             "owner": "alice",
             "cert": "C",
-        },  # stored at another path
+        },
         "certificates/x": {"cert": "C", "days": "many"},
         "certificates/alice/notes": {"text": "hello"},
     }

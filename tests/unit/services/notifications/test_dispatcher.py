@@ -221,10 +221,11 @@ async def test_unresponsive_receiver_backs_off_until_a_test_notification_succeed
     async with scene() as now:
         now.world.cluster.leading = leads
         now.world.findings.record_check("test", NoQuorum("connection refused"))
+        # Every notification arrives, but no delivery is confirmed.
         node, now.box.unheard = (
             make_dispatcher(now.world),
             "",
-        )  # every notification arrives, but no delivery is confirmed
+        )
         await now.after(node)
         got = [len(await now.after(node, minutes=minutes)) for minutes in (15, *[1] * 9)]
         assert got == [1, 1, 0, 1, 0, 0, 0, 0, 0, 0]

@@ -201,10 +201,11 @@ async def test_ca_specific_options_are_not_sent_to_the_fallback() -> None:
     away = [IssuerUnavailable("away")] * 3
     async with open_world(before=failing(*away), fallback={"second": second}) as world:
         stored = await world.certificates.request(ALICE, certificate_params(profile="own", days=60))
+        # The requested settings are unchanged.
         assert (stored.certificate.profile, stored.certificate.days) == (
             "own",
             60,
-        )  # the requested settings are unchanged
+        )
         await world.certificates.request(ALICE, certificate_params(profile="shared", name="other"))
         second.said = SECOND
         await world.certificates.request(ALICE, certificate_params(days=60, name="third"))

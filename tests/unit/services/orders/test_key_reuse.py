@@ -18,9 +18,8 @@ async def test_renewals_and_edits_keep_the_key_only_on_request(reuse_key):
     async with open_world() as world:
         first = await world.certificates.request(ALICE, certificate_params(reuse_key=reuse_key))
         renewed = await world.certificates.renew(first.certificate.id, "test")
-        edited = await world.certificates.update(
-            ALICE, certificate_params(san="www.example.com")
-        )  # leaves out `reuse_key`
+        # Leaves out `reuse_key`.
+        edited = await world.certificates.update(ALICE, certificate_params(san="www.example.com"))
         assert len({first.cert, renewed.cert, edited.cert}) == 3
         assert len({first.private_key, renewed.private_key, edited.private_key}) == (1 if reuse_key else 3)
 

@@ -487,11 +487,12 @@ async def test_challenge_skipped_by_the_ca_is_tested_before_the_next_validation(
         ahead = SkippedChallengeMonitor(deps=setup.ready.deps, attempts=world.services.activity.attempts, dns=setup.dns)
         for domain, provider, steps in (
             ("www.example.com", "zoned", (IssuanceStep.ORDERED, IssuanceStep.VALIDATED)),
+            # In a zone that the provider does not serve.
             (
                 "example.com",
                 "zoned",
                 (IssuanceStep.ORDERED, IssuanceStep.VALIDATED),
-            ),  # in a zone that the provider does not serve
+            ),
             ("open.example.com", "zoned", (IssuanceStep.ORDERED, IssuanceStep.PRESENTED, IssuanceStep.VALIDATED)),
         ):
             certificate = Certificate(owner="alice", issuer="test", domain=domain, dns_challenge=provider)

@@ -80,9 +80,8 @@ async def test_moving_500_windows_causes_one_notification_within_15_minutes(
                     "operation-new?kind=replace&ari=on&issuers=test",
                 )
                 seen = track_active_alerts(NotificationState(), {alert.key: alert}, now.timestamp(), 900.0)
-                assert list_due_notifications(
-                    seen, {alert.key: alert}, now.timestamp(), 900.0
-                )  # all concurrent waiters get it
+                # All concurrent waiters get it.
+                assert list_due_notifications(seen, {alert.key: alert}, now.timestamp(), 900.0)
                 await trio.sleep(HOUR / 2)
                 assert len(notifications) == 1
 

@@ -350,9 +350,8 @@ async def test_ari_is_polled_immediately_then_on_the_ca_schedule_and_its_window_
         await trio.sleep(41 * DAY)
         assert current_certificate(renewing).renewal_count == 1
         assert current_certificate(renewing).issued_at / 1000 < (NOW + timedelta(days=42)).timestamp()
-        assert (
-            renewing.world.state.get_renewal_state(current_certificate(renewing)).ari is None
-        )  # that window belonged to the previous certificate
+        # That window belonged to the previous certificate.
+        assert renewing.world.state.get_renewal_state(current_certificate(renewing)).ari is None
         nursery.cancel_scope.cancel()
 
 

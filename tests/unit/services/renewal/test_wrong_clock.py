@@ -138,9 +138,8 @@ async def test_ca_without_ari_is_rechecked_after_a_clock_error(autojump_clock: t
 async def test_certificate_issued_during_clock_error_is_renewed_before_expiry(autojump_clock: trio.abc.Clock) -> None:
     async with running() as renewing:
         async with wrong_for_a_minute(renewing, YEAR):
-            assert (
-                current_certificate(renewing).renewal_count == 1
-            )  # not again and again, although it has expired by that clock
+            # The certificate is renewed only once, although it has expired by that clock.
+            assert current_certificate(renewing).renewal_count == 1
         ends = parse_go_time(current_certificate(renewing).expires)
         planned = renewing.plans.plan_renewal(current_certificate(renewing), renewing.ca.now())
         assert planned is not None

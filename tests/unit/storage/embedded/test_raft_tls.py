@@ -50,9 +50,8 @@ async def test_new_certificate_is_replicated_before_activation() -> None:
     first, second = bao.writes
     assert [len(keyring["keys"]) for keyring in bao.writes] == [2, 2]
     assert (first["active_key_id"], first["term"]) == ("raft-own", 1)
-    assert (
-        second["applied_index"] == second["keys"][1]["applied_index"] == 41
-    )  # the index at which the other nodes have the key
+    # The index at which the other nodes have the key.
+    assert second["applied_index"] == second["keys"][1]["applied_index"] == 41
 
 
 async def test_raft_certificate_is_deterministic_and_always_valid() -> None:

@@ -27,6 +27,7 @@ PLANTED = """
     proof provider server words refusal wanted host why check fetcher program auditobject auditactor auditerror
     credential zone glob token issued
 """
+# These values are visible to administrators only.
 PRIVATE = {
     "zqcontact",
     "zqkid",
@@ -35,7 +36,7 @@ PRIVATE = {
     "zqvariable",
     "zqstarter",
     *SECRETS,
-}  # visible to administrators only
+}
 
 # Variations of the URLs of detail pages, and queries for lists.
 TURNED = ({"owner": "{owner}"}, {"name": "{name}"}, {"name": "../{owner}/{name}"}, {"domain": "{domain}"})

@@ -192,9 +192,8 @@ async def test_admin_starts_bulk_operation_from_selection() -> None:
         publish_certificates(api, *MANY)
         page = await (await administrator(api)).get("certificates?issuer=test")
         boxes = page.root.all("input", name="serials")
-        assert [checkbox["value"] for checkbox in boxes] == [
-            "aa"
-        ]  # a certificate without a serial number can't be selected
+        # A certificate without a serial number can't be selected.
+        assert [checkbox["value"] for checkbox in boxes] == ["aa"]
         (link,) = [link for link in page.root.all("a") if "matches" in link.text]
         assert link["href"].endswith("?issuers=test")
 

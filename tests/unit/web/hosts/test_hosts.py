@@ -112,10 +112,11 @@ async def test_host_is_listed_until_authorized_user_dismisses_it() -> None:
     async with open_api(clock=clock) as api:
         for host in ("web-0", "web-1", "web-2"):
             report(api, "alice", host)
+        # Reports of one host, each with a certificate.
         agents = (
             installed_certificate("a.example"),
             installed_certificate("b.example"),
-        )  # reports of one host, each with a certificate
+        )
         take = api.services.activity.reports.accept_report
         take("alice", AgentHostReport(host="two", certificates=agents[:1]), can_see=agents[0].__eq__)
         clock.at += timedelta(days=8)
@@ -150,10 +151,11 @@ async def test_redelivery_request_reaches_agents_for_a_limited_time() -> None:
         api.world.state.publish_certificate(certificate("a.example"))
         old = installed_certificate("a.example", fingerprint="before")
         report(api, "alice", "web-1", old)
+        # The second report arrives before the agent has received the request.
         for reason in (
             "refused",
             "refused again",
-        ):  # the second report arrives before the agent has received the request
+        ):
             fw = AgentHostReport(
                 host="fw", redelivers=True, certificates=(attrs.evolve(old, served=ServedCertificateProbe(why=reason)),)
             )

@@ -22,9 +22,8 @@ RUNNING = [{"began": format_rfc3339(NOW), "outcome": "running", "reason": "reque
 async def test_page_after_form_submission_waits_for_replication(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
-    compile_template_with_dependencies(
-        "certificates/unissued.html"
-    )  # otherwise this runs in a thread, for which the mock clock doesn't wait
+    # Otherwise this runs in a thread, for which the mock clock doesn't wait.
+    compile_template_with_dependencies("certificates/unissued.html")
     async with open_api() as api, trio.open_nursery() as nursery:
         browser, pages = await administrator(api), list[Page]()
 
