@@ -215,7 +215,7 @@ def make_issuer_pool(
         nursery,
         IssuerRegistry({}, http_solver=responders.get_solver, dns_solver=methods.create_solver),
         open_configured_issuer,
-        on_replaced=context.findings.forget,
+        on_replaced=context.issuer_health.forget,
         on_closed=IssuanceMetrics.for_registry(context.registry).remove_issuer_metrics,
     )
 

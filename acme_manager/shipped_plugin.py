@@ -182,16 +182,16 @@ def mask_all(public: Collection[str]) -> None:
     secrets.extend(sorted((value for value in secret_values if len(value) >= 4), key=len, reverse=True))
 
 
-def needed(name: str, value: str, expected: str) -> str:
+def require_value(name: str, value: str, expected: str) -> str:
     """Return a variable's value. Raises Refused if the value is empty; `expected` describes a valid value."""
     if not value:
         raise Refused(f"{name} is not set; it must be {expected}")
     return value
 
 
-def address(name: str, expected: str, default: str = "") -> str:
+def read_url_setting(name: str, expected: str, default: str = "") -> str:
     """Return the validated URL in a variable, without its final slash. `expected` describes a valid value."""
-    url = needed(name, setting(name, default=default), expected).rstrip("/")
+    url = require_value(name, setting(name, default=default), expected).rstrip("/")
     try:
         parts = urllib.parse.urlsplit(url)
         is_valid = parts.scheme in ("http", "https") and parts.hostname and parts.port != 0 and "@" not in parts.netloc
@@ -247,7 +247,7 @@ def proxy_handlers(url: urllib.parse.SplitResult) -> list[urllib.request.BaseHan
     return []
 
 
-def hurried(connect: Callable[..., socket.socket]) -> Callable[..., socket.socket]:
+def with_quick_first_attempt(connect: Callable[..., socket.socket]) -> Callable[..., socket.socket]:
     """Wrap a connect function so that its first attempt gives each address only one second.
 
     Many hosts have IPv6 without a working route. If the first attempt fails, the full timeout applies.
@@ -268,7 +268,9 @@ def hurried(connect: Callable[..., socket.socket]) -> Callable[..., socket.socke
     return connect_with_quick_first_attempt
 
 
-def call(method: str, url: str, headers: Mapping[str, str], body: Any = None, timeout: float = 30) -> Answer:
+def send_json_request(
+    method: str, url: str, headers: Mapping[str, str], body: Any = None, timeout: float = 30
+) -> Answer:
     """Send one request; return the status, the headers and the response's JSON, which is None if it isn't JSON."""
     parts = urllib.parse.urlsplit(url)
     handlers = [NoRedirects(), *proxy_handlers(parts)]
@@ -279,7 +281,7 @@ def call(method: str, url: str, headers: Mapping[str, str], body: Any = None, ti
         **headers,
     }
     data = None if body is None else json.dumps(body).encode()
-    request = urllib.request.Request(url, data, headers, method=method)  # noqa: S310 checked by `address`
+    request = urllib.request.Request(url, data, headers, method=method)  # noqa: S310 checked by `read_url_setting`
     try:
         try:
             response = urllib.request.build_opener(*handlers).open(request, timeout=timeout)
@@ -306,7 +308,7 @@ def call(method: str, url: str, headers: Mapping[str, str], body: Any = None, ti
         return status, headers, None
 
 
-def failure(server: str, status: int, headers: Mapping[str, str], message: object = "") -> Refused:
+def build_status_error(server: str, status: int, headers: Mapping[str, str], message: object = "") -> Refused:
     """Return the error for an unexpected HTTP status. `message` is the error that the server sent."""
     causes = {401: "credentials", 403: "credentials", 404: "zone", 408: "unavailable", 429: "unavailable"}
     retry_after = headers.get("Retry-After", "")
@@ -327,7 +329,7 @@ def main(describe: Callable[[], dict[str, Any]], change: Callable[[str, str, str
     action, *arguments = sys.argv[1:] or [""]
     result_stream = os.fdopen(os.dup(1), "w")
     os.dup2(2, 1)  # some libraries print to standard output
-    socket.create_connection = hurried(socket.create_connection)  # for urllib
+    socket.create_connection = with_quick_first_attempt(socket.create_connection)  # for urllib
     try:
         if action == "describe" and not arguments:
             print(json.dumps(describe()), file=result_stream, flush=True)
@@ -361,3 +363,11 @@ def main(describe: Callable[[], dict[str, Any]], change: Callable[[str, str, str
         json.dumps({key: value for key, value in document.items() if value is not None}), file=result_stream, flush=True
     )
     return 1
+
+
+# Earlier names, which existing plugins import.
+needed = require_value
+address = read_url_setting
+hurried = with_quick_first_attempt
+call = send_json_request
+failure = build_status_error

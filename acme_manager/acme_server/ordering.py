@@ -198,15 +198,15 @@ class AcmeOrderService:
                 "or let them expire, then try again",
                 retry_after=600,
             )
-        facts = await self.get_ca_metadata(issuer)
+        ca_metadata = await self.get_ca_metadata(issuer)
         now = self.services.clock.now()
-        if facts.profiles and profile and profile not in facts.profiles:
-            offered_profiles = ", ".join(sorted(facts.profiles))
+        if ca_metadata.profiles and profile and profile not in ca_metadata.profiles:
+            offered_profiles = ", ".join(sorted(ca_metadata.profiles))
             raise AcmeProblem(
                 "invalidProfile",
                 f"the CA '{issuer}' does not offer the profile '{profile}'. Choose one of: {offered_profiles}",
             )
-        lifetime = _compute_order_lifetime(payload, settings.issuers[issuer], facts, now)
+        lifetime = _compute_order_lifetime(payload, settings.issuers[issuer], ca_metadata, now)
         certificate = Certificate(
             owner=token.username,
             name=name,
@@ -218,7 +218,7 @@ class AcmeOrderService:
             acme_account=account.id,
         )
         self._authorize_certificate(token, certificate)
-        await self._run_preflight_checks(token, certificate, facts)
+        await self._run_preflight_checks(token, certificate, ca_metadata)
         self._check_open_names_limit(token.username, len(names))
         order = AcmeOrder(
             id=secrets.token_urlsafe(16),
@@ -338,7 +338,7 @@ class AcmeOrderService:
             return IssuerMetadata()
         return await self.services.issuers.try_fetch_info(issuer, _CA_QUERY_TIMEOUT_SECONDS) or IssuerMetadata()
 
-    async def _run_preflight_checks(self, caller: Token, certificate: Certificate, facts: IssuerMetadata) -> None:
+    async def _run_preflight_checks(self, caller: Token, certificate: Certificate, ca_metadata: IssuerMetadata) -> None:
         """Raise AcmeProblem if the CA's health, rate limits or CAA records already rule out the certificate."""
         issuer = certificate.issuer
         names = certificate.identifiers
@@ -372,8 +372,8 @@ class AcmeOrderService:
                 f"the order would exceed a rate limit of the CA '{issuer}', try again later: {reason}",
                 retry_after=wait_seconds,
             )
-        if facts.caa_identities and not order.renewal:
-            verdicts = await evaluate_caa_for_names(self.services.preflight.dns.lookup, facts, names, solver.type)
+        if ca_metadata.caa_identities and not order.renewal:
+            verdicts = await evaluate_caa_for_names(self.services.preflight.dns.lookup, ca_metadata, names, solver.type)
             forbidden = [f"{name}: {verdict.reason}" for name, verdict in verdicts.items() if verdict.allowed is False]
             if forbidden:
                 raise AcmeProblem(
@@ -384,8 +384,8 @@ class AcmeOrderService:
 
     async def check_ca_accepts_csr(self, issuer: str, csr: ParsedCsr) -> None:
         """Raise AcmeProblem for a key, common name or usage that the CA would reject only after all challenges."""
-        facts = await self.get_ca_metadata(issuer)
-        ca_rules = get_ca_capabilities(facts.caa_identities)
+        ca_metadata = await self.get_ca_metadata(issuer)
+        ca_rules = get_ca_capabilities(ca_metadata.caa_identities)
         if self.services.settings.issuers[issuer].fallback:
             return
         if ca_rules.keys and csr.key not in ca_rules.keys:
@@ -659,19 +659,19 @@ def _parse_requested_expiry(not_after: object, now: datetime) -> datetime | None
         return None
 
 
-def _ca_accepts_requested_lifetime(config: IssuerConfig, facts: IssuerMetadata) -> bool:
+def _ca_accepts_requested_lifetime(config: IssuerConfig, ca_metadata: IssuerMetadata) -> bool:
     """Return whether a CA accepts a requested lifetime. For an unknown ACME CA, configured lifetimes imply that."""
-    accepts_lifetime = get_ca_capabilities(facts.caa_identities).takes_lifetime
+    accepts_lifetime = get_ca_capabilities(ca_metadata.caa_identities).takes_lifetime
     if accepts_lifetime is not None:
         return accepts_lifetime
     return config.type == VAULT_PKI or bool(config.default_days or config.max_days)
 
 
 def _compute_order_lifetime(
-    payload: Mapping[str, Any], config: IssuerConfig, facts: IssuerMetadata, now: datetime
+    payload: Mapping[str, Any], config: IssuerConfig, ca_metadata: IssuerMetadata, now: datetime
 ) -> _OrderLifetime:
     requested = _parse_requested_expiry(payload.get("notAfter"), now)
-    if requested is None or not _ca_accepts_requested_lifetime(config, facts):
+    if requested is None or not _ca_accepts_requested_lifetime(config, ca_metadata):
         return _OrderLifetime()
     latest_expiry = now + timedelta(days=min(config.max_days or MAX_LIFETIME_DAYS, MAX_LIFETIME_DAYS))
     return _OrderLifetime(

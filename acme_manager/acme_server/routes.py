@@ -83,8 +83,8 @@ async def get_directory(issuer: str = "") -> Response:
 
 async def _build_directory_response(issuer: str) -> Response:
     acme = current_acme_server()
-    facts = await acme.order_service.get_ca_metadata(_resolve_issuer_name(issuer))
-    return build_json_response(build_directory_object(acme, issuer, facts))
+    ca_metadata = await acme.order_service.get_ca_metadata(_resolve_issuer_name(issuer))
+    return build_json_response(build_directory_object(acme, issuer, ca_metadata))
 
 
 @routes.route("/new-nonce", methods=["GET", "HEAD"])
@@ -518,7 +518,7 @@ async def reject_unknown_resource(rest: str) -> Response:
 _MIN_RENEWAL_WINDOW = timedelta(minutes=1)
 
 
-def build_directory_object(server: AcmeServer, issuer: str, facts: IssuerMetadata) -> Mapping[str, Any]:
+def build_directory_object(server: AcmeServer, issuer: str, ca_metadata: IssuerMetadata) -> Mapping[str, Any]:
     """Return the directory of an issuer, or of the default issuer if `issuer` is empty.
 
     There are no terms of service that clients must accept.
@@ -528,8 +528,8 @@ def build_directory_object(server: AcmeServer, issuer: str, facts: IssuerMetadat
     meta = {
         "externalAccountRequired": not server.config.approval,  # if true, some clients don't even try without EAB
         "website": website,
-        "caaIdentities": list(facts.caa_identities),
-        "profiles": dict(facts.profiles),
+        "caaIdentities": list(ca_metadata.caa_identities),
+        "profiles": dict(ca_metadata.profiles),
     }
     return {
         "newNonce": server.build_url("new-nonce"),

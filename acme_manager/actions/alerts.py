@@ -88,7 +88,7 @@ async def collect_visible_alerts(viewer: Viewer, overview: DashboardOverview) ->
         budgets = {name: budget.without_names() for name, budget in budgets.items()}
     forecast = await app_services.alerts.forecasts.forecast_visible_certificates(viewer.read_access)
     alerts = compute_system_alerts(
-        app_services.alerts.context, budgets, sees_all=viewer.sees_all, is_admin=viewer.oversees
+        app_services.alerts.context, budgets, sees_all=viewer.sees_all, is_admin=viewer.is_admin_or_auditor
     )
     alert_keys = {alert.key for alert in alerts}  # the server's own certificates already have system alerts
     groups = [
@@ -107,7 +107,7 @@ async def collect_visible_alerts(viewer: Viewer, overview: DashboardOverview) ->
     alerts += await build_approval_alerts(
         app_services.access.approvals, await list_visible_approval_requests(viewer), owner_filter, overview.at
     )
-    if viewer.oversees:
+    if viewer.is_admin_or_auditor:
         alerts += await unrestricted_ca_alerts(app_services.alerts.collector.deps)
         alerts += _build_pending_acme_client_alerts()
     alerts += await app_services.alerts.collector.summarize_host_alerts(viewer.read_access, forecast)
@@ -226,7 +226,7 @@ def find_group_outage_time(group: CertificateProblemGroup, forecast: OutageForec
 def build_group_page_url(group: CertificateProblemGroup) -> str:
     """Return the page of a group's certificate, or the filtered list if the group has several."""
     if len(group.certificate_cases) > 1:
-        return build_page_url("certificates", condition=list(group.codes), issuer=group.issuer, q=group.zone)
+        return build_page_url("certificates", condition=list(group.counts_by_code), issuer=group.issuer, q=group.zone)
     return build_certificate_page_url(group.first.id)
 
 

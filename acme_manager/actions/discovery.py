@@ -13,7 +13,7 @@ from acme_manager.domain.access.token import Scope
 from acme_manager.domain.alerts.severity import Severity
 from acme_manager.domain.certificates.key_labels import build_key_search_text
 from acme_manager.domain.certificates.names import normalize_for_search
-from acme_manager.domain.discovery.discovered import DiscoveryStatus, build_discovery_report_from_file
+from acme_manager.domain.discovery.discovered import DiscoveredCertificateStatus, build_discovery_report_from_file
 from acme_manager.domain.text.search import matches_search_terms, parse_search_terms
 from acme_manager.domain.times import format_rfc3339, parse_timestamp
 from acme_manager.http_server.requests.request import current_request, current_services
@@ -26,16 +26,16 @@ from acme_manager.util.pki_files import PkiFile
 DEFAULT_IGNORE_PERIOD = timedelta(days=365)
 _CSV_COLUMNS = ("names", "state", "key", "weaknesses", "issuer", "serial", "not_before", "not_after", "seen_at")
 VERDICT_BADGES = {
-    DiscoveryStatus.UNMANAGED: (Severity.WARN, "Unmanaged"),
-    DiscoveryStatus.REPLACED: (Severity.WARN, "Outdated on host"),
-    DiscoveryStatus.IGNORED: (Severity.QUIET, "Ignored"),
-    DiscoveryStatus.MANAGED: (Severity.GOOD, "Managed or replaced"),
+    DiscoveredCertificateStatus.UNMANAGED: (Severity.WARN, "Unmanaged"),
+    DiscoveredCertificateStatus.REPLACED: (Severity.WARN, "Outdated on host"),
+    DiscoveredCertificateStatus.IGNORED: (Severity.QUIET, "Ignored"),
+    DiscoveredCertificateStatus.MANAGED: (Severity.GOOD, "Managed or replaced"),
 }
 
 
 def get_discovery_badge(certificate: DiscoveryEntry) -> tuple[Severity, str]:
     """Return a discovered certificate's severity and label. Managed and replaced certificates share one verdict."""
-    if certificate.verdict is not DiscoveryStatus.MANAGED:
+    if certificate.verdict is not DiscoveredCertificateStatus.MANAGED:
         return VERDICT_BADGES[certificate.verdict]
     return (Severity.QUIET, "Replaced") if certificate.replaced else (Severity.GOOD, "Managed")
 

@@ -93,11 +93,11 @@ async def summarize_dns_setup(viewer: Viewer, query: str) -> DnsSetupSummary:
         "plugins": [
             _summarize_plugin(status, viewer)
             for status in app_services.health.plugins.list_statuses()
-            if viewer.oversees or status.plugin.type == DNS
+            if viewer.is_admin_or_auditor or status.plugin.type == DNS
         ],
         "known": [provider for provider in providers if _provider_matches_search(provider, query)],
     }
-    if viewer.oversees:
+    if viewer.is_admin_or_auditor:
         lookup = DnsLookup(config.dns)
         default_lookup = DnsLookup(attrs.evolve(config.dns, zones={}))
         data |= {
@@ -141,7 +141,7 @@ def _provider_matches_search(provider: dict[str, Any], query: str) -> bool:
 def _summarize_dns_credentials(credentials: DnsCredentials, viewer: Viewer) -> JsonObject:
     """Describe a set of credentials. `variables` maps each name to the location of its value."""
     summary: JsonObject = {"name": credentials.name, "provider": credentials.provider, "zones": credentials.zones}
-    if viewer.oversees:
+    if viewer.is_admin_or_auditor:
         locations = dict.fromkeys(credentials.env, "config.yml") | {
             name: str(source) for name, source in credentials.env_from.items()
         }
@@ -161,7 +161,9 @@ def _summarize_dns_provider(provider: DnsProviderInfo, environ: Mapping[str, str
         "extra": provider.extra,
         "ready": any(map(is_credential_variable, set_variables)),
     }
-    return summary | ({"variables": provider.specific_variables, "set": set_variables} if viewer.oversees else {})
+    return summary | (
+        {"variables": provider.specific_variables, "set": set_variables} if viewer.is_admin_or_auditor else {}
+    )
 
 
 def _summarize_issuer_default_challenge(
@@ -197,7 +199,7 @@ def _summarize_issuer_default_challenge(
         except AcmeManagerError as failure:  # the server's variables are missing or invalid
             error = str(failure)
     summary |= {"method": method if issuer.dns_challenge else "", "by": source, "usable": not error}
-    return summary | ({"error": error} if viewer.oversees else {})
+    return summary | ({"error": error} if viewer.is_admin_or_auditor else {})
 
 
 def _summarize_plugin(status: PluginStatus, viewer: Viewer) -> JsonObject:
@@ -210,7 +212,7 @@ def _summarize_plugin(status: PluginStatus, viewer: Viewer) -> JsonObject:
         "type": plugin.type,
         "summary": description.summary if description else "",
     }
-    if viewer.oversees:
+    if viewer.is_admin_or_auditor:
         summary |= {
             "path": str(plugin.path),
             "checksum": plugin.checksum,

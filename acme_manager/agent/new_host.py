@@ -31,7 +31,7 @@ async def submit_enrollment_token(
     access = build_enrollment_connection_settings(f"{url}/api/v1", tls, tokens, os.environ)
     async with open_server_client(access, CommonSection()) as server_client:
         try:
-            return await server_client.redeem_enrollment_token(
+            return await server_client.send_enrollment_request(
                 code, get_reported_host_name() if redeem else "", setup_error
             )
         except ServerRejectedRequest as error:

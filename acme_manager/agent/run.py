@@ -116,7 +116,7 @@ INCOMPLETE = 4
 COMMAND_FAILED = 5
 
 
-def are_all_server_unavailable(errors: Sequence[BaseException]) -> bool:
+def is_server_outage(errors: Sequence[BaseException]) -> bool:
     """Return whether all of these errors only mean that no server responds."""
     return all(isinstance(error, ServerUnavailable) for error in errors)
 
@@ -403,15 +403,8 @@ class AgentRunner:
         self.metrics.role.set(ROLE_PULL_ONLY if self.flags.pull_only else ROLE_FULL)
         if prepared.context.config == AgentConfig():
             return AgentRunResult(problems=[EMPTY_CONFIGURATION], exit_code=INCOMPLETE)
-        invalid = prepared.loaded.load_error
-        problems: list[str] = []
-        if invalid:
-            problems.append(
-                f"the configuration file is invalid, so the last valid configuration stays in use: {invalid}"
-            )
-        with collecting_state_write_errors(problems):
-            await record_config_changes(prepared, self.flags)
-        problems += await self._renew_and_save_credentials(prepared.context)
+        problems = await self._record_config_and_renew_credentials(prepared)
+
         _log_planned_steps(prepared.steps)
         executor = PlanExecutor(
             context=prepared.context,
@@ -428,14 +421,12 @@ class AgentRunner:
             summary = pre_command_errors[0].partition(": ")[0]  # the command's output may contain secrets
             problems.append(f"nothing was changed on the server, because pre_cmd_run failed: {summary}")
             prepared = replace(prepared, steps=[step for step in prepared.steps if step.action in _LOCAL_ACTIONS])
+
         step_results, step_problems = await self._apply_steps_in_safe_order(prepared, executor)
         problems += step_problems
-        if not isinstance(prepared.plan_input.server, FailedServerQuery):
-            server_certificates = {**prepared.plan_input.server, **executor.received_certificates}
-            self.metrics.server_list.certificates = server_certificates
-            prepared = replace(prepared, plan_input=replace(prepared.plan_input, server=server_certificates))
-            await _delete_expired_retained_keys(prepared.plan_input, server_certificates)
+        prepared = await self._merge_received_certificates(prepared, executor)
         problems += await self.trust_files.update_all_issuers(prepared.context)
+
         deployed = hooks.due_deployments.keys()
         command_errors = [*pre_command_errors, *await hooks.run_post_commands()]
         verification, not_served = await self._verify_local_services(prepared, hooks, deployed)
@@ -447,13 +438,10 @@ class AgentRunner:
                 await self._send_host_report(prepared, verification, messages, deployed)
         problems += not_served
         problems += hooks.nonfatal_errors
-        has_destinations = prepared.context.config.destinations or self.metrics.destinations.is_fresh_by_labels
-        delivery_result = (
-            await self.delivery_scheduler.run_delivery_pass(partial(self._deliver_to_destinations, prepared))
-            if has_destinations
-            else DeliveryPassResult()
-        )
+
+        delivery_result = await self._run_delivery_pass(prepared)
         problems += delivery_result.problems
+
         server = prepared.plan_input.server
         if isinstance(server, FailedServerQuery):
             return AgentRunResult(
@@ -462,6 +450,7 @@ class AgentRunner:
         with collecting_state_write_errors(problems):
             if not pre_command_errors:
                 problems += await revoke_replaced_versions(prepared.context, verification.not_revocable)
+
         exit_code = _compute_run_exit_code(command_errors, problems)
         if exit_code == OK:
             self.metrics.last_run.set(self.clock.now().timestamp())
@@ -602,6 +591,34 @@ class AgentRunner:
             await self.reporter.send_discovery_if_due(
                 context.server_client, self.verifier.prober.discovered, context.unix_now
             )
+
+    async def _record_config_and_renew_credentials(self, prepared: PreparedRun) -> list[str]:
+        """Record configuration changes, and renew the agent's credentials. Return the problems."""
+        invalid = prepared.loaded.load_error
+        problems: list[str] = []
+        if invalid:
+            problems.append(
+                f"the configuration file is invalid, so the last valid configuration stays in use: {invalid}"
+            )
+        with collecting_state_write_errors(problems):
+            await record_config_changes(prepared, self.flags)
+        problems += await self._renew_and_save_credentials(prepared.context)
+        return problems
+
+    async def _merge_received_certificates(self, prepared: PreparedRun, executor: PlanExecutor) -> PreparedRun:
+        """Return the run with the certificates that its steps have received, and delete expired retained keys."""
+        if not isinstance(prepared.plan_input.server, FailedServerQuery):
+            server_certificates = {**prepared.plan_input.server, **executor.received_certificates}
+            self.metrics.server_list.certificates = server_certificates
+            prepared = replace(prepared, plan_input=replace(prepared.plan_input, server=server_certificates))
+            await _delete_expired_retained_keys(prepared.plan_input, server_certificates)
+        return prepared
+
+    async def _run_delivery_pass(self, prepared: PreparedRun) -> DeliveryPassResult:
+        """Deliver certificates, if destinations are configured or still have metrics."""
+        if not (prepared.context.config.destinations or self.metrics.destinations.is_fresh_by_labels):
+            return DeliveryPassResult()
+        return await self.delivery_scheduler.run_delivery_pass(partial(self._deliver_to_destinations, prepared))
 
     async def _apply_steps_in_safe_order(
         self, prepared: PreparedRun, executor: PlanExecutor

@@ -147,14 +147,16 @@ async def check_declarations() -> Response:
     return json_response(
         DeclarationsCheckResponse(
             cluster_id=await checker.read_cluster_id(),
-            teams=await _build_results(params.teams, teams, {**API_FIELD_NAMES, "username": "owner"}),
-            tokens=await _build_results(params.tokens, tokens, {"owner": "username"}),
-            certificates=await _build_results(params.certificates, certificates, {"username": "owner"}),
+            teams=await _check_secrets_and_build_results(params.teams, teams, {**API_FIELD_NAMES, "username": "owner"}),
+            tokens=await _check_secrets_and_build_results(params.tokens, tokens, {"owner": "username"}),
+            certificates=await _check_secrets_and_build_results(
+                params.certificates, certificates, {"username": "owner"}
+            ),
         )
     )
 
 
-async def _build_results(
+async def _check_secrets_and_build_results(
     declarations: Sequence[Any], results: Sequence[DeclarationResult], field_names: Mapping[str, str]
 ) -> list[DeclarationResultResponse]:
     """Return the results with the field names of the request, and with errors for secrets in the declarations."""

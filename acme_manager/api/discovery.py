@@ -34,7 +34,7 @@ from acme_manager.actions.schemas import (
     build_optional_reference,
 )
 from acme_manager.domain.certificates.keys import encryption_to_key_type
-from acme_manager.domain.discovery.discovered import WEB_UI_REPORTER, DiscoveryStatus
+from acme_manager.domain.discovery.discovered import WEB_UI_REPORTER, DiscoveredCertificateStatus
 from acme_manager.domain.limits.sizes import validate_field_sizes
 from acme_manager.domain.times import format_rfc3339, format_unix_seconds, parse_timestamp
 from acme_manager.errors import InvalidRequest
@@ -69,11 +69,11 @@ class DiscoveredStatus(enum.StrEnum):
     OUTDATED = "outdated"
 
 
-_STATUSES_BY_VERDICT: Mapping[DiscoveryStatus, DiscoveredStatus] = {
-    DiscoveryStatus.UNMANAGED: DiscoveredStatus.UNMANAGED,
-    DiscoveryStatus.IGNORED: DiscoveredStatus.IGNORED,
-    DiscoveryStatus.MANAGED: DiscoveredStatus.MANAGED,
-    DiscoveryStatus.REPLACED: DiscoveredStatus.OUTDATED,
+_STATUSES_BY_VERDICT: Mapping[DiscoveredCertificateStatus, DiscoveredStatus] = {
+    DiscoveredCertificateStatus.UNMANAGED: DiscoveredStatus.UNMANAGED,
+    DiscoveredCertificateStatus.IGNORED: DiscoveredStatus.IGNORED,
+    DiscoveredCertificateStatus.MANAGED: DiscoveredStatus.MANAGED,
+    DiscoveredCertificateStatus.REPLACED: DiscoveredStatus.OUTDATED,
 }
 
 
@@ -259,7 +259,7 @@ def _get_status(entry: DiscoveryEntry) -> DiscoveredStatus:
 def _convert_entry(entry: DiscoveryEntry) -> DiscoveredCertificateResponse:
     details = entry.about
     ignored = None
-    if entry.left is not None and entry.verdict is DiscoveryStatus.IGNORED:
+    if entry.left is not None and entry.verdict is DiscoveredCertificateStatus.IGNORED:
         until = format_unix_seconds(entry.left.until)
         ignored = IgnoreRuleResponse(reason=entry.left.reason, by=entry.left.by, until=until)
     locations = [

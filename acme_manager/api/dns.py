@@ -152,7 +152,7 @@ class DnsTestParams:
 async def show_dns_setup() -> Response:
     """Show the DNS providers, credentials and plugins, and the current DNS problems."""
     viewer = await require_viewer()
-    if viewer.oversees:  # only the leader writes records, and counts the changes
+    if viewer.is_admin_or_auditor:  # only the leader writes records, and counts the changes
         return await serve_on_leader_or_locally(
             lambda: _build_setup_response(viewer), timeout_seconds=LEADER_TIMEOUT_SECONDS
         )

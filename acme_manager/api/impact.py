@@ -159,7 +159,7 @@ async def _analyze_certificates(viewer: Viewer, keys: Sequence[str], action: Imp
 async def _analyze_missing_certificate(viewer: Viewer, key: str, action: ImpactAction) -> Impact:
     certificate_id = CertificateId.from_key(key)
     sees_all_of_owner = viewer.can_see_owner(certificate_id.owner) and not viewer.read_access.is_restricted
-    if action is ImpactAction.REVOKE and (viewer.oversees or sees_all_of_owner):
+    if action is ImpactAction.REVOKE and (viewer.is_admin_or_auditor or sees_all_of_owner):
         return await current_services().impact.analyze_revocation_after_deletion(certificate_id)
     return build_missing_impact("certificate", key)
 

@@ -11,7 +11,7 @@ from acme_manager.actions.access.viewer import require_viewer
 from acme_manager.actions.reports.compliance import make_compliance_csv, make_cyclonedx_download
 from acme_manager.actions.reports.inventory import count_discovered_weaknesses, make_inventory_csv
 from acme_manager.actions.schemas import CertificateReference, build_certificate_reference
-from acme_manager.domain.discovery.discovered import DiscoveryStatus
+from acme_manager.domain.discovery.discovered import DiscoveredCertificateStatus
 from acme_manager.domain.times import format_rfc3339
 from acme_manager.http_server.openapi import ANY_CALLER, Csv, CycloneDx, describe_route
 from acme_manager.http_server.requests.auth import describe_admin_route
@@ -192,8 +192,8 @@ def _convert_compliance_report(report: ComplianceReport) -> ComplianceResponse:
         unread=report.unread,
         automation=dict(report.automation),
         discovered={
-            "unmanaged": report.elsewhere.get(DiscoveryStatus.UNMANAGED, 0),
-            "ignored": report.elsewhere.get(DiscoveryStatus.IGNORED, 0),
+            "unmanaged": report.elsewhere.get(DiscoveredCertificateStatus.UNMANAGED, 0),
+            "ignored": report.elsewhere.get(DiscoveredCertificateStatus.IGNORED, 0),
         },
         discovered_key_types=dict(report.discovered_keys),
         manual_actions=dict(report.by_hand),

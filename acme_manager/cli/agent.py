@@ -20,7 +20,7 @@ from acme_manager.agent.config.ineffective import find_ineffective_flags
 from acme_manager.agent.config.load import load_agent_config
 from acme_manager.agent.destinations.program import find_broken_destination_programs, find_unverifiable_destinations
 from acme_manager.agent.flags import AgentFlags
-from acme_manager.agent.run import INVALID, OK, UNREACHABLE, AgentRunner, are_all_server_unavailable
+from acme_manager.agent.run import INVALID, OK, UNREACHABLE, AgentRunner, is_server_outage
 from acme_manager.build import version_block
 from acme_manager.cli.agent_commands import AGENT
 from acme_manager.cli.commands import parse_command_line
@@ -74,7 +74,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
         )
     except (Exception, BaseExceptionGroup, KeyboardInterrupt) as error:  # noqa: BLE001 log the error and exit
         exit_code = report_fatal_error(structlog.get_logger(__name__), error, plain_text=plain_text)
-        return UNREACHABLE if are_all_server_unavailable(flatten_exception_group(error)) else exit_code
+        return UNREACHABLE if is_server_outage(flatten_exception_group(error)) else exit_code
 
 
 def _reject_ignored_input(flags: AgentFlags, command: str, names: Sequence[str], words: Sequence[str]) -> None:

@@ -128,11 +128,11 @@ async def find_broken_plugins(config: Config) -> Sequence[tuple[KeyPath, str]]:
 def parse_provider_and_domain(text: str) -> tuple[str, str]:
     """Split `PROVIDER:ZONE` into a `dns_challenge` value and a valid certificate domain. Raises InvalidRequest."""
     # The zone may be a pasted URL.
-    before_scheme_separator, scheme_separator, after_scheme_separator = text.strip().partition("://")
-    provider, colon, domain = before_scheme_separator.rpartition(":")
+    prefix, scheme_separator, url_rest = text.strip().partition("://")
+    provider, colon, domain = prefix.rpartition(":")
     if not (provider and colon and domain):
         raise InvalidRequest(f"'{text}' is not in the form PROVIDER:ZONE, such as ovh:example.com", "dns.check")
-    return (provider, parse_identifier(clean_pasted_name(domain + scheme_separator + after_scheme_separator)).base)
+    return (provider, parse_identifier(clean_pasted_name(domain + scheme_separator + url_rest)).base)
 
 
 async def check_provider(

@@ -36,7 +36,7 @@ from acme_manager.domain.notifications.receiver_urls import ALLOWED_SCHEMES, are
 from acme_manager.net.errors import describe_error_with_system_trust_advice, iter_error_chain
 from acme_manager.net.tls import create_client_tls_context, normalize_verify_flags
 from acme_manager.no_proxy import is_loopback
-from acme_manager.shipped_plugin import hurried
+from acme_manager.shipped_plugin import with_quick_first_attempt
 
 # Apprise does not escape Markdown for these services.
 _IMPLICIT_MARKDOWN_SERVICES = frozenset({"Discord", "Fluxer", "Guilded", "Mattermost"})
@@ -377,7 +377,7 @@ def _to_scheme_set(schemes: object) -> set[str]:
 def _patch_http_libraries(*, follow_redirects: bool) -> None:
     """Make urllib3 and requests trust the same CAs as the server, and follow only redirects that keep the body."""
     connection: Any = import_module("urllib3.connection")
-    connection.connection.create_connection = hurried(connection.connection.create_connection)
+    connection.connection.create_connection = with_quick_first_attempt(connection.connection.create_connection)
     verify_paths = ssl.get_default_verify_paths()
     create_context = connection.create_urllib3_context
     system_bundle = verify_paths.cafile or verify_paths.capath
@@ -398,7 +398,7 @@ def _is_url_allowed(url: str) -> bool:
 
 def main() -> None:
     """Read the request from standard input, send the notification, and print the report."""
-    socket.create_connection = hurried(socket.create_connection)  # for SMTP
+    socket.create_connection = with_quick_first_attempt(socket.create_connection)  # for SMTP
     request = json.load(sys.stdin)
     restricted = request["restricted"]
     _patch_http_libraries(follow_redirects=not restricted)

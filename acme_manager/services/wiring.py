@@ -295,7 +295,7 @@ def make_services(
         challenges=challenges,
         agent_packages=AgentPackageRepository(context.flags.agent_packages),
         issuers=deps.issuers,
-        issuer_health=context.findings,
+        issuer_health=context.issuer_health,
         startup_gate=StartupRequestGate(deps.state),
         storage_switch_preview=StorageSwitchPreview(deps),
         resync=leader.reconciler.resync,

@@ -59,7 +59,7 @@ async def show_cluster_page() -> Response:
             "parts": app_services.health.checker.latest,
             "configurations": {member.name: member.configuration for member in status.members},
         }
-    if viewer.oversees:
+    if viewer.is_admin_or_auditor:
         data["warned"] = app_services.activity.node_status.log_warnings_by_node()
     return await render_page_or_json(
         "cluster/status.html",

@@ -39,7 +39,7 @@ class DnsPageQuery(msgspec.Struct, frozen=True, kw_only=True):
 async def show_dns_page() -> Response:
     """Show the page. For administrators, the leader renders it: plugins run there, so only it knows their last runs."""
     viewer = await get_current_viewer()
-    if viewer.oversees:
+    if viewer.is_admin_or_auditor:
         return await serve_on_leader_or_locally(
             lambda: _render_dns_page(viewer), timeout_seconds=LEADER_TIMEOUT_SECONDS
         )
@@ -80,7 +80,7 @@ def _select_tab(viewer: Viewer, query: str) -> str:
     tab = parse_query(DnsPageQuery).tab
     if query or tab == "supported":
         return "supported"
-    return tab if tab == "propagation" and viewer.oversees else "configuration"
+    return tab if tab == "propagation" and viewer.is_admin_or_auditor else "configuration"
 
 
 def _get_problem_provider(group: CertificateProblemGroup) -> str:

@@ -106,7 +106,7 @@ def disturb(api: Api) -> None:
         _attempt(api, certificate, outcome="running", steps=("ordered", "challenge presented"))
     requested = Certificate(owner="team01", issuer="test", domain="new.shop.example")
     _attempt(api, requested, outcome="failed", error="new.shop.example: the DNS provider refused the credentials")
-    api.world.findings.record_check(
+    api.world.issuer_health.record_check(
         "test", IssuerUnavailable("https://ca.test/dir does not answer: connection refused")
     )
     api.services.health.checker.latest = {"storage": "Vault is sealed (https://vault.example:8200)"}

@@ -60,7 +60,7 @@ def to_approval_participant(viewer: Viewer) -> ApprovalParticipant:
     caller = viewer.get_acting_token(viewer.owner)
     if viewer.admin:
         return ApprovalParticipant(name=caller.id, is_admin=True)
-    speaks_for_team = viewer.leads or viewer.token is not None
+    speaks_for_team = viewer.is_team_member or viewer.token is not None
     return ApprovalParticipant(name=caller.id, token=caller, is_auditor=viewer.auditor, speaks_for_team=speaks_for_team)
 
 

@@ -42,9 +42,9 @@ class Viewer:
     token: Token | None = attrs.field(default=None, repr=False)  # the token that an owner logged in with, if any
     api_key: ApiKey | None = attrs.field(default=None, repr=False)  # the API key that an API client has sent
     form_token: str = attrs.field(default="", repr=False)
-    others: Collection[str] = ()  # the owners that the viewer can switch to
+    other_owners: Collection[str] = ()  # the owners that the viewer can switch to
     names: tuple[str, ...] = ()  # name patterns that limit a viewer who has no token
-    leads: bool = False  # whether the owner is a team (domain/access/team.py) with the viewer as a member
+    is_team_member: bool = False  # whether the owner is a team (domain/access/team.py) with the viewer as a member
 
     @classmethod
     def from_api_key(cls, api_key: ApiKey) -> Viewer:
@@ -77,14 +77,14 @@ class Viewer:
         return CredentialOrigin.for_member(self.name, self.owner)
 
     @property
-    def oversees(self) -> bool:
+    def is_admin_or_auditor(self) -> bool:
         """Whether the viewer is an administrator or an auditor."""
         return self.admin or self.auditor
 
     @property
     def sees_all(self) -> bool:
         """Whether the viewer can see the certificates of all owners."""
-        return self.oversees or self.public
+        return self.is_admin_or_auditor or self.public
 
     @property
     def read_access(self) -> CertificateAccessFilter:
@@ -141,12 +141,12 @@ class Viewer:
 
     def require_admin_or_auditor(self) -> None:
         """Raise NotAuthenticated or AdministratorsOnly unless the viewer is an administrator or an auditor."""
-        if not self.oversees:
+        if not self.is_admin_or_auditor:
             self.require_admin()
 
     def can_manage_tokens(self, owner: str = "") -> bool:
         """Return whether the viewer may create tokens and enroll hosts for an owner, or for any owner by default."""
-        return self.admin or (self.leads and owner in {"", self.owner})
+        return self.admin or (self.is_team_member and owner in {"", self.owner})
 
     def require_token_manager(self, owner: str) -> None:
         """Raise NotAuthenticated, ReadOnly or AdministratorsOnly unless the viewer may grant access for the owner."""

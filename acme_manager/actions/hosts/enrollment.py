@@ -83,7 +83,7 @@ async def create_enrollment(viewer: Viewer, certificate_id: CertificateId) -> En
 
 async def list_open_install_commands(viewer: Viewer) -> list[OpenInstallCommand]:
     """Return the open install commands that the viewer may see. Raises AdministratorsOnly and storage errors."""
-    if not viewer.oversees:
+    if not viewer.is_admin_or_auditor:
         viewer.require_token_manager(viewer.owner)
     await current_services().access.freshness.catch_up_with_storage()  # any node may have created a command
     commands = await current_services().access.host_enrollment.commands.list_open_commands()

@@ -158,7 +158,7 @@ class ServerClient:
             lambda document: str(document["token"]), await self._send_write_request("POST", "/token/self/renew")
         )
 
-    async def redeem_enrollment_token(self, code: str, host: str = "", failure_reason: str = "") -> HostEnrollment:
+    async def send_enrollment_request(self, code: str, host: str = "", failure_reason: str = "") -> HostEnrollment:
         """Return the details of an enrollment token.
 
         If `host` is given and has no API token yet, the enrollment token is consumed and the result has an API token.

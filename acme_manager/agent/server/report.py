@@ -85,7 +85,7 @@ class HostReportSender:
     ) -> None:
         """Send a report if it is due; `unix_now` is in Unix seconds. Failures are only logged."""
         last_facts, due_at = self._sent_by_host.get(report.host, (None, 0.0))
-        if report.facts == last_facts and should_wait_until(due_at, unix_now, _REPORT_INTERVAL_SECONDS):
+        if report.comparison_key == last_facts and should_wait_until(due_at, unix_now, _REPORT_INTERVAL_SECONDS):
             return
         try:
             await server_client.send_host_report(host_report.host_report_to_json(report))
@@ -105,7 +105,7 @@ class HostReportSender:
                 alerted_as="silent",
             )
             return
-        self._sent_by_host[report.host] = report.facts, unix_now + _REPORT_INTERVAL_SECONDS
+        self._sent_by_host[report.host] = report.comparison_key, unix_now + _REPORT_INTERVAL_SECONDS
 
     async def send_discovery_if_due(
         self, server_client: ServerClient, discovered: Sequence[Mapping[str, str]], unix_now: float

@@ -190,7 +190,9 @@ class DeploymentVerifier:
         self._update_metrics(config, verification)
         return verification
 
-    async def find_certificates_in_use(self, common: CommonSection, identities: Collection[str]) -> Mapping[str, str]:
+    async def find_reasons_to_keep_certificates(
+        self, common: CommonSection, identities: Collection[str]
+    ) -> Mapping[str, str]:
         """Return why each certificate may be in use on this host and must not be deleted, by identity."""
         if not (common.verify and common.certificate_dir and identities):
             return {}

@@ -34,7 +34,7 @@ from acme_manager.api.access.queued_requests import (
 )
 from acme_manager.api.certificates.lookup import (
     OwnerQuery,
-    authorize_owner,
+    authorize_and_set_request_owner,
     parse_certificate_lookup,
     parse_optional_owner,
 )
@@ -324,7 +324,7 @@ async def list_attempts() -> Response:
     query = parse_query(CertificateLookupQuery)
     _set_request_certificate_names(query.issuer, query.domain, query.name)
     viewer = authenticate_api_caller()
-    certificate_id = parse_certificate_lookup(authorize_owner(viewer, Scope.READ))
+    certificate_id = parse_certificate_lookup(authorize_and_set_request_owner(viewer, Scope.READ))
     return json_response(current_services().certificates.actions.get_attempts(certificate_id, viewer.read_access))
 
 
@@ -394,7 +394,7 @@ async def delete_named_certificate(name: str) -> Response:
 async def _read_certificate_response(issuer: str, domain: str, name: str) -> Response:
     _set_request_certificate_names(issuer, domain, name)
     viewer = authenticate_api_caller()
-    owner = authorize_owner(viewer, Scope.READ)
+    owner = authorize_and_set_request_owner(viewer, Scope.READ)
     stored = await current_services().certificates.actions.get(
         CertificateId(owner, issuer, domain, name), viewer.read_access
     )
@@ -410,7 +410,7 @@ async def _read_certificate_response(issuer: str, domain: str, name: str) -> Res
 async def _handle_certificate_deletion(issuer: str, domain: str, name: str) -> Response:
     _set_request_certificate_names(issuer, domain, name)
     viewer = authenticate_api_caller()
-    caller = viewer.get_acting_token(authorize_owner(viewer, Scope.DELETE))
+    caller = viewer.get_acting_token(authorize_and_set_request_owner(viewer, Scope.DELETE))
     query = parse_query(DeleteCertificateQuery)
     revoke = query.revoke
     reason = parse_revocation_reason(query.reason)
@@ -469,7 +469,7 @@ async def _authorize_and_read_params(params_class: type[P], scope: Scope) -> tup
     _set_request_certificate_names(
         params.issuer, params.domain, params.name, include_empty=params_class is CertificateParams
     )
-    return viewer, viewer.get_acting_token(authorize_owner(viewer, scope)), params
+    return viewer, viewer.get_acting_token(authorize_and_set_request_owner(viewer, scope)), params
 
 
 def _set_request_certificate_names(issuer: str, domain: str, name: str, *, include_empty: bool = False) -> None:

@@ -50,7 +50,7 @@ def parse_owner(viewer: Viewer) -> str:
     return owner
 
 
-def authorize_owner(viewer: Viewer, scope: Scope) -> str:
+def authorize_and_set_request_owner(viewer: Viewer, scope: Scope) -> str:
     """Return the owner for which the caller uses a scope. Raises MissingScope, and as `parse_owner` does."""
     if not viewer.has_scope(scope):
         raise MissingScope(scope)

@@ -28,7 +28,7 @@ from acme_manager.actions.schemas import (
 )
 from acme_manager.api.certificates.lookup import (
     OwnerQuery,
-    authorize_owner,
+    authorize_and_set_request_owner,
     parse_certificate_lookup,
     parse_optional_owner,
     parse_owner,
@@ -315,7 +315,7 @@ async def download_certificate() -> Response:
     Specify `issuer` and `domain`, or `name`. A token needs the scope `read`.
     """
     viewer = await require_viewer()
-    certificate_id = parse_certificate_lookup(authorize_owner(viewer, Scope.READ))
+    certificate_id = parse_certificate_lookup(authorize_and_set_request_owner(viewer, Scope.READ))
     return await download_pem_part(viewer, certificate_id, parse_query(CertificateFileQuery).part or "fullchain")
 
 
@@ -342,10 +342,12 @@ async def list_request_options() -> Response:
     A token needs the scope `create`.
     """
     viewer = await require_viewer()
-    if not viewer.oversees:
+    if not viewer.is_admin_or_auditor:
         viewer.require_scope(Scope.CREATE, viewer.owner, "")
     caller = viewer.get_acting_token(viewer.owner)
-    choices = await current_services().certificates.request_choices.list_choices(caller, any_owner=viewer.oversees)
+    choices = await current_services().certificates.request_choices.list_choices(
+        caller, any_owner=viewer.is_admin_or_auditor
+    )
     options = CertificateRequestOptions(
         issuers=[
             build_struct_from_attributes(IssuerOption, issuer, paused_until=issuer.paused) for issuer in choices.issuers

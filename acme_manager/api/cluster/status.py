@@ -92,7 +92,7 @@ async def show_cluster() -> Response:
         if viewer.sees_all
         else {},
         workers=describe_worker_runs() if viewer.sees_all else [],
-        warnings=_collect_log_warnings() if viewer.oversees else {},
+        warnings=_collect_log_warnings() if viewer.is_admin_or_auditor else {},
     )
     return json_response(details)
 

@@ -18,7 +18,7 @@ from werkzeug.exceptions import NotFound as NoFile
 from acme_manager.actions.access.viewer import authenticate_api_caller
 from acme_manager.actions.certificates.listing import CertificateLookupQuery
 from acme_manager.actions.hosts.enrollment import find_invitation
-from acme_manager.api.certificates.lookup import authorize_owner, parse_certificate_lookup
+from acme_manager.api.certificates.lookup import authorize_and_set_request_owner, parse_certificate_lookup
 from acme_manager.api.hosts.agent_exchange import build_event_stream_response
 from acme_manager.build import format_install_command
 from acme_manager.domain.access.invitation_code import InvitationCode
@@ -165,10 +165,10 @@ class HostDeploymentResponse(msgspec.Struct, frozen=True, kw_only=True, omit_def
 HostDeploymentListResponse = list[HostDeploymentResponse]
 
 
-@routes.post("/report")
+@routes.post("/report", endpoint="take_report")
 @describe_route({204: Nothing}, body=AgentHostReport, problems=(*WRITE_PROBLEMS, 500))
 @runs_on_leader()
-async def take_report() -> Response:
+async def submit_host_report() -> Response:
     """Report the certificates that are deployed on a host.
 
     Agents report which certificates are installed and which certificates their services present. The report replaces
@@ -209,10 +209,10 @@ async def submit_discovered_certificates() -> Response:
     return await _store_discovered_certificates()
 
 
-@finding_routes.post("")
+@finding_routes.post("", endpoint="take_findings")
 @describe_route({204: Nothing}, body=DiscoveryReport, problems=(*WRITE_PROBLEMS, 403, 409), deprecated=True)
 @runs_on_leader()
-async def take_findings() -> Response:
+async def submit_legacy_discovery() -> Response:
     """Submit discovered certificates under the old path.
 
     Deprecated: use POST `/api/v1/discovery`, which takes the same body.
@@ -242,7 +242,7 @@ async def list_hosts() -> Response:
     the scope `read`.
     """
     viewer = authenticate_api_caller()
-    certificate_id = parse_certificate_lookup(authorize_owner(viewer, Scope.READ))
+    certificate_id = parse_certificate_lookup(authorize_and_set_request_owner(viewer, Scope.READ))
     certificate = current_services().certificates.actions.get_metadata(certificate_id, viewer.read_access)
     # Agents delete certificates that no other host lists.
     if not current_services().activity.worker_runs.has_finished_a_run(HOSTS_WORKER):
@@ -324,9 +324,9 @@ async def wait_for_change() -> Response:
     )
 
 
-@package_routes.get("/<path:name>")
+@package_routes.get("/<path:name>", endpoint="package")
 @describe_route({200: File}, security=(), problems=(404, 503))
-async def package(name: str) -> Response:
+async def download_agent_package(name: str) -> Response:
     """Download an agent package.
 
     Serves the files of the package repository for apt, dnf and zypper.
@@ -359,10 +359,10 @@ class HostEnrollmentResponse(msgspec.Struct, frozen=True, kw_only=True):
     key_type: str
 
 
-@invitation_routes.post("/<id>")
+@invitation_routes.post("/<id>", endpoint="take_invitation")
 @describe_route({200: Text}, security=(), problems=(404, 409, 429, 503))
 @runs_on_leader("ring.join")
-async def take_invitation(id: str) -> Response:
+async def redeem_invitation(id: str) -> Response:
     """Redeem an invitation for a new cluster node.
 
     Used by `acme-manager-server join`. Returns the encrypted data that `acme-manager-server invite` has prepared for
@@ -379,12 +379,12 @@ async def take_invitation(id: str) -> Response:
     return Response(sealed, content_type="text/plain; charset=utf-8")
 
 
-@invitation_routes.post("/host")
+@invitation_routes.post("/host", endpoint="admit_host")
 @describe_route(
     {200: HostEnrollmentResponse}, body=HostParams, security=(), problems=(*WRITE_PROBLEMS, 403, 404, 409, 429)
 )
 @runs_on_leader("host.join")
-async def admit_host() -> Response:
+async def enroll_agent() -> Response:
     """Enroll a host.
 
     Used by `acme-manager-client setup`. Send the enrollment token in `code`. The response identifies the certificate to

@@ -252,7 +252,7 @@ def decode_discovered_certificate(_: str, text: bytes) -> DiscoveredCertificate:
     return discovered
 
 
-class DiscoveryStatus(enum.StrEnum):
+class DiscoveredCertificateStatus(enum.StrEnum):
     """The relation of a discovered certificate to the certificates that this server manages."""
 
     UNMANAGED = "unknown"
@@ -307,7 +307,7 @@ def classify_discovered_certificate(
     successor: Certificate | None,
     ignore_rule: DiscoveryIgnoreRule | None,
     now: int,
-) -> DiscoveryStatus:
+) -> DiscoveredCertificateStatus:
     """Return the status of a certificate, given all of its discovery records.
 
     `origin` is the managed record for which it was issued; `successor` comes from `find_managed_successor`. A CT log
@@ -322,5 +322,13 @@ def classify_discovered_certificate(
         # Hosts get a day, or until the expiry.
         grace_end = min(managed.issued_at // 1000 + SECONDS_PER_DAY, records[0].ends)
         is_served_late = bool(served_times) and max(served_times) > grace_end
-        return DiscoveryStatus.REPLACED if is_served_late and not is_current else DiscoveryStatus.MANAGED
-    return DiscoveryStatus.IGNORED if ignore_rule is not None and ignore_rule.until > now else DiscoveryStatus.UNMANAGED
+        return (
+            DiscoveredCertificateStatus.REPLACED
+            if is_served_late and not is_current
+            else DiscoveredCertificateStatus.MANAGED
+        )
+    return (
+        DiscoveredCertificateStatus.IGNORED
+        if ignore_rule is not None and ignore_rule.until > now
+        else DiscoveredCertificateStatus.UNMANAGED
+    )

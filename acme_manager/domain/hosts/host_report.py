@@ -126,7 +126,7 @@ class AgentHostReport:
     crls: tuple[InstalledCrl, ...] = ()
 
     @property
-    def facts(self) -> ReportComparisonKey:
+    def comparison_key(self) -> ReportComparisonKey:
         """The contents without the times of probes, to detect whether a report has changed."""
         certificates = tuple(map(_build_comparison_key, self.certificates))
         return self.host, self.version, self.redelivers, certificates, self.foreign, self.undone, self.crls

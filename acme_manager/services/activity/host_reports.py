@@ -206,7 +206,7 @@ class HostReportRegistry:
                 map(previous.last_reported_at, compress(previous.report.certificates, visible)), default=previous.at
             )
             senders = tuple(dict.fromkeys((*previous.senders, *senders)))[-_MAX_SENDERS_PER_HOST:]
-            if (previous.report.facts, previous.senders) == (new.report.facts, senders) and abs(
+            if (previous.report.comparison_key, previous.senders) == (new.report.comparison_key, senders) and abs(
                 new.at - oldest_report_time
             ) < _REFRESH_INTERVAL_MS:
                 return

@@ -36,10 +36,10 @@ VisibilityFilter = Callable[[str], bool]
 class UiChangeNotifier:
     """The last change of each topic, by owner. An owner's page is not woken by changes to what others own."""
 
-    def __init__(self, state: ClusterState, ring: ClusterPort, findings: IssuerHealthRegistry) -> None:
+    def __init__(self, state: ClusterState, ring: ClusterPort, issuer_health: IssuerHealthRegistry) -> None:
         self._state = state
         self._ring = ring
-        self._findings = findings
+        self._issuer_health = issuer_health
         self.epoch = secrets.token_hex(4)  # numbers of another node, or of an earlier process, mean nothing here
         self._sequence = 0
         self._last_changes: dict[str | None, dict[str, int]] = {}  # by topic, for each owner and for administrators
@@ -162,4 +162,4 @@ class UiChangeNotifier:
         return self._ring.get_leader_name(), members
 
     def _snapshot_issuer_status(self) -> object:
-        return {name: (finding.ok, finding.error) for name, finding in self._findings.all().items()}
+        return {name: (finding.ok, finding.error) for name, finding in self._issuer_health.all().items()}

@@ -57,7 +57,7 @@ def make_activity_services(deps: NodeDeps) -> ActivityServices:
         attempts=IssuanceAttemptLog(ring, progress, clock),
         counters=CertificateEventCounter(ring, state, progress, clock),
         changes=CertificateLongPoll(state, clock),
-        signals=UiChangeNotifier(state, ring, context.findings),
+        signals=UiChangeNotifier(state, ring, context.issuer_health),
         reports=reports,
         host_records=HostReportPersister(
             deps=deps, reports=reports, on_host_removed=discovery.remove_host_observations

@@ -136,7 +136,7 @@ class CertificateProblemGroup(msgspec.Struct, frozen=True, kw_only=True):
         return [case for case in self.cases if case.has_certificate]
 
     @property
-    def codes(self) -> Mapping[ConditionCode, int]:
+    def counts_by_code(self) -> Mapping[ConditionCode, int]:
         """How many cases are in which condition, the most urgent first."""
         return Counter(case.condition.code for case in self.cases)
 

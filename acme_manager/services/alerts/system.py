@@ -66,7 +66,7 @@ class SystemAlertContext:
     backup: LastBackupMonitor
     issuer_findings: IssuerHealthRegistry
     worker_runs: WorkerRunTracker
-    plain: PlainHttpMonitor
+    plain_http: PlainHttpMonitor
     node_status: NodeStatusExchange
     moved_windows: SharedMapRecords[MovedRenewalWindows]
     identity_reports: IdentityReports
@@ -271,13 +271,13 @@ def _configuration_alerts(context: SystemAlertContext) -> Iterator[Alert]:
 
 
 def _unencrypted_api_alerts(context: SystemAlertContext) -> Iterator[Alert]:
-    if context.plain.exposed:
+    if context.plain_http.exposed:
         yield build_runbook_alert("plain http", "plain http")
 
 
 def _plain_http_caller_alerts(context: SystemAlertContext) -> Iterator[Alert]:
-    callers = context.plain.recent_callers()
-    if callers or context.plain.is_plain_http_unused:
+    callers = context.plain_http.recent_callers()
+    if callers or context.plain_http.is_plain_http_unused:
         unused_message = "No client has used plain HTTP for a day. Also check jobs that run only weekly or monthly"
         reason = f"These clients use plain HTTP: {format_truncated_name_list(callers)}" if callers else unused_message
         yield build_runbook_alert(PLAIN_HTTP_ALERT_KEY, "plain callers", reason=reason)

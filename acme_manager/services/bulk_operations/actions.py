@@ -178,7 +178,7 @@ class BulkOperations:
         if params.share:
             raise InvalidRequest("'share' is only allowed for operations that replace certificates", "share")
         state = self.deps.state
-        selector = await self._resolve_selector(params)
+        selector = await self._build_expanded_selector(params)
         now = to_unix_milliseconds(self.deps.clock.now())
         selected = [
             certificate
@@ -387,7 +387,7 @@ class BulkOperations:
             await self._records.delete_record(operation.id)
             self.deps.state.operations.unpublish(operation.id)
 
-    async def _resolve_selector(self, params: OperationParams) -> CertificateSelector:
+    async def _build_expanded_selector(self, params: OperationParams) -> CertificateSelector:
         resolved = attrs.evolve(
             params, owners=_expand_owner_exclusions(params.owners, self.deps.state.certificates.owners())
         )
@@ -398,7 +398,7 @@ class BulkOperations:
     async def _build_draft_operation(
         self, kind: BulkOperationKind, params: OperationParams, created_by: str
     ) -> BulkOperation:
-        selector = await self._resolve_selector(params)
+        selector = await self._build_expanded_selector(params)
         now = to_unix_milliseconds(self.deps.clock.now())
         last_issued_at = max(
             (certificate.issued_at for certificate in self.deps.state.certificates.records()), default=0

@@ -22,7 +22,7 @@ from acme_manager.domain.access.token import HOST_PURPOSE_PREFIX
 from acme_manager.domain.audit import AUDIT_ACTIONS, SYSTEM_ACTOR, AuditSearchCriteria
 from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.certificates.chain import describe_chain
-from acme_manager.domain.discovery.discovered import DiscoveredCertificate, DiscoveryStatus
+from acme_manager.domain.discovery.discovered import DiscoveredCertificate, DiscoveredCertificateStatus
 from acme_manager.domain.limits import budget
 from acme_manager.domain.limits.budget import RateLimitBucket
 from acme_manager.domain.renewal.plan import get_validity_period, parse_renewal_window, pick_renewal_time
@@ -42,7 +42,7 @@ from acme_manager.util.concurrency import CooperativeIterator, map_concurrently,
 _DAY = timedelta(days=1)
 _STEP_TIMEOUT_SECONDS = 8.0  # for reading certificates, and for reading the audit log
 _MAX_CONCURRENT_READS = 16
-_UNMANAGED_VERDICTS = {DiscoveryStatus.UNMANAGED, DiscoveryStatus.IGNORED}
+_UNMANAGED_VERDICTS = {DiscoveredCertificateStatus.UNMANAGED, DiscoveredCertificateStatus.IGNORED}
 AUDIT_LOOKBACK_DAYS = 90
 FUTURE_MAX_LIFETIME_DAYS = (100, 47)  # what browsers accept from 15 March 2027, and from 15 March 2029
 _CLIENT_AND_SERVER_USAGES = "client auth, server auth"

@@ -6,13 +6,15 @@ from collections import Counter
 from collections.abc import Iterable, Mapping
 
 from acme_manager.domain.certificates.keys import encryption_to_key_type
-from acme_manager.domain.discovery.discovered import DiscoveryStatus
+from acme_manager.domain.discovery.discovered import DiscoveredCertificateStatus
 from acme_manager.domain.times import SECONDS_PER_DAY
 from acme_manager.services.catalogue.row import is_long_lifetime, is_short_rsa_key
 from acme_manager.services.discovery.inventory import DiscoveryEntry
 from acme_manager.util.concurrency import CooperativeIterator
 
-_REPORTED_VERDICTS = frozenset({DiscoveryStatus.UNMANAGED, DiscoveryStatus.IGNORED, DiscoveryStatus.REPLACED})
+_REPORTED_VERDICTS = frozenset(
+    {DiscoveredCertificateStatus.UNMANAGED, DiscoveredCertificateStatus.IGNORED, DiscoveredCertificateStatus.REPLACED}
+)
 
 
 def is_included_in_reports(certificate: DiscoveryEntry) -> bool:

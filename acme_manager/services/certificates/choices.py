@@ -93,7 +93,7 @@ class RequestChoiceService:
         )
 
     async def _build_issuer_choice(self, config: IssuerConfig, budget: IssuerBudget) -> IssuerChoice:
-        health = self.deps.context.findings.get(config.name)
+        health = self.deps.context.issuer_health.get(config.name)
         return IssuerChoice(
             name=config.name,
             description=config.description,

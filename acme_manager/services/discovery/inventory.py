@@ -25,9 +25,9 @@ from acme_manager.domain.discovery.discovered import (
     AGENT_SOURCE_TEMPLATE,
     WEB_UI_REPORTER,
     DiscoveredCertificate,
+    DiscoveredCertificateStatus,
     DiscoveryIgnoreRule,
     DiscoveryReport,
-    DiscoveryStatus,
     build_source_key_prefix,
     classify_discovered_certificate,
     compute_short_hash,
@@ -71,7 +71,7 @@ class DiscoveryEntry(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     of its names. `replaced` is True if this server has not issued it, but manages a newer certificate for its names.
     """
 
-    verdict: DiscoveryStatus
+    verdict: DiscoveredCertificateStatus
     seen: Sequence[DiscoveredCertificate]
     ours: str = ""
     left: DiscoveryIgnoreRule | None = None
@@ -387,8 +387,12 @@ class DiscoveryInventory:
             )
         ignore_rule = self._ignore_rules.get(first.subject) if len(self._ignore_rules) else None
         verdict = classify_discovered_certificate(observations, issued, newer, ignore_rule, now)
-        related = (issued or newer) if verdict in {DiscoveryStatus.MANAGED, DiscoveryStatus.REPLACED} else None
-        replaced = verdict is DiscoveryStatus.MANAGED and issued is None
+        related = (
+            (issued or newer)
+            if verdict in {DiscoveredCertificateStatus.MANAGED, DiscoveredCertificateStatus.REPLACED}
+            else None
+        )
+        replaced = verdict is DiscoveredCertificateStatus.MANAGED and issued is None
         key = related.key if related else ""
         return DiscoveryEntry(verdict=verdict, seen=tuple(observations), ours=key, left=ignore_rule, replaced=replaced)
 
@@ -425,7 +429,9 @@ class DiscoveryInventory:
         )
         if version == self._notifications_version:
             return
-        previously_managed = {row.about.certificate for row in self._rows if row.verdict is DiscoveryStatus.MANAGED}
+        previously_managed = {
+            row.about.certificate for row in self._rows if row.verdict is DiscoveredCertificateStatus.MANAGED
+        }
         self._dirty_certificates.update(self._observation_keys)
         await self.classify_changed_certificates()
         self._notifications_version = version
@@ -443,7 +449,7 @@ class DiscoveryInventory:
         async for row in CooperativeIterator(self._rows):
             details = row.about
             if (
-                row.verdict is DiscoveryStatus.UNMANAGED
+                row.verdict is DiscoveredCertificateStatus.UNMANAGED
                 and details.certificate in previously_managed
                 and all(observation.is_from_ct_log for observation in row.seen)
             ):
@@ -452,7 +458,7 @@ class DiscoveryInventory:
                         self._remove_observation(observation.key)
                 continue
             if (
-                row.verdict is DiscoveryStatus.UNMANAGED
+                row.verdict is DiscoveredCertificateStatus.UNMANAGED
                 and today - SECONDS_PER_DAY <= first_seen[details.issuer, details.names] < today
             ):
                 new[details.certificate] = row
@@ -463,7 +469,11 @@ class DiscoveryInventory:
                 details.ends == latest_expiry[details.names]
                 and not all(observation.is_from_ct_log for observation in row.seen)
             )
-            if expires_soon and is_in_use and row.verdict in {DiscoveryStatus.UNMANAGED, DiscoveryStatus.REPLACED}:
+            if (
+                expires_soon
+                and is_in_use
+                and row.verdict in {DiscoveredCertificateStatus.UNMANAGED, DiscoveredCertificateStatus.REPLACED}
+            ):
                 expiring[details.certificate] = row
         relevant = await self._filter_to_managed_domains([*(new | expiring).values()])
         rows_by_owner: dict[str | None, Sequence[DiscoveryEntry]] = {None: relevant}
@@ -550,7 +560,7 @@ def _get_certificate_names(certificate: Certificate) -> AbstractSet[str]:
     return collect_certificate_names(certificate.domain, certificate.san)
 
 
-_SORT_OFFSET_BY_VERDICT = {verdict: rank << 40 for rank, verdict in enumerate(DiscoveryStatus)}
+_SORT_OFFSET_BY_VERDICT = {verdict: rank << 40 for rank, verdict in enumerate(DiscoveredCertificateStatus)}
 
 
 def _rank_entry(entry: DiscoveryEntry) -> int:

@@ -32,10 +32,14 @@ class IssuerHealthChecker:
     """Checks all CAs, on every node. An unavailable CA delays neither the other checks nor any other work."""
 
     def __init__(
-        self, issuers: IssuerRegistry, findings: IssuerHealthRegistry, store: CertificateStore, changed: WakeupEvent
+        self,
+        issuers: IssuerRegistry,
+        issuer_health: IssuerHealthRegistry,
+        store: CertificateStore,
+        changed: WakeupEvent,
     ) -> None:
         self._issuers = issuers
-        self._findings = findings
+        self._issuer_health = issuer_health
         self._store = store
         self._state = store.state
         # triggers another check
@@ -65,14 +69,14 @@ class IssuerHealthChecker:
         self._change_count_at_recount = self._state.certificates.change_count
         if not changed:
             return
-        for name, previous in self._findings.all().items():
+        for name, previous in self._issuer_health.all().items():
             if not (previous.withdrawn or previous.from_before or previous.own_end):
                 continue
             profile_counts, from_before, own_end = await self._scan_issuer_certificates(name, previous.new_ca_since)
             withdrawn = {profile: profile_counts[profile] for profile in previous.withdrawn if profile_counts[profile]}
             updated = replace(previous, withdrawn=withdrawn, from_before=from_before, own_end=own_end)
-            if self._findings.get(name) is previous:  # else it was checked meanwhile
-                self._findings.put(name, updated)
+            if self._issuer_health.get(name) is previous:  # else it was checked meanwhile
+                self._issuer_health.put(name, updated)
 
     async def _check_issuer(self, name: str, issuer: Issuer) -> None:
         error: AcmeManagerError | None = None
@@ -108,10 +112,10 @@ class IssuerHealthChecker:
             error = check_error
         # If the issuer was replaced meanwhile, the result does not apply to its successor.
         if self._issuers.is_current(name, issuer):
-            previous = self._findings.get(name)
+            previous = self._issuer_health.get(name)
             previous_error = previous.error if previous else ""
             previous_warning = previous.warning if previous else ""
-            current = self._findings.record_check(name, error, **details)
+            current = self._issuer_health.record_check(name, error, **details)
             if current.error not in {"", previous_error}:
                 _log.warning(
                     "issuer unavailable: its certificates can't be issued or renewed. Fix the cause shown in the "

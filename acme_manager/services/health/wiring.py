@@ -65,7 +65,7 @@ def make_health_services(
     state = deps.state
     tasks = deps.tasks
     settings = context.settings
-    findings = context.findings
+    issuer_health = context.issuer_health
     issuers_changed = context.issuers_changed
     node_tasks = tasks.on_every_node
 
@@ -77,14 +77,14 @@ def make_health_services(
         return {"storage": error}
 
     async def probe_cluster_and_dependencies() -> HealthResults:
-        issuer_findings = {f"issuer {name}": finding.error or None for name, finding in findings.all().items()}
+        issuer_findings = {f"issuer {name}": finding.error or None for name, finding in issuer_health.all().items()}
         return {**describe_cluster_health(ring), **tasks.dependencies.errors_with_advice(), **issuer_findings}
 
     health = NodeHealthChecker(
         {"state": state.check_loaded, "ring": partial(check_cluster_readiness, ring)},
         [probe_storage, probe_cluster_and_dependencies, rollback_probe],
     )
-    issuers = IssuerHealthChecker(deps.issuers, findings, store, issuers_changed)
+    issuers = IssuerHealthChecker(deps.issuers, issuer_health, store, issuers_changed)
 
     backup = LastBackupMonitor(context.registry, deps.storage, deps.certificate_prefix)
 
@@ -96,7 +96,7 @@ def make_health_services(
         now = context.clock.now()
         due_for_recheck = [
             finding
-            for finding in findings.all().values()
+            for finding in issuer_health.all().values()
             if not finding.ok and now >= finding.checked_at + _UNAVAILABLE_CA_RECHECK_DELAY
         ]
         if (due_for_recheck and not issuers.check_in_progress) or (

@@ -45,7 +45,7 @@ _MAX_CONCURRENT_CAA_LOOKUPS = 32
 
 
 async def evaluate_caa_for_names(
-    lookup: DnsLookup, facts: IssuerMetadata, identifiers: Collection[Identifier], method: str
+    lookup: DnsLookup, ca_metadata: IssuerMetadata, identifiers: Collection[Identifier], method: str
 ) -> dict[Identifier, CaaCheckResult]:
     """Return a CAA verdict for each DNS name. `method` is a challenge type.
 
@@ -54,7 +54,7 @@ async def evaluate_caa_for_names(
     """
     if method == NO_CHALLENGE:
         return {}
-    requester = CaIdentity(identities=facts.caa_identities, account=facts.account, method=method)
+    requester = CaIdentity(identities=ca_metadata.caa_identities, account=ca_metadata.account, method=method)
     names = [identifier for identifier in identifiers if identifier.type is IdentifierType.DNS]
     caa_sets = await resolve_caa_sets(lookup, {name.base for name in names})
 
@@ -213,8 +213,8 @@ async def check_challenge_addresses(
 async def _is_public_ca(issuer: IssuerMetadataCache | None) -> bool:
     """Return True if a CA is known to be public: only public CAs have CAA identities."""
     with trio.move_on_after(CHECK_TIMEOUT_SECONDS / 2):
-        facts = None if issuer is None else await issuer.get_metadata_or_error()
-        return isinstance(facts, IssuerMetadata) and bool(facts.caa_identities)
+        ca_metadata = None if issuer is None else await issuer.get_metadata_or_error()
+        return isinstance(ca_metadata, IssuerMetadata) and bool(ca_metadata.caa_identities)
     return False
 
 
@@ -339,8 +339,8 @@ async def check_persistent_validation(
         dns_challenge, _ = issuers.resolve_challenges(request.certificate)
     if dns_challenge != DNS_PERSIST_01_TYPE:
         return []
-    facts = await issuer.require_metadata()
-    if not facts.caa_identities:
+    ca_metadata = await issuer.require_metadata()
+    if not ca_metadata.caa_identities:
         return [
             PreflightResult(
                 check=DNS_PERSIST_01_TYPE,
@@ -349,4 +349,4 @@ async def check_persistent_validation(
             )
         ]
     names = [name for name in request.names[:_MAX_CHECKED_NAMES] if name.type is IdentifierType.DNS]
-    return await check_dns_persist_records(dns.lookup, names, facts, clock.now())
+    return await check_dns_persist_records(dns.lookup, names, ca_metadata, clock.now())

@@ -47,7 +47,7 @@ class NodeContext(msgspec.Struct, frozen=True, kw_only=True):
     clock: SystemClock
     plugins: PluginRunner
     descriptions: DnsPluginDescriptionCache
-    findings: IssuerHealthRegistry
+    issuer_health: IssuerHealthRegistry
     hangup: WakeupEvent  # rung to check the configuration now
     issuers_changed: WakeupEvent  # rung to check the issuers now
     systemd: SystemdNotifier = msgspec.field(default_factory=SystemdNotifier)
@@ -69,7 +69,7 @@ class NodeContext(msgspec.Struct, frozen=True, kw_only=True):
             clock=clock,
             plugins=plugins,
             descriptions=descriptions,
-            findings=IssuerHealthRegistry(clock, registry),
+            issuer_health=IssuerHealthRegistry(clock, registry),
             hangup=hangup,
             issuers_changed=WakeupEvent(),
         )

@@ -145,13 +145,13 @@ class _Joiner:
             reason = find_reason_to_delay_creation(
                 address.host, address.members, peers, node.folder.skipped_members, loss_reason
             )
-            stateful_set_reason = await self._find_stateful_set_reason_to_delay_creation()
+            stateful_set_reason = await self._explain_stateful_set_wait()
             if not reason and not stateful_set_reason:
                 return False
             self._report_waiting(reason or stateful_set_reason)
             await trio.sleep(_RETRY_DELAY_SECONDS)
 
-    async def _find_stateful_set_reason_to_delay_creation(self) -> str:
+    async def _explain_stateful_set_wait(self) -> str:
         """Return why the list of members is no proof that the cluster is new, or an empty string.
 
         The pods with the data may have just been scaled away.

@@ -75,7 +75,7 @@ async def show_team_page() -> Response:
 async def _require_team_viewer() -> Viewer:
     """Return the viewer: an administrator, an auditor or a team member. Raises NotAuthenticated, AdministratorsOnly."""
     viewer = await get_current_viewer()
-    if not viewer.oversees:
+    if not viewer.is_admin_or_auditor:
         viewer.require_token_manager(viewer.owner)
     return viewer
 
@@ -136,7 +136,7 @@ async def submit_save_team(_viewer: Viewer, form: Form) -> Response:
 async def submit_team_contact(viewer: Viewer, form: Form) -> Response:
     """Set the address that receives the team's notifications."""
     viewer.require_token_manager(viewer.owner)
-    if not viewer.leads:
+    if not viewer.is_team_member:
         raise AccessDenied(
             "this form is for team members: as an administrator, change the contact address by editing the team "
             "on the Teams page"

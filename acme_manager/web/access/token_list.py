@@ -90,7 +90,7 @@ async def show_tokens_page() -> Response:
         viewer.require_token_manager(viewer.owner)
     query = parse_query(TokensPageQuery)
     now = current_services().clock.now()
-    sees_people = viewer.oversees or viewer.leads
+    sees_people = viewer.is_admin_or_auditor or viewer.is_team_member
     filters = {"q": query.q, "owner": query.owner, "type": query.type, "created_by": query.created_by}
     if not sees_people:  # the type is derived from the description, which the public must not learn
         filters.update(type="", created_by="")
@@ -130,7 +130,7 @@ async def show_tokens_page() -> Response:
 async def show_token_page() -> Response:
     """Show a token's settings to administrators, auditors and the token's team."""
     viewer = await get_current_viewer()
-    if not viewer.oversees:
+    if not viewer.is_admin_or_auditor:
         viewer.require_token_manager(viewer.owner)
     token_id = parse_query(TokenPageQuery).id
     token = current_services().access.tokens.get_token(token_id)
@@ -148,7 +148,7 @@ async def show_token_page() -> Response:
 
 def can_open_token_page(viewer: Viewer, token: Token) -> bool:
     """Return True if the viewer may see a token's name, description and creator."""
-    return viewer.oversees or viewer.can_manage_tokens(token.username)
+    return viewer.is_admin_or_auditor or viewer.can_manage_tokens(token.username)
 
 
 def get_token_status(token: Token, now: datetime) -> TokenStatus:

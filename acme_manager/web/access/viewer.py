@@ -90,7 +90,7 @@ async def _build_viewer_from_session(session: LoginSession) -> Viewer:
         purpose=sessions.get_credential_purpose(session),
         token=sessions.get_login_token(session) if session.proof is LoginMethod.TOKEN else None,
         form_token=await sessions.compute_csrf_token(session.id),
-        others=[owner for owner in granted if owner != session.owner],
+        other_owners=[owner for owner in granted if owner != session.owner],
         names=grant.names if grant else (),
-        leads=sessions.is_team_member(session),
+        is_team_member=sessions.is_team_member(session),
     )

@@ -156,7 +156,7 @@ async def export_audit_csv() -> Response:
     viewer = await _require_audit_reader()
     query = _apply_ui_audit_filters(parse_audit_search(viewer.read_access))
     trailer = list[AuditRecord]()
-    if viewer.oversees:
+    if viewer.is_admin_or_auditor:
         verification = await current_services().audit.verify_hash_chain()
         now_ms = to_unix_milliseconds(current_services().clock.now())
         summary = "altered" if verification.breaks else f"intact; digest of its end: {verification.digest}"
@@ -193,7 +193,7 @@ def _describe_object(viewer: Viewer, entry: AuditRecord) -> AuditObject:
         if entry.object and entry.action.startswith(("certificate.", "key.")):
             return _describe_certificate(viewer, entry)
     if entry.action.startswith("operation.") and entry.object.isdecimal():
-        link = build_page_url("operation", id=entry.object) if viewer.oversees else ""
+        link = build_page_url("operation", id=entry.object) if viewer.is_admin_or_auditor else ""
         return AuditObject(f"Bulk operation {entry.object}", link=link)
     return AuditObject(entry.object)
 

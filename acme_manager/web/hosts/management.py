@@ -154,7 +154,7 @@ def _parse_host_query() -> HostQuery:
 
 def _find_unreported_machines(viewer: Viewer, search_words: SearchTerms) -> Sequence[EnrolledMachine]:
     """Return the enrolled machines that have never reported: their enrollment token may have been stolen."""
-    if not viewer.oversees:
+    if not viewer.is_admin_or_auditor:
         return ()
     tokens = current_services().access.host_enrollment.find_tokens_without_reports(current_services().activity.reports)
     matching = (

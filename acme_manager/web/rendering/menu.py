@@ -164,15 +164,16 @@ def list_navigation_sections(viewer: Viewer) -> Sequence[NavigationSection]:
     services = current_services()
     is_available = {
         "findings": not viewer.public,
-        "operations": viewer.oversees,
-        "approvals": viewer.oversees or (viewer.has_scope(Scope.READ) and services.access.approvals.is_in_use()),
-        "readiness": viewer.oversees,
+        "operations": viewer.is_admin_or_auditor,
+        "approvals": viewer.is_admin_or_auditor
+        or (viewer.has_scope(Scope.READ) and services.access.approvals.is_in_use()),
+        "readiness": viewer.is_admin_or_auditor,
         "audit": not viewer.public,
-        "teams": viewer.oversees or viewer.leads,
-        "tokens": viewer.sees_all or viewer.leads,
+        "teams": viewer.is_admin_or_auditor or viewer.is_team_member,
+        "tokens": viewer.sees_all or viewer.is_team_member,
         "acme-clients": _can_review_acme_clients(viewer),
-        "offboarding": viewer.oversees,
-        "notifications": viewer.oversees,
+        "offboarding": viewer.is_admin_or_auditor,
+        "notifications": viewer.is_admin_or_auditor,
         "cluster": viewer.sees_all,
     }
     sections = []
@@ -213,7 +214,7 @@ def count_pending_acme_clients(viewer: Viewer) -> int:
 
 
 def _can_review_acme_clients(viewer: Viewer) -> bool:
-    return viewer.oversees and bool(current_services().settings.config.acme_server.approval)
+    return viewer.is_admin_or_auditor and bool(current_services().settings.config.acme_server.approval)
 
 
 def list_permitted_actions(viewer: Viewer) -> Sequence[MenuEntry]:

@@ -76,7 +76,7 @@ FAULTS = {
 async def alerts_after_health_check(site):
     world = site.acme_server.world
     await IssuerHealthChecker(
-        world.base.issuers, world.findings, world.issuing.store, WakeupEvent()
+        world.base.issuers, world.issuer_health, world.issuing.store, WakeupEvent()
     ).check_all_issuers()
     return [
         alert

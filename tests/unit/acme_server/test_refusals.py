@@ -138,7 +138,7 @@ async def test_unavailable_ca_rejects_order_unless_there_is_a_fallback() -> None
     for fallback in ({}, {"second": MemoryCa()}):
         async with open_acme_test_server(before=fail_unavailable, fallback=fallback) as server:
             client = await server.registered()
-            server.world.findings.record_check("test", AcmeDirectoryUnavailable("the CA does not answer"))
+            server.world.issuer_health.record_check("test", AcmeDirectoryUnavailable("the CA does not answer"))
             if fallback:
                 await client.certificate("www.example.com")
             else:
@@ -168,7 +168,7 @@ async def test_renewal_uses_the_issuer_that_certificate_was_moved_to() -> None:
         settings.apply_config(attrs.evolve(settings.config, issuers=issuers, acme_server=acme))
         await client.certificate("www.example.com")
         closed = True
-        server.world.findings.record_check("test", AcmeDirectoryUnavailable("the CA does not answer"))
+        server.world.issuer_health.record_check("test", AcmeDirectoryUnavailable("the CA does not answer"))
         await server.world.operations.start_operation(
             BulkOperationKind.MOVE, OperationParams(all=True, to="second"), "a test"
         )

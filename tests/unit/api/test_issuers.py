@@ -53,8 +53,8 @@ async def test_admin_sees_all_issuers_and_remaining_rate_limits() -> None:
 
 async def test_health_and_account_are_shown_after_first_check() -> None:
     async with open_api() as api:
-        api.world.findings.record_check("test", None)
-        api.world.findings.record_check("bare", AcmeDirectoryUnavailable("no such host"))
+        api.world.issuer_health.record_check("test", None)
+        api.world.issuer_health.record_check("bare", AcmeDirectoryUnavailable("no such host"))
         bare, test = await (await api.client.get("/api/v1/issuers", headers=ADMIN)).get_json()
     at = {"since": "2026-11-24T12:00:00Z", "checked_at": "2026-11-24T12:00:00Z"}
     assert (test["health"], test["account"]) == ({"ok": True, **at}, "https://ca.test/account/1")
@@ -68,7 +68,7 @@ async def test_unresponsive_ca_does_not_block_issuer_list(autojump_clock: MockCl
             await trio.sleep_forever()
 
     async with open_api(before=hang) as api:
-        api.world.findings.record_check("test", None)
+        api.world.issuer_health.record_check("test", None)
         with trio.fail_after(2):
             response = await api.client.get("/api/v1/issuers", headers=ADMIN)
         assert ["account" in issuer for issuer in await response.get_json()] == [False, False]
@@ -80,7 +80,7 @@ async def test_issuer_is_listed_when_account_lookup_fails() -> None:
             raise IssuerUnavailable("away")
 
     async with open_api(before=fail) as api:
-        api.world.findings.record_check("test", None)
+        api.world.issuer_health.record_check("test", None)
         response = await api.client.get("/api/v1/issuers", headers=ADMIN)
         assert ["account" in issuer for issuer in await response.get_json()] == [False, False]
 

@@ -7,7 +7,8 @@ from urllib.parse import urlsplit
 
 import pytest
 
-from acme_manager.shipped_plugin import Refused, hurried, proxy_handlers
+from acme_manager import shipped_plugin
+from acme_manager.shipped_plugin import Refused, proxy_handlers, with_quick_first_attempt
 
 PROXY = "http://127.0.0.1:1"
 
@@ -52,5 +53,13 @@ def test_unresponsive_address_does_not_block_the_next(slowest: float, given: lis
         return connection
 
     tried = list[float]()
-    with hurried(connect)(("api.test", 443), 30) as connection:
+    with with_quick_first_attempt(connect)(("api.test", 443), 30) as connection:
         assert (tried, connection.gettimeout()) == (given, 30)
+
+
+def test_plugins_can_import_the_earlier_function_names() -> None:
+    assert shipped_plugin.needed is shipped_plugin.require_value
+    assert shipped_plugin.address is shipped_plugin.read_url_setting
+    assert shipped_plugin.hurried is shipped_plugin.with_quick_first_attempt
+    assert shipped_plugin.call is shipped_plugin.send_json_request
+    assert shipped_plugin.failure is shipped_plugin.build_status_error

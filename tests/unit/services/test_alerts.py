@@ -115,7 +115,7 @@ async def test_ca_outage_is_one_alert_for_all_resulting_failures() -> None:
         with world.services.catalogue.certificates.watch_state(), world.services.activity.reports.subscribed():
             await failing(world, "a.test", error="down", cause="ca_unavailable", cure="another_ca", failures=9)
             assert await alert_titles(world) == {}
-            world.findings.record_check("test", IssuerUnavailable("down"))
+            world.issuer_health.record_check("test", IssuerUnavailable("down"))
             assert await alert_titles(world) == {"issuer test": "Issuer test is unavailable"}
             await failing(world, "b.test", error="it is not validated there", cause="account")
             assert await alert_titles(world) == {"issuer test": "Issuer test is unavailable"}

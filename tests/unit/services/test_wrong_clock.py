@@ -139,7 +139,7 @@ async def test_alerts_are_notified_normally_after_clock_correction() -> None:
     async with scene() as now:
         node = make_dispatcher(now.world)
         now.clock.ahead = YEAR
-        now.world.findings.record_check("test", NoQuorum("connection refused"))
+        now.world.issuer_health.record_check("test", NoQuorum("connection refused"))
         assert await now.after(node) == []
         now.clock.ahead = timedelta()
         assert await now.after(node, minutes=1) == []
@@ -149,7 +149,7 @@ async def test_alerts_are_notified_normally_after_clock_correction() -> None:
 async def test_notification_that_failed_during_clock_error_is_retried_soon() -> None:
     async with scene() as now:
         node = make_dispatcher(now.world)
-        now.world.findings.record_check("test", NoQuorum("connection refused"))
+        now.world.issuer_health.record_check("test", NoQuorum("connection refused"))
         await now.after(node)
         now.clock.ahead, now.box.unheard = YEAR, "Issuer"
         await now.after(node)

@@ -176,7 +176,7 @@ class World:
     registry: CollectorRegistry
     jobs: JobRunner
     reconciler: StorageReconciler
-    findings: IssuerHealthRegistry
+    issuer_health: IssuerHealthRegistry
 
 
 @asynccontextmanager
@@ -231,7 +231,7 @@ async def open_world(
         clock=clock,
         plugins=runner,
         descriptions=DnsPluginDescriptionCache(runner),
-        findings=IssuerHealthRegistry(clock, registry),
+        issuer_health=IssuerHealthRegistry(clock, registry),
         hangup=WakeupEvent(),
         issuers_changed=WakeupEvent(),
     )
@@ -273,7 +273,7 @@ async def open_world(
             registry=registry,
             jobs=base.jobs,
             reconciler=made.leader.reconciler,
-            findings=context.findings,
+            issuer_health=context.issuer_health,
         )
         async with (
             run_in_background(services.activity.attempts.publish_slow_steps_forever) if lead else nullcontext(),

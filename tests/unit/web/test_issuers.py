@@ -38,7 +38,7 @@ async def open_issuer_page(browser: Browser, name: str) -> Element:
 async def test_page_shows_status_and_features_of_each_issuer() -> None:
     async with open_api() as api:
         api.world.state.publish_certificate(certificate("a.example", issuer="test"))
-        api.world.findings.record_check("test", None)
+        api.world.issuer_health.record_check("test", None)
         admin = await administrator(api)
         rows = issuer_rows(await admin.get("issuers"))
         assert [row.text for row in rows.values()] == [
@@ -76,12 +76,12 @@ async def test_private_ca_has_root_and_crl_downloads_and_no_acme_settings() -> N
 
 async def test_issuer_error_is_shown_with_fallback_ca() -> None:
     async with open_api(fallback={"spare": MemoryCa()}) as api:
-        api.world.findings.record_check("test", None)
-        api.world.findings.record_check("test", AcmeDirectoryUnavailable("no such host"))
+        api.world.issuer_health.record_check("test", None)
+        api.world.issuer_health.record_check("test", AcmeDirectoryUnavailable("no such host"))
         test = await open_issuer_page(await administrator(api), "test")
         for words in ("Unavailable", "no such host", "The CA was last healthy", "can fail over to: spare"):
             assert words in test.text
-        api.world.findings.record_check("test", None, withdrawn={"tlsclient": 2})
+        api.world.issuer_health.record_check("test", None, withdrawn={"tlsclient": 2})
         test = await open_issuer_page(await administrator(api), "test")
         assert "no longer offers the profile 'tlsclient': 2 certificates can't be renewed" in test.text
 

@@ -34,7 +34,7 @@ def clock() -> MovableClock:
 @pytest.fixture
 async def api(clock: MovableClock) -> AsyncIterator[Api]:
     async with open_api(clock=clock) as opened:
-        opened.world.findings.record_check("test", None)
+        opened.world.issuer_health.record_check("test", None)
         store_certificates(opened, issued(SHOP), issued(MAIL, age=10))
         yield opened
 

@@ -70,7 +70,7 @@ async def test_intentionally_late_renewal_raises_no_alert(api: Api) -> None:
 async def test_ca_outage_forecasts_first_expiry_unless_fallback_ca_exists(
     api: Api,
 ) -> None:
-    api.world.findings.record_check("test", IssuerUnavailable("it does not answer"))
+    api.world.issuer_health.record_check("test", IssuerUnavailable("it does not answer"))
     result = await forecast(api)
     assert (result["until"], result["certificate"]["domain"]) == (60, SHOP)
     assert result["reason"] == "Issuer test is unavailable"
@@ -78,7 +78,7 @@ async def test_ca_outage_forecasts_first_expiry_unless_fallback_ca_exists(
     issuers = api.services.settings.config.issuers
     both = {"test": attrs.evolve(issuers["test"], fallback=("other",)), "other": issuers["test"]}
     api.services.settings.apply_config(attrs.evolve(api.services.settings.config, issuers=both))
-    api.world.findings.record_check("other", None)
+    api.world.issuer_health.record_check("other", None)
     assert "until" not in await forecast(api)
 
 
@@ -98,10 +98,10 @@ async def test_storage_outage_and_expiring_server_certificate_affect_all_owners(
 
 async def test_broken_dependency_is_forecast_before_first_renewal_fails(api: Api) -> None:
     store_certificates(api, issued(SHOP, profile="classic", dns_challenge="route53"))
-    api.world.findings.record_check("test", None, withdrawn={"classic": 1})
+    api.world.issuer_health.record_check("test", None, withdrawn={"classic": 1})
     result = await forecast(api)
     assert (result["until"], result["reason"]) == (60, "Renewals at issuer test will fail")
-    api.world.findings.record_check("test", None)
+    api.world.issuer_health.record_check("test", None)
     dependencies = api.services.health.dependencies
     for part, certificate in (("dns route53", SHOP), ("dns other", None), ("plugin approval", SHOP)):
         failures: dict[str, str | None] = {part: "it can't be run"}

@@ -81,11 +81,11 @@ def test_installed_certificate_key_matches_record_key() -> None:
 
 def test_report_facts_ignore_probe_time_but_not_result() -> None:
     later = attrs.evolve(INSTALLED, served=attrs.evolve(SERVED, at="2026-11-24T13:00:00Z"))
-    assert attrs.evolve(REPORT, certificates=(later,)).facts == REPORT.facts
+    assert attrs.evolve(REPORT, certificates=(later,)).comparison_key == REPORT.comparison_key
     unseen = attrs.evolve(INSTALLED, served=None)
-    assert attrs.evolve(REPORT, certificates=(unseen,)).facts != REPORT.facts
+    assert attrs.evolve(REPORT, certificates=(unseen,)).comparison_key != REPORT.comparison_key
     verified = attrs.evolve(INSTALLED, served=attrs.evolve(SERVED, ok=True))
-    assert attrs.evolve(REPORT, certificates=(verified,)).facts != REPORT.facts
+    assert attrs.evolve(REPORT, certificates=(verified,)).comparison_key != REPORT.comparison_key
 
 
 @pytest.mark.parametrize(
@@ -162,7 +162,7 @@ def test_pending_manual_steps_are_validated_and_round_trip() -> None:
     report = AgentHostReport(host="web1", undone=("shop: the configuration lists no certificates",))
     validate_host_report(report)
     assert msgspec.convert(host_report_to_json(report), AgentHostReport) == report
-    assert report.facts != AgentHostReport(host="web1").facts
+    assert report.comparison_key != AgentHostReport(host="web1").comparison_key
     validate_host_report(AgentHostReport(host="web1", undone=("x",) * 10))
     for invalid in (("x" * 501,), ("a\nb",), ("x",) * 11):
         with pytest.raises(InvalidRequest, match="undone"):

@@ -14,7 +14,7 @@ from acme_manager.domain.access.team import Team
 from acme_manager.domain.cluster.formats import SCHEDULED_BULK_OPERATIONS
 from acme_manager.domain.discovery.discovered import (
     WEB_UI_REPORTER,
-    DiscoveryStatus,
+    DiscoveredCertificateStatus,
     classify_discovered_certificate,
 )
 from acme_manager.domain.hosts.host_report import AgentHostReport
@@ -78,8 +78,8 @@ async def test_load_balancer_address_serving_the_old_certificate_is_identified()
             "", build_report("nmap", *((LEAF if at == 3 else new, PLACE.format(at)) for at in range(1, 5)))
         )
         old, current = await seen.list_visible_certificates(ALL_CERTIFICATES)
-        assert (old.verdict, old.served, old.ours) == (DiscoveryStatus.REPLACED, ["10.0.0.3:443"], ours.key)
-        assert (current.verdict, len(current.seen)) == (DiscoveryStatus.MANAGED, 3)
+        assert (old.verdict, old.served, old.ours) == (DiscoveredCertificateStatus.REPLACED, ["10.0.0.3:443"], ours.key)
+        assert (current.verdict, len(current.seen)) == (DiscoveredCertificateStatus.MANAGED, 3)
         await seen.record_submission("", build_report("nmap", (new, PLACE.format(3))))
         assert await states(seen) == {"www.example.com": ("ours", 4)}, "it was mended"
 

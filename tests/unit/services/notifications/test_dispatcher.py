@@ -38,7 +38,7 @@ async def test_alert_and_resolution_are_each_notified_once_across_a_leader_crash
             family_sample for family in now.world.services.notifier.failed.collect() for family_sample in family.samples
         ]
         assert ({"receiver": "hook"}, 0) in [(sample.labels, sample.value) for sample in failed]
-        now.world.findings.record_check("test", NoQuorum("connection refused"))
+        now.world.issuer_health.record_check("test", NoQuorum("connection refused"))
         assert await now.after(first, minutes=1) == []
         now.box.unheard = "Issuer"
         assert await now.after(first, minutes=15) == ["Issuer test is unavailable"]
@@ -48,7 +48,7 @@ async def test_alert_and_resolution_are_each_notified_once_across_a_leader_crash
         assert await now.after(second, minutes=1) == ["Issuer test is unavailable"]
         assert len(set(now.box.posts)) == 1
         assert await now.after(second, days=1) == []
-        now.world.findings.record_check("test", None)
+        now.world.issuer_health.record_check("test", None)
         third = make_dispatcher(now.world)
         assert await now.after(third, minutes=1) == []
         assert await now.after(third, minutes=15) == ["Resolved: Issuer test is unavailable"]
@@ -59,10 +59,10 @@ async def test_node_that_leads_again_resolves_the_alert_that_another_leader_has_
     async with scene() as now:
         first, second = make_dispatcher(now.world), make_dispatcher(now.world)
         assert await now.after(first) == []
-        now.world.findings.record_check("test", NoQuorum("connection refused"))
+        now.world.issuer_health.record_check("test", NoQuorum("connection refused"))
         assert await now.after(second, minutes=1) == []
         assert await now.after(second, minutes=15) == ["Issuer test is unavailable"]
-        now.world.findings.record_check("test", None)
+        now.world.issuer_health.record_check("test", None)
         await first.reload_states_at_next_run()
         assert await now.after(first, minutes=1) == []
         assert await now.after(first, minutes=15) == ["Resolved: Issuer test is unavailable"]
@@ -150,11 +150,11 @@ async def test_node_alert_is_not_resolved_when_the_node_dies() -> None:
 
 async def test_quiet_hours_defer_notifications_and_drop_resolved_alerts() -> None:
     async with scene(quiet_hours=("12:00-14:00",)) as now:
-        now.world.findings.record_check("test", NoQuorum("connection refused"))
-        now.world.findings.record_check("bare", NoQuorum("connection refused"))
+        now.world.issuer_health.record_check("test", NoQuorum("connection refused"))
+        now.world.issuer_health.record_check("bare", NoQuorum("connection refused"))
         node = make_dispatcher(now.world)
         assert await now.after(node) == await now.after(node, hours=1) == []
-        now.world.findings.record_check("bare", None)
+        now.world.issuer_health.record_check("bare", None)
         assert await now.after(node, minutes=10) == []
         assert await now.after(node, hours=1) == ["Issuer test is unavailable"]
 
@@ -177,7 +177,7 @@ async def test_dismissed_host_is_not_reported_as_resolved() -> None:
 
 async def test_owners_are_notified_in_time_of_their_own_alerts_only() -> None:
     async with scene(owners=("bob",)) as now:
-        now.world.findings.record_check("test", NoQuorum("connection refused"))
+        now.world.issuer_health.record_check("test", NoQuorum("connection refused"))
         ends = (NOW + timedelta(days=10)).strftime("%Y-%m-%d %H:%M:%S +0000 UTC")
         for name, owner in (("a", "alice"), ("b", "bob")):
             token = Token(id=name, token_hash="-", username=owner, expires=ends)
@@ -198,7 +198,7 @@ async def test_next_leader_redelivers_only_to_receivers_that_missed_a_notificati
 
     monkeypatch.setattr(notifier, "send_via_apprise", send)
     async with scene(to="mailto://x.example", signing_secret="") as now:
-        now.world.findings.record_check("test", NoQuorum("connection refused"))
+        now.world.issuer_health.record_check("test", NoQuorum("connection refused"))
         first = make_dispatcher(now.world)
         await now.after(first)
         with monkeypatch.context() as older:
@@ -220,7 +220,7 @@ async def test_next_leader_redelivers_only_to_receivers_that_missed_a_notificati
 async def test_unresponsive_receiver_backs_off_until_a_test_notification_succeeds(leads: bool) -> None:
     async with scene() as now:
         now.world.cluster.leading = leads
-        now.world.findings.record_check("test", NoQuorum("connection refused"))
+        now.world.issuer_health.record_check("test", NoQuorum("connection refused"))
         # Every notification arrives, but no delivery is confirmed.
         node, now.box.unheard = (
             make_dispatcher(now.world),
@@ -242,7 +242,7 @@ async def test_an_address_is_remembered_while_its_file_is_empty(key: str, tmp_pa
         file.write_text(now.box.hook if key == "to" else SECRET)
         await now.world.services.notifier.send_test_message("hook", "Somebody")
         file.write_text("")  # the file is being replaced, or the disk is full
-        now.world.findings.record_check("test", NoQuorum("connection refused"))
+        now.world.issuer_health.record_check("test", NoQuorum("connection refused"))
         node = make_dispatcher(now.world)
         await now.after(node)
         assert await now.after(node, minutes=15) == ["Issuer test is unavailable"]
@@ -252,7 +252,7 @@ async def test_new_address_is_notified_of_active_alerts(tmp_path: Path) -> None:
     file = tmp_path / "address"
     async with mailbox() as new, scene(to=SecretSource(str(file))) as now:
         file.write_text(now.box.hook)
-        now.world.findings.record_check("test", NoQuorum("connection refused"))
+        now.world.issuer_health.record_check("test", NoQuorum("connection refused"))
         node = make_dispatcher(now.world)
         await now.after(node)
         assert await now.after(node, minutes=15) == ["Issuer test is unavailable"]
@@ -264,7 +264,7 @@ async def test_new_address_is_notified_of_active_alerts(tmp_path: Path) -> None:
 
 async def test_renamed_receiver_keeps_its_delivery_state() -> None:
     async with scene() as now:
-        now.world.findings.record_check("test", NoQuorum("connection refused"))
+        now.world.issuer_health.record_check("test", NoQuorum("connection refused"))
         node, settings = make_dispatcher(now.world), now.world.base.context.settings
         await now.after(node)
         assert await now.after(node, minutes=15) == ["Issuer test is unavailable"]
@@ -273,7 +273,7 @@ async def test_renamed_receiver_keeps_its_delivery_state() -> None:
             attrs.evolve(settings.config, common=attrs.evolve(settings.common, notifications=(other,)))
         )
         assert [*await now.after(node), *await now.after(node, minutes=16)] == []
-        now.world.findings.record_check("test", None)
+        now.world.issuer_health.record_check("test", None)
         assert [*await now.after(node), *await now.after(node, minutes=16)] == ["Resolved: Issuer test is unavailable"]
 
 
@@ -309,7 +309,7 @@ async def test_alert_no_longer_routed_to_a_receiver_is_not_reported_as_resolved(
 async def test_rejected_notification_does_not_block_later_notifications() -> None:
     async with scene() as now:
         for name in ("test", "bare"):
-            now.world.findings.record_check(name, NoQuorum("connection refused"))
+            now.world.issuer_health.record_check(name, NoQuorum("connection refused"))
         node, now.box.refused = make_dispatcher(now.world), "Issuer bare"
         await now.after(node)
         assert await now.after(node, minutes=15) == ["Issuer test is unavailable"]
@@ -327,10 +327,10 @@ async def test_alerts_notified_by_the_last_release_are_not_repeated() -> None:
     async with scene() as now:
         ledgers = {"hook": {"problems": {"issuer test": old_notification}, "digest": "2026-10"}}
         await now.world.storage.put(KEY, {"owner": "acme-server", "ledgers": json.dumps(ledgers)}, expected=0)
-        now.world.findings.record_check("test", NoQuorum("connection refused"))
+        now.world.issuer_health.record_check("test", NoQuorum("connection refused"))
         node = make_dispatcher(now.world)
         assert await now.after(node, hours=1) == []
-        now.world.findings.record_check("test", None)
+        now.world.issuer_health.record_check("test", None)
         assert await now.after(node, minutes=1) == []
         assert await now.after(node, minutes=15) == ["Resolved: Issuer test is unavailable"]
         assert now.box.posts[-1][1] == "5f1d0c7ab4e2936d-over"

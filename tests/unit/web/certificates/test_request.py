@@ -269,8 +269,8 @@ async def test_preflight_lists_blockers_first_and_names_the_dns_record() -> None
 async def test_issuer_choices_show_status_in_html_and_json() -> None:
     async with open_api(fallback={"other": MemoryCa()}) as api:
         api.world.ca.said = IssuerMetadata(profiles={"shortlived": "six days"})
-        api.world.findings.record_check("test", None)
-        api.world.findings.record_check("bare", StorageUnavailable("the account can't be read"))
+        api.world.issuer_health.record_check("test", None)
+        api.world.issuer_health.record_check("bare", StorageUnavailable("the account can't be read"))
         error = IssuerRateLimited("slow down", retry_after=3600)
         api.services.limits.budgets.record_failure("other", EXAMPLE_NAMES, error)
         alice = await owner(api)

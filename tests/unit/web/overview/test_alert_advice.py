@@ -125,7 +125,11 @@ async def test_failures_with_the_same_api_cause_get_their_own_advice_and_link():
 
 async def test_advice_for_a_failed_issuer_check_depends_on_the_error_and_the_issuer_type():
     async with open_api() as api:
-        view, settings, findings = AdminView(api, await administrator(api)), api.services.settings, api.world.findings
+        view, settings, findings = (
+            AdminView(api, await administrator(api)),
+            api.services.settings,
+            api.world.issuer_health,
+        )
         issuers = {
             **settings.issuers,
             "bare": attrs.evolve(settings.issuers["bare"], type="vault-pki", restricted=True),
@@ -285,7 +289,7 @@ async def test_every_node_alert_shows_remedy_until_fixed() -> None:
     clock = MovableClock()
     async with open_api(clock=clock) as api:
         view = AdminView(api, await administrator(api))
-        services, findings = api.services, api.world.findings
+        services, findings = api.services, api.world.issuer_health
         with case("what a node needs"):
             for part in PARTS:
                 found: dict[str, str | None] = {part: "that is why"}
