@@ -26,3 +26,10 @@ def test_a_list_of_extended_objects_is_what_python_reads_in_the_form_that_go_wri
 
 def test_a_long_list_is_sent_in_parts_of_some_dozen() -> None:
     assert 10 <= len([*stream_json_array([(b"1",)] * 1000)]) <= 30
+
+
+def test_large_values_get_a_chunk_each() -> None:
+    values = ["x" * 100_000] * 5
+    chunks = list(stream_json_array((encode_go_json(value),) for value in values))
+    assert len(chunks) == len(values)
+    assert json.loads(b"".join(chunks)) == values

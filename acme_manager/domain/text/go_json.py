@@ -14,6 +14,7 @@ JsonFragments: TypeAlias = tuple[bytes | memoryview, ...]
 _ASCII_ESCAPES = ((b"<", rb"\u003c"), (b">", rb"\u003e"), (b"&", rb"\u0026"))
 _UNICODE_ESCAPES = (("\u2028".encode(), rb"\u2028"), ("\u2029".encode(), rb"\u2029"))
 _FRAGMENTS_PER_CHUNK = 200
+_CHUNK_BYTES = 64 * 1024
 
 _encoder = msgspec.json.Encoder()
 
@@ -32,13 +33,16 @@ def append_json_members(encoded_object: JsonFragments, members: dict[str, Any]) 
 
 
 def stream_json_array(encoded_values: Iterable[JsonFragments]) -> Iterator[bytes]:
-    """Yield a JSON array of encoded values, in chunks of a few dozen values."""
+    """Yield a JSON array of encoded values, in chunks of a few dozen values, or fewer if the values are large."""
     pieces: list[bytes | memoryview] = [b"["]
+    size = 0
     for index, fragments in enumerate(encoded_values):
-        if len(pieces) > _FRAGMENTS_PER_CHUNK:
+        if len(pieces) > _FRAGMENTS_PER_CHUNK or size >= _CHUNK_BYTES:
             yield b"".join(pieces)
             pieces.clear()
+            size = 0
         if index:
             pieces.append(b",")
         pieces += fragments
+        size += sum(map(len, fragments))
     yield b"".join((*pieces, b"]"))
