@@ -24,7 +24,7 @@ from acme_manager.ports.clock import Clock
 from acme_manager.ports.storage import Storage
 from acme_manager.storage import keys
 from acme_manager.util.cache import ExpiringCache
-from acme_manager.util.concurrency import map_concurrently
+from acme_manager.util.concurrency import CooperativeIterator, map_concurrently
 
 INVITATION_LIFETIME = timedelta(hours=1)
 # The cache of invitation IDs that were not found.
@@ -102,23 +102,35 @@ class InvitationStore:
     missing_ids: ExpiringCache[bool] = attrs.field(
         factory=lambda: ExpiringCache(_MISSING_ID_CACHE_SECONDS, _MAX_CACHED_MISSING_IDS)
     )
+    _expiry_by_path: dict[str, str] = attrs.field(factory=dict, init=False)
 
     async def create_invitation(
         self, invitation_id: str, sealed: str, *, node: str = "", creator_fields: Mapping[str, str] | None = None
     ) -> datetime:
         """Store an invitation for a node's address, and return its expiry time. Also removes expired invitations."""
-        for key in await self.storage.list(keys.INVITATION.build_path(self.prefix)):
-            record = (await self.storage.get(key)).value
-            if record is None or not self._is_unexpired(record):
-                await self.storage.purge(key)
+        await self._purge_expired_invitations()
         expires = self.clock.now() + INVITATION_LIFETIME
         record = {"owner": RECORD_OWNER, "expires": format_rfc3339(expires), "sealed": sealed, "node": node}
         record.update(creator_fields or {})
         await self.storage.put(keys.INVITATION.build_path(self.prefix, invitation_id), record, expected=0)
         return expires
 
-    def _is_unexpired(self, record: Mapping[str, str]) -> bool:
-        expires = datetime.fromisoformat(record["expires"])
+    async def _purge_expired_invitations(self) -> None:
+        """Remove expired invitations. An expiry time never changes, so a valid invitation is read only once."""
+        paths = await self.storage.list(keys.INVITATION.build_path(self.prefix))
+        for removed_path in self._expiry_by_path.keys() - set(paths):
+            del self._expiry_by_path[removed_path]
+        async for path in CooperativeIterator(paths):
+            if path in self._expiry_by_path and self._is_unexpired(self._expiry_by_path[path]):
+                continue
+            record = (await self.storage.get(path)).value
+            if record is not None and self._is_unexpired(record["expires"]):
+                self._expiry_by_path[path] = record["expires"]
+            else:
+                await self.storage.purge(path)
+
+    def _is_unexpired(self, expiry_time: str) -> bool:
+        expires = datetime.fromisoformat(expiry_time)
         return should_wait_until(expires.timestamp(), self.clock.now().timestamp(), INVITATION_LIFETIME.total_seconds())
 
     async def get_invitation(self, invitation_id: str) -> Invitation:
@@ -130,7 +142,7 @@ class InvitationStore:
         )
         stored = await self.storage.get_consistent(key) if key else None
         record = stored.value if stored else None
-        if stored is None or record is None or not self._is_unexpired(record):
+        if stored is None or record is None or not self._is_unexpired(record["expires"]):
             if key:
                 self.missing_ids.put(invitation_id, True)
             raise NotFound(
@@ -147,7 +159,7 @@ class InvitationStore:
         invitations = (
             Invitation(path, secret.version, secret.value)
             for path, secret in zip(paths, secrets, strict=True)
-            if secret.value and self._is_unexpired(secret.value)
+            if secret.value and self._is_unexpired(secret.value["expires"])
         )
         return [invitation for invitation in invitations if not invitation.is_used]
 

@@ -62,3 +62,20 @@ async def test_retries_of_stale_code_do_not_block_new_code() -> None:
         tried = [(await api.client.post(f"/api/v1/invitation/{OTHER}")).status_code for _ in range(200)]
         assert tried == [404] * 200
         assert (await api.client.post(f"/api/v1/invitation/{ID}")).status_code == 200
+
+
+async def test_new_invitations_do_not_read_earlier_invitations_again(monkeypatch) -> None:
+    async with open_api() as api:
+        invitations = api.services.access.invitations
+        read_secret = type(invitations.storage).get
+        read_paths = []
+
+        async def record_read(storage, path, *args, **kwargs):
+            read_paths.append(path)
+            return await read_secret(storage, path, *args, **kwargs)
+
+        monkeypatch.setattr(type(invitations.storage), "get", record_read)
+        for number in range(20):
+            await invitations.create_invitation(f"{number:032x}", "sealed")
+        assert read_paths.count(INVITATION.build_path(invitations.prefix, "0" * 32)) == 1
+        assert len(await invitations.list_unused_invitations()) == 20
