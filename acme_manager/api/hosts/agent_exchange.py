@@ -40,6 +40,7 @@ def build_event_stream_response(
     limiter = current_request_limiter()
     limiter.release_slot(request)  # the stream takes the request's place
     limiter.require_room_for_stream(caller.username)
+    limiter.require_room_to_watch(caller.username, len(watched_keys))
     request.is_event_stream = True
     stream_request = StreamRequest(
         token=caller,
@@ -63,7 +64,11 @@ async def _encode_events(
     streams: AgentStreams, limiter: ConcurrentRequestLimiter, request: StreamRequest
 ) -> AsyncIterator[bytes]:
     # The stream is counted only here, because the body is never started if the client disconnects first.
-    with suppress(NodeBusy), limiter.count_stream(request.token.username):
+    with (
+        suppress(NodeBusy),
+        limiter.count_stream(request.token.username),
+        limiter.count_watched_certificates(request.token.username, len(request.watched_keys)),
+    ):
         async with aclosing(streams.generate_events(request)) as events:
             async for event in events:
                 yield encode_stream_event(event)  # noqa: ASYNC119 Quart closes the body

@@ -41,6 +41,7 @@ from acme_manager.domain.text.go_json import encode_go_json
 from acme_manager.domain.times import from_unix_milliseconds
 from acme_manager.errors import NodeBusy, NotFound, Unavailable
 from acme_manager.http_server.forwarding.forward import runs_on_leader
+from acme_manager.http_server.listener.capacity import current_request_limiter
 from acme_manager.http_server.openapi import (
     ANY_CALLER,
     WRITE_PROBLEMS,
@@ -300,7 +301,10 @@ async def wait_for_change() -> Response:
         return build_event_stream_response(caller, query.digest, watched_keys, seconds=query.stream, host=query.host)
     started_at = trio.current_time()
     try:
-        await current_services().activity.changes.wait_for_digest_change(caller, query.digest, query.wait, watched_keys)
+        with current_request_limiter().count_watched_certificates(caller.username, len(watched_keys)):
+            await current_services().activity.changes.wait_for_digest_change(
+                caller, query.digest, query.wait, watched_keys
+            )
     finally:
         request.long_poll_seconds = trio.current_time() - started_at
     access = require_any_token().read_access

@@ -17,6 +17,7 @@ REQUEST_LIMITER_EXTENSION = "acme_manager_shares"
 _MAX_CONNECTIONS = 5000  # a waiting connection takes 0.1 MB
 _RESERVED_OPEN_FILES = 1000  # for storage, gossip, CAs, DNS, plugins and the node's other work
 _HEADROOM_DIVISOR = 8  # requests may exceed a limit by an eighth if event streams have filled the limit
+_MAX_WATCHED_CERTIFICATES_PER_OWNER = 250_000  # in all waiting requests together; each takes about 200 bytes
 
 
 class ConnectionLimits(msgspec.Struct, frozen=True, kw_only=True):
@@ -61,6 +62,7 @@ class ConcurrentRequestLimiter:
         self._total_count = 0
         self._streams_by_owner = Counter[str]()
         self._total_streams = 0
+        self._watched_by_owner = Counter[str]()
 
     def acquire_slot(self, request: ApiRequest, owner: str) -> None:
         """Count a request until `release_slot`. Raises Busy if the owner's limit or the node's limit is reached."""
@@ -102,6 +104,26 @@ class ConcurrentRequestLimiter:
             self._total_streams -= 1
             if not self._streams_by_owner[owner]:
                 del self._streams_by_owner[owner]
+
+    def require_room_to_watch(self, owner: str, certificate_count: int) -> None:
+        """Raise NodeBusy if the owner's long polls and event streams may not watch that many more certificates."""
+        if self._watched_by_owner[owner] + certificate_count > _MAX_WATCHED_CERTIFICATES_PER_OWNER:
+            raise NodeBusy(
+                f"the waiting requests of '{owner}' would exceed the limit of {_MAX_WATCHED_CERTIFICATES_PER_OWNER} "
+                "watched certificates on this node: retry later, or omit 'certificate' to watch all certificates"
+            )
+
+    @contextmanager
+    def count_watched_certificates(self, owner: str, certificate_count: int) -> Iterator[None]:
+        """Count the certificates that a long poll or event stream names, while the block runs. Raises NodeBusy."""
+        self.require_room_to_watch(owner, certificate_count)
+        self._watched_by_owner[owner] += certificate_count
+        try:
+            yield
+        finally:
+            self._watched_by_owner[owner] -= certificate_count
+            if not self._watched_by_owner[owner]:
+                del self._watched_by_owner[owner]
 
     def _require_room(self, owner: str, owner_streams: int, total_streams: int) -> None:
         if self._count_by_owner[owner] + owner_streams >= self._limits.max_requests_per_owner:

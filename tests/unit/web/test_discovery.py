@@ -123,3 +123,17 @@ async def test_empty_list_has_no_filters_and_import_error_refers_to_the_pasted_t
         assert not (await admin.get("findings")).root.all("form", action="findings")
         page = await admin.submit((await admin.get("findings-add")).form("findings-add"), text="hello")
         assert "text contains no certificate in PEM, DER or PKCS#7 format" in page.wrong()["text"]
+
+
+async def test_page_limits_locations_and_api_returns_all() -> None:
+    async with open_api() as api:
+        headers = api.token()
+        found = [{"certificate": pem(SHOP), "place": f"web{number}:443"} for number in range(510)]
+        await api.client.post("/api/v1/discovery", json={"by": "nmap", "found": found}, headers=headers)
+        (entry,) = await (await api.client.get("/api/v1/discovery", headers=headers)).get_json()
+        page = await (await owner(api)).get(f"finding?id={entry['id']}")
+        assert "Showing 500 of 510 locations" in page.text
+        assert page.text.count(":443") == 500
+        path = f"/api/v1/discovery/{entry['id']}"
+        assert path in page.text
+        assert len((await (await api.client.get(path, headers=headers)).get_json())["locations"]) == 510

@@ -164,3 +164,18 @@ async def test_list_version_identifies_everything_that_an_agent_reads_from_the_l
             with restarted_node.subscribed():
                 assert restarted_node.get_list_version(access) == version
         assert "List-Version" not in (await api.client.get(f"{LIST}?limit=1", headers=headers)).headers
+
+
+@pytest.mark.parametrize("waiting", [{"stream": 600}, {"stream": 0, "wait": 50}])
+async def test_watched_certificates_are_limited_per_owner(monkeypatch, autojump_clock, waiting):
+    monkeypatch.setattr("acme_manager.http_server.listener.capacity._MAX_WATCHED_CERTIFICATES_PER_OWNER", 3)
+    async with open_node() as node:
+        alice = node.api.token()
+        first = await node.open_stream(alice, certificate=["a", "b"], **waiting)
+        assert (await node.open_stream(alice, certificate=["c", "d"], **waiting)).status == 503
+        assert (await node.open_stream(alice, certificate=["c"])).events
+        assert (await node.open_stream(alice)).events
+        assert (await node.open_stream(node.api.token(username="bob"), certificate=["c", "d"])).events
+        first.scope.cancel()
+        await trio.sleep(60)
+        assert (await node.open_stream(alice, certificate=["c", "d"])).events
