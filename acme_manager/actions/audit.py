@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import enum
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator, Mapping, Sequence
 from typing import Annotated, Any
 
 import attrs
@@ -19,13 +19,13 @@ from acme_manager.domain.audit import (
     audit_entry_to_json,
     parse_approval_decision,
 )
+from acme_manager.domain.audit_text import AuditTextFilter, format_audit_actor, format_audit_title, get_audit_result
 from acme_manager.domain.bulk_operations.operation import parse_rfc3339_to_milliseconds
 from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.text.csv_text import encode_csv_rows, escape_csv_cell
 from acme_manager.domain.text.go_json import encode_go_json
 from acme_manager.domain.times import from_unix_milliseconds
 from acme_manager.errors import StorageUnavailable, Unavailable
-from acme_manager.http_server.requests.query import parse_query
 from acme_manager.http_server.requests.request import current_request, current_services
 from acme_manager.http_server.responses.json import build_struct_from_attributes
 from acme_manager.services.audit.log import AuditLog
@@ -47,7 +47,9 @@ class AuditFilterQuery(msgspec.Struct, frozen=True, kw_only=True):
     action: Annotated[
         str, Meta(description="Only this action (`token.create`), or this group of actions (`token`)")
     ] = ""
-    actor: Annotated[str, Meta(description="Only entries whose actor (user, token or API key) contains this text")] = ""
+    actor: Annotated[
+        str, Meta(description="Only entries whose user, token or API key has this text in its name or ID")
+    ] = ""
     object: Annotated[
         str, Meta(description="Only entries whose object, such as a certificate or a token ID, contains this text")
     ] = ""
@@ -64,6 +66,7 @@ class AuditEntry(msgspec.Struct, frozen=True, kw_only=True):
 
     - `number`: the position of the entry in the audit log.
     - `at`: the time, in RFC 3339.
+    - `event`, `result`, `actor_name`: the action, the status and the actor in the words of the web UI.
     - `purpose`: the purpose (description) of the actor's token or API key, or else the token's name.
     - `detail`: the changes that were made.
     - `count`: the number of similar requests that were refused or failed within one minute.
@@ -74,6 +77,9 @@ class AuditEntry(msgspec.Struct, frozen=True, kw_only=True):
     number: int
     at: str
     action: str
+    event: str
+    result: str
+    actor_name: str
     actor: str = ""
     purpose: str = ""
     owner: str = ""
@@ -110,19 +116,23 @@ class AuditExportFormat(enum.StrEnum):
     CSV = "csv"
 
 
-def parse_audit_search(access: CertificateAccessFilter) -> AuditSearchCriteria:
-    """Parse the query string into a search of the entries that the caller may see. Raises InvalidRequest.
+def build_audit_search(
+    access: CertificateAccessFilter, query: AuditFilterQuery, token_names: Mapping[str, str] | None = None
+) -> AuditSearchCriteria:
+    """Return a search of the entries that the caller may see. Raises InvalidRequest.
+
+    `token_names` has the names that the caller is shown instead of token IDs.
 
     A limited token sees its own actions, the actions on certificates that are visible to the token, and the decisions
     on its owner's approval requests for the token's names and issuers.
     """
     request = current_request()
     is_visible = current_services().certificates.actions.is_visible
-    query = parse_query(AuditFilterQuery)
+    text_filter = AuditTextFilter(text=query.q, actor=query.actor, object=query.object, token_names=token_names or {})
     actor = request.actor
 
     def is_entry_visible(entry: AuditRecord) -> bool:
-        if entry.actor == actor:
+        if not access.is_restricted or entry.actor == actor:
             return True
         decision = parse_approval_decision(entry, entry.owner)
         if decision is None:
@@ -131,12 +141,9 @@ def parse_audit_search(access: CertificateAccessFilter) -> AuditSearchCriteria:
         return access.covers(Certificate(owner=entry.owner, issuer=issuer, domain=name))
 
     return AuditSearchCriteria(
-        q=query.q,
         action=query.action,
-        actor=query.actor,
-        object=query.object,
         owner=access.owner,
-        seen=is_entry_visible if access.is_restricted else None,
+        seen=lambda entry: text_filter.matches(entry) and is_entry_visible(entry),
         since=parse_rfc3339_to_milliseconds(query.since or "", "since"),
         until=parse_rfc3339_to_milliseconds(query.until or "", "until"),
     )
@@ -156,7 +163,12 @@ def build_audit_page_response(page: AuditPage) -> AuditPageResponse:
 
 def format_audit_entry(entry: AuditRecord) -> dict[str, Any]:
     """Convert an audit entry to its JSON object in the API."""
-    return audit_entry_to_json(entry) | {"at": format_rfc3339_milliseconds(entry.at)}
+    return audit_entry_to_json(entry) | {
+        "at": format_rfc3339_milliseconds(entry.at),
+        "event": format_audit_title(entry),
+        "result": get_audit_result(entry)[1],
+        "actor_name": format_audit_actor(entry),
+    }
 
 
 def format_rfc3339_milliseconds(unix_milliseconds: int) -> str:
@@ -202,7 +214,7 @@ async def _stream_export_chunks(
     borrower = object()  # not the task: one task may start reading the stream, and another may close it
     _export_limiter.acquire_on_behalf_of_nowait(borrower)
     try:
-        columns = [field.name for field in attrs.fields(AuditRecord)]
+        columns = [*attrs.fields_dict(AuditRecord), "event", "result", "actor_name"]
         if format is AuditExportFormat.CSV:
             yield csv_prefix.encode() + encode_csv_rows([columns])
         while True:

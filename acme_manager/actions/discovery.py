@@ -11,10 +11,13 @@ from acme_manager.actions.access.viewer import Viewer
 from acme_manager.domain.access.filter import CertificateAccessFilter
 from acme_manager.domain.access.token import Scope
 from acme_manager.domain.alerts.severity import Severity
+from acme_manager.domain.bulk_operations.operation import normalize_serial
 from acme_manager.domain.certificates.key_labels import build_key_search_text
+from acme_manager.domain.certificates.keys import format_exported_fingerprint
 from acme_manager.domain.certificates.names import normalize_for_search
 from acme_manager.domain.discovery.discovered import DiscoveredCertificateStatus, build_discovery_report_from_file
-from acme_manager.domain.text.search import matches_search_terms, parse_search_terms
+from acme_manager.domain.hosts.verification import get_covering_wildcard
+from acme_manager.domain.text.search import GlobalQuery, matches_search_terms, parse_global_query
 from acme_manager.domain.times import format_rfc3339, parse_timestamp
 from acme_manager.http_server.requests.request import current_request, current_services
 from acme_manager.http_server.responses.downloads import make_csv_download
@@ -24,7 +27,18 @@ from acme_manager.util.concurrency import CooperativeIterator
 from acme_manager.util.pki_files import PkiFile
 
 DEFAULT_IGNORE_PERIOD = timedelta(days=365)
-_CSV_COLUMNS = ("names", "state", "key", "weaknesses", "issuer", "serial", "not_before", "not_after", "seen_at")
+_CSV_COLUMNS = (
+    "names",
+    "state",
+    "key",
+    "weaknesses",
+    "issuer",
+    "serial",
+    "not_before",
+    "not_after",
+    "seen_at",
+    "sha256",
+)
 VERDICT_BADGES = {
     DiscoveredCertificateStatus.UNMANAGED: (Severity.WARN, "Unmanaged"),
     DiscoveredCertificateStatus.REPLACED: (Severity.WARN, "Outdated on host"),
@@ -43,13 +57,13 @@ def get_discovery_badge(certificate: DiscoveryEntry) -> tuple[Severity, str]:
 async def search_discovered_certificates(viewer: Viewer, text: str, weakness: str) -> Sequence[DiscoveryEntry]:
     """Return the visible certificates that match a search text, and have the `weakness` if one is given."""
     viewer.require_login()
-    words = parse_search_terms(text)
+    query = parse_global_query(text)
     certificates = await current_services().activity.discovery.list_visible_certificates(viewer.read_access)
-    if words:
+    if query.terms:
         certificates = [
             certificate
             async for certificate in CooperativeIterator(certificates)
-            if matches_search_terms(words, _build_discovery_search_text(certificate))
+            if matches_discovered_certificate(certificate, query)
         ]
     if weakness:
         certificates = [
@@ -58,6 +72,16 @@ async def search_discovered_certificates(viewer: Viewer, text: str, weakness: st
             if weakness in list_weakness_codes(certificate)
         ]
     return certificates
+
+
+def matches_discovered_certificate(certificate: DiscoveryEntry, query: GlobalQuery) -> bool:
+    """Return True if a certificate has the serial number, the fingerprint or all words, or covers the name."""
+    if query.dns_name and get_covering_wildcard(query.dns_name) in certificate.names:
+        return True
+    identifiers = (text for seen in certificate.seen for text in (seen.serial, seen.sha256, seen.sha1))
+    if query.identifiers and not query.identifiers.isdisjoint(map(normalize_serial, identifiers)):
+        return True
+    return matches_search_terms(query.terms, _build_discovery_search_text(certificate))
 
 
 def _build_discovery_search_text(certificate: DiscoveryEntry) -> str:
@@ -80,6 +104,7 @@ def _build_discovery_csv_row(certificate: DiscoveryEntry) -> tuple[str, ...]:
         format_rfc3339(datetime.fromtimestamp(facts.begins, UTC)),
         format_rfc3339(datetime.fromtimestamp(facts.ends, UTC)),
         " ".join(location.place or location.file for location in certificate.seen),
+        format_exported_fingerprint(certificate.sha256),
     )
 
 

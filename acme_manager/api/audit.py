@@ -14,7 +14,7 @@ from acme_manager.actions.audit import (
     AuditPageResponse,
     build_audit_export_response,
     build_audit_page_response,
-    parse_audit_search,
+    build_audit_search,
 )
 from acme_manager.domain.access.filter import ALL_CERTIFICATES, CertificateAccessFilter
 from acme_manager.domain.access.token import Scope
@@ -93,7 +93,7 @@ async def search_audit() -> Response:
     Returns the newest entries first: the admin API key sees all entries, and a token sees only its owner's entries. Any
     node can answer. While storage is unavailable, only the newest 1,000 entries are searched.
     """
-    criteria = parse_audit_search(_require_read_access())
+    criteria = build_audit_search(_require_read_access(), parse_query(AuditFilterQuery))
     query = parse_query(AuditQuery)
     page = await current_services().audit.search(criteria, limit=query.limit, before=query.cursor)
     return json_response(build_audit_page_response(page))
@@ -109,7 +109,7 @@ async def export_audit() -> Response:
     Returns all matching entries, newest first, as JSON Lines or CSV. If storage fails during the export, the server
     aborts the connection, so that a partial file is not mistaken for a complete export.
     """
-    criteria = parse_audit_search(_require_read_access())
+    criteria = build_audit_search(_require_read_access(), parse_query(AuditFilterQuery))
     return await build_audit_export_response(criteria, AuditExportFormat(parse_query(AuditExportQuery).format))
 
 

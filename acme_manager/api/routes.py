@@ -9,6 +9,7 @@ from acme_manager.api import (
     declarations,
     discovery,
     dns,
+    global_search,
     impact,
     issuers,
     limits,
@@ -26,6 +27,7 @@ from acme_manager.api.private_ca import administration, crls
 API_BLUEPRINTS = (
     status.routes,
     alerts.routes,
+    global_search.routes,
     lifecycle.routes,
     search.routes,
     deleted.routes,

@@ -68,6 +68,7 @@ from acme_manager.services.runtime.readiness import (
     HealthCheck,
     LatestDenial,
 )
+from acme_manager.services.search.wiring import SearchServices, build_search_services
 from acme_manager.services.settings import Settings
 from acme_manager.services.state.access_changes import AccessChangeLog
 from acme_manager.services.state.dirty_log import DirtyLog
@@ -86,6 +87,7 @@ class Services:
     alerts: AlertServices
     catalogue: CatalogueServices
     certificates: CertificateServices
+    search: SearchServices
     health: HealthServices
     limits: LimitServices
     renewal: RenewalServices
@@ -251,6 +253,7 @@ def make_services(
         alerts=alerting,
         catalogue=catalogue,
         certificates=lifecycle,
+        search=build_search_services(deps, lifecycle),
         health=health,
         limits=limits,
         renewal=renewal,

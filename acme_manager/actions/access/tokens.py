@@ -6,6 +6,7 @@ from collections.abc import Iterable, Mapping
 
 import attrs
 
+from acme_manager.actions.access.viewer import Viewer
 from acme_manager.domain.access.restrictions import allows_issuer
 from acme_manager.domain.access.token import Scope, Token
 from acme_manager.domain.audit import describe_field_changes
@@ -132,3 +133,8 @@ async def revoke_tokens_with_audit(
 
 def _describe_token_owner(token: Token) -> str:
     return f"owner: {token.username}" + (f"; purpose: {token.purpose}" if token.purpose else "")
+
+
+def can_open_token_page(viewer: Viewer, token: Token) -> bool:
+    """Return True if the viewer may see a token's name, description and creator."""
+    return viewer.is_admin_or_auditor or viewer.can_manage_tokens(token.username)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Collection, Mapping
 from operator import attrgetter
 from typing import Any
 
@@ -11,6 +11,7 @@ import msgspec
 from quart import Response
 
 from acme_manager.domain.certificates.certificate import ADDITIONAL_FIELDS, CERTIFICATE_FIELDS, Certificate
+from acme_manager.domain.certificates.keys import format_exported_fingerprint
 from acme_manager.domain.times import format_rfc3339, parse_timestamp
 from acme_manager.http_server.requests.request import current_services
 from acme_manager.http_server.responses.downloads import make_csv_download
@@ -44,6 +45,10 @@ def _make_timestamp_getter(field: str) -> CellGetter:
         return format_rfc3339(timestamp) if timestamp is not None else str(value or "")
 
     return format_timestamp_cell
+
+
+def _format_sha256_cell(entry: CatalogueEntry) -> str:
+    return format_exported_fingerprint(current_services().search.fingerprints.get_sha256(entry.certificate))
 
 
 _FIELD_LABELS = {field.name: field.label for field in CERTIFICATE_FIELDS}
@@ -105,11 +110,21 @@ _EXPORT_ONLY_COLUMNS = (
     _make_field_column("issued_by", lambda entry: entry.certificate.actual_issuer),
 )
 DEPLOYMENT_COLUMN = CertificateTableColumn(key="deployment", label="Deployment", text=attrgetter("deployment.state"))
-_EXPORT_COLUMNS = (*COLUMNS.values(), *_EXPORT_ONLY_COLUMNS, DEPLOYMENT_COLUMN)  # scripts rely on the order
+_EXPORT_COLUMNS = (  # scripts rely on the order
+    *COLUMNS.values(),
+    *_EXPORT_ONLY_COLUMNS,
+    DEPLOYMENT_COLUMN,
+    CertificateTableColumn(key="status", label="Status", text=attrgetter("status.label")),
+    CertificateTableColumn(key="deployment_status", label="Deployment", text=attrgetter("deployment.label")),
+    CertificateTableColumn(key="sha256", label="SHA-256 fingerprint", text=_format_sha256_cell),
+)
 
 
-def make_certificates_csv(entries: Iterable[CatalogueEntry]) -> Response:
+async def make_certificates_csv(entries: Collection[CatalogueEntry]) -> Response:
     """Return certificates as a CSV download with every column."""
+    services = current_services()
+    if not services.health.checker.latest.get("storage"):
+        await services.search.fingerprints.load_missing(entry.certificate for entry in entries)
     # Each entry is freed when it has been sent: freeing all entries at the end would block the event loop.
     unsent = deque(entries)
     drained = (unsent.popleft() for _ in range(len(unsent)))

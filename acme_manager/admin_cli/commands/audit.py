@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from http import HTTPStatus
 from typing import Any
 
 import click
@@ -10,7 +11,15 @@ from acme_manager.admin_cli.client import JsonObject
 from acme_manager.admin_cli.command import Group
 from acme_manager.admin_cli.errors import ExitCode
 from acme_manager.admin_cli.options import combine_options, output_option, parse_time_option, search_argument
-from acme_manager.admin_cli.output import Colored, Columns, print_note, print_or_save, show_progress
+from acme_manager.admin_cli.output import (
+    Colored,
+    Columns,
+    print_fields,
+    print_heading,
+    print_note,
+    print_or_save,
+    show_progress,
+)
 from acme_manager.admin_cli.session import Session
 from acme_manager.admin_cli.text import format_count, format_time
 
@@ -28,7 +37,7 @@ group = Group(
 _filter_options = combine_options(
     search_argument,
     click.option("--action", metavar="ACTION", help="Only an action such as certificate.delete, or a group: token."),
-    click.option("--actor", metavar="TEXT", help="Only entries whose user, token or API key contains this text."),
+    click.option("--actor", metavar="TEXT", help="Only entries of a user, token or API key with this name or ID."),
     click.option("--object", metavar="TEXT", help="Only entries whose certificate or other object contains this text."),
     click.option(
         "--since", metavar="TIME", callback=parse_time_option, help="From this date, time or age, such as 7d."
@@ -40,14 +49,22 @@ _filter_options = combine_options(
 
 
 def _describe_actor(entry: JsonObject) -> str:
-    actor = entry.get("actor", "")
-    return f"{actor} ({entry['purpose']})" if entry.get("purpose") else str(actor)
+    """Return the actor as the web UI shows it. A server of an earlier release sends only the stored fields."""
+    return str(entry.get("actor_name") or entry.get("purpose") or entry.get("actor", ""))
 
 
 def _describe_result(entry: JsonObject) -> Colored:
-    if entry.get("error"):
-        return Colored(f"failed: {entry['error']}", "red")
-    return Colored(entry.get("detail") or "ok", None)
+    has_failed = entry.get("status", 0) >= HTTPStatus.BAD_REQUEST
+    result = entry.get("result") or ("Failed" if has_failed else "Success")
+    if entry.get("count", 1) > 1:
+        result = f"{result} ({entry['count']} times)"
+    return Colored(result, "red" if has_failed else None)
+
+
+def _print_entry_details(entry: JsonObject) -> None:
+    print_heading(f"{format_time(entry['at'])}  {entry.get('event', entry['action'])}")
+    labels = {name: name.replace("_id", "_ID").replace("_", " ") for name in entry if name not in {"at", "event"}}
+    print_fields((label[0].upper() + label[1:], entry[name]) for name, label in labels.items())
 
 
 _COLUMNS: Columns = {
@@ -68,8 +85,9 @@ _COLUMNS: Columns = {
 )
 @_filter_options
 @click.option("--limit", type=click.IntRange(min=1), default=50, show_default=True, metavar="N", help="At most N.")
+@click.option("--details", is_flag=True, help="Show all fields of each entry, such as its changes, error and source.")
 @click.pass_obj
-def list_entries(session: Session, /, words: tuple[str, ...], limit: int, **filters: Any) -> int:
+def list_entries(session: Session, /, words: tuple[str, ...], limit: int, details: bool, **filters: Any) -> int:
     """Search the audit log, newest entry first. A token sees only its owner's entries."""
     query = {**filters, "q": " ".join(words)}
     entries: list[JsonObject] = []
@@ -79,7 +97,11 @@ def list_entries(session: Session, /, words: tuple[str, ...], limit: int, **filt
             page_size = min(limit - len(entries), _MAX_PAGE_ENTRIES)
             page = session.client.get("/audit", {**query, "limit": page_size, "cursor": page.get("cursor")})
             entries += page["entries"]
-    session.print_list(entries, _COLUMNS, empty="No entries.")
+    if details and entries and not session.json:
+        for entry in entries:
+            _print_entry_details(entry)
+    else:
+        session.print_list(entries, _COLUMNS, empty="No entries.")
     if page.get("trouble"):
         print_note(f"Warning: older entries could not be read: {page['trouble']}", "yellow")
         return ExitCode.NEEDS_ATTENTION

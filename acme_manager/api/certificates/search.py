@@ -258,7 +258,7 @@ async def search_certificates() -> Response:
     select = _select_page_by_offset if pager.request.after is None else _select_page_after_cursor
     page = await select(viewer.read_access, _build_catalogue_query(query, pager.request), pager)
     if query.format == "csv":
-        return make_certificates_csv(page.rows)
+        return await make_certificates_csv(page.rows)
     return pager.build_response(page, map(_build_certificate_summary, page.rows))
 
 

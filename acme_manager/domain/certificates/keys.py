@@ -500,6 +500,18 @@ def parse_leaf_certificate(pem: str) -> LeafCertificateInfo:
     )
 
 
+def compute_leaf_fingerprints(leaf: x509.Certificate) -> dict[str, str]:
+    """Return `sha256`, which browsers show, and `sha1`, the default of OpenSSL and Windows, in lower-case hex."""
+    der = leaf.public_bytes(serialization.Encoding.DER)
+    return {"sha256": hashlib.sha256(der).hexdigest(), "sha1": hashlib.sha1(der, usedforsecurity=False).hexdigest()}
+
+
+def format_exported_fingerprint(fingerprint: str) -> str:
+    """Return a hexadecimal fingerprint as OpenSSL prints it, or `unknown` for an empty fingerprint."""
+    pairs = (fingerprint[start : start + 2] for start in range(0, len(fingerprint), 2))
+    return ":".join(pairs).upper() or "unknown"
+
+
 def describe_public_key(key: object) -> str:
     """Return a public key's type and size: `ECDSA-256`, `RSA-2048`, `unknown-0`."""
     match key:

@@ -55,6 +55,7 @@ written; `Cluster.get_data_format` returns it. Older versions stay readable fore
 | 19 | followers ask the leader for its newest stamp; older leaders would not answer |
 | 20 | tokens and ACME accounts record their origin, and tokens their grants; older leaders would drop these fields |
 | 21 | SSO users can be offboarded; older nodes would let them log in |
+| 22 | discovered certificates can have fingerprints; older nodes ignore them, and the next report adds them again |
 | 22 | deleted certificates are archived; older leaders would leave restored and revoked certificates in the archive |
 | 22 | bulk operations record the certificates that were confirmed; older leaders would apply the filters again |
 """

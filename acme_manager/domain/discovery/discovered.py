@@ -18,7 +18,7 @@ from cryptography.x509.oid import NameOID
 
 from acme_manager.domain.audit import sanitize_audit_text
 from acme_manager.domain.certificates.certificate import Certificate
-from acme_manager.domain.certificates.keys import describe_public_key
+from acme_manager.domain.certificates.keys import compute_leaf_fingerprints, describe_public_key
 from acme_manager.domain.certificates.names import collect_certificate_names
 from acme_manager.domain.discovery.pem_files import find_leaf_certificates, iter_certificates_in_text
 from acme_manager.domain.hosts.host_report import MAX_NAMES_CHARACTERS
@@ -85,6 +85,8 @@ class DiscoveredCertificate(msgspec.Struct, frozen=True, kw_only=True, omit_defa
     file: str = ""
     program: str = ""
     reporter: str = ""  # the ID of the reporting token, or WEB_UI_REPORTER; empty: stored by an earlier release
+    sha256: str = ""  # the fingerprints, in lower-case hex; empty: stored by an earlier release
+    sha1: str = ""
 
     @property
     def location(self) -> str:
@@ -217,6 +219,7 @@ def extract_discovery_fields(leaf: x509.Certificate) -> dict[str, Any]:
         "encryption": key_algorithm,
         "begins": begins,
         "ends": ends,
+        **compute_leaf_fingerprints(leaf),
     }
 
 

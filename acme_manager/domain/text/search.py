@@ -4,19 +4,24 @@ from __future__ import annotations
 
 import ipaddress
 import re
+import string
 from collections.abc import Sequence
+from collections.abc import Set as AbstractSet
 from contextlib import suppress
 from unicodedata import normalize
 
+import msgspec
+
 from acme_manager.domain.bulk_operations.operation import normalize_serial
 from acme_manager.domain.certificates.key_labels import KEY_TYPE_PATTERN, normalize_key_type
-from acme_manager.domain.certificates.names import clean_pasted_name
+from acme_manager.domain.certificates.names import clean_pasted_name, normalize_name
 from acme_manager.domain.limits.sizes import MAX_SEARCH_WORDS, MAX_TEXT_BYTES, count_utf8_bytes
 from acme_manager.errors import InvalidRequest
 
 _NUMBER_LABEL = re.compile(
-    r"(?<!\w)(?:serial(?:[ _]?number)?|(?:sha-?(?:1|256) )?(?:finger|thumb)print|sha-?(?:1|256))\s*(?:[:=]\s*)?"
-    r"(?=(?:0x)?[0-9a-f]{2}[: ]?[0-9a-f]{2}|\d+\s*(?:\(0x|$))"
+    r"(?<!\w)(?:serial(?:[ _]?number)?|(?:sha-?(?:1|256) )?(?:finger|thumb)print|sha-?(?:1|256)"
+    r"|cert hash\(sha(?:1|256)\))\s*(?:[:=]\s*)?"
+    r"(?=(?:0x)?[0-9a-f]{2}[: ]?[0-9a-f]{2}|\d+\s*\(0x|(?:\d+|[0-9a-f]{2})\s*$)"
 )
 """The label that OpenSSL, browsers and Windows show before a serial number or fingerprint."""
 _SUBJECT_COMMON_NAME = re.compile(r"(?<!\w)cn\s*=\s*([^\s,/+]+)")
@@ -27,6 +32,13 @@ _HEX = re.compile(r"0x[0-9a-f]+|[0-9a-f]{2}(?::[0-9a-f]{2})+|0[0-9a-f]{15,}")
 _DECIMAL = re.compile(r"\d{30,49}")  # so many digits are hardly hexadecimal; serial numbers have up to 20 bytes
 _HOST_WITH_PORT_OR_PATH = re.compile(r"([^/:]+\.[^/:]+)(?::\d+)?(?:/.*)?")
 _WORD = re.compile(rf"(?:{KEY_TYPE_PATTERN})(?!\S)|\S+")  # a key type, such as "rsa 2048", is one word
+_INVISIBLE_MARKS = re.compile(r"[\u200b\u200e\u200f\u202a-\u202e\ufeff]")  # Windows copies one with each thumbprint
+_WHOLE_NUMBER = re.compile(r"(?:0x)?[0-9a-f]+|[0-9a-f]{2}(?:[\s:-]+[0-9a-f]{2})+")
+_DECIMAL_AND_HEX = re.compile(r"\d+\s*\((0x[0-9a-f]+)\)")  # how OpenSSL prints a short serial number
+_DNS_NAME = re.compile(r"(?:[\w-]+\.)+[\w-]+")
+_MIN_UNLABELED_NUMBER_CHARACTERS = 8  # a shorter text, such as `db01`, is more likely a word
+_MIN_UNIQUE_HEX_DIGITS = 16
+_MIN_FINGERPRINT_HEX_DIGITS = 36  # SHA-1 has 40, of which the leading zeros are removed
 
 SearchTerms = Sequence[Sequence[str]]
 """The alternative spellings of each word that a result must contain."""
@@ -46,8 +58,69 @@ def parse_search_terms(text: str) -> SearchTerms:
     return [_list_search_spellings(word) for word in words]
 
 
+class GlobalQuery(msgspec.Struct, frozen=True, kw_only=True):
+    """A search text, and what the text can stand for."""
+
+    text: str  # of a URL, only the host
+    terms: SearchTerms
+    identifiers: AbstractSet[str]  # see `parse_pasted_identifiers`
+    dns_name: str  # as in certificates; empty unless the whole text is a DNS name, an endpoint or a URL
+    is_short_serial: bool = False  # such as `serial=4D`, whose digits are part of many longer numbers
+
+    @property
+    def may_be_fingerprint(self) -> bool:
+        """Whether the text is a number that is long enough for a fingerprint."""
+        return any(len(identifier) >= _MIN_FINGERPRINT_HEX_DIGITS for identifier in self.identifiers)
+
+
+def parse_global_query(text: str) -> GlobalQuery:
+    """Parse a search for words, a name or a number. Raises the errors of `parse_search_terms`."""
+    terms = parse_search_terms(text)
+    identifiers = parse_pasted_identifiers(text)
+    is_short = any(len(identifier) < _MIN_UNLABELED_NUMBER_CHARACTERS for identifier in identifiers)
+    if is_short and not set(text) <= set(string.hexdigits):
+        return GlobalQuery(
+            text=text, terms=[[text.casefold()]], identifiers=identifiers, dns_name="", is_short_serial=True
+        )
+    site = _HOST_WITH_PORT_OR_PATH.fullmatch(clean_pasted_name(terms[0][0])) if len(terms) == 1 else None
+    dns_name = normalize_name(site[1]) if site and _DNS_NAME.fullmatch(site[1]) else ""
+    if dns_name and "://" in text:
+        return parse_global_query(dns_name)
+    return GlobalQuery(text=text, terms=terms, identifiers=identifiers, dns_name=dns_name)
+
+
+def parse_pasted_identifiers(text: str) -> AbstractSet[str]:
+    """Return the serial numbers or fingerprints that a whole text can stand for, in hex without leading zeros.
+
+    Digits alone can be hexadecimal or decimal. The result is empty for any other text than one number.
+    """
+    if len(text) > MAX_TEXT_BYTES:
+        return frozenset()
+    unlabeled, label_count = _NUMBER_LABEL.subn("", _fold_pasted_text(text))
+    number = unlabeled.strip().strip("'\"")
+    both_notations = _DECIMAL_AND_HEX.fullmatch(number)
+    if both_notations:
+        number = both_notations[1]
+    is_marked = label_count or number.startswith("0x") or ":" in number
+    if not _WHOLE_NUMBER.fullmatch(number) or not (is_marked or len(number) >= _MIN_UNLABELED_NUMBER_CHARACTERS):
+        return frozenset()
+    identifiers = {normalize_serial(re.sub(r"[\s-]", "", number))}
+    if _DECIMAL.fullmatch(number):
+        identifiers.add(f"{int(number):x}")
+    return identifiers - {""}
+
+
+def is_unique_identifier(identifiers: AbstractSet[str]) -> bool:
+    """Return True if a pasted number is too long for two CAs to have assigned it."""
+    return any(len(identifier) >= _MIN_UNIQUE_HEX_DIGITS for identifier in identifiers)
+
+
+def _fold_pasted_text(text: str) -> str:
+    return _INVISIBLE_MARKS.sub("", normalize("NFC", text).casefold())
+
+
 def _split_words(text: str) -> list[str]:
-    query = _NUMBER_LABEL.sub("", normalize("NFC", text).casefold())
+    query = _NUMBER_LABEL.sub("", _fold_pasted_text(text))
     if subject := _SUBJECT_COMMON_NAME.search(query):
         query = subject[1]
     query = _CERTIFICATE_KEY.sub(lambda match: match[0].replace("/", " "), query)

@@ -91,7 +91,7 @@ class _DeletedSecret(msgspec.Struct, frozen=True, kw_only=True):
     valid_until: datetime | None = None
 
 
-_Source = ArchiveEntry | CertificateId  # the ID stands for a path without a current certificate
+DeletedSource = ArchiveEntry | CertificateId  # the ID stands for a path without a current certificate
 
 
 @attrs.frozen(kw_only=True, eq=False, repr=False)
@@ -117,15 +117,21 @@ class DeletedCertificateList:
         )
         with raise_on_timeout(_LIST_TIMEOUT_SECONDS, timeout_error):
             page = await select_page(partial(self._list_matching_sources, access, terms))
-            entries = await self._read_entries(page.rows)
-        return page.with_rows(entry for entry in entries.values() if _is_visible(entry, access))
+            entries = await self.read_entries(page.rows)
+        return page.with_rows(
+            entry for entry in entries.values() if is_deleted_certificate_visible(entry.certificate, access)
+        )
 
     async def find_restorable(self, id: CertificateId, access: CertificateAccessFilter) -> Sequence[DeletedCertificate]:
         """Return the restorable certificates that had an ID. Recent deletions come first. Raises like `read_page`."""
         entries = [self._describe_archived(archived) for archived in await self.archiver.archive.find(id)]
         if self.deps.state.certificates.get(id.key) is None and not entries:
-            entries += (await self._read_entries([id])).values()
-        return [entry for entry in entries if entry and not entry.obstacle and _is_visible(entry, access)]
+            entries += (await self.read_entries([id])).values()
+        return [
+            entry
+            for entry in entries
+            if entry and not entry.obstacle and is_deleted_certificate_visible(entry.certificate, access)
+        ]
 
     async def _find_deletions(
         self, written_at: Mapping[CertificateId, datetime]
@@ -160,21 +166,21 @@ class DeletedCertificateList:
 
     async def _list_matching_sources(
         self, access: CertificateAccessFilter, terms: SearchTerms
-    ) -> Sequence[KeyedRow[_Source]]:
+    ) -> Sequence[KeyedRow[DeletedSource]]:
         """Return the sources of all pages, in order. Only a search or a restricted token needs to read the sources."""
-        sources = await self._list_sources(access, terms)
+        sources = await self.list_sources(access, terms)
         if terms or access.is_restricted:
-            entries = await self._read_entries(sources)
+            entries = await self.read_entries(sources)
             sources = [
                 source
                 async for source, entry in CooperativeIterator(entries.items())
-                if _is_visible(entry, access) and _matches_search(entry, terms)
+                if is_deleted_certificate_visible(entry.certificate, access) and _matches_search(entry, terms)
             ]
         return await self._sort_recent_first(sources)
 
-    async def _list_sources(self, access: CertificateAccessFilter, terms: SearchTerms) -> Sequence[_Source]:
+    async def list_sources(self, access: CertificateAccessFilter, terms: SearchTerms) -> Sequence[DeletedSource]:
         """Return where the entries of the list are stored."""
-        unused_ids = await self._list_unused_paths(access.owner)
+        unused_ids = await self.list_unused_paths(access.owner)
         entries = await self.archiver.archive.list_entries(access.owner)
         id_digests = {entry.id_digest for entry in entries}
         ids = [id async for id in CooperativeIterator(unused_ids) if compute_id_digest(id) not in id_digests]
@@ -198,7 +204,8 @@ class DeletedCertificateList:
             and matches_search_terms(terms, normalize_for_search(f"{id.key} {names_by_key.get(id.key, '')}"))
         ]
 
-    async def _list_unused_paths(self, owner: str | None) -> Sequence[CertificateId]:
+    async def list_unused_paths(self, owner: str | None) -> Sequence[CertificateId]:
+        """Return the IDs of an owner, or (None) of all, that have a storage path but no current certificate."""
         prefix = self.deps.certificate_prefix
         if owner is None:
             paths = await self.deps.storage.list(prefix, skip=keys.build_internal_records_prefix(prefix))
@@ -214,7 +221,7 @@ class DeletedCertificateList:
                 ids.append(id)
         return ids
 
-    async def _sort_recent_first(self, sources: Sequence[_Source]) -> Sequence[KeyedRow[_Source]]:
+    async def _sort_recent_first(self, sources: Sequence[DeletedSource]) -> Sequence[KeyedRow[DeletedSource]]:
         """Sort by the time of the deletion, as far as the archive and the audit entries in memory tell it."""
         entries = [
             entry
@@ -224,19 +231,20 @@ class DeletedCertificateList:
         ]
         times = {entry.object: entry.at for entry in sorted(entries, key=lambda entry: entry.number)}
 
-        def get_sort_key(source: _Source) -> SortKey:
+        def get_sort_key(source: DeletedSource) -> SortKey:
             if isinstance(source, ArchiveEntry):
                 return -source.position, source.id_digest
             return -times.get(source.key, 0), source.key
 
         return await sort_with_keys(sources, get_sort_key)
 
-    async def _read_entries(self, sources: Sequence[_Source]) -> Mapping[_Source, DeletedCertificate]:
+    async def read_entries(self, sources: Sequence[DeletedSource]) -> Mapping[DeletedSource, DeletedCertificate]:
+        """Return the deleted certificates that these sources still have."""
         results = await map_concurrently(self._read_source, sources, max_concurrency=_MAX_CONCURRENT_READS)
         deletions = await self._find_deletions(
             {result.id: result.newest.created for result in results if isinstance(result, _DeletedSecret)}
         )
-        entries: dict[_Source, DeletedCertificate] = {}
+        entries: dict[DeletedSource, DeletedCertificate] = {}
         for source, result in zip(sources, results, strict=True):
             if isinstance(result, _DeletedSecret):
                 entries[source] = self._describe_secret(result, deletions.get(result.id))
@@ -244,7 +252,7 @@ class DeletedCertificateList:
                 entries[source] = result
         return entries
 
-    async def _read_source(self, source: _Source) -> DeletedCertificate | _DeletedSecret | None:
+    async def _read_source(self, source: DeletedSource) -> DeletedCertificate | _DeletedSecret | None:
         if isinstance(source, CertificateId):
             return await self._read_secret(source)
         archived = await self.archiver.archive.read(source)
@@ -315,8 +323,9 @@ class DeletedCertificateList:
         )
 
 
-def _is_visible(entry: DeletedCertificate, access: CertificateAccessFilter) -> bool:
-    return not access.is_restricted if entry.certificate is None else access.covers(entry.certificate)
+def is_deleted_certificate_visible(certificate: Certificate | None, access: CertificateAccessFilter) -> bool:
+    """Return whether a deleted certificate of a visible owner is visible. `certificate` is None if it is unknown."""
+    return not access.is_restricted if certificate is None else access.covers(certificate)
 
 
 def _matches_search(entry: DeletedCertificate, terms: SearchTerms) -> bool:

@@ -90,6 +90,11 @@ class DiscoveryEntry(msgspec.Struct, frozen=True, kw_only=True, gc=False):
         return self.about.names.split(",")
 
     @property
+    def sha256(self) -> str:
+        """The fingerprint; empty if unknown. CT logs come last, because a precertificate has another fingerprint."""
+        return min(self.seen, key=lambda observation: (not observation.sha256, observation.is_from_ct_log)).sha256
+
+    @property
     def served(self) -> Sequence[str]:
         """The locations that serve the certificate to clients."""
         return [observation.place for observation in self.seen if observation.served]

@@ -12,8 +12,12 @@ import msgspec
 from quart import Blueprint, Response
 
 from acme_manager.actions.access.token_schemas import token_to_json_without_hash
-from acme_manager.actions.access.tokens import filter_tokens_by_creator, list_unknown_issuers, token_matches_search
-from acme_manager.actions.access.viewer import Viewer
+from acme_manager.actions.access.tokens import (
+    can_open_token_page,
+    filter_tokens_by_creator,
+    list_unknown_issuers,
+    token_matches_search,
+)
 from acme_manager.domain.access.token import NEVER_EXPIRES, Token, parse_token_expiry
 from acme_manager.domain.alerts.severity import Severity
 from acme_manager.domain.certificates.titles import reveal_hidden_whitespace
@@ -144,11 +148,6 @@ async def show_token_page() -> Response:
         row=row,
         unknown_issuers=list_unknown_issuers(token),
     )
-
-
-def can_open_token_page(viewer: Viewer, token: Token) -> bool:
-    """Return True if the viewer may see a token's name, description and creator."""
-    return viewer.is_admin_or_auditor or viewer.can_manage_tokens(token.username)
 
 
 def get_token_status(token: Token, now: datetime) -> TokenStatus:

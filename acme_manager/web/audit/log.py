@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from datetime import datetime, timedelta
 from functools import partial
@@ -12,13 +12,14 @@ import msgspec
 from msgspec.structs import replace
 from quart import Blueprint, Response
 
+from acme_manager.actions.access.tokens import can_open_token_page
 from acme_manager.actions.access.viewer import Viewer
 from acme_manager.actions.audit import (
     AuditExportFormat,
     AuditFilterQuery,
     build_audit_export_response,
     build_audit_page_response,
-    parse_audit_search,
+    build_audit_search,
 )
 from acme_manager.domain.access.token import Scope
 from acme_manager.domain.audit import (
@@ -29,18 +30,24 @@ from acme_manager.domain.audit import (
     AuditRecord,
     AuditSearchCriteria,
 )
+from acme_manager.domain.audit_text import (
+    format_audit_actor,
+    format_audit_detail,
+    format_audit_object,
+    format_audit_title,
+    get_audit_result,
+)
 from acme_manager.domain.certificates.certificate import CertificateId
 from acme_manager.domain.certificates.titles import build_certificate_page_url, build_page_url
 from acme_manager.domain.times import parse_timestamp, to_unix_milliseconds
-from acme_manager.errors import InvalidRequest, StillStarting, TokenNotFound
+from acme_manager.errors import InvalidRequest, StillStarting
 from acme_manager.http_server.requests.auth import require_scope
 from acme_manager.http_server.requests.query import DEFAULT_IF_INVALID, parse_query
 from acme_manager.http_server.requests.request import current_services
 from acme_manager.http_server.responses.downloads import get_csv_byte_order_mark
 from acme_manager.services.audit.segments import AuditPage
-from acme_manager.web.access.token_list import can_open_token_page
+from acme_manager.util.concurrency import CooperativeIterator
 from acme_manager.web.access.viewer import get_current_viewer, require_admin_or_auditor
-from acme_manager.web.audit.entry_text import format_audit_detail, format_audit_title
 from acme_manager.web.rendering.page import (
     format_error_for_template,
     get_browser_time_zone,
@@ -117,9 +124,10 @@ async def show_audit_log_page() -> Response:
     """Show the latest entries, or those that match the filters."""
     viewer = await _require_audit_reader()
     page_query = parse_query(AuditPageQuery)
+    token_names = await _collect_token_names(viewer)
     error = None
     try:
-        query = _apply_ui_audit_filters(parse_audit_search(viewer.read_access))
+        query = _apply_ui_audit_filters(build_audit_search(viewer.read_access, page_query, token_names))
         audit_page = await current_services().audit.search(query, limit=_ENTRIES_PER_PAGE, before=page_query.cursor)
     except InvalidRequest as query_error:
         if wants_json():
@@ -144,7 +152,9 @@ async def show_audit_log_page() -> Response:
         event_options=_list_event_options(filters["action"]),
         format_title=format_audit_title,
         format_detail=format_audit_detail,
-        describe_object=partial(_describe_object, viewer),
+        describe_object=partial(_describe_object, viewer, token_names),
+        format_actor=format_audit_actor,
+        get_result=get_audit_result,
         date_ranges=_build_date_range_presets(current_services().clock.now().astimezone(get_browser_time_zone())),
         error=error,
     )
@@ -154,7 +164,8 @@ async def show_audit_log_page() -> Response:
 async def export_audit_csv() -> Response:
     """Return all matching entries as CSV. The last row lets auditors verify later that the log is unchanged."""
     viewer = await _require_audit_reader()
-    query = _apply_ui_audit_filters(parse_audit_search(viewer.read_access))
+    token_names = await _collect_token_names(viewer)
+    query = _apply_ui_audit_filters(build_audit_search(viewer.read_access, parse_query(AuditPageQuery), token_names))
     trailer = list[AuditRecord]()
     if viewer.is_admin_or_auditor:
         verification = await current_services().audit.verify_hash_chain()
@@ -185,24 +196,28 @@ def _list_event_options(selected_action: str) -> Sequence[tuple[str, str]]:
     return _EVENT_FILTER_OPTIONS
 
 
-def _describe_object(viewer: Viewer, entry: AuditRecord) -> AuditObject:
+async def _collect_token_names(viewer: Viewer) -> Mapping[str, str]:
+    """Return the names of the tokens whose pages the viewer may open, by ID."""
+    with suppress(StillStarting):
+        return {
+            token.id: token.token_name or token.purpose or token.id
+            async for token in CooperativeIterator(current_services().access.tokens.list_tokens())
+            if can_open_token_page(viewer, token)
+        }
+    return {}
+
+
+def _describe_object(viewer: Viewer, token_names: Mapping[str, str], entry: AuditRecord) -> AuditObject:
     """Return an entry's object, with a link if it is a bulk operation, or a certificate or token that exists."""
-    with suppress(StillStarting, TokenNotFound):
-        if entry.object and entry.action.startswith("token."):
-            return _describe_token(viewer, entry.object)
-        if entry.object and entry.action.startswith(("certificate.", "key.")):
+    text = format_audit_object(entry, token_names)
+    if entry.action.startswith("token.") and entry.object in token_names:
+        return AuditObject(text, link=build_page_url("token", id=entry.object))
+    if entry.action.startswith("operation.") and entry.object.isdecimal() and viewer.is_admin_or_auditor:
+        return AuditObject(text, link=build_page_url("operation", id=entry.object))
+    if entry.object and entry.action.startswith(("certificate.", "key.")):
+        with suppress(StillStarting):
             return _describe_certificate(viewer, entry)
-    if entry.action.startswith("operation.") and entry.object.isdecimal():
-        link = build_page_url("operation", id=entry.object) if viewer.is_admin_or_auditor else ""
-        return AuditObject(f"Bulk operation {entry.object}", link=link)
-    return AuditObject(entry.object)
-
-
-def _describe_token(viewer: Viewer, token_id: str) -> AuditObject:
-    token = current_services().access.tokens.get_token(token_id)
-    if not can_open_token_page(viewer, token):
-        return AuditObject(token_id)
-    return AuditObject(token.token_name or token.purpose or token_id, link=build_page_url("token", id=token_id))
+    return AuditObject(text)
 
 
 def _describe_certificate(viewer: Viewer, entry: AuditRecord) -> AuditObject:

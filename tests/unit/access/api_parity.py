@@ -15,7 +15,7 @@ API_EQUIVALENTS = {  # pages are below /ui, and operations below /api/v1
     # Overview and search
     "GET /": [STATUS, ALERTS],
     "GET /events": ["GET /events"],
-    "GET /find": [SEARCH, "GET /hosts", "GET /token", "GET /issuers"],
+    "GET /find": ["GET /search"],
     "POST /certificates-retry": ["POST /alerts/{id}/retry"],
     "POST /certificates-dismiss": ["POST /alerts/{id}/dismiss"],
     # Certificates

@@ -123,6 +123,7 @@ CERTIFICATE_API = (
         "DELETE /api/v1/certificate/<issuer>/<domain>", WRITERS, path=f"/api/v1/certificate/test/{DOMAIN}", query=SHOP
     ),
     Route("DELETE /api/v1/certificate/<name>", WRITERS, path=NAMED, query=SHOP, given=scene.given_named_certificate),
+    Route("GET /api/v1/search", READERS, query={"q": "store.sh"}, shows=DOMAIN),
     Route("GET /api/v1/certificates", READERS, shows=DOMAIN),
     Route("GET /api/v1/certificates/deleted", OVERSEERS | READING_TOKENS, given=scene.given_deletion, shows=DOMAIN),
     Route("GET /api/v1/certificates/details", READERS, query=OF_SHOP, shows=LABEL),

@@ -13,7 +13,7 @@ from cryptography.hazmat.primitives.serialization import Encoding, load_pem_priv
 
 from acme_manager.admin_cli import client
 from acme_manager.domain.certificates.names import derive_certificate_name
-from acme_manager.errors import IssuanceFailed
+from acme_manager.errors import IssuanceFailed, StorageUnavailable
 from tests.integration.site import case
 from tests.unit.access import scene as scenes
 from tests.unit.access.principals import Principal
@@ -306,3 +306,28 @@ async def test_commands_say_what_becomes_of_a_deleted_certificate_and_of_a_misty
         await cli.run("certificate revoke shop/old --yes")
         assert "was revoked" in await cli.text("certificate restore shop/old", expect=1)
         assert "'shpo' has no certificates" in await cli.text("operation revoke --owner shop --owner shpo --dry-run")
+
+
+async def test_search_says_what_it_found_and_what_it_could_not_search(monkeypatch):
+    monkeypatch.setattr("acme_manager.services.search.storage_index._STEP_TIMEOUT_SECONDS", 120)
+    async with open_cli() as cli:
+        (current,) = [
+            result for result in (await cli.json(f"search {DOMAIN}"))["results"] if result["kind"] == "current"
+        ]
+        await cli.run(f"certificate renew {DOMAIN}")
+        text = await cli.text(f"search serial={current['serial']}")
+        assert text.splitlines()[1].startswith("earlier")
+        await cli.run(text.partition("History: acme-manager ")[2])
+        assert "Nothing matches." in await cli.text(f"search {current['serial']}", BLOG)
+        cli.scene.world.storage.down = StorageUnavailable("storage is sealed")
+        assert "storage is sealed" in await cli.text(f"search {'ab' * 32}", expect=4)
+
+
+async def test_audit_entry_is_one_line_with_details_on_request():
+    async with open_cli() as cli, audited(cli.scene):
+        cli.scene.world.audit.record_action(
+            action="token.create", actor="API key", purpose="ben", status=403, error="read-only key"
+        )
+        _heading, line = (await cli.run("audit list --actor ben")).stdout.splitlines()
+        assert line.endswith("ben (API key)  Denied")
+        assert "read-only key" in await cli.text("audit list --actor 'ben (API key)' --details")

@@ -45,6 +45,7 @@ _VALID_VALUES: Mapping[str, Mapping[str, Any]] = {
     "PUT /api/v1/certificate": _EXISTING | {"owner": OWNER},
     "/enrollments": _EXISTING | {"owner": OWNER},
     "/lock-out": {"owner": OWNER, "host": "host0.example", "preview": True},
+    "/search": {"q": "host"},
     "/events": {"wait": 0},
     "/discovery": {"by": "scan", "id": ALICE.place["seen"], "reason": "known"},
     "/findings": {"by": "scan"},

@@ -41,6 +41,7 @@ _SUMMARIZING_REQUESTS = (
     Operation(method="POST", path="/api/v1/impact", body={"action": "delete", "teams": [OWNER]}),
     Operation(method="GET", path="/ui/"),
     Operation(method="GET", path="/ui/find", query={"q": "e"}),
+    Operation(method="GET", path="/api/v1/search", query={"q": "ab" * 32}),
     *(
         Operation(method="GET", path=f"/api/v1/{collection}", query={"q": "e", "limit": 1})
         for collection in ("alerts", "certificates", "discovery", "hosts", "token")

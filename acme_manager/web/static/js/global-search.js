@@ -45,7 +45,7 @@ document.addEventListener("keydown", (event) => {
   const results = search?.querySelector("#hits");
   if (!results) return;
   const input = search.querySelector("input[type=search]");
-  const stops = [input, ...results.querySelectorAll("a")];
+  const stops = [input, ...results.querySelectorAll("a.hit")];
   const index = stops.indexOf(event.target);
   const step = { ArrowDown: 1, ArrowUp: -1 }[event.key];
   if (step && index >= 0) {

@@ -86,6 +86,9 @@ async def test_entries_record_actor_action_and_object() -> None:
         assert {name: value for name, value in recorded[-1].items() if name != "source"} == {
             "number": 1,
             "at": "2026-11-24T12:00:00.000Z",
+            "event": "Requested a certificate",
+            "result": "Success",
+            "actor_name": actor,
             "action": "certificate.request",
             "actor": actor,
             "owner": "alice",

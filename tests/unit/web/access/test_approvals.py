@@ -243,7 +243,7 @@ async def test_approvals_and_audit_log_show_the_name_of_a_token():
         assert "by token 'ann'" in approvals
         assert token.id not in approvals
         await entries(api)
-        assert "ann API token" in (await admin.get("audit")).text
+        assert "ann (API token)" in (await admin.get("audit")).text
 
 
 async def test_canceling_a_certificate_request_says_that_its_approval_request_stays():

@@ -9,9 +9,9 @@ from typing import Any
 import acme_manager
 from acme_manager.domain.access.token import Scope
 from acme_manager.domain.audit import AUDIT_ACTIONS, KEY_READ_ACTION, AuditRecord
+from acme_manager.domain.audit_text import format_audit_detail, format_audit_title
 from acme_manager.errors import StorageUnavailable
 from acme_manager.http_server.middleware import WRONG_API_KEY_ACTION
-from acme_manager.web.audit.entry_text import format_audit_detail, format_audit_title
 from tests.unit.api.audit.helpers import actions, audited
 from tests.unit.api.world import ADMIN, Api, open_api
 from tests.unit.web.access.helpers import configure
@@ -225,8 +225,8 @@ async def test_title_says_whether_a_receiver_or_team_was_created_or_edited() -> 
             await api.client.put("/api/v1/team/shop", json={"contact": f"{severity}@example.com"}, headers=ADMIN)
         text = " ".join(rows(await (await administrator(api)).get("audit")))
         for title in (
-            "Added a receiver hook type:",
-            "Edited a receiver hook min severity:",
+            "Added a receiver Details type:",
+            "Edited a receiver Details min severity:",
             "Created a team",
             "Edited a team",
         ):

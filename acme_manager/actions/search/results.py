@@ -1,0 +1,64 @@
+"""The results of the global search."""
+
+from __future__ import annotations
+
+import enum
+from collections.abc import Sequence
+
+import msgspec
+
+from acme_manager.domain.alerts.severity import Severity
+
+
+class SearchKind(enum.StrEnum):
+    """What a search result is. `wildcard` is a current certificate whose wildcard covers the name."""
+
+    CURRENT = "current"
+    WILDCARD = "wildcard"
+    EARLIER = "earlier"
+    DELETED = "deleted"
+    DISCOVERED = "discovered"
+    AUDIT = "audit"
+    PAGE = "page"
+    HOST = "host"
+    TOKEN = "token"  # noqa: S105 not a secret
+    OWNER = "owner"
+    ISSUER = "issuer"
+
+
+class SearchHit(msgspec.Struct, frozen=True, kw_only=True):
+    """One search result. `hosts` has the first of the `host_count` hosts or locations that hold this exact version."""
+
+    title: str
+    link: str
+    id: str = ""
+    detail: str = ""
+    status: tuple[Severity, str] | None = None
+    deployment_problem: tuple[Severity, str] | None = None
+    serial: str = ""
+    expires_at: str | None = None
+    hosts: Sequence[str] = ()
+    host_count: int = 0
+    history_link: str = ""
+    hosts_link: str = ""
+
+
+class SearchHitGroup(msgspec.Struct, frozen=True):
+    """The results of one kind: the `first` few, and their `total`."""
+
+    kind: SearchKind
+    first: Sequence[SearchHit]
+    total: int
+
+
+class SearchOutcome(msgspec.Struct, frozen=True, kw_only=True):
+    """All results. `gaps` says what could not be searched this time, and `notes` what the viewer can never find."""
+
+    groups: Sequence[SearchHitGroup] = ()
+    corrected_query: str = ""
+    gaps: Sequence[str] = ()
+    notes: Sequence[str] = ()
+
+
+SearchCandidates = Sequence[tuple[str, SearchHit]]
+"""Possible results, each with the text that a query is matched against."""

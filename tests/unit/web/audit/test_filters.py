@@ -1,0 +1,52 @@
+"""The audit log's filters find an entry by what its columns show, and by what is stored."""
+
+from __future__ import annotations
+
+import csv
+import io
+from urllib.parse import urlencode
+
+from acme_manager.domain.access.token import Scope
+from tests.unit.api.audit.helpers import audited, entries
+from tests.unit.api.world import open_api
+from tests.unit.web.browser import administrator, owner
+
+TOKEN_ID = "t-alice-update"
+ENTRIES = (
+    {"action": "token.update", "actor": "API key", "purpose": "ben", "object": TOKEN_ID, "status": 303},
+    {"action": "certificate.delete", "actor": "token t-1", "purpose": "nightly", "object": "alice/web", "status": 403},
+    {"action": "operation.pause", "actor": "oidc anna", "object": "7", "status": 202},
+    {"action": "problem.begin", "actor": "system", "detail": "The CA is unavailable"},
+    {"action": "login.refused", "actor": "", "status": 401},
+)
+
+
+async def test_filters_match_what_the_columns_show() -> None:
+    async with open_api() as api, audited(api):
+        api.token(Scope.UPDATE, purpose="deploy job")
+        for fields in ENTRIES:
+            api.world.audit.record_action(owner="alice", **fields)
+        await api.settle()
+        for actor, count in (
+            ("BEN", 1),
+            ("API key (ben)", 1),
+            ("API", 1),
+            ("night", 1),
+            ("token t-1", 1),
+            ("system", 1),
+            ("eve", 0),
+        ):
+            assert len(await entries(api, f"?{urlencode({'actor': actor})}")) == count, actor
+
+        admin = await administrator(api)
+        for row in (await admin.get("audit?q=alice")).root.one("tbody").all("tr"):
+            event = row.one("summary").text
+            _time, target, result, actor, _owner = (cell.text for cell in row.all("td"))
+            for text in (event, target, result, actor):
+                query = urlencode({"q": text, "actor": actor, "object": target})
+                exported, _verification = csv.DictReader(io.StringIO((await admin.get(f"audit-csv?{query}")).body))
+                assert (exported["event"], exported["result"], exported["actor_name"]) == (event, result, actor)
+
+        without_token_names = await owner(api, Scope.READ)
+        assert (await without_token_names.json("audit?object=deploy")).json["entries"] == []
+        assert len((await admin.json("audit?object=deploy")).json["entries"]) == 1
