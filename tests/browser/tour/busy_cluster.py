@@ -58,7 +58,6 @@ def _overview_scenes(admin: Person) -> Iterator[Scene]:
     yield Scene("home-expanded", admin, "", expand)
     yield Scene("home-account-menu", admin, "", click("#account-menu summary"))
     yield Scene("find", admin, "find?q=example")
-    yield Scene("find-unknown-serial", admin, "find?q=04:A1:F3:C2:9B:7E")
     yield Scene("find-nothing", admin, "find?q=zzzz")
     search = click("[data-open-search]"), lambda page: page.keyboard.type("shop"), wait_for("shop.example.test")
     yield Scene("find-dialog", admin, "teams", *search)

@@ -65,7 +65,7 @@ async def test_search_finds_all_kinds_of_objects_despite_typos(typed: str, kind:
         assert (await admin.get(link)).status == 200
 
 
-async def test_search_suggests_corrections() -> None:
+async def test_search_suggests_corrections(autojump_clock: object) -> None:
     async with open_api() as api:
         add_sample_data(api)
         admin = await administrator(api)
