@@ -100,7 +100,7 @@ class BulkOperationPreviewResponse(msgspec.Struct, frozen=True, kw_only=True):
 BulkOperationListResponse = list[BulkOperationResponse]
 
 
-@routes.post("/replace")
+@routes.post("/replace", endpoint="replace")
 @runs_on_leader("operation.start")
 @describe_admin_route(
     {200: BulkOperationPreviewResponse, 202: BulkOperationResponse},
@@ -108,7 +108,7 @@ BulkOperationListResponse = list[BulkOperationResponse]
     problems=_BULK_WRITE_PROBLEMS,
     preview=OWN_PREVIEW,
 )
-async def replace() -> Response:
+async def start_replacement() -> Response:
     """Replace certificates and their keys in bulk.
 
     Reissues each selected certificate with a new key. With `revoke`, the old certificate is then revoked, unless an
@@ -122,7 +122,7 @@ async def replace() -> Response:
     return await _start_or_preview_operation(BulkOperationKind.REPLACE)
 
 
-@routes.post("/renew")
+@routes.post("/renew", endpoint="renew")
 @runs_on_leader("operation.start")
 @describe_admin_route(
     {200: BulkOperationPreviewResponse, 202: BulkOperationResponse},
@@ -130,7 +130,7 @@ async def replace() -> Response:
     problems=_BULK_WRITE_PROBLEMS,
     preview=OWN_PREVIEW,
 )
-async def renew() -> Response:
+async def start_renewal() -> Response:
     """Renew certificates in bulk.
 
     Renews each selected certificate now, without waiting until it is due. With `preview`, nothing is changed, and the
@@ -139,7 +139,7 @@ async def renew() -> Response:
     return await _start_or_preview_operation(BulkOperationKind.RENEW)
 
 
-@routes.post("/revoke")
+@routes.post("/revoke", endpoint="revoke")
 @runs_on_leader("operation.start")
 @describe_admin_route(
     {200: BulkOperationPreviewResponse, 202: BulkOperationResponse},
@@ -147,7 +147,7 @@ async def renew() -> Response:
     problems=_BULK_WRITE_PROBLEMS,
     preview=OWN_PREVIEW,
 )
-async def revoke() -> Response:
+async def start_revocation() -> Response:
     """Revoke and delete certificates in bulk.
 
     Has the same effect on each selected certificate as `DELETE …?revoke=true`. If `serials` names an earlier version of
@@ -157,7 +157,7 @@ async def revoke() -> Response:
     return await _start_or_preview_operation(BulkOperationKind.REVOKE)
 
 
-@routes.post("/move")
+@routes.post("/move", endpoint="move")
 @runs_on_leader("operation.start")
 @describe_admin_route(
     {200: BulkOperationPreviewResponse, 202: BulkOperationResponse},
@@ -165,7 +165,7 @@ async def revoke() -> Response:
     problems=_BULK_WRITE_PROBLEMS,
     preview=OWN_PREVIEW,
 )
-async def move() -> Response:
+async def start_issuer_move() -> Response:
     """Migrate certificates to another CA in bulk.
 
     Renews each selected certificate at the issuer `to`, which also handles all later renewals. The certificate's
@@ -175,10 +175,10 @@ async def move() -> Response:
     return await _start_or_preview_operation(BulkOperationKind.MOVE)
 
 
-@routes.post("/labels")
+@routes.post("/labels", endpoint="label")
 @runs_on_leader("certificate.label")
 @describe_admin_route({200: BulkChangeResult}, body=LabelParams, problems=_BULK_WRITE_PROBLEMS, preview=OWN_PREVIEW)
-async def label() -> Response:
+async def change_labels() -> Response:
     """Change the labels of certificates in bulk.
 
     No certificate is reissued. With `preview`, nothing is changed, and `changed` is the number of certificates that
@@ -187,10 +187,10 @@ async def label() -> Response:
     return json_response(await change_labels_with_audit(await read_json_body(LabelParams, strict=True)))
 
 
-@routes.post("/transfer")
+@routes.post("/transfer", endpoint="transfer")
 @runs_on_leader("certificate.transfer")
 @describe_admin_route({200: BulkChangeResult}, body=OperationParams, problems=_BULK_WRITE_PROBLEMS, preview=OWN_PREVIEW)
-async def transfer() -> Response:
+async def transfer_certificates() -> Response:
     """Transfer certificates to another owner in bulk.
 
     The owner `to` gets each selected certificate with its private key, and the previous owner loses access. No
@@ -222,10 +222,10 @@ async def get_operation(id: str) -> Response:
     return json_response(await build_bulk_operation_response(current_services().operations.get_operation(id)))
 
 
-@routes.post("/<id>/pause")
+@routes.post("/<id>/pause", endpoint="pause")
 @runs_on_leader("operation.pause")
 @describe_admin_route({200: BulkOperationResponse}, problems=_BULK_WRITE_PROBLEMS)
-async def pause(id: str) -> Response:
+async def pause_operation(id: str) -> Response:
     """Pause a bulk operation.
 
     Certificates in progress are finished. No further certificates are processed until you resume the operation.
@@ -233,22 +233,22 @@ async def pause(id: str) -> Response:
     return await _change_operation_state(id, BulkOperationState.PAUSED)
 
 
-@routes.post("/<id>/resume")
+@routes.post("/<id>/resume", endpoint="resume")
 @runs_on_leader("operation.resume")
 @describe_admin_route(
     {200: BulkOperationResponse}, problems=_BULK_WRITE_PROBLEMS, preview="GET /api/v1/operations/{id}"
 )
-async def resume(id: str) -> Response:
+async def resume_operation(id: str) -> Response:
     """Resume a paused bulk operation."""
     return await _change_operation_state(id, BulkOperationState.RUNNING)
 
 
-@routes.post("/<id>/abort")
+@routes.post("/<id>/abort", endpoint="abort")
 @runs_on_leader("operation.abort")
 @describe_admin_route(
     {200: BulkOperationResponse}, problems=_BULK_WRITE_PROBLEMS, preview="GET /api/v1/operations/{id}"
 )
-async def abort(id: str) -> Response:
+async def abort_operation(id: str) -> Response:
     """Abort a bulk operation.
 
     Certificates in progress are finished, and the remaining certificates are skipped. An aborted operation can't be
@@ -289,10 +289,10 @@ async def _change_operation_state(operation_id: str, state: BulkOperationState) 
     )
 
 
-@cleanup_routes.get("/api/v1/operations/cleanup")
+@cleanup_routes.get("/api/v1/operations/cleanup", endpoint="preview")
 @runs_on_leader()
 @describe_admin_route({200: CleanupPreviewResponse}, problems=(401, 503, 504))
-async def preview() -> Response:
+async def preview_storage_cleanup() -> Response:
     """Preview the storage cleanup.
 
     Returns the old certificate versions that the cleanup would revoke or destroy now, whether or not the cleanup is

@@ -44,9 +44,9 @@ async def list_issuers() -> Response:
     )
 
 
-@routes.get("/<name>/trust")
+@routes.get("/<name>/trust", endpoint="trust")
 @describe_route({200: TrustBundle}, security=(), problems=(404, 503))
-async def trust(name: str) -> Response:
+async def show_trust_bundle(name: str) -> Response:
     """Get the trust bundle of a private CA.
 
     Returns the root certificates and the CRLs, in PEM, of an issuer of the type `vault-pki`.
@@ -54,9 +54,9 @@ async def trust(name: str) -> Response:
     return json_response(await current_services().private_cas.get_trust_bundle(name))
 
 
-@routes.get("/<name>/root.crt")
+@routes.get("/<name>/root.crt", endpoint="root")
 @describe_route({200: File}, security=(), problems=(404, 503))
-async def root(name: str) -> Response:
+async def download_root_certificate(name: str) -> Response:
     """Download the root certificates of a private CA.
 
     Returns one PEM file with a content type that makes phones, browsers and Windows offer to install it.

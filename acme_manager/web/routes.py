@@ -16,7 +16,7 @@ from acme_manager.web import (
     private_ca,
     search,
 )
-from acme_manager.web.access import approvals, login, offboarding, teams, token_list, tokens
+from acme_manager.web.access import approvals, login, offboarding, restore_review, teams, token_list, tokens
 from acme_manager.web.audit import log
 from acme_manager.web.certificates import changes, deleted, details, key_compromise, table
 from acme_manager.web.hosts import install_scripts, management
@@ -37,6 +37,7 @@ UI_BLUEPRINTS: tuple[Blueprint, ...] = (
     tokens.routes,
     teams.routes,
     offboarding.routes,
+    restore_review.routes,
     approvals.routes,
     acme_server.routes,
     issuers.routes,

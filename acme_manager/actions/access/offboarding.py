@@ -1,4 +1,4 @@
-"""The access reviews, the offboarding and the review of a restore, as the API and the web UI share them."""
+"""Reviews the access of a person, token or team, and offboards or readmits a person."""
 
 from __future__ import annotations
 
@@ -11,7 +11,6 @@ from msgspec import Meta
 
 from acme_manager.actions.access.viewer import Viewer
 from acme_manager.domain.access.origin import Person
-from acme_manager.domain.text.name_lists import format_truncated_name_list
 from acme_manager.errors import InvalidRequest
 from acme_manager.http_server.requests.request import build_audit_sender_fields, current_request, current_services
 from acme_manager.services.access.access_review import AccessReview
@@ -98,15 +97,3 @@ async def readmit_user(viewer: Viewer, name: str) -> None:
     person = parse_person(name, "")
     current_request().audit_object = person.name
     await current_services().access.offboarding.users.readmit(person.name, viewer.origin.creator)
-
-
-async def complete_restore_review(viewer: Viewer) -> None:
-    """Complete the review of a restore, and renew what was on hold. Raises AdministratorsOnly, NotFound."""
-    viewer.require_admin()
-    services = current_services()
-    released = await services.access.restore_reviews.complete_review()
-    current_request().set_audit_detail(format_truncated_name_list(certificate.key for certificate in released))
-    # An agent learns from its certificate's failure that it has to generate a new key, so that failure stays.
-    services.certificates.actions.retry_failed_renewals(
-        certificate.id for certificate in released if not certificate.csr
-    )

@@ -50,12 +50,12 @@ async def start_key_replacement(
     """
     current_services().certificates.actions.reject_order_on_hold(None, certificate)
     request = current_request()
-    emergencies = current_services().key_compromise
-    readers = await emergencies.list_tokens_reading_new_key(certificate) if end_tokens else ()
+    key_compromise = current_services().key_compromise
+    readers = await key_compromise.list_tokens_reading_new_key(certificate) if end_tokens else ()
     check_tokens_to_revoke(end_tokens, readers)
     selected_ids = set(end_tokens)
     revoke_tokens = partial(revoke_tokens_with_audit, [token for token in readers if token.id in selected_ids])
-    operation = await emergencies.replace_keys(
+    operation = await key_compromise.replace_keys(
         [certificate], reason, request.actor_display_name, enforce_limits=is_rate_limited, before_start=revoke_tokens
     )
     request.owner = certificate.owner
@@ -76,7 +76,7 @@ async def execute_host_lock_out(plan: LockOutPlan, reason: RevocationReason) -> 
     so that the same request can be repeated after a failure. Raises Conflict, NotLeader, StorageUnavailable.
     """
     request = current_request()
-    emergencies = current_services().key_compromise
+    key_compromise = current_services().key_compromise
     if not plan.report.senders and not plan.tokens:
         raise Conflict(
             f"the server does not know which token the host '{plan.report.report.host}' uses, because the host has "
@@ -88,9 +88,9 @@ async def execute_host_lock_out(plan: LockOutPlan, reason: RevocationReason) -> 
     replaced = [used.certificate for used in plan.certificates if used.needs_key_replacement]
     operations = []
     if revoked:
-        operations.append(await emergencies.revoke_certificates(revoked, reason, request.actor_display_name))
+        operations.append(await key_compromise.revoke_certificates(revoked, reason, request.actor_display_name))
     if replaced:
-        operations.append(await emergencies.replace_keys(replaced, reason, request.actor_display_name))
+        operations.append(await key_compromise.replace_keys(replaced, reason, request.actor_display_name))
     for used in plan.certificates:
         if used.is_deleted:  # bulk operations select only existing certificates
             with suppress(CertificateNotFound):  # revoked by another request

@@ -488,8 +488,8 @@ def _describe_layout_drift(common: CommonSection, paths: CertificatePaths) -> It
                 for mismatch in find_folder_mode_mismatches(paths, common.certificate_dir_perm)
                 if mismatch.is_managed
             )
-        if paths.certificate.is_symlink() is paths.plain:
-            yield f"{paths.certificate.name} must be a {'plain file' if paths.plain else 'symbolic link'}"
+        if paths.certificate.is_symlink() is paths.uses_plain_files:
+            yield f"{paths.certificate.name} must be a {'plain file' if paths.uses_plain_files else 'symbolic link'}"
 
 
 def _describe_permission_drift(

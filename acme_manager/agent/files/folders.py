@@ -138,7 +138,7 @@ def find_folder_blocking_user(
         for mismatch in find_folder_mode_mismatches(paths, mode)
         if mismatch.is_managed
     }
-    leaf_folders = [paths.certificate.parent.resolve(), *([] if paths.plain else [paths.versions.resolve()])]
+    leaf_folders = [paths.certificate.parent.resolve(), *([] if paths.uses_plain_files else [paths.versions.resolve()])]
     for folder in dict.fromkeys(ancestor for leaf in leaf_folders for ancestor in (*reversed(leaf.parents), leaf)):
         if folder.is_dir():
             rights = read_file_permissions(folder)

@@ -134,7 +134,7 @@ def check_files_can_be_installed(
             raise InstallRefused(
                 f"{folders[0]} is a directory, but the agent has to write a file there: move or remove the directory"
             )
-        if not paths.plain:
+        if not paths.uses_plain_files:
             with lock_folder(paths.versions):
                 require_symlink_support(paths.versions)
         with tempfile.TemporaryFile(dir=paths.versions) as file:
@@ -242,19 +242,19 @@ def _convert_to_install_error(paths: CertificatePaths, error: OSError) -> Instal
     hint = ""
     if "*" in paths.certificate.name and error.errno in {errno.ENOENT, errno.EINVAL}:
         hint = " (if the file system doesn't allow '*' in file names, give the certificate a 'name')"
-    elif error.errno == errno.EBUSY and not paths.plain:
+    elif error.errno == errno.EBUSY and not paths.uses_plain_files:
         hint = " (if this file is a mount point, set 'certificate_plain_files: true' in 'common')"
     return InstallRefused(f"{error.filename2 or error.filename or paths.versions}: {error.strerror}{hint}")
 
 
 def _write_and_activate_version(paths: CertificatePaths, files: list[FileToInstall], ownership: FileOwnership) -> None:
-    if not paths.plain:
+    if not paths.uses_plain_files:
         require_symlink_support(paths.versions)
     _recover_interrupted_install(paths)
     _adopt_unmanaged_files(paths, {paths.certificate, paths.key, paths.chain, *(new.public_path for new in files)})
     new_number = _write_version_folder(paths, files, ownership)
     _delete_unused_versions(paths, new_number)
-    if paths.plain:  # plain files are written in place, which does not update their permissions
+    if paths.uses_plain_files:  # plain files are written in place, which does not update their permissions
         for version_file in files:
             if version_file.public_path.is_file() and not version_file.public_path.is_symlink():
                 with version_file.public_path.open("rb") as file:
@@ -299,7 +299,7 @@ def _adopt_unmanaged_files(paths: CertificatePaths, needed_paths: Collection[Pat
     ]
     new_number = _write_version_folder(paths, files, FileOwnership())
     set_version_marker(paths.current, new_number)
-    if paths.plain:
+    if paths.uses_plain_files:
         set_version_marker(paths.copied, new_number)
         return
     for path in unmanaged:
@@ -322,7 +322,7 @@ def _write_version_folder(paths: CertificatePaths, files: Collection[FileToInsta
     for version_file in files:
         path = version_file.public_path
         rights = previous_rights[path] or _get_default_file_permissions(path, label)
-        written_in_place = paths.plain and path.is_file() and not path.is_symlink()
+        written_in_place = paths.uses_plain_files and path.is_file() and not path.is_symlink()
         with create_private_file(folder / path.name) as file:
             file.write(version_file.content)
             access_preserved = apply_file_permissions(file.fileno(), rights, ids, version_file.mode)
@@ -504,7 +504,7 @@ def activate_version(paths: CertificatePaths, number: int) -> None:
             for path in _list_current_and_former_paths(paths)
             if path not in active_paths and is_managed_file(paths, path)
         ]
-        if paths.plain:
+        if paths.uses_plain_files:
             _copy_version_or_roll_back(paths, number, active_paths, obsolete_paths)
         else:
             _activate_version_with_symlinks(paths, number, active_paths)

@@ -51,7 +51,7 @@ def _list_files_of_stored_versions(paths: CertificatePaths) -> Iterator[Path]:
     """Yield the files in version folders that no public name links to."""
     if was_install_interrupted(paths):
         return
-    linked_version = None if paths.plain else get_installed_version_number(paths)
+    linked_version = None if paths.uses_plain_files else get_installed_version_number(paths)
     for number in list_version_numbers(paths):
         if number != linked_version:
             yield from (paths.versions / str(number)).iterdir()

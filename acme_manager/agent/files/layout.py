@@ -42,7 +42,7 @@ class CertificatePaths(msgspec.Struct, frozen=True, kw_only=True):
     retained_keys: Path  # the folder in which keys outlast the removal of the certificate
     copied: Path  # link to the version that all plain files contain; dangling while they are written
     store: Path  # the folder with the versions of all certificates
-    plain: bool = False  # the public paths are plain files instead of links
+    uses_plain_files: bool = False  # the public paths are plain files instead of links
 
     def list_public_paths(self) -> tuple[Path, ...]:
         """Return all public paths that the certificate can have, whether or not the files exist."""
@@ -94,5 +94,5 @@ def get_certificate_paths(common: CommonSection, identity: str) -> CertificatePa
         retained_keys=folder / VERSIONS_FOLDER_NAME / RETAINED_KEYS_FOLDER_NAME / f"{identity}.d",
         copied=versions / COPIED_MARKER_NAME,
         store=folder / VERSIONS_FOLDER_NAME,
-        plain=common.certificate_plain_files,
+        uses_plain_files=common.certificate_plain_files,
     )

@@ -71,7 +71,7 @@ def repair_links(paths: CertificatePaths, expected_fingerprints: Sequence[str]) 
             return None
         for path in _list_public_paths_of_version(paths, damage.version):
             if _is_lost(paths, path):
-                if paths.plain and path.is_symlink():
+                if paths.uses_plain_files and path.is_symlink():
                     path.unlink()
             elif _is_copy(paths, path):  # services may depend on the rights of the copy
                 with (paths.versions / str(damage.version) / path.name).open("rb") as file:
@@ -130,4 +130,4 @@ def _is_lost(paths: CertificatePaths, public_path: Path) -> bool:
 
 def _is_copy(paths: CertificatePaths, public_path: Path) -> bool:
     """Return True if a plain file is in the place of a link."""
-    return not (paths.plain or public_path.is_symlink() or is_managed_file(paths, public_path))
+    return not (paths.uses_plain_files or public_path.is_symlink() or is_managed_file(paths, public_path))

@@ -99,9 +99,9 @@ class RemoveNodeForm(msgspec.Struct, frozen=True, kw_only=True):
     forget: str
 
 
-@routes.get("/ring")
+@routes.get("/ring", endpoint="ring")
 @describe_route({200: ClusterNodeListResponse, 303: Nothing}, security=())
-async def ring() -> Response:
+async def show_ring() -> Response:
     """List the cluster nodes.
 
     Returns all nodes as seen by the node that answers. Browsers are redirected to the Cluster page.
@@ -109,10 +109,10 @@ async def ring() -> Response:
     return redirect_to_page("ui/cluster") if is_browser_request() else json_response(build_cluster_nodes_json())
 
 
-@routes.post("/ring")
+@routes.post("/ring", endpoint="forget")
 @runs_on_leader("ring.forget")
 @describe_admin_route({302: Nothing}, form=RemoveNodeForm, problems=(*WRITE_PROBLEMS, 404, 409))
-async def forget() -> Response:
+async def remove_ring_member() -> Response:
     """Remove a dead node from the cluster.
 
     Use this only for a node that will not come back. The node no longer counts as a voter, so the remaining nodes need
@@ -132,9 +132,9 @@ async def forget() -> Response:
     return Response(b"", 302, headers={"Location": "#"})
 
 
-@routes.get("/ring/leader")
+@routes.get("/ring/leader", endpoint="leader")
 @describe_route({200: LeaderResponse}, security=(), problems=(503,))
-async def leader() -> Response:
+async def show_leader() -> Response:
     """Show the cluster's leader.
 
     Returns 503 while the cluster has no leader.
@@ -142,9 +142,9 @@ async def leader() -> Response:
     return _build_leader_response()
 
 
-@routes.get("/memberlist")
+@routes.get("/memberlist", endpoint="memberlist")
 @describe_route({200: MemberlistResponse}, security=())
-async def memberlist() -> Response:
+async def show_memberlist() -> Response:
     """Show details of the cluster nodes.
 
     Returns the details of all nodes, and the gossip statistics of the node that answers.
@@ -157,10 +157,10 @@ async def memberlist() -> Response:
     )
 
 
-@resync_routes.post("/resync")
+@resync_routes.post("/resync", endpoint="resync")
 @runs_on_leader("storage.resync")
 @describe_admin_route({200: ResyncResponse}, problems=WRITE_PROBLEMS)
-async def resync() -> Response:
+async def resync_cluster() -> Response:
     """Resync the cluster with storage now.
 
     Reads all certificates and tokens from storage, updates the in-memory state of all nodes, and returns the

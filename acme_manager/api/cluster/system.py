@@ -153,9 +153,9 @@ class MetricsQuery(msgspec.Struct, frozen=True, kw_only=True):
     ] = "all"
 
 
-@routes.get("/health")
+@routes.get("/health", endpoint="health")
 @describe_route({200: Text}, security=())
-async def health() -> Response:
+async def show_health() -> Response:
     """Check that the server is running (liveness probe).
 
     Does not check storage or other dependencies: use `/ready` for that.
@@ -163,9 +163,9 @@ async def health() -> Response:
     return _plain_text_response("Server is healthy")
 
 
-@routes.get("/ready")
+@routes.get("/ready", endpoint="ready")
 @describe_route({200: ReadinessResponse, 503: ReadinessResponse}, security=())
-async def ready() -> Response:
+async def show_readiness() -> Response:
     """Check that the node is ready to serve requests (readiness probe).
 
     Returns the status of each component. The HTTP status is 503 if a component that this node needs has failed, or
@@ -203,11 +203,11 @@ async def _build_readiness_response(additional_checks: HealthResults, isolation_
     return json_response(ReadinessResponse(ready=is_ready, parts=parts), 200 if is_ready else 503)
 
 
-@routes.get("/.well-known/acme-challenge", defaults={"token": ""})
-@routes.get("/.well-known/acme-challenge/", defaults={"token": ""})
-@routes.get("/.well-known/acme-challenge/<token>")
+@routes.get("/.well-known/acme-challenge", defaults={"token": ""}, endpoint="challenge")
+@routes.get("/.well-known/acme-challenge/", defaults={"token": ""}, endpoint="challenge")
+@routes.get("/.well-known/acme-challenge/<token>", endpoint="challenge")
 @describe_route({200: Text}, security=(), problems=(400, 404))
-async def challenge(token: str) -> Response:
+async def answer_http01_challenge(token: str) -> Response:
     """Serve the response to an HTTP-01 challenge.
 
     CAs call this route to validate a domain (RFC 8555 section 8.3).
@@ -217,9 +217,9 @@ async def challenge(token: str) -> Response:
     return _plain_text_response(await current_services().challenges.get_key_authorization(token))
 
 
-@routes.get("/metrics")
+@routes.get("/metrics", endpoint="metrics")
 @describe_route({200: Text}, query=MetricsQuery, security=(), problems=(400,))
-async def metrics() -> Response:
+async def show_metrics() -> Response:
     """Return Prometheus metrics.
 
     The `Accept` header selects the format. With `certificates=due`, only certificates whose renewal is due or failing
@@ -245,18 +245,18 @@ async def metrics() -> Response:
     return Response(compressed, content_type=content_type, headers={"Content-Encoding": "gzip"})
 
 
-@routes.get("/problems")
+@routes.get("/problems", endpoint="problems")
 @describe_route({200: Text}, security=())
-async def problems() -> Response:
+async def list_problem_types() -> Response:
     """List all API error types with their explanations."""
     return _plain_text_response(
         "\n".join(f"{kind.slug} ({kind.status})\n  {kind.title}.\n  {kind.explanation}\n" for kind in ALL_PROBLEM_KINDS)
     )
 
 
-@routes.get("/problems/<slug>")
+@routes.get("/problems/<slug>", endpoint="problem")
 @describe_route({200: Text}, security=(), problems=(404,))
-async def problem(slug: str) -> Response:
+async def show_problem_type(slug: str) -> Response:
     """Explain an API error type.
 
     The `type` field of an error response (RFC 9457) links to this route.
@@ -271,10 +271,10 @@ def _plain_text_response(text: str) -> Response:
     return Response(text, content_type="text/plain; charset=utf-8")
 
 
-@plugin_routes.get("/api/v1/plugins")
+@plugin_routes.get("/api/v1/plugins", endpoint="plugins")
 @runs_on_leader()
 @describe_admin_route({200: list[PluginResponse]}, problems=(401, 503))
-async def plugins() -> Response:
+async def list_plugins() -> Response:
     """List plugins.
 
     Returns the plugins in the order of the configuration, each with its latest run. Plugins run only on the leader.
@@ -307,21 +307,21 @@ async def list_workers() -> Response:
     return json_response(describe_worker_runs())
 
 
-@swagger_routes.get("", defaults={"folder": "swagger/"})
-@swagger_routes.get("/", defaults={"folder": ""})
-async def start(folder: str) -> Response:
+@swagger_routes.get("", defaults={"folder": "swagger/"}, endpoint="start")
+@swagger_routes.get("/", defaults={"folder": ""}, endpoint="start")
+async def redirect_to_swagger_ui(folder: str) -> Response:
     """Redirect to the Swagger UI. The URL is relative, so that it works under any path prefix."""
     return Response(b"", 302, headers={"Location": f"{folder}index.html"})
 
 
-@swagger_routes.get("/index.html")
-async def page() -> Response:
+@swagger_routes.get("/index.html", endpoint="page")
+async def show_swagger_ui() -> Response:
     """Return the Swagger UI."""
     return Response(_SWAGGER_PAGE, headers=_SWAGGER_SECURITY_HEADERS, content_type="text/html; charset=utf-8")
 
 
-@swagger_routes.get("/doc.json")
-async def openapi() -> Response:
+@swagger_routes.get("/doc.json", endpoint="openapi")
+async def show_openapi_document() -> Response:
     """Return the OpenAPI document."""
     # Without `servers`, routes are relative to the host. Not all clients resolve a relative URL in `servers`.
     may_have_prefix = current_request().may_have_proxy_path_prefix(current_services().settings.config.ui.external_url)
@@ -331,8 +331,8 @@ async def openapi() -> Response:
     return json_response(extensions[_OPENAPI_EXTENSION] | ({"servers": [{"url": ".."}]} if may_have_prefix else {}))
 
 
-@swagger_routes.get("/<file>")
-async def asset(file: str) -> Response:
+@swagger_routes.get("/<file>", endpoint="asset")
+async def serve_swagger_asset(file: str) -> Response:
     """Return a file of the Swagger UI."""
     if file == "start.js":
         return Response(_SWAGGER_START_SCRIPT, content_type="text/javascript; charset=utf-8")

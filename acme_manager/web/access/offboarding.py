@@ -1,4 +1,4 @@
-"""The pages that review the access of a person, token or team, offboard a person, and review a restore."""
+"""The pages that review the access of a person, token or team, and offboard a person."""
 
 from __future__ import annotations
 
@@ -8,7 +8,6 @@ from quart import Blueprint, Response
 
 from acme_manager.actions.access.offboarding import (
     AccessReviewQuery,
-    complete_restore_review,
     offboard_person,
     parse_person,
     readmit_user,
@@ -78,25 +77,3 @@ async def submit_readmit(viewer: Viewer, form: Form) -> Response:
     """Let an offboarded user log in again."""
     await readmit_user(viewer, form["user"])
     return redirect_to("offboarding", flash="user-readmitted")
-
-
-@routes.get("/restore-review")
-async def show_restore_review_page() -> Response:
-    """List the tokens that a restore may have brought back."""
-    viewer = await require_admin_or_auditor()
-    reviews = current_services().access.restore_reviews
-    review = reviews.get_open_review()
-    return await render_page(
-        "access/restore_review.html",
-        viewer,
-        review=review,
-        held_certificates=reviews.list_held_certificates(),
-        page=await paginate(await reviews.list_restored_tokens(review) if review else (), attrgetter("sort_key")),
-    )
-
-
-@form_handler(routes, "restore-review", "storage.review")
-async def submit_complete_restore_review(viewer: Viewer, _form: Form) -> Response:
-    """Complete the review of a restore."""
-    await complete_restore_review(viewer)
-    return redirect_to("./", flash="restore-reviewed")
