@@ -20,11 +20,12 @@ _SETTLE_SECONDS = 60.0  # after loading, until all long-lived objects for each c
 # With a much longer interval, too many records would have been replaced. With a much shorter one, too much garbage
 # would be frozen permanently.
 _FREEZE_INTERVAL_SECONDS = 86400.0
-_MAX_TASKS_FOR_FULL_COLLECTIONS = 2000  # a waiting agent has four tasks
+_MAX_TASKS_FOR_FULL_COLLECTIONS = 1500  # a waiting agent has three tasks
 _YOUNG_COLLECTION_INTERVAL_SECONDS = 0.5
+_YOUNG_COLLECTIONS_PER_TASK_COUNT = 20  # Trio's statistics visit every socket, which costs more than a collection
 _UNREACHABLE_THRESHOLD = 2**31 - 1
 _HEAP_CHECK_INTERVAL_SECONDS = 60.0
-_HEAP_BLOCKS_PER_TASK = 100  # a quarter of a waiting agent's allocations
+_HEAP_BLOCKS_PER_TASK = 130  # a third of a waiting agent's allocations
 _OLDEST_GENERATION = 2
 _SLOW_COLLECTION_SECONDS = 0.1
 _INITIAL_SECONDS_PER_BLOCK = 0.5e-6  # until a collection of the whole heap has been measured
@@ -63,7 +64,7 @@ async def limit_gc_pauses() -> None:
             if _count_tasks() > _MAX_TASKS_FOR_FULL_COLLECTIONS:
                 is_suspended = True
                 gc.set_threshold(thresholds[0], thresholds[1], _UNREACHABLE_THRESHOLD)
-                gc.collect(1)
+                await _collect_young_objects_on_timer()
             elif is_suspended:
                 is_suspended = False
                 gc.freeze()  # otherwise the next collection would scan everything that has accumulated
@@ -71,6 +72,14 @@ async def limit_gc_pauses() -> None:
     finally:
         gc.callbacks.remove(freezer)
         gc.set_threshold(*thresholds)
+
+
+async def _collect_young_objects_on_timer() -> None:
+    """Run the young collections until the tasks are to be counted again."""
+    gc.collect(1)
+    for _ in range(_YOUNG_COLLECTIONS_PER_TASK_COUNT - 1):
+        await trio.sleep(_YOUNG_COLLECTION_INTERVAL_SECONDS)
+        gc.collect(1)
 
 
 class _SurvivorFreezer:

@@ -63,7 +63,7 @@ async def test_many_connections_keep_young_generations_small_and_suspend_full_co
             assert garbage() is None
             assert not any(young is waiting_request for young in (*gc.get_objects(0), *gc.get_objects(1)))
             assert gc.get_threshold()[2] > 10**9
-        await trio.sleep(1)
+        await trio.sleep(11)
         assert gc.get_threshold() == thresholds
 
 
