@@ -11,10 +11,11 @@ from urllib.parse import unquote_plus
 
 import msgspec
 import trio
-from hypercorn.typing import HTTPScope
+from hypercorn.typing import ASGIReceiveCallable, ASGISendCallable, HTTPScope
 from quart import Blueprint, Quart, Request, Response
 from quart.routing import QuartRule
 from quart.typing import ResponseReturnValue
+from quart.wrappers.request import Body
 from quart_trio import QuartTrio
 from quart_trio.asgi import TrioASGIHTTPConnection
 from werkzeug.datastructures import Headers
@@ -104,16 +105,20 @@ class ShieldedResponseConnection(TrioASGIHTTPConnection):
             request.body = request.body_class(request.content_length, MAX_CRL_BODY_BYTES)
         return request
 
-    async def handle_request(self, nursery: trio.Nursery, request: ApiRequest, send: object) -> None:  # type: ignore[override]
-        """Send the response, then cancel the request's nursery."""
-        response = await self.app.handle_request(request)
-        stream_timeout = getattr(response, "timeout", ...)
-        if stream_timeout is ...:
-            with trio.move_on_after(self.app.config["RESPONSE_TIMEOUT"], shield=True):
-                await self._send_response(send, response)  # type: ignore[arg-type]
-        else:
-            await self._send_streamed_response(send, response, stream_timeout)  # type: ignore[arg-type]
-        nursery.cancel_scope.cancel()
+    async def __call__(self, receive: ASGIReceiveCallable, send: ASGISendCallable) -> None:
+        """Serve one request, until its response has been sent or its client has disconnected."""
+        request = self._create_request_from_scope(send)
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(_receive_until_disconnect, receive, request.body, nursery.cancel_scope)
+            response = await self.app.handle_request(request)
+            del request  # thousands of event streams would keep their parsed requests in memory
+            stream_timeout = getattr(response, "timeout", ...)
+            if stream_timeout is ...:
+                with trio.move_on_after(self.app.config["RESPONSE_TIMEOUT"], shield=True):
+                    await self._send_response(send, response)
+            else:
+                await self._send_streamed_response(send, response, stream_timeout)  # type: ignore[arg-type]
+            nursery.cancel_scope.cancel()
 
     async def _send_streamed_response(self, send: _AsgiSend, response: Response, timeout: float) -> None:
         """Send a streamed response until the client disconnects. Only the last chunk is shielded from cancellation."""
@@ -125,6 +130,17 @@ class ShieldedResponseConnection(TrioASGIHTTPConnection):
                 await send(event)
 
             await self._send_response(send_shielding_last_chunk, response)  # type: ignore[arg-type]
+
+
+async def _receive_until_disconnect(receive: ASGIReceiveCallable, body: Body, request_scope: trio.CancelScope) -> None:
+    """Fill a request's body, and cancel the request when its client disconnects."""
+    message = await receive()
+    while message["type"] == "http.request":
+        body.append(message.get("body", b""))
+        if not message.get("more_body"):
+            body.set_complete()
+        message = await receive()
+    request_scope.cancel()
 
 
 class _RouteWithoutUrlBuilder(QuartRule):

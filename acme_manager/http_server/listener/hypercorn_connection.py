@@ -34,7 +34,7 @@ from hypercorn.typing import ASGIFramework, ConnectionState
 from acme_manager.http_server.listener.capacity import ConnectionLimits
 from acme_manager.http_server.tls.handshake import TlsHandshakeFailed, accept_tls_handshake, discard_tls_stream
 from acme_manager.net.h11_workaround import prevent_header_backtracking
-from acme_manager.util.concurrency import BurstLimiter
+from acme_manager.util.concurrency import BurstLimiter, FastAcquire
 
 prevent_header_backtracking()
 
@@ -236,7 +236,7 @@ class HttpServerConnection(TCPServer):
                 await self.protocol_send(RawData(protocol.connection.data_to_send()))
 
     async def _flush_unsent_data(self) -> None:
-        async with self.send_lock:
+        async with FastAcquire(self.send_lock):
             data = bytes(self._unsent)
             self._unsent = bytearray()
             with self._shared_state.open_write_scope() as scope:

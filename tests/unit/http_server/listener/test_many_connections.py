@@ -5,12 +5,13 @@ from __future__ import annotations
 import gc
 import ssl
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
 
 import pytest
 import trio
 import trio.testing
+from quart import Response
 from quart_trio import QuartTrio
 
 from acme_manager.config.model import Flags
@@ -91,6 +92,27 @@ async def test_closed_connection_is_freed_without_garbage_collection(ending: str
     assert not [item for item in remaining if type(item) is ssl.SSLObject and item.server_side]
     names = {type(item).__name__ for item in remaining}
     assert not names & {"HttpServerConnection", "H11Protocol", "HTTPStream", "TrioRequest"}
+
+
+@pytest.mark.usefixtures("without_garbage_collection")
+async def test_open_stream_does_not_keep_its_request() -> None:
+    app = create_app()
+
+    async def generate_events() -> AsyncIterator[bytes]:
+        yield b"event"
+        await trio.sleep_forever()
+
+    @app.get("/")
+    async def respond() -> Response:
+        response = Response(generate_events(), headers={"X-Accel-Buffering": "no"})
+        response.timeout = SOON
+        return response
+
+    with trio.fail_after(SOON):
+        async with serving(app) as server, await server.connect() as stream:
+            await stream.send_all(REQUEST)
+            assert (await stream.receive_some()).startswith(b"HTTP/1.1 200")
+            assert "TrioRequest" not in {type(item).__name__ for item in gc.get_objects()}
 
 
 def build_client_hello() -> bytes:
