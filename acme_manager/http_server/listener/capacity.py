@@ -14,7 +14,7 @@ from acme_manager.errors import NodeBusy
 from acme_manager.http_server.requests.request import ApiRequest, current_request
 
 REQUEST_LIMITER_EXTENSION = "acme_manager_shares"
-_MAX_CONNECTIONS = 5000  # a waiting connection takes 0.1 MB
+_MAX_CONNECTIONS = 7000  # so that two of three nodes hold 10,000 agents; a waiting connection takes up to 0.1 MB
 _RESERVED_OPEN_FILES = 1000  # for storage, gossip, CAs, DNS, plugins and the node's other work
 _HEADROOM_DIVISOR = 8  # requests may exceed a limit by an eighth if event streams have filled the limit
 _MAX_WATCHED_CERTIFICATES_PER_OWNER = 250_000  # in all waiting requests together; each takes about 200 bytes

@@ -110,7 +110,7 @@ class PortConnectionHandler:
                 if self._refused.should_log():
                     _log.warning(
                         "new connections are refused because this node has reached its connection limit (shown as "
-                        "'most'). If that limit is below 5000, raise the open file limit (LimitNOFILE). Otherwise, "
+                        "'most'). If that limit is below 7000, raise the open file limit (LimitNOFILE). Otherwise, "
                         "add nodes",
                         most=self.shared.capacity.max_connections,
                     )

@@ -23,7 +23,7 @@ from acme_manager.util.concurrency import CooperativeIterator, WakeupEvent
 _PUBLISH_INTERVAL_SECONDS = 30.0
 _GRACE_SECONDS = 60.0  # an agent has no stream while it fetches a change, or moves to another node
 _HASH_BYTES = 6
-_MAX_PUBLISHED_HOSTS = 8000  # twice a node's streams; a node attribute takes at most 64 KiB
+_MAX_PUBLISHED_HOSTS = 10_000  # nearly twice a node's streams; a node attribute takes at most 64 KiB
 
 
 class _Agent(NamedTuple):

@@ -34,6 +34,10 @@ def test_limits_reserve_file_descriptors_and_cap_owner_below_half(files: int) ->
         assert limits.max_requests_per_owner > 1000, "hosts of one owner that all follow one node"
 
 
+def test_two_nodes_hold_ten_thousand_agents() -> None:
+    assert 2 * ConnectionLimits.from_open_file_limit(65_536).max_requests > 10_000
+
+
 @asynccontextmanager
 async def open_long_polls(
     server: Server, headers: Mapping[str, str], count: int
