@@ -44,6 +44,7 @@ _PROGRAMS = {  # the package of each program, and the benchmarks and contenders 
     "lego": ("lego", ("lego", "plugins")),
     "certbot": ("certbot", ("certbot",)),
     _CERTBOT_PLUGIN: ("python3-certbot-dns-rfc2136", ("certbot",)),
+    "curl": ("curl", ("connections",)),
     "wrk": ("wrk", ("api",)),
     "ip": ("iproute2", ("sites",)),
     "chromium-headless-shell": ("chromium-headless-shell", ("ui",)),

@@ -1,7 +1,8 @@
 """Measures three nodes with 10,000 idle agents: memory, CPU time, and the reconnects after a follower's restart.
 
-The agents are simulated (simulated_agents.py). They belong to five owners, because a node accepts 2,000 waiting agents
+The agents are simulated (simulated_agents.py). They belong to five owners, because a node accepts 2,800 waiting agents
 for each owner, and share 50 certificates and tokens. Their last reports are in storage before the nodes start.
+These reports are an hour old, so the leader replicates each new report, as it does for a real idle agent.
 """
 
 from __future__ import annotations
@@ -23,6 +24,7 @@ import attrs
 import trio
 from msgspec.structs import replace
 
+from acme_manager.domain.access.token import decode_bearer_token
 from acme_manager.domain.certificates.certificate import Certificate, StoredCertificate, encode_quoted_text
 from acme_manager.domain.cluster.formats import RECORD_OWNER
 from acme_manager.domain.hosts.event_stream import HEARTBEAT_INTERVAL_SECONDS
@@ -35,8 +37,8 @@ from tests.bench.figures import say, table
 from tests.bench.machine import cpu_of, load
 from tests.bench.parts import BenchFailed
 from tests.bench.ring_start import memory_of, ready
-from tests.bench.simulated_agents import REQUEST_ERRORS, Fleet, SimulatedAgent, build_report, connect
-from tests.parts.cluster import ZONE, open_cluster
+from tests.bench.simulated_agents import Fleet, SimulatedAgent, build_report, connect
+from tests.parts.cluster import ZONE, Cluster, open_cluster
 from tests.parts.node import Node
 from tests.parts.openbao import CERTIFICATES, ENGINE, OpenBao
 from tests.parts.source_tree import SourceTree
@@ -63,21 +65,25 @@ _IDLE_MEMORY = "memory with agents, MB"
 _Figures = dict[str, list[float]]  # for the leader and the two followers
 
 
-def _build_host_record(certificates: Sequence[Certificate], number: int) -> Record:
+def _build_host_record(certificates: Sequence[Certificate], tokens: Sequence[str], number: int) -> Record:
     certificate = certificates[number % len(certificates)]
+    token_id, _ = decode_bearer_token(tokens[number % len(tokens)])
     report = build_report(number, certificate)
-    host = HostReport(owner=certificate.owner, report=report, at=to_unix_milliseconds(SystemClock().now()), size=0)
+    reported_at = to_unix_milliseconds(SystemClock().now() - timedelta(hours=1))
+    host = HostReport(owner=certificate.owner, report=report, at=reported_at, size=0, senders=(token_id,))
     path = keys.HOST.build_path(CERTIFICATES, host.owner, report.host)
     return path, {"owner": RECORD_OWNER, "last": encode_host_report(host).decode()}
 
 
-async def _store_reports(bao: OpenBao, tls: ssl.SSLContext, certificates: Sequence[Certificate], count: int) -> None:
+async def _store_reports(
+    bao: OpenBao, tls: ssl.SSLContext, certificates: Sequence[Certificate], tokens: Sequence[str], count: int
+) -> None:
     """Write each host's report to storage. `Connection` needs a fraction of the CPU time that httpx needs."""
 
     async def store_share(first: int) -> None:
         async with connect(bao.url, tls, bao.root_token, f"/v1/{ENGINE}/data/") as connection:
             for number in range(first, count, _MAX_CONCURRENT_WRITES):
-                path, record = _build_host_record(certificates, number)
+                path, record = _build_host_record(certificates, tokens, number)
                 await connection.request("POST", path, {"data": record})
 
     async with trio.open_nursery() as nursery:
@@ -160,16 +166,17 @@ async def _wait_until_connected(nodes: Sequence[Node], count: int) -> list[int]:
 
 
 async def _probe_api(fleet: Fleet, node: Node, latencies: list[float]) -> None:
-    """List certificates on a new connection again and again. A failure counts as an infinite latency."""
+    """List certificates on a new connection again and again. A failure counts as an infinite latency.
+
+    curl measures the time, because the reconnecting agents delay this process by seconds.
+    """
+    command = ["curl", "--silent", "--fail", "--insecure", "--noproxy", "*", "--max-time", str(_PROBE_TIMEOUT_SECONDS)]
+    command += ["--header", "@-", "--output", "/dev/null", "--write-out", "%{time_total}"]
+    command.append(f"{node.url}/api/v1/certificate/metadata")
+    header = f"Authorization: Bearer {fleet.tokens[0]}".encode()
     while True:
-        started_at = trio.current_time()
-        try:
-            with trio.fail_after(_PROBE_TIMEOUT_SECONDS):
-                async with connect(node.url, fleet.tls, fleet.tokens[0]) as connection:
-                    await connection.request("GET", "/certificate/metadata")
-            latencies.append(trio.current_time() - started_at)
-        except REQUEST_ERRORS:
-            latencies.append(math.inf)
+        result = await trio.run_process(command, stdin=header, capture_stdout=True, check=False)
+        latencies.append(math.inf if result.returncode else float(result.stdout))
         await trio.sleep(_PROBE_INTERVAL_SECONDS)
 
 
@@ -260,18 +267,17 @@ async def _measure_source(source: SourceTree, count: int) -> _Figures:
             stored = [_build_stored_certificate(stock, number) for number in range(_CERTIFICATES)]
             certificates = [secret.certificate for secret in stored]
             await store(cluster.bao, range(_CERTIFICATES), lambda number: record_of(stored[number]))
-            await _store_reports(cluster.bao, tls, certificates, count)
-            say("the reports of all hosts are in storage")
-            for node in cluster.nodes:
-                node.use(cluster.bao)  # not through the proxy in this busy process
-                node.program.start()
-            for node in cluster.nodes:
-                await ready(node, within=_TIMEOUT_SECONDS)
-            leader = await cluster.wait_until_formed(within=_TIMEOUT_SECONDS)
+            leader = await _start_nodes(cluster)
             tokens = [
                 await leader.new_token(f"team{number % _OWNERS}", scope=["read"], domains=[f"site{number}.{ZONE}"])
                 for number in range(_CERTIFICATES)
             ]
+            async with trio.open_nursery() as nursery:  # the reports name the tokens, and are loaded at the start
+                for node in cluster.nodes:
+                    nursery.start_soon(node.program.stop)
+            await _store_reports(cluster.bao, tls, certificates, tokens, count)
+            say("the reports of all hosts are in storage")
+            leader = await _start_nodes(cluster)
             nodes = [leader, *cluster.others(leader)]
             fleet = Fleet(urls=[node.url for node in nodes], tokens=tokens, certificates=certificates, tls=tls)
             earlier_losses = _count_lost_leaderships(nodes)
@@ -280,6 +286,16 @@ async def _measure_source(source: SourceTree, count: int) -> _Figures:
             if await cluster.wait_for_leader() is not leader:
                 say("the leader has changed during the run, so the columns may be mixed up")
             return figures
+
+
+async def _start_nodes(cluster: Cluster) -> Node:
+    """Start all nodes, and return the leader."""
+    for node in cluster.nodes:
+        node.use(cluster.bao)  # not through the proxy in this busy process
+        node.program.start()
+    for node in cluster.nodes:
+        await ready(node, within=_TIMEOUT_SECONDS)
+    return await cluster.wait_until_formed(within=_TIMEOUT_SECONDS)
 
 
 def _count_lost_leaderships(nodes: Sequence[Node]) -> int:

@@ -94,7 +94,7 @@ async def connect(url: str, tls: ssl.SSLContext, token: str, base_path: str = "/
         yield Connection(stream, token, base_path)
 
 
-def build_report(number: int, certificate: Certificate, version: str = "bench") -> AgentHostReport:
+def build_report(number: int, certificate: Certificate) -> AgentHostReport:
     """Return the report of a host that serves one certificate."""
     installed = InstalledCertificate(
         issuer=certificate.issuer,
@@ -102,7 +102,7 @@ def build_report(number: int, certificate: Certificate, version: str = "bench") 
         fingerprint=certificate.fingerprint,
         served=ServedCertificateProbe(ok=True),
     )
-    return AgentHostReport(host=f"host-{number:05}", version=version, certificates=(installed,))
+    return AgentHostReport(host=f"host-{number:05}", version="bench", certificates=(installed,))
 
 
 @attrs.define(kw_only=True)
@@ -222,6 +222,6 @@ class SimulatedAgent:
                 self._fleet.counts["lists"] += 1
             if needs_report:
                 certificate = self._fleet.certificates[self._token_index]
-                report = build_report(self._number, certificate, f"{trio.current_time()}")  # changed, so it is stored
+                report = build_report(self._number, certificate)
                 await connection.request("POST", "/certificate/report", host_report_to_json(report))
                 self._fleet.counts["reports"] += 1
