@@ -68,13 +68,10 @@ class _HandshakeTimeoutStream(PrefixReplayStream):
         super().__init__(stream, b"")
         self._timeout = timeout
         self._seconds_left = timeout
-        self.is_handshake_done = False
         self._has_received_hello = False
 
     @override
     async def receive_some(self, max_bytes: int | None = None) -> bytes | bytearray:
-        if self.is_handshake_done:
-            return await super().receive_some(max_bytes)
         started_at = trio.current_time()
         with trio.fail_after(max(self._seconds_left, 0.0)):
             data = await super().receive_some(max_bytes)  # data that has arrived is received even after the deadline
@@ -121,7 +118,7 @@ async def accept_tls_handshake(stream: Any, context: ssl.SSLContext, timeout: fl
     )
     with suppress(trio.BrokenResourceError, trio.TooSlowError):
         await tls_stream.do_handshake()
-        timed_stream.is_handshake_done = True
+        tls_stream.transport_stream = stream  # the limits apply only to the handshake
         return tls_stream
     discard_tls_stream(tls_stream)
     with trio.move_on_after(timeout), suppress(trio.BrokenResourceError):
