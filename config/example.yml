@@ -44,8 +44,9 @@ common:
   # The install command and PKCS#12 downloads need a key that the server generated.
   # server_managed_keys: true
 
-  # Record every download of a private key from the API in the audit log. Default: false.
-  # audit_key_reads: false
+  # By default, the audit log records the first download of each private key by each credential. true also counts
+  # repeated downloads, and false records no downloads from the API.
+  # audit_key_reads: true
 
   # Compare TLSA records (DANE) in DNS with certificates, and raise an alert if they differ (docs/certificates/dane.md). Default: true.
   # tlsa_check: true

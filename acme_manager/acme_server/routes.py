@@ -295,6 +295,7 @@ async def _create_order_on_leader(request: VerifiedAcmeRequest, issuer: str) -> 
         address=describe_client_address(),
     )
     current_request().audit_object = order.certificate
+    current_request().changes_only_memory = True
     return _build_order_response(order, 201)
 
 

@@ -72,6 +72,8 @@ class AuditEntry(msgspec.Struct, frozen=True, kw_only=True):
     - `count`: the number of similar requests that were refused or failed within one minute.
     - `source`: the IP address that the request came from.
     - `forwarded_for`: the `X-Forwarded-For` header, which any client can forge.
+    - `serial`, `names`: of the certificate that was issued or revoked, or whose private key was read.
+    - `id`: identifies the entry, also in the logs of the nodes.
     """
 
     number: int
@@ -92,6 +94,9 @@ class AuditEntry(msgspec.Struct, frozen=True, kw_only=True):
     forwarded_for: str = ""
     request_id: str = ""
     node: str = ""
+    serial: str = ""
+    names: str = ""
+    id: str = ""
 
 
 class AuditPageResponse(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):

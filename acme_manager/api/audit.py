@@ -20,6 +20,7 @@ from acme_manager.domain.access.filter import ALL_CERTIFICATES, CertificateAcces
 from acme_manager.domain.access.token import Scope
 from acme_manager.domain.audit import (
     AuditChainBreak,
+    AuditGap,
 )
 from acme_manager.http_server.openapi import API_KEY_SCHEME, BEARER_SCHEME, Csv, Lines, describe_route
 from acme_manager.http_server.requests.auth import (
@@ -67,6 +68,7 @@ class AuditVerificationResponse(msgspec.Struct, frozen=True, kw_only=True):
     """The result of an integrity check of the audit log, which is stored in numbered segments.
 
     - `ok`: true if no checked segment was altered. Otherwise `breaks` lists the alterations.
+    - `gaps`: the periods in which entries may be missing, for example after a restore. Gaps don't affect `ok`.
     - `first`, `last`: the numbers of the oldest and the newest segment.
     - `next`: the segment to send as `begin` to continue the check, or 0 if the check is complete.
     - `digest`: the hash of the newest segment. The node that stored the segment also wrote this hash to its log, so you
@@ -81,6 +83,7 @@ class AuditVerificationResponse(msgspec.Struct, frozen=True, kw_only=True):
     next: int
     breaks: list[AuditChainBreakResponse]
     digest: str
+    gaps: list[AuditGap]
 
 
 @routes.get("")

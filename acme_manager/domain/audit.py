@@ -17,11 +17,13 @@ import msgspec
 from acme_manager.domain.certificates.names import normalize_for_search
 from acme_manager.domain.limits.sizes import truncate_text
 from acme_manager.domain.text.sanitize import remove_private_keys
+from acme_manager.domain.times import format_rfc3339, from_unix_milliseconds
 
 SYSTEM_ACTOR = "system"  # the actor of actions that no user requested
 ENROLLMENT_ACTOR = "enrollment token"  # a host that has no API token yet
 INVITATION_ACTOR = "invitation code"  # a node that joins the cluster
 MAX_AUDIT_TEXT_CHARACTERS = 256
+_MAX_NAMES_CHARACTERS = 2048
 
 _PEM_TO_END = re.compile(r"-----BEGIN .*", re.DOTALL)
 _REDACTED = "[cut out]"
@@ -31,10 +33,18 @@ _LEADING_ISSUER_FIELD = re.compile(r"issuer: (.*?); status before: ")
 
 def sanitize_audit_text(text: object) -> str:
     """Return a text that is safe for an audit entry: limited in length, on one line, and without PEM."""
-    sanitized = remove_private_keys(_PEM_TO_END.sub(_REDACTED, str(text)[: 4 * MAX_AUDIT_TEXT_CHARACTERS]))
+    return _sanitize_text(str(text), MAX_AUDIT_TEXT_CHARACTERS) if text != "" else ""
+
+
+def _sanitize_names(names: str) -> str:
+    return _sanitize_text(names, _MAX_NAMES_CHARACTERS)
+
+
+def _sanitize_text(text: str, max_characters: int) -> str:
+    sanitized = remove_private_keys(_PEM_TO_END.sub(_REDACTED, text[: 4 * max_characters]))
     if not sanitized.isprintable():
         sanitized = "".join(character if character.isprintable() else " " for character in sanitized)
-    return truncate_text(sanitized, MAX_AUDIT_TEXT_CHARACTERS)
+    return truncate_text(sanitized, max_characters)
 
 
 def format_actor_name(actor: str, purpose: str) -> str:
@@ -102,16 +112,85 @@ class AuditRecord:
     forwarded_for: str = _sanitized_text_field()  # the origin that the request claims, which can be forged
     request_id: str = _sanitized_text_field()
     node: str = _sanitized_text_field()
+    serial: str = _sanitized_text_field()  # of the certificate that was issued or revoked, or whose key was read
+    names: str = attrs.field(default="", converter=_sanitize_names)  # of that certificate, separated by spaces
+    id: str = _sanitized_text_field()  # the same in all copies of an entry; earlier releases drop it
 
     @property
     def refused(self) -> bool:
         """Whether the action was refused or failed."""
         return self.status >= 400
 
+    def has_action(self, action_or_group: str) -> bool:
+        """Return True if the entry records this action. A request also stands for its issuance and key download."""
+        actions = [self.action]
+        if self.serial and self.action in ORDER_ACTIONS:
+            actions.append(ISSUE_ACTION)
+            if self.detail.endswith(KEY_RETURNED_SUFFIX):
+                actions.append(KEY_READ_ACTION)
+        return any(f"{action}.".startswith(f"{action_or_group}.") for action in actions)
+
+
+class AuditOrigin(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """Who has caused a change, as in AuditRecord. `cause` names the bulk operation that the server carries out."""
+
+    actor: str = SYSTEM_ACTOR
+    purpose: str = ""
+    source: str = ""
+    forwarded_for: str = ""
+    request_id: str = ""
+    cause: str = ""
+
+    def to_entry_fields(self) -> dict[str, str]:
+        """Return the fields that an AuditRecord has too."""
+        fields = msgspec.structs.asdict(self)
+        del fields["cause"]
+        return fields
+
+
+SYSTEM_ORIGIN = AuditOrigin()
+
+
+def exclude_known_entries(entries: Iterable[AuditRecord], known: Iterable[AuditRecord]) -> list[AuditRecord]:
+    """Return the entries that are no copies of a known entry, or of an earlier entry in the list."""
+    ids = set[str]()
+    contents = set[Hashable]()  # of entries whose ID an earlier release has dropped
+    for entry in known:
+        if entry.id:
+            ids.add(entry.id)
+        else:
+            contents.add(_get_entry_content(entry))
+    new_entries = []
+    for entry in entries:
+        if entry.id not in ids and _get_entry_content(entry) not in contents:
+            new_entries.append(entry)
+            if entry.id:
+                ids.add(entry.id)
+    return new_entries
+
+
+def _get_entry_content(entry: AuditRecord) -> Hashable:
+    return entry.at, entry.node, entry.actor, entry.source, entry.action, entry.object, entry.detail, entry.count
+
+
+class AuditGap(msgspec.Struct, frozen=True):
+    """A period in which entries of the audit log may be missing. The times are in RFC 3339."""
+
+    since: str
+    until: str
+    cause: str
+
+
+def build_gap_entry(since_ms: int, until_ms: int, cause: str) -> AuditRecord:
+    """Return the entry that reports a gap. Its object is the period, as an ISO 8601 interval."""
+    since = format_rfc3339(from_unix_milliseconds(since_ms))
+    until = format_rfc3339(from_unix_milliseconds(until_ms + 999))  # rounded up
+    return AuditRecord(at=until_ms, actor=SYSTEM_ACTOR, action=GAP_ACTION, object=f"{since}/{until}", detail=cause)
+
 
 def audit_entry_to_json(entry: AuditRecord) -> dict[str, Any]:
     """Return the fields of an entry for storage and display, without those that have their default value."""
-    record = attrs.asdict(entry)
+    record = attrs.asdict(entry, recurse=False)
     return {name: value for name, value in record.items() if value and (name, value) != ("count", 1)}
 
 
@@ -181,7 +260,7 @@ class AuditSearchCriteria(msgspec.Struct, frozen=True, kw_only=True):
             (self.owner is None or entry.owner == self.owner)
             and self.since <= entry.at
             and (not self.until or entry.at <= self.until)
-            and (not self.action or entry.action == self.action or entry.action.startswith(self.action + "."))
+            and (not self.action or entry.has_action(self.action))
             and self.actor.casefold() in entry.actor.casefold()
             and self.object.casefold() in normalize_for_search(entry.object)
             and (not self.q or self._matches_query_text(entry))
@@ -190,12 +269,16 @@ class AuditSearchCriteria(msgspec.Struct, frozen=True, kw_only=True):
 
     def _matches_query_text(self, entry: AuditRecord) -> bool:
         query = self.q.casefold()
-        return any(query in normalize_for_search(getattr(entry, name)) for name in _TEXT_FIELDS)
+        return any(query in normalize_for_search(getattr(entry, name)) for name in _TEXT_FIELDS if name != "id")
 
 
 RENAME_ACTION = "certificate.rename"
 TRANSFER_TARGET_PREFIX = "now "
 """The start of the detail of a transfer's entry for the previous owner. The certificate's new ID follows."""
+GAP_ACTION = "audit.gap"
+ISSUE_ACTION = "certificate.issue"
+ORDER_ACTIONS = frozenset({"certificate.request", "certificate.update", "certificate.renew"})
+KEY_RETURNED_SUFFIX = "; private key returned"
 KEY_READ_ACTION = "key.read"
 DELETE_ACTION = "certificate.delete"
 RESTORE_ACTION = "certificate.restore"
@@ -263,7 +346,7 @@ class AuditRepeatThrottle:
 
     def admit_or_count(self, entry: AuditRecord, *, is_public_action: bool = False) -> bool:
         """Return True if the entry should be logged now. Otherwise it is counted for a later summary."""
-        key: Hashable = entry.source, entry.actor, entry.object
+        key: Hashable = entry.source, entry.actor, entry.object, entry.serial
         if not (entry.refused or is_public_action):
             if entry.action != KEY_READ_ACTION or not self._reads.can_track_group(key, _MAX_KEY_READ_GROUPS):
                 return True
@@ -297,18 +380,18 @@ _ACCOUNT = "ID of the account"
 _APPROVAL = "the requesting owner and the name"
 _DECISION_DETAIL = "the issuer, the previous status and the reason"
 _OFFBOARDING = "who was offboarded"
+_SERIAL_DETAIL = "the serial number, issuer and reason; the bulk operation, and who started it"
 _SELECTION = "the action and the number of certificates"
 
 AUDIT_ACTIONS: Mapping[str, AuditActionDescription] = {
     "certificate.request": AuditActionDescription("Requested a certificate", _CERTIFICATE),
     "certificate.update": AuditActionDescription("Edited a certificate", _CERTIFICATE, "the changed fields"),
     "certificate.renew": AuditActionDescription("Renewed a certificate", _CERTIFICATE),
+    ISSUE_ACTION: AuditActionDescription("Issued a certificate", _CERTIFICATE, _SERIAL_DETAIL),
     "certificate.replace_key": AuditActionDescription(
         "Started to replace a key", _CERTIFICATE, "the reason, and the bulk operation"
     ),
-    "certificate.revoke": AuditActionDescription(
-        "Revoked a certificate", _CERTIFICATE, "the bulk operation, and who started it"
-    ),
+    "certificate.revoke": AuditActionDescription("Revoked a certificate", _CERTIFICATE, _SERIAL_DETAIL),
     "certificate.delete": AuditActionDescription("Deleted a certificate", _CERTIFICATE),
     "certificate.label": AuditActionDescription(
         "Changed labels in bulk", "", "the added and removed labels, the number of certificates and the filters"
@@ -326,8 +409,13 @@ AUDIT_ACTIONS: Mapping[str, AuditActionDescription] = {
         "the name, and the new certificate",
     ),
     "certificate.dismiss": AuditActionDescription("Dismissed a failed request", _CERTIFICATE),
+    "certificate.clean_up": AuditActionDescription(
+        "Removed old versions of a certificate", _CERTIFICATE, "the numbers of the versions"
+    ),
     "key.download": AuditActionDescription("Downloaded a private key", _CERTIFICATE),
-    "key.read": AuditActionDescription("Read a private key through the API", _CERTIFICATE),
+    "key.read": AuditActionDescription(
+        "Read a private key through the API", _CERTIFICATE, "the serial number and the issuer"
+    ),
     "key.removed": AuditActionDescription(
         "Removed a pasted private key", _CERTIFICATE, "the field that contained the key"
     ),
@@ -440,6 +528,7 @@ AUDIT_ACTIONS: Mapping[str, AuditActionDescription] = {
     "api_key.remove": AuditActionDescription(
         "Detected that an API key was removed from the configuration", "name of the API key"
     ),
+    GAP_ACTION: AuditActionDescription("Detected a gap in the audit log", "the period", "the cause"),
     "login": AuditActionDescription("Logged in"),
     "login.refused": AuditActionDescription("Failed to log in"),
     "logout": AuditActionDescription("Logged out"),
@@ -528,6 +617,7 @@ class AuditChainVerifier:
     def __init__(self, previous_hash: str | None) -> None:
         self._previous_hash = previous_hash  # None if the previous segment is missing
         self.breaks: list[AuditChainBreak] = []
+        self.gaps: list[AuditGap] = []
         self.last = 0
         self.segments = 0
         self.entries = 0
@@ -541,10 +631,15 @@ class AuditChainVerifier:
             return
         entries = segment.get("entries")
         self.segments += 1
-        self.entries += len(parse_segment_entries(segment))
+        readable_entries = parse_segment_entries(segment)
+        self.entries += len(readable_entries)
+        for entry in readable_entries:
+            if entry.action == GAP_ACTION:
+                since, _, until = entry.object.partition("/")
+                self.gaps.append(AuditGap(since, until, entry.detail))
         if segment.get("number") != number:
             self._record_break(number, f"the segment was replaced by segment {segment.get('number')}")
-        elif not isinstance(entries, list) or len(parse_segment_entries(segment)) != len(entries):
+        elif not isinstance(entries, list) or len(readable_entries) != len(entries):
             self._record_break(number, "the segment has unreadable entries")
         if self._previous_hash is not None and segment.get("before") != self._previous_hash:
             self._record_break(number, "the previous segment, or its hash in this segment, has been changed")

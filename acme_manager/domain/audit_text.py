@@ -115,6 +115,8 @@ def get_audit_result(entry: AuditRecord) -> tuple[Severity, str]:
     """Return the severity and the label of an entry's result."""
     if entry.status in {HTTPStatus.UNAUTHORIZED, HTTPStatus.FORBIDDEN}:
         return Severity.BAD, "Denied"
+    if entry.error.startswith("outcome unknown"):
+        return Severity.WARN, "Unknown"
     if entry.refused:
         return Severity.BAD, "Rejected" if entry.status < HTTPStatus.INTERNAL_SERVER_ERROR else "Failed"
     if entry.action in _ALERT_RESULTS:
@@ -166,7 +168,7 @@ class AuditTextFilter:
 
     def _names_identifier(self, entry: AuditRecord) -> bool:
         """Return True if the text is a serial number or fingerprint that the entry has in any notation."""
-        numbers = _HEX_NUMBER.findall(entry.detail) if self._identifiers else ()
+        numbers = _HEX_NUMBER.findall(f"{entry.serial} {entry.detail}") if self._identifiers else ()
         return not self._identifiers.isdisjoint(map(normalize_serial, numbers))
 
     def _matches_text(self, entry: AuditRecord) -> bool:

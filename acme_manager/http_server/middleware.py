@@ -14,6 +14,7 @@ from prometheus_client import CollectorRegistry, Counter, Gauge, Histogram
 from quart import Response
 
 from acme_manager.domain.access.token import decode_bearer_token
+from acme_manager.domain.audit import AuditRecord
 from acme_manager.domain.certificates.certificate import CertificateId
 from acme_manager.domain.text.sanitize import remove_private_keys
 from acme_manager.errors import NotAuthenticated
@@ -22,12 +23,14 @@ from acme_manager.http_server.requests.request import (
     HOP_HEADER,
     PATHS_WITHOUT_TLS,
     ApiRequest,
+    build_audit_origin,
     build_audit_sender_fields,
     get_source_addresses,
     redact_request_credentials,
 )
 from acme_manager.observability.metrics import METRIC_PREFIX
 from acme_manager.services.access.tokens import Tokens
+from acme_manager.services.audit.change import AuditedChange
 from acme_manager.services.wiring import Services
 
 _log = structlog.get_logger(__name__)
@@ -172,29 +175,51 @@ def record_plain_http_client(services: Services, request: ApiRequest) -> None:
             services.activity.plain_http.record_caller(address, request.owner, request.headers.get("User-Agent", ""))
 
 
+def begin_audited_change(services: Services, request: ApiRequest, view: object) -> AuditedChange:
+    """Return the change that a request makes on the leader. `record_request_in_audit_log` finishes the change."""
+    if request.audited_change is None:
+        request.audited_change = AuditedChange(
+            services.audit,
+            functools.partial(_build_audit_entry, services, request, view),
+            functools.partial(build_audit_origin, request, services),
+            functools.partial(redact_request_credentials, request=request, tokens=services.access.tokens),
+        )
+    return request.audited_change
+
+
 def _write_audit_entry(services: Services, request: ApiRequest, view: object, response: Response | None) -> None:
+    status = _CLIENT_DISCONNECTED_STATUS if response is None else response.status_code
+    entry = _build_audit_entry(services, request, view, status)
+    change = request.audited_change
+    if change is not None:
+        request.audited_change = None  # breaks the reference cycle
+        change.finish(entry, is_unauthenticated=request.is_open_to_anonymous)
+    elif entry is not None:
+        services.audit.record_entry(entry, is_unauthenticated=request.is_open_to_anonymous)
+
+
+def _build_audit_entry(services: Services, request: ApiRequest, view: object, status: int) -> AuditRecord | None:
     action = request.audit_action
     if action == "" and request.method in _WRITE_METHODS:
         action = getattr(view, _AUDIT_ACTION_ATTRIBUTE, "")
     if not action or request.forwarded_to:
-        return  # the node that a request was forwarded to records it
+        return None  # the node that a request was forwarded to records it
     if not (request.actor or services.cluster.is_leader() or action == WRONG_API_KEY_ACTION):
-        return  # without a leader, nothing was done
-    status = _CLIENT_DISCONNECTED_STATUS if response is None else response.status_code
+        return None  # without a leader, nothing was done
+    is_disconnected = status == _CLIENT_DISCONNECTED_STATUS
     if request.continues_after_response:
         status = HTTPStatus.ACCEPTED.value
     if status == HTTPStatus.OK and request.failure and not request.audit_detail:
-        status = HTTPStatus.BAD_GATEWAY  # the response reports a failure of another service
+        status = HTTPStatus.BAD_GATEWAY.value  # the response reports a failure of another service
     texts = {
         **build_audit_sender_fields(request, services.cluster),
         "action": "login.refused" if action == "login" and status >= 400 else action,
         "owner": request.owner,
         "object": _get_audited_object_name(request),
-        "error": "the client disconnected before the response" if response is None else request.failure,
+        "error": "the client disconnected before the response" if is_disconnected else request.failure,
         "detail": request.audit_detail,
     }
-    services.audit.record_action(
-        is_unauthenticated=request.is_open_to_anonymous,
+    return services.audit.build_entry(
         status=status,
         **{name: redact_request_credentials(text, request, services.access.tokens) for name, text in texts.items()},
     )

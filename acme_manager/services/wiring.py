@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import asynccontextmanager
 from functools import partial
 
 import attrs
@@ -22,6 +23,8 @@ from acme_manager.services.activity.wiring import ActivityServices, make_activit
 from acme_manager.services.agent_streams.streams import AgentStreams
 from acme_manager.services.agent_streams.wiring import build_agent_streams
 from acme_manager.services.alerts.wiring import AlertServices, make_alert_services
+from acme_manager.services.audit.certificates import CertificateAudit
+from acme_manager.services.audit.context import store_audit_intent
 from acme_manager.services.audit.log import AuditLog
 from acme_manager.services.audit.wiring import make_audit_log
 from acme_manager.services.bulk_operations.actions import BulkOperations
@@ -96,6 +99,7 @@ class Services:
     acme_clients: AcmeClientQueries
     agent_streams: AgentStreams
     audit: AuditLog
+    certificate_audit: CertificateAudit
     tlsa: TlsaMonitor
     compliance: ComplianceReporter
     operations: BulkOperations
@@ -148,9 +152,16 @@ def make_node_deps(
     prefix = context.settings.vault.certificate_prefix
     guarded_storage = GuardedStorage(storage, ring.storage)
     dirty_log = DirtyLog(guarded_storage, prefix)
+
+    @asynccontextmanager
+    async def log_before_write(path: str) -> AsyncIterator[None]:
+        await store_audit_intent(path)
+        async with dirty_log.log_before_write(path):
+            yield
+
     return NodeDeps(
         context=context,
-        storage=GuardedStorage(storage, ring.storage, dirty_log.log_before_write),
+        storage=GuardedStorage(storage, ring.storage, log_before_write),
         unguarded_storage=storage,
         dirty_log=dirty_log,
         access_changes=AccessChangeLog(guarded_storage, ring, state, prefix),
@@ -187,8 +198,9 @@ def make_services(
     context = deps.context
     activity = make_activity_services(deps)
     audit = make_audit_log(deps, acme_clients)
+    certificate_audit = CertificateAudit(deps, audit)
     limits = build_limit_services(deps, activity.progress)
-    revocations = build_revocation_service(deps, activity.progress)
+    revocations = build_revocation_service(deps, activity.progress, certificate_audit)
     access = build_access_services(deps, audit, activity, acme_clients, revocations.unrevoked)
     issuing = build_issuance_service(
         deps,
@@ -218,7 +230,7 @@ def make_services(
     )
     impact = build_impact_analyzer(deps, activity, host_access, lifecycle.authorization, acme_clients, side_effects)
     operations = build_bulk_operations(
-        deps, lifecycle, issuing.open_orders, renewal.scheduler, limits.budgets, activity.reports, audit, impact
+        deps, lifecycle, issuing.open_orders, renewal.scheduler, limits.budgets, activity.reports, impact
     )
     leader = make_leader_services(deps, issuing, lifecycle, operations, access)
     catalogue = build_catalogue_services(deps, activity, renewal.plans)
@@ -260,6 +272,7 @@ def make_services(
         agent_streams=build_agent_streams(deps, activity, access, catalogue.hosts, health.isolation),
         acme_clients=acme_clients,
         audit=audit,
+        certificate_audit=certificate_audit,
         tlsa=tlsa,
         compliance=ComplianceReporter(
             deps=deps,
@@ -275,7 +288,7 @@ def make_services(
         impact=impact,
         certificate_moves=moves,
         metadata_changes=BulkMetadataChanges(operations=operations, certificates=lifecycle.actions, moves=moves),
-        cleanup=build_storage_cleanup(deps, revocations.revoker, activity.reports),
+        cleanup=build_storage_cleanup(deps, revocations.revoker, activity.reports, audit),
         preflight=build_preflight_checker(deps, activity.attempts, limits, lifecycle.authorization),
         private_cas=PrivateCaService(
             deps=deps,

@@ -96,6 +96,7 @@ APPROVAL = RecordKind("approvals/{owner}/{id}")  # an approval request, with the
 AUDIT_HEAD = RecordKind("audit/head")  # the list of segments
 AUDIT_INBOX = RecordKind("audit-inbox/{id}")  # entries that the leader has yet to add to the audit log
 AUDIT_SEGMENT = RecordKind("audit/{thousand}/{number}")  # written only once
+AUDIT_WRITE_AHEAD = RecordKind("audit-write-ahead")  # the leader's entries that are not in a segment yet
 CA_CRL_ADDITION = RecordKind("private-ca/crl-additions/{id}")  # revoked serial numbers without certificates
 CA_EXPIRED_SERIALS = RecordKind("private-ca/expired/{id}")  # serial numbers that have left a CRL because they expired
 CA_LOST_ROOTS = RecordKind("private-ca/lost-roots")  # retired roots of which only the fingerprint is known

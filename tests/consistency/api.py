@@ -49,6 +49,7 @@ class RecordingApi:
     clients: Mapping[str, httpx.AsyncClient]
     api_key: str = attrs.field(repr=False)
     history: History = attrs.field(factory=History)
+    acknowledged: dict[str, str] = attrs.field(factory=dict)  # the changes that need an audit entry, by request ID
     after_acknowledgement: AcknowledgementHook | None = None
 
     async def perform(
@@ -79,6 +80,9 @@ class RecordingApi:
                 operation.problem = _get_problem(response)
             elif on_success is not None:
                 on_success(operation, response.json())
+            # The response to an approval request does not say whether the request existed already.
+            if response.is_success and action in CHANGES - {Action.REQUEST_APPROVAL}:
+                self.acknowledged[response.headers["X-Request-ID"]] = f"{action} of {record}"
         operation.end = trio.current_time()
         if self.after_acknowledgement and action in CHANGES and operation.outcome is Outcome.ACKNOWLEDGED:
             await self.after_acknowledgement(operation)

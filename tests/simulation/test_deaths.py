@@ -6,6 +6,7 @@ The node is the real one, in memory, with virtual time. Its last request may or 
 from __future__ import annotations
 
 import math
+from base64 import urlsafe_b64decode
 from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
 from typing import Any
@@ -14,9 +15,12 @@ import attrs
 import httpx
 import pytest
 import trio
+from cryptography import x509
 
+from acme_manager.domain.audit import AuditOrigin, AuditSearchCriteria
 from acme_manager.domain.certificates.certificate import CertificateId
 from acme_manager.errors import CertificateExists, CertificateNotFound, OrderInProgress
+from acme_manager.services.audit.context import acting_for
 from tests.fakes.clock import virtual_clock
 from tests.fakes.single_node import SingleNode
 from tests.fakes.storage import MemoryStorage
@@ -26,6 +30,7 @@ from tests.unit.issuance.habits import CaQuirks
 from tests.unit.services.world import ALICE, NOW, FixedClock, World, certificate_params, open_world
 
 EXAMPLE = CertificateId("alice", "test", "example.com")
+ANNA = AuditOrigin(actor="oidc anna")
 HOUR = 3600.0
 
 
@@ -115,6 +120,21 @@ ERRANDS: Mapping[str, Errand] = {
 }
 
 
+async def check_audit_log(world: World, errand: Errand, ca: Ca) -> None:
+    """Check that each certificate that the CA has issued or revoked has one entry, which names the requester."""
+    with trio.move_on_after(10):
+        await world.audit(1)
+    entries = (await world.audit.search(AuditSearchCriteria(), limit=100)).entries
+    issued = [entry.serial for entry in entries if entry.action == "certificate.issue"]
+    assert len(issued) == len(set(issued)) == errand.csrs
+    leaves = {
+        x509.load_der_x509_certificate(urlsafe_b64decode(request["certificate"] + "==")) for request in ca.revoked
+    }
+    revoked = [entry.serial for entry in entries if entry.action == "certificate.revoke"]
+    assert sorted(revoked) == sorted(f"{leaf.serial_number:x}" for leaf in leaves)
+    assert {entry.actor for entry in entries} == {ANNA.actor}
+
+
 async def live(errand: Errand, fatal: int, *, others: bool) -> int:
     """Run an errand on a leader that dies at an instant, and see what its successor makes of that.
 
@@ -126,7 +146,8 @@ async def live(errand: Errand, fatal: int, *, others: bool) -> int:
         open_world(storage, ca=issuer, cluster=cluster) as world,
     ):  # type: ignore[arg-type]
         if errand.there:
-            await world.certificates.request(ALICE, certificate_params())
+            with acting_for(ANNA):
+                await world.certificates.request(ALICE, certificate_params())
         ca.habits = errand.habits
         ca.death = storage.death = death = Death(fatal)
         async with trio.open_nursery() as nursery:
@@ -135,7 +156,8 @@ async def live(errand: Errand, fatal: int, *, others: bool) -> int:
                 with suppress(CertificateExists):
                     while True:
                         with suppress(OrderInProgress):
-                            await errand.ask(world)
+                            with acting_for(ANNA):
+                                await errand.ask(world)
                             break
                         await trio.sleep(60)
                 death.dead.set()
@@ -157,7 +179,7 @@ async def live(errand: Errand, fatal: int, *, others: bool) -> int:
         present = world.state.certificates.get(EXAMPLE.key)
         if errand.ends and present is not None:
             assert not ca.revoked or present.revoked_at, "it was revoked, and is still served"
-        with suppress(CertificateExists, CertificateNotFound, OrderInProgress):
+        with acting_for(ANNA), suppress(CertificateExists, CertificateNotFound, OrderInProgress):
             await errand.ask(world)
         await trio.sleep(HOUR)
         if errand is ERRANDS["revocation with its key"]:
@@ -168,6 +190,7 @@ async def live(errand: Errand, fatal: int, *, others: bool) -> int:
         assert left == []
         assert ca.count("finalize") == errand.csrs
         assert len({revocation["certificate"] for revocation in ca.revoked}) == errand.revoked
+        await check_audit_log(world, errand, ca)
     return death.at
 
 

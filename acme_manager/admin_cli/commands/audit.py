@@ -123,17 +123,21 @@ def export_entries(session: Session, /, words: tuple[str, ...], output: str, **f
 @group.command("verify", examples="acme-manager audit verify")
 @click.pass_obj
 def verify_log(session: Session) -> int:
-    """Verify the audit log's hash chain. The exit code is 4 if the log was altered."""
+    """Verify the audit log's hash chain, and list its gaps. The exit code is 4 if the log was altered."""
     with show_progress("Verifying the audit log") as update:
         result = session.admin_client.get("/audit/verify")
         while result["next"]:
             update("Verifying the audit log", result["next"], result["last"])
             part = session.admin_client.get("/audit/verify", {"begin": result["next"]})
             totals = {field: result[field] + part[field] for field in ("segments", "entries", "breaks")}
+            totals["gaps"] = result.get("gaps", []) + part.get("gaps", [])
             result = {**part, **totals, "ok": result["ok"] and part["ok"]}
     lines = [f"Altered at segment {change['segment']}: {change['words']}" for change in result["breaks"]]
+    gaps = result.get("gaps", [])  # earlier releases report none
     if result["ok"]:
-        lines.append(f"The audit log is intact: checked {format_count(result['segments'], 'segment')}.")
+        state = f"unaltered, but has {format_count(len(gaps), 'gap')}" if gaps else "intact"
+        lines.append(f"The audit log is {state}: checked {format_count(result['segments'], 'segment')}.")
+    lines += [f"Entries may be missing from {gap['since']} to {gap['until']}: {gap['cause']}." for gap in gaps]
     if result["digest"]:
         lines.append(f"Digest of the newest segment: {result['digest']}")
     session.print_result(result, "\n".join(lines))

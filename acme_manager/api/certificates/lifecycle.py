@@ -51,7 +51,6 @@ from acme_manager.api.certificates.schemas import (
 from acme_manager.api.hosts.agent_exchange import compute_list_version, format_cluster_nodes_header
 from acme_manager.domain.access.filter import CertificateAccessFilter
 from acme_manager.domain.access.token import Scope, Token
-from acme_manager.domain.audit import KEY_READ_ACTION
 from acme_manager.domain.certificates.certificate import (
     Certificate,
     CertificateId,
@@ -82,7 +81,12 @@ from acme_manager.http_server.forwarding.forward import runs_on_leader
 from acme_manager.http_server.openapi import ANY_CALLER, IMPACT_PREVIEW, WRITE_PROBLEMS, Nothing, describe_route
 from acme_manager.http_server.requests.bodies import read_json_body
 from acme_manager.http_server.requests.query import parse_query
-from acme_manager.http_server.requests.request import current_request, current_services, record_certificate_fetch
+from acme_manager.http_server.requests.request import (
+    build_audit_origin,
+    current_request,
+    current_services,
+    record_certificate_fetch,
+)
 from acme_manager.http_server.responses.json import (
     build_struct_from_attributes,
     json_response,
@@ -399,11 +403,7 @@ async def _read_certificate_response(issuer: str, domain: str, name: str) -> Res
         CertificateId(owner, issuer, domain, name), viewer.read_access
     )
     stored = await _authorize_private_key(stored, viewer)
-    request = current_request()
-    record_certificate_fetch(stored.certificate.id, by=request.actor)
-    if stored.private_key and request.method != "HEAD" and current_services().settings.common.audit_key_reads:
-        request.audit_action = KEY_READ_ACTION
-        request.audit_object = stored.certificate.id.key
+    record_certificate_fetch(stored.certificate.id, by=current_request().actor)
     return _build_json_response(stored, 200)
 
 
@@ -484,6 +484,10 @@ async def _authorize_private_key(stored: StoredCertificate, viewer: Viewer) -> S
     if not (stored.private_key and can_download_private_key(viewer, stored.certificate.owner)):
         return attrs.evolve(stored, private_key="")
     await confirm_private_key_access(viewer, stored.certificate)
+    request = current_request()
+    if request.method != "HEAD":
+        services = current_services()
+        services.certificate_audit.record_key_read(stored.certificate, build_audit_origin(request, services))
     return stored
 
 

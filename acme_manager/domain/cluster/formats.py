@@ -58,6 +58,7 @@ written; `Cluster.get_data_format` returns it. Older versions stay readable fore
 | 22 | discovered certificates can have fingerprints; older nodes ignore them, and the next report adds them again |
 | 22 | deleted certificates are archived; older leaders would leave restored and revoked certificates in the archive |
 | 22 | bulk operations record the certificates that were confirmed; older leaders would apply the filters again |
+| 22 | audit entries have IDs and a write-ahead record, and orders name their requester; older leaders ignore these |
 """
 
 from __future__ import annotations

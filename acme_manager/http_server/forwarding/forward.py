@@ -17,6 +17,7 @@ import ssl
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppress
 from functools import partial
+from http import HTTPStatus
 from typing import Any, cast
 
 import httpx
@@ -48,7 +49,7 @@ from acme_manager.http_server.forwarding.leader_client import (
     build_forwarded_request,
     send_to_leader,
 )
-from acme_manager.http_server.middleware import with_audit_action
+from acme_manager.http_server.middleware import begin_audited_change, with_audit_action
 from acme_manager.http_server.openapi import accepts_api_key
 from acme_manager.http_server.requests.auth import RouteHandler, decode_utf8_header, has_bearer_authorization
 from acme_manager.http_server.requests.request import (
@@ -65,6 +66,8 @@ from acme_manager.http_server.responses.problems import build_problem_response
 from acme_manager.http_server.tls.contexts import ServerTlsManager
 from acme_manager.net.errors import find_certificate_verification_error
 from acme_manager.ports.cluster import Cluster
+from acme_manager.services.audit.change import AuditedChange
+from acme_manager.services.audit.context import acting_for
 from acme_manager.services.runtime.readiness import HealthResults
 from acme_manager.util.concurrency import run_in_background, run_in_thread_if
 from acme_manager.util.pauses import PauseDetector
@@ -500,20 +503,27 @@ def always_runs_on_leader(view: object) -> bool:
 async def serve_on_leader(handler: Callable[[], Awaitable[Response]]) -> Response:
     """Run the handler for the current request on the leader. Raises as `LeaderForwarder.run_on_leader` does."""
     services = current_services()
+    request = current_request()
+
+    async def store_changes(change: AuditedChange, status: int) -> None:
+        await services.store_shared_changes()
+        if status < HTTPStatus.BAD_REQUEST and not (request.changes_only_memory or request.is_open_to_anonymous):
+            await change.store_result(status)
 
     async def run_and_store_changes() -> Response:
-        try:
-            response = await handler()
-        except ApprovalPending:  # tells the caller that an approval request was sent
-            await services.store_shared_changes()  # noqa: ASYNC120 a cancelled request has acknowledged nothing
-            raise
-        await services.store_shared_changes()
+        change = begin_audited_change(services, request, current_app.view_functions.get(request.endpoint or ""))
+        with acting_for(change):
+            try:
+                response = await handler()
+            except ApprovalPending as pending:  # tells the caller that an approval request was sent
+                request.audit_pending_approval(pending)
+                await store_changes(change, HTTPStatus.ACCEPTED.value)  # noqa: ASYNC120 a cancelled request has acknowledged nothing
+                raise
+            await store_changes(change, response.status_code)
         return response
 
     forwarder = cast("LeaderForwarder", current_app.extensions[FORWARDER_EXTENSION])
-    return await forwarder.run_on_leader(
-        current_request(), run_and_store_changes, services.access.freshness.is_ready_leader
-    )
+    return await forwarder.run_on_leader(request, run_and_store_changes, services.access.freshness.is_ready_leader)
 
 
 async def serve_on_leader_or_locally(

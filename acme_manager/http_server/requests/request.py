@@ -15,12 +15,13 @@ from werkzeug.local import LocalProxy
 from acme_manager.domain.access.origin import CredentialOrigin
 from acme_manager.domain.access.throttle import normalize_client_address
 from acme_manager.domain.access.token import Token, decode_bearer_token
-from acme_manager.domain.audit import format_actor_name
+from acme_manager.domain.audit import AuditOrigin, format_actor_name, sanitize_audit_text
 from acme_manager.domain.certificates.certificate import CertificateId
 from acme_manager.domain.private_ca.crl_location import CRL_PATH
 from acme_manager.errors import ApprovalPending, NotAuthenticated, Unavailable
 from acme_manager.ports.cluster import Cluster
 from acme_manager.services.access.tokens import Tokens
+from acme_manager.services.audit.change import AuditedChange
 from acme_manager.services.wiring import Services
 
 BEARER_CHALLENGE = 'Bearer realm="acme-manager"'
@@ -60,10 +61,12 @@ class ApiRequest(TrioRequest):
     token_check_error: Unavailable | None = None  # why this node can't tell whether the bearer token is valid
     is_token_renewal_due: bool = False
     is_served_as_leader: bool = False  # True once this node runs the request as a write
+    audited_change: AuditedChange | None = None  # set once this node runs the request as a write
     audit_action: str | None = ""  # overrides the route's action; None: the request is not audited
     audit_object: str = ""  # overrides `certificate_names`: the ID of a token or operation, or a node's name
     audit_detail: str = ""  # a description of the changes
     continues_after_response: bool = False  # if True, the audit entry has status 202
+    changes_only_memory: bool = False  # if True, the response does not wait until the audit entry is durable
     is_open_to_anonymous: bool = False  # if True, the audit log counts similar requests
     failure: str = ""  # why the request was refused or failed
     certificate_names: Mapping[str, str] = {}  # identifies the certificate in problem documents
@@ -209,6 +212,15 @@ def build_audit_sender_fields(request: ApiRequest, cluster: Cluster) -> dict[str
         "forwarded_for": forwarded_for,
         "request_id": request.request_id,
     }
+
+
+def build_audit_origin(request: ApiRequest, services: Services) -> AuditOrigin:
+    """Return a request's sender without any secret, as the origin of the changes that the request causes."""
+    fields = {
+        name: sanitize_audit_text(redact_request_credentials(text, request, services.access.tokens))
+        for name, text in build_audit_sender_fields(request, services.cluster).items()
+    }
+    return AuditOrigin(**fields)
 
 
 def get_source_addresses(request: ApiRequest, cluster: Cluster) -> tuple[str, str]:

@@ -13,6 +13,7 @@ from acme_manager.errors import AcmeManagerError
 from acme_manager.ports.cluster import Cluster
 from acme_manager.services.access.token_writer import TokenPathListing
 from acme_manager.services.access.tokens import Tokens
+from acme_manager.services.audit.change import record_system_change
 from acme_manager.services.audit.log import AuditLog
 from acme_manager.util.concurrency import CooperativeIterator, map_concurrently
 
@@ -113,12 +114,13 @@ class ExpiredTokenCleaner:
 
     async def _try_remove_token(self, listing: TokenPathListing, token: Token) -> AcmeManagerError | None:
         try:
-            if await self._tokens.remove_expired_token(token.id, listing):
+            with record_system_change(self._audit, "token.expire", token.id):
+                is_removed = await self._tokens.remove_expired_token(token.id, listing)
+            if is_removed:
                 self._removed_counter.inc()
                 _log.info(
                     "expired API token removed from storage. No action is needed", id=token.id, username=token.username
                 )
-                self._audit.record_system_action("token.expire", token.id)
         except AcmeManagerError as error:
             _log.error(
                 "expired token could not be removed from storage; the token is refused, and removal will be retried. "

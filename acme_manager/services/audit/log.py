@@ -1,16 +1,17 @@
-"""The audit log: the leader writes entries to the shared map immediately, and to storage within seconds.
+"""The audit log: the leader writes entries to the shared map immediately, and to the hash chain within seconds.
 
 Every node shows the newest thousand entries from its copy of the map, even while storage is unavailable. Older entries
-are read from storage. A new leader stores the entries that its predecessor has not, and a node that was killed recovers
-the entries on its disk.
+are read from storage. Until an entry is in the chain, `commit` makes it durable. A new leader stores the entries that
+its predecessor has not. Entries can reach a leader on several paths, so copies are recognized by their IDs.
 """
 
 from __future__ import annotations
 
 import json
 import math
+import secrets
 from collections import deque
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from datetime import timedelta
 from functools import partial
@@ -23,19 +24,25 @@ import trio
 from prometheus_client import CollectorRegistry, Counter, Gauge
 
 from acme_manager.domain.audit import (
+    GAP_ACTION,
+    KEY_READ_ACTION,
     SYSTEM_ACTOR,
+    SYSTEM_ORIGIN,
     AuditChainHead,
     AuditRecord,
     AuditRepeatThrottle,
     AuditSearchCriteria,
     audit_entry_from_json,
     audit_entry_to_json,
+    build_gap_entry,
+    exclude_known_entries,
     take_entries_fitting_segment,
 )
 from acme_manager.domain.cluster import formats
 from acme_manager.domain.times import to_unix_milliseconds
 from acme_manager.errors import AcmeManagerError, RecordTooLarge, Unavailable
 from acme_manager.observability.metrics import METRIC_PREFIX
+from acme_manager.services.audit.context import acting_for, get_current_change
 from acme_manager.services.audit.outbox import (
     AuditInbox,
     AuditInboxBatch,
@@ -43,11 +50,12 @@ from acme_manager.services.audit.outbox import (
     AuditOutbox,
     open_outbox_journal,
 )
+from acme_manager.services.audit.owners import AuditObjectOwnerResolver
 from acme_manager.services.audit.segments import AuditChainVerification, AuditPage, AuditSegmentStore, search_audit_log
+from acme_manager.services.audit.write_ahead import WriteAheadRecord
 from acme_manager.services.runtime.dependencies import NodeDeps
-from acme_manager.services.state.state import ClusterState
 from acme_manager.util.backoff import Backoff
-from acme_manager.util.cache import ExpiringCache
+from acme_manager.util.coalesced_call import CoalescedCall
 from acme_manager.util.concurrency import WakeupEvent, run_in_background
 
 _log = structlog.get_logger(__name__)
@@ -58,7 +66,7 @@ _SLOT_COUNT = 1000
 _MAX_REFILL_SEGMENTS = 100  # segments read to fill the map when a cluster first starts
 _STORE_BACKOFF = Backoff(3.0, 30.0)  # between writes to storage; they grow with consecutive failures
 _POLL_INTERVAL_SECONDS = 15.0  # between checks whether a minute of counted refusals is over
-_FORMER_LEADER_GRACE_SECONDS = 60.0  # a former leader keeps unwritten entries, since it may lead again
+_MAX_WRITE_AHEAD_ENTRIES = 40  # each commit writes all of them
 _STORE_TIMEOUT_SECONDS = 30.0  # for one run
 _SHUTDOWN_STORE_TIMEOUT_SECONDS = 3.0
 _MAX_SEGMENTS_PER_VERIFICATION = 10_000
@@ -68,69 +76,9 @@ _INBOX_BATCH_ENTRIES = 500
 _MAX_PENDING_FOR_INBOX_READ = 200
 
 
-_MAX_REMOVED_OBJECTS = 1000
-
-
-class AuditObjectOwnerResolver:
-    """Resolves the owner of an entry's object, so that owners can see what others do with their objects.
-
-    Recently removed objects are remembered, because the entry about a removal is written afterwards.
-    """
-
-    def __init__(self, state: ClusterState, owner_of_account: Callable[[str], str]) -> None:
-        self._state = state
-        self._tokens: dict[str, str] = {}  # the owners of tokens, by ID
-        self._removed = ExpiringCache[str](math.inf, _MAX_REMOVED_OBJECTS)  # the owners of certificates and tokens
-        self._resolvers: dict[str, Callable[[str], str]] = {
-            "certificate": self._owner_of_certificate,
-            "key": self._owner_of_certificate,
-            "acme_order": self._owner_of_certificate,
-            "acme_account": owner_of_account,
-            "token": self._owner_of_token,
-            "operation": self._owner_of_bulk_operation,
-            "host": _owner_prefix_of_key,
-            "problem": _owner_prefix_of_key,
-            "team": lambda key: key.partition("/")[0],
-        }
-        state.certificates.add_listener(self._remember_removed_certificate)
-        state.tokens.add_listener(self._track_token_owner)
-
-    def owner_of(self, action: str, object: str) -> str:
-        """Return the owner of an entry's object; empty if it has none."""
-        resolver = self._resolvers.get(action.partition(".")[0])
-        return resolver(object) if resolver else ""
-
-    # An object name may come from an unauthenticated URL, so only existing objects have an owner.
-
-    def _owner_of_certificate(self, key: str) -> str:
-        return (
-            (self._removed.get(key) or "") if self._state.certificates.get(key) is None else _owner_prefix_of_key(key)
-        )
-
-    def _owner_of_token(self, id: str) -> str:
-        return self._tokens.get(id) or self._removed.get(id) or ""
-
-    def _owner_of_bulk_operation(self, id: str) -> str:
-        """Return the only owner whose certificates an operation selects."""
-        operation = self._state.operations.get(id)
-        owners = operation.selector.owners if operation else ()
-        return owners[0] if len(owners) == 1 else ""
-
-    def _remember_removed_certificate(self, key: str) -> None:
-        if self._state.certificates.get(key) is None:
-            self._removed.put(key, _owner_prefix_of_key(key))
-
-    def _track_token_owner(self, id: str) -> None:
-        token = self._state.tokens.get(id)
-        if token is not None:
-            self._tokens[id] = token.username
-        elif owner := self._tokens.pop(id, ""):
-            self._removed.put(id, owner)
-
-
-def _owner_prefix_of_key(key: str) -> str:
-    owner, slash, _ = key.partition("/")
-    return owner if slash else ""
+def generate_entry_id() -> str:
+    """Return a new ID for an entry."""
+    return secrets.token_hex(12)
 
 
 class AuditMetrics:
@@ -152,6 +100,12 @@ class AuditMetrics:
         )
         help_text = "Audit log entries that are not in storage yet"
         self.waiting = Gauge(f"{name}_entries_waiting", help_text, registry=registry)
+        self.last_gap = Gauge(
+            f"{name}_last_gap_timestamp_seconds",
+            "End of the latest period in which audit log entries may be missing, or 0 if this node has seen no gap. "
+            "'acme-manager audit verify' lists all periods",
+            registry=registry,
+        )
 
 
 class AuditLog:
@@ -173,14 +127,19 @@ class AuditLog:
         self._journal = AuditJournal(buffer_dir, node)
         self.outbox = AuditOutbox(self._inbox, open_outbox_journal(buffer_dir, node), metrics.failures)
         self._repeats = AuditRepeatThrottle()
-        self._recovered_from_disk: Sequence[AuditRecord] = ()  # left by an earlier process
+        self.write_ahead = WriteAheadRecord(deps, self._list_unstored_entries, self.adopt_entries)
+        self._commit = CoalescedCall(self._save_write_ahead_record)
+        self._adopted: list[AuditRecord] = []  # from an earlier term or process; the log may have them already
+        self._dropped_period: tuple[int, int] | None = None  # not reported yet; in Unix milliseconds
         self._queue: deque[AuditRecord] = deque()  # not in the map yet
         self._slots: dict[str, AuditRecord] = {}  # by key in the map
         self._newest: int | None = None  # the number of the newest entry; None until it is known
         self._last_stored_number = 0
         self._wakeup = WakeupEvent()
         self._write_lock = trio.Lock()
-        self._stopped_leading_at = -math.inf  # monotonic
+        self._numbering_term: int | None = None  # in which this node has last given an entry a number
+        self._synced_term: int | None = None  # in which the map was last compared with storage
+        self._next_idle_commit_at = -math.inf  # monotonic
         self._next_inbox_read_at = -math.inf  # monotonic
         self._may_have_duplicates = True  # whether inbox entries may be in the log already
         metrics.waiting.set_function(lambda: len(self._queue) + len(self._unstored_entries_in_map()) + len(self.outbox))
@@ -188,21 +147,66 @@ class AuditLog:
     @contextmanager
     def subscribed(self) -> Iterator[None]:
         """Follow the shared map while the block runs."""
-        self._recovered_from_disk = self._journal.read_entries()
+        self._adopted = list(self._journal.read_entries())
         with self._ring.watch(_PREFIX, self._on_map_change):
             yield
 
-    def record_action(self, *, is_unauthenticated: bool = False, **fields: Any) -> None:
-        """Record an action that has just happened. `fields` are those of an AuditRecord. Never raises.
-
-        Without an `owner`, the entry belongs to its object's owner. Repeated failures are counted, and recorded once a
-        minute (domain/audit.py). So are `is_unauthenticated` actions, which anyone can repeat at will.
-        """
+    def build_entry(self, **fields: Any) -> AuditRecord:
+        """Return an entry for this moment and node. Without an `owner`, the entry belongs to its object's owner."""
         if not fields.get("owner"):
             fields["owner"] = self.owners.owner_of(fields["action"], fields.get("object", ""))
-        entry = AuditRecord(at=to_unix_milliseconds(self._clock.now()), node=self._ring.name, **fields)
+        fields.setdefault("id", generate_entry_id())
+        return AuditRecord(at=to_unix_milliseconds(self._clock.now()), node=self._ring.name, **fields)
+
+    def record_action(self, **fields: Any) -> None:
+        """Record an action that has just happened. `fields` are those of an AuditRecord. Never raises."""
+        self.record_entry(self.build_entry(**fields))
+        change = get_current_change()
+        if change is not None:
+            change.note_further_entry()
+
+    def record_entry(self, entry: AuditRecord, *, is_unauthenticated: bool = False) -> None:
+        """Record an entry. Never raises.
+
+        Repeated failures are counted, and recorded once a minute (domain/audit.py). So are `is_unauthenticated`
+        actions, which anyone can repeat at will.
+        """
         if self._repeats.admit_or_count(entry, is_public_action=is_unauthenticated):
             self._enqueue_entry(entry)
+
+    def record_once(self, entry: AuditRecord) -> None:
+        """Record an entry without throttling, unless the log has an entry with the same ID. Never raises."""
+        if self.has_recent_entry(entry.id):
+            return
+        if self._ring.is_leader() or entry.action == KEY_READ_ACTION:
+            self._enqueue_entry(entry)
+        else:  # the next leader may have found the provisional entry
+            self._log_and_count_entry(entry)
+            self.adopt_entries([entry])
+
+    def has_recent_entry(self, entry_id: str) -> bool:
+        """Return True if one of the newest entries has this ID."""
+        return any(entry.id == entry_id for entry in self._slots.values())
+
+    def adopt_entries(self, entries: Sequence[AuditRecord]) -> None:
+        """Take responsibility for entries that the log may have already."""
+        for entry in exclude_known_entries(entries, self._adopted):
+            self._adopted.append(entry)
+            self._journal.append_entry(entry)
+            self._wakeup.notify()
+
+    async def commit(self) -> None:
+        """As the leader, make all entries and intents durable. Concurrent calls share a write. Raises Unavailable."""
+        with acting_for(SYSTEM_ORIGIN):  # the log's own writes need no intent
+            await self._commit()
+
+    async def _save_write_ahead_record(self) -> None:
+        if len(self._queue) + len(self._unstored_entries_in_map()) > _MAX_WRITE_AHEAD_ENTRIES:
+            await self._try_store_pending()
+        await self.write_ahead.save()
+
+    def _list_unstored_entries(self) -> list[AuditRecord]:
+        return [*self._adopted, *self._unstored_entries_in_map(), *self._queue]
 
     def record_system_action(self, action: str, object: str, *, detail: str = "") -> None:
         """As the leader, record an action that the server took automatically."""
@@ -220,8 +224,18 @@ class AuditLog:
                     await trio.sleep(_POLL_INTERVAL_SECONDS)
                     if not self._ring.is_leader():  # the leader does that before it stores
                         self._flush_throttled_entries()
+                        self._hand_over_to_leader()
             finally:
                 self._flush_throttled_entries(stopping=True)
+                if not self._ring.is_leader():
+                    self._hand_over_to_leader()
+
+    def _hand_over_to_leader(self) -> None:
+        """Deliver what this node has kept from its time as the leader, because it may never lead again."""
+        self._adopted = [entry for entry in self._adopted if not self.outbox.try_enqueue(entry, may_be_logged=True)]
+        self._journal.replace_entries(self._adopted)
+        if not self.outbox:
+            self._report_dropped_period()
 
     def _flush_throttled_entries(self, *, stopping: bool = False) -> None:
         """Record the counted repetitions whose period is over, or all of them if the node stops."""
@@ -239,7 +253,8 @@ class AuditLog:
 
         Each call searches a limited part of storage, so a page may be short or empty without being the last.
         """
-        recent = sorted(self._slots.values(), key=lambda entry: (entry.number, entry.at), reverse=True)
+        oldest_first = sorted(self._slots.values(), key=lambda entry: (entry.number, entry.at))
+        recent = exclude_known_entries(oldest_first, ())[::-1]
         return await search_audit_log(recent, self._segments, query, limit=limit, before=before)
 
     async def verify_hash_chain(
@@ -266,6 +281,7 @@ class AuditLog:
         self._may_have_duplicates = True
         try:
             while True:
+                await self._claim_or_trim_write_ahead_record()
                 stored = await self._try_store_pending()
                 if stored is not None:
                     delays = iter(_STORE_BACKOFF)
@@ -275,11 +291,22 @@ class AuditLog:
                     with trio.move_on_after(_POLL_INTERVAL_SECONDS):
                         await self._wakeup.wait()
         finally:
-            self._stopped_leading_at = trio.current_time()
             with trio.move_on_after(_SHUTDOWN_STORE_TIMEOUT_SECONDS, shield=True):
                 if self._ring.is_leader():  # still the leader, so the node is stopping
                     self._flush_throttled_entries(stopping=True)
                     await self._try_store_pending()
+            # The next leader may not have received these entries, and may overwrite their slots.
+            self._adopted = self._list_unstored_entries()
+            self._queue.clear()
+
+    async def _claim_or_trim_write_ahead_record(self) -> None:
+        """Take over the previous leader's entries. Later, remove finished entries from the record now and then."""
+        if not self.write_ahead.is_claimed or (
+            trio.current_time() >= self._next_idle_commit_at and not self._list_unstored_entries()
+        ):
+            self._next_idle_commit_at = trio.current_time() + _POLL_INTERVAL_SECONDS
+            with trio.move_on_after(_STORE_TIMEOUT_SECONDS), suppress(Unavailable):  # the next run tries again
+                await self.commit()
 
     def _log_and_count_entry(self, entry: AuditRecord) -> None:
         _log.info("audit", **audit_entry_to_json(entry))
@@ -287,7 +314,7 @@ class AuditLog:
 
     def _enqueue_entry(self, entry: AuditRecord) -> None:
         self._log_and_count_entry(entry)
-        if self._ring.is_leader() or trio.current_time() < self._stopped_leading_at + _FORMER_LEADER_GRACE_SECONDS:
+        if self._ring.is_leader():
             self._queue.append(entry)
             if len(self._queue) > _SLOT_COUNT:
                 self._report_dropped_entry(self._queue.popleft())
@@ -301,21 +328,37 @@ class AuditLog:
         """Put queued entries into the map, as far as that is possible now."""
         with suppress(Unavailable):
             while self._queue and self._newest is not None:
-                entry = attrs.evolve(self._queue[0], number=self._newest + 1)
+                entry = attrs.evolve(self._queue[0], number=max(self._newest, self._last_stored_number) + 1)
                 overwritten = self._slots.get(_slot_key_for_entry(entry))
                 self._put_entry_in_map(entry)
                 self._queue.popleft()
+                self._numbering_term = self._ring.leader_term()
                 if overwritten is not None and overwritten.number > self._last_stored_number:
                     self._report_dropped_entry(overwritten)
 
     def _report_dropped_entry(self, entry: AuditRecord) -> None:
         """Log and count an entry that is lost because too many are waiting."""
-        self._metrics.lost.inc()
+        self._count_lost_entry(entry)
         _log.error(
             "audit log entry dropped before it was stored: too many entries are waiting for storage. This log line "
             "contains the dropped entry. Check that storage is reachable and unsealed",
             **audit_entry_to_json(entry),
         )
+
+    def _count_lost_entry(self, entry: AuditRecord) -> None:
+        self._metrics.lost.inc()
+        times = (entry.at, *(self._dropped_period or ()))
+        self._dropped_period = min(times), max(times)
+
+    def _report_dropped_period(self) -> None:
+        """Record a gap for the entries that were dropped. Call this when there is room for entries again."""
+        if self._dropped_period is not None:
+            since, until = self._dropped_period
+            self._dropped_period = None
+            self._enqueue_entry(self._build_gap_entry(since, until, "storage did not accept the entries"))
+
+    def _build_gap_entry(self, since_ms: int, until_ms: int, cause: str) -> AuditRecord:
+        return attrs.evolve(build_gap_entry(since_ms, until_ms, cause), id=generate_entry_id(), node=self._ring.name)
 
     async def _try_store_pending(self) -> int | None:
         """Store the pending entries, and return their number, or None on failure."""
@@ -336,27 +379,21 @@ class AuditLog:
             )
             return None
         finally:
-            self._journal.replace_entries([*self._recovered_from_disk, *self._queue, *self._unstored_entries_in_map()])
+            self._journal.replace_entries(self._list_unstored_entries())
 
     async def _store_pending_entries(self) -> int:
         self._flush_throttled_entries()
         inbox_batches = await self._read_inbox_if_due()
-        if self._newest is not None and not (
-            inbox_batches or self._recovered_from_disk or self._queue or self._unstored_entries_in_map()
-        ):
+        is_synced = self._synced_term == self._ring.leader_term()
+        if is_synced and not (inbox_batches or self._list_unstored_entries()):
             return 0
         stored_count = 0
         with trio.fail_after(_STORE_TIMEOUT_SECONDS):
             await self._ring.confirm_leadership()
             head = await self._segments.read_head()
             await self._sync_with_stored_head(head)
-            self._last_stored_number = min(self._last_stored_number, head.entry)  # storage may have gone back in time
-            if self._recovered_from_disk:
-                recovered = await self._requeue_missing_entries(head, self._recovered_from_disk)
-                self._recovered_from_disk = ()
-                if recovered:
-                    message = "found unsaved audit log entries from before the restart on disk, storing them now"
-                    _log.warning(message, entries=len(recovered))
+            if self._adopted:
+                await self._queue_adopted_entries(head)
             for batch in reversed(inbox_batches):  # each goes before the others
                 for entry in await self._requeue_missing_entries(
                     head, batch.entries, check_duplicates=self._may_have_duplicates or batch.redelivered
@@ -365,7 +402,7 @@ class AuditLog:
                         self._log_and_count_entry(entry)
             self._publish_queued_entries()
             packed = self._ring.get_data_format() >= formats.COMPACT
-            while waiting := take_entries_fitting_segment(self._unstored_entries_in_map(), packed=packed):
+            while waiting := take_entries_fitting_segment(self._remove_copies_from_map(head), packed=packed):
                 if head.entry >= waiting[0].number:  # an earlier leader stored some, but did not mark them
                     stored = await self._segments.read_newest_entries(head, waiting[0].number)
                 else:
@@ -374,11 +411,29 @@ class AuditLog:
                     except RecordTooLarge as error:
                         self._skip_oversized_entry(waiting[0], error)
                         continue
-                self._mark_stored_and_renumber_conflicts(waiting, stored, head.entry)
+                self._mark_stored_and_renumber_conflicts(stored, head.entry)
                 stored_count += len(stored)
             await self._inbox.delete_batches(inbox_batches)
         self._may_have_duplicates = False
+        self._report_dropped_period()
         return stored_count
+
+    async def _queue_adopted_entries(self, head: AuditChainHead) -> None:
+        checked = list(self._adopted)
+        for entry in await self._requeue_missing_entries(head, checked):
+            _log.info("audit", **audit_entry_to_json(entry))  # its node may have failed before it logged the entry
+        checked_set = set(checked)
+        self._adopted = [entry for entry in self._adopted if entry not in checked_set]
+
+    def _remove_copies_from_map(self, head: AuditChainHead) -> Sequence[AuditRecord]:
+        """Remove unstored copies of other entries, which gossip can bring from a former leader. Return the rest."""
+        unstored = self._unstored_entries_in_map()
+        ids = {entry.id for entry in self._slots.values() if entry.number <= self._last_stored_number}
+        for entry in unstored:
+            if entry.id and entry.id in ids and entry.number > head.entry:
+                self._ring.remove(_slot_key_for_entry(entry))
+            ids.add(entry.id)
+        return self._unstored_entries_in_map()
 
     async def _read_inbox_if_due(self) -> Sequence[AuditInboxBatch]:
         """Return batches from the inbox, if a read is due and few of the leader's own entries are pending."""
@@ -398,7 +453,7 @@ class AuditLog:
 
     def _skip_oversized_entry(self, entry: AuditRecord, error: RecordTooLarge) -> None:
         """Leave out an entry that storage will never accept, so that it does not hold up the others."""
-        self._metrics.lost.inc()
+        self._count_lost_entry(entry)
         _log.error(
             "audit log entry can't be stored because it is too large, and was dropped. This log line contains the "
             "entry; keep the line if you need a complete audit trail",
@@ -425,39 +480,58 @@ class AuditLog:
                 entries = entries[: len(entries) // 2]
 
     async def _sync_with_stored_head(self, head: AuditChainHead) -> None:
-        """Update the newest entry number from storage. After a cold start, fill the map with the newest entries."""
-        if not self._slots and head.entry:
-            for entry in (
-                await self._segments.read_newest_entries(head, head.entry - _SLOT_COUNT, _MAX_REFILL_SEGMENTS)
-            )[-_SLOT_COUNT:]:
-                self._put_entry_in_map(entry)
-            self._publish_last_stored_number(head.entry)
+        """Bring the map and the entry numbers into line with storage."""
+        term = self._ring.leader_term()
+        if self._synced_term != term:
+            await self._fill_map_from_storage(head)
+            self._synced_term = term
         self._newest = max(self._newest or 0, head.entry)
+        if head.entry < self._last_stored_number:  # storage went back in time; the map's entries are stored again
+            oldest = min(self._slots.values(), key=lambda entry: entry.number, default=None)
+            if oldest is not None and oldest.number > head.entry + 1:
+                since = await self._segments.read_last_entry_time(head)
+                await self._inbox.submit_batch([build_gap_entry(since, oldest.at, "storage was rolled back")])
+            self._last_stored_number = head.entry
+
+    async def _fill_map_from_storage(self, head: AuditChainHead) -> None:
+        """Publish the stored entries that the map lacks after a cold start or lost gossip. Searches rely on the map."""
+        numbers = {entry.number for entry in self._slots.values()}
+        oldest = max(min(numbers, default=1), head.entry - _SLOT_COUNT + 1)
+        missing = set(range(oldest, head.entry + 1)) - numbers
+        if not missing:
+            return
+        stored = await self._segments.read_newest_entries(head, min(missing), _MAX_REFILL_SEGMENTS)
+        self._publish_missing_entries(stored[-_SLOT_COUNT:])
+        if not numbers:
+            self._publish_last_stored_number(head.entry)
+
+    def _publish_missing_entries(self, stored: Sequence[AuditRecord]) -> None:
+        for entry in stored:
+            occupant = self._slots.get(_slot_key_for_entry(entry))
+            if occupant is None or occupant.number < entry.number:
+                self._put_entry_in_map(entry)
 
     async def _requeue_missing_entries(
         self, head: AuditChainHead, entries: Sequence[AuditRecord], *, check_duplicates: bool = True
     ) -> Sequence[AuditRecord]:
         """Queue and return the entries that are not yet in storage, in the map or in the queue."""
+        entries = exclude_known_entries(entries, (*self._slots.values(), *self._queue))
         if check_duplicates and entries:
             times = [entry.at for entry in entries]
             stored = await self._segments.read_entries_around_time_range(head, min(times), max(times))
-            existing = {attrs.evolve(entry, number=0) for entry in (*stored, *self._slots.values(), *self._queue)}
-            entries = [entry for entry in entries if attrs.evolve(entry, number=0) not in existing]
+            entries = exclude_known_entries(entries, stored)
         self._queue.extendleft(reversed(entries))
         return entries
 
-    def _mark_stored_and_renumber_conflicts(
-        self, waiting: Sequence[AuditRecord], stored: Sequence[AuditRecord], upto: int
-    ) -> None:
+    def _mark_stored_and_renumber_conflicts(self, stored: Sequence[AuditRecord], upto: int) -> None:
         """Mark numbers up to `upto` as stored; an entry that has one of them but is not in storage gets a new one."""
         stored_by_number = {entry.number: entry for entry in stored}
-        for entry in waiting:
-            if entry.number <= upto and stored_by_number.get(entry.number) != entry:
+        for entry in self._unstored_entries_in_map():
+            stored_entry = stored_by_number.get(entry.number)
+            if entry.number <= upto and (stored_entry is None or exclude_known_entries([entry], [stored_entry])):
                 self._queue.append(attrs.evolve(entry, number=0))
-                if entry.number in stored_by_number:
-                    self._put_entry_in_map(stored_by_number[entry.number])
-                else:
-                    self._ring.remove(_slot_key_for_entry(entry))
+                self._ring.remove(_slot_key_for_entry(entry))
+        self._publish_missing_entries(stored)
         self._publish_last_stored_number(upto)
         self._publish_queued_entries()
 
@@ -474,10 +548,13 @@ class AuditLog:
 
     def _publish_last_stored_number(self, number: int) -> None:
         self._ring.put(_LAST_STORED_KEY, str(number).encode())
+        self._last_stored_number = max(self._last_stored_number, number)
 
     def _on_map_change(self, key: str, value: bytes | None) -> None:
         if key == _LAST_STORED_KEY:
-            self._last_stored_number = max(self._last_stored_number, int(value or b"0"))
+            # A former leader's late value could cover numbers that this leader has given to other entries.
+            if self._numbering_term is None or self._numbering_term != self._ring.leader_term():
+                self._last_stored_number = max(self._last_stored_number, int(value or b"0"))
             return
         if value is None:
             self._slots.pop(key, None)
@@ -493,6 +570,8 @@ class AuditLog:
             )
             return
         self._slots[key] = entry
+        if entry.action == GAP_ACTION:
+            self._metrics.last_gap.set(entry.at / 1000)
         self._newest = max(self._newest or 0, entry.number)
 
 

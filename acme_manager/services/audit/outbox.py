@@ -202,11 +202,13 @@ class AuditOutbox:
     def __len__(self) -> int:
         return len(self._pending)
 
-    def try_enqueue(self, entry: AuditRecord) -> bool:
-        """Queue an entry for delivery. Return False if the queue is full."""
+    def try_enqueue(self, entry: AuditRecord, *, may_be_logged: bool = False) -> bool:
+        """Queue an entry for delivery, which the log may have already. Return False if the queue is full."""
         if len(self._pending) >= _MAX_PENDING_ENTRIES:
             return False
         self._pending.append(entry)
+        if may_be_logged:
+            self._maybe_delivered_count = len(self._pending)
         self._journal.append_entry(entry)
         self._wakeup.notify()
         return True
@@ -216,7 +218,7 @@ class AuditOutbox:
         new = set(self._pending)
         recovered = [entry for entry in self._journal.read_entries() if entry not in new]
         self._pending.extendleft(reversed(recovered))
-        self._maybe_delivered_count = len(recovered)
+        self._maybe_delivered_count += len(recovered)
         try:
             while True:
                 if not self._pending:

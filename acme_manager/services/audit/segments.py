@@ -13,6 +13,7 @@ from acme_manager.domain.audit import (
     AuditChainBreak,
     AuditChainHead,
     AuditChainVerifier,
+    AuditGap,
     AuditRecord,
     AuditSearchCriteria,
     audit_head_from_json,
@@ -44,6 +45,7 @@ class AuditChainVerification(msgspec.Struct, frozen=True, kw_only=True):
     next: int
     breaks: tuple[AuditChainBreak, ...]
     digest: str  # of the last segment, as that node's log has it; to compare with later
+    gaps: tuple[AuditGap, ...] = ()
 
 
 class AuditSegmentStore:
@@ -112,6 +114,10 @@ class AuditSegmentStore:
         """Return the entries of one segment; none if it no longer exists."""
         return parse_segment_entries(await self._read_segment_record(number))
 
+    async def read_last_entry_time(self, head: AuditChainHead) -> int:
+        """Return the time of the newest segment's latest entry in Unix milliseconds; 0 if there is no entry."""
+        return max((entry.at for entry in await self.read_segment_entries(head.last)), default=0)
+
     async def read_segment_range(self, newest: int, oldest: int) -> Sequence[Sequence[AuditRecord]]:
         """Return the entries of each segment in a range, newest segment first."""
         return await map_concurrently(
@@ -174,6 +180,7 @@ class AuditSegmentStore:
             next=0 if end == head.last else end + 1,
             breaks=tuple(chain_break for chain_break in check.breaks if chain_break.segment >= first),
             digest=head.digest,
+            gaps=tuple(check.gaps),
         )
 
     async def purge_segments_before(self, cutoff_ms: int) -> int:

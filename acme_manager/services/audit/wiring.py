@@ -5,7 +5,8 @@ from __future__ import annotations
 from functools import partial
 
 from acme_manager.ports.acme_clients import AcmeClientQueries
-from acme_manager.services.audit.log import AuditLog, AuditMetrics, AuditObjectOwnerResolver
+from acme_manager.services.audit.log import AuditLog, AuditMetrics
+from acme_manager.services.audit.owners import AuditObjectOwnerResolver
 from acme_manager.services.runtime.dependencies import NodeDeps
 
 _PURGE_INTERVAL_SECONDS = 3600.0

@@ -246,11 +246,12 @@ class BackupCreator:
     def _get_excluded_keys(self) -> set[str]:
         """Return the keys that a restored cluster recreates. `_back_up_folder` also excludes the index snapshot.
 
-        These are the cluster's identity, its leader record, the access change log, and the head of the audit log,
-        which might not match the segments by then.
+        These are the cluster's identity, its leader record, the access change log, and the head and the write-ahead
+        record of the audit log, which might not match the segments by then.
         """
         prefix = self.prefixes["certificate_prefix"]
-        return {kind.build_path(prefix) for kind in (keys.IDENTITY, keys.FENCE, keys.ACCESS_CHANGES, keys.AUDIT_HEAD)}
+        kinds = (keys.IDENTITY, keys.FENCE, keys.ACCESS_CHANGES, keys.AUDIT_HEAD, keys.AUDIT_WRITE_AHEAD)
+        return {kind.build_path(prefix) for kind in kinds}
 
     async def _back_up_folder(self, folder: str, writer: BackupWriter, skip: str = "") -> None:
         """Write the secrets in a folder that have not been read yet.

@@ -7,7 +7,11 @@ from datetime import datetime
 import msgspec
 from msgspec.structs import replace
 
+from acme_manager.domain.audit import build_gap_entry
+from acme_manager.domain.times import to_unix_milliseconds
 from acme_manager.ports.storage import Storage
+from acme_manager.services.audit.outbox import AuditInbox
+from acme_manager.services.audit.segments import AuditSegmentStore
 from acme_manager.services.runtime.stored_entries import make_json_record_store
 from acme_manager.storage import keys
 
@@ -36,6 +40,10 @@ async def record_restore(storage: Storage, prefix: str, now: datetime) -> None:
     earlier, _ = await reviews.get(REVIEW_KEY)  # a review that was open at the time of the backup
     review = earlier or RestoreReview(restored_at=now)
     await reviews.put(replace(review, restored_at=now, token_ids=None), REVIEW_KEY)
+    segments = AuditSegmentStore(storage, prefix)
+    last_entry_at = await segments.read_last_entry_time(await segments.read_head())
+    gap = build_gap_entry(last_entry_at, to_unix_milliseconds(now), "storage was restored")
+    await AuditInbox(storage, prefix).submit_batch([gap])
 
 
 async def end_sessions_and_install_commands(storage: Storage, prefix: str) -> None:

@@ -7,7 +7,7 @@ expire goes first.
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Callable, Collection, Iterable, Iterator, Mapping
+from collections.abc import AsyncIterator, Callable, Collection, Iterator, Mapping
 from contextlib import asynccontextmanager
 from datetime import datetime, timedelta
 from functools import partial
@@ -37,7 +37,8 @@ from acme_manager.errors import (
 )
 from acme_manager.observability.metrics import METRIC_PREFIX
 from acme_manager.services.activity.host_reports import HOSTS_WORKER, HostReportRegistry
-from acme_manager.services.audit.log import AuditLog
+from acme_manager.services.audit.certificates import describe_operation_origin
+from acme_manager.services.audit.context import acting_for
 from acme_manager.services.bulk_operations.actions import BulkOperations
 from acme_manager.services.bulk_operations.progress import BulkOperationProgress, BulkProgressTracker
 from acme_manager.services.certificates.wiring import CertificateServices
@@ -290,7 +291,6 @@ class BulkRevocationQueue:
 
     _deps: NodeDeps
     _lifecycle: CertificateServices
-    _audit: AuditLog
     _queue: PerIssuerWorkQueue = attrs.field(init=False)
     _earlier_version_retry_at: dict[str, float] = attrs.field(factory=dict, init=False)  # monotonic time, by key
 
@@ -328,8 +328,8 @@ class BulkRevocationQueue:
         try:
             operation = None if certificate is None else self._find_revoking_operation(certificate)
             if certificate is not None and operation is not None:
-                await self._lifecycle.deletion.delete(certificate.id, revoke=True, reason=operation.reason)
-                self._audit_revocation(key, [certificate.serial], operation)
+                with acting_for(describe_operation_origin(operation)):
+                    await self._lifecycle.deletion.delete(certificate.id, revoke=True, reason=operation.reason)
             elif certificate is not None:
                 await self._revoke_earlier_versions(certificate)
         except (OperationInProgress, NotLeader, OutcomeUnknown, CertificateNotFound):
@@ -354,9 +354,8 @@ class BulkRevocationQueue:
             if serials:
                 self._earlier_version_retry_at[key] = trio.current_time() + _EARLIER_VERSION_RETRY_SECONDS
                 try:
-                    revoked = await self._lifecycle.deletion.revoke_other_serials(
-                        certificate.id, serials, operation.reason
-                    )
+                    with acting_for(describe_operation_origin(operation)):
+                        await self._lifecycle.deletion.revoke_other_serials(certificate.id, serials, operation.reason)
                 except (Unavailable, StorageDenied) as error:
                     _log.warning(
                         "can't revoke the older certificates that this certificate replaced; the revocation will be "
@@ -366,13 +365,6 @@ class BulkRevocationQueue:
                         error=error,
                     )
                     return
-                if revoked:
-                    self._audit_revocation(key, serials, operation)
-
-    def _audit_revocation(self, key: str, serials: Iterable[str], operation: BulkOperation) -> None:
-        """Record in the audit log who revoked a certificate: its owner can't see what an operation selects."""
-        origin = f"bulk operation {operation.id} started by {operation.created_by}"
-        self._audit.record_system_action("certificate.revoke", key, detail=f"{origin}: {' '.join(serials)}")
 
     def _find_revoking_operation(self, certificate: Certificate) -> BulkOperation | None:
         renewal = self._deps.state.get_renewal_state(certificate)

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from acme_manager.issuance.metrics import IssuanceMetrics
 from acme_manager.services.activity.host_reports import HostReportRegistry
-from acme_manager.services.audit.log import AuditLog
 from acme_manager.services.bulk_operations.actions import BulkOperations
 from acme_manager.services.bulk_operations.drills import ReplacementDrills
 from acme_manager.services.bulk_operations.preview import BulkOperationPreviewer
@@ -27,7 +26,6 @@ def build_bulk_operations(
     renewals: RenewalScheduler,
     budgets: CaRateLimitBudgets,
     reports: HostReportRegistry,
-    audit: AuditLog,
     impact: ImpactAnalyzer,
 ) -> BulkOperations:
     """Build the bulk operation services, and register their runner on the leader."""
@@ -57,7 +55,7 @@ def build_bulk_operations(
         operations=operations,
         open_orders=open_orders,
         renewals=renewals,
-        revocation_queue=BulkRevocationQueue(deps=deps, lifecycle=lifecycle, audit=audit),
+        revocation_queue=BulkRevocationQueue(deps=deps, lifecycle=lifecycle),
         reports=reports,
         progress_gauge=BulkOperationRunner.register_progress_gauge(context.registry),
     )

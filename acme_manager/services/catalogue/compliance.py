@@ -251,6 +251,7 @@ class ComplianceReporter:
                     entry.action
                     for entry in page.entries
                     if entry.action in _MANUAL_ACTIONS
+                    and (entry.status or not entry.serial)  # a request counts once, however many versions it revokes
                     and not (
                         entry.refused or entry.actor == SYSTEM_ACTOR or entry.purpose.startswith(HOST_PURPOSE_PREFIX)
                     )

@@ -53,6 +53,8 @@ from acme_manager.errors import (
 from acme_manager.observability.metrics import initialize_counter_labels
 from acme_manager.ports.clock import Clock
 from acme_manager.ports.storage import SecretVersionInfo, Storage
+from acme_manager.services.audit.change import record_system_change
+from acme_manager.services.audit.log import AuditLog
 from acme_manager.services.certificate_store.archive import (
     CertificateArchive,
 )
@@ -80,6 +82,7 @@ class StorageCleanup:
     deps: NodeDeps
     scanner: CleanupScanner
     revoker: Revoker
+    audit: AuditLog
     action_counter: Counter
 
     @staticmethod
@@ -214,7 +217,9 @@ class _CleanupRun:
             await self._purge_token(secret, decisions[0])
         else:  # as a job of that certificate, so that no order for it writes a version at the same time
             work = partial(self._remove_versions, secret, decisions)
-            await self.deps.jobs.run_or_join(secret.id.key, "cleanup", work)
+            detail = "versions: " + " ".join(str(decision.version) for decision in decisions)
+            with record_system_change(self.cleanup.audit, "certificate.clean_up", secret.id.key, detail):
+                await self.deps.jobs.run_or_join(secret.id.key, "cleanup", work)
 
     async def _remove_versions(
         self, secret: ScannedSecret, decisions: Sequence[CleanupDecision], _job: Job[None]

@@ -20,6 +20,7 @@ from acme_manager.domain.audit import (
     DELETE_ACTION,
     RESTORE_ACTION,
     REVOKE_ACTION,
+    SYSTEM_ACTOR,
     AuditRecord,
     AuditSearchCriteria,
     sanitize_audit_text,
@@ -146,7 +147,9 @@ class DeletedCertificateList:
 
         def is_relevant(entry: AuditRecord) -> bool:
             is_relevant_action = entry.action in {DELETE_ACTION, REVOKE_ACTION, RESTORE_ACTION}
-            return is_relevant_action and entry.object in missing and not entry.refused
+            # The cleanup also revokes the earlier versions of a certificate that someone else has deleted.
+            is_cleanup = entry.actor == SYSTEM_ACTOR and entry.detail.endswith("reason: superseded")
+            return is_relevant_action and entry.object in missing and not (entry.refused or is_cleanup)
 
         while missing:
             since = to_unix_milliseconds(min(written_at[id] for id in missing.values()))

@@ -17,6 +17,7 @@ from msgspec.structs import replace
 
 from acme_manager.domain.access.filter import ALL_CERTIFICATES, CertificateAccessFilter
 from acme_manager.domain.access.token import Token
+from acme_manager.domain.audit import SYSTEM_ORIGIN, AuditOrigin
 from acme_manager.domain.certificates.certificate import Certificate, CertificateId, StoredCertificate
 from acme_manager.domain.certificates.request import RevocationReason
 from acme_manager.domain.cluster import formats
@@ -36,6 +37,7 @@ from acme_manager.errors import (
 )
 from acme_manager.ports.issuance import IssuanceStep
 from acme_manager.services.activity.attempts import DELETED, RUNNING
+from acme_manager.services.audit.context import acting_for, get_current_origin
 from acme_manager.services.certificate_store.archive import (
     Deletion,
 )
@@ -81,6 +83,7 @@ class PendingDeletion(msgspec.Struct, frozen=True, kw_only=True):
     serial: str
     reason: RevocationReason | None = None
     at: int  # when it began, in Unix milliseconds
+    origin: AuditOrigin = SYSTEM_ORIGIN
 
     @property
     def id(self) -> CertificateId:
@@ -189,7 +192,12 @@ class DeletionService:
         serial = version.info.serial
         at = to_unix_milliseconds(self.deps.clock.now())
         pending = PendingSerialRevocation(
-            certificate=id.key, serial=serial, reason=reason, at=at, key_compromised=key_compromised
+            certificate=id.key,
+            serial=serial,
+            reason=reason,
+            at=at,
+            key_compromised=key_compromised,
+            origin=get_current_origin(),
         )
         # The job has a separate key, so it can run during an order.
         job_key = keys.REVOCATION.build_path(self.deps.certificate_prefix, id, serial)
@@ -215,7 +223,7 @@ class DeletionService:
             if version is None:
                 await self.pending_serial_revocations.delete_record(pending.id, pending.serial)
             else:
-                with suppress(*REVOCATION_ERRORS):
+                with acting_for(pending.origin), suppress(*REVOCATION_ERRORS):
                     await self._run_serial_revocation(version, pending, is_retry=True)
 
     def _build_deletion_work(
@@ -335,7 +343,9 @@ class DeletionService:
     ) -> None:
         """Revoke and delete a certificate. If this leader dies meanwhile, the next one finishes that."""
         at = to_unix_milliseconds(self.deps.clock.now())
-        pending = PendingDeletion(certificate=current.id.key, serial=current.serial, reason=reason, at=at)
+        pending = PendingDeletion(
+            certificate=current.id.key, serial=current.serial, reason=reason, at=at, origin=get_current_origin()
+        )
         if self.deps.ring.get_data_format() >= formats.REVOCATIONS:
             await self.pending_deletions.put(pending, pending.id)
         async with self._removing_record_afterwards(self.pending_deletions, pending.id):
@@ -349,7 +359,7 @@ class DeletionService:
         if current is None or current.certificate.serial != pending.serial or not self._is_recent(pending):
             return await self.pending_deletions.delete_record(pending.id)
         while True:
-            with suppress(IssuerUnavailable):
+            with acting_for(pending.origin), suppress(IssuerUnavailable):
                 async with self._removing_record_afterwards(self.pending_deletions, pending.id, is_retry=True):
                     return await self._revoke_and_delete(pending.id, job, reason=pending.reason)
             await trio.sleep(_CA_RETRY_SECONDS)

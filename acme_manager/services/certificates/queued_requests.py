@@ -24,6 +24,7 @@ from acme_manager.domain.access.session import (
     session_to_json,
 )
 from acme_manager.domain.access.token import Scope, Token, has_token_expired, token_from_json, token_to_json
+from acme_manager.domain.audit import AuditOrigin
 from acme_manager.domain.certificates.certificate import (
     Certificate,
     CertificateId,
@@ -45,6 +46,7 @@ from acme_manager.errors import (
 )
 from acme_manager.services.access.approvals import RETENTION, Approvals
 from acme_manager.services.access.sessions import WebSessions
+from acme_manager.services.audit.context import acting_for
 from acme_manager.services.audit.log import AuditLog
 from acme_manager.services.certificates.actions import CertificateService
 from acme_manager.services.orders import changes
@@ -204,7 +206,8 @@ class ApprovalRequestQueue:
 
     async def _submit_approved(self, queued: QueuedRequest) -> None:
         try:
-            await self._start_as_requester(queued)
+            with acting_for(AuditOrigin(actor=_get_requester(queued))):
+                await self._start_as_requester(queued)
         except (Unavailable, RateLimited, OperationInProgress):
             return  # the next run tries again
         except ApprovalPending as pending:  # another team has begun to protect one of the names
@@ -266,7 +269,7 @@ class ApprovalRequestQueue:
 
     def _audit_submission(self, queued: QueuedRequest, status: HTTPStatus, error: str = "") -> None:
         self._audit.record_action(
-            actor=queued.caller_id if queued.login else f"token {queued.caller_id}",
+            actor=_get_requester(queued),
             action="certificate.update" if queued.edited else "certificate.request",
             owner=queued.owner,
             object=queued.certificate_id.key,
@@ -274,6 +277,10 @@ class ApprovalRequestQueue:
             error=error,
             detail="submitted automatically after approval",
         )
+
+
+def _get_requester(queued: QueuedRequest) -> str:
+    return queued.caller_id if queued.login else f"token {queued.caller_id}"
 
 
 def _entry_key_for_certificate(certificate_id: CertificateId) -> str:

@@ -102,7 +102,9 @@ def build_certificate_services(
     )
 
 
-def build_storage_cleanup(deps: NodeDeps, revoker: Revoker, reports: HostReportRegistry) -> StorageCleanup:
+def build_storage_cleanup(
+    deps: NodeDeps, revoker: Revoker, reports: HostReportRegistry, audit: AuditLog
+) -> StorageCleanup:
     """Create the storage cleanup. It is scheduled only with `-cleanup`; otherwise it is available on demand."""
     context = deps.context
     flags = deps.context.flags
@@ -118,6 +120,7 @@ def build_storage_cleanup(deps: NodeDeps, revoker: Revoker, reports: HostReportR
             token_prefix=deps.token_prefix,
         ),
         revoker=revoker,
+        audit=audit,
         action_counter=StorageCleanup.create_action_counter(context.registry),
     )
     if flags.cleanup:

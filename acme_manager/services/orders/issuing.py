@@ -51,6 +51,8 @@ from acme_manager.errors import (
 from acme_manager.plugin_runner import PluginFailed
 from acme_manager.ports.issuance import IssuanceStep, IssuedChain, Issuer, PlacedOrder
 from acme_manager.services.activity.attempts import IssuanceAttemptLog, IssuanceStepPublisher
+from acme_manager.services.audit.certificates import CertificateAudit
+from acme_manager.services.audit.context import ChangeInProgress, acting_for, get_current_change, get_current_origin
 from acme_manager.services.certificate_store.store import CertificateStore
 from acme_manager.services.certificate_store.take_over import CertificateTakeOver
 from acme_manager.services.limits.budgets import CaRateLimitBudgets
@@ -79,6 +81,7 @@ class IssuanceService:
 
     deps: NodeDeps
     store: CertificateStore
+    audit: CertificateAudit
     take_over: CertificateTakeOver
     spool: CertificateSpool
     budgets: CaRateLimitBudgets
@@ -106,7 +109,10 @@ class IssuanceService:
 
         Raises the errors of the steps of ports.Issuer, and StorageUnavailable as long as nothing has been issued.
         """
-        with self._recording_attempt(requested, reason):
+        change = get_current_change()
+        origin = self.audit.find_order_origin(requested)
+        # The order's record names the origin, so the writes of an order need no intent in the audit log.
+        with acting_for(origin), self._recording_attempt(requested, reason):
             started_at = trio.current_time()
             current, version = await self._read_current_certificate(requested.id)
             if previous is not None and current is not None:
@@ -118,7 +124,7 @@ class IssuanceService:
                 requested, current, version, applied_operation_ids, revoke
             )
             order = ActiveOrder(
-                record=attrs.evolve(record, revoke=revoke),
+                record=attrs.evolve(record, revoke=revoke, reason=record.reason or reason),
                 job=job,
                 settings=self.deps.context.settings,
                 open_orders=self.open_orders,
@@ -127,7 +133,7 @@ class IssuanceService:
             )
             issued = await self._order_with_fallback(order)
             job.set_interim_response(None)
-            stored = await self._store_issued_certificate(order, issued)
+            stored = await self._store_issued_certificate(order, issued, change)
             self.progress.publish_step(requested.id, IssuanceStep.STORED)
             await self.open_orders.finish_stored_order(order.record)
             _log.info(
@@ -211,6 +217,8 @@ class IssuanceService:
             record = edited
         match choose_recovery_action(record, requested, version, is_deleted=current is None):
             case RecoveryAction.FINISH:
+                if current is not None:
+                    self.audit.recover_issuance(current.certificate, record.origin, record.reason)
                 if is_same_request:
                     self.attempts.record_already_stored(requested.id)
                 await self.open_orders.finish_stored_order(record)
@@ -266,6 +274,7 @@ class IssuanceService:
             else None,
             replaces=find_replaced_leaf(requested, current),
             applied_operation_ids=applied_operation_ids,
+            origin=get_current_origin(),
             order=PlacedOrder(""),
         )
 
@@ -412,11 +421,15 @@ class IssuanceService:
             private_key=record.private_key,
         )
 
-    async def _store_issued_certificate(self, order: ActiveOrder, issued: IssuedChain) -> StoredCertificate:
+    async def _store_issued_certificate(
+        self, order: ActiveOrder, issued: IssuedChain, change: ChangeInProgress | None
+    ) -> StoredCertificate:
         record = order.record
         url = order.record.order.url
         id = record.certificate.id
         stored = self._build_stored_certificate(record, issued)
+        with acting_for(change or record.origin):
+            self.audit.record_issuance(stored.certificate, record.origin, record.reason)
         chain = stored.cert if stored.certificate.bundle else stored.cert + stored.ca_issuer
 
         async def rebuild_after_conflict() -> tuple[StoredCertificate, int]:

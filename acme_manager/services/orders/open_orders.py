@@ -27,6 +27,9 @@ from acme_manager.errors import (
 from acme_manager.ports.acme_clients import AcmeClientQueries
 from acme_manager.ports.clock import Clock
 from acme_manager.ports.storage import Storage
+from acme_manager.services.audit.certificates import describe_operation_origin
+from acme_manager.services.audit.context import acting_for
+from acme_manager.services.audit.log import AuditLog
 from acme_manager.services.certificate_store.store import CertificateStore
 from acme_manager.services.certificate_store.versions import LoadedVersion
 from acme_manager.services.orders.records import OrderRecord, OrderRecordStore
@@ -47,6 +50,7 @@ class OpenOrders:
     store: CertificateStore
     order_records: OrderRecordStore
     revocations: RevocationService
+    audit: AuditLog
     orphaned_txt_records: OrphanedTxtRecords
     acme_clients: AcmeClientQueries
     records: dict[str, OrderRecord] = attrs.field(factory=dict)  # by the certificate's key
@@ -194,15 +198,20 @@ class OpenOrders:
         state = self.deps.state
         stored, _ = await self.store.read_version(id, record.expected)
         old = None if stored is None else stored.certificate
+        origin = record.origin
         if reason is None and old is not None:
             reason = state.bulk_revocation_reason_for(old)
+            for operation in state.open_operations:
+                if operation.revokes and operation.is_pending_for(old, state.get_renewal_state(old)):
+                    origin = describe_operation_origin(operation)
         if reason is None:
             return
         revoke_all = not record.certificate.acme_account or (old is not None and state.is_scheduled_for_revocation(old))
         leaked_serial = old.serial if old is not None and reason is RevocationReason.keyCompromise else ""
-        skipped_serials = await self.revocations.revoke_replaced(
-            id, reason, max_version=record.expected, spare_clients=not revoke_all, leaked_serial=leaked_serial
-        )
+        with acting_for(origin):
+            skipped_serials = await self.revocations.revoke_replaced(
+                id, reason, max_version=record.expected, spare_clients=not revoke_all, leaked_serial=leaked_serial
+            )
         if skipped_serials:
             _log.warning(
                 "earlier versions of this certificate (see 'serials') were not revoked because an ACME client may "
@@ -219,6 +228,7 @@ class OpenOrders:
             return
         try:
             await self.orphaned_txt_records.save()  # until now, only the order's record lists them
+            await self.audit.commit()  # until now, the next leader would derive the entry from the order's record
             await self.order_records.delete(record)
         except AcmeManagerError as error:
             # It stays in `records`: the next order replaces the record, a deletion removes it.

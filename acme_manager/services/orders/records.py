@@ -20,9 +20,11 @@ from pathlib import Path
 from typing import Any
 
 import attrs
+import msgspec
 import structlog
 from msgspec.structs import replace
 
+from acme_manager.domain.audit import SYSTEM_ORIGIN, AuditOrigin
 from acme_manager.domain.certificates.certificate import (
     Certificate,
     CertificateId,
@@ -57,6 +59,8 @@ class OrderRecord:
     replaces: str = attrs.field(default="", repr=False)  # PEM of the leaf that the order tells the CA it replaces
     fallback_request: Certificate | None = None  # the certificate as requested from a fallback issuer
     applied_operation_ids: tuple[str, ...] = ()  # the bulk operations that were open at the request
+    origin: AuditOrigin = SYSTEM_ORIGIN  # who has requested the certificate
+    reason: str = ""  # why the certificate was requested
     order: PlacedOrder
 
     @property
@@ -194,6 +198,8 @@ def _record_to_json(record: OrderRecord) -> dict[str, Any]:
         if record.fallback_request
         else None,
         "order_heeded": list(record.applied_operation_ids),
+        "order_origin": msgspec.to_builtins(record.origin),
+        "order_reason": record.reason,
         "private_key": record.private_key,
     }
 
@@ -225,6 +231,8 @@ def _record_from_json(value: Mapping[str, Any]) -> OrderRecord:
             revoke=_parse_revocation_reason(reason_code) if value.get("order_revoke") else None,
             fallback_request=_parse_fallback_request(value, certificate),
             applied_operation_ids=tuple(value.get("order_heeded") or ()),
+            origin=msgspec.convert(value.get("order_origin") or {}, AuditOrigin),
+            reason=value.get("order_reason") or "",
             order=PlacedOrder(value["order_url"], tuple(traces)),
         )
     except Exception as error:

@@ -30,6 +30,7 @@ def build_issuance_service(
 ) -> IssuanceService:
     """Create the service that runs orders, with its stores."""
     context = deps.context
+    audit = revocations.revoker.audit
     storage = deps.storage
     prefix = deps.certificate_prefix
     store = CertificateStore(
@@ -43,12 +44,14 @@ def build_issuance_service(
     return IssuanceService(
         deps=deps,
         store=store,
+        audit=audit,
         take_over=CertificateTakeOver(deps.jobs),
         open_orders=OpenOrders(
             deps=deps,
             store=store,
             order_records=OrderRecordStore(storage, prefix, deps.ring.get_data_format),
             revocations=revocations,
+            audit=audit.log,
             acme_clients=acme_clients,
             orphaned_txt_records=OrphanedTxtRecords(
                 solvers=deps.solvers, storage=storage, clock=deps.clock, prefix=prefix

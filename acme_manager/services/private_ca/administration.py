@@ -24,6 +24,7 @@ from acme_manager.domain.times import format_utc_time
 from acme_manager.errors import Conflict, InvalidRequest, NotFound, Unavailable
 from acme_manager.issuance.vault_pki import PkiIssuer
 from acme_manager.ports.issuance import TrustBundle
+from acme_manager.services.audit.context import store_audit_intent
 from acme_manager.services.certificate_store.store import CertificateStore
 from acme_manager.services.certificate_store.take_over import CertificateTakeOver
 from acme_manager.services.impact.analysis import ImpactAnalyzer
@@ -206,6 +207,7 @@ class PrivateCaService:
                 "force",
             )
         await self._deps.ring.confirm_leadership()
+        await store_audit_intent(f"serial {serial:x}")
         for signer in unlisted:  # nothing tells which of them has issued the certificate
             await ca.revoker.revoke_serials(signer, {serial: now})
         await ca.records.announce_change()
@@ -237,6 +239,7 @@ class PrivateCaService:
         await self._deps.ring.confirm_leadership()
         managed = await self._find_managed_record(certificate)
         if managed is None:
+            await store_audit_intent(f"serial {serial}")
             was_valid = await ca.revoke_certificate(certificate)
         else:  # so that its agent generates a new key, and the certificate is renewed
             was_valid = await self._revocations.revoker.revoke(managed)

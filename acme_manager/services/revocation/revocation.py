@@ -43,6 +43,7 @@ from acme_manager.errors import (
 from acme_manager.ports.issuance import IssuanceStep
 from acme_manager.ports.storage import Storage
 from acme_manager.services.activity.attempts import IssuanceStepPublisher
+from acme_manager.services.audit.certificates import CertificateAudit
 from acme_manager.services.certificate_store.archive import (
     CertificateArchive,
 )
@@ -74,6 +75,7 @@ class Revoker:
     revoked: RevokedSerials
     signer: RevocationSigner
     archive: CertificateArchive
+    audit: CertificateAudit
 
     async def revoke(
         self, stored: StoredCertificate, reason: int | None = None, *, key_compromised: bool = False
@@ -100,10 +102,14 @@ class Revoker:
         timeout_error = IssuerUnavailable(
             f"the CA did not revoke the certificate within {timeout:g} s (common.cert_timeout): try again later"
         )
-        with raise_on_timeout(timeout, timeout_error) as scope:
-            was_valid = await self.signer.send_revocation(issuer, stored, reason, scope.deadline)
-        with suppress(Unavailable, InvalidRequest):  # if this fails, the CA is asked again later
-            self.revoked.record_revocation(stored)
+        is_repeated = self.revoked.is_revoked(
+            normalize_serial(stored.certificate.serial), [stored.certificate.actual_issuer]
+        )
+        async with self.audit.record_revocation(stored, reason, is_repeated=is_repeated):
+            with raise_on_timeout(timeout, timeout_error) as scope:
+                was_valid = await self.signer.send_revocation(issuer, stored, reason, scope.deadline)
+            with suppress(Unavailable, InvalidRequest):  # if this fails, the CA is asked again later
+                self.revoked.record_revocation(stored)
         with suppress(StorageDenied):  # restoring also checks the revoked serial numbers
             await self.archive.discard(stored.certificate)
         self.progress.publish_step(stored.certificate.id, IssuanceStep.REVOKED)
@@ -127,6 +133,7 @@ class RevocationService:
     async def run_once(self) -> Mapping[str, int]:
         """Remove expired entries and retry pending revocations. Raises the errors of UnrevokedCertificates.run_once."""
         self.revoker.revoked.remove_expired_entries()
+        self.revoker.audit.report_unconfirmed_revocations()
         return await self.unrevoked.run_once()
 
     async def read_all_versions(self, id: CertificateId) -> Sequence[LoadedVersion]:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from acme_manager.services.activity.attempts import IssuanceStepPublisher
+from acme_manager.services.audit.certificates import CertificateAudit
 from acme_manager.services.certificate_store.archive import (
     CertificateArchive,
 )
@@ -16,14 +17,16 @@ from acme_manager.services.runtime.dependencies import NodeDeps
 _RETRY_INTERVAL_SECONDS = 60.0  # a run with nothing to do reads one record or folder
 
 
-def build_revocation_service(deps: NodeDeps, progress: IssuanceStepPublisher) -> RevocationService:
+def build_revocation_service(
+    deps: NodeDeps, progress: IssuanceStepPublisher, audit: CertificateAudit
+) -> RevocationService:
     """Create the revocation service, and schedule the retries of failed revocations."""
     revoked = RevokedSerials(deps.ring, deps.clock)
     versions = CertificateVersionStore(deps=deps, revoked=revoked)
     signer = RevocationSigner(shared_keys=SharedKeyFinder(deps=deps, versions=versions))
     archive = CertificateArchive(deps.storage, deps.certificate_prefix)
     archiver = CertificateArchiver(deps=deps, archive=archive, versions=versions)
-    revoker = Revoker(deps=deps, progress=progress, revoked=revoked, signer=signer, archive=archive)
+    revoker = Revoker(deps=deps, progress=progress, revoked=revoked, signer=signer, audit=audit, archive=archive)
     unrevoked = UnrevokedCertificates(deps=deps, revoke=revoker.revoke)
     unrevoked.register_metrics()
     revocations = RevocationService(

@@ -10,17 +10,19 @@ import random
 import shutil
 import sys
 import tempfile
-from collections import Counter
-from collections.abc import AsyncIterator, Callable, Sequence
-from contextlib import AsyncExitStack, asynccontextmanager
+from collections import ChainMap, Counter
+from collections.abc import AsyncIterator, Callable, Iterable, Sequence
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from datetime import UTC, datetime
 from functools import partial
 from pathlib import Path
 
 import attrs
+import httpx
 import trio
 
 from acme_manager.util.concurrency import run_in_background
+from tests.consistency import audit
 from tests.consistency.history import Operation
 from tests.consistency.workload import Workload
 from tests.integration.cluster.clients import (
@@ -41,12 +43,14 @@ from tests.parts.hosts import open_hosts, why_no_hosts
 from tests.parts.node import API_KEY
 from tests.parts.openbao import CERTIFICATES, ENGINE, TOKENS, OpenBao
 from tests.parts.program import PartFailed
+from tests.parts.source_tree import extract_commit
 
 LEAST = 30  # minimum number of successful writes for a meaningful result
 MIN_ORDERS = 6  # likewise
 _WRITES_TIMEOUT_SECONDS = 300.0  # after the last fault, until that many writes have succeeded
 _FORMED = 60.0  # seconds until all nodes are voters again
 _EQUAL = 30.0  # and then, until all replicas are equal: invariant 5 in docs/internals/leadership.md
+_AUDIT_TIMEOUT_SECONDS = 90.0  # until former leaders have delivered their entries, and revocations were retried
 _RECONCILE = "-check-renewal-interval=10s"  # what a leader wrote as it lost its lease is found by then
 _ORDERS = f"{CERTIFICATES}/.acme-manager/orders"
 
@@ -90,16 +94,21 @@ async def run(
     seed: int,
     log_progress: Callable[[str], None],
     load: Load = FULL_LOAD,
+    *,
+    commit: str = "",
 ) -> Report:
     """Run a campaign that injects each of the faults at least once, and lasts at least `seconds`.
+
+    With a `commit`, the nodes run that commit instead of this checkout.
 
     Raises PartFailed if a test server fails, a fault can't be injected, or a node exits unexpectedly.
     """
     rng = random.Random(seed)
     steps = plan(rng, faults, seconds, nodes=3)
+    options = {"command": extract_commit(commit, folder / "source").server_command} if commit else {}
     async with (
         open_hosts(folder, ["n1", "n2", "n3"]) as network,
-        open_cluster(folder, network=network, flags=(_RECONCILE,)) as cluster,
+        open_cluster(folder, network=network, flags=(_RECONCILE,), **options) as cluster,
         _open_workload(cluster, random.Random(rng.random()), load.record_writers) as workload,
     ):
         book = OrderBook(cluster.to_ca, cluster.to_bao)
@@ -127,6 +136,7 @@ async def run(
                 violations = [
                     *await _find_violations(cluster, writers, readers, book),
                     *map(str, await workload.check_when_converged(_EQUAL)),
+                    *await _find_audit_violations(cluster, writers, workload, book),
                 ]
         return Report(
             faults=len(steps),
@@ -161,6 +171,41 @@ async def _find_violations(
         if trio.current_time() > until:
             break
     return violations
+
+
+async def _find_audit_violations(
+    cluster: Cluster, writers: Sequence[Writer], workload: Workload, book: OrderBook
+) -> Sequence[str]:
+    """Compare each node's audit log with the acknowledged requests, and with what the CA has issued and revoked.
+
+    A certificate that has never reached storage needs no entry: the CA's response may have gone to a dead node.
+    """
+    acknowledged = ChainMap(workload.api.acknowledged, *(writer.acknowledged for writer in writers))
+    deadline = trio.current_time() + _AUDIT_TIMEOUT_SECONDS
+    while True:
+        logs = [await audit.export_audit_log(workload.api, node.name) for node in cluster.nodes]
+        logged_serials = {entry["serial"] for entries in logs for entry in entries if "serial" in entry}
+        issued = await _ask_ca_for_statuses(cluster, book.stored | logged_serials)
+        revoked = [serial for serial, status in issued.items() if status == "Revoked"]
+        violations = set[str]()
+        for entries in logs:
+            violations.update(
+                audit.check_requests(entries, acknowledged),
+                audit.check_serials(entries, audit.ISSUE_ACTIONS, required=book.stored, at_ca=issued),
+                audit.check_serials(entries, audit.REVOKE_ACTIONS, required=revoked, at_ca=revoked),
+            )
+        if not violations or trio.current_time() > deadline:
+            return sorted(violations)
+        await trio.sleep(2)
+
+
+async def _ask_ca_for_statuses(cluster: Cluster, serials: Iterable[str]) -> dict[str, str]:
+    """Return the status of each serial number that the CA has issued."""
+    statuses = {}
+    for serial in serials:
+        with suppress(httpx.HTTPStatusError):
+            statuses[serial] = await cluster.ca.status(int(serial, 16))
+    return statuses
 
 
 async def _history(cluster: Cluster, writers: Sequence[Writer], readers: Sequence[Reader], book: OrderBook) -> History:
@@ -206,13 +251,16 @@ def main(arguments: Sequence[str]) -> int:
     )
     parser.add_argument("--fault", action="append", choices=FAULTS, help="inject only this fault; can be repeated")
     parser.add_argument("--seed", type=int, default=1, help="the same seed gives the same faults in the same order")
+    parser.add_argument("--commit", default="", help="run the nodes from this commit instead of this checkout")
     given = parser.parse_args(arguments)
     if reason := why_no_hosts():
         _log_progress(reason)
         return 2
     folder = Path(tempfile.mkdtemp(prefix="acme-manager-campaign-"))
     try:
-        report = trio.run(partial(run, folder, given.fault or FAULTS, given.seconds, given.seed, _log_progress))
+        report = trio.run(
+            partial(run, folder, given.fault or FAULTS, given.seconds, given.seed, _log_progress, commit=given.commit)
+        )
     except PartFailed as error:
         _log_progress(f"{error}\nlogs are in {folder}")
         return 2

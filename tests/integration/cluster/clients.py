@@ -57,6 +57,7 @@ class Writer:
 
     def __init__(self, name: str, nodes: Sequence[Node], rng: random.Random) -> None:
         self.writes: list[Write] = []
+        self.acknowledged: dict[str, str] = {}  # by request ID
         self._name, self._nodes, self._rng = name, nodes, rng
         self._made = 0
         self._certificates: dict[str, _Certificate] = {}
@@ -114,7 +115,8 @@ class Writer:
         certificate = self._certificates.pop(self._rng.choice(list(self._certificates)))  # its name is not used again
         # A 404 after an interrupted attempt proves the deletion only if no order can still create the certificate.
         tries = _TRIES if certificate.certain and certificate.csr else 1
-        await self._write("DELETE", path_of(certificate.domain), certificate.domain, None, tries=tries)
+        query = self._rng.choice(["", "?revoke=true"])
+        await self._write("DELETE", path_of(certificate.domain) + query, certificate.domain, None, tries=tries)
 
     async def _make_token(self) -> None:
         """For a user of its own, by whom it is known even if its id remains unknown. It is not asked for twice."""
@@ -171,6 +173,8 @@ class Writer:
         except httpx.TransportError as error:
             responses.append(f"{description} broken: {error!r}")
             return None
+        if answer.is_success:
+            self.acknowledged[answer.headers["X-Request-Id"]] = f"{method} {path}"
         problem = "" if answer.is_success else f" {answer.json().get('type')}: {answer.json().get('detail')}"
         responses.append(f"{description} {answer.status_code}{problem} ({answer.headers.get('X-Request-Id')})")
         return answer

@@ -17,6 +17,7 @@ from tests.integration.cluster.history import Order
 from tests.parts.faults import FaultProxy, Reply, Request
 
 _RECORD = re.compile(r"(?:PUT|POST) /v1/secret/data/certificates/\.acme-manager/orders/")
+_CERTIFICATE = re.compile(r"(?:PUT|POST) /v1/secret/data/certificates/[^.]")
 _RECORDS = re.compile(r"LIST /v1/secret/metadata/certificates/\.acme-manager/orders\b")
 
 
@@ -28,6 +29,7 @@ class OrderBook:
         self._of: dict[str, str] = {}  # the same of each authorization's URL, with that of its order
         self._unknown: set[str] = set()  # orders that had no record when the next leader listed the records
         self._leader = b""  # the storage token of the node that listed the records last
+        self.stored: set[str] = set()  # the serial numbers that storage has accepted
         to_ca.observe, to_bao.observe = self._ca_answered, self._storage_answered
 
     @property
@@ -62,6 +64,8 @@ class OrderBook:
             url = record["order_url"]
             in_time = _last(url) not in self._unknown and sender == (self._leader or sender)
             self._note(url, request=key_of(csr), recorded=in_time)
+        elif reply.status < 400 and _CERTIFICATE.match(request.line):
+            self.stored.add(json.loads(request.body)["data"]["serial"])
 
     def _note(self, url: str, **news: Any) -> None:
         tracked_order = self._orders.get(_last(url))

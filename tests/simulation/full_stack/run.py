@@ -10,6 +10,7 @@ import attrs
 import trio
 
 from acme_manager.util.concurrency import run_in_background
+from tests.consistency.audit import check_requests, export_audit_log
 from tests.consistency.checker import MAX_READ_STALENESS_SECONDS, Violation
 from tests.consistency.history import History
 from tests.consistency.workload import Workload
@@ -67,4 +68,8 @@ async def _inject_faults(faults: Sequence[str], cluster: Cluster) -> Result:
     if not violations:
         await cluster.restart_from_storage()
         violations = await workload.check_when_converged(MAX_READ_STALENESS_SECONDS)
+    if not violations:
+        entries = await export_audit_log(workload.api, cluster.nodes[0].name)
+        audit_violations = list(check_requests(entries, workload.api.acknowledged))
+        assert not audit_violations, "\n".join(audit_violations)
     return Result(workload.history, violations)

@@ -73,9 +73,7 @@ async def open_operating(*, run: bool = True, hosts_known: bool = True, **option
             operations=world.operations,
             open_orders=world.issuing.open_orders,
             renewals=renewing.renewals,
-            revocation_queue=BulkRevocationQueue(
-                deps=world.base, lifecycle=world.services.certificates, audit=world.audit
-            ),
+            revocation_queue=BulkRevocationQueue(deps=world.base, lifecycle=world.services.certificates),
             reports=world.services.activity.reports,
             progress_gauge=BulkOperationRunner.register_progress_gauge(renewing.registry),
         )

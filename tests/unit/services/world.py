@@ -30,7 +30,8 @@ from acme_manager.services.access.owners import OwnerDirectory
 from acme_manager.services.access.tokens import Tokens
 from acme_manager.services.activity.attempts import IssuanceStepPublisher
 from acme_manager.services.activity.counters import CertificateEventCounter
-from acme_manager.services.audit.log import AuditLog, AuditMetrics, AuditObjectOwnerResolver
+from acme_manager.services.audit.log import AuditLog, AuditMetrics
+from acme_manager.services.audit.owners import AuditObjectOwnerResolver
 from acme_manager.services.bulk_operations.actions import BulkOperations
 from acme_manager.services.certificates.actions import CertificateService
 from acme_manager.services.certificates.deletion import DeletionService

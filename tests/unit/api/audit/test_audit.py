@@ -42,7 +42,7 @@ EXEMPT = {
 
 
 def summarize_entry(entry: dict[str, Any]) -> tuple[Any, ...]:
-    return entry["action"], entry.get("actor", ""), entry.get("object", ""), entry["status"]
+    return entry["action"], entry.get("actor", ""), entry.get("object", ""), entry.get("status")
 
 
 async def test_every_mutating_route_has_audit_action_or_is_exempt() -> None:
@@ -77,13 +77,14 @@ async def test_entries_record_actor_action_and_object() -> None:
             ("certificate.renew", actor, key, 200),
             ("operation.start", "API key", "1", 202),
             ("operation.pause", "API key", "1", 200),
+            ("certificate.revoke", actor, key, None),  # the version before the renewal
             ("certificate.revoke", actor, key, 204),
             ("certificate.delete", actor, key, 404),
             ("token.create", "API key", id, 201),
             ("token.revoke", "API key", id, 204),
             ("ring.forget", "API key", "node-9", 404),
         ]
-        assert {name: value for name, value in recorded[-1].items() if name != "source"} == {
+        assert {name: value for name, value in recorded[-1].items() if name not in {"source", "id", "serial"}} == {
             "number": 1,
             "at": "2026-11-24T12:00:00.000Z",
             "event": "Requested a certificate",
@@ -96,6 +97,8 @@ async def test_entries_record_actor_action_and_object() -> None:
             "status": 201,
             "request_id": "first",
             "node": "alone",
+            "names": "a.example",
+            "detail": f"serial: {recorded[-1]['serial']}; issuer: test; reason: requested; private key returned",
         }
         assert "there is no member 'node-9'" in recorded[0]["error"]
 
@@ -136,13 +139,14 @@ async def test_entries_include_credential_purpose_and_changes() -> None:
         await api.client.put("/api/v1/token", json=limited | {"purpose": "Carl"}, headers=ADMIN)
         await api.client.delete(f"/api/v1/token/{created['id']}", headers=ADMIN)
         recorded = [
-            (entry["action"], entry["purpose"], entry.get("detail", "")) for entry in reversed(await entries(api))
+            (entry["action"], entry["purpose"], entry.get("detail", "").partition("serial: ")[0])
+            for entry in reversed(await entries(api))
         ]
         assert recorded == [
             ("token.create", "Bob, phone", "owner: alice; purpose: pipeline; scope: create update"),
             ("certificate.request", "pipeline", ""),
             ("certificate.update", "pipeline", "labels: +cost=42 +env=prod -env=test"),
-            ("certificate.update", "pipeline", "names: +b.example"),
+            ("certificate.update", "pipeline", "names: +b.example; "),
             ("token.replace", "Anna", ""),
             ("token.replace", "Anna", "purpose: pipeline → Carl; scope: +read -create -update; names: +*.example"),
             ("token.revoke", "Anna", "owner: alice; purpose: Carl"),
@@ -261,7 +265,7 @@ async def test_leader_records_source_of_forwarded_request() -> None:
 
 async def test_request_succeeds_when_audit_recording_fails(monkeypatch: pytest.MonkeyPatch) -> None:
     async with open_api() as api:
-        monkeypatch.setattr(api.world.audit, "record_action", None)
+        monkeypatch.setattr(api.world.audit, "record_once", None)
         with structlog.testing.capture_logs() as logged:
             created = await api.client.post("/api/v1/certificate", json=BODY, headers=api.token())
         assert created.status_code == 201

@@ -1,4 +1,4 @@
-"""Tests the optional audit log entries for private key reads."""
+"""Tests the audit log entries for private key reads."""
 
 from __future__ import annotations
 
@@ -28,9 +28,10 @@ async def test_key_read_is_audited_with_daily_count(autojump_clock: MockClock) -
     clock = MovableClock()
     async with open_api(clock=clock) as api, audited(api):
         alice, other = api.token(purpose="web-1"), api.token(Scope.READ)
+        set_key_read_auditing(api, on=False)
         await api.client.post("/api/v1/certificate", json=BODY, headers=alice)
         await api.client.get(PATH, headers=alice)
-        assert await entries(api, "?action=key") == [], "nobody has asked for that"
+        assert await entries(api, "?action=key") == []
         set_key_read_auditing(api, on=True)
         for _ in range(3):
             assert "PRIVATE KEY" in await (await api.client.get(PATH, headers=alice)).get_data(as_text=True)
@@ -51,6 +52,19 @@ async def test_key_read_is_audited_with_daily_count(autojump_clock: MockClock) -
         ]
 
 
+async def test_key_read_is_audited_once_per_credential_and_version() -> None:
+    async with open_api() as api, audited(api):
+        requester = api.token()
+        reader = api.token(Scope.READ)
+        expected = []
+        for path in ("/api/v1/certificate", "/api/v1/certificate/renew"):
+            serial = (await (await api.client.post(path, json=BODY, headers=requester)).get_json())["serial"]
+            for headers in (requester, reader, reader):
+                await api.client.get(PATH, headers=headers)
+            expected += [("token t-alice-", serial), ("token t-alice-read", serial)]
+        assert [(entry["actor"], entry["serial"]) for entry in reversed(await entries(api, "?action=key"))] == expected
+
+
 async def test_host_generated_key_has_no_read_entry() -> None:
     async with open_api() as api, audited(api):
         set_key_read_auditing(api, on=True)
@@ -63,6 +77,7 @@ async def test_host_generated_key_has_no_read_entry() -> None:
 @pytest.mark.parametrize("leads", [True, False])
 async def test_every_node_audits_its_key_reads(leads: bool, autojump_clock: MockClock) -> None:
     async with open_api() as api, run_in_background(api.world.audit.run_outbox_and_throttle):
+        set_key_read_auditing(api, on=False)
         await api.client.post("/api/v1/certificate", json=BODY, headers=api.token())
         set_key_read_auditing(api, on=True)
         api.world.cluster.leading = leads

@@ -8,18 +8,22 @@ from datetime import timedelta
 from pathlib import Path
 from typing import Any
 
+import attrs
 import pytest
 import structlog.testing
 import trio
 import trio.testing
 from trio.testing import MockClock
 
-from acme_manager.domain.audit import AuditRecord, AuditSearchCriteria
+from acme_manager.domain.audit import AuditGap, AuditRecord, AuditSearchCriteria
 from acme_manager.domain.times import to_unix_milliseconds
 from acme_manager.errors import InvalidRequest, StorageUnavailable
+from acme_manager.services.audit.segments import AuditSegmentStore
 from acme_manager.util.concurrency import run_in_background
 from tests.unit.services.audit.nodes import FOLDER, AuditNode, AuditStorage, copy_of, files, leader, node
 from tests.unit.services.world import MovableClock
+
+GAP = "2026-11-24T12:00:00Z/2026-11-24T12:00:00Z"
 
 
 async def test_entry_is_visible_and_logged_immediately_and_stored_within_seconds(autojump_clock: MockClock) -> None:
@@ -77,7 +81,10 @@ async def test_oldest_of_over_a_thousand_pending_entries_is_dropped_and_reported
         assert [line["object"] for line in logged if "dropped before" in line["event"]] == ["0", "1"]
         node_under_test.storage.down = None
         await trio.sleep(60)
-        assert await node_under_test.stored() == [f"{number}" for number in range(2, 1002)]
+        assert await node_under_test.stored() == [*(f"{number}" for number in range(2, 1002)), GAP]
+        (gap,) = (await node_under_test.audit.verify_hash_chain()).gaps
+        assert f"{gap.since}/{gap.until}" == GAP
+        assert node_under_test.metric("last_gap_timestamp_seconds") == node_under_test.clock.at.timestamp()
 
 
 async def test_permanently_rejected_entry_does_not_block_later_entries(autojump_clock: MockClock) -> None:
@@ -88,7 +95,7 @@ async def test_permanently_rejected_entry_does_not_block_later_entries(autojump_
         node_under_test.storage.down, node_under_test.storage.max_strings = None, 60
         with structlog.testing.capture_logs() as logged:
             await trio.sleep(60)
-        assert await node_under_test.stored() == [f"{number}" for number in range(100) if number != 70]
+        assert await node_under_test.stored() == [*(f"{number}" for number in range(100) if number != 70), GAP]
         assert (node_under_test.metric("entries_waiting"), node_under_test.metric("entries_lost_total")) == (0, 1)
         (line,) = [line for line in logged if "can't be stored" in line["event"]]
         assert (line["object"], "max_request_json_strings" in line["reason"]) == ("banned", True)
@@ -335,9 +342,79 @@ async def test_entry_recorded_just_after_lease_loss_is_preserved(autojump_clock:
         node_under_test.does("late")
         assert node_under_test.metric("entries_waiting") == 1
         node_under_test.cluster.leading = True
-        async with run_in_background(lambda: node_under_test.audit(3)):
-            await trio.sleep(5)
+        async with run_in_background(lambda: node_under_test.audit(3), node_under_test.audit.outbox.deliver_forever):
+            await trio.sleep(40)
         assert await node_under_test.stored() == ["late"]
+
+
+@pytest.mark.parametrize("is_committed", [True, False])
+async def test_entry_of_a_partitioned_leader_is_stored_once(is_committed: bool, autojump_clock: MockClock) -> None:
+    async with leader() as first:
+        first.does("shared")
+        await trio.sleep(1)
+        other = copy_of(first.cluster)
+        first.does("cut off")
+        if is_committed:
+            await first.audit.commit()
+        first.cluster.leading = False
+    async with leader(other, first.storage) as second:
+        second.does("later")
+        await trio.sleep(10)
+        assert ("cut off" in await second.stored()) == is_committed
+        async with run_in_background(first.audit.run_outbox_and_throttle):
+            await trio.sleep(60)
+        assert sorted(await second.stored()) == sorted(await second.search_results()) == ["cut off", "later", "shared"]
+
+
+@pytest.mark.parametrize("headless", [True, False])
+async def test_stored_entries_that_gossip_has_lost_are_shown(headless: bool, autojump_clock: MockClock) -> None:
+    async with leader() as first:
+        first.does("1")
+        await trio.sleep(1)
+        other = copy_of(first.cluster)
+        first.storage.headless = headless
+        first.does("2")
+        first.does("3")
+        await trio.sleep(5)
+        first.cluster.leading = False
+    first.storage.headless = False
+    async with leader(other, first.storage) as second:
+        second.does("4")
+        await trio.sleep(10)
+        assert await second.search_results() == ["4", "3", "2", "1"]
+        assert await second.stored() == ["1", "2", "3", "4"]
+
+
+async def test_entry_that_an_earlier_release_has_stored_is_not_repeated(autojump_clock: MockClock) -> None:
+    async with node() as first:
+        entry = first.audit.build_entry(action="certificate.issue", object="one", serial="1f")
+        first.audit.record_once(entry)
+        await first.audit.commit()
+    segments = AuditSegmentStore(first.storage, "certificates")
+    await segments.append_segment(await segments.read_head(), [attrs.evolve(entry, number=1, id="", serial="")])
+    async with leader(storage=first.storage) as second:
+        second.does("two")
+        await trio.sleep(10)
+        assert await second.stored() == ["one", "two"]
+        assert await second.whole()
+
+
+async def test_rollback_beyond_the_shared_map_is_reported_as_a_gap(autojump_clock: MockClock) -> None:
+    async with leader() as node_under_test:
+        node_under_test.storage.max_strings = 10_000
+        node_under_test.does("in the snapshot")
+        await trio.sleep(5)
+        snapshot = copy.deepcopy(node_under_test.storage._histories)
+        node_under_test.clock.at += timedelta(hours=1)
+        for number in range(1100):
+            node_under_test.does(f"{number}")
+            await trio.sleep(0.02)
+        node_under_test.storage._histories = snapshot
+        node_under_test.does("afterwards")
+        await trio.sleep(60)
+        assert (await node_under_test.audit.verify_hash_chain()).gaps == (
+            AuditGap("2026-11-24T12:00:00Z", "2026-11-24T13:00:00Z", "storage was rolled back"),
+        )
 
 
 @asynccontextmanager

@@ -72,14 +72,14 @@ async def fill(storage: MemoryStorage, secrets: Mapping[str, Sequence[Any]]) -> 
 
 
 async def everything(storage: MemoryStorage, prefixes: Mapping[str, str] = STORAGE_PREFIXES) -> dict[str, list[Any]]:
-    """The values of all versions, by path below the prefix; a deleted one is None. Omits the review of a restore."""
+    """The values of all versions, by path below the prefix; a deleted one is None. Omits what a restore adds."""
     return {
         key.removeprefix(prefix + "/"): [
             (await storage.get(key, version.version)).value for version in await storage.list_versions(key)
         ]
         for prefix in prefixes.values()
         for key in await storage.list(prefix)
-        if "/restore-review/" not in key
+        if "/restore-review/" not in key and "/audit-inbox/" not in key
     }
 
 

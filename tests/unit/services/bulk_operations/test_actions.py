@@ -58,6 +58,12 @@ async def test_replace_uses_new_keys_ignores_the_calendar_and_revokes_old_certif
             await trio.sleep(10)
         state, progress = await operating.get_status()
         assert (state, progress.total, progress.left) == ("done", 20, 0)
+        entries = [line for line in logs if line["event"] == "audit"]
+        assert sorted((entry["action"], entry["serial"]) for entry in entries) == sorted(
+            [("certificate.revoke", certificate.serial) for certificate in before]
+            + [("certificate.issue", certificate.serial) for certificate in operating.certificates]
+        )
+        assert all(entry["detail"].startswith("bulk operation 1 started by a test") for entry in entries)
         assert {certificate.renewal_count for certificate in operating.certificates} == {1}
         assert not {certificate.serial for certificate in before} & {
             certificate.serial for certificate in operating.certificates
@@ -438,13 +444,11 @@ async def test_revocation_during_a_renewal_revokes_old_and_new_certificate(
             go.set()
             await trio.sleep(2 * HOUR)
         assert operating.revoked == [1, 1]
-        (noted,) = (entry for entry in logs if entry["event"] == "audit")
-        assert (noted["action"], noted["object"], noted["owner"]) == (
-            "certificate.revoke",
-            certificate.id.key,
-            certificate.owner,
-        )
-        assert "bulk operation 1 started by a test" in noted["detail"]
+        revocations = [entry for entry in logs if entry.get("action") == "certificate.revoke"]
+        assert len(revocations) == len({entry["serial"] for entry in revocations}) == 2
+        for noted in revocations:
+            assert (noted["object"], noted["owner"]) == (certificate.id.key, certificate.owner)
+            assert "bulk operation 1 started by a test" in noted["detail"]
         assert operating.certificates == []
         assert (await operating.get_status())[0] == "done"
 

@@ -70,7 +70,7 @@ def _away_from(step: str, order: int) -> Callable[[str], Awaitable[None]]:
 
 
 def _files_in(folder: Path) -> Sequence[Path]:
-    return [path for path in folder.rglob("*") if path.is_file()]
+    return [path for path in folder.rglob("*") if path.is_file() and not path.name.startswith("audit-")]
 
 
 async def _sealed(_key: str) -> None:

@@ -87,8 +87,8 @@ async def test_certificate_is_issued_once_it_is_approved():
         await process_queue(api)
         assert issued_names(api) == [NAME]
         assert not api.services.certificates.queued_requests.list_all()
-        by_requester = {(it["action"], it["status"]) for it in await entries(api) if it["actor"] == "oidc alice"}
-        assert {("approval.request", 202), ("certificate.request", 202)} <= by_requester
+        by_requester = {(it["action"], it.get("status")) for it in await entries(api) if it["actor"] == "oidc alice"}
+        assert {("approval.request", 202), ("certificate.request", 202), ("certificate.issue", None)} <= by_requester
         withdrawn = await pay.submit(await pay.open_confirmation(await pay.get("approvals"), "approval-withdraw"))
         assert "The approval has been withdrawn." in (await pay.follow(withdrawn)).text
         assert "was withdrawn" in (await shop.get()).text

@@ -159,7 +159,7 @@ async def test_audit_log_shows_only_covered_certificates_and_own_actions() -> No
             action="certificate.delete", object="alice/gone", actor="token t-alice-", **fields
         )
         found = await (await api.client.get("/api/v1/audit", headers=headers)).get_json()
-        assert [entry["object"] for entry in found["entries"]] == ["alice/gone", "alice/test/one.example"]
+        assert [entry["object"] for entry in found["entries"]] == ["alice/gone", *["alice/test/one.example"] * 2]
 
 
 ONE = {"domain": "one.example", "issuer": "test"}

@@ -134,7 +134,11 @@ async def test_owner_gets_group_permissions_and_requested_page() -> None:
         assert page.goes_to.startswith("certificate?owner=web")
         assert (await site.browser.get("tokens")).status == 403
         assert (await site.browser.get("certificate-delete?owner=web&issuer=le&domain=hers.example")).status == 403
-        noted = [(entry["action"], entry["actor"], entry["status"]) for entry in reversed(await entries(site.api))]
+        noted = [
+            (entry["action"], entry["actor"], entry["status"])
+            for entry in reversed(await entries(site.api))
+            if "status" in entry
+        ]
         assert noted[0] == ("login", "oidc alice", 303)
         assert noted[1:] == [("certificate.request", "oidc alice", status) for status in (404, 202)]
 

@@ -8,7 +8,7 @@ from typing import Any
 
 import acme_manager
 from acme_manager.domain.access.token import Scope
-from acme_manager.domain.audit import AUDIT_ACTIONS, KEY_READ_ACTION, AuditRecord
+from acme_manager.domain.audit import AUDIT_ACTIONS, GAP_ACTION, ISSUE_ACTION, KEY_READ_ACTION, AuditRecord
 from acme_manager.domain.audit_text import format_audit_detail, format_audit_title
 from acme_manager.errors import StorageUnavailable
 from acme_manager.http_server.middleware import WRONG_API_KEY_ACTION
@@ -95,6 +95,7 @@ async def test_every_audit_action_has_a_label() -> None:
     commands = set(
         re.findall(r'(?:AuditedCommand\(|_store_key_rotation,\s*config,\s*\w+,[^,]+,)[^,]+,\s*"([^"]+)"', sources)
     )
+    own |= set(re.findall(r'record_system_change\([\w.]+, "([\w.]+)"', sources)) | {GAP_ACTION, ISSUE_ACTION}
     assert own
     assert commands
     async with open_api() as api:

@@ -59,7 +59,7 @@ async def test_owner_requests_certificate_with_all_form_fields() -> None:
         assert record.san == "www.example.com,shop.example.com,a.example.com"
         assert (record.days, record.renewal_days, record.labels) == (30, "5-10", "env=prod,team=web")
         assert (record.key_type, record.dns_challenge, record.bundle) == ("EC384", "auto", True)
-        entries = (await api.services.audit.search(AuditSearchCriteria(action="certificate"), limit=10)).entries
+        entries = (await api.services.audit.search(AuditSearchCriteria(action="certificate.request"), limit=10)).entries
         assert [(entry.action, entry.object, entry.owner) for entry in entries] == [
             ("certificate.request", "alice/shop", "alice")
         ]

@@ -1,0 +1,172 @@
+"""Records what happens to each serial number: its issuance, its revocation, and the downloads of its private key.
+
+The IDs of these entries are derived from the certificate, so a step that is repeated after a failure adds no entry.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import math
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager, suppress
+from http import HTTPStatus
+
+import attrs
+from msgspec.structs import replace
+
+from acme_manager.domain.audit import (
+    ISSUE_ACTION,
+    KEY_READ_ACTION,
+    REVOKE_ACTION,
+    SYSTEM_ACTOR,
+    SYSTEM_ORIGIN,
+    AuditOrigin,
+    AuditRecord,
+    describe_field_changes,
+)
+from acme_manager.domain.bulk_operations.operation import BulkOperation
+from acme_manager.domain.certificates.certificate import Certificate, StoredCertificate
+from acme_manager.domain.certificates.keys import parse_leaf_certificate
+from acme_manager.domain.certificates.request import RevocationReason
+from acme_manager.domain.times import to_unix_milliseconds
+from acme_manager.errors import InputRejected, InvalidRequest, IssuanceFailed
+from acme_manager.services.audit.context import get_current_change, get_current_origin
+from acme_manager.services.audit.log import AuditLog, generate_entry_id
+from acme_manager.services.runtime.dependencies import NodeDeps
+from acme_manager.util.cache import ExpiringCache
+
+_MAX_REMEMBERED_KEY_READS = 200_000
+_MAX_UNCONFIRMED_REVOCATIONS = 600  # more than bulk operations have in progress
+_MAX_UNCONFIRMED_AGE_MS = 86_400_000
+_REASON_NAMES: dict[int | None, str] = {reason.value: reason.name for reason in RevocationReason}
+
+
+def describe_operation_origin(operation: BulkOperation) -> AuditOrigin:
+    """Return the origin of a bulk operation's work. Owners can't see operations, so the origin names the person."""
+    return AuditOrigin(cause=f"bulk operation {operation.id} started by {operation.created_by}")
+
+
+class CertificateAudit:
+    """Writes the audit entries about individual certificates."""
+
+    def __init__(self, deps: NodeDeps, log: AuditLog) -> None:
+        self._deps = deps
+        self.log = log
+        self._key_reads = ExpiringCache[bool](math.inf, _MAX_REMEMBERED_KEY_READS)  # by entry ID
+
+    def find_order_origin(self, requested: Certificate) -> AuditOrigin:
+        """Return on whose behalf the current task orders a certificate."""
+        origin = get_current_origin()
+        if origin != SYSTEM_ORIGIN:
+            return origin
+        if requested.acme_account:
+            return AuditOrigin(actor=f"ACME account {requested.acme_account}")
+        state = self._deps.state
+        current = state.certificates.get(requested.key)
+        for operation in state.open_operations:
+            if current is not None and operation.is_pending_for(current, state.get_renewal_state(current)):
+                return describe_operation_origin(operation)
+        return origin
+
+    def record_issuance(self, certificate: Certificate, origin: AuditOrigin, reason: str) -> None:
+        """Record a certificate that a CA has just delivered. Keep the order's record until the next `log.commit`."""
+        self._merge_or_record(self._build_entry(ISSUE_ACTION, certificate, origin, reason))
+
+    def recover_issuance(self, certificate: Certificate, origin: AuditOrigin, reason: str) -> None:
+        """Record the stored certificate of an interrupted order, unless the log has the certificate already."""
+        entry = self._build_entry(ISSUE_ACTION, certificate, origin, reason)
+        self.log.adopt_entries([attrs.evolve(entry, at=certificate.issued_at or entry.at)])
+
+    @asynccontextmanager
+    async def record_revocation(
+        self, stored: StoredCertificate, reason: int | None, *, is_repeated: bool
+    ) -> AsyncIterator[None]:
+        """Record the revocation that the block requests from a CA. Raises Unavailable.
+
+        `is_repeated` means that the certificate is known to be revoked. If the CA's response is lost, the entry waits
+        in the write-ahead record for the next attempt.
+        """
+        write_ahead = self.log.write_ahead
+        if not write_ahead.is_claimed:
+            await self.log.commit()
+        reason_name = _REASON_NAMES.get(reason, "unspecified")
+        entry = self._build_entry(REVOKE_ACTION, _with_leaf_serial(stored), get_current_origin(), reason_name)
+        earlier = write_ahead.revocations.get(entry.id)
+        if earlier is None and is_repeated:
+            yield
+            return
+        if earlier is not None and entry.actor == SYSTEM_ACTOR:  # a retry on behalf of the first requester
+            entry = attrs.evolve(earlier, at=entry.at)
+        write_ahead.revocations[entry.id] = entry
+        self.report_unconfirmed_revocations()
+        await self.log.commit()
+        try:
+            yield
+        except (IssuanceFailed, InputRejected):
+            if earlier is None:
+                write_ahead.revocations.pop(entry.id, None)
+            raise
+        write_ahead.revocations.pop(entry.id, None)
+        self._merge_or_record(entry)
+        await self.log.commit()
+
+    def report_unconfirmed_revocations(self) -> None:
+        """Log revocations with an unknown outcome if nobody has retried them for a day, or if there are too many."""
+        if not self.log.write_ahead.is_claimed:
+            return
+        revocations = self.log.write_ahead.revocations
+        cutoff = to_unix_milliseconds(self._deps.clock.now()) - _MAX_UNCONFIRMED_AGE_MS
+        for entry in tuple(revocations.values()):
+            if entry.at < cutoff or len(revocations) > _MAX_UNCONFIRMED_REVOCATIONS:
+                del revocations[entry.id]
+                error = "outcome unknown: the CA has not confirmed the revocation"
+                status = HTTPStatus.SERVICE_UNAVAILABLE.value
+                self.log.record_once(attrs.evolve(entry, id=generate_entry_id(), status=status, error=error))
+
+    def record_key_read(self, certificate: Certificate, origin: AuditOrigin) -> None:
+        """Record that a response of the API contains a certificate's private key."""
+        count_every_read = self._deps.context.settings.common.audit_key_reads
+        entry_id = _derive_entry_id(KEY_READ_ACTION, certificate.key, certificate.serial, origin.actor)
+        if count_every_read is False or (count_every_read is None and self._key_reads.get(entry_id)):
+            return
+        entry = self._build_entry(KEY_READ_ACTION, certificate, origin)
+        if count_every_read:
+            self.log.record_entry(attrs.evolve(entry, id=generate_entry_id(), status=HTTPStatus.OK.value))
+        else:
+            self._key_reads.put(entry_id, True)
+            self._merge_or_record(attrs.evolve(entry, id=entry_id, status=HTTPStatus.OK.value))
+
+    def _merge_or_record(self, entry: AuditRecord) -> None:
+        change = get_current_change()
+        if change is None or self.log.has_recent_entry(entry.id) or not change.try_merge(entry):
+            self.log.record_once(entry)
+
+    def _build_entry(self, action: str, certificate: Certificate, origin: AuditOrigin, reason: str = "") -> AuditRecord:
+        # Releases without the field `serial` keep only the detail.
+        facts = {
+            origin.cause or "serial": certificate.serial,
+            "issuer": certificate.actual_issuer,
+            "reason": reason,
+        }
+        names = f"{certificate.domain},{certificate.san}".replace(",", " ").split()
+        return self.log.build_entry(
+            id=_derive_entry_id(action, certificate.actual_issuer, certificate.serial),
+            action=action,
+            owner=certificate.owner,
+            object=certificate.key,
+            serial=certificate.serial,
+            names=" ".join(dict.fromkeys(names)),
+            detail=describe_field_changes(None, facts),
+            **origin.to_entry_fields(),
+        )
+
+
+def _with_leaf_serial(stored: StoredCertificate) -> Certificate:
+    """Return the metadata with the serial number of the certificate itself, which old records lack."""
+    with suppress(ValueError, InvalidRequest):
+        return replace(stored.certificate, serial=parse_leaf_certificate(stored.cert).serial)
+    return stored.certificate
+
+
+def _derive_entry_id(*parts: str) -> str:
+    return hashlib.blake2b("\n".join(parts).encode(), digest_size=12).hexdigest()

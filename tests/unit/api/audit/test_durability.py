@@ -1,0 +1,116 @@
+"""A change has exactly one entry, even if the next leader gets nothing but storage from its predecessor."""
+
+from __future__ import annotations
+
+import copy
+from collections.abc import Mapping
+from datetime import timedelta
+from typing import Any
+
+import pytest
+
+from acme_manager.errors import StorageUnavailable
+from acme_manager.services.backup.restore_record import record_restore
+from acme_manager.storage import keys
+from tests.fakes.storage import MemoryStorage
+from tests.unit.api.audit.helpers import BODY, audited, entries
+from tests.unit.api.world import ADMIN, open_api
+from tests.unit.services.world import NOW, FixedClock
+from tests.unit.web.browser import administrator
+
+WRITE_AHEAD = keys.AUDIT_WRITE_AHEAD.build_path("certificates")
+
+
+class RecordingStorage(MemoryStorage):
+    """Storage that keeps a copy of itself after each write, as a crash would leave it."""
+
+    def __init__(self) -> None:
+        super().__init__(FixedClock())
+        self.copies: list[tuple[str, MemoryStorage]] = []
+        self.failing_path = ""
+
+    async def put(self, key: str, value: Mapping[str, Any], *, expected: int) -> int:
+        if key == self.failing_path:
+            raise StorageUnavailable("timed out")
+        version = await super().put(key, value, expected=expected)
+        remains = MemoryStorage(FixedClock())
+        remains._histories = copy.deepcopy(self._histories)
+        self.copies.append((key, remains))
+        return version
+
+
+@pytest.mark.parametrize(
+    ("method", "path", "body"),
+    [
+        ("POST", "token", {"username": "bob", "scope": ["read"]}),
+        ("POST", "token/{token}/rotate", {}),
+        ("DELETE", "token/{token}", None),
+        ("PUT", "certificate?owner=alice", BODY | {"labels": "a=b"}),
+        ("POST", "certificate/renew?owner=alice", BODY),
+        ("DELETE", "certificate/test/a.example?owner=alice", None),
+    ],
+)
+async def test_change_has_one_entry_after_a_crash_at_any_write(method: str, path: str, body: object) -> None:
+    storage = RecordingStorage()
+    async with open_api(storage=storage) as api:
+        await api.client.post("/api/v1/certificate", json=BODY, headers=api.token())
+        created = await api.client.post("/api/v1/token", json={"username": "ci", "scope": ["read"]}, headers=ADMIN)
+        url = "/api/v1/" + path.format(token=(await created.get_json())["id"])
+        storage.copies.clear()
+        options = {} if body is None else {"json": body}
+        response = await api.client.open(url, method=method, headers=ADMIN | {"X-Request-ID": "the-change"}, **options)
+        assert response.status_code < 300
+    for written_path, remains in storage.copies:
+        if written_path != keys.ACCESS_CHANGES.build_path("certificates"):  # precedes the change
+            async with open_api(storage=remains) as successor:
+                await successor.settle()
+                async with audited(successor):
+                    (entry,) = await entries(successor, "?q=the-change")
+                    assert entry["actor"] == "API key"
+    assert "error" not in entry, "the result is stored before the response"
+
+
+async def test_change_is_refused_if_its_intent_cannot_be_stored() -> None:
+    storage = RecordingStorage()
+    async with open_api(storage=storage) as api:
+        storage.failing_path = WRITE_AHEAD
+        response = await api.client.post("/api/v1/token", json={"username": "ci", "scope": ["read"]}, headers=ADMIN)
+        assert (response.status_code, await storage.list("tokens")) == (503, [])
+
+
+async def test_issuing_takes_one_write_for_the_audit_log() -> None:
+    storage = RecordingStorage()
+    async with open_api(storage=storage) as api:
+        await api.client.post("/api/v1/certificate", json=BODY, headers=api.token())
+        assert [path for path, _ in storage.copies if "audit" in path] == [WRITE_AHEAD]
+
+
+async def test_entries_name_each_issued_and_revoked_certificate() -> None:
+    async with open_api() as api, audited(api):
+        headers = api.token(purpose="pipeline")
+        serials = []
+        for path in ("/api/v1/certificate", "/api/v1/certificate/renew"):
+            response = await api.client.post(path, json=BODY, headers=headers)
+            serials.append((await response.get_json())["serial"])
+        await api.client.delete("/api/v1/certificate/test/a.example?revoke=true&reason=keyCompromise", headers=headers)
+        for serial in serials:
+            (issued,) = await entries(api, f"?action=certificate.issue&q={serial}")
+            (revoked,) = await entries(api, f"?action=certificate.revoke&q={serial}")
+            assert revoked["detail"] == f"serial: {serial}; issuer: test; reason: keyCompromise"
+            for entry in (issued, revoked):
+                assert (entry["serial"], entry["names"], entry["purpose"]) == (serial, "a.example", "pipeline")
+        assert len(await entries(api)) == 4
+
+
+async def test_restore_is_reported_as_a_gap() -> None:
+    async with open_api() as api, audited(api):
+        await api.client.post("/api/v1/certificate", json=BODY, headers=api.token())
+    await record_restore(api.world.storage, "certificates", NOW + timedelta(days=1))
+    async with open_api(storage=api.world.storage) as restored, audited(restored):
+        result = await (await restored.client.get("/api/v1/audit/verify", headers=ADMIN)).get_json()
+        assert result["gaps"] == [
+            {"since": "2026-11-24T12:00:00Z", "until": "2026-11-25T12:00:00Z", "cause": "storage was restored"}
+        ]
+        page = await (await administrator(restored)).get("audit-verify")
+        assert "2026-11-24T12:00:00Z to 2026-11-25T12:00:00Z" in page.text
+        assert "intact" not in page.text
