@@ -30,7 +30,7 @@ def left(operating: Operating) -> int:
     return sum(get_key_type(certificate) == OLD for certificate in operating.certificates)
 
 
-async def test_client_certificate_without_csr_is_not_subtracted_from_host_keys() -> None:
+async def test_client_certificate_without_csr_is_not_subtracted_from_host_keys(autojump_clock: trio.abc.Clock) -> None:
     async with open_operating() as operating:
         [certificate] = await operating.make(1)
         world = operating.renewing.world
