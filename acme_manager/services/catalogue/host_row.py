@@ -16,7 +16,7 @@ from acme_manager.domain.health.status_labels import HOST_USE_LABELS
 from acme_manager.domain.hosts.host_report import InstalledCertificate
 from acme_manager.services.activity.host_reports import HostReport
 from acme_manager.services.catalogue.host_crls import iter_crl_transition_times
-from acme_manager.services.catalogue.host_outages import HostOutage, HostOutagePredictor
+from acme_manager.services.catalogue.host_outages import HostOutage, HostOutagePredictor, OutagePhase
 from acme_manager.services.catalogue.host_problems import HostProblem, iter_host_problems
 from acme_manager.services.catalogue.host_status import HostEvaluator, HostState, HostStatus, get_agent_request_deadline
 from acme_manager.util.paging import SortKey
@@ -72,7 +72,8 @@ def build_host_row(
     for outage in outages:
         earliest_outages.setdefault(outage.prediction.obstacle, outage)
     inputs = _RowInputs(evaluator, host)
-    inputs.times += [outage.prediction.at for outage in outages]
+    # An outage without a known start has the current time. As a transition, that time would outdate the row at once.
+    inputs.times += [outage.prediction.at for outage in outages if outage.phase is not OutagePhase.NOW]
     offline_since = status.reported.timestamp() if status.silent else 0
     row = HostRow(
         key=host.key,
