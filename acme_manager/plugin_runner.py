@@ -31,7 +31,6 @@ from acme_manager.sandbox.run import (
     describe_why_program_cannot_start,
     run_sandboxed_program,
 )
-from acme_manager.util.concurrency import run_in_thread_if
 from acme_manager.util.files import get_file_fingerprints
 
 _log = structlog.get_logger(__name__)
@@ -165,7 +164,10 @@ class PluginRunner:
             self._metrics.run_seconds.labels(plugin.name, action).observe(seconds)
             self.last_runs[plugin.name] = PluginLastRun(action, started_at, seconds, outcome)
         reads_secret_files = any(name.endswith("_FILE") for name in plugin.env)
-        mask = await run_in_thread_if(reads_secret_files, SecretMasker, plugin.env)
+        if reads_secret_files:
+            mask = await trio.to_thread.run_sync(SecretMasker, plugin.env)
+        else:
+            mask = SecretMasker(plugin.env)
         log_method = _log.warning if completed.returncode and not optional else _log.debug
         _log_plugin_result(log_method, plugin, action, completed, mask)
         return PluginResult(completed.returncode, parse_masked_json_object(completed.stdout, mask))

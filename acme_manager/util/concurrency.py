@@ -17,6 +17,7 @@ _MAX_ADMITTED_PER_LOOP_ITERATION = 8  # each starts a request or response, which
 _SORT_BATCH_SIZE = 10_000
 _CLEAR_BATCH_SIZE = 1000
 _THREAD_LIMITERS: dict[Hashable, trio.CapacityLimiter] = {}  # by folder: a hung folder blocks only its own threads
+_COMPUTATION_LIMITER = trio.lowlevel.RunVar[trio.CapacityLimiter | None]("computation_limiter")
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -191,10 +192,23 @@ async def wait_for_condition(
     return condition_met.is_set()
 
 
+async def compute_in_thread(function: Callable[P, R], *args: P.args, **kwargs: P.kwargs) -> R:
+    """Call a function that computes and does no I/O in a worker thread, so that the event loop keeps running.
+
+    Calls run one at a time. More threads would finish no sooner, because they share the interpreter lock, but the event
+    loop would have to compete with all of them after each system call, and the leader would lose its lease.
+    """
+    limiter = _COMPUTATION_LIMITER.get(None)
+    if limiter is None:
+        limiter = trio.CapacityLimiter(1)
+        _COMPUTATION_LIMITER.set(limiter)
+    return await trio.to_thread.run_sync(partial(function, *args, **kwargs), limiter=limiter)
+
+
 async def run_in_thread_if(is_expensive: bool, function: Callable[P, R], *args: P.args, **kwargs: P.kwargs) -> R:
-    """Call a pure function, in a worker thread if it is expensive, so that the event loop keeps running."""
+    """Call a pure function, with `compute_in_thread` if it is expensive."""
     if is_expensive:
-        return await trio.to_thread.run_sync(partial(function, *args, **kwargs))
+        return await compute_in_thread(function, *args, **kwargs)
     return function(*args, **kwargs)
 
 

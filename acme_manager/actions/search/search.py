@@ -4,8 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
 
-import trio
-
 from acme_manager.actions.access.tokens import can_open_token_page
 from acme_manager.actions.access.viewer import Viewer
 from acme_manager.actions.issuers import make_issuer_filter
@@ -19,7 +17,7 @@ from acme_manager.domain.text.search import GlobalQuery, matches_search_terms, p
 from acme_manager.http_server.requests.request import current_services
 from acme_manager.services.catalogue.views import correct_search_typos
 from acme_manager.services.search.storage_index import SearchCoverage
-from acme_manager.util.concurrency import CooperativeIterator
+from acme_manager.util.concurrency import CooperativeIterator, compute_in_thread
 
 _MAX_QUERY_CHARACTERS = 300  # enough for the longest DNS name in a URL
 
@@ -43,7 +41,7 @@ async def search_everything(
     if correct_typos and not (groups or query.identifiers):
         vocabulary = await current_services().catalogue.certificates.get_search_vocabulary(viewer.read_access)
         vocabulary |= {word for entries in candidates.values() for words, _ in entries for word in words.split()}
-        corrected_text = await trio.to_thread.run_sync(correct_search_typos, query.text, vocabulary)
+        corrected_text = await compute_in_thread(correct_search_typos, query.text, vocabulary)
         if corrected_text != query.text.casefold():
             groups = await _search_all_kinds(viewer, parse_global_query(corrected_text), candidates, limit, coverage)
     return SearchOutcome(

@@ -69,7 +69,7 @@ from acme_manager.ports.cluster import Cluster
 from acme_manager.services.audit.change import AuditedChange
 from acme_manager.services.audit.context import acting_for
 from acme_manager.services.runtime.readiness import HealthResults
-from acme_manager.util.concurrency import run_in_background, run_in_thread_if
+from acme_manager.util.concurrency import run_in_background
 from acme_manager.util.pauses import PauseDetector
 
 _log = structlog.get_logger(__name__)
@@ -389,10 +389,11 @@ class LeaderForwarder:
         self, request: httpx.Request, leader: str | None, certificate: bytes
     ) -> Response:
         try:
-            if request.url.scheme == "https":  # without the leader's own certificate, the system's CAs are loaded
-                self._ssl_context.current = await run_in_thread_if(
-                    not certificate, self._tls.get_peer_context, certificate
-                )
+            if request.url.scheme == "https":
+                if certificate:
+                    self._ssl_context.current = self._tls.get_peer_context(certificate)
+                else:  # without the leader's own certificate, the system's CAs are loaded
+                    self._ssl_context.current = await trio.to_thread.run_sync(self._tls.get_peer_context, certificate)
         except (ConfigInvalid, ssl.SSLError) as error:  # our own files are being replaced
             raise NotLeader(
                 f"the leader '{leader}' can't be reached, because this node can't load its own TLS files: {error}. "

@@ -9,7 +9,6 @@ from collections.abc import Iterable
 from contextlib import suppress
 from ipaddress import IPv6Address
 
-import trio
 from msgspec.structs import replace
 
 from acme_manager.config.model import CommonConfig
@@ -55,6 +54,7 @@ from acme_manager.domain.text.validation_errors import ValidationErrorCollector
 from acme_manager.errors import CertificateNotFound, InvalidRequest
 from acme_manager.services.issuers.issuers import IssuerRegistry
 from acme_manager.storage.keys import validate_certificate_id
+from acme_manager.util.concurrency import compute_in_thread
 
 # Longer texts are parsed in a thread.
 _MAX_INLINE_SAN_CHARACTERS = 1000
@@ -65,10 +65,10 @@ async def preparse_large_san_and_csr(params: CertificateParams) -> None:
     """Parse a long name list or CSR in a thread, so that the synchronous checks find the result cached."""
     if _MAX_INLINE_CSR_CHARACTERS < len(params.csr) <= MAX_CSR_BYTES:
         with suppress(InvalidRequest):
-            await trio.to_thread.run_sync(parse_csr, params.csr)
+            await compute_in_thread(parse_csr, params.csr)
     if len(params.san) > _MAX_INLINE_SAN_CHARACTERS and count_utf8_bytes(params.san) <= MAX_NAMES_BYTES:
         with suppress(InvalidRequest):  # the checks report it
-            await trio.to_thread.run_sync(parse_san, params.san)
+            await compute_in_thread(parse_san, params.san)
 
 
 def check_certificate_params(
