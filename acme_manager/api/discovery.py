@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import base64
 import enum
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from functools import partial
 from operator import attrgetter
 from typing import Annotated
@@ -36,6 +36,7 @@ from acme_manager.actions.schemas import (
 from acme_manager.domain.certificates.keys import encryption_to_key_type
 from acme_manager.domain.discovery.discovered import WEB_UI_REPORTER, DiscoveredCertificateStatus
 from acme_manager.domain.limits.sizes import validate_field_sizes
+from acme_manager.domain.text.go_json import stream_object_with_list
 from acme_manager.domain.times import format_rfc3339, format_unix_seconds, parse_timestamp
 from acme_manager.errors import InvalidRequest
 from acme_manager.http_server.forwarding.forward import runs_on_leader
@@ -43,8 +44,8 @@ from acme_manager.http_server.openapi import ANY_CALLER, WRITE_PROBLEMS, Csv, de
 from acme_manager.http_server.requests.bodies import read_json_body
 from acme_manager.http_server.requests.query import SearchParameter, describe_choices, parse_query
 from acme_manager.http_server.requests.request import current_services
-from acme_manager.http_server.responses.json import json_response
-from acme_manager.http_server.responses.paging import PageQuery, Pager
+from acme_manager.http_server.responses.json import json_response, stream_encoded_json, stream_encoded_json_list
+from acme_manager.http_server.responses.paging import NestedPageQuery, Pager
 from acme_manager.services.catalogue.weaknesses import list_weakness_codes
 from acme_manager.services.discovery.inventory import DiscoveryEntry
 from acme_manager.util.concurrency import CooperativeIterator
@@ -98,7 +99,10 @@ class IgnoreRuleResponse(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class DiscoveredCertificateResponse(msgspec.Struct, frozen=True, kw_only=True):
-    """A discovered certificate. `issuer` is the name of the CA in the certificate. Times are in RFC 3339."""
+    """A discovered certificate. `issuer` is the name of the CA in the certificate. Times are in RFC 3339.
+
+    `location_count` is the number of all locations, even if `nested_limit` has shortened the list.
+    """
 
     id: str
     names: list[str]
@@ -112,10 +116,11 @@ class DiscoveredCertificateResponse(msgspec.Struct, frozen=True, kw_only=True):
     not_after: str
     managed_certificate: CertificateReference | None
     ignored: IgnoreRuleResponse | None
+    location_count: int
     locations: list[DiscoveredLocation]
 
 
-class DiscoveryQuery(PageQuery, frozen=True, kw_only=True):
+class DiscoveryQuery(NestedPageQuery, frozen=True, kw_only=True):
     """The query string of GET `/api/v1/discovery`."""
 
     q: SearchParameter = ""
@@ -179,7 +184,8 @@ async def list_discovered_certificates() -> Response:
     if query.format == "csv":
         return await make_discovery_csv(viewer, page.rows)
     reclassify = partial(current_services().activity.discovery.reclassify_for_viewer, access=viewer.read_access)
-    return pager.build_response(page, (_convert_entry(reclassify(entry)) for entry in page.rows))
+    entries = (_encode_entry(reclassify(entry), query.nested_limit or None) for entry in page.rows)
+    return pager.add_headers(page, stream_encoded_json_list(entries))
 
 
 @routes.get("/<id>")
@@ -249,20 +255,21 @@ def _decode_file_content(params: ImportCertificatesParams) -> bytes:
 
 async def _build_certificate_response(viewer: Viewer, certificate_id: str) -> Response:
     entry = await current_services().activity.discovery.get_discovered_certificate(viewer.read_access, certificate_id)
-    return json_response(_convert_entry(entry))
+    return stream_encoded_json(_encode_entry(entry))
 
 
 def _get_status(entry: DiscoveryEntry) -> DiscoveredStatus:
     return DiscoveredStatus.REPLACED if entry.replaced else _STATUSES_BY_VERDICT[entry.verdict]
 
 
-def _convert_entry(entry: DiscoveryEntry) -> DiscoveredCertificateResponse:
+def _encode_entry(entry: DiscoveryEntry, max_locations: int | None = None) -> Iterator[bytes]:
+    """Encode an entry while it is sent, because a certificate can have tens of thousands of locations."""
     details = entry.about
     ignored = None
     if entry.left is not None and entry.verdict is DiscoveredCertificateStatus.IGNORED:
         until = format_unix_seconds(entry.left.until)
         ignored = IgnoreRuleResponse(reason=entry.left.reason, by=entry.left.by, until=until)
-    locations = [
+    locations = (
         DiscoveredLocation(
             endpoint=observation.place,
             file=observation.file,
@@ -272,10 +279,10 @@ def _convert_entry(entry: DiscoveryEntry) -> DiscoveredCertificateResponse:
             first_seen_at=format_unix_seconds(observation.since),
             last_seen_at=format_unix_seconds(observation.seen),
         )
-        for observation in entry.seen
-    ]
+        for observation in entry.seen[:max_locations]
+    )
     severity, _label = get_discovery_badge(entry)
-    return DiscoveredCertificateResponse(
+    response = DiscoveredCertificateResponse(
         id=details.certificate,
         names=list(entry.names),
         status=_get_status(entry),
@@ -288,5 +295,7 @@ def _convert_entry(entry: DiscoveryEntry) -> DiscoveredCertificateResponse:
         not_after=format_unix_seconds(details.ends),
         managed_certificate=build_optional_reference(entry.ours),
         ignored=ignored,
-        locations=locations,
+        location_count=len(entry.seen),
+        locations=[],
     )
+    return stream_object_with_list(response, locations)

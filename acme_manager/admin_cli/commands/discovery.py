@@ -77,6 +77,7 @@ def list_entries(session: Session, /, words: tuple[str, ...], limit: int | None,
     if as_csv:
         print_or_save(session.client.stream("/discovery", {**query, "limit": limit, "format": "csv"}), STANDARD_STREAM)
         return
+    query["nested_limit"] = None if session.json else 1
     entries = session.client.get_all("/discovery", query, limit=limit)
     session.print_list(entries, _COLUMNS, empty="No discovered certificates.")
 

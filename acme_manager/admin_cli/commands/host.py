@@ -42,7 +42,7 @@ _COLUMNS: Columns = {
     "Host": "name",
     "Owner": "owner",
     "Status": lambda host: color_by_severity(host["status"], host["severity"]),
-    "Certificates": lambda host: len(host["deployments"]),
+    "Certificates": lambda host: host.get("deployment_count", len(host["deployments"])),  # older servers: no count
     "Agent": lambda host: f"{host['agent_version']} (outdated)" if host["agent_outdated"] else host["agent_version"],
     "Reported": lambda host: format_relative_time(host["reported_at"]),
 }
@@ -102,7 +102,8 @@ def list_hosts(
         columns = {"Host": "name", "Owner": "owner", "Token": "token_id"}
         session.print_list(hosts[:limit], columns, empty="No enrolled host is missing.")
         return
-    hosts = session.client.get_all("/hosts", {"q": " ".join(words), "owner": owner}, limit=limit)
+    query = {"q": " ".join(words), "owner": owner, "nested_limit": None if session.json else 1}
+    hosts = session.client.get_all("/hosts", query, limit=limit)
     session.print_list(hosts, _COLUMNS, empty="No hosts. To add one, run 'acme-manager host add CERTIFICATE'.")
 
 

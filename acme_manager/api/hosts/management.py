@@ -48,7 +48,7 @@ from acme_manager.http_server.requests.bodies import read_json_body
 from acme_manager.http_server.requests.query import SearchParameter, describe_choices, parse_query
 from acme_manager.http_server.requests.request import current_request, current_services
 from acme_manager.http_server.responses.json import json_response
-from acme_manager.http_server.responses.paging import PageQuery, Pager, paginate_as_json
+from acme_manager.http_server.responses.paging import NestedPageQuery, PageQuery, Pager, paginate_as_json
 from acme_manager.services.access.install_commands import OpenInstallCommand
 from acme_manager.services.catalogue.host_queries import HostQuery
 from acme_manager.services.catalogue.host_status import HostState, HostStatus
@@ -76,6 +76,7 @@ class HostResponse(msgspec.Struct, frozen=True, kw_only=True):
     - `removable`: true if the host can be removed without revoking a token, because it no longer reports.
     - `can_redeploy`: true for a destination whose agent can deploy its certificates again on request.
     - `token_ids`: the tokens with which the host reports.
+    - `deployment_count`: the number of all deployments, even if `nested_limit` has shortened the list.
     - `manual_steps`: the work that the agent has left for an administrator.
     """
 
@@ -91,13 +92,14 @@ class HostResponse(msgspec.Struct, frozen=True, kw_only=True):
     removable: bool
     can_redeploy: bool
     token_ids: list[str]
+    deployment_count: int
     deployments: list[DeploymentResponse]
     unmanaged_certificates: list[UnmanagedCertificate]
     manual_steps: list[str]
     crls: list[HostCrlResponse]
 
 
-class HostListQuery(PageQuery, frozen=True, kw_only=True):
+class HostListQuery(NestedPageQuery, frozen=True, kw_only=True):
     """The query string of GET `/api/v1/hosts`."""
 
     q: SearchParameter = ""
@@ -190,7 +192,9 @@ async def search_hosts() -> Response:
     )
     result = await current_services().catalogue.hosts.query_hosts(viewer.read_access, host_query)
     newest_agent_version = current_services().catalogue.hosts.read_newest_agent_version()
-    return pager.build_response(result, (_convert_host(host, newest_agent_version) for host in result.hosts))
+    return pager.build_response(
+        result, (_convert_host(host, newest_agent_version, query.nested_limit or None) for host in result.hosts)
+    )
 
 
 @routes.get("/<owner>/<name>")
@@ -379,7 +383,7 @@ async def show_enrollment_progress() -> Response:
     )
 
 
-def _convert_host(host: HostStatus, newest_agent_version: str) -> HostResponse:
+def _convert_host(host: HostStatus, newest_agent_version: str, max_deployments: int | None = None) -> HostResponse:
     return HostResponse(
         owner=host.owner,
         name=host.name,
@@ -393,7 +397,10 @@ def _convert_host(host: HostStatus, newest_agent_version: str) -> HostResponse:
         removable=host.gone,
         can_redeploy=host.redelivers,
         token_ids=list(host.senders),
-        deployments=[build_deployment_response(host.name, deployment) for deployment in host.certificates],
+        deployment_count=len(host.certificates),
+        deployments=[
+            build_deployment_response(host.name, deployment) for deployment in host.certificates[:max_deployments]
+        ],
         unmanaged_certificates=list(host.foreign),
         manual_steps=list(host.undone),
         crls=[

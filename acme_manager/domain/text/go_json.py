@@ -32,17 +32,27 @@ def append_json_members(encoded_object: JsonFragments, members: dict[str, Any]) 
     return *encoded_object[:-1], bytes(encoded_object[-1])[:-1] + b"," + encode_go_json(members)[1:]
 
 
-def stream_json_array(encoded_values: Iterable[JsonFragments]) -> Iterator[bytes]:
-    """Yield a JSON array of encoded values, in chunks of a few dozen values, or fewer if the values are large."""
+def stream_object_with_list(value: msgspec.Struct, elements: Iterable[Any]) -> Iterator[bytes]:
+    """Yield a struct whose last field is an empty list, with lazily encoded `elements` in that list."""
+    encoded = encode_go_json(value)
+    assert encoded.endswith(b"[]}")
+    yield encoded.removesuffix(b"[]}")
+    yield from stream_json_array((encode_go_json(element),) for element in elements)
+    yield b"}"
+
+
+def stream_json_array(encoded_values: Iterable[Iterable[bytes | memoryview]]) -> Iterator[bytes]:
+    """Yield a JSON array of encoded values, in chunks of a few dozen values. A large value can span several chunks."""
     pieces: list[bytes | memoryview] = [b"["]
     size = 0
     for index, fragments in enumerate(encoded_values):
-        if len(pieces) > _FRAGMENTS_PER_CHUNK or size >= _CHUNK_BYTES:
-            yield b"".join(pieces)
-            pieces.clear()
-            size = 0
         if index:
             pieces.append(b",")
-        pieces += fragments
-        size += sum(map(len, fragments))
+        for fragment in fragments:
+            if len(pieces) > _FRAGMENTS_PER_CHUNK or size >= _CHUNK_BYTES:
+                yield b"".join(pieces)
+                pieces.clear()
+                size = 0
+            pieces.append(fragment)
+            size += len(fragment)
     yield b"".join((*pieces, b"]"))

@@ -11,7 +11,7 @@ from typing import Any, TypeVar
 import msgspec
 from quart import Response, stream_with_context
 
-from acme_manager.domain.text.go_json import JsonFragments, encode_go_json, stream_json_array
+from acme_manager.domain.text.go_json import encode_go_json, stream_json_array
 from acme_manager.domain.times import format_rfc3339
 
 _CHUNK_BYTES = 64 * 1024  # encoded and sent at a time
@@ -47,11 +47,16 @@ def stream_json_list(values: Iterable[Any], prefix: bytes = b"", suffix: bytes =
     return stream_encoded_json_list(((encode_go_json(value),) for value in values), prefix, suffix)
 
 
-def stream_encoded_json_list(lines: Iterable[JsonFragments], prefix: bytes = b"", suffix: bytes = b"") -> Response:
+def stream_encoded_json_list(
+    lines: Iterable[Iterable[bytes | memoryview]], prefix: bytes = b"", suffix: bytes = b""
+) -> Response:
     """Return a response with a JSON list of lazily encoded values between `prefix` and `suffix`."""
-    return build_chunked_response(
-        chain((prefix,), stream_json_array(lines), (suffix,)), _NO_STORE_HEADERS, _JSON_CONTENT_TYPE
-    )
+    return stream_encoded_json(chain((prefix,), stream_json_array(lines), (suffix,)))
+
+
+def stream_encoded_json(pieces: Iterable[bytes]) -> Response:
+    """Return a response with a lazily encoded JSON value."""
+    return build_chunked_response(pieces, _NO_STORE_HEADERS, _JSON_CONTENT_TYPE)
 
 
 def json_response(value: Any, status: int = 200) -> Response:

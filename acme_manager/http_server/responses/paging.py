@@ -46,6 +46,15 @@ class PageQuery(msgspec.Struct, frozen=True, kw_only=True):
     ] = ""
 
 
+class NestedPageQuery(PageQuery, frozen=True, kw_only=True):
+    """The query parameters that select a page of entries, each of which contains a list that can be long."""
+
+    nested_limit: Annotated[
+        int,
+        Meta(ge=0, le=MAX_INTEGER_PARAMETER, description="Maximum `locations` or `deployments` per entry; 0 means all"),
+    ] = 0
+
+
 class SnapshotReader:
     """The current request's access to the snapshot of its list, which is specific to the caller and the filters.
 
@@ -116,7 +125,10 @@ class Pager:
 
     def build_response(self, page: PagePosition, entries: Iterable[Any]) -> Response:
         """Return the entries of a page as a JSON list, with the number of all matches and links to the other pages."""
-        response = stream_json_list(entries)
+        return self.add_headers(page, stream_json_list(entries))
+
+    def add_headers(self, page: PagePosition, response: Response) -> Response:
+        """Add the number of all matches and the links to the other pages to a page's response, and return it."""
         response.headers["X-Total-Count"] = str(page.total)
         if self.request.limit is not None:
             cursor = PageCursor(page.last_key or (), self._started_at, self.newest)

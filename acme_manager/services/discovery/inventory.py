@@ -124,7 +124,7 @@ class DiscoveryInventory:
     _ignore_rules: ReplicatedTable[DiscoveryIgnoreRule] = attrs.field(init=False)  # by the observations' `subject`
     _managed_by_name: LazyCertificateIndex = attrs.field(init=False)
     _dirty_shards: set[int] | None = attrs.field(default=None, init=False)  # None until storage has been read
-    _observation_keys: dict[str, tuple[str, ...]] = attrs.field(factory=dict, init=False)  # by certificate
+    _observation_keys: dict[str, dict[str, None]] = attrs.field(factory=dict, init=False)  # ordered, by certificate
     _dirty_certificates: set[str] = attrs.field(factory=set, init=False)  # to classify again
     _entries: dict[str, DiscoveryEntry] = attrs.field(factory=dict, init=False)  # by certificate
     _rows: Sequence[DiscoveryEntry] = attrs.field(default=(), init=False)  # the same entries, the most urgent first
@@ -154,9 +154,7 @@ class DiscoveryInventory:
     def _on_observation_changed(self, key: str, new: DiscoveredCertificate | None) -> None:
         old = self._observations.get(key)
         if old is not None and (new is None or new.certificate != old.certificate):
-            self._observation_keys[old.certificate] = tuple(
-                other_key for other_key in self._observation_keys[old.certificate] if other_key != key
-            )
+            del self._observation_keys[old.certificate][key]
             self._dirty_certificates.add(old.certificate)
         if new is None:
             self._observations.remove(key)
@@ -164,7 +162,7 @@ class DiscoveryInventory:
         self._observations.put(key, new)
         self._dirty_certificates.add(new.certificate)
         if old is None or new.certificate != old.certificate:
-            self._observation_keys[new.certificate] = (*self._observation_keys.get(new.certificate, ()), key)
+            self._observation_keys.setdefault(new.certificate, {})[key] = None
 
     async def record_submission(self, owner: str, submission: DiscoveryReport, *, reporter: str = "") -> None:
         """As the leader, record the certificates that one of an owner's sources has seen.
