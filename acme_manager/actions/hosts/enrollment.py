@@ -64,7 +64,7 @@ class Enrollment(msgspec.Struct, frozen=True, kw_only=True):
 async def create_enrollment(viewer: Viewer, certificate_id: CertificateId) -> Enrollment:
     """Create an enrollment token. Any node can do this, because the command has that node's address and key pin.
 
-    Raises AdministratorsOnly, CertificateNotFound, NameNotAllowed, InvalidRequest.
+    Raises AdministratorsOnly, CertificateNotFound, NameNotAllowed, InvalidRequest, RateLimited.
     """
     viewer.require_token_manager(viewer.owner)
     await current_services().access.freshness.confirm_team(certificate_id.owner, strict=True)

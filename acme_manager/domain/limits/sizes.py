@@ -30,6 +30,7 @@ MAX_CERTIFICATE_KEY_BYTES = MAX_MAP_KEY_BYTES - 64
 
 # A request.
 MAX_BODY_BYTES = 1024 * KIB
+MAX_BODY_OBJECTS = 20_000  # JSON objects; the three lists of a declarations check can have 15,000
 MAX_CRL_BODY_BYTES = 16 * 1024 * KIB  # of an agent that sends its CRL: 100,000 entries are 5.3 MB
 MAX_TEXT_BYTES = 1 * KIB  # every text without a limit of its own
 _MAX_LINK_CHARACTERS = 4 * KIB  # in a message; Let's Encrypt puts up to 100 names into one
@@ -54,6 +55,11 @@ MAX_SELECTION_BYTES = 400 * KIB
 # All tokens of an owner, which every node holds in memory. An owner can enroll 10,000 hosts, and then replace them all.
 MAX_TOKENS_PER_OWNER = 25_000
 MAX_TOKEN_PATTERNS_PER_OWNER = 250_000
+
+# Records that an owner leaves in storage.
+MAX_MEMBER_INSTALL_COMMANDS_PER_HOUR = 1000  # for each team; members create every command manually in the web UI
+MAX_DELETED_CERTIFICATES_PER_TEAM = 10_000  # of a team with a certificate quota, or the following multiple if larger
+MAX_DELETED_CERTIFICATES_QUOTA_FACTOR = 100
 
 
 class FieldSizeLimit(msgspec.Struct, frozen=True):

@@ -18,6 +18,8 @@ _MAX_CONNECTIONS = 7000  # so that two of three nodes hold 10,000 agents; a wait
 _RESERVED_OPEN_FILES = 1000  # for storage, gossip, CAs, DNS, plugins and the node's other work
 _HEADROOM_DIVISOR = 8  # requests may exceed a limit by an eighth if event streams have filled the limit
 _MAX_WATCHED_CERTIFICATES_PER_OWNER = 250_000  # in all waiting requests together; each takes about 200 bytes
+_MAX_WATCHED_CERTIFICATES_PER_NODE = 1_000_000
+_ALWAYS_ADMITTED_WATCHED_CERTIFICATES = 100  # per request, so that a full node still admits ordinary agents
 
 
 class ConnectionLimits(msgspec.Struct, frozen=True, kw_only=True):
@@ -63,6 +65,7 @@ class ConcurrentRequestLimiter:
         self._streams_by_owner = Counter[str]()
         self._total_streams = 0
         self._watched_by_owner = Counter[str]()
+        self._total_watched = 0
 
     def acquire_slot(self, request: ApiRequest, owner: str) -> None:
         """Count a request until `release_slot`. Raises Busy if the owner's limit or the node's limit is reached."""
@@ -112,16 +115,26 @@ class ConcurrentRequestLimiter:
                 f"the waiting requests of '{owner}' would exceed the limit of {_MAX_WATCHED_CERTIFICATES_PER_OWNER} "
                 "watched certificates on this node: retry later, or omit 'certificate' to watch all certificates"
             )
+        if (
+            certificate_count > _ALWAYS_ADMITTED_WATCHED_CERTIFICATES
+            and self._total_watched + certificate_count > _MAX_WATCHED_CERTIFICATES_PER_NODE
+        ):
+            raise NodeBusy(
+                f"this node would exceed its limit of {_MAX_WATCHED_CERTIFICATES_PER_NODE} watched certificates: use "
+                "another node, or omit 'certificate' to watch all certificates"
+            )
 
     @contextmanager
     def count_watched_certificates(self, owner: str, certificate_count: int) -> Iterator[None]:
         """Count the certificates that a long poll or event stream names, while the block runs. Raises NodeBusy."""
         self.require_room_to_watch(owner, certificate_count)
         self._watched_by_owner[owner] += certificate_count
+        self._total_watched += certificate_count
         try:
             yield
         finally:
             self._watched_by_owner[owner] -= certificate_count
+            self._total_watched -= certificate_count
             if not self._watched_by_owner[owner]:
                 del self._watched_by_owner[owner]
 

@@ -11,6 +11,7 @@ such a key would make the request allow more than its sender intends.
 from __future__ import annotations
 
 import functools
+import itertools
 import json
 import re
 import typing
@@ -21,6 +22,7 @@ import attrs
 
 from acme_manager.domain.access.token import NEVER_EXPIRES
 from acme_manager.domain.certificates.request import MISTAKEN_NAMES_KEY
+from acme_manager.domain.limits.sizes import MAX_BODY_OBJECTS
 from acme_manager.domain.text.sanitize import refuse_private_keys
 from acme_manager.errors import InvalidRequest, ValidationError, raise_validation_errors
 from acme_manager.http_server.requests.auth import require_unchanged_token
@@ -213,8 +215,17 @@ def _parse_first_json_value(text: str) -> Any:
     text = text.lstrip(" \t\r\n")
     if not text:
         raise InvalidRequest("the body is empty (EOF): it must be a JSON object")
+    object_numbers = itertools.count(1)
+
+    def count_object(json_object: dict[str, Any]) -> dict[str, Any]:
+        if next(object_numbers) > MAX_BODY_OBJECTS:
+            raise InvalidRequest(
+                f"the body exceeds the limit of {MAX_BODY_OBJECTS} JSON objects: send fewer elements in each request"
+            )
+        return json_object
+
     try:
-        return json.JSONDecoder(parse_constant=_refuse_non_json_constant).raw_decode(text)[0]
+        return json.JSONDecoder(parse_constant=_refuse_non_json_constant, object_hook=count_object).raw_decode(text)[0]
     except RecursionError as error:
         raise InvalidRequest(
             "the body can't be read as JSON because it is nested too deeply: send a flat JSON object"
@@ -268,6 +279,8 @@ def _parse_object_list(params_class: type[P], value: Any, path: str) -> tuple[P,
             objects.append(_parse_nested_object(params_class, element, f"{path}/{index}"))
         except InvalidRequest as error:
             errors += error.validation_errors
+            if len(errors) >= _MAX_VALIDATION_ERRORS:
+                break
     raise_validation_errors(errors)
     return tuple(objects)
 

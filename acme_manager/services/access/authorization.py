@@ -31,6 +31,7 @@ from acme_manager.domain.access.token import Scope, Token
 from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.certificates.keys import csrs_have_same_key
 from acme_manager.domain.certificates.names import Identifier
+from acme_manager.domain.limits.sizes import MAX_DELETED_CERTIFICATES_QUOTA_FACTOR
 from acme_manager.domain.text.name_lists import format_truncated_name_list
 from acme_manager.errors import InvalidRequest, NameNotAllowed
 from acme_manager.services.access.approvals import Approvals
@@ -50,6 +51,7 @@ class CertificateAuthorizer:
     deps: NodeDeps
     approvals: Approvals
     open_order_keys: Callable[[], Iterable[str]]
+    get_reached_deletion_limit: Callable[[str], int | None]  # by owner
     declared_teams: Mapping[str, Team] = attrs.field(factory=dict)
     _reservations: dict[str, Counter[str]] = attrs.field(factory=dict, init=False)  # by owner and certificate key
 
@@ -104,6 +106,22 @@ class CertificateAuthorizer:
         except NameNotAllowed:
             return False
         return True
+
+    def check_deleted_certificate_limit(self, requested: Certificate) -> None:
+        """Raise NameNotAllowed for the order of a new certificate if its team has too many deleted certificates.
+
+        This rule is not part of `authorize_certificate`, because deleted certificates must stay restorable.
+        """
+        limit = self.get_reached_deletion_limit(requested.owner)
+        if limit is None or self.deps.state.certificates.get(requested.id.key) is not None:
+            return
+        if not self._is_renewal_with_new_account(requested):
+            raise NameNotAllowed(
+                f"'{requested.owner}' has reached its limit of {limit} deleted certificates. Update or restore a "
+                "certificate instead, or ask an administrator to raise the team's certificate quota above "
+                f"{limit // MAX_DELETED_CERTIFICATES_QUOTA_FACTOR}",
+                requested.domain,
+            )
 
     @contextmanager
     def reserve_quota(self, requested: Certificate) -> Iterator[None]:
@@ -191,17 +209,23 @@ class CertificateAuthorizer:
         in_progress = sum(key.startswith(f"{owner}/") and certificates.get(key) is None for key in unfinished)
         if stored + in_progress < quota:
             return
-        names = [identifier.value for identifier in requested.identifiers]
-        if requested.acme_account and not self._filter_out_held_names(owner, requested.issuer, names):
-            return  # an ACME client that has lost its account renews under a new key
+        if self._is_renewal_with_new_account(requested):
+            return
         usage = f"{stored} certificates"
         if in_progress:
             usage += f" and {in_progress} in progress"
         raise NameNotAllowed(
             f"'{owner}' has {usage}, and its certificate quota is {quota}. Delete unused certificates, or "
             f"{_TEAM_ADVICE}",
-            names[0],
+            requested.identifiers[0].value,
         )
+
+    def _is_renewal_with_new_account(self, requested: Certificate) -> bool:
+        """Return True if an ACME client orders names that its owner holds, as it does after losing its account."""
+        if not requested.acme_account:
+            return False
+        names = [identifier.value for identifier in requested.identifiers]
+        return not self._filter_out_held_names(requested.owner, requested.issuer, names)
 
     def _filter_out_held_names(self, owner: str, issuer: str, names: Sequence[str]) -> Sequence[str]:
         """Return the names that no certificate of the owner has from this issuer."""

@@ -64,7 +64,7 @@ class HostEnrollment:
     async def create_enrollment_code(
         self, certificate: Certificate, creator: InstallCommandCreator
     ) -> tuple[InvitationCode, datetime]:
-        """Return a new enrollment code and its expiry time. Raises InvalidRequest and storage errors."""
+        """Return a new enrollment code and its expiry time. Raises InvalidRequest, RateLimited and storage errors."""
         if certificate.owner == SERVER_OWNER:
             raise InvalidRequest(
                 f"the certificate '{certificate.key}' belongs to this server, and its private key is never sent to a "

@@ -16,7 +16,7 @@ from acme_manager.domain.access.origin import CredentialOrigin
 from acme_manager.domain.access.session import LoginSession, session_from_json, session_to_json
 from acme_manager.domain.certificates.certificate import CertificateId
 from acme_manager.errors import AccessDenied, Conflict, NotFound
-from acme_manager.services.access.invitations import Invitation, InvitationStore
+from acme_manager.services.access.invitations import TEAM_FIELD, Invitation, InvitationStore
 from acme_manager.services.access.sessions import WebSessions
 from acme_manager.util.paging import SortKey
 
@@ -33,6 +33,8 @@ class InstallCommandCreator(msgspec.Struct, frozen=True, kw_only=True):
         fields = {"actor": self.actor, "actor_purpose": self.actor_purpose}
         if self.login is not None:
             fields["login"] = json.dumps(session_to_json(replace(self.login, id="-")))
+            if not self.login.admin:
+                fields[TEAM_FIELD] = self.login.owner
         return fields
 
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Mapping, Sequence
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from datetime import datetime, timedelta
 
 import attrs
@@ -18,15 +18,17 @@ import msgspec
 from acme_manager.domain.access.throttle import FailedAuthenticationThrottle
 from acme_manager.domain.clock_skew import should_wait_until
 from acme_manager.domain.cluster.formats import RECORD_OWNER
+from acme_manager.domain.limits.sizes import MAX_MEMBER_INSTALL_COMMANDS_PER_HOUR
 from acme_manager.domain.times import format_rfc3339
-from acme_manager.errors import Conflict, NotFound, StaleVersion, Unavailable
+from acme_manager.errors import Conflict, NotFound, RateLimited, StaleVersion, Unavailable
 from acme_manager.ports.clock import Clock
 from acme_manager.ports.storage import Storage
 from acme_manager.storage import keys
 from acme_manager.util.cache import ExpiringCache
-from acme_manager.util.concurrency import CooperativeIterator, map_concurrently
+from acme_manager.util.concurrency import CooperativeIterator, KeyedLocks, map_concurrently
 
 INVITATION_LIFETIME = timedelta(hours=1)
+TEAM_FIELD = "team"  # of an install command that a team member has created; earlier releases did not record it
 # The cache of invitation IDs that were not found.
 _MISSING_ID_CACHE_SECONDS = 60.0
 _MAX_CACHED_MISSING_IDS = 1000
@@ -90,6 +92,13 @@ class Invitation(msgspec.Struct, frozen=True):
         return self.record["sealed"]
 
 
+class _InvitationSummary(msgspec.Struct, frozen=True):
+    """The fields of a stored invitation that never change."""
+
+    expires: str
+    team: str
+
+
 @attrs.frozen(kw_only=True, eq=False, repr=False)
 class InvitationStore:
     """Creates, finds and redeems invitations. `prefix` is the storage prefix of certificates."""
@@ -102,31 +111,51 @@ class InvitationStore:
     missing_ids: ExpiringCache[bool] = attrs.field(
         factory=lambda: ExpiringCache(_MISSING_ID_CACHE_SECONDS, _MAX_CACHED_MISSING_IDS)
     )
-    _expiry_by_path: dict[str, str] = attrs.field(factory=dict, init=False)
+    _summaries_by_path: dict[str, _InvitationSummary] = attrs.field(factory=dict, init=False)
+    _team_locks: KeyedLocks = attrs.field(factory=KeyedLocks, init=False)
 
     async def create_invitation(
         self, invitation_id: str, sealed: str, *, node: str = "", creator_fields: Mapping[str, str] | None = None
     ) -> datetime:
-        """Store an invitation for a node's address, and return its expiry time. Also removes expired invitations."""
-        await self._purge_expired_invitations()
+        """Store an invitation for a node's address, and return its expiry time. Also removes expired invitations.
+
+        Raises RateLimited if the team in `creator_fields` has too many invitations, and storage errors.
+        """
         expires = self.clock.now() + INVITATION_LIFETIME
         record = {"owner": RECORD_OWNER, "expires": format_rfc3339(expires), "sealed": sealed, "node": node}
         record.update(creator_fields or {})
-        await self.storage.put(keys.INVITATION.build_path(self.prefix, invitation_id), record, expected=0)
+        team = record.get(TEAM_FIELD, "")
+        async with self._team_locks.hold(team) if team else nullcontext():
+            await self._purge_expired_invitations()
+            if team:
+                self._check_team_limit(team)
+            await self.storage.put(keys.INVITATION.build_path(self.prefix, invitation_id), record, expected=0)
         return expires
+
+    def _check_team_limit(self, team: str) -> None:
+        """Raise RateLimited at the team's limit. Used and cancelled invitations count, because they stay in storage."""
+        expiry_times = [summary.expires for summary in self._summaries_by_path.values() if summary.team == team]
+        if len(expiry_times) >= MAX_MEMBER_INSTALL_COMMANDS_PER_HOUR:
+            raise RateLimited(
+                f"the members of '{team}' have reached the limit of {MAX_MEMBER_INSTALL_COMMANDS_PER_HOUR} install "
+                "commands per hour: try again later, or ask an administrator to create the install command",
+                (datetime.fromisoformat(min(expiry_times)) - self.clock.now()).total_seconds(),
+            )
 
     async def _purge_expired_invitations(self) -> None:
         """Remove expired invitations. An expiry time never changes, so a valid invitation is read only once."""
         paths = await self.storage.list(keys.INVITATION.build_path(self.prefix))
-        for removed_path in self._expiry_by_path.keys() - set(paths):
-            del self._expiry_by_path[removed_path]
+        for removed_path in self._summaries_by_path.keys() - set(paths):
+            del self._summaries_by_path[removed_path]
         async for path in CooperativeIterator(paths):
-            if path in self._expiry_by_path and self._is_unexpired(self._expiry_by_path[path]):
+            summary = self._summaries_by_path.get(path)
+            if summary is not None and self._is_unexpired(summary.expires):
                 continue
             record = (await self.storage.get(path)).value
             if record is not None and self._is_unexpired(record["expires"]):
-                self._expiry_by_path[path] = record["expires"]
+                self._summaries_by_path[path] = _InvitationSummary(record["expires"], record.get(TEAM_FIELD, ""))
             else:
+                self._summaries_by_path.pop(path, None)
                 await self.storage.purge(path)
 
     def _is_unexpired(self, expiry_time: str) -> bool:

@@ -480,11 +480,13 @@ class CertificateService(CertificateReader):
     ) -> CertificateJobSpec[StoredCertificate]:
         """Return the work that orders a validated certificate. Without a `caller`, no limits apply.
 
-        Raises the errors of `reject_order_on_hold`.
+        Raises NameNotAllowed, and the errors of `reject_order_on_hold`.
         """
         applied_operation_ids = tuple(operation.id for operation in self._state.open_operations)
         previous = self._state.certificates.get(requested.id.key)
         self.reject_order_on_hold(caller, requested)
+        if caller is not None:
+            self.authorization.check_deleted_certificate_limit(requested)
         signature = (changes.normalize_for_comparison(requested), revoke)
 
         def find_matching_open_order() -> OrderRecord | None:

@@ -13,6 +13,7 @@ from acme_manager.services.certificates.abandoned_attempts import AbandonedAttem
 from acme_manager.services.certificates.actions import AcmeClientOrders, CertificateService
 from acme_manager.services.certificates.choices import RequestChoiceService
 from acme_manager.services.certificates.cleanup import CleanupScanner, StorageCleanup, cleanup_rules_from_flags
+from acme_manager.services.certificates.deleted_counts import DeletedCertificateCounter
 from acme_manager.services.certificates.deleted_list import DeletedCertificateList
 from acme_manager.services.certificates.deletion import DeletionService
 from acme_manager.services.certificates.identity_scan import schedule_identity_scan
@@ -26,6 +27,7 @@ from acme_manager.services.runtime.dependencies import NodeDeps
 
 _TASK_INTERVAL_SECONDS = 60.0  # a run with nothing to do reads one record or folder
 _SHARED_NAMES_INTERVAL_SECONDS = 10.0  # a run with nothing to do costs nothing
+_DELETED_COUNT_INTERVAL_SECONDS = 300.0
 
 
 @attrs.frozen(kw_only=True, eq=False, repr=False)
@@ -50,7 +52,17 @@ def build_certificate_services(
     """Create the certificate services on top of the issuance service."""
     leader_tasks = deps.tasks.on_leader
     orders = issuing.open_orders
-    authorization = CertificateAuthorizer(deps=deps, approvals=access.approvals, open_order_keys=orders.records.keys)
+    deleted = DeletedCertificateList(
+        deps=deps, archiver=orders.revocations.archiver, copies=orders.revocations.unrevoked, audit=audit
+    )
+    deleted_counter = DeletedCertificateCounter(deleted)
+    leader_tasks.add_periodic_worker(_DELETED_COUNT_INTERVAL_SECONDS, "deleted certificates", deleted_counter.run_once)
+    authorization = CertificateAuthorizer(
+        deps=deps,
+        approvals=access.approvals,
+        open_order_keys=orders.records.keys,
+        get_reached_deletion_limit=deleted_counter.get_reached_limit,
+    )
     certificates = CertificateService(issuing, limits.rate_limits, authorization, access.restore_reviews)
     pasted_keys = PastedKeyRemover(deps=deps, audit=audit, revocations=orders.revocations)
     deps.tasks.loaders.append(pasted_keys.reload_disclosures_at_next_run)
@@ -87,9 +99,7 @@ def build_certificate_services(
             revocations=orders.revocations,
             restore_reviews=access.restore_reviews,
         ),
-        deleted=DeletedCertificateList(
-            deps=deps, archiver=orders.revocations.archiver, copies=orders.revocations.unrevoked, audit=audit
-        ),
+        deleted=deleted,
         client_orders=AcmeClientOrders(
             deps=deps, certificates=certificates, issuing=issuing, limits=limits.rate_limits
         ),

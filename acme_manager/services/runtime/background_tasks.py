@@ -53,6 +53,7 @@ _WORKER_TITLES = {
     "operations": "bulk operations",
     "pasted keys": "search for exposed private keys",
     "revocation lists": "CRL check",
+    "deleted certificates": "count of deleted certificates",
     "shared names": "check for names with several owners",
     "sightings": "discovery",
     "storage picture": "index snapshot",

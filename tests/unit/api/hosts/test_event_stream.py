@@ -179,3 +179,16 @@ async def test_watched_certificates_are_limited_per_owner(monkeypatch, autojump_
         first.scope.cancel()
         await trio.sleep(60)
         assert (await node.open_stream(alice, certificate=["c", "d"])).events
+
+
+async def test_watched_certificates_are_limited_across_owners(monkeypatch, autojump_clock):
+    monkeypatch.setattr("acme_manager.http_server.listener.capacity._MAX_WATCHED_CERTIFICATES_PER_NODE", 200)
+    names = [f"c{number}" for number in range(200)]
+    async with open_node() as node:
+        bob = node.api.token(username="bob")
+        first = await node.open_stream(node.api.token(), certificate=names)
+        assert (await node.open_stream(bob, certificate=names[:101])).status == 503
+        assert (await node.open_stream(bob, certificate=names[:5])).events
+        first.scope.cancel()
+        await trio.sleep(60)
+        assert (await node.open_stream(bob, certificate=names[:101])).events
