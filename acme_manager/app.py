@@ -31,7 +31,7 @@ from acme_manager.config.model import VAULT_PKI, Config, Flags, IssuerConfig, Va
 from acme_manager.dns.credentials import DnsCredentialsReader
 from acme_manager.dns.registry import DnsProviderRegistry, create_provider_sources
 from acme_manager.dns.solver import DnsSolverFactory
-from acme_manager.domain.audit import SYSTEM_ACTOR
+from acme_manager.domain.audit.entries import SYSTEM_ACTOR
 from acme_manager.domain.orders.http_challenge import STORED_BUILTIN
 from acme_manager.errors import make_flag_error
 from acme_manager.http_server.app import ApiLimits

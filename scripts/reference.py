@@ -13,7 +13,7 @@ from typing import Any
 import attrs
 from prometheus_client import CollectorRegistry
 
-from acme_manager.agent.config.devices import DEVICES, DeviceType
+from acme_manager.agent.config.device_types import DEVICES, DeviceType
 from acme_manager.agent.config.model import CommonSection, ConfiguredCertificate, Destination
 from acme_manager.cli.goflags import format_flag_value
 from acme_manager.config.embedded import KubernetesConfig
@@ -42,8 +42,8 @@ from acme_manager.dns.sources.lego import LegoProviderSource
 from acme_manager.dns.sources.lexicon import LexiconProviderSource, load_lexicon_providers
 from acme_manager.dns.sources.shipped import ShippedPluginSource
 from acme_manager.domain.access.session import OidcOwner
-from acme_manager.domain.audit import AUDIT_ACTIONS
-from acme_manager.domain.limits.rate_limits import CaRateLimits
+from acme_manager.domain.audit.entries import AUDIT_ACTIONS
+from acme_manager.domain.limits.ca_rate_limits import CaRateLimits
 from acme_manager.http_server.responses.problem_kinds import ALL_PROBLEM_KINDS
 from acme_manager.plugin_runner import PluginMetrics, PluginRunner
 from acme_manager.util.clock import SystemClock

@@ -57,7 +57,7 @@ from acme_manager.domain.certificates.keys import (
 )
 from acme_manager.domain.certificates.names import Identifier, IdentifierType, parse_identifier
 from acme_manager.domain.certificates.validation import check_csr_for_private_ca
-from acme_manager.domain.limits.rate_limits import ClientAuthSupport, get_ca_capabilities
+from acme_manager.domain.limits.ca_rate_limits import ClientAuthSupport, get_ca_capabilities
 from acme_manager.domain.renewal.plan import MAX_LIFETIME_DAYS
 from acme_manager.domain.text.name_lists import format_truncated_name_list
 from acme_manager.domain.text.sanitize import normalize_pasted_csr

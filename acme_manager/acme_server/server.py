@@ -49,7 +49,7 @@ from acme_manager.domain.certificates.keys import (
     parse_leaf_certificate,
 )
 from acme_manager.domain.certificates.names import Identifier
-from acme_manager.domain.certificates.request import RevocationReason
+from acme_manager.domain.request_bodies import RevocationReason
 from acme_manager.domain.text.encoding import decode_base64_or_empty, encode_base64url
 from acme_manager.errors import AcmeManagerError, InvalidRequest, StorageDenied, StorageUnavailable
 from acme_manager.http_server.listener.server import AdditionalTlsListener

@@ -36,7 +36,7 @@ from acme_manager.services.bulk_operations.progress import BulkOperationProgress
 from acme_manager.services.catalogue.host_status import parse_host_alert_owner
 from acme_manager.services.catalogue.views import DashboardOverview
 from acme_manager.services.discovery.inventory import DiscoveryNotifications
-from acme_manager.services.limits.budgets import IssuerBudget, report_issuer_budgets
+from acme_manager.services.limits.ca_budgets import IssuerBudget, report_issuer_budgets
 from acme_manager.util.concurrency import map_concurrently
 
 _MAX_GROUPED_CERTIFICATES = 10_000  # failing certificates that are searched for a common cause

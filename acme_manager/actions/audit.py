@@ -13,13 +13,13 @@ from msgspec import Meta
 from quart import Response
 
 from acme_manager.domain.access.filter import CertificateAccessFilter
-from acme_manager.domain.audit import (
+from acme_manager.domain.audit.entries import (
     AuditRecord,
     AuditSearchCriteria,
     audit_entry_to_json,
     parse_approval_decision,
 )
-from acme_manager.domain.audit_text import AuditTextFilter, format_audit_actor, format_audit_title, get_audit_result
+from acme_manager.domain.audit.text import AuditTextFilter, format_audit_actor, format_audit_title, get_audit_result
 from acme_manager.domain.bulk_operations.operation import parse_rfc3339_to_milliseconds
 from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.text.csv_text import encode_csv_rows, escape_csv_cell

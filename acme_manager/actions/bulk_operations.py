@@ -10,14 +10,14 @@ import msgspec
 
 from acme_manager.actions.access.tokens import revoke_tokens_with_audit
 from acme_manager.domain.access.token import Token
-from acme_manager.domain.audit import TRANSFER_TARGET_PREFIX, describe_field_changes, describe_list_change
+from acme_manager.domain.audit.entries import TRANSFER_TARGET_PREFIX, describe_field_changes, describe_list_change
 from acme_manager.domain.bulk_operations.operation import (
     BulkOperation,
     BulkOperationKind,
     BulkOperationState,
     DrillResult,
 )
-from acme_manager.domain.certificates.request import LabelParams, OperationParams
+from acme_manager.domain.request_bodies import LabelParams, OperationParams
 from acme_manager.domain.times import from_unix_milliseconds
 from acme_manager.http_server.requests.request import build_audit_sender_fields, current_request, current_services
 from acme_manager.http_server.responses.json import build_struct_from_attributes

@@ -9,13 +9,13 @@ import msgspec
 from acme_manager.config.model import IssuerConfig
 from acme_manager.domain.access.restrictions import allows_issuer
 from acme_manager.domain.access.token import Token
-from acme_manager.domain.limits.rate_limits import RateLimitKind
+from acme_manager.domain.limits.ca_rate_limits import RateLimitKind
 from acme_manager.http_server.requests.request import current_services
 from acme_manager.http_server.responses.json import (
     build_struct_from_attributes,
 )
 from acme_manager.ports.issuance import IssuerMetadata
-from acme_manager.services.limits.budgets import IssuerBudget, report_issuer_budgets
+from acme_manager.services.limits.ca_budgets import IssuerBudget, report_issuer_budgets
 from acme_manager.util.concurrency import map_concurrently
 
 _ISSUER_INFO_TIMEOUT_SECONDS = 1.0  # for a CA to return information that this node has not cached

@@ -13,7 +13,7 @@ from acme_manager.domain.certificates.names import normalize_for_search
 from acme_manager.domain.text.search import matches_search_terms, parse_search_terms
 from acme_manager.domain.times import format_go_time
 from acme_manager.http_server.requests.request import current_services
-from acme_manager.services.limits.rate_limits import Usage
+from acme_manager.services.limits.order_limits import Usage
 
 
 class RateLimitUsageResponse(msgspec.Struct, frozen=True, kw_only=True):

@@ -18,10 +18,8 @@ from acme_manager.actions.audit import (
 )
 from acme_manager.domain.access.filter import ALL_CERTIFICATES, CertificateAccessFilter
 from acme_manager.domain.access.token import Scope
-from acme_manager.domain.audit import (
-    AuditChainBreak,
-    AuditGap,
-)
+from acme_manager.domain.audit.chain import AuditChainBreak
+from acme_manager.domain.audit.entries import AuditGap
 from acme_manager.http_server.openapi import API_KEY_SCHEME, BEARER_SCHEME, Csv, Lines, describe_route
 from acme_manager.http_server.requests.auth import (
     describe_admin_route,

@@ -19,7 +19,7 @@ from acme_manager.domain.bulk_operations.operation import (
     BulkOperationKind,
     BulkOperationState,
 )
-from acme_manager.domain.certificates.request import LabelParams, OperationParams
+from acme_manager.domain.request_bodies import LabelParams, OperationParams
 from acme_manager.http_server.forwarding.forward import runs_on_leader
 from acme_manager.http_server.openapi import OWN_PREVIEW, WRITE_PROBLEMS
 from acme_manager.http_server.requests.auth import describe_admin_route

@@ -12,7 +12,7 @@ from quart import Blueprint, Response
 from acme_manager.actions.access.teams import API_FIELD_NAMES
 from acme_manager.domain.access.team import Team
 from acme_manager.domain.certificates.certificate import CertificateParams
-from acme_manager.domain.certificates.request import TokenParams
+from acme_manager.domain.request_bodies import TokenParams
 from acme_manager.errors import InvalidRequest
 from acme_manager.http_server.openapi import API_KEY_SCHEME, describe_route
 from acme_manager.http_server.requests.auth import require_api_key

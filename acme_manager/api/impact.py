@@ -13,8 +13,8 @@ from acme_manager.actions.access.tokens import TokenUpdateParams, analyze_token_
 from acme_manager.actions.access.viewer import Viewer, require_viewer
 from acme_manager.domain.certificates.certificate import CertificateId, CertificateParams
 from acme_manager.domain.certificates.keys import parse_key_type
-from acme_manager.domain.certificates.request import parse_revocation_reason
 from acme_manager.domain.limits.sizes import MAX_CSR_BYTES, limited_text_field, validate_field_sizes
+from acme_manager.domain.request_bodies import parse_revocation_reason
 from acme_manager.domain.text.sanitize import normalize_pasted_csr
 from acme_manager.errors import CertificateNotFound, InvalidRequest
 from acme_manager.http_server.openapi import ANY_CALLER, describe_route

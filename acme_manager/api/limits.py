@@ -16,7 +16,7 @@ from acme_manager.http_server.openapi import ANY_CALLER, describe_route
 from acme_manager.http_server.requests.query import SearchParameter, parse_query
 from acme_manager.http_server.requests.request import current_services
 from acme_manager.http_server.responses.paging import PageQuery, paginate_as_json
-from acme_manager.services.limits.rate_limits import Usage
+from acme_manager.services.limits.order_limits import Usage
 
 routes = Blueprint("order_rate_limits", __name__, url_prefix="/api/v1/rate-limits")
 

@@ -18,7 +18,7 @@ from acme_manager.api import (
     status,
 )
 from acme_manager.api.access import approvals, offboarding, queued_requests, restore_review, teams, tokens
-from acme_manager.api.certificates import deleted, key_compromise, lifecycle, rename, search
+from acme_manager.api.certificates import deleted, key_compromise, lifecycle, rename, search_and_download
 from acme_manager.api.cluster import ring, system
 from acme_manager.api.cluster import status as cluster_status
 from acme_manager.api.hosts import agents, management
@@ -29,7 +29,7 @@ API_BLUEPRINTS = (
     alerts.routes,
     global_search.routes,
     lifecycle.routes,
-    search.routes,
+    search_and_download.routes,
     deleted.routes,
     rename.routes,
     lifecycle.check_routes,

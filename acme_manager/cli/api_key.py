@@ -18,13 +18,13 @@ from acme_manager.cli.dry_run import describe_file_write
 from acme_manager.cli.goflags import parse_flags_or_exit, split_arguments_and_flags
 from acme_manager.cli.prompts import NewKeyFlags, reveal_api_key_on_success, run_and_print_errors
 from acme_manager.config import dotenv
-from acme_manager.config.flag_types import flag
-from acme_manager.config.key_rotation import (
+from acme_manager.config.api_key_rotation import (
     ApiKeyReplacements,
     add_key_replacement,
     end_grace_periods,
     list_valid_api_keys,
 )
+from acme_manager.config.flag_types import flag
 from acme_manager.config.load import load_config
 from acme_manager.config.model import ApiKey, Config
 from acme_manager.domain.access.token import hash_secret

@@ -41,7 +41,7 @@ from acme_manager.config.secret_references import SecretReference
 from acme_manager.config.ui import UiConfig
 from acme_manager.config.vault import VaultConfig
 from acme_manager.domain.certificates.names import clean_pasted_name, parse_identifier
-from acme_manager.domain.limits.rate_limits import (
+from acme_manager.domain.limits.ca_rate_limits import (
     RATE_LIMIT_PRESETS,
     CaRateLimits,
     RateLimitKind,

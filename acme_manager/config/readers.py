@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Annotated, Any
 from urllib.parse import urlsplit
 
-from acme_manager.domain.limits.rate_limits import TokenBucketLimit
+from acme_manager.domain.limits.ca_rate_limits import TokenBucketLimit
 from acme_manager.domain.renewal.calendar import parse_time_span, parse_time_zone
 from acme_manager.domain.renewal.plan import parse_renewal_window
 from acme_manager.domain.times import parse_go_duration, parse_prometheus_duration

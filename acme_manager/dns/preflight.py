@@ -28,7 +28,7 @@ from acme_manager.dns.query import DnsServer
 from acme_manager.dns.responses import NO_RESPONSE_YET
 from acme_manager.dns.solver import Dns01Solver, DnsProgressObserver, DnsSolverFactory
 from acme_manager.domain.certificates.names import Identifier, find_unregistered_domain, parse_identifier
-from acme_manager.domain.certificates.request import PreflightResult, merge_results_by_name
+from acme_manager.domain.request_bodies import PreflightResult, merge_results_by_name
 from acme_manager.errors import DnsFailed
 from acme_manager.ports.challenges import Challenge
 from acme_manager.ports.issuance import IssuerMetadata

@@ -14,7 +14,7 @@ from prometheus_client import CollectorRegistry, Counter, Gauge, Histogram
 from quart import Response
 
 from acme_manager.domain.access.token import decode_bearer_token
-from acme_manager.domain.audit import AuditRecord
+from acme_manager.domain.audit.entries import AuditRecord
 from acme_manager.domain.certificates.certificate import CertificateId
 from acme_manager.domain.text.sanitize import remove_private_keys
 from acme_manager.errors import NotAuthenticated

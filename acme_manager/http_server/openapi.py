@@ -20,9 +20,9 @@ from werkzeug.routing import Rule
 
 from acme_manager import __version__
 from acme_manager.domain.certificates.certificate import CertificateParams
-from acme_manager.domain.certificates.request import OperationParams, RenewParams, TokenParams
 from acme_manager.domain.hosts.host_report import AgentHostReport
 from acme_manager.domain.limits.sizes import get_field_size_limits
+from acme_manager.domain.request_bodies import OperationParams, RenewParams, TokenParams
 from acme_manager.http_server.responses.problem_kinds import ALL_PROBLEM_KINDS
 from acme_manager.http_server.responses.problems import ProblemDocument
 

@@ -17,7 +17,7 @@ import trio
 from acme import messages
 
 from acme_manager.config.model import IssuerConfig
-from acme_manager.domain.limits.rate_limits import get_ca_capabilities
+from acme_manager.domain.limits.ca_rate_limits import get_ca_capabilities
 from acme_manager.domain.text.encoding import parse_json_object_or_none
 from acme_manager.domain.times import to_unix_milliseconds
 from acme_manager.errors import (

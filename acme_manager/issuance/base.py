@@ -10,7 +10,7 @@ from cryptography import x509
 from typing_extensions import override
 
 from acme_manager.config.model import IssuerConfig
-from acme_manager.domain.limits.rate_limits import INITIAL_CONCURRENT_ORDERS, MAX_CONCURRENT_ORDERS
+from acme_manager.domain.limits.ca_rate_limits import INITIAL_CONCURRENT_ORDERS, MAX_CONCURRENT_ORDERS
 from acme_manager.domain.orders.order import CaOrder
 from acme_manager.errors import IssuanceFailed, IssuerRateLimited, Unavailable
 from acme_manager.issuance.metrics import IssuanceMetrics

@@ -9,7 +9,7 @@ import math
 
 import attrs
 
-from acme_manager.domain.limits.rate_limits import INITIAL_CONCURRENT_ORDERS
+from acme_manager.domain.limits.ca_rate_limits import INITIAL_CONCURRENT_ORDERS
 
 _RATE_INCREMENT = 0.1  # requests per second, added per response while requests are queued: 10 % growth per second
 _RATE_CEILING_FACTOR = 0.85  # after an overload, the rate stays below this share of the rate that caused it

@@ -21,7 +21,7 @@ from acme_manager.config.model import IssuerConfig
 from acme_manager.domain.certificates.keys import compute_ari_certificate_id, requests_client_auth
 from acme_manager.domain.certificates.names import Identifier, IdentifierType
 from acme_manager.domain.certificates.validation import validate_issued_certificate
-from acme_manager.domain.limits.rate_limits import ClientAuthSupport, get_ca_capabilities
+from acme_manager.domain.limits.ca_rate_limits import ClientAuthSupport, get_ca_capabilities
 from acme_manager.domain.orders.order import (
     AbandonOrderStep,
     AcmeStatus,

@@ -21,7 +21,7 @@ from cryptography import x509
 from acme_manager import __version__
 from acme_manager.config import readers
 from acme_manager.config.model import CommonConfig, IssuerConfig
-from acme_manager.domain.limits.rate_limits import CaRequestRates, get_ca_request_rates
+from acme_manager.domain.limits.ca_rate_limits import CaRequestRates, get_ca_request_rates
 from acme_manager.domain.times import parse_http_date
 from acme_manager.errors import IN_CONFIG_FILE_HINT, ConfigInvalid, IssuanceFailed, IssuerUnavailable, ValidationError
 from acme_manager.issuance.metrics import IssuanceMetrics

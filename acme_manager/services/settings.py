@@ -14,7 +14,7 @@ from typing import Protocol
 import attrs
 from typing_extensions import override
 
-from acme_manager.config.key_rotation import ApiKeyReplacements, list_valid_api_keys
+from acme_manager.config.api_key_rotation import ApiKeyReplacements, list_valid_api_keys
 from acme_manager.config.model import ApiKey, Config
 from acme_manager.domain.certificates.certificate import Certificate
 

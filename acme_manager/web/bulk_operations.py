@@ -33,13 +33,8 @@ from acme_manager.domain.bulk_operations.operation import (
 from acme_manager.domain.certificates.certificate import Certificate, CertificateId
 from acme_manager.domain.certificates.key_labels import format_key_type
 from acme_manager.domain.certificates.labels import split_labels
-from acme_manager.domain.certificates.request import (
-    LabelParams,
-    OperationParams,
-    RevocationReason,
-    parse_revocation_reason,
-)
 from acme_manager.domain.certificates.titles import format_certificate_title
+from acme_manager.domain.request_bodies import LabelParams, OperationParams, RevocationReason, parse_revocation_reason
 from acme_manager.domain.text.comma_lists import split_comma_list
 from acme_manager.domain.text.name_lists import format_truncated_name_list
 from acme_manager.domain.text.search import parse_pasted_serial

@@ -18,7 +18,7 @@ from acme_manager.web import (
 )
 from acme_manager.web.access import approvals, login, offboarding, restore_review, teams, token_list, tokens
 from acme_manager.web.audit import log
-from acme_manager.web.certificates import changes, deleted, details, key_compromise, table
+from acme_manager.web.certificates import deleted, details, forms, key_compromise, table
 from acme_manager.web.hosts import install_scripts, management
 from acme_manager.web.notifications import receivers
 from acme_manager.web.overview import dashboard, heatmap
@@ -49,7 +49,7 @@ UI_BLUEPRINTS: tuple[Blueprint, ...] = (
     table.routes,
     details.routes,
     deleted.routes,
-    changes.routes,
+    forms.routes,
     key_compromise.routes,
     discovery.routes,
     cluster.routes,

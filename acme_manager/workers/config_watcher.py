@@ -17,7 +17,7 @@ import structlog
 import trio
 from prometheus_client import CollectorRegistry, Gauge
 
-from acme_manager.config.key_rotation import find_newest_key_hash
+from acme_manager.config.api_key_rotation import find_newest_key_hash
 from acme_manager.config.model import Config
 from acme_manager.errors import AcmeManagerError, ConfigInvalid, ValidationError
 from acme_manager.observability.metrics import ExactNameCounter

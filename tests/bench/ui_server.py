@@ -19,7 +19,7 @@ from msgspec.structs import replace
 
 from acme_manager.domain.bulk_operations.operation import BulkOperation, BulkOperationKind, CertificateSelector
 from acme_manager.domain.certificates.certificate import Certificate
-from acme_manager.domain.limits.budget import PlannedOrder
+from acme_manager.domain.limits.ca_budget import PlannedOrder
 from acme_manager.domain.renewal.plan import RenewalState, compute_renewal_date
 from acme_manager.domain.times import format_go_time, format_rfc3339, parse_go_time, to_unix_milliseconds
 from acme_manager.errors import IssuerUnavailable

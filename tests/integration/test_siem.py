@@ -20,7 +20,8 @@ input(type="imuxsock" Socket="{folder}/log.sock")
 LOGS = """
 import structlog
 from acme_manager.observability import logs
-from acme_manager.domain.audit import AuditRecord, audit_entry_to_json
+from acme_manager.domain.audit.entries import AuditRecord
+from acme_manager.domain.audit.entries import audit_entry_to_json
 
 logs.configure_logging("info", "json")
 log = structlog.get_logger()

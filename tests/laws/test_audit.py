@@ -7,17 +7,19 @@ import attrs
 from hypothesis import given
 from hypothesis import strategies as st
 
-from acme_manager.domain.audit import (
-    MAX_AUDIT_TEXT_CHARACTERS,
+from acme_manager.domain.audit.chain import (
     AuditChainVerifier,
+    build_audit_segment,
+    hash_audit_segment,
+    parse_segment_entries,
+)
+from acme_manager.domain.audit.entries import (
+    MAX_AUDIT_TEXT_CHARACTERS,
     AuditRecord,
     AuditRepeatThrottle,
     AuditSearchCriteria,
     audit_entry_from_json,
     audit_entry_to_json,
-    build_audit_segment,
-    hash_audit_segment,
-    parse_segment_entries,
     sanitize_audit_text,
 )
 

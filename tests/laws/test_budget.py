@@ -7,7 +7,7 @@ from hypothesis import strategies as st
 
 from acme_manager.domain.certificates.names import parse_identifier
 from acme_manager.domain.clock_skew import TOLERATED_CLOCK_SKEW_SECONDS
-from acme_manager.domain.limits.budget import (
+from acme_manager.domain.limits.ca_budget import (
     ACCOUNT_BUCKET,
     PlannedOrder,
     RateLimitBucket,
@@ -19,7 +19,7 @@ from acme_manager.domain.limits.budget import (
     list_required_buckets,
     refund_failed_order,
 )
-from acme_manager.domain.limits.rate_limits import CaRateLimits, RateLimitKind, RenewalExemption, TokenBucketLimit
+from acme_manager.domain.limits.ca_rate_limits import CaRateLimits, RateLimitKind, RenewalExemption, TokenBucketLimit
 from tests.fakes.limits import TokenBucket
 
 START = datetime(2026, 11, 24, 12, tzinfo=UTC)

@@ -17,8 +17,8 @@ from acme_manager.domain.alerts.forecast import (
     can_renew_all_in_time,
     simulate_rate_limited_orders,
 )
-from acme_manager.domain.limits.budget import INTERACTIVE_RESERVE_SHARE
-from acme_manager.domain.limits.rate_limits import TokenBucketLimit
+from acme_manager.domain.limits.ca_budget import INTERACTIVE_RESERVE_SHARE
+from acme_manager.domain.limits.ca_rate_limits import TokenBucketLimit
 
 DAY = 86400.0
 ENDS = st.one_of(st.just(NEVER), st.floats(-5 * DAY, 100 * DAY))  # of what has to work; seen from now, which is 0

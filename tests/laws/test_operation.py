@@ -24,10 +24,10 @@ from acme_manager.domain.bulk_operations.operation import (
     validate_selector,
 )
 from acme_manager.domain.certificates.certificate import Certificate, encode_quoted_text
-from acme_manager.domain.certificates.request import RevocationReason
-from acme_manager.domain.limits.rate_limits import TokenBucketLimit
+from acme_manager.domain.limits.ca_rate_limits import TokenBucketLimit
 from acme_manager.domain.limits.sizes import MAX_SELECTION_BYTES
 from acme_manager.domain.renewal.plan import AriRenewalWindow, RenewalState
+from acme_manager.domain.request_bodies import RevocationReason
 from acme_manager.domain.times import format_go_time
 from acme_manager.errors import InvalidRequest
 

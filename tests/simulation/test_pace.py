@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from acme_manager.config.model import CommonConfig
-from acme_manager.domain.limits.rate_limits import INITIAL_CONCURRENT_ORDERS, CaRequestRates, get_ca_request_rates
+from acme_manager.domain.limits.ca_rate_limits import INITIAL_CONCURRENT_ORDERS, CaRequestRates, get_ca_request_rates
 from acme_manager.issuance.client import CaRetryPolicy
 from acme_manager.issuance.rate_limiter import AdaptiveOrderConcurrency, AdaptiveRateLimiter, compute_connection_limit
 from acme_manager.util.backoff import Backoff

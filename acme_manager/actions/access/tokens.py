@@ -9,9 +9,9 @@ import attrs
 from acme_manager.actions.access.viewer import Viewer
 from acme_manager.domain.access.restrictions import allows_issuer
 from acme_manager.domain.access.token import Scope, Token
-from acme_manager.domain.audit import describe_field_changes
+from acme_manager.domain.audit.entries import describe_field_changes
 from acme_manager.domain.certificates.names import normalize_for_search
-from acme_manager.domain.certificates.request import TokenParams
+from acme_manager.domain.request_bodies import TokenParams
 from acme_manager.domain.text.search import SearchTerms, matches_search_terms
 from acme_manager.errors import TokenNotFound
 from acme_manager.http_server.requests.request import build_audit_sender_fields, current_request, current_services

@@ -10,10 +10,7 @@ from typing import Literal
 from acme_manager.actions.access.tokens import revoke_tokens_with_audit
 from acme_manager.domain.bulk_operations.operation import BulkOperation
 from acme_manager.domain.certificates.certificate import Certificate
-from acme_manager.domain.certificates.request import (
-    RevocationReason,
-    parse_revocation_reason,
-)
+from acme_manager.domain.request_bodies import RevocationReason, parse_revocation_reason
 from acme_manager.domain.text.name_lists import format_truncated_name_list
 from acme_manager.errors import CertificateNotFound, Conflict, InvalidRequest
 from acme_manager.http_server.requests.request import current_request, current_services

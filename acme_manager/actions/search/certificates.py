@@ -19,7 +19,7 @@ from acme_manager.actions.search.certificate_hits import (
 )
 from acme_manager.actions.search.results import SearchHit, SearchHitGroup, SearchKind
 from acme_manager.domain.access.token import Scope
-from acme_manager.domain.audit_text import format_audit_title
+from acme_manager.domain.audit.text import format_audit_title
 from acme_manager.domain.bulk_operations.operation import normalize_serial
 from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.certificates.names import collect_certificate_names

@@ -26,7 +26,7 @@ import trio
 from msgspec.structs import replace
 
 from acme_manager.agent.commands import SHELL_SYNTAX_ADVICE, HookCommand
-from acme_manager.agent.config.devices import describe_unsupported_key_type, get_certificate_slots
+from acme_manager.agent.config.device_types import describe_unsupported_key_type, get_certificate_slots
 from acme_manager.agent.config.ineffective import find_ineffective_settings
 from acme_manager.agent.config.model import (
     MODE_SETTINGS,

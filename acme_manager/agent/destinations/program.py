@@ -15,10 +15,7 @@ import attrs
 import trio
 from prometheus_client import CollectorRegistry
 
-from acme_manager.agent.config.devices import (
-    describe_missing_variables,
-    find_device_type,
-)
+from acme_manager.agent.config.device_types import describe_missing_variables, find_device_type
 from acme_manager.agent.config.model import (
     FILE_REFERENCE_PREFIX,
     ConfiguredCertificate,

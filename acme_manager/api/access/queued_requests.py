@@ -18,7 +18,7 @@ from acme_manager.actions.access.approvals import (
 from acme_manager.actions.access.viewer import Viewer, require_viewer
 from acme_manager.actions.certificates.listing import CertificateLookupQuery
 from acme_manager.actions.schemas import CertificateReference, build_certificate_reference
-from acme_manager.api.certificates.lookup import OwnerQuery, parse_certificate_lookup, parse_owner
+from acme_manager.api.certificates.ownership import OwnerQuery, parse_certificate_lookup, parse_owner
 from acme_manager.domain.access.approval import parse_request_purpose
 from acme_manager.domain.access.token import Scope, Token
 from acme_manager.domain.certificates.certificate import Certificate, CertificateParams

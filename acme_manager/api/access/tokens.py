@@ -24,8 +24,8 @@ from acme_manager.actions.access.tokens import (
     token_matches_search,
 )
 from acme_manager.domain.access.token import Scope, Token
-from acme_manager.domain.certificates.request import RenewalParams, TokenParams
 from acme_manager.domain.cluster import formats
+from acme_manager.domain.request_bodies import RenewalParams, TokenParams
 from acme_manager.domain.text.search import parse_search_terms
 from acme_manager.errors import EditConflict
 from acme_manager.http_server.forwarding.forward import runs_on_leader

@@ -13,8 +13,8 @@ from acme_manager.actions.access.viewer import require_viewer
 from acme_manager.actions.certificates.deleted import list_deleted_certificates
 from acme_manager.actions.certificates.listing import OwnerParameter
 from acme_manager.actions.schemas import CertificateReference, build_certificate_reference
-from acme_manager.api.certificates.lookup import parse_optional_owner
-from acme_manager.domain.audit import format_actor_name
+from acme_manager.api.certificates.ownership import parse_optional_owner
+from acme_manager.domain.audit.entries import format_actor_name
 from acme_manager.domain.times import format_rfc3339, format_unix_milliseconds
 from acme_manager.http_server.openapi import ANY_CALLER, describe_route
 from acme_manager.http_server.requests.query import SearchParameter, parse_query

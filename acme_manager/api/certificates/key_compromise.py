@@ -16,13 +16,10 @@ from acme_manager.actions.certificates.key_compromise import (
     start_key_replacement,
     wait_for_lock_out_data,
 )
-from acme_manager.api.certificates.lookup import OwnerQuery, parse_optional_owner
+from acme_manager.api.certificates.ownership import OwnerQuery, parse_optional_owner
 from acme_manager.domain.access.token import Scope
 from acme_manager.domain.bulk_operations.operation import BulkOperation
-from acme_manager.domain.certificates.request import (
-    LockOutParams,
-    ReplaceKeyParams,
-)
+from acme_manager.domain.request_bodies import LockOutParams, ReplaceKeyParams
 from acme_manager.domain.text.name_lists import format_truncated_name_list
 from acme_manager.errors import Conflict, InvalidRequest
 from acme_manager.http_server.forwarding.forward import runs_on_leader

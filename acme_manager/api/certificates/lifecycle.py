@@ -32,7 +32,7 @@ from acme_manager.api.access.queued_requests import (
     parse_queue_purpose,
     queue_or_refuse,
 )
-from acme_manager.api.certificates.lookup import (
+from acme_manager.api.certificates.ownership import (
     OwnerQuery,
     authorize_and_set_request_owner,
     parse_certificate_lookup,
@@ -60,13 +60,8 @@ from acme_manager.domain.certificates.certificate import (
 )
 from acme_manager.domain.certificates.confusables import format_did_you_mean
 from acme_manager.domain.certificates.lifetime import describe_shortened_lifetime
-from acme_manager.domain.certificates.request import (
-    PreflightResult,
-    RenewParams,
-    RestoreParams,
-    parse_revocation_reason,
-)
 from acme_manager.domain.hosts.event_stream import LIST_VERSION_HEADER
+from acme_manager.domain.request_bodies import PreflightResult, RenewParams, RestoreParams, parse_revocation_reason
 from acme_manager.domain.text.go_json import append_json_members
 from acme_manager.errors import (
     AccessDenied,

@@ -9,9 +9,9 @@ from msgspec import Meta
 
 from acme_manager.actions.certificates.listing import NameParameter
 from acme_manager.api.access.queued_requests import QueueQuery
-from acme_manager.api.certificates.lookup import OwnerQuery
+from acme_manager.api.certificates.ownership import OwnerQuery
 from acme_manager.domain.certificates.certificate import Certificate
-from acme_manager.domain.certificates.request import PreflightResult, RevocationReason
+from acme_manager.domain.request_bodies import PreflightResult, RevocationReason
 
 
 class OrderStepResponse(msgspec.Struct, frozen=True, kw_only=True):

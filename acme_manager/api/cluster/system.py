@@ -27,7 +27,7 @@ from acme_manager.http_server.responses.problem_kinds import ALL_PROBLEM_KINDS
 from acme_manager.services.alerts.system import compute_system_alerts
 from acme_manager.services.health.checks import PluginStatus
 from acme_manager.services.health.rollout import is_rollout_exempt_from_isolation
-from acme_manager.services.limits.budgets import report_issuer_budgets
+from acme_manager.services.limits.ca_budgets import report_issuer_budgets
 from acme_manager.services.runtime.readiness import HealthResults
 from acme_manager.util.gzip_parts import compress_with_gzip
 

@@ -18,15 +18,14 @@ from werkzeug.exceptions import NotFound as NoFile
 from acme_manager.actions.access.viewer import authenticate_api_caller
 from acme_manager.actions.certificates.listing import CertificateLookupQuery
 from acme_manager.actions.hosts.enrollment import find_invitation
-from acme_manager.api.certificates.lookup import authorize_and_set_request_owner, parse_certificate_lookup
+from acme_manager.api.certificates.ownership import authorize_and_set_request_owner, parse_certificate_lookup
 from acme_manager.api.hosts.agent_exchange import build_event_stream_response
 from acme_manager.build import format_install_command
 from acme_manager.domain.access.invitation_code import InvitationCode
 from acme_manager.domain.access.token import Scope, Token
-from acme_manager.domain.audit import ENROLLMENT_ACTOR, INVITATION_ACTOR, describe_field_changes
+from acme_manager.domain.audit.entries import ENROLLMENT_ACTOR, INVITATION_ACTOR, describe_field_changes
 from acme_manager.domain.certificates.certificate import Certificate, CertificateId
 from acme_manager.domain.certificates.keys import encryption_to_key_type
-from acme_manager.domain.certificates.request import HostParams
 from acme_manager.domain.discovery.discovered import DiscoveryReport
 from acme_manager.domain.hosts.event_stream import MAX_STREAM_SECONDS
 from acme_manager.domain.hosts.host_report import (
@@ -37,6 +36,7 @@ from acme_manager.domain.hosts.host_report import (
     validate_host_name,
 )
 from acme_manager.domain.hosts.service_snippets import build_agent_config_entry
+from acme_manager.domain.request_bodies import HostParams
 from acme_manager.domain.text.go_json import encode_go_json
 from acme_manager.domain.times import from_unix_milliseconds
 from acme_manager.errors import NodeBusy, NotFound, Unavailable

@@ -32,11 +32,11 @@ from acme_manager.actions.schemas import (
     build_certificate_reference,
     build_deployment_response,
 )
-from acme_manager.api.certificates.lookup import OwnerQuery, parse_certificate_lookup, parse_owner
+from acme_manager.api.certificates.ownership import OwnerQuery, parse_certificate_lookup, parse_owner
 from acme_manager.build import is_older_version
 from acme_manager.domain.access.origin import CredentialOrigin
-from acme_manager.domain.certificates.request import RenewParams
 from acme_manager.domain.hosts.host_report import UnmanagedCertificate
+from acme_manager.domain.request_bodies import RenewParams
 from acme_manager.domain.times import format_rfc3339
 from acme_manager.errors import NotFound
 from acme_manager.http_server.endpoint import make_command_unattended

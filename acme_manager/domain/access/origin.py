@@ -6,7 +6,7 @@ import enum
 
 import msgspec
 
-from acme_manager.domain.audit import format_actor_name
+from acme_manager.domain.audit.entries import format_actor_name
 
 SSO_ACTOR_PREFIX = "oidc "
 """The start of an SSO user's name in the audit log."""

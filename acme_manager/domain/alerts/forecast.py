@@ -16,8 +16,8 @@ from typing import NamedTuple
 import msgspec
 
 from acme_manager.domain.certificates.certificate import Certificate
-from acme_manager.domain.limits.budget import INTERACTIVE_RESERVE_SHARE
-from acme_manager.domain.limits.rate_limits import TokenBucketLimit
+from acme_manager.domain.limits.ca_budget import INTERACTIVE_RESERVE_SHARE
+from acme_manager.domain.limits.ca_rate_limits import TokenBucketLimit
 
 NEVER = math.inf
 FORECAST_HORIZON_SECONDS = 90 * 86400.0

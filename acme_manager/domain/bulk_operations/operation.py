@@ -27,7 +27,6 @@ from acme_manager.domain.certificates.issued import (
 )
 from acme_manager.domain.certificates.keys import DEFAULT_KEY_TYPE, encryption_to_key_type
 from acme_manager.domain.certificates.labels import LabelFilter, matches_label_filter, parse_label_filter, split_labels
-from acme_manager.domain.certificates.request import RevocationReason
 from acme_manager.domain.limits.sizes import MAX_SELECTION_BYTES, count_utf8_bytes
 from acme_manager.domain.renewal.plan import (
     EMPTY_RENEWAL_STATE,
@@ -35,6 +34,7 @@ from acme_manager.domain.renewal.plan import (
     compute_jitter_fraction,
     get_validity_period,
 )
+from acme_manager.domain.request_bodies import RevocationReason
 from acme_manager.domain.times import to_unix_milliseconds
 from acme_manager.errors import InvalidRequest
 

@@ -16,7 +16,7 @@ from cryptography.exceptions import UnsupportedAlgorithm
 from cryptography.hazmat.primitives.serialization import Encoding
 from cryptography.x509.oid import NameOID
 
-from acme_manager.domain.audit import sanitize_audit_text
+from acme_manager.domain.audit.entries import sanitize_audit_text
 from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.certificates.keys import compute_leaf_fingerprints, describe_public_key
 from acme_manager.domain.certificates.names import collect_certificate_names

@@ -21,8 +21,8 @@ from typing import Any, TypeVar
 import attrs
 
 from acme_manager.domain.access.token import NEVER_EXPIRES
-from acme_manager.domain.certificates.request import MISTAKEN_NAMES_KEY
 from acme_manager.domain.limits.sizes import MAX_BODY_OBJECTS
+from acme_manager.domain.request_bodies import MISTAKEN_NAMES_KEY
 from acme_manager.domain.text.sanitize import refuse_private_keys
 from acme_manager.errors import InvalidRequest, ValidationError, raise_validation_errors
 from acme_manager.http_server.requests.auth import require_unchanged_token

@@ -15,7 +15,7 @@ from werkzeug.local import LocalProxy
 from acme_manager.domain.access.origin import CredentialOrigin
 from acme_manager.domain.access.throttle import normalize_client_address
 from acme_manager.domain.access.token import Token, decode_bearer_token
-from acme_manager.domain.audit import AuditOrigin, format_actor_name, sanitize_audit_text
+from acme_manager.domain.audit.entries import AuditOrigin, format_actor_name, sanitize_audit_text
 from acme_manager.domain.certificates.certificate import CertificateId
 from acme_manager.domain.private_ca.crl_location import CRL_PATH
 from acme_manager.errors import ApprovalPending, NotAuthenticated, Unavailable

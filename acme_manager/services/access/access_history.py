@@ -9,7 +9,7 @@ import attrs
 import trio
 
 from acme_manager.domain.access.origin import Person
-from acme_manager.domain.audit import (
+from acme_manager.domain.audit.entries import (
     RENAME_ACTION,
     RESTORE_ACTION,
     TRANSFER_TARGET_PREFIX,

@@ -10,7 +10,7 @@ import msgspec
 import trio
 from typing_extensions import override
 
-from acme_manager.config.key_rotation import ApiKeyReplacement, ApiKeyReplacements
+from acme_manager.config.api_key_rotation import ApiKeyReplacement, ApiKeyReplacements
 from acme_manager.config.model import Config
 from acme_manager.domain.cluster.formats import RECORD_OWNER
 from acme_manager.errors import Unavailable

@@ -15,8 +15,8 @@ from acme_manager.domain.access.patterns import (
 )
 from acme_manager.domain.access.token import Scope
 from acme_manager.domain.certificates.names import clean_pasted_patterns
-from acme_manager.domain.certificates.request import TokenParams
 from acme_manager.domain.limits.sizes import validate_field_sizes
+from acme_manager.domain.request_bodies import TokenParams
 from acme_manager.domain.text.validation_errors import ValidationErrorCollector
 from acme_manager.domain.times import parse_go_duration, parse_prometheus_duration
 from acme_manager.errors import InvalidRequest

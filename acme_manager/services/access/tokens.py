@@ -38,8 +38,8 @@ from acme_manager.domain.access.token import (
     verify_token_secret,
 )
 from acme_manager.domain.certificates.certificate import RESERVED_OWNER_MESSAGE, SERVER_OWNER, Certificate
-from acme_manager.domain.certificates.request import TokenParams
 from acme_manager.domain.cluster import formats
+from acme_manager.domain.request_bodies import TokenParams
 from acme_manager.domain.text.sanitize import clean_pasted_secret
 from acme_manager.domain.times import to_unix_milliseconds
 from acme_manager.errors import Conflict, InvalidRequest, NotAuthenticated, TokenNotFound
@@ -48,7 +48,7 @@ from acme_manager.services.access.owners import OwnerDirectory
 from acme_manager.services.access.token_lifetime import cap_token_days, check_token_lifetime
 from acme_manager.services.access.token_names import TokenNameGuard
 from acme_manager.services.access.token_quota import TokenQuota
-from acme_manager.services.access.token_updates import (
+from acme_manager.services.access.token_update_fields import (
     ALL_TOKEN_FIELDS,
     derive_provenance,
     fill_omitted_fields,

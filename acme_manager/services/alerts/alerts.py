@@ -52,7 +52,7 @@ from acme_manager.services.catalogue.views import CatalogueEntry, DashboardOverv
 from acme_manager.services.certificate_store.shared_names import SharedNameMonitor
 from acme_manager.services.dane.tlsa_monitor import TlsaMonitor
 from acme_manager.services.discovery.inventory import DiscoveryInventory
-from acme_manager.services.limits.budgets import CaRateLimitBudgets, report_issuer_budgets
+from acme_manager.services.limits.ca_budgets import CaRateLimitBudgets, report_issuer_budgets
 from acme_manager.services.runtime.dependencies import NodeDeps
 from acme_manager.util.concurrency import CooperativeIterator
 

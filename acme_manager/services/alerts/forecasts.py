@@ -27,8 +27,8 @@ from acme_manager.domain.alerts.runbook_alerts import build_runbook_alert
 from acme_manager.domain.alerts.severity import Severity
 from acme_manager.domain.certificates.certificate import Certificate, CertificateId
 from acme_manager.domain.certificates.titles import build_certificate_page_url, build_host_page_url
-from acme_manager.domain.limits.budget import ACCOUNT_BUCKET, RateLimitBucket, get_pause_end, iter_buckets_for_names
-from acme_manager.domain.limits.rate_limits import RateLimitKind, RenewalExemption, TokenBucketLimit
+from acme_manager.domain.limits.ca_budget import ACCOUNT_BUCKET, RateLimitBucket, get_pause_end, iter_buckets_for_names
+from acme_manager.domain.limits.ca_rate_limits import RateLimitKind, RenewalExemption, TokenBucketLimit
 from acme_manager.domain.renewal.plan import get_validity_period
 from acme_manager.errors import IN_CONFIG_FILE_HINT, InvalidRequest
 from acme_manager.services.activity.fetches import CertificateFetchLog
@@ -37,7 +37,7 @@ from acme_manager.services.alerts.system import SystemAlertContext, issuance_blo
 from acme_manager.services.catalogue.catalogue import CertificateCatalogue
 from acme_manager.services.catalogue.host_status import parse_host_alert_owner
 from acme_manager.services.catalogue.hosts import HostCatalogue
-from acme_manager.services.limits.budgets import CaRateLimitBudgets
+from acme_manager.services.limits.ca_budgets import CaRateLimitBudgets
 from acme_manager.services.state.state import ClusterState
 from acme_manager.services.state.token_index import TokenIndex
 from acme_manager.util.concurrency import CooperativeIterator

@@ -18,8 +18,8 @@ from acme_manager.domain.alerts.runbook import get_runbook_entry, load_runbook_e
 from acme_manager.domain.alerts.runbook_alerts import build_runbook_alert, format_as_sentence
 from acme_manager.domain.alerts.severity import Severity
 from acme_manager.domain.certificates.titles import build_page_url
-from acme_manager.domain.limits.budget import ACCOUNT_BUCKET, RateLimitBucket
-from acme_manager.domain.limits.rate_limits import RateLimitKind
+from acme_manager.domain.limits.ca_budget import ACCOUNT_BUCKET, RateLimitBucket
+from acme_manager.domain.limits.ca_rate_limits import RateLimitKind
 from acme_manager.domain.orders.causes import PRIVATE_CA
 from acme_manager.domain.text.name_lists import format_truncated_name_list
 from acme_manager.domain.times import format_utc_time
@@ -35,7 +35,7 @@ from acme_manager.services.alerts.identities import identity_alerts
 from acme_manager.services.backup.backup import LastBackupMonitor
 from acme_manager.services.certificates.identity_scan import IdentityReports
 from acme_manager.services.issuers.health import IssuerHealth, IssuerHealthRegistry
-from acme_manager.services.limits.budgets import IssuerBudget
+from acme_manager.services.limits.ca_budgets import IssuerBudget
 from acme_manager.services.renewal.ari import MovedRenewalWindows
 from acme_manager.services.runtime.background_tasks import WorkerRunTracker
 from acme_manager.services.runtime.readiness import (

@@ -16,7 +16,7 @@ from acme_manager.services.certificate_store.shared_names import SharedNameMonit
 from acme_manager.services.certificates.identity_scan import IdentityReports
 from acme_manager.services.dane.tlsa_monitor import TlsaMonitor
 from acme_manager.services.health.wiring import HealthServices
-from acme_manager.services.limits.budgets import CaRateLimitBudgets
+from acme_manager.services.limits.ca_budgets import CaRateLimitBudgets
 from acme_manager.services.renewal.ari import moved_window_entries
 from acme_manager.services.runtime.dependencies import NodeDeps
 

@@ -14,7 +14,7 @@ from http import HTTPStatus
 import attrs
 from msgspec.structs import replace
 
-from acme_manager.domain.audit import (
+from acme_manager.domain.audit.entries import (
     ISSUE_ACTION,
     KEY_READ_ACTION,
     REVOKE_ACTION,
@@ -27,7 +27,7 @@ from acme_manager.domain.audit import (
 from acme_manager.domain.bulk_operations.operation import BulkOperation
 from acme_manager.domain.certificates.certificate import Certificate, StoredCertificate
 from acme_manager.domain.certificates.keys import parse_leaf_certificate
-from acme_manager.domain.certificates.request import RevocationReason
+from acme_manager.domain.request_bodies import RevocationReason
 from acme_manager.domain.times import to_unix_milliseconds
 from acme_manager.errors import InputRejected, InvalidRequest, IssuanceFailed
 from acme_manager.services.audit.context import get_current_change, get_current_origin

@@ -14,7 +14,7 @@ from http import HTTPStatus
 import attrs
 import trio
 
-from acme_manager.domain.audit import (
+from acme_manager.domain.audit.entries import (
     ISSUE_ACTION,
     KEY_READ_ACTION,
     KEY_RETURNED_SUFFIX,

@@ -7,7 +7,7 @@ from contextlib import contextmanager
 from contextvars import ContextVar
 from typing import Protocol
 
-from acme_manager.domain.audit import SYSTEM_ORIGIN, AuditOrigin, AuditRecord
+from acme_manager.domain.audit.entries import SYSTEM_ORIGIN, AuditOrigin, AuditRecord
 
 
 class ChangeInProgress(Protocol):

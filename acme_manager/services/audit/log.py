@@ -23,12 +23,12 @@ import structlog
 import trio
 from prometheus_client import CollectorRegistry, Counter, Gauge
 
-from acme_manager.domain.audit import (
+from acme_manager.domain.audit.chain import AuditChainHead, take_entries_fitting_segment
+from acme_manager.domain.audit.entries import (
     GAP_ACTION,
     KEY_READ_ACTION,
     SYSTEM_ACTOR,
     SYSTEM_ORIGIN,
-    AuditChainHead,
     AuditRecord,
     AuditRepeatThrottle,
     AuditSearchCriteria,
@@ -36,7 +36,6 @@ from acme_manager.domain.audit import (
     audit_entry_to_json,
     build_gap_entry,
     exclude_known_entries,
-    take_entries_fitting_segment,
 )
 from acme_manager.domain.cluster import formats
 from acme_manager.domain.times import to_unix_milliseconds
@@ -168,7 +167,7 @@ class AuditLog:
     def record_entry(self, entry: AuditRecord, *, is_unauthenticated: bool = False) -> None:
         """Record an entry. Never raises.
 
-        Repeated failures are counted, and recorded once a minute (domain/audit.py). So are `is_unauthenticated`
+        Repeated failures are counted, and recorded once a minute (domain/audit/entries.py). So are `is_unauthenticated`
         actions, which anyone can repeat at will.
         """
         if self._repeats.admit_or_count(entry, is_public_action=is_unauthenticated):

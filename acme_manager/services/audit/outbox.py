@@ -22,7 +22,8 @@ import trio
 from prometheus_client import CollectorRegistry, Counter
 
 from acme_manager.config.model import VaultConfig
-from acme_manager.domain.audit import AuditRecord, audit_entry_from_json, audit_entry_to_json, parse_segment_entries
+from acme_manager.domain.audit.chain import parse_segment_entries
+from acme_manager.domain.audit.entries import AuditRecord, audit_entry_from_json, audit_entry_to_json
 from acme_manager.domain.cluster.formats import RECORD_OWNER
 from acme_manager.domain.times import to_unix_milliseconds
 from acme_manager.errors import AcmeManagerError, Unavailable

@@ -9,18 +9,16 @@ import msgspec
 import structlog
 from msgspec.structs import replace
 
-from acme_manager.domain.audit import (
+from acme_manager.domain.audit.chain import (
     AuditChainBreak,
     AuditChainHead,
     AuditChainVerifier,
-    AuditGap,
-    AuditRecord,
-    AuditSearchCriteria,
     audit_head_from_json,
     build_audit_segment,
     hash_audit_segment,
     parse_segment_entries,
 )
+from acme_manager.domain.audit.entries import AuditGap, AuditRecord, AuditSearchCriteria
 from acme_manager.errors import InvalidRequest, StaleVersion, StorageDenied, StorageUnavailable
 from acme_manager.ports.storage import Storage
 from acme_manager.storage import keys

@@ -8,7 +8,8 @@ from typing import Any
 
 import structlog
 
-from acme_manager.domain.audit import AuditRecord, audit_entry_to_json, parse_segment_entries
+from acme_manager.domain.audit.chain import parse_segment_entries
+from acme_manager.domain.audit.entries import AuditRecord, audit_entry_to_json
 from acme_manager.domain.cluster.formats import RECORD_OWNER
 from acme_manager.errors import NoQuorum, NotLeader, RecordTooLarge, StaleVersion, StorageDenied, StorageUnavailable
 from acme_manager.services.runtime.dependencies import NodeDeps

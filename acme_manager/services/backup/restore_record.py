@@ -7,7 +7,7 @@ from datetime import datetime
 import msgspec
 from msgspec.structs import replace
 
-from acme_manager.domain.audit import build_gap_entry
+from acme_manager.domain.audit.entries import build_gap_entry
 from acme_manager.domain.times import to_unix_milliseconds
 from acme_manager.ports.storage import Storage
 from acme_manager.services.audit.outbox import AuditInbox

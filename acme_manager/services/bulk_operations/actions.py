@@ -27,9 +27,9 @@ from acme_manager.domain.bulk_operations.operation import (
 from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.certificates.confusables import format_did_you_mean
 from acme_manager.domain.certificates.keys import parse_key_type
-from acme_manager.domain.certificates.request import OperationParams, RevocationReason, parse_revocation_reason
 from acme_manager.domain.cluster import formats
 from acme_manager.domain.limits.sizes import MAX_MAP_ENTRY_BYTES, validate_field_sizes
+from acme_manager.domain.request_bodies import OperationParams, RevocationReason, parse_revocation_reason
 from acme_manager.domain.text.name_lists import format_truncated_name_list
 from acme_manager.domain.text.search import parse_pasted_serial
 from acme_manager.domain.times import MILLISECONDS_PER_DAY, to_unix_milliseconds

@@ -20,8 +20,8 @@ from acme_manager.domain.bulk_operations.operation import (
     CertificateSelector,
 )
 from acme_manager.domain.certificates.certificate import Certificate, StoredCertificate
-from acme_manager.domain.certificates.request import RevocationReason
 from acme_manager.domain.cluster import formats
+from acme_manager.domain.request_bodies import RevocationReason
 from acme_manager.domain.times import MILLISECONDS_PER_DAY, to_unix_milliseconds
 from acme_manager.errors import AcmeManagerError, Conflict, RateLimited
 from acme_manager.services.bulk_operations.actions import BulkOperations

@@ -15,8 +15,8 @@ from msgspec.structs import replace
 
 from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.certificates.labels import apply_label_changes, validate_labels
-from acme_manager.domain.certificates.request import LabelParams, OperationParams
 from acme_manager.domain.limits.sizes import MAX_LABELS_PER_CERTIFICATE
+from acme_manager.domain.request_bodies import LabelParams, OperationParams
 from acme_manager.errors import (
     AcmeManagerError,
     CertificateNotFound,

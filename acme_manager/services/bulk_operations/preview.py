@@ -30,9 +30,9 @@ from acme_manager.domain.bulk_operations.operation import (
 from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.certificates.confusables import format_did_you_mean
 from acme_manager.domain.certificates.names import Identifier, guess_dns_zone
-from acme_manager.domain.limits import budget
-from acme_manager.domain.limits.budget import ACCOUNT_BUCKET, RateLimitBucket
-from acme_manager.domain.limits.rate_limits import (
+from acme_manager.domain.limits import ca_budget as budget
+from acme_manager.domain.limits.ca_budget import ACCOUNT_BUCKET, RateLimitBucket
+from acme_manager.domain.limits.ca_rate_limits import (
     INITIAL_CONCURRENT_ORDERS,
     CaRequestRates,
     estimate_seconds_for_orders,
@@ -49,7 +49,7 @@ from acme_manager.services.bulk_operations.selection import build_selection_warn
 from acme_manager.services.impact.analysis import ImpactAnalyzer
 from acme_manager.services.impact.model import Dependent, Impact, ImpactAction
 from acme_manager.services.issuers.issuers import IssuerRegistry
-from acme_manager.services.limits.budgets import CaRateLimitBudgets
+from acme_manager.services.limits.ca_budgets import CaRateLimitBudgets
 from acme_manager.services.preflight.dns import evaluate_caa_for_names
 from acme_manager.services.runtime.dependencies import NodeDeps
 from acme_manager.util.concurrency import CooperativeIterator, map_concurrently

@@ -23,8 +23,8 @@ from acme_manager.domain.bulk_operations.operation import (
 )
 from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.certificates.issued import iter_previous_certificates, list_current_and_previous_serials
-from acme_manager.domain.certificates.request import RevocationReason
 from acme_manager.domain.renewal.plan import RenewalState
+from acme_manager.domain.request_bodies import RevocationReason
 from acme_manager.domain.text.name_lists import format_truncated_name_list
 from acme_manager.domain.times import from_unix_milliseconds, to_unix_milliseconds
 from acme_manager.errors import InvalidRequest, NameNotAllowed

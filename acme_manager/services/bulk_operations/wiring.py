@@ -10,7 +10,7 @@ from acme_manager.services.bulk_operations.preview import BulkOperationPreviewer
 from acme_manager.services.bulk_operations.runs import BulkOperationRunner, BulkRevocationQueue
 from acme_manager.services.certificates.wiring import CertificateServices
 from acme_manager.services.impact.analysis import ImpactAnalyzer
-from acme_manager.services.limits.budgets import CaRateLimitBudgets
+from acme_manager.services.limits.ca_budgets import CaRateLimitBudgets
 from acme_manager.services.orders.open_orders import OpenOrders
 from acme_manager.services.renewal.renewals import RenewalScheduler
 from acme_manager.services.runtime.background_tasks import wrap_loop_in_context

@@ -19,12 +19,12 @@ import trio
 from acme_manager.config.model import ACME, IssuerConfig
 from acme_manager.domain.access.filter import ALL_CERTIFICATES
 from acme_manager.domain.access.token import HOST_PURPOSE_PREFIX
-from acme_manager.domain.audit import AUDIT_ACTIONS, SYSTEM_ACTOR, AuditSearchCriteria
+from acme_manager.domain.audit.entries import AUDIT_ACTIONS, SYSTEM_ACTOR, AuditSearchCriteria
 from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.certificates.chain import describe_chain
 from acme_manager.domain.discovery.discovered import DiscoveredCertificate, DiscoveredCertificateStatus
-from acme_manager.domain.limits import budget
-from acme_manager.domain.limits.budget import RateLimitBucket
+from acme_manager.domain.limits import ca_budget as budget
+from acme_manager.domain.limits.ca_budget import RateLimitBucket
 from acme_manager.domain.renewal.plan import get_validity_period, parse_renewal_window, pick_renewal_time
 from acme_manager.domain.times import to_unix_milliseconds
 from acme_manager.errors import InvalidRequest
@@ -35,7 +35,7 @@ from acme_manager.services.catalogue.catalogue import CertificateCatalogue
 from acme_manager.services.catalogue.row import AUTOMATION_LEVELS, CatalogueRow, classify_automation
 from acme_manager.services.catalogue.weaknesses import is_included_in_reports
 from acme_manager.services.certificate_store.store import CertificateStore
-from acme_manager.services.limits.budgets import CaRateLimitBudgets
+from acme_manager.services.limits.ca_budgets import CaRateLimitBudgets
 from acme_manager.services.runtime.dependencies import NodeDeps
 from acme_manager.util.concurrency import CooperativeIterator, map_concurrently, unwrap_single_exception
 

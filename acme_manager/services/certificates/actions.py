@@ -31,7 +31,6 @@ from acme_manager.domain.certificates.certificate import (
     is_server_certificate,
 )
 from acme_manager.domain.certificates.labels import apply_label_changes
-from acme_manager.domain.certificates.request import RenewParams, RevocationReason, parse_revocation_reason
 from acme_manager.domain.cluster import formats
 from acme_manager.domain.limits.sizes import MAX_LABELS_PER_CERTIFICATE, validate_field_sizes
 from acme_manager.domain.orders.causes import (
@@ -41,6 +40,7 @@ from acme_manager.domain.orders.causes import (
     record_renewal_failure,
 )
 from acme_manager.domain.renewal.plan import compute_renewal_date, get_validity_period
+from acme_manager.domain.request_bodies import RenewParams, RevocationReason, parse_revocation_reason
 from acme_manager.domain.times import to_unix_milliseconds
 from acme_manager.errors import (
     AcmeManagerError,
@@ -54,7 +54,7 @@ from acme_manager.errors import (
 from acme_manager.services.access.authorization import CertificateAuthorizer
 from acme_manager.services.access.restore_review import RestoreReviews
 from acme_manager.services.certificates.reading import CertificateReader
-from acme_manager.services.limits.rate_limits import OrderRateLimiter
+from acme_manager.services.limits.order_limits import OrderRateLimiter
 from acme_manager.services.orders import changes
 from acme_manager.services.orders.issuing import IssuanceService
 from acme_manager.services.orders.records import OrderRecord

@@ -16,7 +16,7 @@ from acme_manager.domain.access.token import Token
 from acme_manager.domain.orders.http_challenge import to_display_challenge_name
 from acme_manager.services.access.authorization import CertificateAuthorizer
 from acme_manager.services.access.owners import OwnerDirectory
-from acme_manager.services.limits.budgets import CaRateLimitBudgets, IssuerBudget, report_issuer_budgets
+from acme_manager.services.limits.ca_budgets import CaRateLimitBudgets, IssuerBudget, report_issuer_budgets
 from acme_manager.services.runtime.dependencies import NodeDeps
 from acme_manager.util.concurrency import map_concurrently
 

@@ -27,13 +27,13 @@ from acme_manager.domain.certificates.certificate import (
 )
 from acme_manager.domain.certificates.confusables import format_did_you_mean, normalize_confusable_name
 from acme_manager.domain.certificates.labels import split_labels
-from acme_manager.domain.certificates.request import TokenParams
+from acme_manager.domain.request_bodies import TokenParams
 from acme_manager.domain.text.comma_lists import split_comma_list
 from acme_manager.errors import AccessDenied, Conflict, InputRejected, InvalidRequest, Unavailable, ValidationError
 from acme_manager.ring.storage_guard.identity import identity_from_json
 from acme_manager.services.access.teams import TeamStore
 from acme_manager.services.access.token_lifetime import check_token_lifetime
-from acme_manager.services.access.token_updates import list_changed_token_fields
+from acme_manager.services.access.token_update_fields import list_changed_token_fields
 from acme_manager.services.access.token_validation import normalize_token_params
 from acme_manager.services.access.tokens import Tokens
 from acme_manager.services.certificates.actions import CertificateService

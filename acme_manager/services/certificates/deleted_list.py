@@ -16,7 +16,7 @@ import attrs
 import msgspec
 
 from acme_manager.domain.access.filter import CertificateAccessFilter
-from acme_manager.domain.audit import (
+from acme_manager.domain.audit.entries import (
     DELETE_ACTION,
     RESTORE_ACTION,
     REVOKE_ACTION,

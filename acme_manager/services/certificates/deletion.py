@@ -17,11 +17,11 @@ from msgspec.structs import replace
 
 from acme_manager.domain.access.filter import ALL_CERTIFICATES, CertificateAccessFilter
 from acme_manager.domain.access.token import Token
-from acme_manager.domain.audit import SYSTEM_ORIGIN, AuditOrigin
+from acme_manager.domain.audit.entries import SYSTEM_ORIGIN, AuditOrigin
 from acme_manager.domain.certificates.certificate import Certificate, CertificateId, StoredCertificate
-from acme_manager.domain.certificates.request import RevocationReason
 from acme_manager.domain.cluster import formats
 from acme_manager.domain.health.condition import REVOKE_AND_DELETE_REASON
+from acme_manager.domain.request_bodies import RevocationReason
 from acme_manager.domain.times import to_unix_milliseconds
 from acme_manager.errors import (
     AcmeManagerError,

@@ -24,7 +24,7 @@ from acme_manager.domain.access.session import (
     session_to_json,
 )
 from acme_manager.domain.access.token import Scope, Token, has_token_expired, token_from_json, token_to_json
-from acme_manager.domain.audit import AuditOrigin
+from acme_manager.domain.audit.entries import AuditOrigin
 from acme_manager.domain.certificates.certificate import (
     Certificate,
     CertificateId,

@@ -14,7 +14,7 @@ from acme_manager.domain.bulk_operations.operation import get_key_type
 from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.certificates.keys import csrs_have_same_key
 from acme_manager.domain.certificates.names import parse_san_leniently
-from acme_manager.domain.certificates.request import RevocationReason
+from acme_manager.domain.request_bodies import RevocationReason
 from acme_manager.domain.text.name_lists import format_truncated_name_list
 from acme_manager.services.impact.analysis import ImpactAnalyzer
 from acme_manager.services.impact.holders import Holder

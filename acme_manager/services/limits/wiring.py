@@ -5,8 +5,8 @@ from __future__ import annotations
 import attrs
 
 from acme_manager.services.activity.attempts import IssuanceStepPublisher
-from acme_manager.services.limits.budgets import BudgetCollector, CaRateLimitBudgets
-from acme_manager.services.limits.rate_limits import PREFIX, OrderRateLimiter
+from acme_manager.services.limits.ca_budgets import BudgetCollector, CaRateLimitBudgets
+from acme_manager.services.limits.order_limits import PREFIX, OrderRateLimiter
 from acme_manager.services.runtime.dependencies import NodeDeps
 
 

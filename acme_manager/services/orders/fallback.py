@@ -18,7 +18,7 @@ from msgspec.structs import replace
 from acme_manager.dns.challenge import build_txt_record_name
 from acme_manager.dns.lookup import DnsLookup
 from acme_manager.domain.certificates.certificate import Certificate
-from acme_manager.domain.limits.rate_limits import get_ca_capabilities
+from acme_manager.domain.limits.ca_rate_limits import get_ca_capabilities
 from acme_manager.domain.orders.causes import CAA, CHALLENGE, classify_issuance_error
 from acme_manager.errors import AcmeManagerError, IssuanceFailed, IssuerUnavailable
 from acme_manager.ports.issuance import IssuerMetadata

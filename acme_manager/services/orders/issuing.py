@@ -33,9 +33,9 @@ from acme_manager.domain.certificates.keys import (
 )
 from acme_manager.domain.certificates.lifetime import describe_shortened_lifetime
 from acme_manager.domain.certificates.names import Identifier
-from acme_manager.domain.certificates.request import RevocationReason
 from acme_manager.domain.certificates.validation import validate_issued_certificate
 from acme_manager.domain.renewal.plan import compute_renewal_date, get_validity_period
+from acme_manager.domain.request_bodies import RevocationReason
 from acme_manager.domain.times import format_go_time, to_unix_milliseconds
 from acme_manager.errors import (
     LEADER_LOG_HINT,
@@ -55,7 +55,7 @@ from acme_manager.services.audit.certificates import CertificateAudit
 from acme_manager.services.audit.context import ChangeInProgress, acting_for, get_current_change, get_current_origin
 from acme_manager.services.certificate_store.store import CertificateStore
 from acme_manager.services.certificate_store.take_over import CertificateTakeOver
-from acme_manager.services.limits.budgets import CaRateLimitBudgets
+from acme_manager.services.limits.ca_budgets import CaRateLimitBudgets
 from acme_manager.services.orders import changes
 from acme_manager.services.orders.driver import ActiveOrder, OrderDriver
 from acme_manager.services.orders.fallback import IssuerFailover

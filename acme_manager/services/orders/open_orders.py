@@ -14,7 +14,7 @@ import trio
 from acme_manager.dns.challenge import TxtRecord, parse_txt_challenge_record
 from acme_manager.dns.solver import DnsSolverFactory
 from acme_manager.domain.certificates.certificate import Certificate, CertificateId
-from acme_manager.domain.certificates.request import RevocationReason
+from acme_manager.domain.request_bodies import RevocationReason
 from acme_manager.domain.times import format_rfc3339
 from acme_manager.errors import (
     AcmeManagerError,

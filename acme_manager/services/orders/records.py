@@ -24,7 +24,7 @@ import msgspec
 import structlog
 from msgspec.structs import replace
 
-from acme_manager.domain.audit import SYSTEM_ORIGIN, AuditOrigin
+from acme_manager.domain.audit.entries import SYSTEM_ORIGIN, AuditOrigin
 from acme_manager.domain.certificates.certificate import (
     Certificate,
     CertificateId,
@@ -34,8 +34,8 @@ from acme_manager.domain.certificates.certificate import (
 )
 from acme_manager.domain.certificates.keys import parse_csr
 from acme_manager.domain.certificates.names import domain_to_file_name
-from acme_manager.domain.certificates.request import RevocationReason
 from acme_manager.domain.cluster import formats
+from acme_manager.domain.request_bodies import RevocationReason
 from acme_manager.domain.times import from_unix_milliseconds
 from acme_manager.errors import RecordTooLarge, StorageDenied
 from acme_manager.ports.challenges import ChallengeRecord

@@ -20,9 +20,9 @@ from acme_manager.dns.solver import DnsSolverFactory
 from acme_manager.domain.access.token import Scope, Token
 from acme_manager.domain.certificates.certificate import Certificate, CertificateId, CertificateParams
 from acme_manager.domain.certificates.names import Identifier, IdentifierType
-from acme_manager.domain.certificates.request import PreflightResult, merge_results_by_name
-from acme_manager.domain.limits.rate_limits import get_ca_capabilities
+from acme_manager.domain.limits.ca_rate_limits import get_ca_capabilities
 from acme_manager.domain.limits.sizes import validate_field_sizes
+from acme_manager.domain.request_bodies import PreflightResult, merge_results_by_name
 from acme_manager.domain.text.name_lists import format_truncated_name_list
 from acme_manager.errors import AcmeManagerError, CertificateExists, DnsFailed, InputRejected, RateLimited
 from acme_manager.http01.reachability import ReachabilityCheck, check_http01_reachability

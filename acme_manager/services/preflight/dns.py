@@ -23,9 +23,9 @@ from acme_manager.dns.preflight import check_dns01_prerequisites, check_dns_pers
 from acme_manager.dns.solver import DnsSolverFactory
 from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.certificates.names import Identifier, IdentifierType
-from acme_manager.domain.certificates.request import PreflightResult, merge_results_by_name
 from acme_manager.domain.orders.caa import CaaCheckResult, CaaRecord, CaaRecordSet, CaIdentity, evaluate_caa
 from acme_manager.domain.orders.http_challenge import to_display_challenge_name
+from acme_manager.domain.request_bodies import PreflightResult, merge_results_by_name
 from acme_manager.errors import DnsFailed, InputRejected, InvalidRequest
 from acme_manager.http01.reachability import ReachabilityCheck
 from acme_manager.ports.clock import Clock

@@ -19,10 +19,10 @@ from acme_manager.domain.certificates.keys import parse_csr, reject_hidden_csr_n
 from acme_manager.domain.certificates.labels import validate_labels
 from acme_manager.domain.certificates.lifetime import compute_lifetime_days_to_request
 from acme_manager.domain.certificates.names import Identifier, IdentifierType, get_registered_domain, parse_identifier
-from acme_manager.domain.certificates.request import PreflightResult
 from acme_manager.domain.certificates.validation import check_csr_for_private_ca
-from acme_manager.domain.limits.rate_limits import ClientAuthSupport, get_ca_capabilities
+from acme_manager.domain.limits.ca_rate_limits import ClientAuthSupport, get_ca_capabilities
 from acme_manager.domain.orders.causes import PRIVATE_CA
+from acme_manager.domain.request_bodies import PreflightResult
 from acme_manager.domain.text.comma_lists import split_comma_list
 from acme_manager.domain.text.name_lists import format_truncated_name_list
 from acme_manager.errors import (

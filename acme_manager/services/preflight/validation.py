@@ -39,7 +39,6 @@ from acme_manager.domain.certificates.names import (
     parse_san,
     validate_names_share_challenge_type,
 )
-from acme_manager.domain.certificates.request import RevocationReason
 from acme_manager.domain.certificates.validation import check_csr_for_private_ca
 from acme_manager.domain.limits.sizes import (
     KIB,
@@ -50,6 +49,7 @@ from acme_manager.domain.limits.sizes import (
     validate_field_sizes,
 )
 from acme_manager.domain.renewal.plan import parse_renewal_window
+from acme_manager.domain.request_bodies import RevocationReason
 from acme_manager.domain.text.validation_errors import ValidationErrorCollector
 from acme_manager.errors import CertificateNotFound, InvalidRequest
 from acme_manager.services.issuers.issuers import IssuerRegistry

@@ -48,7 +48,7 @@ from acme_manager.errors import (
 from acme_manager.observability.metrics import METRIC_PREFIX, initialize_counter_labels
 from acme_manager.ports.clock import Clock
 from acme_manager.services.certificates.actions import CertificateService
-from acme_manager.services.limits.budgets import CaRateLimitBudgets
+from acme_manager.services.limits.ca_budgets import CaRateLimitBudgets
 from acme_manager.services.renewal.ari import AriPoller
 from acme_manager.services.renewal.plans import RenewalPlanner
 from acme_manager.services.runtime.queues import DelayQueue, IssuerPriorityQueue, KeyBacklog

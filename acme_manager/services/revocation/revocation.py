@@ -27,8 +27,8 @@ from acme_manager.domain.certificates.certificate import (
 )
 from acme_manager.domain.certificates.issued import IssuedCertificate, attach_previous_certificates
 from acme_manager.domain.certificates.keys import parse_leaf_certificate
-from acme_manager.domain.certificates.request import RevocationReason
 from acme_manager.domain.cluster import formats
+from acme_manager.domain.request_bodies import RevocationReason
 from acme_manager.errors import (
     AcmeManagerError,
     InputRejected,

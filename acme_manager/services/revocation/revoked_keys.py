@@ -7,7 +7,7 @@ from acme_manager.domain.certificates.keys import csrs_have_same_key
 from acme_manager.domain.orders.causes import classify_issuance_error, record_renewal_failure
 from acme_manager.errors import InvalidRequest
 from acme_manager.services.certificate_store.versions import RevokedSerials
-from acme_manager.services.limits.rate_limits import reset_order_count
+from acme_manager.services.limits.order_limits import reset_order_count
 from acme_manager.services.runtime.dependencies import NodeDeps
 
 _NEW_KEY_ADVICE = (

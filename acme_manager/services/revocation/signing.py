@@ -11,7 +11,7 @@ import attrs
 import structlog
 
 from acme_manager.domain.certificates.certificate import StoredCertificate
-from acme_manager.domain.certificates.request import RevocationReason
+from acme_manager.domain.request_bodies import RevocationReason
 from acme_manager.errors import IssuanceFailed, IssuerRateLimited, StorageDenied
 from acme_manager.ports.issuance import Issuer
 from acme_manager.services.revocation.shared_keys import SharedKeyFinder

@@ -38,14 +38,14 @@ from acme_manager.domain.certificates.confusables import ConfusableNameIndex
 from acme_manager.domain.certificates.disclosure import KeyDisclosure
 from acme_manager.domain.certificates.issued import list_current_and_previous_serials
 from acme_manager.domain.certificates.names import Identifier
-from acme_manager.domain.certificates.request import RevocationReason
-from acme_manager.domain.limits.budget import PlannedOrder
+from acme_manager.domain.limits.ca_budget import PlannedOrder
 from acme_manager.domain.renewal.plan import (
     EMPTY_RENEWAL_STATE,
     RenewalState,
     renewal_state_from_json,
     renewal_state_to_json,
 )
+from acme_manager.domain.request_bodies import RevocationReason
 from acme_manager.domain.text.go_json import encode_go_json
 from acme_manager.errors import StillStarting
 from acme_manager.ports.cluster import Cluster, SharedMap

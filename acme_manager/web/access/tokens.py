@@ -32,14 +32,14 @@ from acme_manager.domain.access.token import (
     remove_issuer_grants,
 )
 from acme_manager.domain.certificates.certificate import Certificate, CertificateId
-from acme_manager.domain.certificates.request import TokenParams
 from acme_manager.domain.certificates.titles import format_certificate_title
 from acme_manager.domain.cluster import formats
+from acme_manager.domain.request_bodies import TokenParams
 from acme_manager.errors import InvalidRequest, TokenNotFound
 from acme_manager.http_server.endpoint import current_server_endpoint
 from acme_manager.http_server.requests.request import current_request, current_services
 from acme_manager.services.access.enrollment import HOST_RENEWABLE_DAYS
-from acme_manager.services.access.token_updates import ALL_TOKEN_FIELDS, token_to_params
+from acme_manager.services.access.token_update_fields import ALL_TOKEN_FIELDS, token_to_params
 from acme_manager.services.access.tokens import compute_secret_version, compute_token_version
 from acme_manager.services.impact.model import Impact, ImpactAction
 from acme_manager.web.access.token_list import YEAR_DAYS, get_max_renewal_days

@@ -22,7 +22,7 @@ from acme_manager.actions.audit import (
     build_audit_search,
 )
 from acme_manager.domain.access.token import Scope
-from acme_manager.domain.audit import (
+from acme_manager.domain.audit.entries import (
     AUDIT_ACTIONS,
     DELETE_ACTION,
     REVOKE_ACTION,
@@ -30,7 +30,7 @@ from acme_manager.domain.audit import (
     AuditRecord,
     AuditSearchCriteria,
 )
-from acme_manager.domain.audit_text import (
+from acme_manager.domain.audit.text import (
     format_audit_actor,
     format_audit_detail,
     format_audit_object,

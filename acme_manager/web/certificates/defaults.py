@@ -13,7 +13,7 @@ from acme_manager.services.catalogue.views import CatalogueQuery
 from acme_manager.services.certificates.choices import IssuerChoice, RequestFormChoices
 from acme_manager.services.private_ca.purposes import CertificatePurpose, read_role_purposes
 from acme_manager.util.concurrency import map_concurrently
-from acme_manager.web.certificates.form import parse_challenge_fields, parse_form_domains
+from acme_manager.web.certificates.form_helpers import parse_challenge_fields, parse_form_domains
 from acme_manager.web.rendering.forms import Form
 
 IssuersByPurpose = Mapping[CertificatePurpose, Sequence[IssuerChoice]]

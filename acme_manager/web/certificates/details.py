@@ -64,7 +64,11 @@ from acme_manager.services.private_ca.purposes import CertificatePurpose
 from acme_manager.storage.records import limit_storage_wait
 from acme_manager.web.access.approvals import build_approval_rows_for_queued_request
 from acme_manager.web.access.viewer import get_current_viewer
-from acme_manager.web.certificates.form import build_retry_request_url, get_authorized_certificate, parse_certificate_id
+from acme_manager.web.certificates.form_helpers import (
+    build_retry_request_url,
+    get_authorized_certificate,
+    parse_certificate_id,
+)
 from acme_manager.web.certificates.lifetime_bar import CertificateLifetimeBar
 from acme_manager.web.certificates.offered_actions import choose_primary_action, list_permitted_certificate_actions
 from acme_manager.web.certificates.order_history import format_attempt_for_template

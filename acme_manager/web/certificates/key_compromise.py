@@ -21,7 +21,7 @@ from acme_manager.errors import Conflict, InvalidRequest, NotFound
 from acme_manager.http_server.requests.request import current_request, current_services
 from acme_manager.services.access.host_access import LockOutPlan
 from acme_manager.services.impact.model import ImpactAction
-from acme_manager.web.certificates.form import FIELD_LABELS, get_authorized_certificate, render_certificate_form
+from acme_manager.web.certificates.form_helpers import FIELD_LABELS, get_authorized_certificate, render_certificate_form
 from acme_manager.web.rendering.forms import Form, form_page
 from acme_manager.web.rendering.page import redirect_to, render_page
 

@@ -30,7 +30,7 @@ from acme_manager.http_server.requests.request import current_services
 from acme_manager.services.activity.attempts import FAILED, REMOVED
 from acme_manager.services.alerts.grouping import CertificateProblemGroup, worst_severity
 from acme_manager.util.concurrency import CooperativeIterator
-from acme_manager.web.certificates.form import build_retry_request_url
+from acme_manager.web.certificates.form_helpers import build_retry_request_url
 
 MAX_LISTED_GROUPS = 8
 _MAX_ROWS_PER_ALERT_KIND = 10

@@ -39,9 +39,9 @@ from acme_manager.services.alerts.grouping import (
 from acme_manager.services.catalogue.expiry import EXPIRING_SOON_DAYS, ExpirySummary
 from acme_manager.services.catalogue.host_status import HostState
 from acme_manager.services.catalogue.views import DashboardOverview, IssuanceAttemptEntry
-from acme_manager.services.limits.budgets import IssuerBudget
+from acme_manager.services.limits.ca_budgets import IssuerBudget
 from acme_manager.web.access.viewer import get_current_viewer
-from acme_manager.web.certificates.form import parse_certificate_id
+from acme_manager.web.certificates.form_helpers import parse_certificate_id
 from acme_manager.web.certificates.order_history import build_issuance_progress_steps
 from acme_manager.web.overview.alerts import MAX_LISTED_GROUPS, build_alert_rows
 from acme_manager.web.overview.expiry_chart import ExpiryChart

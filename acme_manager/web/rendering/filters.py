@@ -18,7 +18,6 @@ from acme_manager.domain.bulk_operations.operation import BulkOperationKind, Bul
 from acme_manager.domain.certificates.certificate import ADDITIONAL_FIELDS
 from acme_manager.domain.certificates.key_labels import format_key_type
 from acme_manager.domain.certificates.names import domain_to_unicode
-from acme_manager.domain.certificates.request import RevocationReason
 from acme_manager.domain.certificates.titles import (
     build_certificate_page_url,
     build_certificate_query_params,
@@ -30,6 +29,7 @@ from acme_manager.domain.certificates.titles import (
 from acme_manager.domain.health.condition import ConditionCode
 from acme_manager.domain.health.status_labels import CONDITION_BADGES, HOST_USE_LABELS, get_condition_label
 from acme_manager.domain.orders.http_challenge import format_challenge
+from acme_manager.domain.request_bodies import RevocationReason
 from acme_manager.domain.text.comma_lists import split_comma_list
 from acme_manager.domain.times import (
     format_approximate_duration,

@@ -10,7 +10,7 @@ from acme_manager.dns.lookup import DnsLookup
 from acme_manager.dns.metrics import DnsMetrics
 from acme_manager.dns.solver import DnsSolverFactory
 from acme_manager.domain.certificates.certificate import CertificateParams
-from acme_manager.domain.certificates.request import PreflightResult
+from acme_manager.domain.request_bodies import PreflightResult
 from acme_manager.services.issuers.issuers import IssuerRegistry
 from acme_manager.services.issuers.solvers import BuiltinHttpSolver
 from acme_manager.services.preflight.check import check_name_servers

@@ -17,7 +17,6 @@ from acme_manager.config.model import VaultConfig
 from acme_manager.domain.bulk_operations.operation import BulkOperationKind
 from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.certificates.keys import parse_csr
-from acme_manager.domain.certificates.request import OperationParams
 from acme_manager.domain.limits.sizes import (
     MAX_CSR_BYTES,
     MAX_LABELS_BYTES,
@@ -29,6 +28,7 @@ from acme_manager.domain.limits.sizes import (
     MAX_SELECTED_SERIALS,
     MAX_SELECTION_BYTES,
 )
+from acme_manager.domain.request_bodies import OperationParams
 from acme_manager.ports.issuance import PlacedOrder
 from acme_manager.ring.config import RingConfig
 from acme_manager.ring.node import open_ring

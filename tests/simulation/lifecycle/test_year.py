@@ -126,7 +126,7 @@ async def _nothing(*_: object) -> list[object]:
 
 BROKEN: Mapping[str, tuple[str, Any, Mapping[str, Any], str]] = {
     "limits are not obeyed": (
-        "services.limits.budgets.CaRateLimitBudgets.admit_order",
+        "services.limits.ca_budgets.CaRateLimitBudgets.admit_order",
         lambda *_, **__: None,
         {"crowd": 75, "length": 10 * DAY},
         "refused by a CA: too many certificates",

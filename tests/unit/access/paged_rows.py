@@ -8,9 +8,9 @@ from acme_manager.domain.access.team import Team
 from acme_manager.domain.access.token import Scope, Token, hash_secret
 from acme_manager.domain.bulk_operations.operation import BulkOperationKind
 from acme_manager.domain.certificates.certificate import Certificate
-from acme_manager.domain.certificates.request import OperationParams
 from acme_manager.domain.discovery.discovered import DiscoveryReport, DiscoveryReportItem
 from acme_manager.domain.hosts.host_report import AgentHostReport, InstalledCertificate
+from acme_manager.domain.request_bodies import OperationParams
 from acme_manager.errors import ApprovalPending
 from acme_manager.services.access.install_commands import InstallCommandCreator
 from acme_manager.services.notifications.stored_receiver import StoredReceiver

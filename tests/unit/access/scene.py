@@ -28,10 +28,10 @@ from acme_manager.domain.access.token import FULL_ACCESS_SCOPES, Scope, Token, e
 from acme_manager.domain.bulk_operations.operation import BulkOperationKind
 from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.certificates.keys import compute_ari_certificate_id
-from acme_manager.domain.certificates.request import OperationParams, RenewParams, TokenParams
 from acme_manager.domain.discovery.discovered import DiscoveryReport, DiscoveryReportItem, extract_discovery_fields
 from acme_manager.domain.hosts.host_report import AgentHostReport, InstalledCertificate
 from acme_manager.domain.private_ca.crl_bundle import parse_crl_bundle
+from acme_manager.domain.request_bodies import OperationParams, RenewParams, TokenParams
 from acme_manager.errors import IssuanceFailed
 from acme_manager.ports.issuance import TrustBundle
 from acme_manager.services.access.install_commands import InstallCommandCreator

@@ -10,10 +10,10 @@ import attrs
 import trio.testing
 from cryptography import x509
 
-from acme_manager.domain.audit import AuditRecord, AuditSearchCriteria
+from acme_manager.domain.audit.entries import AuditRecord, AuditSearchCriteria
 from acme_manager.domain.bulk_operations.operation import BulkOperationKind
 from acme_manager.domain.certificates.keys import encode_der_integer
-from acme_manager.domain.certificates.request import OperationParams
+from acme_manager.domain.request_bodies import OperationParams
 from acme_manager.domain.text.encoding import encode_base64url
 from acme_manager.issuance.jws import AccountKey
 from acme_manager.ports.clock import Clock

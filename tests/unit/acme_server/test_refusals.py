@@ -25,10 +25,10 @@ from acme_manager.domain.access.token import Scope
 from acme_manager.domain.bulk_operations.operation import BulkOperationKind
 from acme_manager.domain.certificates.keys import KeyType, generate_private_key, parse_csr
 from acme_manager.domain.certificates.names import parse_identifier
-from acme_manager.domain.certificates.request import OperationParams
 from acme_manager.domain.cluster import formats
-from acme_manager.domain.limits.budget import PlannedOrder
+from acme_manager.domain.limits.ca_budget import PlannedOrder
 from acme_manager.domain.renewal.plan import AriRenewalWindow, RenewalState
+from acme_manager.domain.request_bodies import OperationParams
 from acme_manager.domain.text.encoding import encode_base64url
 from acme_manager.errors import AcmeDirectoryUnavailable, AcmeProblemDocument, BudgetSpent, IssuerRateLimited
 from acme_manager.http_server.listener.capacity import ConnectionLimits

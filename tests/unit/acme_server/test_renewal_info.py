@@ -8,7 +8,7 @@ import pytest
 from acme_manager.acme_server.lineage import extract_serial_from_ari_id
 from acme_manager.domain.bulk_operations.operation import BulkOperationKind
 from acme_manager.domain.certificates.keys import KeyType, compute_ari_certificate_id, generate_private_key
-from acme_manager.domain.certificates.request import OperationParams
+from acme_manager.domain.request_bodies import OperationParams
 from acme_manager.domain.text.encoding import encode_base64url
 from tests.fakes.ca import MemoryCa
 from tests.unit.acme_server.world import AcmeTestServer, der, open_acme_test_server

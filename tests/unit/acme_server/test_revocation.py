@@ -28,8 +28,8 @@ from acme_manager.domain.certificates.keys import (
     compute_ari_certificate_id,
     generate_private_key,
 )
-from acme_manager.domain.certificates.request import OperationParams
 from acme_manager.domain.health.condition import ConditionCode
+from acme_manager.domain.request_bodies import OperationParams
 from acme_manager.util.concurrency import run_in_background
 from tests.fakes.ca import MemoryCa
 from tests.unit.acme_server.helpers import ari_id_of, bearer, leaf, list_validity_at_ca, replace_all, revoke

@@ -19,7 +19,7 @@ from acme_manager.config.model import AcmeServerConfig, Flags
 from acme_manager.domain.access.token import Scope, Token
 from acme_manager.domain.certificates.keys import KeyType, create_csr, generate_private_key
 from acme_manager.domain.certificates.names import parse_identifier
-from acme_manager.domain.certificates.request import TokenParams
+from acme_manager.domain.request_bodies import TokenParams
 from acme_manager.domain.text.encoding import encode_base64url
 from acme_manager.http_server.app import ApiLimits
 from acme_manager.http_server.forwarding.forward import open_leader_forwarder

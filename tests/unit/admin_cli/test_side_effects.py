@@ -6,7 +6,7 @@ from acme_manager.admin_cli import impact
 from acme_manager.domain.bulk_operations.operation import BulkOperationKind
 from acme_manager.domain.certificates.certificate import CertificateId
 from acme_manager.domain.certificates.keys import DEFAULT_KEY_TYPE, read_private_key
-from acme_manager.domain.certificates.request import OperationParams
+from acme_manager.domain.request_bodies import OperationParams
 from tests.unit.admin_cli.cli import SHOP, open_cli, work_in_empty_folder  # noqa: F401 an autouse fixture
 from tests.unit.services.certificates.helpers import csr_for
 from tests.unit.services.world import ALICE, certificate_params

@@ -4,7 +4,7 @@ import trio
 from trio.testing import MockClock
 
 from acme_manager.domain.certificates.names import parse_identifier
-from acme_manager.domain.limits.budget import PlannedOrder
+from acme_manager.domain.limits.ca_budget import PlannedOrder
 from acme_manager.errors import AcmeDirectoryUnavailable, AcmeProblemDocument, IssuerRateLimited, IssuerUnavailable
 from tests.unit.api.world import ADMIN, open_api
 from tests.unit.services.world import with_limits

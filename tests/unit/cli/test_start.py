@@ -74,7 +74,7 @@ def test_agent_starts_without_the_models_of_the_server() -> None:
     server_modules = (
         "config.model",
         "config.flags",
-        "domain.certificates.request",
+        "domain.request_bodies",
         "domain.access.token",
         "domain.private_ca.builtin",
     )

@@ -14,8 +14,8 @@ from acme_manager.config import dns_environment, environment
 from acme_manager.config.load import load_config
 from acme_manager.config.model import CommonConfig
 from acme_manager.config.schema import list_section_keys
-from acme_manager.domain.limits import rate_limits
-from acme_manager.domain.limits.rate_limits import RATE_LIMIT_PRESETS
+from acme_manager.domain.limits import ca_rate_limits as rate_limits
+from acme_manager.domain.limits.ca_rate_limits import RATE_LIMIT_PRESETS
 from acme_manager.errors import ConfigInvalid
 from scripts.manual import blocks
 from scripts.reference import SECTIONS

@@ -13,7 +13,7 @@ import yaml
 from acme_manager.config.flags import Flags
 from acme_manager.config.load import ConfigSources, load_config
 from acme_manager.config.model import CommonConfig, Config, IssuerConfig, Plugin, VaultConfig
-from acme_manager.domain.limits.rate_limits import RATE_LIMIT_PRESETS, RenewalExemption, TokenBucketLimit
+from acme_manager.domain.limits.ca_rate_limits import RATE_LIMIT_PRESETS, RenewalExemption, TokenBucketLimit
 from acme_manager.errors import ConfigInvalid
 
 MINIMAL: dict[str, Any] = {

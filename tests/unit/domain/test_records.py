@@ -11,8 +11,8 @@ import attrs
 import msgspec
 
 from acme_manager import domain
-from acme_manager.domain.certificates.request import RevocationReason
 from acme_manager.domain.cluster import formats
+from acme_manager.domain.request_bodies import RevocationReason
 
 
 def iter_domain_classes() -> Iterator[type]:

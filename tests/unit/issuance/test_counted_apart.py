@@ -9,8 +9,8 @@ import pytest
 import trio
 from trio.testing import MockClock
 
-from acme_manager.domain.limits import rate_limits
-from acme_manager.domain.limits.rate_limits import CaRequestRates, get_ca_request_rates
+from acme_manager.domain.limits import ca_rate_limits as rate_limits
+from acme_manager.domain.limits.ca_rate_limits import CaRequestRates, get_ca_request_rates
 from tests.unit.issuance.bench import issue, make_request, open_test_issuer
 from tests.unit.issuance.fake_ca import FakeCa
 

@@ -14,7 +14,7 @@ from structlog.testing import capture_logs
 from trio.testing import MockClock
 
 from acme_manager.domain.certificates.keys import compute_ari_certificate_id, leaf_matches_csr_key
-from acme_manager.domain.limits.rate_limits import get_ca_request_rates
+from acme_manager.domain.limits.ca_rate_limits import get_ca_request_rates
 from acme_manager.domain.orders.causes import FailureRecovery, classify_issuance_error
 from acme_manager.errors import AccountRefused, AcmeManagerError, IssuanceFailed, IssuerRateLimited, IssuerUnavailable
 from tests.fakes.csr import for_clients

@@ -11,7 +11,7 @@ import trio
 
 from acme_manager.domain.bulk_operations.operation import BulkOperation, BulkOperationKind
 from acme_manager.domain.certificates.certificate import Certificate
-from acme_manager.domain.certificates.request import OperationParams
+from acme_manager.domain.request_bodies import OperationParams
 from acme_manager.services.activity.host_reports import HOSTS_WORKER
 from acme_manager.services.bulk_operations.progress import BulkOperationProgress
 from acme_manager.services.bulk_operations.runs import BulkOperationRunner, BulkRevocationQueue

@@ -13,7 +13,7 @@ import trio
 from prometheus_client import CollectorRegistry
 
 from acme_manager.config.model import CommonConfig
-from acme_manager.domain.limits.budget import PlannedOrder
+from acme_manager.domain.limits.ca_budget import PlannedOrder
 from acme_manager.ports.issuance import IssuerMetadata
 from acme_manager.services.renewal.ari import AriPoller, record_moved_window
 from acme_manager.services.renewal.plans import RenewalPlanner

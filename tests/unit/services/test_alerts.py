@@ -9,8 +9,8 @@ import attrs
 from msgspec.structs import replace
 
 from acme_manager.domain.bulk_operations.operation import BulkOperationKind, BulkOperationState
-from acme_manager.domain.certificates.request import OperationParams
 from acme_manager.domain.renewal.plan import RenewalState
+from acme_manager.domain.request_bodies import OperationParams
 from acme_manager.domain.times import format_go_time, to_unix_milliseconds
 from acme_manager.errors import IssuerUnavailable
 from tests.unit.services.world import ALICE, NOW, MovableClock, World, certificate_params, open_world

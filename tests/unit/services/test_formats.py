@@ -18,8 +18,8 @@ from acme_manager.domain.certificates.certificate import (
     stored_certificate_to_json,
 )
 from acme_manager.domain.certificates.keys import parse_csr
-from acme_manager.domain.certificates.request import RevocationReason
 from acme_manager.domain.cluster import formats
+from acme_manager.domain.request_bodies import RevocationReason
 from acme_manager.errors import RecordTooLarge
 from acme_manager.ports.issuance import PlacedOrder
 from acme_manager.ring.storage_guard.identity import identity_from_json

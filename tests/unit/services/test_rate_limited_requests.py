@@ -6,7 +6,7 @@ import trio
 from trio.testing import MockClock
 
 from acme_manager.config.model import CommonConfig
-from acme_manager.domain.certificates.request import RenewParams
+from acme_manager.domain.request_bodies import RenewParams
 from acme_manager.errors import (
     CertificateExists,
     IssuerUnavailable,

@@ -13,7 +13,7 @@ from acme_manager.config.model import CommonConfig
 from acme_manager.domain.access.filter import ALL_CERTIFICATES, CertificateAccessFilter
 from acme_manager.domain.access.token import Scope, Token, hash_secret
 from acme_manager.domain.certificates.certificate import CertificateId
-from acme_manager.domain.certificates.request import RevocationReason
+from acme_manager.domain.request_bodies import RevocationReason
 from acme_manager.errors import (
     CertificateExists,
     CertificateNotFound,

@@ -13,7 +13,7 @@ from acme_manager.errors import IssuerUnavailable, NoQuorum, NotAuthenticated, N
 from acme_manager.services.access.invitations import InvitationStore
 from acme_manager.services.access.token_cleanup import ExpiredTokenCleaner
 from acme_manager.services.leader.differences import StorageResyncResult, StorageRollbackTracker
-from acme_manager.services.limits.rate_limits import RequestLimit, count_order
+from acme_manager.services.limits.order_limits import RequestLimit, count_order
 from tests.fakes.ca import MemoryCa
 from tests.fakes.secrets import DAY
 from tests.fakes.single_node import SingleNode

@@ -21,8 +21,8 @@ from acme_manager.dns.plugin import DnsPluginDescriptionCache
 from acme_manager.dns.solver import DnsSolverFactory
 from acme_manager.domain.access.token import Scope, Token, hash_secret
 from acme_manager.domain.certificates.certificate import CertificateParams
-from acme_manager.domain.certificates.request import TokenParams
-from acme_manager.domain.limits.rate_limits import RATE_LIMIT_PRESETS
+from acme_manager.domain.limits.ca_rate_limits import RATE_LIMIT_PRESETS
+from acme_manager.domain.request_bodies import TokenParams
 from acme_manager.plugin_runner import PluginMetrics, PluginRunner
 from acme_manager.ports.clock import Clock
 from acme_manager.ports.storage import Storage
@@ -39,8 +39,8 @@ from acme_manager.services.issuers.health import IssuerHealthRegistry
 from acme_manager.services.issuers.issuers import ConfiguredIssuer, IssuerRegistry
 from acme_manager.services.issuers.solvers import BuiltinHttpSolver, HttpSolverFactory
 from acme_manager.services.leader.reconciler import StorageReconciler
-from acme_manager.services.limits.budgets import CaRateLimitBudgets
-from acme_manager.services.limits.rate_limits import OrderRateLimiter
+from acme_manager.services.limits.ca_budgets import CaRateLimitBudgets
+from acme_manager.services.limits.order_limits import OrderRateLimiter
 from acme_manager.services.orders.issuing import IssuanceService
 from acme_manager.services.preflight.check import PreflightChecker
 from acme_manager.services.runtime.background_tasks import WorkerRunTracker

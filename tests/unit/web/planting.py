@@ -18,10 +18,10 @@ from acme_manager.config.model import CommonConfig, DnsCredentials, Plugin
 from acme_manager.domain.access.token import Scope, Token, hash_secret
 from acme_manager.domain.bulk_operations.operation import BulkOperationKind
 from acme_manager.domain.certificates.certificate import Certificate, CertificateId
-from acme_manager.domain.certificates.request import OperationParams
 from acme_manager.domain.discovery.discovered import DiscoveryReport, DiscoveryReportItem, extract_discovery_fields
 from acme_manager.domain.hosts.host_report import AgentHostReport, InstalledCertificate, ServedCertificateProbe
 from acme_manager.domain.renewal.plan import AriRenewalWindow, RenewalState
+from acme_manager.domain.request_bodies import OperationParams
 from acme_manager.domain.times import format_rfc3339
 from acme_manager.services.notifications.stored_receiver import StoredReceiver
 from tests.fakes.pki_engine import RootOnlyEngine, add_private_ca

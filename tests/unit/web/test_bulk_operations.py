@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from acme_manager.domain.access.token import Scope
 from acme_manager.domain.bulk_operations.operation import BulkOperationFailure
-from acme_manager.domain.certificates.request import OperationParams
+from acme_manager.domain.request_bodies import OperationParams
 from acme_manager.web.bulk_operations import BulkOperationDraft, group_failures_by_cause
 from acme_manager.web.rendering.forms import Form
 from tests.unit.api.world import Api, open_api

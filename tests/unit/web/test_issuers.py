@@ -9,7 +9,7 @@ from acme_manager.actions.private_ca import RootCertificateResponse
 from acme_manager.config.model import VAULT_PKI
 from acme_manager.config.ui import UiConfig
 from acme_manager.domain.certificates.names import parse_identifier
-from acme_manager.domain.limits.budget import PlannedOrder
+from acme_manager.domain.limits.ca_budget import PlannedOrder
 from acme_manager.errors import AcmeDirectoryUnavailable, AcmeProblemDocument, IssuerRateLimited
 from acme_manager.services.settings import Settings
 from acme_manager.web.private_ca import find_required_root

@@ -10,7 +10,7 @@ import trio
 import trio.testing
 from prometheus_client import CollectorRegistry
 
-from acme_manager.config.key_rotation import ApiKeyReplacement
+from acme_manager.config.api_key_rotation import ApiKeyReplacement
 from acme_manager.config.model import CommonConfig, Config, IssuerConfig, VaultConfig
 from acme_manager.errors import ConfigInvalid, ValidationError
 from acme_manager.services.settings import Settings

@@ -17,7 +17,7 @@ from acme_manager.admin_cli.declarative.schema import build_json_schema
 from acme_manager.admin_cli.declarative.yaml_syntax import format_yaml
 from acme_manager.api.declarations import TeamDeclaration
 from acme_manager.domain.certificates.certificate import REQUEST_FIELDS
-from acme_manager.domain.certificates.request import TokenParams
+from acme_manager.domain.request_bodies import TokenParams
 from scripts.manual import ROOT
 from scripts.resource_format import GENERATED
 

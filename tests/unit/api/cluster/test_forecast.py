@@ -8,7 +8,7 @@ import pytest
 
 from acme_manager.domain.access.token import TokenRenewalState
 from acme_manager.domain.hosts.host_report import AgentHostReport, InstalledCertificate, ServedCertificateProbe
-from acme_manager.domain.limits.rate_limits import CaRateLimits, TokenBucketLimit
+from acme_manager.domain.limits.ca_rate_limits import CaRateLimits, TokenBucketLimit
 from acme_manager.domain.renewal.plan import RenewalState
 from acme_manager.domain.times import format_go_time, to_unix_milliseconds
 from acme_manager.errors import IssuerRateLimited, IssuerUnavailable

@@ -10,7 +10,7 @@ import pytest
 
 from acme_manager.domain.access.filter import ALL_CERTIFICATES
 from acme_manager.domain.access.token import Scope, Token, encode_bearer_token, hash_secret, token_from_json
-from acme_manager.domain.certificates.request import TokenParams
+from acme_manager.domain.request_bodies import TokenParams
 from acme_manager.errors import InvalidRequest, StorageDenied, StorageUnavailable
 from acme_manager.services.access.install_commands import InstallCommandCreator
 from tests.unit.api.audit.helpers import audited, entries

@@ -16,8 +16,8 @@ from acme_manager.domain.bulk_operations.operation import (
     validate_selector,
 )
 from acme_manager.domain.certificates.certificate import Certificate
-from acme_manager.domain.certificates.request import RevocationReason
 from acme_manager.domain.renewal.plan import RenewalState
+from acme_manager.domain.request_bodies import RevocationReason
 from acme_manager.errors import InvalidRequest
 
 ISSUED = 1_764_000_000_000

@@ -12,7 +12,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from acme_manager.domain.certificates.certificate import CertificateParams
-from acme_manager.domain.certificates.request import TokenParams
+from acme_manager.domain.request_bodies import TokenParams
 from acme_manager.errors import InvalidRequest
 from acme_manager.http_server.requests.bodies import decode_json_body
 from acme_manager.util import concurrency

@@ -12,7 +12,7 @@ import attrs
 import pytest
 import structlog.testing
 
-from acme_manager.config.key_rotation import ApiKeyReplacement
+from acme_manager.config.api_key_rotation import ApiKeyReplacement
 from acme_manager.domain.access.token import Scope, decode_bearer_token, hash_secret
 from acme_manager.domain.times import to_unix_milliseconds
 from tests.unit.api.audit.helpers import audited

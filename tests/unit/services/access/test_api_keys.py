@@ -6,7 +6,7 @@ from functools import partial
 import attrs
 import pytest
 
-from acme_manager.config.key_rotation import add_key_replacement
+from acme_manager.config.api_key_rotation import add_key_replacement
 from acme_manager.config.model import CommonConfig, Config, VaultConfig
 from acme_manager.errors import StorageUnavailable
 from acme_manager.services.access.api_keys import ApiKeyRotationLoader, ApiKeyRotationStore

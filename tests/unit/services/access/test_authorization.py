@@ -14,7 +14,7 @@ from acme_manager.domain.access.restrictions import build_administrator_token
 from acme_manager.domain.access.team import Team
 from acme_manager.domain.access.token import append_creator_to_purpose
 from acme_manager.domain.bulk_operations.operation import BulkOperationKind
-from acme_manager.domain.certificates.request import OperationParams, RenewParams
+from acme_manager.domain.request_bodies import OperationParams, RenewParams
 from acme_manager.errors import IssuanceFailed, NameNotAllowed
 from acme_manager.services.certificates.actions import SERVER_CALLER
 from tests.fakes.ca import MemoryCa

@@ -15,7 +15,7 @@ import trio.testing
 from acme_manager.domain.access.team import Team
 from acme_manager.domain.access.token import Scope
 from acme_manager.domain.bulk_operations.operation import BulkOperationKind
-from acme_manager.domain.certificates.request import OperationParams, RenewParams
+from acme_manager.domain.request_bodies import OperationParams, RenewParams
 from acme_manager.errors import CertificateExists, InvalidRequest, NameNotAllowed, RateLimited
 from tests.fakes.ca import MemoryCa
 from tests.fakes.storage import MemoryStorage

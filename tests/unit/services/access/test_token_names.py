@@ -8,8 +8,8 @@ import trio
 
 from acme_manager.domain.access.origin import CredentialOrigin
 from acme_manager.domain.access.token import estimate_renewal_period, token_from_json
-from acme_manager.domain.certificates.request import TokenParams
 from acme_manager.domain.cluster import formats
+from acme_manager.domain.request_bodies import TokenParams
 from acme_manager.errors import Conflict, InvalidRequest
 from tests.unit.services.world import open_world, token_params
 

@@ -12,7 +12,7 @@ import trio
 import trio.testing
 from trio.testing import MockClock
 
-from acme_manager.domain.audit import AuditRecord
+from acme_manager.domain.audit.entries import AuditRecord
 from acme_manager.errors import Conflict, StorageUnavailable
 from acme_manager.services.audit.outbox import AuditedCommand, AuditInbox, describe_invoking_user
 from acme_manager.storage import keys

@@ -21,8 +21,8 @@ from acme_manager.domain.bulk_operations.operation import (
 from acme_manager.domain.certificates.certificate import Certificate, CertificateId
 from acme_manager.domain.certificates.issued import get_metadata_for_serial, list_current_and_previous_serials
 from acme_manager.domain.certificates.keys import parse_leaf_certificate
-from acme_manager.domain.certificates.request import OperationParams, RenewParams
 from acme_manager.domain.renewal.plan import RenewalState
+from acme_manager.domain.request_bodies import OperationParams, RenewParams
 from acme_manager.domain.times import to_unix_milliseconds
 from acme_manager.errors import (
     AcmeProblemDocument,

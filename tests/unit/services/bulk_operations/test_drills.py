@@ -13,9 +13,9 @@ import trio
 from acme_manager.config.model import CommonConfig
 from acme_manager.domain.bulk_operations.operation import BulkOperationKind, BulkOperationState
 from acme_manager.domain.certificates.certificate import Certificate
-from acme_manager.domain.certificates.request import OperationParams
 from acme_manager.domain.hosts.host_report import AgentHostReport, InstalledCertificate, ServedCertificateProbe
-from acme_manager.domain.limits.rate_limits import RATE_LIMIT_PRESETS, RenewalExemption, TokenBucketLimit
+from acme_manager.domain.limits.ca_rate_limits import RATE_LIMIT_PRESETS, RenewalExemption, TokenBucketLimit
+from acme_manager.domain.request_bodies import OperationParams
 from acme_manager.domain.times import format_rfc3339
 from acme_manager.errors import InvalidRequest
 from acme_manager.services.bulk_operations.drills import sample_certificates_for_drill

@@ -11,8 +11,8 @@ from msgspec.structs import replace
 from acme_manager.config.model import CommonConfig
 from acme_manager.domain.bulk_operations.operation import BulkOperationKind, BulkOperationState, get_key_type
 from acme_manager.domain.certificates.certificate import encode_quoted_text
-from acme_manager.domain.certificates.request import OperationParams, RenewParams
 from acme_manager.domain.cluster import formats
+from acme_manager.domain.request_bodies import OperationParams, RenewParams
 from acme_manager.errors import Conflict, InvalidRequest
 from acme_manager.services.activity.host_reports import HOSTS_WORKER
 from tests.fakes.single_node import SingleNode

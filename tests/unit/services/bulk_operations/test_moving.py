@@ -12,8 +12,8 @@ from msgspec.structs import replace
 from acme_manager.config.model import CommonConfig, IssuerConfig
 from acme_manager.domain.bulk_operations.operation import BulkOperationKind, BulkOperationState
 from acme_manager.domain.certificates.certificate import Certificate, CertificateId
-from acme_manager.domain.certificates.request import OperationParams, RenewParams
 from acme_manager.domain.cluster import formats
+from acme_manager.domain.request_bodies import OperationParams, RenewParams
 from acme_manager.errors import AcmeProblemDocument, Conflict, InvalidRequest, IssuanceFailed
 from acme_manager.services.bulk_operations.preview import build_issuer_move_warnings
 from acme_manager.services.issuers.issuers import ConfiguredIssuer, IssuerRegistry

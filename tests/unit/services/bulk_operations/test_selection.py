@@ -9,9 +9,9 @@ import trio
 from acme_manager.domain.bulk_operations.confirmed_selection import MAX_CONFIRMED_BYTES, MAX_SELECTOR_BYTES_WITH_DIGESTS
 from acme_manager.domain.bulk_operations.operation import BulkOperationKind
 from acme_manager.domain.certificates.certificate import CertificateId
-from acme_manager.domain.certificates.request import OperationParams
 from acme_manager.domain.cluster import formats
 from acme_manager.domain.limits.sizes import KIB, MAX_SECRET_BYTES
+from acme_manager.domain.request_bodies import OperationParams
 from acme_manager.services.bulk_operations import selection
 from tests.unit.services.operating import open_operating
 from tests.unit.services.world import ALICE

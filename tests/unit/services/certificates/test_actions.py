@@ -26,7 +26,7 @@ from acme_manager.domain.certificates.keys import (
     leaf_matches_csr_key,
     split_chain,
 )
-from acme_manager.domain.certificates.request import RevocationReason
+from acme_manager.domain.request_bodies import RevocationReason
 from acme_manager.errors import (
     AcmeProblemDocument,
     CertificateExists,

@@ -22,7 +22,7 @@ from acme_manager.domain.access.team import Team
 from acme_manager.domain.access.token import Scope
 from acme_manager.domain.bulk_operations.operation import BulkOperationKind, BulkOperationState
 from acme_manager.domain.certificates.certificate import CertificateId
-from acme_manager.domain.certificates.request import OperationParams, RenewParams, RevocationReason
+from acme_manager.domain.request_bodies import OperationParams, RenewParams, RevocationReason
 from acme_manager.errors import ApprovalPending, IssuanceFailed, StorageUnavailable
 from acme_manager.services.alerts.grouping import group_overview_problems
 from tests.fakes.ca import MemoryCa

@@ -15,7 +15,7 @@ from acme_manager.domain.bulk_operations.operation import BulkOperationKind, Bul
 from acme_manager.domain.certificates.certificate import CertificateId
 from acme_manager.domain.certificates.disclosure import KeyDisclosure
 from acme_manager.domain.certificates.keys import leaf_matches_csr_key, parse_csr
-from acme_manager.domain.certificates.request import LabelParams, OperationParams
+from acme_manager.domain.request_bodies import LabelParams, OperationParams
 from acme_manager.errors import (
     CertificateExists,
     EditConflict,

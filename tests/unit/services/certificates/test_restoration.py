@@ -5,7 +5,7 @@ from __future__ import annotations
 import attrs
 import pytest
 
-from acme_manager.domain.certificates.request import RevocationReason
+from acme_manager.domain.request_bodies import RevocationReason
 from acme_manager.domain.times import to_unix_milliseconds
 from acme_manager.errors import CertificateExists, CertificateNotFound, InputRejected, NameNotAllowed, StorageDenied
 from acme_manager.services.certificates.deletion import PendingDeletion

@@ -15,7 +15,7 @@ import trio.testing
 from acme_manager.config.http_stores import HttpStoreConfig, MemcachedConfig, S3Config, WebrootConfig
 from acme_manager.config.model import CommonConfig
 from acme_manager.domain.certificates.names import parse_identifier
-from acme_manager.domain.certificates.request import PreflightResult
+from acme_manager.domain.request_bodies import PreflightResult
 from acme_manager.errors import ChallengeFailed, ChallengeNotFound, InvalidRequest
 from acme_manager.http01.s3 import apply_s3_defaults, build_challenge_object_url
 from acme_manager.http01.store import Http01StoreSolver

@@ -10,10 +10,10 @@ import attrs
 
 from acme_manager.config.model import CommonConfig, Config, IssuerConfig, VaultConfig
 from acme_manager.domain.certificates.names import Identifier, parse_identifier
-from acme_manager.domain.limits.budget import PlannedOrder
-from acme_manager.domain.limits.rate_limits import RATE_LIMIT_PRESETS, CaRateLimits
+from acme_manager.domain.limits.ca_budget import PlannedOrder
+from acme_manager.domain.limits.ca_rate_limits import RATE_LIMIT_PRESETS, CaRateLimits
 from acme_manager.errors import AcmeProblemDocument, IssuanceFailed, IssuerRateLimited
-from acme_manager.services.limits.budgets import CaRateLimitBudgets
+from acme_manager.services.limits.ca_budgets import CaRateLimitBudgets
 from acme_manager.services.settings import Settings
 from tests.fakes.single_node import SingleNode
 from tests.unit.services.world import MovableClock

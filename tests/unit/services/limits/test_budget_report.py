@@ -2,7 +2,7 @@ from __future__ import annotations
 
 from prometheus_client import CollectorRegistry
 
-from acme_manager.services.limits.budgets import BudgetCollector, report_issuer_budgets
+from acme_manager.services.limits.ca_budgets import BudgetCollector, report_issuer_budgets
 from tests.unit.services.limits.nodes import HOUR, LAG, issuance_error, open_node, order, rate_limit_error
 
 

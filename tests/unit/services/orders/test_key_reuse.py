@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from acme_manager.domain.certificates.request import RevocationReason
 from acme_manager.domain.cluster import formats
 from acme_manager.domain.hosts.host_report import AgentHostReport, InstalledCertificate
+from acme_manager.domain.request_bodies import RevocationReason
 from acme_manager.errors import InvalidRequest
 from tests.fakes.single_node import SingleNode
 from tests.unit.api.world import open_api

@@ -7,8 +7,8 @@ from structlog.testing import capture_logs
 from acme_manager.agent.files.formats import build_base64_csr
 from acme_manager.domain.certificates.certificate import Certificate, StoredCertificate, encode_quoted_text
 from acme_manager.domain.certificates.keys import KeyType, generate_private_key, key_to_pem
-from acme_manager.domain.certificates.request import RevocationReason
 from acme_manager.domain.cluster import formats
+from acme_manager.domain.request_bodies import RevocationReason
 from acme_manager.ports.issuance import PlacedOrder
 from acme_manager.services.certificate_store.versions import CertificateVersion, LoadedVersion
 from acme_manager.services.orders.records import OrderRecord, OrderRecordStore

@@ -21,9 +21,9 @@ from acme_manager.domain.access.token import Scope
 from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.certificates.keys import DEFAULT_KEY_TYPE, PrivateKey, create_csr, generate_private_key
 from acme_manager.domain.certificates.names import Identifier, parse_identifier
-from acme_manager.domain.certificates.request import PreflightResult
-from acme_manager.domain.limits.budget import PlannedOrder
+from acme_manager.domain.limits.ca_budget import PlannedOrder
 from acme_manager.domain.renewal.plan import AriRenewalWindow, RenewalState
+from acme_manager.domain.request_bodies import PreflightResult
 from acme_manager.errors import ConfigInvalid, DnsFailed, IssuerUnavailable, ValidationError
 from acme_manager.ports.issuance import IssuanceStep, IssuerMetadata
 from acme_manager.services.issuers.issuers import IssuerRegistry

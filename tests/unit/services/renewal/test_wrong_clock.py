@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 import trio
 
-from acme_manager.domain.limits.budget import PlannedOrder
+from acme_manager.domain.limits.ca_budget import PlannedOrder
 from acme_manager.domain.times import parse_go_time
 from acme_manager.errors import AcmeProblemDocument, IssuanceFailed, IssuerRateLimited
 from acme_manager.ports.issuance import RenewalInfo

@@ -13,7 +13,7 @@ import trio
 import trio.testing
 
 from acme_manager.domain.access.filter import ALL_CERTIFICATES
-from acme_manager.domain.certificates.request import RevocationReason
+from acme_manager.domain.request_bodies import RevocationReason
 from acme_manager.errors import (
     AcmeProblemDocument,
     CertificateNotFound,

@@ -14,7 +14,7 @@ from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.serialization import Encoding, load_pem_private_key
 
 from acme_manager.domain.certificates.certificate import CertificateId
-from acme_manager.domain.certificates.request import RevocationReason
+from acme_manager.domain.request_bodies import RevocationReason
 from acme_manager.errors import InvalidRequest, IssuanceFailed
 from tests.unit.services.certificates.helpers import csr_for
 from tests.unit.services.revocation.boulder import Boulder, key_of, serial_of

@@ -7,8 +7,8 @@ from msgspec.structs import replace
 
 from acme_manager.domain.access.filter import CertificateAccessFilter
 from acme_manager.domain.certificates.certificate import Certificate
-from acme_manager.domain.certificates.request import TokenParams
 from acme_manager.domain.renewal.plan import RenewalState
+from acme_manager.domain.request_bodies import TokenParams
 from acme_manager.errors import NotLeader, OutcomeUnknown, StillStarting
 from acme_manager.services.state.state import ClusterState
 from acme_manager.workers.leader import LeaderTermRunner

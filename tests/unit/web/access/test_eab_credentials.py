@@ -12,7 +12,7 @@ from acme_manager.acme_server.eab_key_id import EabKeyId
 from acme_manager.acme_server.server import AcmeServer
 from acme_manager.domain.access.token import Scope
 from acme_manager.domain.acme_server.client_guides import load_acme_client_guides
-from acme_manager.domain.certificates.request import TokenParams
+from acme_manager.domain.request_bodies import TokenParams
 from acme_manager.errors import IssuanceFailed
 from acme_manager.web import acme_server as pages
 from tests.unit.acme_server.world import URL, csr_for, open_acme_test_server

@@ -13,7 +13,7 @@ import trio.testing
 
 from acme_manager.domain.access.token import Scope, token_to_storage_record
 from acme_manager.domain.certificates.certificate import CertificateId
-from acme_manager.domain.certificates.request import OperationParams
+from acme_manager.domain.request_bodies import OperationParams
 from acme_manager.errors import InvalidRequest
 from acme_manager.web.bulk_operations import BulkOperationDraft
 from acme_manager.web.rendering.forms import Form

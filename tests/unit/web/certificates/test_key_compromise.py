@@ -5,8 +5,8 @@ import pytest
 from acme_manager.config.model import CommonConfig
 from acme_manager.domain.access.token import Scope
 from acme_manager.domain.bulk_operations.operation import BulkOperationKind
-from acme_manager.domain.certificates.request import RevocationReason
 from acme_manager.domain.cluster import formats
+from acme_manager.domain.request_bodies import RevocationReason
 from acme_manager.services.bulk_operations.key_compromise import MAX_KEY_REPLACEMENTS_PER_DAY
 from tests.integration.site import csr_for
 from tests.unit.api.audit.helpers import audited, entries

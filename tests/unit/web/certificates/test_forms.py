@@ -9,8 +9,8 @@ import attrs
 from acme_manager.domain.access.filter import ALL_CERTIFICATES
 from acme_manager.domain.access.token import Scope
 from acme_manager.domain.certificates.certificate import CertificateId
-from acme_manager.domain.certificates.request import RevocationReason
 from acme_manager.domain.hosts.host_report import AgentHostReport, InstalledCertificate, ServedCertificateProbe
+from acme_manager.domain.request_bodies import RevocationReason
 from acme_manager.errors import IssuerUnavailable
 from tests.unit.api.served import Follower
 from tests.unit.api.world import open_api

@@ -5,7 +5,7 @@ import json
 import pytest
 
 from acme_manager.domain.certificates.certificate import CertificateId
-from acme_manager.domain.certificates.request import (
+from acme_manager.domain.request_bodies import (
     LabelParams,
     OperationParams,
     PreflightResult,

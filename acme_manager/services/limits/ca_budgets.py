@@ -19,8 +19,8 @@ from prometheus_client.registry import Collector
 
 from acme_manager.config.model import Config
 from acme_manager.domain.certificates.names import Identifier
-from acme_manager.domain.limits import budget
-from acme_manager.domain.limits.budget import (
+from acme_manager.domain.limits import ca_budget as budget
+from acme_manager.domain.limits.ca_budget import (
     ACCOUNT_BUCKET,
     BudgetLedger,
     PlannedOrder,
@@ -29,7 +29,7 @@ from acme_manager.domain.limits.budget import (
     infer_exhausted_buckets,
     list_failed_identifiers,
 )
-from acme_manager.domain.limits.rate_limits import RATE_LIMIT_PRESETS, CaRateLimits, RateLimitKind
+from acme_manager.domain.limits.ca_rate_limits import RATE_LIMIT_PRESETS, CaRateLimits, RateLimitKind
 from acme_manager.domain.orders.causes import is_paused_names_problem
 from acme_manager.domain.times import format_utc_time
 from acme_manager.errors import AcmeManagerError, BudgetSpent, IssuanceFailed, IssuerRateLimited, Unavailable

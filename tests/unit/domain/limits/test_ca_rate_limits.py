@@ -4,7 +4,7 @@ from datetime import UTC, datetime, timedelta
 
 import pytest
 
-from acme_manager.domain.limits.rate_limits import (
+from acme_manager.domain.limits.ca_rate_limits import (
     RATE_LIMIT_PRESETS,
     CaCapabilities,
     RateLimitKind,

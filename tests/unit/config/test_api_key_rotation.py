@@ -5,7 +5,7 @@ from __future__ import annotations
 from datetime import timedelta
 from itertools import pairwise
 
-from acme_manager.config.key_rotation import (
+from acme_manager.config.api_key_rotation import (
     ApiKeyReplacements,
     add_key_replacement,
     end_grace_periods,

@@ -17,7 +17,7 @@ from acme_manager.domain.access.token import (
     parse_host_purpose,
     parse_member_purpose,
 )
-from acme_manager.domain.certificates.request import TokenParams
+from acme_manager.domain.request_bodies import TokenParams
 from acme_manager.domain.times import parse_prometheus_duration
 
 ALL_TOKEN_FIELDS = frozenset(field.name for field in attrs.fields(TokenParams))

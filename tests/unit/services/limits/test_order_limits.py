@@ -21,7 +21,7 @@ from acme_manager.errors import (
     StorageUnavailable,
 )
 from acme_manager.ports.issuance import IssuanceStep
-from acme_manager.services.limits.rate_limits import OrderRateLimiter
+from acme_manager.services.limits.order_limits import OrderRateLimiter
 from tests.unit.services.world import ALICE, MovableClock, World, open_world
 
 LIMITED = CommonConfig(rate_limit_enabled=True, rate_limit_window=3600, rate_limit_max_requests=1)

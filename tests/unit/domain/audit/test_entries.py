@@ -5,20 +5,17 @@ import hashlib
 import attrs
 import pytest
 
-from acme_manager.domain.audit import (
-    KEY_READ_ACTION,
+from acme_manager.domain.audit.chain import (
     MAX_REPORTED_CHAIN_BREAKS,
     AuditChainHead,
     AuditChainVerifier,
-    AuditRecord,
-    AuditRepeatThrottle,
     audit_head_from_json,
     build_audit_segment,
-    describe_field_changes,
     hash_audit_segment,
     parse_segment_entries,
     take_entries_fitting_segment,
 )
+from acme_manager.domain.audit.entries import KEY_READ_ACTION, AuditRecord, AuditRepeatThrottle, describe_field_changes
 
 
 def test_refusal_summary_names_owner_only_if_all_refusals_share_it() -> None:

@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from http import HTTPStatus
 
 from acme_manager.domain.alerts.severity import Severity
-from acme_manager.domain.audit import (
+from acme_manager.domain.audit.entries import (
     AUDIT_ACTIONS,
     CREATED_DETAIL_PREFIX,
     EDITED_DETAIL_PREFIX,

@@ -26,7 +26,7 @@ from acme_manager.actions.schemas import (
     build_deployment_response,
     format_optional_time,
 )
-from acme_manager.api.certificates.lookup import (
+from acme_manager.api.certificates.ownership import (
     OwnerQuery,
     authorize_and_set_request_owner,
     parse_certificate_lookup,
@@ -41,9 +41,9 @@ from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.certificates.chain import ChainCertificate
 from acme_manager.domain.certificates.labels import parse_label_filter
 from acme_manager.domain.certificates.names import clean_pasted_name, normalize_name
-from acme_manager.domain.certificates.request import RenewParams
 from acme_manager.domain.health.condition import ConditionCode
 from acme_manager.domain.health.status_labels import get_condition_label
+from acme_manager.domain.request_bodies import RenewParams
 from acme_manager.domain.text.comma_lists import split_comma_list
 from acme_manager.domain.text.search import parse_pasted_serial
 from acme_manager.http_server.middleware import with_audit_action

@@ -1,4 +1,4 @@
-"""Rate limit budgets: how many orders a CA still accepts under its rate limits (domain/limits/rate_limits.py).
+"""Rate limit budgets: how many orders a CA still accepts under its rate limits (domain/limits/ca_rate_limits.py).
 
 Each token bucket is stored as a single time: when it is full again.
 """
@@ -14,7 +14,7 @@ import msgspec
 
 from acme_manager.domain.certificates.names import Identifier, get_registered_domain
 from acme_manager.domain.clock_skew import is_recorded_in_future, should_wait_until
-from acme_manager.domain.limits.rate_limits import CaRateLimits, RateLimitKind, RenewalExemption, TokenBucketLimit
+from acme_manager.domain.limits.ca_rate_limits import CaRateLimits, RateLimitKind, RenewalExemption, TokenBucketLimit
 from acme_manager.errors import AcmeProblemDocument
 
 # Problem types of a failed validation. `unauthorized` counts only with a name: CAs also use it for untrusted accounts.

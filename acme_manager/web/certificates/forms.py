@@ -28,9 +28,9 @@ from acme_manager.domain.certificates.certificate import (
 )
 from acme_manager.domain.certificates.keys import DEFAULT_KEY_TYPE
 from acme_manager.domain.certificates.names import derive_certificate_name
-from acme_manager.domain.certificates.request import PreflightResult, parse_revocation_reason
 from acme_manager.domain.certificates.titles import build_certificate_page_url, format_certificate_title
 from acme_manager.domain.health.condition import ConditionRemedy
+from acme_manager.domain.request_bodies import PreflightResult, parse_revocation_reason
 from acme_manager.errors import (
     AcmeManagerError,
     ApprovalPending,
@@ -58,7 +58,7 @@ from acme_manager.web.certificates.defaults import (
     preselect_latest_issuer,
     preselect_purpose,
 )
-from acme_manager.web.certificates.form import (
+from acme_manager.web.certificates.form_helpers import (
     CHALLENGE_FIELD_ALIASES,
     FIELD_LABELS,
     build_certificate_baseline_form,

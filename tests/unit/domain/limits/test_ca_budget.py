@@ -6,7 +6,7 @@ import pytest
 
 from acme_manager.domain.certificates.names import parse_san
 from acme_manager.domain.clock_skew import TOLERATED_CLOCK_SKEW_SECONDS
-from acme_manager.domain.limits.budget import (
+from acme_manager.domain.limits.ca_budget import (
     ACCOUNT_BUCKET,
     MAX_CA_PAUSE_SECONDS,
     PlannedOrder,
@@ -21,7 +21,7 @@ from acme_manager.domain.limits.budget import (
     list_keys_reset_by_validation,
     record_ca_pause,
 )
-from acme_manager.domain.limits.rate_limits import CaRateLimits, RateLimitKind, TokenBucketLimit
+from acme_manager.domain.limits.ca_rate_limits import CaRateLimits, RateLimitKind, TokenBucketLimit
 from acme_manager.errors import AcmeProblemDocument
 
 NOW = datetime(2026, 11, 24, 12, tzinfo=UTC)

@@ -6,7 +6,12 @@ from datetime import timedelta
 import attrs
 import pytest
 
-from acme_manager.domain.limits.rate_limits import RATE_LIMIT_PRESETS, CaRateLimits, RenewalExemption, TokenBucketLimit
+from acme_manager.domain.limits.ca_rate_limits import (
+    RATE_LIMIT_PRESETS,
+    CaRateLimits,
+    RenewalExemption,
+    TokenBucketLimit,
+)
 from acme_manager.errors import (
     AcmeProblemDocument,
     BudgetSpent,
@@ -15,7 +20,7 @@ from acme_manager.errors import (
     IssuerUnavailable,
     NotLeader,
 )
-from acme_manager.services.limits import budgets as module
+from acme_manager.services.limits import ca_budgets as module
 from tests.unit.services.limits.nodes import (
     DAY,
     HOUR,

@@ -30,10 +30,10 @@ from acme_manager.domain.certificates.certificate import (
 from acme_manager.domain.certificates.confusables import suggest_typo_correction
 from acme_manager.domain.certificates.disclosure import derive_key_identifier
 from acme_manager.domain.certificates.names import clean_pasted_names, domain_to_unicode, parse_identifier
-from acme_manager.domain.certificates.request import PreflightResult
 from acme_manager.domain.certificates.titles import build_page_url
 from acme_manager.domain.orders.http_challenge import to_display_challenge_name
 from acme_manager.domain.renewal.plan import get_validity_period
+from acme_manager.domain.request_bodies import PreflightResult
 from acme_manager.domain.text.go_json import encode_go_json
 from acme_manager.domain.text.sanitize import normalize_pasted_csr
 from acme_manager.errors import (
