@@ -75,10 +75,14 @@ class RenewalLoadResponse(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class AuditLogIntegrity(msgspec.Struct, frozen=True, kw_only=True):
-    """The result of verifying the audit log's hash chain. `digest` is the hash of its newest segment."""
+    """The result of verifying the audit log's hash chain. `digest` is the hash of its newest segment.
+
+    `gap_count` is the number of periods in which entries may be missing, even if the chain is intact.
+    """
 
     state: Literal["intact", "altered", "partly_checked"]
     digest: str
+    gap_count: int
 
 
 class ComplianceResponse(msgspec.Struct, frozen=True, kw_only=True):
@@ -202,7 +206,9 @@ def _convert_compliance_report(report: ComplianceReport) -> ComplianceResponse:
         cryptography={name: dict(counts) for name, counts in report.counts.items()},
         renewal_load=renewal_load,
         losing_client_auth=[build_certificate_reference(certificate) for certificate in losing_client_auth],
-        audit_log=AuditLogIntegrity(state=_get_audit_log_state(report), digest=report.audit.digest),
+        audit_log=AuditLogIntegrity(
+            state=_get_audit_log_state(report), digest=report.audit.digest, gap_count=len(report.audit.gaps)
+        ),
     )
 
 

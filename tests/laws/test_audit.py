@@ -136,9 +136,8 @@ def test_texts_are_bounded_of_one_line_and_without_keys(before: str, after: str)
 
 @given(ENTRIES)
 def test_entry_matches_only_its_own_values(entry: AuditRecord) -> None:
-    for name in ("actor", "object", "action"):
-        assert AuditSearchCriteria(**{name: getattr(entry, name)}).matches(entry)
-        assert not AuditSearchCriteria(**{name: getattr(entry, name) + "x"}).matches(entry)
+    assert AuditSearchCriteria(action=entry.action).matches(entry)
+    assert not AuditSearchCriteria(action=entry.action + "x").matches(entry)
     assert AuditSearchCriteria(
         q=entry.error.upper().casefold(), since=entry.at, until=entry.at, owner=entry.owner
     ).matches(attrs.evolve(entry, error=entry.error.upper()))

@@ -126,6 +126,7 @@ def _print_compliance(report: JsonObject) -> None:
             *((name.replace("_", " ").capitalize(), counts) for name, counts in report["cryptography"].items()),
             ("Losing client authentication", [certificate["id"] for certificate in report["losing_client_auth"]]),
             ("Audit log", report["audit_log"]["state"]),
+            ("Gaps in the audit log", report["audit_log"].get("gap_count")),
         ]
     )
     print_heading(f"Manual actions in {report['manual_actions_days']} days")

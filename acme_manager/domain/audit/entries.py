@@ -225,10 +225,8 @@ def parse_approval_decision(entry: AuditRecord, requester: str) -> tuple[str, st
 class AuditSearchCriteria(msgspec.Struct, frozen=True, kw_only=True):
     """Search criteria. A criterion that is empty, 0 or None matches everything. Times are in Unix milliseconds."""
 
-    q: str = ""  # part of any text, ignoring case; `actor` and `object` match part of their fields likewise
+    q: str = ""  # part of any text, ignoring case
     action: str = ""  # the whole action, or the part before a dot: `certificate` finds `certificate.renew`
-    actor: str = ""
-    object: str = ""
     owner: str | None = None
     seen: Callable[[AuditRecord], bool] | None = None  # filters the owner's entries; None: all
     since: int = 0
@@ -259,8 +257,6 @@ class AuditSearchCriteria(msgspec.Struct, frozen=True, kw_only=True):
             and self.since <= entry.at
             and (not self.until or entry.at <= self.until)
             and (not self.action or entry.has_action(self.action))
-            and self.actor.casefold() in entry.actor.casefold()
-            and self.object.casefold() in normalize_for_search(entry.object)
             and (not self.q or self._matches_query_text(entry))
             and (self.seen is None or self.seen(entry))
         )

@@ -149,6 +149,7 @@ class ComplianceReport(msgspec.Struct, frozen=True, kw_only=True):
         """The whole report as rows of category, value and number."""
         yield from (("report", "date", self.at.isoformat(timespec="seconds")), ("audit log", "chain", self.chain))
         yield "audit log", "digest", self.audit.digest
+        yield "audit log", "gaps", len(self.audit.gaps)
         groups = {"certificates": {"all": self.total, "not read": self.unread}, "automation": self.automation}
         groups["found elsewhere"] = self.elsewhere
         groups["discovered key"] = self.discovered_keys

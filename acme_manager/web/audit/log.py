@@ -170,7 +170,8 @@ async def export_audit_csv() -> Response:
     if viewer.is_admin_or_auditor:
         verification = await current_services().audit.verify_hash_chain()
         now_ms = to_unix_milliseconds(current_services().clock.now())
-        summary = "altered" if verification.breaks else f"intact; digest of its end: {verification.digest}"
+        state = "unaltered, but with gaps" if verification.gaps else "intact"
+        summary = "altered" if verification.breaks else f"{state}; digest of its end: {verification.digest}"
         trailer.append(
             AuditRecord(
                 at=now_ms, actor=SYSTEM_ACTOR, action="audit.verify", detail="" if verification.next else summary

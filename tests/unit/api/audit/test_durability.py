@@ -114,3 +114,9 @@ async def test_restore_is_reported_as_a_gap() -> None:
         page = await (await administrator(restored)).get("audit-verify")
         assert "2026-11-24T12:00:00Z to 2026-11-25T12:00:00Z" in page.text
         assert "intact" not in page.text
+        browser = await administrator(restored)
+        assert "Has gaps" in (await browser.get("readiness")).text
+        assert "audit log,gaps,1" in (await browser.get("readiness-csv")).body
+        assert "unaltered, but with gaps" in (await browser.get("audit-csv")).body
+        report = await (await restored.client.get("/api/v1/reports/compliance", headers=ADMIN)).get_json()
+        assert report["audit_log"]["gap_count"] == 1

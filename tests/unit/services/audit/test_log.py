@@ -447,15 +447,13 @@ async def test_pages_lead_from_the_map_back_through_storage_without_gap_or_repet
         assert pages >= 5
 
         node_under_test.storage.reads = 0
-        page = await node_under_test.audit.search(AuditSearchCriteria(object="nowhere"), limit=100)
+        page = await node_under_test.audit.search(AuditSearchCriteria(q="nowhere"), limit=100)
         assert (page.entries, page.complete) == ([], False)
         assert node_under_test.storage.reads < 160, "one search reads a bounded part of storage"
         assert page.back_to > 0
         while not page.complete:
             before = page.back_to
-            page = await node_under_test.audit.search(
-                AuditSearchCriteria(object="nowhere"), limit=100, before=page.cursor
-            )
+            page = await node_under_test.audit.search(AuditSearchCriteria(q="nowhere"), limit=100, before=page.cursor)
             assert page.back_to < before
 
         at = to_unix_milliseconds(node_under_test.clock.at - timedelta(minutes=10 * 250))

@@ -211,8 +211,8 @@ async def test_reports_include_the_weak_key_of_a_discovered_certificate() -> Non
             page = await browser.get(f"findings?{query}")
             assert "RSA 1024 Weak key" in page.text
             assert "www.example.com" not in page.text
-        _, row = csv.reader((await browser.get("findings-csv?weakness=long_life")).body.splitlines())
-        assert (row[0], row[2], row[3], row[-1]) == (
+        header, row = csv.reader((await browser.get("findings-csv?weakness=long_life")).body.splitlines())
+        assert (row[0], row[2], row[3], row[header.index("seen_at")]) == (
             "printer.example.com",
             "RSA-1024",
             "short_rsa long_life",
