@@ -5,8 +5,8 @@ from __future__ import annotations
 import json
 from collections.abc import Callable, Mapping
 
+from acme_manager.admin_cli.declarative.editor_schema import build_json_schema
 from acme_manager.admin_cli.declarative.model import KINDS, Kind, ValueType
-from acme_manager.admin_cli.declarative.schema import build_json_schema
 from scripts.manual import ROOT
 
 _TYPE_NAMES = {

@@ -10,7 +10,7 @@ import msgspec
 from msgspec.structs import replace
 
 from acme_manager.actions.access.approvals import list_visible_approval_requests
-from acme_manager.actions.access.viewer import Viewer
+from acme_manager.actions.access.permissions import Viewer
 from acme_manager.actions.certificates.details import get_last_requested_settings
 from acme_manager.domain.access.token import Scope
 from acme_manager.domain.alerts.alert import Alert

@@ -7,7 +7,7 @@ from datetime import UTC, datetime, timedelta
 
 from quart import Response
 
-from acme_manager.actions.access.viewer import Viewer
+from acme_manager.actions.access.permissions import Viewer
 from acme_manager.domain.access.filter import CertificateAccessFilter
 from acme_manager.domain.access.token import Scope
 from acme_manager.domain.alerts.severity import Severity

@@ -11,7 +11,7 @@ import attrs
 import msgspec
 import trio
 
-from acme_manager.actions.access.viewer import Viewer
+from acme_manager.actions.access.permissions import Viewer
 from acme_manager.actions.issuers import make_issuer_filter
 from acme_manager.config.model import AUTO, Config, DnsCredentials, IssuerConfig
 from acme_manager.config.plugins import DNS

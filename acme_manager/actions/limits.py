@@ -8,7 +8,7 @@ from operator import attrgetter
 
 import msgspec
 
-from acme_manager.actions.access.viewer import Viewer
+from acme_manager.actions.access.permissions import Viewer
 from acme_manager.domain.certificates.names import normalize_for_search
 from acme_manager.domain.text.search import matches_search_terms, parse_search_terms
 from acme_manager.domain.times import format_go_time

@@ -11,7 +11,7 @@ from urllib.parse import urlencode
 import msgspec
 from quart import Blueprint, Response
 
-from acme_manager.actions.access.viewer import Viewer, require_viewer
+from acme_manager.actions.access.permissions import Viewer, require_viewer
 from acme_manager.actions.alerts import (
     VisibleAlerts,
     build_group_page_url,

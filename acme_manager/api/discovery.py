@@ -17,7 +17,7 @@ import msgspec
 from msgspec import Meta
 from quart import Blueprint, Response
 
-from acme_manager.actions.access.viewer import Viewer, authenticate_api_caller, require_viewer
+from acme_manager.actions.access.permissions import Viewer, authenticate_api_caller, require_viewer
 from acme_manager.actions.discovery import (
     DEFAULT_IGNORE_PERIOD,
     get_discovery_badge,

@@ -9,7 +9,7 @@ import msgspec
 from msgspec import Meta
 from quart import Blueprint, Response
 
-from acme_manager.actions.access.viewer import Viewer, require_viewer
+from acme_manager.actions.access.permissions import Viewer, require_viewer
 from acme_manager.actions.dns import DnsTestResult, JsonObject, run_dns_provider_test, summarize_dns_setup
 from acme_manager.actions.schemas import (
     SEVERITY_LEVELS,

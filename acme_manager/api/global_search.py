@@ -8,7 +8,7 @@ import msgspec
 from msgspec import Meta
 from quart import Blueprint, Response
 
-from acme_manager.actions.access.viewer import require_viewer
+from acme_manager.actions.access.permissions import require_viewer
 from acme_manager.actions.search.results import SearchHit, SearchKind
 from acme_manager.actions.search.search import search_everything
 from acme_manager.errors import InvalidRequest

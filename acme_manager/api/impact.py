@@ -9,8 +9,8 @@ import attrs
 import msgspec
 from quart import Blueprint, Response
 
+from acme_manager.actions.access.permissions import Viewer, require_viewer
 from acme_manager.actions.access.tokens import TokenUpdateParams, analyze_token_update
-from acme_manager.actions.access.viewer import Viewer, require_viewer
 from acme_manager.domain.certificates.certificate import CertificateId, CertificateParams
 from acme_manager.domain.certificates.keys import parse_key_type
 from acme_manager.domain.limits.sizes import MAX_CSR_BYTES, limited_text_field, validate_field_sizes

@@ -8,7 +8,7 @@ from operator import attrgetter
 import msgspec
 from quart import Blueprint, Response
 
-from acme_manager.actions.access.viewer import require_viewer
+from acme_manager.actions.access.permissions import require_viewer
 from acme_manager.actions.limits import search_rate_limit_windows
 from acme_manager.actions.schemas import CertificateReference, build_certificate_reference
 from acme_manager.domain.times import format_rfc3339

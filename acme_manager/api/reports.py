@@ -7,7 +7,7 @@ from typing import Annotated, Literal
 import msgspec
 from quart import Blueprint, Response
 
-from acme_manager.actions.access.viewer import require_viewer
+from acme_manager.actions.access.permissions import require_viewer
 from acme_manager.actions.reports.compliance import make_compliance_csv, make_cyclonedx_download
 from acme_manager.actions.reports.inventory import count_discovered_weaknesses, make_inventory_csv
 from acme_manager.actions.schemas import CertificateReference, build_certificate_reference

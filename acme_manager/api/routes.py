@@ -9,17 +9,20 @@ from acme_manager.api import (
     declarations,
     discovery,
     dns,
+    forecast,
     global_search,
     impact,
     issuers,
     limits,
     notifications,
+    plugins,
     reports,
     status,
+    swagger,
 )
 from acme_manager.api.access import approvals, offboarding, queued_requests, restore_review, teams, tokens
 from acme_manager.api.certificates import deleted, key_compromise, lifecycle, rename, search_and_download
-from acme_manager.api.cluster import ring, system
+from acme_manager.api.cluster import ring, system, workers
 from acme_manager.api.cluster import status as cluster_status
 from acme_manager.api.hosts import agents, management
 from acme_manager.api.private_ca import administration, crls
@@ -49,7 +52,7 @@ API_BLUEPRINTS = (
     issuers.routes,
     crls.routes,
     administration.routes,
-    system.forecast_routes,
+    forecast.routes,
     issuers.rate_limit_routes,
     limits.routes,
     dns.routes,
@@ -63,12 +66,12 @@ API_BLUEPRINTS = (
     approvals.routes,
     queued_requests.routes,
     approvals.question_routes,
-    system.plugin_routes,
+    plugins.routes,
     audit.routes,
-    system.worker_routes,
+    workers.routes,
     ring.routes,
     cluster_status.routes,
     system.routes,
     agents.package_routes,
-    system.swagger_routes,
+    swagger.routes,
 )

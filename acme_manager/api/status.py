@@ -9,7 +9,7 @@ import msgspec
 from quart import Blueprint, Response
 
 from acme_manager import __version__
-from acme_manager.actions.access.viewer import Viewer, authenticate_api_caller, require_viewer
+from acme_manager.actions.access.permissions import Viewer, authenticate_api_caller, require_viewer
 from acme_manager.actions.alerts import (
     VisibleAlerts,
     build_overview_for_grouping,

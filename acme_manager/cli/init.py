@@ -37,8 +37,8 @@ from acme_manager.dns.lookup import DnsLookup
 from acme_manager.domain.certificates.names import parse_identifier
 from acme_manager.domain.orders.http_challenge import STORED_BUILTIN
 from acme_manager.errors import AcmeManagerError, make_flag_error, make_setting_error
+from acme_manager.http01.external_store import HTTP01
 from acme_manager.http01.reachability import check_http01_reachability
-from acme_manager.http01.store import HTTP01
 from acme_manager.ring.settings import list_remote_member_hosts
 from acme_manager.services.preflight.dns import check_challenge_addresses
 from acme_manager.setup.files import ServerInstallationPaths, write_config_file_atomically

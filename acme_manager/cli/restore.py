@@ -11,8 +11,8 @@ from typing import BinaryIO
 from prometheus_client import CollectorRegistry
 
 from acme_manager.cli.dry_run import DRY_RUN_SUMMARY, open_storage_for_dry_run
+from acme_manager.cli.pre_restore_backup import SafetyCopy
 from acme_manager.cli.prompts import parse_flag_value
-from acme_manager.cli.safety_copy import SafetyCopy
 from acme_manager.cli.server_user import open_seekable_as_invoker, use_invoker_privileges
 from acme_manager.cli.storage_flags import DryRunFlags
 from acme_manager.config.model import Config, Flags

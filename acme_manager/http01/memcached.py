@@ -11,7 +11,7 @@ from typing_extensions import override
 from acme_manager.config.address import join_host_port
 from acme_manager.config.http_stores import Server, parse_memcached_server
 from acme_manager.errors import ChallengeFailed
-from acme_manager.http01.store import WELL_KNOWN, Http01ResponseStore, raise_if_all_servers_failed
+from acme_manager.http01.external_store import WELL_KNOWN, Http01ResponseStore, raise_if_all_servers_failed
 from acme_manager.util.concurrency import map_concurrently
 
 _EXPIRY_SECONDS = 86400  # leftovers expire automatically, but not before the longest order ends

@@ -9,7 +9,7 @@ import httpx
 import trio
 
 from acme_manager.errors import ChallengeNotFound
-from acme_manager.http01.store import WELL_KNOWN
+from acme_manager.http01.external_store import WELL_KNOWN
 from acme_manager.net.pool import HttpConnectionPool, read_response_body
 from acme_manager.net.tls import create_unverified_tls_context
 from acme_manager.util.concurrency import map_concurrently

@@ -19,7 +19,7 @@ from typing_extensions import override
 
 from acme_manager.config.http_stores import AWS_REGION, S3Config
 from acme_manager.errors import ChallengeFailed
-from acme_manager.http01.store import WELL_KNOWN, Http01ResponseStore
+from acme_manager.http01.external_store import WELL_KNOWN, Http01ResponseStore
 from acme_manager.net.pool import ProxyAwareHttpTransport
 from acme_manager.net.tls import ReloadingSslContext, create_client_tls_context
 from acme_manager.ports.clock import Clock

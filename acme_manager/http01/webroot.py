@@ -11,7 +11,7 @@ import attrs
 from typing_extensions import override
 
 from acme_manager.errors import ChallengeFailed
-from acme_manager.http01.store import WELL_KNOWN, Http01ResponseStore, raise_if_all_servers_failed
+from acme_manager.http01.external_store import WELL_KNOWN, Http01ResponseStore, raise_if_all_servers_failed
 from acme_manager.util.concurrency import run_folder_io_in_thread
 from acme_manager.util.files import describe_write_error
 

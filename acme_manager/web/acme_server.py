@@ -20,7 +20,7 @@ from acme_manager.acme_server.api import (
     remove_all_pending_accounts,
 )
 from acme_manager.actions.access.acme_accounts import list_acme_accounts_using_token
-from acme_manager.actions.access.viewer import Viewer
+from acme_manager.actions.access.permissions import Viewer
 from acme_manager.domain.access.token import Token, parse_token_expiry
 from acme_manager.domain.acme_server.client_guides import load_acme_client_guides, suggest_example_domain
 from acme_manager.domain.times import from_unix_milliseconds

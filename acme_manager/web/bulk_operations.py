@@ -15,7 +15,7 @@ import attrs
 import msgspec
 from quart import Blueprint, Response
 
-from acme_manager.actions.access.viewer import Viewer
+from acme_manager.actions.access.permissions import Viewer
 from acme_manager.actions.bulk_operations import (
     build_bulk_operation_response,
     change_labels_with_audit,

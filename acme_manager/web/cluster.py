@@ -7,7 +7,7 @@ from collections.abc import Sequence
 
 from quart import Blueprint, Response
 
-from acme_manager.actions.access.viewer import Viewer
+from acme_manager.actions.access.permissions import Viewer
 from acme_manager.actions.cluster import (
     ClusterMemberRow,
     ClusterStatusView,

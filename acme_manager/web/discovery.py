@@ -10,7 +10,7 @@ from operator import attrgetter
 import msgspec
 from quart import Blueprint, Response
 
-from acme_manager.actions.access.viewer import Viewer
+from acme_manager.actions.access.permissions import Viewer
 from acme_manager.actions.discovery import (
     DEFAULT_IGNORE_PERIOD,
     VERDICT_BADGES,

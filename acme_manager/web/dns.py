@@ -6,7 +6,7 @@ import msgspec
 import yaml
 from quart import Blueprint, Response
 
-from acme_manager.actions.access.viewer import Viewer
+from acme_manager.actions.access.permissions import Viewer
 from acme_manager.actions.certificates.details import get_effective_challenge
 from acme_manager.actions.dns import run_dns_provider_test, summarize_dns_setup
 from acme_manager.config.model import VAULT_PKI

@@ -10,7 +10,7 @@ import msgspec
 from msgspec.structs import replace
 from quart import Blueprint, Response
 
-from acme_manager.actions.access.viewer import Viewer
+from acme_manager.actions.access.permissions import Viewer
 from acme_manager.actions.issuers import IssuerResponse, build_issuer_responses, make_issuer_filter
 from acme_manager.actions.limits import build_rate_limit_usage_response, search_rate_limit_windows
 from acme_manager.config.model import VAULT_PKI, IssuerConfig

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 
 from quart import Blueprint, Response
 
-from acme_manager.actions.access.viewer import Viewer
+from acme_manager.actions.access.permissions import Viewer
 from acme_manager.actions.private_ca import (
     PrivateCaRevokeParams,
     RetireRootParams,

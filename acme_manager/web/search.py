@@ -8,7 +8,7 @@ from typing import Any
 import msgspec
 from quart import Blueprint, Response
 
-from acme_manager.actions.access.viewer import Viewer
+from acme_manager.actions.access.permissions import Viewer
 from acme_manager.actions.search.results import SearchCandidates, SearchHit, SearchHitGroup, SearchKind
 from acme_manager.actions.search.search import search_everything
 from acme_manager.domain.certificates.titles import build_page_url

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 
 import msgspec
 
-from acme_manager.actions.access.viewer import Viewer
+from acme_manager.actions.access.permissions import Viewer
 from acme_manager.domain.access.approval import (
     ApprovalParticipant,
     ApprovalRequest,

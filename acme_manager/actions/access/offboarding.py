@@ -9,7 +9,7 @@ from typing import Annotated
 import msgspec
 from msgspec import Meta
 
-from acme_manager.actions.access.viewer import Viewer
+from acme_manager.actions.access.permissions import Viewer
 from acme_manager.domain.access.origin import Person
 from acme_manager.errors import InvalidRequest
 from acme_manager.http_server.requests.request import build_audit_sender_fields, current_request, current_services

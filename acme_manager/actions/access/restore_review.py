@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from acme_manager.actions.access.viewer import Viewer
+from acme_manager.actions.access.permissions import Viewer
 from acme_manager.domain.text.name_lists import format_truncated_name_list
 from acme_manager.http_server.requests.request import current_request, current_services
 

@@ -6,7 +6,7 @@ from collections.abc import Iterable, Mapping
 
 import attrs
 
-from acme_manager.actions.access.viewer import Viewer
+from acme_manager.actions.access.permissions import Viewer
 from acme_manager.domain.access.restrictions import allows_issuer
 from acme_manager.domain.access.token import Scope, Token
 from acme_manager.domain.audit.entries import describe_field_changes

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from acme_manager.actions.access.viewer import Viewer
+from acme_manager.actions.access.permissions import Viewer
 from acme_manager.domain.access.filter import CertificateAccessFilter
 from acme_manager.domain.access.token import Scope
 from acme_manager.domain.audit.entries import TRANSFER_TARGET_PREFIX

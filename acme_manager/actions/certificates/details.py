@@ -9,7 +9,7 @@ import msgspec
 from msgspec.structs import replace
 from quart import Response
 
-from acme_manager.actions.access.viewer import Viewer
+from acme_manager.actions.access.permissions import Viewer
 from acme_manager.domain.access.session import describe_invalid_owner_name
 from acme_manager.domain.access.token import Scope
 from acme_manager.domain.certificates.certificate import (

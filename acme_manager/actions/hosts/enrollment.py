@@ -10,7 +10,7 @@ import msgspec
 import trio
 from msgspec.structs import replace
 
-from acme_manager.actions.access.viewer import Viewer
+from acme_manager.actions.access.permissions import Viewer
 from acme_manager.domain.access.invitation_code import InvitationCode
 from acme_manager.domain.access.session import build_api_key_login
 from acme_manager.domain.access.token import Token

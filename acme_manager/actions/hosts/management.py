@@ -7,7 +7,7 @@ from contextlib import suppress
 import msgspec
 
 from acme_manager import __version__
-from acme_manager.actions.access.viewer import Viewer
+from acme_manager.actions.access.permissions import Viewer
 from acme_manager.build import is_older_version
 from acme_manager.domain.access.token import Scope, Token
 from acme_manager.errors import InvalidRequest, NotFound

@@ -7,7 +7,7 @@ from collections.abc import Iterator, Mapping, Sequence
 import msgspec
 from quart import Response
 
-from acme_manager.actions.access.viewer import Viewer
+from acme_manager.actions.access.permissions import Viewer
 from acme_manager.domain.certificates.key_labels import format_key_type
 from acme_manager.domain.orders.http_challenge import format_challenge
 from acme_manager.http_server.requests.request import current_services

@@ -7,7 +7,7 @@ from datetime import UTC, datetime
 
 from msgspec.structs import replace
 
-from acme_manager.actions.access.viewer import Viewer
+from acme_manager.actions.access.permissions import Viewer
 from acme_manager.actions.discovery import get_discovery_badge
 from acme_manager.actions.schemas import format_optional_time
 from acme_manager.actions.search.results import SearchHit

@@ -7,7 +7,7 @@ from contextlib import suppress
 
 import attrs
 
-from acme_manager.actions.access.viewer import Viewer
+from acme_manager.actions.access.permissions import Viewer
 from acme_manager.actions.audit import AuditFilterQuery, build_audit_search
 from acme_manager.actions.discovery import matches_discovered_certificate
 from acme_manager.actions.schemas import format_optional_time

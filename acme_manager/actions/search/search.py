@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
 
+from acme_manager.actions.access.permissions import Viewer
 from acme_manager.actions.access.tokens import can_open_token_page
-from acme_manager.actions.access.viewer import Viewer
 from acme_manager.actions.issuers import make_issuer_filter
 from acme_manager.actions.search.certificate_hits import holds_version
 from acme_manager.actions.search.certificates import CertificateSearch

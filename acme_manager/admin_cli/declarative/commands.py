@@ -274,7 +274,7 @@ def apply(
 )
 def schema() -> None:
     """Print the JSON Schema of the file for 'apply'."""
-    from acme_manager.admin_cli.declarative.schema import build_json_schema
+    from acme_manager.admin_cli.declarative.editor_schema import build_json_schema
 
     print_json(build_json_schema())
 

@@ -16,7 +16,7 @@ from acme_manager.actions.access.offboarding import (
     readmit_user,
     review_access,
 )
-from acme_manager.actions.access.viewer import Viewer
+from acme_manager.actions.access.permissions import Viewer
 from acme_manager.domain.access.origin import CredentialOrigin
 from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.times import format_rfc3339, format_unix_milliseconds

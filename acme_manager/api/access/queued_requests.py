@@ -15,7 +15,7 @@ from acme_manager.actions.access.approvals import (
     list_visible_queued_requests,
     queue_request_until_approved,
 )
-from acme_manager.actions.access.viewer import Viewer, require_viewer
+from acme_manager.actions.access.permissions import Viewer, require_viewer
 from acme_manager.actions.certificates.listing import CertificateLookupQuery
 from acme_manager.actions.schemas import CertificateReference, build_certificate_reference
 from acme_manager.api.certificates.ownership import OwnerQuery, parse_certificate_lookup, parse_owner

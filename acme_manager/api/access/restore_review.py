@@ -5,8 +5,8 @@ from __future__ import annotations
 import msgspec
 from quart import Blueprint, Response
 
+from acme_manager.actions.access.permissions import Viewer
 from acme_manager.actions.access.restore_review import complete_restore_review
-from acme_manager.actions.access.viewer import Viewer
 from acme_manager.domain.times import format_rfc3339
 from acme_manager.http_server.forwarding.forward import runs_on_leader
 from acme_manager.http_server.openapi import Nothing

@@ -9,7 +9,7 @@ import msgspec
 from msgspec import Meta
 from quart import Blueprint, Response
 
-from acme_manager.actions.access.viewer import require_viewer
+from acme_manager.actions.access.permissions import require_viewer
 from acme_manager.actions.certificates.deleted import list_deleted_certificates
 from acme_manager.actions.certificates.listing import OwnerParameter
 from acme_manager.actions.schemas import CertificateReference, build_certificate_reference

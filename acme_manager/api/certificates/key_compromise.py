@@ -8,7 +8,7 @@ from typing import Literal
 import msgspec
 from quart import Blueprint, Response
 
-from acme_manager.actions.access.viewer import authenticate_api_caller
+from acme_manager.actions.access.permissions import authenticate_api_caller
 from acme_manager.actions.certificates.key_compromise import (
     determine_who_generates_key,
     execute_host_lock_out,

@@ -12,7 +12,7 @@ from typing import TypeVar
 import attrs
 from quart import Blueprint, Response
 
-from acme_manager.actions.access.viewer import Viewer, authenticate_api_caller
+from acme_manager.actions.access.permissions import Viewer, authenticate_api_caller
 from acme_manager.actions.certificates.deleted import restore_deleted_certificate
 from acme_manager.actions.certificates.details import (
     can_download_private_key,

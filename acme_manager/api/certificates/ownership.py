@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import msgspec
 
-from acme_manager.actions.access.viewer import Viewer
+from acme_manager.actions.access.permissions import Viewer
 from acme_manager.actions.certificates.listing import CertificateLookupQuery, OwnerParameter
 from acme_manager.domain.access.session import describe_invalid_owner_name
 from acme_manager.domain.access.token import Scope

@@ -13,7 +13,7 @@ import msgspec
 from msgspec import Meta
 from quart import Blueprint, Response
 
-from acme_manager.actions.access.viewer import require_viewer
+from acme_manager.actions.access.permissions import require_viewer
 from acme_manager.actions.certificates.details import download_as_pkcs12, download_pem_part, read_chain_and_versions
 from acme_manager.actions.certificates.listing import CertificateLookupQuery, RenewalPlanResponse
 from acme_manager.actions.certificates.table import make_certificates_csv

@@ -5,7 +5,7 @@ from __future__ import annotations
 import msgspec
 from quart import Blueprint, Response
 
-from acme_manager.actions.access.viewer import require_viewer
+from acme_manager.actions.access.permissions import require_viewer
 from acme_manager.actions.cluster import ClusterStatusView, WorkerRunResponse, describe_worker_runs
 from acme_manager.actions.schemas import format_optional_time
 from acme_manager.http_server.forwarding.forward import runs_on_leader

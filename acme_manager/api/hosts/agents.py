@@ -15,7 +15,7 @@ from msgspec import Meta, convert
 from quart import Blueprint, Response, send_from_directory
 from werkzeug.exceptions import NotFound as NoFile
 
-from acme_manager.actions.access.viewer import authenticate_api_caller
+from acme_manager.actions.access.permissions import authenticate_api_caller
 from acme_manager.actions.certificates.listing import CertificateLookupQuery
 from acme_manager.actions.hosts.enrollment import find_invitation
 from acme_manager.api.certificates.ownership import authorize_and_set_request_owner, parse_certificate_lookup

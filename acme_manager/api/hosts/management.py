@@ -9,8 +9,8 @@ import msgspec
 from msgspec import Meta
 from quart import Blueprint, Response
 
+from acme_manager.actions.access.permissions import Viewer, require_viewer
 from acme_manager.actions.access.tokens import revoke_tokens_with_audit
-from acme_manager.actions.access.viewer import Viewer, require_viewer
 from acme_manager.actions.certificates.listing import CertificateLookupQuery
 from acme_manager.actions.hosts.enrollment import (
     cancel_install_command,

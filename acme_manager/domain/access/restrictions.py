@@ -1,6 +1,6 @@
 """The issuers and names that a token's own restrictions allow, and the grants for restricted issuers.
 
-These are the pure rules. services/access/authorization.py combines them with team limits, quotas and approvals.
+These are the pure rules. services/access/issuance_policy.py combines them with team limits, quotas and approvals.
 """
 
 from __future__ import annotations

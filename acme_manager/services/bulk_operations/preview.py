@@ -43,7 +43,7 @@ from acme_manager.domain.orders.http_challenge import to_display_challenge_name
 from acme_manager.domain.text.name_lists import format_truncated_name_list
 from acme_manager.domain.times import SECONDS_PER_DAY, to_unix_milliseconds
 from acme_manager.errors import IN_CONFIG_FILE_HINT, AcmeManagerError, InvalidRequest
-from acme_manager.services.access.authorization import CertificateAuthorizer
+from acme_manager.services.access.issuance_policy import CertificateAuthorizer
 from acme_manager.services.bulk_operations.progress import BulkProgressTracker
 from acme_manager.services.bulk_operations.selection import build_selection_warnings, compute_selection_digest
 from acme_manager.services.impact.analysis import ImpactAnalyzer

@@ -29,7 +29,7 @@ from acme_manager.domain.text.name_lists import format_truncated_name_list
 from acme_manager.domain.times import from_unix_milliseconds, to_unix_milliseconds
 from acme_manager.errors import InvalidRequest, NameNotAllowed
 from acme_manager.ports.clock import Clock
-from acme_manager.services.access.authorization import CertificateAuthorizer
+from acme_manager.services.access.issuance_policy import CertificateAuthorizer
 from acme_manager.services.runtime.queues import KeyBacklog
 from acme_manager.services.state.state import ClusterState
 from acme_manager.util.concurrency import CooperativeIterator

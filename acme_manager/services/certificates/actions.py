@@ -51,7 +51,7 @@ from acme_manager.errors import (
     InvalidRequest,
     StaleVersion,
 )
-from acme_manager.services.access.authorization import CertificateAuthorizer
+from acme_manager.services.access.issuance_policy import CertificateAuthorizer
 from acme_manager.services.access.restore_review import RestoreReviews
 from acme_manager.services.certificates.reading import CertificateReader
 from acme_manager.services.limits.order_limits import OrderRateLimiter

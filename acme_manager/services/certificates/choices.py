@@ -14,7 +14,7 @@ from acme_manager.dns.providers import ProviderSupportTier, is_credential_variab
 from acme_manager.dns.solver import DnsSolverFactory
 from acme_manager.domain.access.token import Token
 from acme_manager.domain.orders.http_challenge import to_display_challenge_name
-from acme_manager.services.access.authorization import CertificateAuthorizer
+from acme_manager.services.access.issuance_policy import CertificateAuthorizer
 from acme_manager.services.access.owners import OwnerDirectory
 from acme_manager.services.limits.ca_budgets import CaRateLimitBudgets, IssuerBudget, report_issuer_budgets
 from acme_manager.services.runtime.dependencies import NodeDeps

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import attrs
 
-from acme_manager.services.access.authorization import CertificateAuthorizer
+from acme_manager.services.access.issuance_policy import CertificateAuthorizer
 from acme_manager.services.access.wiring import AccessServices
 from acme_manager.services.activity.host_reports import HostReportRegistry
 from acme_manager.services.audit.log import AuditLog

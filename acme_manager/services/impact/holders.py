@@ -15,8 +15,8 @@ from acme_manager.domain.certificates.issued import find_previous_serials_in_use
 from acme_manager.domain.hosts.host_report import InstalledCertificate
 from acme_manager.domain.renewal.plan import get_validity_period
 from acme_manager.domain.times import from_unix_milliseconds, to_unix_milliseconds
-from acme_manager.services.access.authorization import CertificateAuthorizer
 from acme_manager.services.access.host_access import HostAccessInspector
+from acme_manager.services.access.issuance_policy import CertificateAuthorizer
 from acme_manager.services.activity.fetches import CertificateFetch, CertificateFetchLog
 from acme_manager.services.activity.host_reports import UNVERIFIED_AFTER, HostReport, HostReportRegistry
 from acme_manager.services.impact.model import Dependent, DependentKind

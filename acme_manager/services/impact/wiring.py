@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from acme_manager.ports.acme_clients import AcmeClientQueries
-from acme_manager.services.access.authorization import CertificateAuthorizer
 from acme_manager.services.access.host_access import HostAccessInspector
+from acme_manager.services.access.issuance_policy import CertificateAuthorizer
 from acme_manager.services.activity.wiring import ActivityServices
 from acme_manager.services.impact.analysis import ImpactAnalyzer
 from acme_manager.services.impact.holders import HolderFinder

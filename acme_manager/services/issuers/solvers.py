@@ -30,9 +30,9 @@ from acme_manager.domain.certificates.keys import identifier_to_general_name, ke
 from acme_manager.domain.certificates.names import Identifier, IdentifierType, parse_identifier
 from acme_manager.domain.orders.http_challenge import BUILTIN, to_display_challenge_name
 from acme_manager.errors import ChallengeFailed, ChallengeNotFound, InvalidRequest, Unavailable
+from acme_manager.http01.external_store import Http01ResponseStore, Http01StoreSolver, StoreFactory
 from acme_manager.http01.memcached import MemcachedChallengeStore
 from acme_manager.http01.s3 import S3ChallengeStore, apply_s3_defaults
-from acme_manager.http01.store import Http01ResponseStore, Http01StoreSolver, StoreFactory
 from acme_manager.http01.webroot import WebrootChallengeStore
 from acme_manager.ports.challenges import Challenge, ChallengeRecord, ChallengeSolver
 from acme_manager.ports.clock import Clock

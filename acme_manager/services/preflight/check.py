@@ -27,7 +27,7 @@ from acme_manager.domain.text.name_lists import format_truncated_name_list
 from acme_manager.errors import AcmeManagerError, CertificateExists, DnsFailed, InputRejected, RateLimited
 from acme_manager.http01.reachability import ReachabilityCheck, check_http01_reachability
 from acme_manager.ports.issuance import IssuanceStep
-from acme_manager.services.access.authorization import CertificateAuthorizer
+from acme_manager.services.access.issuance_policy import CertificateAuthorizer
 from acme_manager.services.activity.attempts import ISSUED, IssuanceAttemptLog
 from acme_manager.services.certificate_store.shared_names import find_shared_names
 from acme_manager.services.certificate_store.versions import RevokedSerials

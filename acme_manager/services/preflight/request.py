@@ -37,7 +37,7 @@ from acme_manager.errors import (
     Unavailable,
 )
 from acme_manager.ports.issuance import IssuerMetadata
-from acme_manager.services.access.authorization import CertificateAuthorizer
+from acme_manager.services.access.issuance_policy import CertificateAuthorizer
 from acme_manager.services.certificate_store.versions import RevokedSerials
 from acme_manager.services.issuers.issuers import IssuerRegistry
 from acme_manager.services.preflight.validation import (

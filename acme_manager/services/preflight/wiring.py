@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from acme_manager.services.access.authorization import CertificateAuthorizer
+from acme_manager.services.access.issuance_policy import CertificateAuthorizer
 from acme_manager.services.activity.attempts import IssuanceAttemptLog
 from acme_manager.services.certificate_store.versions import RevokedSerials
 from acme_manager.services.limits.wiring import LimitServices

@@ -21,7 +21,7 @@ from acme_manager.actions.access.approvals import (
     to_approval_participant,
     withdraw_with_audit,
 )
-from acme_manager.actions.access.viewer import Viewer
+from acme_manager.actions.access.permissions import Viewer
 from acme_manager.domain.access.approval import ApprovalRequest, ApprovalStatus, parse_request_purpose
 from acme_manager.domain.access.token import Scope, Token
 from acme_manager.domain.certificates.certificate import Certificate, CertificateId, CertificateParams

@@ -21,7 +21,7 @@ import trio
 from prometheus_client import CollectorRegistry, Counter
 from quart import Blueprint, Response, current_app
 
-from acme_manager.actions.access.viewer import Viewer
+from acme_manager.actions.access.permissions import Viewer
 from acme_manager.config.ui import OidcConfig
 from acme_manager.domain.access.session import LoginSession
 from acme_manager.domain.access.throttle import FailedAuthenticationThrottle

@@ -13,7 +13,7 @@ from acme_manager.actions.access.offboarding import (
     readmit_user,
     review_access,
 )
-from acme_manager.actions.access.viewer import Viewer
+from acme_manager.actions.access.permissions import Viewer
 from acme_manager.http_server.requests.query import parse_query
 from acme_manager.http_server.requests.request import current_request, current_services
 from acme_manager.web.access.viewer import require_admin_or_auditor

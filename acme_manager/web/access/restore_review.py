@@ -6,8 +6,8 @@ from operator import attrgetter
 
 from quart import Blueprint, Response
 
+from acme_manager.actions.access.permissions import Viewer
 from acme_manager.actions.access.restore_review import complete_restore_review
-from acme_manager.actions.access.viewer import Viewer
 from acme_manager.http_server.requests.request import current_services
 from acme_manager.web.access.viewer import require_admin_or_auditor
 from acme_manager.web.rendering.forms import Form, form_handler

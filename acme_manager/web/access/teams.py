@@ -8,8 +8,8 @@ import attrs
 from quart import Blueprint, Response
 
 from acme_manager.actions.access.approvals import list_visible_approval_requests
+from acme_manager.actions.access.permissions import Viewer
 from acme_manager.actions.access.teams import build_team_response, change_team_with_audit, delete_team_with_audit
-from acme_manager.actions.access.viewer import Viewer
 from acme_manager.domain.access.approval import ApprovalStatus
 from acme_manager.domain.access.team import Team
 from acme_manager.domain.certificates.names import normalize_for_search

@@ -12,6 +12,7 @@ import attrs
 from quart import Blueprint, Response
 
 from acme_manager.actions.access.acme_accounts import list_active_acme_accounts
+from acme_manager.actions.access.permissions import Viewer
 from acme_manager.actions.access.tokens import (
     TokenUpdateParams,
     add_token_owner_to_audit_entry,
@@ -19,7 +20,6 @@ from acme_manager.actions.access.tokens import (
     audit_ended_acme_accounts,
     audit_token_change,
 )
-from acme_manager.actions.access.viewer import Viewer
 from acme_manager.actions.certificates.details import find_visible_certificate
 from acme_manager.domain.access.token import (
     NEVER_EXPIRES,

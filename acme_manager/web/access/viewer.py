@@ -6,7 +6,7 @@ from typing import cast
 
 from quart import g
 
-from acme_manager.actions.access.viewer import Viewer
+from acme_manager.actions.access.permissions import Viewer
 from acme_manager.domain.access.session import LoginMethod, LoginSession
 from acme_manager.errors import NotAuthenticated
 from acme_manager.http_server.requests.auth import (

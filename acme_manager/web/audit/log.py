@@ -12,8 +12,8 @@ import msgspec
 from msgspec.structs import replace
 from quart import Blueprint, Response
 
+from acme_manager.actions.access.permissions import Viewer
 from acme_manager.actions.access.tokens import can_open_token_page
-from acme_manager.actions.access.viewer import Viewer
 from acme_manager.actions.audit import (
     AuditExportFormat,
     AuditFilterQuery,

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 
-from acme_manager.actions.access.viewer import Viewer
+from acme_manager.actions.access.permissions import Viewer
 from acme_manager.actions.certificates.details import get_effective_challenge
 from acme_manager.config.model import AUTO
 from acme_manager.domain.certificates.certificate import Certificate

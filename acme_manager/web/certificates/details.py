@@ -15,7 +15,7 @@ import msgspec
 from quart import Blueprint, Response
 
 from acme_manager.actions.access.approvals import list_visible_queued_requests
-from acme_manager.actions.access.viewer import Viewer
+from acme_manager.actions.access.permissions import Viewer
 from acme_manager.actions.certificates.deleted import may_restore_certificate, restore_deleted_certificate
 from acme_manager.actions.certificates.details import (
     PEM_CONTENT_TYPE,

@@ -12,7 +12,7 @@ from typing import Any
 from msgspec.structs import replace
 from quart import Response
 
-from acme_manager.actions.access.viewer import Viewer
+from acme_manager.actions.access.permissions import Viewer
 from acme_manager.actions.certificates.details import (
     audit_and_require_scope,
     find_visible_certificate,

@@ -12,8 +12,8 @@ from typing import Any
 import attrs
 from quart import Blueprint, Response
 
+from acme_manager.actions.access.permissions import Viewer
 from acme_manager.actions.access.tokens import revoke_tokens_with_audit
-from acme_manager.actions.access.viewer import Viewer
 from acme_manager.actions.certificates.details import (
     audit_and_require_scope,
     check_owner_of_new_certificate,

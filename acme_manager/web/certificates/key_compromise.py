@@ -6,7 +6,7 @@ import hashlib
 
 from quart import Blueprint, Response
 
-from acme_manager.actions.access.viewer import Viewer
+from acme_manager.actions.access.permissions import Viewer
 from acme_manager.actions.certificates.key_compromise import (
     determine_who_generates_key,
     execute_host_lock_out,

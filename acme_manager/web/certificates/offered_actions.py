@@ -6,7 +6,7 @@ import enum
 
 import msgspec
 
-from acme_manager.actions.access.viewer import Viewer
+from acme_manager.actions.access.permissions import Viewer
 from acme_manager.actions.certificates.details import can_download_private_key
 from acme_manager.domain.access.token import Scope
 from acme_manager.domain.health.certificate_status import DeploymentState

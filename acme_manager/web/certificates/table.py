@@ -10,7 +10,7 @@ import msgspec
 from msgspec.structs import replace
 from quart import Blueprint, Response
 
-from acme_manager.actions.access.viewer import Viewer
+from acme_manager.actions.access.permissions import Viewer
 from acme_manager.actions.certificates.details import get_effective_challenge
 from acme_manager.actions.certificates.listing import encode_certificate_metadata
 from acme_manager.actions.certificates.table import (

@@ -21,8 +21,8 @@ import msgspec
 from msgspec.structs import replace
 from quart import Blueprint, Response
 
+from acme_manager.actions.access.permissions import Viewer
 from acme_manager.actions.access.tokens import revoke_tokens_with_audit
-from acme_manager.actions.access.viewer import Viewer
 from acme_manager.actions.hosts.enrollment import (
     cancel_install_command,
     create_enrollment,

@@ -6,7 +6,7 @@ from collections.abc import Iterator, Sequence
 
 import msgspec
 
-from acme_manager.actions.access.viewer import Viewer
+from acme_manager.actions.access.permissions import Viewer
 from acme_manager.actions.hosts.management import can_change_hosts
 from acme_manager.build import is_older_version
 from acme_manager.domain.alerts.severity import Severity

@@ -6,7 +6,7 @@ from typing import Any
 
 from quart import Blueprint, Response
 
-from acme_manager.actions.access.viewer import Viewer
+from acme_manager.actions.access.permissions import Viewer
 from acme_manager.actions.notifications import (
     ReceiverParams,
     build_receiver_response,

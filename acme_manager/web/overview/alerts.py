@@ -11,7 +11,7 @@ from typing import Any
 
 import msgspec
 
-from acme_manager.actions.access.viewer import Viewer
+from acme_manager.actions.access.permissions import Viewer
 from acme_manager.actions.alerts import (
     VisibleAlerts,
     build_group_page_url,

@@ -8,7 +8,7 @@ from typing import Any
 import msgspec
 from quart import Blueprint, Response
 
-from acme_manager.actions.access.viewer import Viewer
+from acme_manager.actions.access.permissions import Viewer
 from acme_manager.actions.alerts import (
     FirstPredictedOutage,
     VisibleAlerts,

@@ -18,7 +18,7 @@ import attrs
 import trio
 from quart import Blueprint, Response, g
 
-from acme_manager.actions.access.viewer import Viewer
+from acme_manager.actions.access.permissions import Viewer
 from acme_manager.domain.certificates.titles import FLASH_PARAMETER, build_page_url
 from acme_manager.domain.text.sanitize import remove_private_keys
 from acme_manager.errors import (

@@ -9,7 +9,7 @@ import msgspec
 from msgspec.structs import replace
 
 from acme_manager.actions.access.approvals import to_approval_participant
-from acme_manager.actions.access.viewer import Viewer
+from acme_manager.actions.access.permissions import Viewer
 from acme_manager.domain.access.token import Scope
 from acme_manager.domain.alerts.severity import Severity
 from acme_manager.errors import StillStarting

@@ -14,7 +14,7 @@ import structlog
 import trio
 from quart import Response, g
 
-from acme_manager.actions.access.viewer import Viewer
+from acme_manager.actions.access.permissions import Viewer
 from acme_manager.domain.certificates.certificate import CertificateId
 from acme_manager.domain.certificates.titles import FLASH_PARAMETER, build_page_url
 from acme_manager.domain.renewal.calendar import parse_time_zone

@@ -12,7 +12,8 @@ import pytest
 from cryptography.hazmat.primitives.asymmetric import ed25519, rsa
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 
-from acme_manager.cli import output_file, safety_copy
+from acme_manager.cli import output_file
+from acme_manager.cli import pre_restore_backup
 from acme_manager.domain.cluster import formats
 from acme_manager.errors import Conflict
 from acme_manager.ring.storage_guard.identity import StorageIdentity, identity_to_json
@@ -82,14 +83,14 @@ async def test_unwritable_directories_lose_nothing_and_block_no_restore(
     commands, monkeypatch, is_any_directory_writable
 ):
     await commands.back_up(create_storage("a" * 16, "of the backup"))
-    open_file = safety_copy.open_for_atomic_replace
+    open_file = pre_restore_backup.open_for_atomic_replace
 
     def open_unless_read_only(file, privileges):
         if file.parent == commands.directory or not is_any_directory_writable:
             raise OSError(errno.EROFS, "Read-only file system")
         return open_file(file, privileges)
 
-    monkeypatch.setattr(safety_copy, "open_for_atomic_replace", open_unless_read_only)
+    monkeypatch.setattr(pre_restore_backup, "open_for_atomic_replace", open_unless_read_only)
     storage = create_storage("b" * 16, "existing")
     if not is_any_directory_writable:
         with pytest.raises(Conflict, match=r"add -backup\.skip-safety-copy"):

@@ -10,10 +10,10 @@ import pytest
 import yaml
 
 from acme_manager.admin_cli.declarative import parser, yaml_syntax
+from acme_manager.admin_cli.declarative.editor_schema import build_json_schema
 from acme_manager.admin_cli.declarative.mistakes import InvalidFile
 from acme_manager.admin_cli.declarative.model import CERTIFICATE, TEAM, TOKEN
 from acme_manager.admin_cli.declarative.parser import parse_resource_file
-from acme_manager.admin_cli.declarative.schema import build_json_schema
 from acme_manager.admin_cli.declarative.yaml_syntax import format_yaml
 from acme_manager.api.declarations import TeamDeclaration
 from acme_manager.domain.certificates.certificate import REQUEST_FIELDS

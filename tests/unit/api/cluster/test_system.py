@@ -166,7 +166,7 @@ async def test_head_responds_like_get() -> None:
 
 async def test_the_openapi_document_is_built_once(monkeypatch: pytest.MonkeyPatch) -> None:
     documents = iter([{"openapi": "first"}, {"openapi": "second"}])
-    monkeypatch.setattr("acme_manager.api.cluster.system.build_openapi_document", lambda _app: next(documents))
+    monkeypatch.setattr("acme_manager.api.swagger.build_openapi_document", lambda _app: next(documents))
     async with open_api() as api:
         for _ in range(2):
             assert (await (await api.client.get("/swagger/doc.json")).get_json())["openapi"] == "first"

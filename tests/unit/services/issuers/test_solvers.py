@@ -17,8 +17,8 @@ from acme_manager.config.model import CommonConfig
 from acme_manager.domain.certificates.names import parse_identifier
 from acme_manager.domain.request_bodies import PreflightResult
 from acme_manager.errors import ChallengeFailed, ChallengeNotFound, InvalidRequest
+from acme_manager.http01.external_store import Http01StoreSolver
 from acme_manager.http01.s3 import apply_s3_defaults, build_challenge_object_url
-from acme_manager.http01.store import Http01StoreSolver
 from acme_manager.ports.challenges import Challenge, ChallengeRecord
 from acme_manager.ports.issuance import IssuerMetadata
 from acme_manager.services.issuers.issuers import IssuerRegistry

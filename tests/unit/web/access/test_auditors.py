@@ -6,7 +6,7 @@ from collections.abc import Iterator
 
 import attrs
 
-from acme_manager.actions.access.viewer import Viewer
+from acme_manager.actions.access.permissions import Viewer
 from acme_manager.config.model import ApiKey
 from acme_manager.domain.access.team import Team
 from acme_manager.domain.access.token import Scope, hash_secret

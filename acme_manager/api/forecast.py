@@ -1,0 +1,79 @@
+"""`/api/v1/forecast`: when clients will get the first TLS error if nobody acts."""
+
+from __future__ import annotations
+
+from datetime import UTC, datetime
+
+import msgspec
+from quart import Blueprint, Response
+
+from acme_manager.domain.access.filter import ALL_CERTIFICATES
+from acme_manager.domain.certificates.certificate import CertificateId
+from acme_manager.domain.times import format_rfc3339
+from acme_manager.http_server.openapi import API_KEY_SCHEME, BEARER_SCHEME, describe_route
+from acme_manager.http_server.requests.auth import require_token_or_api_key
+from acme_manager.http_server.requests.request import current_services
+from acme_manager.http_server.responses.json import json_response
+from acme_manager.services.alerts.system import compute_system_alerts
+from acme_manager.services.limits.ca_budgets import report_issuer_budgets
+
+routes = Blueprint("forecast", __name__, url_prefix="/api/v1/forecast")
+
+
+class OutageForecastResponse(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """The first predicted outage: the certificate error that clients will see if nobody intervenes.
+
+    - `until`: when the outage begins (RFC 3339).
+    - `certificate`, `host`: the affected certificate and host.
+    - `crl_issuer`: replaces `certificate` if the outage is the expiry of this issuer's CRL on `host`.
+    - `reason`, `advice`: the cause and the fix.
+    - `unseen`: the number of certificates whose deployment was not verified within the last day. For these
+      certificates, the forecast only covers renewal on the server.
+    """
+
+    until: str = ""
+    certificate: dict[str, str] = {}
+    crl_issuer: str = ""
+    host: str = ""
+    reason: str = ""
+    advice: str = ""
+    unseen: int = 0
+
+
+@routes.get("")
+@describe_route({200: OutageForecastResponse}, security=(API_KEY_SCHEME, BEARER_SCHEME), problems=(401, 503))
+async def read_forecast() -> Response:
+    """Get the outage forecast.
+
+    The response field `until` is the time at which TLS clients will first see a certificate error, such as an expired
+    certificate, if the current failures are not fixed. `until` is in the past if clients already see an error, and is
+    omitted if no error is expected within 90 days. With a token, the forecast covers the certificates that the token
+    can see.
+    """
+    node_services = current_services()
+    caller = require_token_or_api_key()
+    is_admin = caller is None
+    forecast = await node_services.alerts.forecasts.forecast_visible_certificates(
+        caller.read_access if caller else ALL_CERTIFICATES
+    )
+    body = OutageForecastResponse(unseen=forecast.unseen)
+    outage = forecast.first
+    if outage is not None:
+        alerts = compute_system_alerts(
+            node_services.alerts.context,
+            report_issuer_budgets(node_services.limits.budgets),
+            sees_all=is_admin,
+            is_admin=is_admin,
+        )
+        explanation = await node_services.alerts.forecasts.explain_outage(outage, alerts)
+        id_fields = msgspec.structs.asdict(CertificateId.from_key(outage.certificate)) if outage.certificate else {}
+        body = msgspec.structs.replace(
+            body,
+            until=format_rfc3339(datetime.fromtimestamp(outage.at, UTC)),
+            certificate={name: text for name, text in id_fields.items() if text},
+            crl_issuer=outage.crl_issuer,
+            host=outage.host,
+            reason=explanation.title,
+            advice=explanation.detail,
+        )
+    return json_response(body)
