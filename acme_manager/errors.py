@@ -419,6 +419,11 @@ class NotLeader(Unavailable):
         self.leader = leader
 
 
+OUTCOME_UNKNOWN_ADVICE = (
+    "The request may or may not have been carried out: check the result before you send the request again"
+)
+
+
 class OutcomeUnknown(Unavailable):
     """The leader or storage received a request and did not respond: it may or may not have been carried out."""
 

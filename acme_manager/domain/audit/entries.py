@@ -6,7 +6,7 @@ Entries never contain secrets: they have no bodies or credentials, and text that
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Hashable, Iterable, Mapping
+from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence
 from typing import Any
 
 import attrs
@@ -165,6 +165,23 @@ def exclude_known_entries(entries: Iterable[AuditRecord], known: Iterable[AuditR
             if entry.id:
                 ids.add(entry.id)
     return new_entries
+
+
+def find_missing_entries(entries: Iterable[AuditRecord], known: Sequence[AuditRecord]) -> list[AuditRecord]:
+    """Return the entries that must be added to the known entries, so that no event is lost or repeated.
+
+    Only a request's final entry says that a private key was returned. If a new leader has logged the provisional entry
+    instead, the download gets an entry of its own.
+    """
+    ids_without_key = {entry.id for entry in known if entry.id and not entry.detail.endswith(KEY_RETURNED_SUFFIX)}
+    candidates = []
+    for entry in entries:
+        if entry.id in ids_without_key and entry.detail.endswith(KEY_RETURNED_SUFFIX):
+            detail = f"serial: {entry.serial}"
+            candidates.append(attrs.evolve(entry, id=f"{entry.id}-key", action=KEY_READ_ACTION, detail=detail))
+        else:
+            candidates.append(entry)
+    return exclude_known_entries(candidates, known)
 
 
 def _get_entry_content(entry: AuditRecord) -> Hashable:

@@ -19,6 +19,7 @@ from acme_manager.domain.audit.entries import (
 from acme_manager.domain.bulk_operations.operation import normalize_serial
 from acme_manager.domain.certificates.names import normalize_for_search
 from acme_manager.domain.text.search import parse_pasted_identifiers
+from acme_manager.errors import OUTCOME_UNKNOWN_ADVICE
 
 _INFINITIVES: Mapping[str, str] = {
     "Aborted": "abort",
@@ -115,7 +116,7 @@ def get_audit_result(entry: AuditRecord) -> tuple[Severity, str]:
     """Return the severity and the label of an entry's result."""
     if entry.status in {HTTPStatus.UNAUTHORIZED, HTTPStatus.FORBIDDEN}:
         return Severity.BAD, "Denied"
-    if entry.error.startswith("outcome unknown"):
+    if entry.error.startswith("outcome unknown") or entry.error.endswith(OUTCOME_UNKNOWN_ADVICE):
         return Severity.WARN, "Unknown"
     if entry.refused:
         return Severity.BAD, "Rejected" if entry.status < HTTPStatus.INTERNAL_SERVER_ERROR else "Failed"

@@ -28,6 +28,7 @@ from quart import Response, current_app
 from werkzeug.exceptions import NotFound
 
 from acme_manager.errors import (
+    OUTCOME_UNKNOWN_ADVICE,
     ApprovalPending,
     ClusterNotReady,
     ConfigInvalid,
@@ -44,7 +45,6 @@ from acme_manager.errors import (
 from acme_manager.http_server.forwarding.held_requests import HeldRequestLimit, WriteGate
 from acme_manager.http_server.forwarding.leader_client import (
     HTTP_TIMEOUT,
-    OUTCOME_UNKNOWN_ADVICE,
     SwappableSslContext,
     build_forwarded_request,
     send_to_leader,

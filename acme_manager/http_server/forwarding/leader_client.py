@@ -12,13 +12,10 @@ from quart import Response
 from werkzeug.datastructures import Headers
 
 from acme_manager.domain.alerts.runbook import load_runbook_entries
-from acme_manager.errors import NotLeader, OutcomeUnknown
+from acme_manager.errors import OUTCOME_UNKNOWN_ADVICE, NotLeader, OutcomeUnknown
 from acme_manager.http_server.requests.request import INTERNAL_HEADER_PREFIX, ApiRequest
 from acme_manager.net.errors import iter_error_chain
 
-OUTCOME_UNKNOWN_ADVICE = (
-    "The request may or may not have been carried out: check the result before you send the request again"
-)
 _ERRORS_BEFORE_SENDING = (httpx.ConnectError, httpx.ConnectTimeout, httpx.PoolTimeout, httpx.UnsupportedProtocol)
 _ERROR_DESCRIPTIONS: Mapping[type[httpx.HTTPError], str] = {
     httpx.PoolTimeout: "too many forwarded requests are already in progress",

@@ -36,6 +36,7 @@ from acme_manager.domain.audit.entries import (
     audit_entry_to_json,
     build_gap_entry,
     exclude_known_entries,
+    find_missing_entries,
 )
 from acme_manager.domain.cluster import formats
 from acme_manager.domain.times import to_unix_milliseconds
@@ -189,7 +190,7 @@ class AuditLog:
 
     def adopt_entries(self, entries: Sequence[AuditRecord]) -> None:
         """Take responsibility for entries that the log may have already."""
-        for entry in exclude_known_entries(entries, self._adopted):
+        for entry in find_missing_entries(entries, self._adopted):
             self._adopted.append(entry)
             self._journal.append_entry(entry)
             self._wakeup.notify()
@@ -514,11 +515,11 @@ class AuditLog:
         self, head: AuditChainHead, entries: Sequence[AuditRecord], *, check_duplicates: bool = True
     ) -> Sequence[AuditRecord]:
         """Queue and return the entries that are not yet in storage, in the map or in the queue."""
-        entries = exclude_known_entries(entries, (*self._slots.values(), *self._queue))
+        entries = find_missing_entries(entries, (*self._slots.values(), *self._queue))
         if check_duplicates and entries:
             times = [entry.at for entry in entries]
             stored = await self._segments.read_entries_around_time_range(head, min(times), max(times))
-            entries = exclude_known_entries(entries, stored)
+            entries = find_missing_entries(entries, stored)
         self._queue.extendleft(reversed(entries))
         return entries
 

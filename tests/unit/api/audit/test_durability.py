@@ -8,6 +8,8 @@ from datetime import timedelta
 from typing import Any
 
 import pytest
+import trio
+from trio.testing import MockClock
 
 from acme_manager.errors import StorageUnavailable
 from acme_manager.services.backup.restore_record import record_restore
@@ -68,6 +70,26 @@ async def test_change_has_one_entry_after_a_crash_at_any_write(method: str, path
                     (entry,) = await entries(successor, "?q=the-change")
                     assert entry["actor"] == "API key"
     assert "error" not in entry, "the result is stored before the response"
+
+
+@pytest.mark.parametrize("successor_has_final_entry", [False, True])
+async def test_returned_key_is_recorded_once_after_a_failover(
+    successor_has_final_entry: bool, autojump_clock: MockClock
+) -> None:
+    storage = RecordingStorage()
+    async with open_api(storage=storage) as api:
+        response = await api.client.post("/api/v1/certificate", json=BODY, headers=api.token())
+        serial = (await response.get_json())["serial"]
+        _, remains = storage.copies[-1]
+        async with audited(api):
+            final_entries = api.world.audit.recent_entries_for_action("certificate.request")
+    async with open_api(storage=storage if successor_has_final_entry else remains) as successor, audited(successor):
+        for _ in range(2):  # the former leader returns, and repeats its delivery
+            await successor.world.audit.outbox.inbox.submit_batch(final_entries, redelivered=True)
+            await trio.sleep(60)
+        for action in ("key.read", "certificate.issue"):
+            found = await entries(successor, f"?action={action}")
+            assert [(entry["actor"], entry["serial"]) for entry in found] == [("token t-alice-", serial)], action
 
 
 async def test_change_is_refused_if_its_intent_cannot_be_stored() -> None:

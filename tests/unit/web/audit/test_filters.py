@@ -7,6 +7,7 @@ import io
 from urllib.parse import urlencode
 
 from acme_manager.domain.access.token import Scope
+from acme_manager.errors import OUTCOME_UNKNOWN_ADVICE
 from tests.unit.api.audit.helpers import audited, entries
 from tests.unit.api.world import open_api
 from tests.unit.web.browser import administrator, owner
@@ -50,3 +51,12 @@ async def test_filters_match_what_the_columns_show() -> None:
         without_token_names = await owner(api, Scope.READ)
         assert (await without_token_names.json("audit?object=deploy")).json["entries"] == []
         assert len((await admin.json("audit?object=deploy")).json["entries"]) == 1
+
+
+async def test_request_without_response_from_the_leader_is_not_shown_as_failed() -> None:
+    lost_response = f"'node2' stopped being the leader before it responded. {OUTCOME_UNKNOWN_ADVICE}"
+    async with open_api() as api, audited(api):
+        for actor, error in (("oidc anna", lost_response), ("oidc ben", "storage is sealed")):
+            api.world.audit.record_action(actor=actor, action="token.rotate", status=503, error=error)
+        results = {entry["actor_name"]: entry["result"] for entry in await entries(api)}
+        assert results == {"anna": "Unknown", "ben": "Failed"}
