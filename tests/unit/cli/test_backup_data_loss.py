@@ -12,8 +12,7 @@ import pytest
 from cryptography.hazmat.primitives.asymmetric import ed25519, rsa
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 
-from acme_manager.cli import output_file
-from acme_manager.cli import pre_restore_backup
+from acme_manager.cli import output_file, pre_restore_backup
 from acme_manager.domain.cluster import formats
 from acme_manager.errors import Conflict
 from acme_manager.ring.storage_guard.identity import StorageIdentity, identity_to_json
