@@ -346,7 +346,8 @@ class _OpenApiOperationBuilder(msgspec.Struct, frozen=True):
 
     def _build_content_entry(self, shape: Any) -> tuple[str, Any]:
         if isinstance(shape, NonJsonMediaType):
-            return shape.value, {"schema": {"type": "object" if shape is CycloneDx else "string"}}
+            # The schema of an event stream describes each event.
+            return shape.value, {"schema": {"type": "object" if shape in {CycloneDx, EventStream} else "string"}}
         return "application/json", {"schema": self.schemas[shape]}
 
     def _build_problem_response(self, status: int) -> dict[str, Any]:
