@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import socket
 import subprocess
 import sys
 from collections.abc import AsyncIterator
@@ -29,15 +30,12 @@ async def probe(flags: Flags, port: int | str, host: str = "127.0.0.1") -> int:
 
 
 @asynccontextmanager
-async def answering(text: bytes | None) -> AsyncIterator[int]:
-    """Run a listener that responds with a fixed text, or never responds."""
+async def answering(text: bytes) -> AsyncIterator[int]:
+    """Run a listener that responds with a fixed text."""
 
     async def answer(stream: trio.SocketStream) -> None:
         await stream.receive_some()
-        if text is None:
-            await trio.sleep_forever()
-        else:
-            await stream.send_all(text)
+        await stream.send_all(text)
 
     async with trio.open_nursery() as nursery:
         (listener,) = await nursery.start(partial(trio.serve_tcp, answer, 0, host="127.0.0.1"))
@@ -89,18 +87,24 @@ async def test_rollout_probe_sends_no_request_that_the_server_refuses(settings: 
     [
         (b"HTTP/1.1 502 Bad Gateway\r\n\r\n", "answers HTTP/1.1 502 Bad Gateway"),
         (b"", "answers nothing"),
-        (None, "no answer at 127.0.0.1:"),
     ],
 )
 async def test_unexpected_or_missing_response_is_unhealthy(
-    answer: bytes | None, expected_message: str, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+    answer: bytes, expected_message: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    monkeypatch.setattr("acme_manager.cli.health._HEALTH_CHECK_TIMEOUT_SECONDS", 0.5)
     async with answering(answer) as port:
         assert await probe(Flags(), port) == 1
     printed = capsys.readouterr().out
     assert printed.startswith("unhealthy: ")
     assert expected_message in printed
+
+
+async def test_server_that_never_responds_is_unhealthy(monkeypatch, capsys):
+    monkeypatch.setattr("acme_manager.cli.health._HEALTH_CHECK_TIMEOUT_SECONDS", 0.5)
+    # Closing the listener resets the connection, so that the abandoned probe ends without trying TLS.
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        assert await probe(Flags(), listener.getsockname()[1]) == 1
+    assert capsys.readouterr().out.startswith("unhealthy: no answer at 127.0.0.1:")
 
 
 @pytest.mark.parametrize(
