@@ -178,7 +178,7 @@ def opened(
 def without_csr_checks():
     """Accept and sign any CSR that can be parsed, as releases without these checks did."""
     places = (
-        "domain.keys.reject_hidden_csr_names",
+        "domain.certificates.keys.reject_hidden_csr_names",
         "services.orders.driver.reject_hidden_csr_names",
         "services.preflight.validation.check_csr_for_private_ca",
         "issuance.pki_signing.check_csr_for_private_ca",

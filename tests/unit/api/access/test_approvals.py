@@ -129,5 +129,7 @@ async def test_requester_sees_decisions_in_the_audit_log_within_its_restrictions
             seen = [entry for entry in await entries(api, headers=reader) if entry["action"] != "approval.request"]
             assert sorted((entry["action"], entry["actor"]) for entry in seen) == expected
         by_team, _ = await entries(api, "?actor=team", shop)
+        assert by_team.pop("actor_name") == by_team["actor"]
+        assert "t-pay" not in by_team.pop("event") + by_team.pop("result")
         assert by_team.keys() == {"number", "at", "actor", "owner", "action", "object", "status", "detail"}
         assert await entries(api, "?q=t-pay", shop) == []
