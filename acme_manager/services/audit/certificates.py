@@ -125,9 +125,12 @@ class CertificateAudit:
 
     def record_key_read(self, certificate: Certificate, origin: AuditOrigin) -> None:
         """Record that a response of the API contains a certificate's private key."""
-        count_every_read = self._deps.context.settings.common.audit_key_reads
+        setting = self._deps.context.settings.common.audit_key_reads
+        if setting is False:
+            return
+        count_every_read = setting is True  # by default, only each credential's first read is recorded
         entry_id = _derive_entry_id(KEY_READ_ACTION, certificate.key, certificate.serial, origin.actor)
-        if count_every_read is False or (count_every_read is None and self._key_reads.get(entry_id)):
+        if not count_every_read and self._key_reads.get(entry_id):
             return
         entry = self._build_entry(KEY_READ_ACTION, certificate, origin)
         if count_every_read:
@@ -143,7 +146,7 @@ class CertificateAudit:
 
     def _build_entry(self, action: str, certificate: Certificate, origin: AuditOrigin, reason: str = "") -> AuditRecord:
         # Releases without the field `serial` keep only the detail.
-        facts = {
+        detail_fields = {
             origin.cause or "serial": certificate.serial,
             "issuer": certificate.actual_issuer,
             "reason": reason,
@@ -156,7 +159,7 @@ class CertificateAudit:
             object=certificate.key,
             serial=certificate.serial,
             names=" ".join(dict.fromkeys(names)),
-            detail=describe_field_changes(None, facts),
+            detail=describe_field_changes(None, detail_fields),
             **origin.to_entry_fields(),
         )
 

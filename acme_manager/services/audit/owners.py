@@ -43,9 +43,9 @@ class AuditObjectOwnerResolver:
     # An object name may come from an unauthenticated URL, so only existing objects have an owner.
 
     def _owner_of_certificate(self, key: str) -> str:
-        return (
-            (self._removed.get(key) or "") if self._state.certificates.get(key) is None else _owner_prefix_of_key(key)
-        )
+        if self._state.certificates.get(key) is None:
+            return self._removed.get(key) or ""
+        return _owner_prefix_of_key(key)
 
     def _owner_of_token(self, id: str) -> str:
         return self._tokens.get(id) or self._removed.get(id) or ""
