@@ -8,7 +8,7 @@ deletion.py.
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Collection, Container, Iterable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Collection, Container, Iterable, Sequence
 from contextlib import nullcontext, suppress
 from functools import partial
 from typing import Any, TypeVar
@@ -18,7 +18,6 @@ from msgspec.structs import replace
 
 from acme_manager.config.model import CommonConfig
 from acme_manager.domain.access.token import Scope, Token
-from acme_manager.domain.bulk_operations.operation import NO_REQUIREMENTS
 from acme_manager.domain.certificates.certificate import (
     CERTIFICATE_FIELDS,
     INTERNAL_TOKEN_HASH,
@@ -31,7 +30,6 @@ from acme_manager.domain.certificates.certificate import (
     is_server_certificate,
 )
 from acme_manager.domain.certificates.labels import apply_label_changes
-from acme_manager.domain.cluster import formats
 from acme_manager.domain.limits.sizes import MAX_LABELS_PER_CERTIFICATE, validate_field_sizes
 from acme_manager.domain.orders.causes import (
     REFUSED_KEY,
@@ -39,7 +37,7 @@ from acme_manager.domain.orders.causes import (
     clear_renewal_failures,
     record_renewal_failure,
 )
-from acme_manager.domain.renewal.plan import compute_renewal_date, get_validity_period
+from acme_manager.domain.renewal.plan import compute_renewal_date
 from acme_manager.domain.request_bodies import RenewParams, RevocationReason, parse_revocation_reason
 from acme_manager.domain.times import to_unix_milliseconds
 from acme_manager.errors import (
@@ -64,7 +62,6 @@ from acme_manager.services.preflight.validation import (
     check_token_may_modify,
     preparse_large_san_and_csr,
 )
-from acme_manager.services.runtime.dependencies import NodeDeps
 from acme_manager.services.runtime.jobs import CertificateJobSpec, Job
 
 T = TypeVar("T")
@@ -148,7 +145,7 @@ class CertificateService(CertificateReader):
     async def _prepare_request(self, caller: Token, params: CertificateParams) -> CertificateId:
         """Do the slow steps that precede the validation of a request or an update. Return the certificate's ID."""
         await preparse_large_san_and_csr(params)
-        id = _certificate_id_from_params(caller, params)
+        id = certificate_id_from_params(caller, params)
         await self.wait_until_request_can_be_validated(id)
         return id
 
@@ -201,7 +198,7 @@ class CertificateService(CertificateReader):
         self._state.require_loaded()
         if params.labels.count(",") >= MAX_LABELS_PER_CERTIFICATE:
             # A client that resends the labels from an earlier release needs the conflict, to continue with an update.
-            self._reject_existing_certificate(caller, _certificate_id_from_params(caller, params))
+            self._reject_existing_certificate(caller, certificate_id_from_params(caller, params))
         requested = check_certificate_params(caller, params, self._get_settings_for_caller(caller), self._deps.issuers)
         self._check_cluster_supports_settings(requested)
         self._reject_existing_certificate(caller, requested.id)
@@ -322,7 +319,7 @@ class CertificateService(CertificateReader):
     def validate_update_params(self, caller: Token, params: CertificateParams) -> Certificate:
         """Validate an update, and return the certificate that it requests."""
         self._state.require_loaded()
-        id = self.resolve_id(_certificate_id_from_params(caller, params))
+        id = self.resolve_id(certificate_id_from_params(caller, params))
         stored = self._state.certificates.get(id.key)
         if stored is not None and not caller.read_access.covers(stored):
             stored = None  # so that errors don't reveal that a hidden certificate exists
@@ -616,7 +613,7 @@ class CertificateService(CertificateReader):
             self._store.publish(stored)
 
 
-def _certificate_id_from_params(caller: Token, params: CertificateParams) -> CertificateId:
+def certificate_id_from_params(caller: Token, params: CertificateParams) -> CertificateId:
     """Return the ID of the caller's certificate that a request refers to."""
     return CertificateId(caller.username, params.issuer, params.domain, params.name)
 
@@ -644,122 +641,3 @@ def _choose_revocation_reason(
     if not revoke or (reason is None and operation_reason is not None):
         return operation_reason
     return RevocationReason.superseded if reason is None else reason
-
-
-_DUPLICATE_ORDER_WINDOW_MS = 3_600_000  # a client that repeats its order within this time gets the same certificate
-
-
-@attrs.frozen(kw_only=True, eq=False, repr=False)
-class AcmeClientOrders:
-    """Orders certificates with the keys of ACME clients."""
-
-    deps: NodeDeps
-    certificates: CertificateService
-    issuing: IssuanceService
-    limits: OrderRateLimiter
-
-    async def issue_for_client(
-        self,
-        caller: Token,
-        params: CertificateParams,
-        *,
-        account: str,
-        order: str,
-        client: str = "",
-        replaces: str = "",
-        not_after: int = 0,
-    ) -> StoredCertificate:
-        """Issue a new certificate, or the next version, for the order of an ACME client, with the client's CSR.
-
-        `replaces` is the serial number of the certificate that the client says it replaces. `not_after` is the
-        requested expiry, in Unix milliseconds.
-
-        Repeated calls for one order yield one certificate from the CA. If an earlier order for the same names is in
-        progress, the call joins it, and the CA gets the latest CSR: the result may have the key of another call.
-
-        Raises the errors of CertificateService.request, except CertificateExists.
-        """
-        await preparse_large_san_and_csr(params)
-        acme_fields: dict[str, Any] = {"acme_account": account, "acme_order": order, "acme_client": client}
-        if self.deps.ring.get_data_format() >= formats.REVOCATIONS:
-            acme_fields["acme_replaces"] = replaces
-        if self.deps.ring.get_data_format() >= formats.EXACT_EXPIRY:
-            acme_fields["acme_not_after"] = not_after
-        return await self.certificates.validate_and_run(
-            _certificate_id_from_params(caller, params),
-            partial(self._build_client_order_work, caller, params, acme_fields),
-        )
-
-    def check_rate_limits(self, caller: Token, requested: Certificate, *, fetched: bool) -> None:
-        """Raise RateLimited if `common.rate_limit_*` would forbid the client's order now.
-
-        An order in progress has already been counted. No new order is needed either if the last certificate was not
-        `fetched`: the client missed the response and is retrying.
-        """
-        if (
-            fetched
-            and not self.deps.jobs.is_running(requested.id.key)
-            and self.issuing.open_orders.get_record(requested.id) is None
-        ):
-            self.limits.check(caller, requested)
-
-    def list_in_progress(self) -> list[Certificate]:
-        """As the leader, return the certificates of ACME clients that have an open order at a CA."""
-        return [
-            record.certificate for record in self.issuing.open_orders.records.values() if record.certificate.acme_order
-        ]
-
-    def _build_client_order_work(
-        self, caller: Token, params: CertificateParams, acme_fields: Mapping[str, Any]
-    ) -> CertificateJobSpec[StoredCertificate]:
-        issuing = self.issuing
-        state = self.deps.state
-        state.require_loaded()
-        current = state.certificates.get(_certificate_id_from_params(caller, params).key)
-        requested = check_certificate_params(
-            caller, params, self.deps.context.settings.common, self.deps.issuers, current
-        )
-        requested = replace(requested, **acme_fields)
-        self.certificates.authorization.authorize_certificate(caller, requested, request_approval=True)
-        revoke_reason = None
-        if current is not None:
-            revoke_reason = state.bulk_revocation_reason_for(current)
-            requirements = state.bulk_requirements_for(current)
-            successor = replace(
-                changes.copy_editable_metadata(current, requested), renewal_count=current.renewal_count + 1
-            )
-            requested = changes.apply_issuer_move(successor, current, requirements)
-            check_csr_has_new_key(requirements, requested, current)
-        order_work = self.certificates.build_order_work(
-            caller, requested, revoke=revoke_reason, reason="ordered by an ACME client"
-        )
-
-        async def issue_unless_duplicate(job: Job[StoredCertificate]) -> StoredCertificate:
-            latest = state.certificates.get(requested.id.key)
-            if latest is not None and self._already_fulfills_order(latest, requested):
-                return await issuing.store.read(latest.id)
-            try:
-                return await order_work.run(job)
-            finally:
-                issuing.open_orders.latest_client_requests.pop(requested.id.key, None)
-
-        issuing.open_orders.latest_client_requests[requested.id.key] = requested
-        return attrs.evolve(order_work, run=issue_unless_duplicate, supersedes=True)
-
-    def _already_fulfills_order(self, current: Certificate, requested: Certificate) -> bool:
-        """Return True if the current certificate fulfills the order, which was repeated or whose leader has died.
-
-        A client that missed the response orders again with the same key. A client that names the certificate as
-        replaced has received it. A client that orders late in the lifetime needs a new one: some certificates are valid
-        for less than an hour.
-        """
-        if current.acme_order == requested.acme_order:
-            return True
-        if requested.acme_replaces and requested.acme_replaces == current.serial:
-            return False
-        now = self.deps.clock.now()
-        validity = get_validity_period(current)
-        is_recent = abs(to_unix_milliseconds(now) - current.issued_at) < _DUPLICATE_ORDER_WINDOW_MS
-        is_fresh = is_recent and validity is not None and now < validity.ari_deadline
-        is_repeated = is_fresh and changes.is_same_client_request(current, requested)
-        return is_repeated and self.deps.state.bulk_requirements_for(current) == NO_REQUIREMENTS

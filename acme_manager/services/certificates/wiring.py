@@ -10,7 +10,8 @@ from acme_manager.services.activity.host_reports import HostReportRegistry
 from acme_manager.services.audit.log import AuditLog
 from acme_manager.services.certificate_store.shared_names import SharedNameMonitor
 from acme_manager.services.certificates.abandoned_attempts import AbandonedAttemptResolver
-from acme_manager.services.certificates.actions import AcmeClientOrders, CertificateService
+from acme_manager.services.certificates.acme_client_orders import AcmeClientOrders
+from acme_manager.services.certificates.actions import CertificateService
 from acme_manager.services.certificates.choices import RequestChoiceService
 from acme_manager.services.certificates.cleanup import CleanupScanner, StorageCleanup, cleanup_rules_from_flags
 from acme_manager.services.certificates.deleted_counts import DeletedCertificateCounter
