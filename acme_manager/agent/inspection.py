@@ -33,10 +33,11 @@ from acme_manager.agent.planning.safety_checks import may_affect_other_hosts, wo
 from acme_manager.agent.server.errors import ServerRejectedRequest, ServerUnavailable
 from acme_manager.agent.server.report import get_reported_host_name, list_other_hosts_using_certificate
 from acme_manager.agent.state.model import ConfigListing
-from acme_manager.agent.verification.probe import parse_probe_target, verify_served_certificate
+from acme_manager.agent.verification.probe import verify_served_certificate
 from acme_manager.agent.verification.service_config import find_config_file_referencing
 from acme_manager.agent.verification.verifier import CHECK_TIMEOUT_SECONDS, DeploymentVerifier
 from acme_manager.errors import ConfigInvalid
+from acme_manager.tls_probe.target import parse_probe_target
 
 
 def add_local_host_state(

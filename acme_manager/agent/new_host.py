@@ -13,8 +13,9 @@ from acme_manager.agent.server.client import HostEnrollment, open_server_client
 from acme_manager.agent.server.credentials import RenewedTokenStore, build_enrollment_connection_settings
 from acme_manager.agent.server.errors import ServerRejectedRequest
 from acme_manager.agent.server.report import get_reported_host_name
-from acme_manager.agent.verification.probe import parse_probe_target, verify_served_certificate
+from acme_manager.agent.verification.probe import verify_served_certificate
 from acme_manager.errors import NotAuthenticated
+from acme_manager.tls_probe.target import parse_probe_target
 
 __all__ = ["HostEnrollment", "is_certificate_served", "submit_enrollment_token"]
 

@@ -19,7 +19,7 @@ from acme_manager.agent.run import COMMAND_FAILED, EMPTY_CONFIGURATION, INCOMPLE
 from acme_manager.agent.state.model import AgentState, DestinationDeliveryState
 from acme_manager.agent.tables import StatusRow, build_status_row, days_until, print_certificate_table
 from acme_manager.agent.trust_store import find_most_urgent_crls, format_crl_expiry_warning, trust_files_identity
-from acme_manager.agent.verification.probe import LeafCertificate, TlsProbeResult
+from acme_manager.agent.verification.probe import TlsProbeResult
 from acme_manager.agent.verification.verifier import DeploymentVerificationResult
 from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.certificates.names import parse_identifier
@@ -28,6 +28,7 @@ from acme_manager.domain.hosts.installed_crl import InstalledCrl
 from acme_manager.domain.hosts.verification import ServedNameStatus
 from acme_manager.domain.times import format_utc_time
 from acme_manager.errors import InvalidRequest
+from acme_manager.tls_probe.leaf import LeafCertificate
 from acme_manager.util.pki_files import PkiFile
 
 _THIS_HOST = "this host"  # the subject of problems that concern no single certificate

@@ -17,7 +17,6 @@ from typing import Annotated, Any
 import attrs
 from msgspec.structs import asdict
 
-from acme_manager.agent.verification.probe import parse_probe_target
 from acme_manager.config import readers
 from acme_manager.config.schema import register_required_keys, register_section
 from acme_manager.config.vault import VaultConfig
@@ -40,6 +39,7 @@ from acme_manager.domain.hosts.host_report import validate_host_name
 from acme_manager.domain.times import parse_prometheus_duration
 from acme_manager.errors import InvalidRequest
 from acme_manager.plugin_runner import locate_shipped_plugin
+from acme_manager.tls_probe.target import parse_probe_target
 
 FILE_REFERENCE_PREFIX = "file:"  # marks a value in `env` as the path of a file that contains the value
 MODE_SETTINGS = ("certificate_dir_perm", "certificate_file_perm", "certificate_keyfile_perm")

@@ -39,12 +39,7 @@ from acme_manager.agent.state.model import (
     DestinationDeliveryState,
     destination_delivery_key,
 )
-from acme_manager.agent.verification.probe import (
-    RELOAD_WAIT_SECONDS,
-    TlsProbeResult,
-    parse_probe_target,
-    verify_served_certificate,
-)
+from acme_manager.agent.verification.probe import RELOAD_WAIT_SECONDS, TlsProbeResult, verify_served_certificate
 from acme_manager.agent.verification.verifier import CHECK_TIMEOUT_SECONDS, make_unverified_result
 from acme_manager.domain.certificates.chain import PemBundle
 from acme_manager.domain.certificates.keys import hash_pem_text, parse_leaf_certificate
@@ -52,6 +47,7 @@ from acme_manager.errors import AcmeManagerError, OrderInProgress
 from acme_manager.plugin_runner import (
     PluginRunner,
 )
+from acme_manager.tls_probe.target import parse_probe_target
 from acme_manager.util.concurrency import KeyedLocks, map_concurrently
 
 _log = structlog.get_logger(__name__)

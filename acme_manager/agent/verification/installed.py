@@ -8,7 +8,7 @@ from datetime import datetime
 
 import msgspec
 
-from acme_manager.agent.verification.probe import LeafCertificate, list_hostnames_to_probe
+from acme_manager.agent.verification.probe import list_hostnames_to_probe
 from acme_manager.domain.hosts.verification import (
     ServedNameStatus,
     classify_served_certificate,
@@ -16,6 +16,7 @@ from acme_manager.domain.hosts.verification import (
     get_covering_wildcard,
     is_name_covered,
 )
+from acme_manager.tls_probe.leaf import LeafCertificate
 from acme_manager.util.clock import SystemClock
 
 _MAX_CERTIFICATES_TO_PROBE_EVERYWHERE = 10

@@ -22,7 +22,7 @@ import msgspec
 import structlog
 import trio
 
-from acme_manager.agent.verification.probe import ProbeTarget
+from acme_manager.tls_probe.target import ProbeTarget
 
 _log = structlog.get_logger(__name__)
 

@@ -1,50 +1,21 @@
-"""Checks with a TLS handshake which certificate a server serves, even if the server then rejects the client.
-
-A server may have a certificate for each key type, and chooses by the client's preferences. A probe can therefore
-request a key type.
-"""
+"""Verifies that a server serves the expected certificate, for each of its names and at each of its addresses."""
 
 from __future__ import annotations
 
-import ctypes
 import re
 import socket
-import ssl
-import subprocess
-import sys
-from _ssl import ENCODING_DER
-from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from contextlib import suppress
 from datetime import datetime
 from functools import partial
-from ipaddress import ip_address
-from pathlib import Path
-from typing import TypeVar
-from urllib.parse import urlsplit
 
 import msgspec
 import trio
-from cryptography import x509
-from cryptography.hazmat.primitives.hashes import SHA256
-from cryptography.hazmat.primitives.serialization import Encoding
-from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
-from cryptography.x509.oid import PublicKeyAlgorithmOID as Key
 from msgspec.structs import replace
 
-from acme_manager.agent.verification.starttls import (
-    SINGLE_CERTIFICATE_PROTOCOLS,
-    STARTTLS_PROTOCOLS,
-    ProbeInconclusive,
-    TlsHandshakeRefused,
-    TlsUnavailable,
-    close_session_gracefully,
-    start_tls,
-)
 from acme_manager.domain.certificates.keys import hash_pem_text
 from acme_manager.domain.certificates.names import normalize_name
-from acme_manager.domain.discovery.pem_files import EXTENSION_PARSE_ERRORS
 from acme_manager.domain.hosts.verification import (
-    CertificateProperties,
     ServedNameStatus,
     classify_served_certificate,
     is_name_covered,
@@ -52,215 +23,24 @@ from acme_manager.domain.hosts.verification import (
 )
 from acme_manager.domain.text.name_lists import format_truncated_name_list
 from acme_manager.domain.times import format_utc_time
-from acme_manager.errors import InvalidRequest
-from acme_manager.net.errors import describe_connection_error
-from acme_manager.net.tls import create_unverified_tls_context
+from acme_manager.tls_probe.handshake import ATTEMPT_TIMEOUT_SECONDS, fetch_served_certificate, is_ip_address
+from acme_manager.tls_probe.leaf import LeafCertificate
+from acme_manager.tls_probe.starttls import (
+    SINGLE_CERTIFICATE_PROTOCOLS,
+    ProbeInconclusive,
+    TlsHandshakeRefused,
+    TlsUnavailable,
+)
+from acme_manager.tls_probe.target import ProbeTarget
 from acme_manager.util.clock import SystemClock
 from acme_manager.util.concurrency import map_concurrently
-from acme_manager.util.files import MemoryFiles
-
-_RSA = "RSA"
-_ECDSA = "ECDSA"
-_KEY_TYPE_BY_OID = {Key.RSAES_PKCS1_v1_5: _RSA, Key.RSASSA_PSS: _RSA, Key.EC_PUBLIC_KEY: _ECDSA}
-_SIGNATURE_ALGORITHMS = {
-    _RSA: ":".join(f"{scheme}+SHA{size}" for size in (256, 384, 512) for scheme in ("RSA-PSS", "RSA")),
-    _ECDSA: "ECDSA+SHA256:ECDSA+SHA384:ECDSA+SHA512",
-}
-_OPENSSL_CONFIG_TEMPLATE = """
-openssl_conf = all
-[all]
-ssl_conf = ssl
-[ssl]
-system_default = contexts
-[contexts]
-SignatureAlgorithms = {}
-"""
-_MISSING_CHAIN_MESSAGE = (
-    "sends the certificate without its intermediate CA certificate, so many clients reject the connection. Set "
-    "`bundle: true` on the certificate to get both in one file"
-)
-
-
-class LeafCertificate(CertificateProperties, frozen=True):
-    """A certificate that is installed or served. `key_type` is RSA or ECDSA, or empty for other keys."""
-
-    pem: str = ""
-    lacks_intermediate: bool = False  # served without its issuer's certificate; if installed: needs none
-    client_only: bool = False  # its extended key usage excludes servers
-
-    @classmethod
-    def from_certificate(cls, certificate: x509.Certificate) -> LeafCertificate:
-        """Return the leaf for a parsed certificate."""
-        return cls(
-            fingerprint=certificate.fingerprint(SHA256()),
-            serial=f"{certificate.serial_number:x}",
-            names=_extract_certificate_names(certificate),
-            key_type=_KEY_TYPE_BY_OID.get(certificate.public_key_algorithm_oid, ""),
-            begins=certificate.not_valid_before_utc,
-            ends=certificate.not_valid_after_utc,
-            issuer=_format_x509_name(certificate.issuer, NameOID.ORGANIZATION_NAME),
-            self_signed=certificate.issuer == certificate.subject,
-            pem=certificate.public_bytes(Encoding.PEM).decode(),
-            client_only=_is_client_only(certificate),
-        )
-
-    @classmethod
-    def from_pem_chain(cls, pem: str) -> LeafCertificate:
-        """Return the leaf for an installed certificate with its chain (PEM). Raises ValueError."""
-        leaf, *chain = x509.load_pem_x509_certificates(pem.encode())
-        return replace(
-            cls.from_certificate(leaf),
-            lacks_intermediate=all(ca_certificate.issuer == ca_certificate.subject for ca_certificate in chain),
-        )
-
-    def describe_missing_chain(self, served: LeafCertificate, server: object) -> str:
-        """Return a warning if `server` serves this installed certificate without its intermediate; otherwise ""."""
-        return f"{server} {_MISSING_CHAIN_MESSAGE}" if served.lacks_intermediate and not self.lacks_intermediate else ""
-
-
-def _extract_certificate_names(certificate: x509.Certificate) -> frozenset[str]:
-    """Return the subject alternative names. Without any, return the common name, which some clients still accept."""
-    try:
-        alternatives = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
-    except (x509.ExtensionNotFound, ValueError, *EXTENSION_PARSE_ERRORS):
-        return frozenset({_format_x509_name(certificate.subject, NameOID.COMMON_NAME).lower()})
-    return frozenset(str(name.value).lower() for name in alternatives)
-
-
-def _format_x509_name(name: x509.Name, preferred: x509.ObjectIdentifier) -> str:
-    attributes = name.get_attributes_for_oid(preferred)
-    return str(attributes[0].value) if attributes else name.rfc4514_string()
-
-
-def _is_client_only(certificate: x509.Certificate) -> bool:
-    try:
-        usages = certificate.extensions.get_extension_for_class(x509.ExtendedKeyUsage).value
-    except (x509.ExtensionNotFound, ValueError, *EXTENSION_PARSE_ERRORS):
-        return False
-    return set(usages) == {ExtendedKeyUsageOID.CLIENT_AUTH}
-
-
-async def fetch_leaf_by_handshake(
-    connection: trio.SocketStream, server_name: str | None, protocol: str, key_type: str = ""
-) -> LeafCertificate:
-    """Return the leaf that a server presents. With `key_type`, request that key type, using at most TLS 1.2.
-
-    Raises Trio's errors if the server presents no certificate.
-    """
-    tls = trio.SSLStream(
-        connection, _build_permissive_tls_context(key_type), server_hostname=server_name, https_compatible=True
-    )
-    # The public API for this needs Python 3.13 and a successful handshake.
-    get_chain = tls._ssl_object._sslobj.get_unverified_chain  # type: ignore[attr-defined]  # noqa: SLF001
-    try:
-        await tls.do_handshake()
-    except trio.BrokenResourceError:
-        if not get_chain():
-            raise
-    else:
-        await close_session_gracefully(tls, protocol)
-    der, *chain = (certificate.public_bytes(ENCODING_DER) for certificate in get_chain())
-    leaf = x509.load_der_x509_certificate(der)
-    return replace(
-        LeafCertificate.from_certificate(leaf),
-        lacks_intermediate=not any(leaf.issuer.public_bytes() in chain_der for chain_der in chain),
-    )
-
-
-async def fetch_leaf_for_key_type_in_subprocess(
-    connection: trio.SocketStream, server_name: str | None, key_type: str
-) -> LeafCertificate | None:
-    """Return the server's leaf for a key type, also with TLS 1.3, or None if it has no such certificate.
-
-    Raises OSError if the key type can't be requested, for example because OpenSSL ignores its configuration file.
-    """
-    program = Path(__file__).with_name("handshake_program.py")
-    with MemoryFiles() as files:
-        openssl_config = files.create_file(_OPENSSL_CONFIG_TEMPLATE.format(_SIGNATURE_ALGORITHMS[key_type]).encode())
-        completed = await trio.run_process(
-            [sys.executable, "-IS", str(program), server_name or ""],
-            stdin=connection.socket.fileno(),
-            capture_stdout=True,
-            stderr=subprocess.DEVNULL,
-            env={"OPENSSL_CONF": openssl_config},
-            pass_fds=files.descriptors,
-            check=False,
-        )
-    leaf = (
-        LeafCertificate.from_certificate(x509.load_der_x509_certificate(completed.stdout)) if completed.stdout else None
-    )
-    if completed.returncode or (leaf is not None and leaf.key_type != key_type):
-        raise OSError(f"{program.name} could not request the {key_type} certificate")
-    return leaf
-
-
-def _build_permissive_tls_context(key_type: str) -> ssl.SSLContext:
-    """Return a context that accepts any protocol version and cipher: the server only has to send its certificate."""
-    context = create_unverified_tls_context()
-    context.minimum_version = ssl.TLSVersion.MINIMUM_SUPPORTED
-    if key_type:
-        context.maximum_version = ssl.TLSVersion.TLSv1_2  # up to which the cipher suites determine the type
-    ciphers = f"a{key_type}" if key_type else "DEFAULT"
-    context.set_ciphers(f"{ciphers}:@SECLEVEL=0")
-    return context
-
-
-T = TypeVar("T")
 
 RELOAD_WAIT_SECONDS = 10.0  # for a reloaded service, or a device after a deployment, to serve a new certificate
-_ATTEMPT_TIMEOUT_SECONDS = 5.0  # to connect, and again for the handshake
-_GREETING_TIMEOUT_SECONDS = 60.0  # before STARTTLS: servers may look up the client, or delay it on purpose
-_PROTOCOL_BY_IMPLICIT_TLS_PORT = {465: "smtp", 990: "ftp", 993: "imap", 995: "pop3"}
-_CLONE_NEWNET = 0x40000000  # for setns(2)
-_NO_TLS_REASONS = {"WRONG_VERSION_NUMBER", "HTTP_REQUEST", "UNKNOWN_PROTOCOL"}  # OpenSSL's codes for plain text
-_NO_TLS = "no TLS"
 _OVERDUE_LIFETIME_DIVISOR = 10  # with a tenth of its lifetime left, a certificate is long overdue for renewal
 _MAX_NAMES_PER_CHECK = 25
 _WILDCARD_LABELS = ("www", "acme-manager-check")  # a site that often exists, and a name that has no site of its own
 _DNS_NAME = re.compile(r"(\*\.)?([a-z0-9_-]{1,63}\.)*[a-z0-9_-]{1,63}")
 INITIAL_RETRY_DELAY_SECONDS = 1.0  # doubles each time, because servers ban clients that fail too often
-
-
-class ProbeTarget(msgspec.Struct, frozen=True, kw_only=True):
-    """A server to probe, as in `check: host:port[/protocol]`. Without a protocol, the connection starts with TLS."""
-
-    host: str
-    port: int
-    protocol: str = ""
-    network_namespace: Path | None = None  # of a container on this host
-    address: str = ""  # one of the host's IP addresses; empty: any
-
-    @property
-    def application_protocol(self) -> str:
-        """The protocol that follows the handshake, if known. It determines how the probe ends the session."""
-        return self.protocol or _PROTOCOL_BY_IMPLICIT_TLS_PORT.get(self.port, "")
-
-    def __str__(self) -> str:
-        host = f"[{self.host}]" if ":" in self.host else self.host
-        address_suffix = f" at {self.address}" if self.address not in {"", self.host} else ""
-        return f"{host}:{self.port}{self.protocol and '/'}{self.protocol}{address_suffix}"
-
-
-def parse_probe_target(text: str) -> ProbeTarget:
-    """Parse the value of `check`. Raises InvalidRequest."""
-    host_and_port, _, protocol = text.partition("/")
-    try:
-        parts = urlsplit(f"//{host_and_port}")
-        host = parts.hostname
-        port = parts.port
-    except ValueError:
-        host = port = None
-    if not host or not port or "@" in host_and_port:
-        raise InvalidRequest(
-            f"'{text}' is not in the form host:port[/protocol], as in 'localhost:443' or '[::1]:25/smtp'", "check"
-        )
-    if protocol and protocol not in STARTTLS_PROTOCOLS:
-        raise InvalidRequest(
-            f"'{protocol}' is not a supported STARTTLS protocol: use one of {', '.join(STARTTLS_PROTOCOLS)}, or omit "
-            "the protocol for plain TLS",
-            "check",
-        )
-    return ProbeTarget(host=host, port=port, protocol=protocol)
 
 
 class TlsProbeResult(msgspec.Struct, frozen=True, kw_only=True):
@@ -300,7 +80,7 @@ def list_hostnames_to_probe(names: Iterable[str], taken_names: Collection[str] =
 
     A wildcard stands for sample names below it, except for `taken_names`, which belong to other certificates.
     """
-    dns_names = sorted(name for name in names if _DNS_NAME.fullmatch(name) and not _is_ip_address(name))
+    dns_names = sorted(name for name in names if _DNS_NAME.fullmatch(name) and not is_ip_address(name))
     exact = [name for name in dns_names if not name.startswith("*")]
     wildcards = [name for name in dns_names if name.startswith("*")]
     samples = [wildcard.replace("*", label) for wildcard in wildcards for label in _WILDCARD_LABELS]
@@ -361,55 +141,6 @@ def _build_probe_expectation(
     return _ProbeExpectation(leaf=leaf, names=names[:limit], required_name=required_name, neighbors=neighbors, now=now)
 
 
-async def fetch_served_certificate(check: ProbeTarget, name: str, key_type: str = "") -> LeafCertificate:
-    """Return the certificate that a client gets for a name; with `key_type`, a client that accepts only such keys.
-
-    Raises ProbeInconclusive, or TlsUnavailable with the reason if the client gets no certificate.
-    """
-    try:
-        if key_type:
-            return await _fetch_certificate_for_key_type(check, name, key_type)
-        return await _connect_and_handshake(
-            check, name, partial(fetch_leaf_by_handshake, protocol=check.application_protocol)
-        )
-    except trio.TooSlowError:
-        raise TlsUnavailable(f"no answer within {_ATTEMPT_TIMEOUT_SECONDS:.0f} s") from None
-    except trio.BrokenResourceError as error:
-        description = _describe_probe_error(error)
-        if description == _NO_TLS:
-            raise TlsUnavailable(description) from error
-        raise TlsHandshakeRefused(description) from error
-    except (OSError, ValueError) as error:
-        raise TlsUnavailable(_describe_probe_error(error)) from error
-
-
-async def _fetch_certificate_for_key_type(check: ProbeTarget, name: str, key_type: str) -> LeafCertificate:
-    if check.protocol == "mysql":  # MySQL has one certificate, and blocks hosts whose handshakes fail
-        raise TlsHandshakeRefused(
-            f"MySQL can serve only one certificate, so the agent can't verify an additional {key_type} certificate "
-            "on it. Remove the MySQL 'check' from the certificate that MySQL does not use"
-        )
-    with suppress(trio.BrokenResourceError):
-        return await _connect_and_handshake(
-            check, name, partial(fetch_leaf_by_handshake, protocol=check.application_protocol, key_type=key_type)
-        )
-    try:  # the server may offer only TLS 1.3
-        leaf = await _connect_and_handshake(
-            check, name, partial(fetch_leaf_for_key_type_in_subprocess, key_type=key_type)
-        )
-    except (trio.TooSlowError, OSError) as error:
-        raise ProbeInconclusive(
-            "the server's default certificate has a different key type, and the agent could not request the "
-            f"{key_type} certificate"
-        ) from error
-    if leaf is None:
-        raise TlsHandshakeRefused(
-            f"the checked service has no {key_type} certificate: add the certificate to the service's configuration, "
-            "then reload the service"
-        )
-    return leaf
-
-
 async def _verify_all_addresses(check: ProbeTarget, expectation: _ProbeExpectation) -> TlsProbeResult:
     """Verify a server as a visitor reaches it, and then at each of its addresses.
 
@@ -417,7 +148,7 @@ async def _verify_all_addresses(check: ProbeTarget, expectation: _ProbeExpectati
     """
     targets = [check]
     if check.network_namespace is None:
-        with suppress(OSError, ValueError), trio.move_on_after(_ATTEMPT_TIMEOUT_SECONDS):
+        with suppress(OSError, ValueError), trio.move_on_after(ATTEMPT_TIMEOUT_SECONDS):
             address_infos = await trio.socket.getaddrinfo(check.host, check.port, type=socket.SOCK_STREAM)
             targets = [replace(check, address=str(address[0])) for *_, address in address_infos]
     if len(targets) == 1:
@@ -514,73 +245,3 @@ def _evaluate_served_certificate(
         fingerprint=hash_pem_text(served.pem),
         not_after=served.ends,
     )
-
-
-async def _connect_and_handshake(
-    check: ProbeTarget, name: str, handshake: Callable[[trio.SocketStream, str | None], Awaitable[T]]
-) -> T:
-    """Connect, negotiate STARTTLS if needed, and call `handshake`.
-
-    Raises ProbeInconclusive, TlsUnavailable and Trio's errors.
-    """
-    with trio.fail_after(_ATTEMPT_TIMEOUT_SECONDS):
-        connection = await open_tcp_connection(check)
-    async with connection:
-        server_name = _to_sni_hostname(name)
-        if check.protocol:
-            with trio.move_on_after(_GREETING_TIMEOUT_SECONDS) as greeting:
-                await start_tls(connection, check.protocol, server_name or name)
-            if greeting.cancelled_caught:
-                raise ProbeInconclusive(f"the server sent no greeting within {_GREETING_TIMEOUT_SECONDS:.0f} s")
-        with trio.fail_after(_ATTEMPT_TIMEOUT_SECONDS):
-            return await handshake(connection, server_name)
-
-
-async def open_tcp_connection(check: ProbeTarget) -> trio.SocketStream:
-    """Connect to a probe target, from inside its network namespace if it is a container. Raises OSError."""
-    if check.network_namespace is None:
-        return await trio.open_tcp_stream(check.address or check.host, check.port)
-    connection = trio.socket.from_stdlib_socket(
-        await trio.to_thread.run_sync(_create_socket_in_namespace, check.network_namespace, check.host)
-    )
-    try:
-        await connection.connect((check.host, check.port))
-    except BaseException:
-        connection.close()
-        raise
-    return trio.SocketStream(connection)
-
-
-def _create_socket_in_namespace(namespace: Path, host: str) -> socket.socket:
-    """Create a socket in another network namespace. Only the calling thread enters it, and leaves it again."""
-    libc = ctypes.CDLL(None, use_errno=True)
-    with open("/proc/thread-self/ns/net", "rb") as original, namespace.open("rb") as target:  # noqa: PTH123 the same in both
-        if libc.setns(target.fileno(), _CLONE_NEWNET):
-            raise OSError(ctypes.get_errno(), "can't enter the container's network namespace")
-        try:
-            return socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET)
-        finally:
-            libc.setns(original.fileno(), _CLONE_NEWNET)
-
-
-def _to_sni_hostname(name: str) -> str | None:
-    """Return the server name to send. Addresses and URIs are not sent (RFC 6066, 3)."""
-    if _is_ip_address(name) or "://" in name:
-        return None
-    return name.encode("idna").decode() or None
-
-
-def _is_ip_address(name: str) -> bool:
-    try:
-        ip_address(name)
-    except ValueError:
-        return False
-    return True
-
-
-def _describe_probe_error(error: BaseException) -> str:
-    """Describe the TLS or system error that Trio's exception wraps."""
-    cause = error.__cause__
-    if isinstance(cause, ssl.SSLError):
-        return _NO_TLS if cause.reason in _NO_TLS_REASONS else f"TLS handshake failed: {cause.reason or cause}"
-    return f"no answer: {describe_connection_error(error) or type(error).__name__}"

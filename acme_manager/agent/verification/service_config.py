@@ -14,9 +14,9 @@ from contextlib import suppress
 from pathlib import Path
 from threading import Thread
 
-from acme_manager.agent.verification.probe import LeafCertificate
 from acme_manager.domain.discovery.pem_files import find_leaf_certificates
 from acme_manager.domain.hosts.host_report import MAX_UNMANAGED_CERTIFICATES
+from acme_manager.tls_probe.leaf import LeafCertificate
 
 _CONFIG_ROOT = Path("/etc")
 _CERTIFICATE_PATH_PATTERN = re.compile(rb"(?<![\w.@+/-])(?:/[\w.@+-]{1,99}){1,20}\.(?:pem|crt|cer|cert)\b")

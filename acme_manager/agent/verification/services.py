@@ -19,16 +19,17 @@ from msgspec.structs import replace
 from acme_manager.agent.server.report import get_reported_host_name
 from acme_manager.agent.verification.installed import InstalledCertificateIndex, ServedCertificateMatch
 from acme_manager.agent.verification.listeners import LocalServiceId, TcpListener, find_tcp_listeners
-from acme_manager.agent.verification.probe import LeafCertificate, fetch_served_certificate, open_tcp_connection
-from acme_manager.agent.verification.starttls import (
+from acme_manager.domain.hosts.host_report import MAX_NAMES_CHARACTERS, MAX_UNMANAGED_CERTIFICATES, UnmanagedCertificate
+from acme_manager.domain.hosts.verification import ServedNameStatus, is_name_covered, shares_name
+from acme_manager.domain.times import SECONDS_PER_DAY, format_rfc3339
+from acme_manager.tls_probe.handshake import fetch_served_certificate, open_tcp_connection
+from acme_manager.tls_probe.leaf import LeafCertificate
+from acme_manager.tls_probe.starttls import (
     SINGLE_CERTIFICATE_PROTOCOLS,
     ProbeInconclusive,
     TlsHandshakeRefused,
     TlsUnavailable,
 )
-from acme_manager.domain.hosts.host_report import MAX_NAMES_CHARACTERS, MAX_UNMANAGED_CERTIFICATES, UnmanagedCertificate
-from acme_manager.domain.hosts.verification import ServedNameStatus, is_name_covered, shares_name
-from acme_manager.domain.times import SECONDS_PER_DAY, format_rfc3339
 from acme_manager.util.concurrency import map_concurrently, run_folder_io_in_thread
 
 _STARTTLS_PROTOCOL_BY_PORT = {

@@ -27,9 +27,7 @@ from acme_manager.agent.verification.listeners import CertificateFileAccessMonit
 from acme_manager.agent.verification.probe import (
     INITIAL_RETRY_DELAY_SECONDS,
     RELOAD_WAIT_SECONDS,
-    LeafCertificate,
     TlsProbeResult,
-    parse_probe_target,
     verify_served_certificate,
 )
 from acme_manager.agent.verification.service_config import UnmanagedCertificateScanner
@@ -37,6 +35,8 @@ from acme_manager.agent.verification.services import LocalServiceProber, ServedC
 from acme_manager.domain.hosts.verification import ServedNameStatus, is_name_covered
 from acme_manager.domain.text.name_lists import format_truncated_name_list
 from acme_manager.domain.times import format_utc_time
+from acme_manager.tls_probe.leaf import LeafCertificate
+from acme_manager.tls_probe.target import parse_probe_target
 from acme_manager.util.concurrency import map_concurrently, run_folder_io_in_thread
 
 _log = structlog.get_logger(__name__)

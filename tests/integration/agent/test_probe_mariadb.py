@@ -7,8 +7,9 @@ from pathlib import Path
 import pytest
 import trio
 
-from acme_manager.agent.verification.probe import ProbeTarget, fetch_served_certificate
-from acme_manager.agent.verification.starttls import ProbeInconclusive, TlsUnavailable
+from acme_manager.tls_probe.handshake import fetch_served_certificate
+from acme_manager.tls_probe.starttls import ProbeInconclusive, TlsUnavailable
+from acme_manager.tls_probe.target import ProbeTarget
 from tests.parts.hosts import why_no_hosts
 from tests.parts.program import Program, find_program, free_port
 
@@ -35,7 +36,7 @@ async def test_probes_do_not_get_the_host_blocked(tmp_path: Path, monkeypatch: p
     async def listens() -> None:
         await (await trio.open_tcp_stream(check.host, check.port)).aclose()
 
-    monkeypatch.setattr("acme_manager.agent.verification.probe.open_tcp_connection", connect)
+    monkeypatch.setattr("acme_manager.tls_probe.handshake.open_tcp_connection", connect)
     mariadb.start()
     try:
         await mariadb.ready(listens)

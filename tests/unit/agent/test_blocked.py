@@ -19,7 +19,7 @@ from acme_manager.agent.run import COMMAND_FAILED, INCOMPLETE, OK
 from acme_manager.agent.subcommands import AgentSubcommands
 from acme_manager.agent.verification import services
 from acme_manager.agent.verification.listeners import LocalServiceId, TcpListener
-from acme_manager.agent.verification.probe import LeafCertificate
+from acme_manager.tls_probe.leaf import LeafCertificate
 from tests.parts.program import PATIENCE
 from tests.unit.agent.world import Host, host
 

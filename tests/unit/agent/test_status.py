@@ -12,7 +12,7 @@ from acme_manager.agent.run import COMMAND_FAILED, INCOMPLETE, OK, UNREACHABLE
 from acme_manager.agent.subcommands import AgentSubcommands
 from acme_manager.agent.verification import services, verifier
 from acme_manager.agent.verification.listeners import LocalServiceId, TcpListener
-from acme_manager.agent.verification.probe import LeafCertificate
+from acme_manager.tls_probe.leaf import LeafCertificate
 from tests.unit.agent.world import Host, host
 
 __all__ = ["host"]

@@ -13,10 +13,11 @@ from trio.testing import MockClock
 from acme_manager.agent.verification import services
 from acme_manager.agent.verification.installed import InstalledCertificateIndex
 from acme_manager.agent.verification.listeners import LocalServiceId, TcpListener
-from acme_manager.agent.verification.probe import LeafCertificate, ProbeTarget
 from acme_manager.agent.verification.services import LocalServiceProber
-from acme_manager.agent.verification.starttls import TlsHandshakeRefused, TlsUnavailable
 from acme_manager.domain.hosts.verification import ServedNameStatus
+from acme_manager.tls_probe.leaf import LeafCertificate
+from acme_manager.tls_probe.starttls import TlsHandshakeRefused, TlsUnavailable
+from acme_manager.tls_probe.target import ProbeTarget
 from tests.unit.domain.discovery.samples import make_certificate
 
 NGINX, DOVECOT = LocalServiceId(unit="nginx"), LocalServiceId(unit="dovecot")

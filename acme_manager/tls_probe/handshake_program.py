@@ -1,7 +1,7 @@
 """Prints the certificate (DER) that a server presents on the socket in standard input, or nothing if it has none.
 
 With TLS 1.3, the client's signature algorithms decide which certificate a server presents. The ssl module can't set
-them, but OpenSSL reads them from OPENSSL_CONF when a process starts. So probe.py runs this file as a separate program.
+them, but OpenSSL reads them from OPENSSL_CONF when a process starts. So handshake.py runs this file in a new process.
 """
 
 from __future__ import annotations
