@@ -21,7 +21,7 @@ import trio
 
 from acme_manager.config import dotenv
 from tests.parts.preloaded import preloaded
-from tests.parts.program import Program, new_folder
+from tests.parts.program import PATIENCE, Program, get, new_folder
 
 ROOT = Path(__file__).parents[3]
 CLIENT = Path(sys.executable).with_name("acme-manager-client")
@@ -46,6 +46,18 @@ PLAIN = f"""\
         location / {{ return 200 "hello"; }}
     }}
 """
+NGINX_COMMAND = """\
+#!/bin/sh
+master=$(cat {folder}/pid)
+old_workers=$(cat /proc/$master/task/$master/children)
+/usr/sbin/nginx -e stderr -p {folder} -c {config} "$@" || exit
+if [ "$*" = "-s reload" ]; then
+    for worker in $old_workers; do
+        timeout {timeout} tail --pid=$worker --sleep-interval=0.05 --follow /dev/null || exit
+    done
+fi
+"""
+"""A reload waits until the old workers have exited, because they serve the old configuration and drop connections."""
 SECRET = b64encode(os.urandom(32)).decode()
 TLS = {"tls": {"secret": SECRET}}
 
@@ -106,16 +118,13 @@ async def web_host(folder: Path) -> AsyncIterator[WebHost]:
         + f"    include {site};\n}}\n"
     )
     command = where / "bin/nginx"
-    command.write_text(f'#!/bin/sh\nexec /usr/sbin/nginx -e stderr -p {where} -c {config} "$@"\n')
+    command.write_text(NGINX_COMMAND.format(folder=where, config=config, timeout=PATIENCE))
     command.chmod(0o755)
     argv = ("nginx", "-e", "stderr", "-p", str(where), "-c", str(config), "-g", "daemon off;")
     nginx = Program(argv=argv, folder=where)
     nginx.start()
 
-    async def listens() -> None:
-        await (await trio.open_tcp_stream(ADDRESS, 80)).aclose()
-
-    await nginx.ready(listens)
+    await nginx.ready(lambda: get(f"http://{ADDRESS}/"))  # the port is open before a worker and the PID file exist
     try:
         with preloaded(folder, CLIENT, IMPORTS) as program:
             (where / "bin/acme-manager-client").symlink_to(program)
