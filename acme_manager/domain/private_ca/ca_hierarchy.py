@@ -9,10 +9,11 @@ from typing import Any, cast
 
 import msgspec
 from cryptography import x509
-from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm
+from cryptography.exceptions import UnsupportedAlgorithm
 from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.serialization import Encoding
 
+from acme_manager.domain.certificates.client_validation import is_issued_by
 from acme_manager.domain.certificates.keys import encode_public_key_info
 
 
@@ -85,15 +86,6 @@ class PrivateCaAuthority(msgspec.Struct, frozen=True, kw_only=True):
 def certificate_to_pem(certificate: x509.Certificate) -> str:
     """Return a certificate in PEM."""
     return certificate.public_bytes(Encoding.PEM).decode()
-
-
-def is_issued_by(certificate: x509.Certificate, ca: x509.Certificate) -> bool:
-    """Return whether a CA has signed a certificate."""
-    try:
-        certificate.verify_directly_issued_by(ca)
-    except (ValueError, TypeError, InvalidSignature, UnsupportedAlgorithm):
-        return False
-    return True
 
 
 def is_crl_signed_by(crl: x509.CertificateRevocationList, ca: x509.Certificate) -> bool:

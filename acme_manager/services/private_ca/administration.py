@@ -14,10 +14,11 @@ from msgspec.structs import replace
 
 from acme_manager.domain.bulk_operations.operation import normalize_serial
 from acme_manager.domain.certificates.certificate import Certificate, StoredCertificate
+from acme_manager.domain.certificates.client_validation import is_issued_by
 from acme_manager.domain.cluster import formats
 from acme_manager.domain.discovery.pem_files import iter_certificates_in_text
 from acme_manager.domain.private_ca.builtin import get_newest_root
-from acme_manager.domain.private_ca.ca_hierarchy import PrivateCaAuthority, is_issued_by
+from acme_manager.domain.private_ca.ca_hierarchy import PrivateCaAuthority
 from acme_manager.domain.renewal.plan import get_validity_period
 from acme_manager.domain.text.name_lists import format_truncated_name_list
 from acme_manager.domain.times import format_utc_time

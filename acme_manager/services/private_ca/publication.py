@@ -11,8 +11,9 @@ import trio
 from cryptography import x509
 from msgspec.structs import replace
 
+from acme_manager.domain.certificates.client_validation import is_issued_by
 from acme_manager.domain.private_ca.builtin import can_sign_crls
-from acme_manager.domain.private_ca.ca_hierarchy import PrivateCaAuthority, SignedCrl, certificate_to_pem, is_issued_by
+from acme_manager.domain.private_ca.ca_hierarchy import PrivateCaAuthority, SignedCrl, certificate_to_pem
 from acme_manager.domain.private_ca.retired_root import RetiredRoot
 from acme_manager.errors import AccountRefused, IssuanceFailed, StorageUnavailable, Unavailable
 from acme_manager.issuance.pki_engine import PkiEngineApi, format_serial_number
