@@ -155,6 +155,8 @@ class CertificateCondition(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     next_try: datetime | None = None
     under_way: bool = False  # an attempt is in progress
     until: datetime | None = None
+    outage_at: datetime | None = None  # when clients get the first error, if the condition lasts
+    is_outage: bool = False  # clients get errors now, although the start is unknown
 
     @property
     def urgency(self) -> int:

@@ -1,0 +1,127 @@
+"""The health of a certificate, or of anything else that TLS clients depend on: a level, reasons and an outage time.
+
+Only `evaluate_health` decides a level. Pages, the API, the CLI, metrics and notifications display its result.
+"""
+
+from __future__ import annotations
+
+import enum
+import math
+from collections.abc import Iterable, Mapping
+from datetime import datetime, timedelta
+
+import msgspec
+
+from acme_manager.domain.alerts.runbook import build_runbook_link
+from acme_manager.domain.alerts.severity import Severity
+
+IMMINENT_OUTAGE_PERIOD = timedelta(days=1)
+"""A risk is critical from this long before the outage."""
+
+
+class HealthLevel(enum.StrEnum):
+    """What TLS clients get, worst first."""
+
+    OUTAGE = "outage"  # clients get errors
+    AT_RISK = "at_risk"  # clients will get errors, or are unsafe, unless a problem is fixed
+    NOT_VERIFIED = "not_verified"  # no problem is known, but no recent handshake proves that
+    HEALTHY = "healthy"
+
+    @property
+    def label(self) -> str:
+        """The name that people see."""
+        return _LEVEL_LABELS[self]
+
+
+_LEVEL_LABELS: Mapping[HealthLevel, str] = {
+    HealthLevel.OUTAGE: "Outage",
+    HealthLevel.AT_RISK: "At risk",
+    HealthLevel.NOT_VERIFIED: "Not verified",
+    HealthLevel.HEALTHY: "Healthy",
+}
+PROBLEM_LEVELS = (HealthLevel.OUTAGE, HealthLevel.AT_RISK)
+
+
+class HealthReason(msgspec.Struct, frozen=True, kw_only=True, gc=False):
+    """A problem that affects clients, or will affect them.
+
+    - `code`: identifies the kind of problem in the API and in filters.
+    - `outage_at`: when clients get the first error, in the past or the future; None if that is unknown.
+    - `is_outage`: clients get errors now, although the start is unknown.
+    - `host`: the host or endpoint whose clients are affected first; empty if all clients are affected.
+    - `alert_key`: the alert that reports the cause; empty for a certificate's own condition.
+    """
+
+    code: str
+    message: str
+    advice: str = ""
+    runbook_key: str = ""
+    outage_at: datetime | None = None
+    is_outage: bool = False
+    host: str = ""
+    alert_key: str = ""
+
+    @property
+    def runbook_link(self) -> str:
+        """The URL of the troubleshooting entry, relative to `/ui/`; empty if there is none."""
+        return build_runbook_link(self.runbook_key)
+
+    def get_outage_start(self, unix_now: float) -> float:
+        """Return the Unix time of the outage: the present if its start is unknown, and infinity without an outage."""
+        start = math.inf if self.outage_at is None else self.outage_at.timestamp()
+        return min(start, unix_now) if self.is_outage else start
+
+
+class Health(msgspec.Struct, frozen=True, kw_only=True, gc=False):
+    """The result of `evaluate_health`. It does not change before `until`, unless the reasons do.
+
+    `reasons` start with the earliest outage, and are empty unless the level is one of PROBLEM_LEVELS.
+    """
+
+    level: HealthLevel
+    severity: Severity
+    reasons: tuple[HealthReason, ...] = ()
+    outage_at: datetime | None = None
+    until: datetime | None = None
+
+
+HEALTHY = Health(level=HealthLevel.HEALTHY, severity=Severity.GOOD)
+NOT_VERIFIED = Health(level=HealthLevel.NOT_VERIFIED, severity=Severity.QUIET)
+
+
+def evaluate_health(reasons: Iterable[HealthReason], now: datetime, *, is_verified: bool = False) -> Health:
+    """Return the health that follows from all known problems. `is_verified`: recent handshakes have succeeded."""
+    ordered = tuple(sorted(reasons, key=lambda reason: reason.get_outage_start(now.timestamp())))
+    if not ordered:
+        return HEALTHY if is_verified else NOT_VERIFIED
+    outage_at = ordered[0].outage_at
+    if outage_at is not None and outage_at <= now:
+        return Health(level=HealthLevel.OUTAGE, severity=Severity.BAD, reasons=ordered, outage_at=outage_at)
+    if ordered[0].is_outage:
+        next_start = min((reason.outage_at for reason in ordered if reason.outage_at is not None), default=None)
+        return Health(level=HealthLevel.OUTAGE, severity=Severity.BAD, reasons=ordered, until=next_start)
+    severity = Severity.WARN
+    until = None if outage_at is None else outage_at - IMMINENT_OUTAGE_PERIOD
+    if until is not None and until <= now:
+        severity = Severity.BAD
+        until = outage_at
+    return Health(level=HealthLevel.AT_RISK, severity=severity, reasons=ordered, outage_at=outage_at, until=until)
+
+
+class SubjectKind(enum.StrEnum):
+    """The kinds of things that have a health."""
+
+    MANAGED = "managed"
+    DISCOVERED = "discovered"
+    HOST = "host"  # for a CRL or a deleted certificate on the host
+
+
+class HealthProblem(msgspec.Struct, frozen=True, kw_only=True, gc=False):
+    """Something with an outage or at risk. `id` is unique within its `kind`; `page` is relative to `/ui/`."""
+
+    kind: SubjectKind
+    id: str
+    title: str
+    owner: str
+    page: str
+    health: Health
