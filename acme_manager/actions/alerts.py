@@ -7,11 +7,11 @@ from contextlib import suppress
 from datetime import UTC, datetime
 
 import msgspec
-from msgspec.structs import replace
 
-from acme_manager.actions.access.approvals import list_visible_approval_requests
+from acme_manager.actions.access.approvals import to_approval_participant
 from acme_manager.actions.access.permissions import Viewer
 from acme_manager.actions.certificates.details import get_last_requested_settings
+from acme_manager.actions.health import count_visible_health
 from acme_manager.domain.access.token import Scope
 from acme_manager.domain.alerts.alert import Alert
 from acme_manager.domain.alerts.forecast import NEVER, OutageForecast, PredictedOutage
@@ -20,22 +20,20 @@ from acme_manager.domain.bulk_operations.operation import BulkOperation
 from acme_manager.domain.certificates.certificate import REQUEST_FIELDS, CertificateId, CertificateParams
 from acme_manager.domain.certificates.titles import build_certificate_page_url, build_page_url
 from acme_manager.domain.health.condition import ConditionCode, ConditionRemedy
+from acme_manager.domain.health.health import HealthLevel, HealthTotals
 from acme_manager.errors import AcmeManagerError, CertificateExists, CertificateNotFound, OperationInProgress
 from acme_manager.http_server.requests.request import build_audit_sender_fields, current_request, current_services
-from acme_manager.services.access.approval_alerts import build_approval_alerts
+from acme_manager.services.alerts.alerts import AlertSnapshot
+from acme_manager.services.alerts.audience import AlertAudience
 from acme_manager.services.alerts.grouping import (
     CertificateProblem,
     CertificateProblemGroup,
-    discovered_certificate_alerts,
     group_overview_problems,
     worst_severity,
 )
-from acme_manager.services.alerts.system import compute_system_alerts
-from acme_manager.services.alerts.unrestricted_cas import unrestricted_ca_alerts
 from acme_manager.services.bulk_operations.progress import BulkOperationProgress
 from acme_manager.services.catalogue.host_status import parse_host_alert_owner
 from acme_manager.services.catalogue.views import DashboardOverview
-from acme_manager.services.discovery.inventory import DiscoveryNotifications
 from acme_manager.services.limits.ca_budgets import IssuerBudget, report_issuer_budgets
 from acme_manager.util.concurrency import map_concurrently
 
@@ -50,7 +48,13 @@ class VisibleAlerts(msgspec.Struct, frozen=True, kw_only=True):
     alerts: Sequence[Alert]
     groups: Sequence[CertificateProblemGroup]
     forecast: OutageForecast
+    health: HealthTotals
     budgets: Mapping[str, IssuerBudget]
+
+    @property
+    def is_ok(self) -> bool:
+        """Whether there is neither an alert nor an outage."""
+        return not (self.alerts or self.groups or self.health.count(HealthLevel.OUTAGE))
 
 
 class FirstPredictedOutage:
@@ -61,12 +65,11 @@ class FirstPredictedOutage:
     """
 
     def __init__(self, forecast: OutageForecast, outage: PredictedOutage, cause: Alert) -> None:
-        outage_times = (*forecast.obstacles.values(), *forecast.certificates.values())
-        next_outage_time = min((at for at in outage_times if at > forecast.at), default=None)
         self.at = datetime.fromtimestamp(outage.at, UTC)
         self.begun = outage.at <= forecast.at
-        self.following = None if next_outage_time is None else datetime.fromtimestamp(next_outage_time, UTC)
+        self.following = None if forecast.next_start == NEVER else datetime.fromtimestamp(forecast.next_start, UTC)
         self.certificate = CertificateId.from_key(outage.certificate) if outage.certificate else None
+        self.unmanaged = outage.unmanaged
         self.crl_issuer = outage.crl_issuer
         self.host = outage.host
         self.host_owner = parse_host_alert_owner(outage.obstacle)
@@ -86,52 +89,29 @@ async def collect_visible_alerts(viewer: Viewer, overview: DashboardOverview) ->
     budgets = report_issuer_budgets(app_services.limits.budgets)
     if not viewer.sees_all:  # the names may be other owners' domains
         budgets = {name: budget.without_names() for name, budget in budgets.items()}
-    forecast = await app_services.alerts.forecasts.forecast_visible_certificates(viewer.read_access)
-    alerts = compute_system_alerts(
-        app_services.alerts.context, budgets, sees_all=viewer.sees_all, is_admin=viewer.is_admin_or_auditor
+    forecast = await app_services.alerts.forecasts.forecast_visible_certificates(
+        viewer.read_access, is_public=viewer.public
     )
+    health = await count_visible_health(viewer)
+    alerts = await app_services.alerts.collector.collect(AlertSnapshot(overview, forecast), _build_audience(viewer))
     alert_keys = {alert.key for alert in alerts}  # the server's own certificates already have system alerts
     groups = [
         group
         for group in group_overview_problems(overview)
         if not (group.of_server and f"certificate {group.first.domain}" in alert_keys)
     ]
-    alerts = [replace(alert, by=forecast.find_first_outage_time([alert.key])) for alert in alerts]
-    alerts += app_services.certificates.shared_names.list_alerts(
-        lambda key: app_services.certificates.actions.is_visible(viewer.read_access, key)
+    return VisibleAlerts(alerts=alerts, groups=groups, forecast=forecast, health=health, budgets=budgets)
+
+
+def _build_audience(viewer: Viewer) -> AlertAudience:
+    own_token_id = viewer.token.id if viewer.token else ""
+    return AlertAudience(
+        owner_filter=None if viewer.sees_all else viewer.owner.__eq__,
+        access=viewer.read_access,
+        is_public=viewer.public,
+        only_token_id=None if viewer.sees_all or viewer.is_team_member else own_token_id,
+        participant=None if viewer.public else to_approval_participant(viewer),
     )
-    alerts += app_services.tlsa.build_mismatch_alerts(viewer.read_access.covers)
-    owner_filter = None if viewer.sees_all else viewer.owner.__eq__
-    discovered = await _restrict_notifications(app_services.activity.discovery.get_notifications(owner_filter), viewer)
-    alerts += [replace(alert, until=None) for alert in discovered_certificate_alerts(discovered, overview.at)]
-    alerts += await build_approval_alerts(
-        app_services.access.approvals, await list_visible_approval_requests(viewer), owner_filter, overview.at
-    )
-    if viewer.is_admin_or_auditor:
-        alerts += await unrestricted_ca_alerts(app_services.alerts.collector.deps)
-        alerts += _build_pending_acme_client_alerts()
-    alerts += await app_services.alerts.collector.summarize_host_alerts(viewer.read_access, forecast)
-    return VisibleAlerts(alerts=alerts, groups=groups, forecast=forecast, budgets=budgets)
-
-
-async def _restrict_notifications(notifications: DiscoveryNotifications, viewer: Viewer) -> DiscoveryNotifications:
-    """Remove the owner's discovered certificates that a restricted viewer may not see."""
-    if not (viewer.read_access.is_restricted and (notifications.new or notifications.expiring)):
-        return notifications
-    entries = await current_services().activity.discovery.list_visible_certificates(viewer.read_access)
-    visible_ids = {entry.about.certificate for entry in entries}
-    return DiscoveryNotifications(
-        new=[entry for entry in notifications.new if entry.about.certificate in visible_ids],
-        expiring=[entry for entry in notifications.expiring if entry.about.certificate in visible_ids],
-    )
-
-
-def _build_pending_acme_client_alerts() -> list[Alert]:
-    count = current_services().acme_clients.count_accounts_awaiting_approval()
-    if not count:
-        return []
-    title = "1 ACME client is pending approval" if count == 1 else f"{count:,} ACME clients are pending approval"
-    return [Alert(key="ACME clients", severity=Severity.WARN, title=title, page="acme-clients", action="Review")]
 
 
 async def explain_first_outage(visible: VisibleAlerts) -> FirstPredictedOutage | None:
@@ -143,11 +123,14 @@ async def explain_first_outage(visible: VisibleAlerts) -> FirstPredictedOutage |
     return FirstPredictedOutage(visible.forecast, outage, cause)
 
 
-def compute_overall_severity(overview: DashboardOverview, visible: VisibleAlerts) -> Severity:
-    """Return the worst severity. Without alerts, it is GOOD only if all deployments are verified."""
-    deployment_severity = Severity.GOOD if overview.seen == overview.total else Severity.QUIET
-    group_severities = (group.condition.severity for group in visible.groups)
-    return worst_severity([deployment_severity, *group_severities, *(alert.severity for alert in visible.alerts)])
+def compute_overall_severity(visible: VisibleAlerts) -> Severity:
+    """Return the worst severity of the health and the alerts. It is GOOD only if all deployments are verified."""
+    severities = [visible.health.level.severity, *(alert.severity for alert in visible.alerts)]
+    severities += [group.condition.severity for group in visible.groups]
+    forecast = visible.forecast
+    if forecast.first is not None:
+        severities.append(forecast.rate_outage_time(forecast.first.at))
+    return worst_severity(severities)
 
 
 async def list_unfinished_operations(viewer: Viewer) -> list[tuple[BulkOperation, BulkOperationProgress]]:

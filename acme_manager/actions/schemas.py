@@ -10,6 +10,7 @@ import msgspec
 
 from acme_manager.domain.alerts.severity import Severity
 from acme_manager.domain.certificates.certificate import Certificate, CertificateId
+from acme_manager.domain.health.health import Health, HealthLevel
 from acme_manager.domain.health.status_labels import HOST_USE_LABELS
 from acme_manager.domain.hosts.host_report import HostDeploymentStatus
 from acme_manager.domain.times import format_rfc3339, parse_timestamp
@@ -74,6 +75,52 @@ class DeploymentResponse(msgspec.Struct, frozen=True, kw_only=True):
     served_expires_at: str | None
     error: str
     deadline: str | None
+
+
+class HealthReasonResponse(msgspec.Struct, frozen=True, kw_only=True):
+    """A problem that affects clients from `outage_at` (RFC 3339), which is null if the time is unknown.
+
+    `host` is the first affected host, if the problem does not affect all clients.
+    """
+
+    code: str
+    message: str
+    remedy: str
+    outage_at: str | None
+    host: str
+
+
+class HealthResponse(msgspec.Struct, frozen=True, kw_only=True):
+    """What TLS clients get, with all `reasons` for an outage or a risk, the earliest outage first.
+
+    `outage_at` (RFC 3339) is when the outage began or is expected; null if there is none, or the time is unknown.
+    """
+
+    level: HealthLevel
+    label: str
+    severity: SeverityLevel
+    outage_at: str | None
+    reasons: list[HealthReasonResponse]
+
+
+def build_health_response(health: Health) -> HealthResponse:
+    """Convert a health result to its API response."""
+    return HealthResponse(
+        level=health.level,
+        label=health.level.label,
+        severity=SEVERITY_LEVELS[health.severity],
+        outage_at=format_optional_time(health.outage_at),
+        reasons=[
+            HealthReasonResponse(
+                code=reason.code,
+                message=reason.message,
+                remedy=reason.advice,
+                outage_at=format_optional_time(reason.outage_at),
+                host=reason.host,
+            )
+            for reason in health.reasons
+        ],
+    )
 
 
 def format_optional_time(value: datetime | str | int | None) -> str | None:

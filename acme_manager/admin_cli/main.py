@@ -22,6 +22,7 @@ _COMMAND_LOCATIONS = {
     "logout": "commands.login:logout",
     "context": "commands.context:group",
     "status": "commands.status:status",
+    "health": "commands.health:health",
     "search": "commands.search:search",
     "alert": "commands.alert:group",
     "certificate": "commands.certificate:group",

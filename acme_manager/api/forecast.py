@@ -26,6 +26,7 @@ class OutageForecastResponse(msgspec.Struct, frozen=True, kw_only=True, omit_def
     - `until`: when the outage begins (RFC 3339).
     - `certificate`, `host`: the affected certificate and host.
     - `crl_issuer`: replaces `certificate` if the outage is the expiry of this issuer's CRL on `host`.
+    - `subject`: replaces `certificate` with the name of something unmanaged, such as a discovered certificate.
     - `reason`, `advice`: the cause and the fix.
     - `unseen`: the number of certificates whose deployment was not verified within the last day. For these
       certificates, the forecast only covers renewal on the server.
@@ -34,6 +35,7 @@ class OutageForecastResponse(msgspec.Struct, frozen=True, kw_only=True, omit_def
     until: str = ""
     certificate: dict[str, str] = {}
     crl_issuer: str = ""
+    subject: str = ""
     host: str = ""
     reason: str = ""
     advice: str = ""
@@ -72,6 +74,7 @@ async def read_forecast() -> Response:
             until=format_rfc3339(datetime.fromtimestamp(outage.at, UTC)),
             certificate={name: text for name, text in id_fields.items() if text},
             crl_issuer=outage.crl_issuer,
+            subject=outage.unmanaged.title if outage.unmanaged else "",
             host=outage.host,
             reason=explanation.title,
             advice=explanation.detail,

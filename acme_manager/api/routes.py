@@ -11,6 +11,7 @@ from acme_manager.api import (
     dns,
     forecast,
     global_search,
+    health,
     impact,
     issuers,
     limits,
@@ -29,6 +30,7 @@ from acme_manager.api.private_ca import administration, crls
 
 API_BLUEPRINTS = (
     status.routes,
+    health.routes,
     alerts.routes,
     global_search.routes,
     lifecycle.routes,

@@ -30,6 +30,7 @@ from acme_manager.api.cluster.status import ClusterHealth, build_cluster_health
 from acme_manager.domain.access.token import Scope
 from acme_manager.domain.alerts.severity import Severity
 from acme_manager.domain.bulk_operations.operation import BulkOperationKind, BulkOperationState
+from acme_manager.domain.health.health import HealthLevel, SubjectKind
 from acme_manager.domain.times import format_rfc3339
 from acme_manager.http_server.openapi import ANY_CALLER, describe_route
 from acme_manager.http_server.requests.request import current_services
@@ -78,12 +79,23 @@ class CertificateTotals(msgspec.Struct, frozen=True, kw_only=True):
     deployed: int
     with_problems: int
     by_status: dict[str, int]
+    by_health: dict[str, int]
+
+
+class HealthSummary(msgspec.Struct, frozen=True, kw_only=True):
+    """The worst health level, and how many certificates and hosts have a problem. `/api/v1/health` lists them."""
+
+    level: HealthLevel
+    label: str
+    outage: int
+    at_risk: int
 
 
 class OutageSummary(msgspec.Struct, frozen=True, kw_only=True):
     """The first error that TLS clients will see unless its cause is fixed. If `begun`, they already see it.
 
-    `crl_issuer` replaces `certificate` if the error is the expiry of that issuer's CRL on `host`.
+    `crl_issuer` replaces `certificate` if the error is the expiry of that issuer's CRL on `host`. `subject` replaces
+    `certificate` with the name of something that this server does not manage, such as a discovered certificate.
     """
 
     at: str
@@ -91,6 +103,7 @@ class OutageSummary(msgspec.Struct, frozen=True, kw_only=True):
     certificate: CertificateReference | None
     host: str
     crl_issuer: str
+    subject: str
     reason: str
     remedy: str
 
@@ -130,7 +143,7 @@ class UnfinishedOperation(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class StatusResponse(msgspec.Struct, frozen=True, kw_only=True):
-    """The figures of the Overview page. `ok` is true if there is no alert. Times are in RFC 3339.
+    """The figures of the Overview page. `ok` is true if there is no alert and no outage. Times are in RFC 3339.
 
     `renewals_per_day` covers 30 days. `running_orders` has the 100 oldest orders.
     """
@@ -138,6 +151,7 @@ class StatusResponse(msgspec.Struct, frozen=True, kw_only=True):
     at: str
     ok: bool
     severity: SeverityLevel
+    health: HealthSummary
     alerts: AlertTotals
     certificates: CertificateTotals
     outage: OutageSummary | None
@@ -184,17 +198,24 @@ async def show_status() -> Response:
     viewer = await require_viewer()
     overview = await build_overview_for_grouping(viewer)
     visible = await collect_visible_alerts(viewer, overview)
-    alerts = _count_alerts(visible)
+    health = visible.health
     status = StatusResponse(
         at=format_rfc3339(overview.at),
-        ok=not alerts.total,
-        severity=SEVERITY_LEVELS[compute_overall_severity(overview, visible)],
-        alerts=alerts,
+        ok=visible.is_ok,
+        severity=SEVERITY_LEVELS[compute_overall_severity(visible)],
+        health=HealthSummary(
+            level=health.level,
+            label=health.level.label,
+            outage=health.count(HealthLevel.OUTAGE),
+            at_risk=health.count(HealthLevel.AT_RISK),
+        ),
+        alerts=_count_alerts(visible),
         certificates=CertificateTotals(
             total=overview.total,
             deployed=overview.seen,
-            with_problems=overview.problem_count,
+            with_problems=overview.attention_count,
             by_status={code.value: count for code, count in overview.counts.items()},
+            by_health={level.value: count for level, count in health.by_kind[SubjectKind.MANAGED].items()},
         ),
         outage=await _summarize_first_outage(visible),
         cluster=build_cluster_health(ClusterStatusView()),
@@ -240,6 +261,7 @@ async def _summarize_first_outage(visible: VisibleAlerts) -> OutageSummary | Non
         certificate=build_certificate_reference(outage.certificate) if outage.certificate else None,
         host=outage.host,
         crl_issuer=outage.crl_issuer,
+        subject=outage.unmanaged.title if outage.unmanaged else "",
         reason=outage.why.title,
         remedy=outage.why.detail,
     )

@@ -22,6 +22,8 @@ from acme_manager.domain.renewal.plan import RenewalState
 from acme_manager.domain.times import format_go_time, to_unix_milliseconds
 from acme_manager.services.activity.host_reports import HostReportRegistry
 from acme_manager.services.catalogue.catalogue import CatalogueRowCache, CertificateCatalogue
+from acme_manager.services.catalogue.host_indexes import HostIndexes
+from acme_manager.services.catalogue.host_status import HostEvaluator
 from acme_manager.services.catalogue.row import SORT_KEYS
 from acme_manager.services.catalogue.views import CatalogueQuery, correct_search_typos
 from acme_manager.services.discovery.inventory import DiscoveryInventory
@@ -73,9 +75,10 @@ async def bench_catalogue(certificates: int, rounds: int) -> None:
         Config(common=CommonConfig(), issuers={issuer.name: issuer for issuer in _ISSUERS}, vault=vault)
     )
     base = make_partial_deps(MemoryStorage(clock), shared, clock, settings, state)
-    catalogue = CertificateCatalogue(
-        CatalogueRowCache(base, RenewalPlanner(state, settings, clock), HostReportRegistry(shared, clock))
-    )
+    plans = RenewalPlanner(state, settings, clock)
+    reports = HostReportRegistry(shared, clock)
+    hosts = HostIndexes(HostEvaluator(state=state, reports=reports, plans=plans, clock=clock), settings)
+    catalogue = CertificateCatalogue(CatalogueRowCache(base, plans, reports, hosts))
     state.loaded.set()
     chance = random.Random(1)
     rows = Rows()

@@ -187,6 +187,7 @@ def owner_page_urls() -> dict[str, str]:
         "hosts": "hosts",
         "host": "host?owner=alice&host=web-1.example.test",
         "no host": "hosts?q=nothing",
+        "health": "health",
         "inventory": "inventory",
         "issuers": "issuers",
         "issuer": "issuer?name=pebble",

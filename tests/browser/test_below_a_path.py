@@ -27,7 +27,7 @@ def test_ui_works_below_a_path_prefix_on_any_node(new_person: NewPerson, stage: 
     page.get_by_role("button", name="Request certificate").click()
     expect(page).to_have_url(re.compile(re.escape(f"{stage.below}/ui/certificate?")))
     person.stay()
-    expect(page.locator("h1 .status")).to_have_text("Valid")
+    expect(page.locator("h1 .status").last).to_have_text("Valid")
     assert person.stayed()
     page.get_by_role("link", name="ACME Manager").click()
     expect(page).to_have_url(f"{stage.below}/ui/")

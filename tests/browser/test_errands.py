@@ -99,7 +99,7 @@ def test_phone_shows_expired_certificates_and_next_expiries(new_person: NewPerso
     expect(first).to_contain_text("late.example.com")
     assert person.clicks() == 0
     first.get_by_role("button", name="Retry now").click()
-    expect(person.page.locator("h1 .status")).to_have_text("Valid")
+    expect(person.page.locator("h1 .status").last).to_have_text("Valid")
     person.go()
     expect(person.page.locator("#status-title")).to_contain_text("Outage expected in")
     expect(person.page.locator("#status")).to_contain_text("soon.example.com")
@@ -255,7 +255,7 @@ def test_failed_request_is_corrected_in_its_form(anna: Person) -> None:
     expect(page.get_by_label("Issuer")).to_have_value("test")
     page.get_by_role("textbox", name="Domains").fill("accepted.example.com")
     page.get_by_role("button", name="Request certificate").click()
-    expect(page.locator("h1 .status")).to_have_text("Valid")
+    expect(page.locator("h1 .status").last).to_have_text("Valid")
     assert anna.clicks() == 1
 
 
@@ -270,7 +270,7 @@ def test_owner_gets_certificate_and_key_for_nginx_in_four_clicks(
     expect(page.get_by_label("Issuer")).to_have_value("test")  # the issuer that she used last
     page.get_by_role("textbox", name="Domains").fill("https://www.bücher.example.com/path")
     page.get_by_role("button", name="Request certificate").click()
-    expect(page.locator("h1 .status")).to_have_text("Valid")
+    expect(page.locator("h1 .status").last).to_have_text("Valid")
     page.locator("#download-menu summary").click()
     entries = page.locator("#download-menu .menu-body").locator("a, button")
     assert len({round(box["x"]) for element in entries.all() if (box := element.bounding_box())}) == 1

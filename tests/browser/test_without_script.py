@@ -29,7 +29,7 @@ def test_a_certificate_is_requested_found_renewed_and_deleted_without_a_script(
         page.get_by_role("button", name="Request certificate").click()
         expect(page.get_by_text(FLASH_MESSAGES["requested"])).to_be_visible()
         expect(page.locator("#attempts [aria-current=step]")).to_contain_text("finalized")
-    expect(page.locator("h1 .status")).to_have_text("Valid")
+    expect(page.locator("h1 .status").last).to_have_text("Valid")
 
     person.navigate("Certificates")
     page.get_by_role("searchbox").fill("plain")
@@ -43,8 +43,8 @@ def test_a_certificate_is_requested_found_renewed_and_deleted_without_a_script(
 
     with hold_next_finalization(behind):
         page.get_by_role("button", name="Renew now").click()
-        expect(page.locator("h1 .status")).to_have_text("In progress")
-    expect(page.locator("h1 .status")).to_have_text("Valid")
+        expect(page.locator("h1 .status").last).to_have_text("In progress")
+    expect(page.locator("h1 .status").last).to_have_text("Valid")
     page.get_by_role("link", name="History").click()
     expect(page.locator("#versions tbody tr")).to_have_count(2)
 

@@ -36,10 +36,13 @@ async def build_current_hit(viewer: Viewer, entry: CatalogueEntry) -> SearchHit:
     """Return a current certificate's result, with the same badges as in the certificate list."""
     record = entry.certificate
     deployment = entry.deployment
+    status = (entry.status.severity, entry.status.label)
+    if entry.health.reasons:
+        status = (entry.health.severity, entry.health.level.label)
     return replace(
         await _build_record_hit(viewer, record, record.serial, record.fingerprint),
         expires_at=format_optional_time(record.expires),
-        status=(entry.status.severity, entry.status.label),
+        status=status,
         deployment_problem=(deployment.severity, deployment.label) if deployment.severity.needs_attention else None,
     )
 

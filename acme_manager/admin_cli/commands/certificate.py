@@ -16,6 +16,7 @@ from acme_manager.admin_cli.commands import (
     certificate_revocation,
 )
 from acme_manager.admin_cli.commands.certificate_lookup import certificate_argument, find_certificate
+from acme_manager.admin_cli.commands.health import describe_health
 from acme_manager.admin_cli.errors import ApiError, ExitCode
 from acme_manager.admin_cli.files import STANDARD_STREAM
 from acme_manager.admin_cli.options import csv_option, limit_option, list_option, normalize_key_type, search_argument
@@ -54,6 +55,7 @@ _COLUMNS: Columns = {
     "Key": "key_type",
     "Expires": lambda certificate: format_relative_time(certificate["expires_at"]),
     "Status": lambda certificate: color_by_severity(certificate["status_label"], certificate["severity"]),
+    "Health": describe_health,
 }
 
 
@@ -110,6 +112,7 @@ group = Group(
 @click.option("--owner", metavar="OWNER", help="Only certificates of this owner.")
 @click.option("--issuer", metavar="ISSUER", help="Only certificates from this issuer.")
 @list_option("--status", metavar="CODE", help="Only with this status, such as expired, failing or old_served.")
+@click.option("--health", metavar="LEVEL", help="Only this level: outage, at_risk, not_verified or healthy.")
 @click.option("--key-type", type=normalize_key_type, metavar="TYPE", help="Only this key type, such as rsa2048.")
 @list_option("--label", metavar="KEY[=VALUE]", help="Only with this label.")
 @click.option("--expires-within", type=click.IntRange(min=0), metavar="DAYS", help="Only those that expire this soon.")
@@ -187,14 +190,19 @@ def _print_details(details: JsonObject) -> None:
 
 def _print_summary(details: JsonObject) -> None:
     renewal = details["renewal"] or {}
+    health = details.get("health", {})
+    other_reasons = [reason for reason in health.get("reasons", ()) if reason["message"] not in details["message"]]
     leaf: JsonObject = next(iter(details["chain"]), {})
     print_fields(
         [
             ("ID", details["id"]),
             ("Names", details["names"]),
+            ("Health", describe_health(details)),
+            ("Outage", format_time_with_distance(health.get("outage_at"))),
             ("Status", color_by_severity(details["status_label"], details["severity"])),
             ("Message", details["message"]),
             ("Fix", details["remedy"]),
+            *(("Reason", f"{reason['message']} {reason['remedy']}".strip()) for reason in other_reasons),
             ("Issuer", _describe_issuer(details)),
             ("Issued by", leaf.get("issuer")),
             ("Usage", leaf.get("usages")),

@@ -56,6 +56,7 @@ def _print_summary(url: str, summary: JsonObject) -> None:
         [
             ("Server", url),
             ("Cluster", describe_cluster_health(summary["cluster"])),
+            ("Health", _describe_health_totals(summary.get("health"))),
             ("Certificates", f"{certificates['total']} ({certificates['with_problems']} with problems)"),
             ("Running orders", [order["certificate"]["id"] for order in summary["running_orders"]]),
             ("Bulk operations", operations),
@@ -75,10 +76,22 @@ def describe_cluster_health(cluster: JsonObject) -> Colored:
     return Colored(f"healthy, {voters}, leader {cluster['leader']}", "green")
 
 
+def _describe_health_totals(health: JsonObject | None) -> Colored | None:
+    if health is None:  # from an older server
+        return None
+    if not (health["outage"] or health["at_risk"]):
+        return color_by_severity(health["label"], "ok" if health["level"] == "healthy" else "info")
+    counts = f"{format_count(health['outage'], 'outage')}, {health['at_risk']} at risk"
+    text = f"{health['label']} ({counts}). For the list, run: acme-manager health"
+    return color_by_severity(text, "critical" if health["outage"] else "warning")
+
+
 def _describe_outage(outage: JsonObject | None) -> Colored | None:
     if outage is None:
         return None
-    subject = outage["certificate"]["id"] if outage["certificate"] else f"the CRL of {outage['crl_issuer']}"
+    subject = outage["certificate"]["id"] if outage["certificate"] else outage.get("subject")
+    if outage["crl_issuer"]:
+        subject = f"the CRL of {outage['crl_issuer']}"
     if outage["host"]:
         subject = f"{subject} on {outage['host']}"
     timing = "since" if outage["begun"] else "predicted for"

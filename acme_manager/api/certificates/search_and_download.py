@@ -21,9 +21,11 @@ from acme_manager.actions.schemas import (
     SEVERITY_LEVELS,
     CertificateReference,
     DeploymentResponse,
+    HealthResponse,
     SeverityLevel,
     build_certificate_reference,
     build_deployment_response,
+    build_health_response,
     format_optional_time,
 )
 from acme_manager.api.certificates.ownership import (
@@ -42,6 +44,8 @@ from acme_manager.domain.certificates.chain import ChainCertificate
 from acme_manager.domain.certificates.labels import parse_label_filter
 from acme_manager.domain.certificates.names import clean_pasted_name, normalize_name
 from acme_manager.domain.health.condition import ConditionCode
+from acme_manager.domain.health.health import HealthLevel
+from acme_manager.domain.health.reasons import parse_reason_filter
 from acme_manager.domain.health.status_labels import get_condition_label
 from acme_manager.domain.request_bodies import RenewParams
 from acme_manager.domain.text.comma_lists import split_comma_list
@@ -80,6 +84,7 @@ _PROPERTIES_BY_PARAMETER = {
     "profile": "profile",
     "acme_client": "client",
     "lifetime": "lifetime",
+    "health": "health",
 }
 """The catalogue's filter property for each query parameter."""
 _MAX_LISTED_DEPLOYMENTS = 1000
@@ -104,6 +109,8 @@ class CertificateSearchQuery(PageQuery, frozen=True, kw_only=True):
     issuer: Annotated[str, Meta(description="Only certificates that this issuer renews")] = ""
     issued_by: Annotated[str, Meta(description="Only certificates that this issuer has signed")] = ""
     status: Annotated[Sequence[ConditionCode], Meta(description="Only this status; repeat it for alternatives")] = ()
+    health: Annotated[str, describe_choices("Only this health level", HealthLevel)] = ""
+    reason: Annotated[str, Meta(description="Only with one of these health reasons, such as `failing,late`")] = ""
     label: Annotated[Sequence[str], Meta(description="Only this label (`key` or `key=value`); can be repeated")] = ()
     key_type: Annotated[str, Meta(description="Only this key type, such as `ec256` or `rsa2048`")] = ""
     key_source: Annotated[str, describe_choices("Who generated the private key", _KEY_SOURCES)] = ""
@@ -136,6 +143,7 @@ class CertificateSummary(CertificateReference, frozen=True, kw_only=True):
     """A certificate with its status. Times are in RFC 3339.
 
     - `names`: all names in the certificate, the primary name first.
+    - `health`: what clients get. `status` is only the most urgent condition of the certificate and its deployment.
     - `message`, `remedy`: a description of the status, and the recommended action if there is a problem.
     - `key_source`: who generated the private key: `server` or `host`.
     - `sha256`: the fingerprint that browsers show. `fingerprint` is the value that agents compare.
@@ -144,6 +152,7 @@ class CertificateSummary(CertificateReference, frozen=True, kw_only=True):
     """
 
     names: list[str]
+    health: HealthResponse
     status: ConditionCode
     status_label: str
     severity: SeverityLevel
@@ -409,6 +418,7 @@ def _build_catalogue_query(query: CertificateSearchQuery, page: PageRequest) -> 
         serial=parse_pasted_serial(query.serial) if query.serial else "",
         fingerprint=query.fingerprint.replace(":", "").lower(),
         conditions=frozenset(query.status),
+        reasons=parse_reason_filter(query.reason),
         labels=parse_label_filter(query.label),
         expiring=None if query.expires_within is msgspec.UNSET else query.expires_within,
         expires=_parse_expiry_range(query.expires_after, query.expires_before),
@@ -438,6 +448,7 @@ def _build_certificate_summary(entry: CatalogueEntry) -> CertificateSummary:
     return CertificateSummary(
         **msgspec.structs.asdict(build_certificate_reference(certificate)),
         names=list(dict.fromkeys(names)),
+        health=build_health_response(entry.health),
         status=condition.code,
         status_label=get_condition_label(condition.code),
         severity=SEVERITY_LEVELS[condition.severity],

@@ -10,12 +10,14 @@ from msgspec import Meta
 from prometheus_client import exposition
 from quart import Blueprint, Response, abort
 
-from acme_manager.errors import InvalidRequest
+from acme_manager.domain.access.filter import ALL_CERTIFICATES
+from acme_manager.errors import InvalidRequest, StillStarting
 from acme_manager.http_server.openapi import Text, describe_route
 from acme_manager.http_server.requests.query import parse_query
 from acme_manager.http_server.requests.request import current_request, current_services
 from acme_manager.http_server.responses.json import build_chunked_response, json_response
 from acme_manager.http_server.responses.problem_kinds import ALL_PROBLEM_KINDS
+from acme_manager.services.catalogue.certificate_metrics import MetricFamily, Series, build_health_series
 from acme_manager.services.health.rollout import is_rollout_exempt_from_isolation
 from acme_manager.services.runtime.readiness import HealthResults
 from acme_manager.util.gzip_parts import compress_with_gzip
@@ -132,7 +134,7 @@ async def show_metrics() -> Response:
         openmetrics=openmetrics,
         due_only=query.certificates == "due",
         due_tokens_only=query.tokens == "due",
-        forecast=current_services().alerts.forecasts.forecast_certificates,
+        health_series=await _collect_health_series(),
     )
     parts = (encoder(current_services().registry).removesuffix(eof_marker), *certificates, eof_marker)
     if "gzip" not in headers.get("Accept-Encoding", ""):
@@ -140,6 +142,15 @@ async def show_metrics() -> Response:
     # With many certificates, the response has megabytes and compresses to a fiftieth.
     compressed = await trio.to_thread.run_sync(compress_with_gzip, parts, limiter=_COMPRESSION_LIMITER)
     return Response(compressed, content_type=content_type, headers={"Content-Encoding": "gzip"})
+
+
+async def _collect_health_series() -> list[tuple[MetricFamily, Series]]:
+    alerts = current_services().alerts
+    try:
+        forecast = await alerts.forecasts.forecast_visible_certificates(ALL_CERTIFICATES)
+        return build_health_series(await alerts.health.count(ALL_CERTIFICATES), forecast)
+    except StillStarting:  # zeros would claim that all is well
+        return []
 
 
 @routes.get("/problems", endpoint="problems")

@@ -11,11 +11,11 @@ import math
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from datetime import UTC, datetime
 from heapq import heapify, heappop, heappush
-from typing import NamedTuple
 
 import msgspec
 
-from acme_manager.domain.certificates.certificate import Certificate
+from acme_manager.domain.alerts.severity import Severity
+from acme_manager.domain.health.health import HealthProblem, HealthReason, rate_outage
 from acme_manager.domain.limits.ca_budget import INTERACTIVE_RESERVE_SHARE
 from acme_manager.domain.limits.ca_rate_limits import TokenBucketLimit
 
@@ -56,25 +56,13 @@ class CertificateRenewalCycle(msgspec.Struct, frozen=True, gc=False):
         return end if end < unix_now + FORECAST_HORIZON_SECONDS else NEVER
 
 
-class ForecastCertificate(NamedTuple):
-    """A certificate with its expiry, its renewal time, when that is overdue (`late`), and if it was `seen` served.
-
-    `expires` is NEVER if the expiry can't be read. `late` is 0 if no renewal is planned.
-    """
-
-    certificate: Certificate
-    expires: float
-    due: float
-    late: float
-    seen: bool = False
-
-
 class PredictedOutage(msgspec.Struct, frozen=True, kw_only=True):
     """The time from which clients get errors, because a certificate has expired, is revoked or is not served.
 
     `certificate` is the certificate's key. `obstacle` is the key of the alert that leads to the outage; empty if the
     certificate itself has a problem. `host` is set if only that host is affected. If `crl_issuer` is set, `certificate`
-    is empty: that issuer's CRL expires on the host, whose services then refuse all clients.
+    is empty: that issuer's CRL expires on the host, whose services then refuse all clients. If `unmanaged` is set,
+    `certificate` is empty too. `reason` is the health reason from which the outage follows.
     """
 
     at: float
@@ -82,6 +70,8 @@ class PredictedOutage(msgspec.Struct, frozen=True, kw_only=True):
     obstacle: str = ""
     host: str = ""
     crl_issuer: str = ""
+    reason: HealthReason | None = None
+    unmanaged: HealthProblem | None = None
 
 
 class OutageForecast(msgspec.Struct, frozen=True, kw_only=True):
@@ -93,6 +83,7 @@ class OutageForecast(msgspec.Struct, frozen=True, kw_only=True):
 
     at: float
     first: PredictedOutage | None = None
+    next_start: float = NEVER  # of the first outage that has not begun
     obstacles: Mapping[str, float] = {}
     certificates: Mapping[str, float] = {}
     unseen: int = 0
@@ -106,20 +97,30 @@ class OutageForecast(msgspec.Struct, frozen=True, kw_only=True):
         earliest = min([*obstacle_times, *(self.certificates.get(key, NEVER) for key in certificates)], default=NEVER)
         return None if earliest == NEVER else datetime.fromtimestamp(earliest, UTC)
 
+    def rate_outage_time(self, outage_time: float) -> Severity:
+        """Return the severity of an outage at a Unix time, which may be NEVER."""
+        outage_at = None if outage_time == NEVER else datetime.fromtimestamp(max(outage_time, self.at), UTC)
+        return rate_outage(outage_at, datetime.fromtimestamp(self.at, UTC))
+
     @classmethod
     def from_outages(cls, at: float, outages: Iterable[PredictedOutage], unseen: int) -> OutageForecast:
         """Summarize the predicted outages."""
         first = None
+        next_start = NEVER
         obstacles = dict[str, float]()
         certificates = dict[str, float]()
         for outage in outages:
             if first is None or outage.at < first.at:
                 first = outage
+            if at < outage.at < next_start:
+                next_start = outage.at
             if outage.obstacle:
                 obstacles[outage.obstacle] = min(outage.at, obstacles.get(outage.obstacle, NEVER))
-            else:
+            elif outage.certificate:
                 certificates[outage.certificate] = min(outage.at, certificates.get(outage.certificate, NEVER))
-        return cls(at=at, first=first, obstacles=obstacles, certificates=certificates, unseen=unseen)
+        return cls(
+            at=at, first=first, next_start=next_start, obstacles=obstacles, certificates=certificates, unseen=unseen
+        )
 
 
 EMPTY_FORECAST = OutageForecast(at=0.0)

@@ -180,6 +180,7 @@ class ConditionInputs(msgspec.Struct, frozen=True, kw_only=True):
     has_acme_client: bool = False  # an ACME client renews the certificate, not the server
     hold_reason: str = ""  # why a bulk operation has put the renewal on hold
     revoked: bool = False  # because the private key may be compromised
+    revoked_at: datetime | None = None
     disclosed: bool = False  # the private key was pasted into a request
     host_key: bool = False  # the host generated the key, not the server
     hosts: Mapping[HostDeploymentStatus, Sequence[str]] = {}  # host names by deployment status

@@ -30,8 +30,19 @@ from acme_manager.errors import LEADER_LOG_HINT
 
 def evaluate_condition(inputs: ConditionInputs, now: datetime) -> CertificateCondition:
     """Return the most urgent condition that applies."""
-    candidates = (rule(inputs, now) for rule in _RULES)
-    result = next(candidate for candidate in candidates if candidate is not None)
+    return select_condition(list_conditions(inputs, now), inputs, now)
+
+
+def list_conditions(inputs: ConditionInputs, now: datetime) -> list[CertificateCondition]:
+    """Return all conditions that apply, apart from the expiry, the most urgent first. The list is never empty."""
+    return [condition for rule in _RULES if (condition := rule(inputs, now)) is not None]
+
+
+def select_condition(
+    conditions: Sequence[CertificateCondition], inputs: ConditionInputs, now: datetime
+) -> CertificateCondition:
+    """Return the condition that represents a certificate, given the result of `list_conditions`."""
+    result = conditions[0]
     if inputs.validity is not None and inputs.validity.end <= now:
         result = _build_expired_condition(result, renewable=not inputs.has_acme_client)
     until = min((at for at in inputs.iter_transition_times() if at is not None and at > now), default=None)
@@ -159,7 +170,8 @@ def _check_certificate_revoked(inputs: ConditionInputs, _now: datetime) -> Certi
     if not inputs.revoked:
         return None
     sentence = "The certificate was revoked because its private key may be compromised. It needs a new key."
-    return _build_new_key_required_condition(ConditionCode.REVOKED, sentence, inputs)
+    condition = _build_new_key_required_condition(ConditionCode.REVOKED, sentence, inputs)
+    return replace(condition, outage_at=inputs.revoked_at, is_outage=True)
 
 
 def _check_key_disclosed(inputs: ConditionInputs, _now: datetime) -> CertificateCondition | None:

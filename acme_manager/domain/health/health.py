@@ -30,14 +30,19 @@ class HealthLevel(enum.StrEnum):
     @property
     def label(self) -> str:
         """The name that people see."""
-        return _LEVEL_LABELS[self]
+        return _LEVEL_BADGES[self][1]
+
+    @property
+    def severity(self) -> Severity:
+        """The severity in summaries of many certificates."""
+        return _LEVEL_BADGES[self][0]
 
 
-_LEVEL_LABELS: Mapping[HealthLevel, str] = {
-    HealthLevel.OUTAGE: "Outage",
-    HealthLevel.AT_RISK: "At risk",
-    HealthLevel.NOT_VERIFIED: "Not verified",
-    HealthLevel.HEALTHY: "Healthy",
+_LEVEL_BADGES: Mapping[HealthLevel, tuple[Severity, str]] = {
+    HealthLevel.OUTAGE: (Severity.BAD, "Outage"),
+    HealthLevel.AT_RISK: (Severity.WARN, "At risk"),
+    HealthLevel.NOT_VERIFIED: (Severity.QUIET, "Not verified"),
+    HealthLevel.HEALTHY: (Severity.GOOD, "Healthy"),
 }
 PROBLEM_LEVELS = (HealthLevel.OUTAGE, HealthLevel.AT_RISK)
 
@@ -100,12 +105,16 @@ def evaluate_health(reasons: Iterable[HealthReason], now: datetime, *, is_verifi
     if ordered[0].is_outage:
         next_start = min((reason.outage_at for reason in ordered if reason.outage_at is not None), default=None)
         return Health(level=HealthLevel.OUTAGE, severity=Severity.BAD, reasons=ordered, until=next_start)
-    severity = Severity.WARN
-    until = None if outage_at is None else outage_at - IMMINENT_OUTAGE_PERIOD
-    if until is not None and until <= now:
-        severity = Severity.BAD
-        until = outage_at
+    severity = rate_outage(outage_at, now)
+    until = outage_at
+    if outage_at is not None and severity is Severity.WARN:
+        until = outage_at - IMMINENT_OUTAGE_PERIOD
     return Health(level=HealthLevel.AT_RISK, severity=severity, reasons=ordered, outage_at=outage_at, until=until)
+
+
+def rate_outage(outage_at: datetime | None, now: datetime) -> Severity:
+    """Return the severity of a problem by the time of its outage, if it has one."""
+    return Severity.BAD if outage_at is not None and outage_at <= now + IMMINENT_OUTAGE_PERIOD else Severity.WARN
 
 
 class SubjectKind(enum.StrEnum):
@@ -114,6 +123,11 @@ class SubjectKind(enum.StrEnum):
     MANAGED = "managed"
     DISCOVERED = "discovered"
     HOST = "host"  # for a CRL or a deleted certificate on the host
+
+    @property
+    def label(self) -> str:
+        """The noun that people see, in lower case."""
+        return f"{self} certificate" if self in {SubjectKind.MANAGED, SubjectKind.DISCOVERED} else self.value
 
 
 class HealthProblem(msgspec.Struct, frozen=True, kw_only=True, gc=False):
@@ -125,3 +139,18 @@ class HealthProblem(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     owner: str
     page: str
     health: Health
+
+
+class HealthTotals(msgspec.Struct, frozen=True):
+    """How many things of each kind have each level. Only managed certificates are counted if they have no problem."""
+
+    by_kind: Mapping[SubjectKind, Mapping[HealthLevel, int]]
+
+    def count(self, level: HealthLevel) -> int:
+        """Return how many things of all kinds have a level."""
+        return sum(counts.get(level, 0) for counts in self.by_kind.values())
+
+    @property
+    def level(self) -> HealthLevel:
+        """The worst level that occurs."""
+        return next((level for level in HealthLevel if self.count(level)), HealthLevel.HEALTHY)

@@ -9,7 +9,7 @@ caller is recorded once in five minutes. Nothing depends on them, and any excess
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import AbstractContextManager, suppress
 from datetime import datetime, timedelta
 from itertools import islice
@@ -32,6 +32,7 @@ from acme_manager.util.concurrency import CooperativeIterator
 _log = structlog.get_logger(__name__)
 
 FETCHES_ATTRIBUTE = "fetches"
+_PREFIX = "fetch/"
 _MAX_CALLERS_PER_CERTIFICATE = 3
 _RECORD_INTERVAL_MS = 300_000  # for the same caller
 _RETENTION = timedelta(days=90)
@@ -87,7 +88,7 @@ class CertificateFetchLog:
         # Keyed by the certificate's key and the caller.
         self._pending: dict[tuple[str, tuple[str, str, str]], CertificateFetch] = {}
         # Keyed by the certificate's key.
-        self._shared = SharedMapRecords(ring, "fetch/", lambda _, value: decode(value, type=list[CertificateFetch]))
+        self._shared = SharedMapRecords(ring, _PREFIX, lambda _, value: decode(value, type=list[CertificateFetch]))
         self._attribute = NodeAttribute(ring, FETCHES_ATTRIBUTE)
         self._batches: dict[str, bytes] = {}  # the latest batch of each node
         self._next_batch = -math.inf  # trio.current_time() from which it may be sent
@@ -95,6 +96,10 @@ class CertificateFetchLog:
     def latest_fetches(self, id: CertificateId) -> Sequence[CertificateFetch]:
         """Return the last three callers, latest first."""
         return self._shared.get(id.key) or ()
+
+    def watch_downloads(self, listener: Callable[[str], None]) -> AbstractContextManager[None]:
+        """Call `listener` with each certificate key or token ID whose records change, while the block runs."""
+        return self._ring.watch(_PREFIX, lambda map_key, _value: listener(map_key.removeprefix(_PREFIX)))
 
     def record_fetch(self, id: CertificateId, *, by: str, address: str, user_agent: str) -> None:
         """Record a download of a certificate. Never raises, and takes microseconds."""

@@ -1,10 +1,16 @@
-"""Computes the alerts for notifications: only problems that won't resolve without a person."""
+"""Collects the active alerts from one list of sources, for the API, the web UI and notifications alike.
+
+A source decides what an audience may see. Viewers see every problem that is notified. Notifications leave out what
+resolves without a person, and report each host separately.
+"""
 
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from datetime import datetime, timedelta
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from datetime import timedelta
+from operator import itemgetter
+from typing import Any, TypeVar
 
 import attrs
 import msgspec
@@ -15,28 +21,25 @@ from acme_manager.domain.access.filter import ALL_CERTIFICATES, CertificateAcces
 from acme_manager.domain.alerts.alert import Alert
 from acme_manager.domain.alerts.forecast import OutageForecast
 from acme_manager.domain.alerts.severity import Severity
-from acme_manager.domain.bulk_operations.operation import BulkOperation, BulkOperationState
-from acme_manager.domain.certificates.names import guess_dns_zone
-from acme_manager.domain.certificates.titles import build_certificate_page_url, build_page_url
-from acme_manager.domain.health.condition import ConditionCode
-from acme_manager.domain.health.condition_rules import EXPIRED_SENTENCE
-from acme_manager.domain.orders.causes import FailureRecovery
+from acme_manager.domain.bulk_operations.operation import BulkOperationState
+from acme_manager.domain.certificates.titles import build_page_url
+from acme_manager.domain.health.health import rate_outage
 from acme_manager.domain.times import from_unix_milliseconds
 from acme_manager.ports.acme_clients import AcmeClientQueries
 from acme_manager.services.access.approval_alerts import build_approval_alerts
 from acme_manager.services.access.approvals import Approvals
 from acme_manager.services.activity.fetches import CertificateFetchLog
+from acme_manager.services.alerts.audience import AlertAudience, OwnerFilter
+from acme_manager.services.alerts.certificate_alerts import build_certificate_alerts
+from acme_manager.services.alerts.discovery_alerts import build_discovery_alerts
 from acme_manager.services.alerts.forecasts import OutageForecaster
 from acme_manager.services.alerts.grouping import (
-    HOST_CONDITION_CODES,
-    CertificateProblem,
-    CertificateProblemGroup,
-    discovered_certificate_alerts,
-    group_problems_by_cause,
-    issuer_wide_cause,
-    problem_from_catalogue_entry,
+    worst_severity,
 )
 from acme_manager.services.alerts.host_alerts import compute_host_alerts, summarize_host_alerts
+from acme_manager.services.alerts.node_alerts import NodeAlertExchange
+from acme_manager.services.alerts.obstacles import describe_obstacle
+from acme_manager.services.alerts.renewal_blockers import RATE_LIMIT_ALERT_PREFIX, TOKEN_ALERT_PREFIX
 from acme_manager.services.alerts.system import (
     PLAIN_HTTP_ALERT_KEY,
     SystemAlertContext,
@@ -46,51 +49,45 @@ from acme_manager.services.alerts.system import (
 from acme_manager.services.alerts.token_expiry import build_token_expiry_alerts
 from acme_manager.services.alerts.unrestricted_cas import unrestricted_ca_alerts
 from acme_manager.services.catalogue.catalogue import CertificateCatalogue
-from acme_manager.services.catalogue.host_status import HostStatus
 from acme_manager.services.catalogue.hosts import HostCatalogue
 from acme_manager.services.catalogue.views import CatalogueEntry, DashboardOverview
 from acme_manager.services.certificate_store.shared_names import SharedNameMonitor
 from acme_manager.services.dane.tlsa_monitor import TlsaMonitor
+from acme_manager.services.discovery.expiry import DiscoveredExpiryMonitor
 from acme_manager.services.discovery.inventory import DiscoveryInventory
 from acme_manager.services.limits.ca_budgets import CaRateLimitBudgets, report_issuer_budgets
 from acme_manager.services.runtime.dependencies import NodeDeps
 from acme_manager.util.concurrency import CooperativeIterator
 
-_MAX_PROBLEM_CERTIFICATES = 10_000
-_MAX_NAMES_PER_CAUSE = 10
-_MAX_CAUSES_PER_ALERT = 5
-_TRANSIENT_FAILURE_THRESHOLD = 3  # consecutive failures before an alert; that takes two hours
-_LEADERLESS_ALERT_KEYS = frozenset({"leader", "storage"})  # the leader can't see these: see dispatcher.py
-_ISSUER_ALERT_CAUSES = frozenset({"ca_unavailable", "private_ca", "account"})  # covered by the issuer's alert
-_RENEWAL_CODES = frozenset({ConditionCode.EXPIRED, ConditionCode.FAILING, ConditionCode.LATE, ConditionCode.WAITING})
-# The user who caused these conditions already knows about them.
-_USER_CAUSED_CODES = frozenset({ConditionCode.REQUEST_FAILED, ConditionCode.HELD})
+T = TypeVar("T")
 
-OwnerFilter = Callable[[str], bool]
-"""Returns whether an owner's alerts are included."""
+_MAX_PROBLEM_CERTIFICATES = 10_000
+_LEADERLESS_ALERT_KEYS = frozenset({"leader", "storage"})  # the leader can't see these: see dispatcher.py
+_MAX_QUIET_PAUSE = timedelta(days=1)  # of a bulk operation
+
+_AlertsByOwner = Mapping[str, Sequence[Alert]]
 
 
 class AlertSnapshot(msgspec.Struct, frozen=True):
-    """The problems of all owners, collected once for all receivers.
-
-    `administrator_alerts` and `alerts_by_owner` have the alerts about single hosts, tokens and approval requests.
-    """
+    """The certificates with problems and the forecast at one time, for one viewer or for all receivers."""
 
     overview: DashboardOverview
     forecast: OutageForecast
-    administrator_alerts: Sequence[Alert]
-    alerts_by_owner: Mapping[str, Sequence[Alert]]
+    shared_results: dict[object, Any] = {}
 
     @property
     def is_complete(self) -> bool:
         """Whether the snapshot contains every certificate that has a problem."""
         return self.overview.problem_count <= len(self.overview.problems)
 
-    def select_alerts(self, owner_filter: OwnerFilter | None) -> Sequence[Alert]:
-        """Return the collected alerts for the owners that match `owner_filter`, or for an administrator (None)."""
-        if owner_filter is None:
-            return self.administrator_alerts
-        return [alert for owner in filter(owner_filter, self.alerts_by_owner) for alert in self.alerts_by_owner[owner]]
+    async def compute_once(
+        self, compute: Callable[[AlertCollector, AlertSnapshot], Awaitable[T]], collector: AlertCollector
+    ) -> T:
+        """Return a result that all receivers share."""
+        if compute not in self.shared_results:
+            self.shared_results[compute] = await compute(collector, self)
+        result: T = self.shared_results[compute]
+        return result
 
 
 @attrs.frozen(kw_only=True, eq=False, repr=False)
@@ -107,206 +104,251 @@ class AlertCollector:
     shared_names: SharedNameMonitor
     tlsa: TlsaMonitor
     discovery: DiscoveryInventory
+    discovered_expiry: DiscoveredExpiryMonitor
+    node_alerts: NodeAlertExchange
     approvals: Approvals
     fetches: CertificateFetchLog
 
     async def take_snapshot(self) -> AlertSnapshot:
         """Collect the problems of all owners, and the forecast. Raises StorageUnavailable."""
         overview = await self.catalogue.build_overview(ALL_CERTIFICATES, max_problems=_MAX_PROBLEM_CERTIFICATES)
-        hosts = CooperativeIterator(await self.hosts.list_hosts_needing_attention(ALL_CERTIFICATES))
-        forecast = await self.forecasts.forecast_visible_certificates(ALL_CERTIFICATES)
-        owned_alerts = [(host.owner, alert) async for host in hosts for alert in _per_host_alerts(host, forecast)]
-        owned_alerts += await build_token_expiry_alerts(
-            self.deps.state.token_index, self.fetches, self.acme_clients, overview.at
-        )
-        administrator_alerts = []
-        alerts_by_owner = defaultdict[str, list[Alert]](list)
-        async for owner, alert in CooperativeIterator(owned_alerts):
-            dated_alert = _add_outage_time(alert, forecast)
-            administrator_alerts.append(dated_alert)
-            alerts_by_owner[owner].append(dated_alert)
-        requests = await self.approvals.list_all_requests()
-        administrator_alerts += await build_approval_alerts(self.approvals, requests, None, overview.at)
-        requests_by_owner = await _group_requests_by_involved_owner(requests)
-        async for owner, involved in CooperativeIterator(requests_by_owner.items()):
-            alerts_by_owner[owner] += await build_approval_alerts(self.approvals, involved, owner.__eq__, overview.at)
-        return AlertSnapshot(overview, forecast, administrator_alerts, alerts_by_owner)
-
-    async def summarize_host_alerts(self, access: CertificateAccessFilter, forecast: OutageForecast) -> list[Alert]:
-        """Return the most urgent alerts of the visible hosts, for the overview. Raises StorageUnavailable."""
-        return summarize_host_alerts(await self.hosts.get_index(access), forecast)
+        return AlertSnapshot(overview, await self.forecasts.forecast_visible_certificates(ALL_CERTIFICATES))
 
     async def compute_alerts(self, snapshot: AlertSnapshot, owner_filter: OwnerFilter | None) -> dict[str, Alert]:
-        """Return the alerts for the owners that match `owner_filter`, or for an administrator (None), by key.
+        """Return a receiver's alerts by key: for the owners that match `owner_filter`, or for administrators (None)."""
+        alerts = await self.collect(snapshot, AlertAudience(owner_filter=owner_filter, is_receiver=True))
+        return {alert.key: alert for alert in alerts}
 
-        Alerts that nodes detect about themselves are not included: see `merge_node_alerts`.
-        """
-        problem_entries = [
-            entry
-            for entry in snapshot.overview.problems
-            if owner_filter is None or owner_filter(entry.certificate.owner)
-        ]
-        alerts: list[Alert] = []
-        alerts += self.tlsa.build_mismatch_alerts(
-            lambda certificate: owner_filter is None or owner_filter(certificate.owner)
-        )
-        alerts += self.shared_names.list_alerts(lambda key: owner_filter is None or owner_filter(key.partition("/")[0]))
-        alerts += discovered_certificate_alerts(self.discovery.get_notifications(owner_filter), snapshot.overview.at)
-        if owner_filter is None:
-            system_alerts = compute_system_alerts(
-                self.context, report_issuer_budgets(self.budgets), sees_all=True, is_admin=True
-            )
-            excluded_keys = (
-                _LEADERLESS_ALERT_KEYS
-                | {PLAIN_HTTP_ALERT_KEY}
-                | {alert.key for alert in node_local_alerts(self.context)}
-            )
-            alerts += [alert for alert in system_alerts if alert.until is None and alert.key not in excluded_keys]
-            alerts += await unrestricted_ca_alerts(self.deps)
-            alerts += _long_paused_bulk_operation_alerts(self.forecasts.state.open_operations, snapshot.overview.at)
-            unhealthy_issuers = {
-                name
-                for name, finding in self.context.issuer_findings.all().items()
-                if finding.warning or not finding.ok
-            }
-            problem_entries = [
-                entry
-                for entry in problem_entries
-                if entry.certificate.next_issuer not in unhealthy_issuers
-                or entry.condition.cause not in _ISSUER_ALERT_CAUSES
-            ]
-        alerts = [_add_outage_time(alert, snapshot.forecast) for alert in alerts]
-        alerts += await _grouped_certificate_alerts(problem_entries, snapshot.forecast)
-        return {alert.key: alert for alert in (*snapshot.select_alerts(owner_filter), *alerts)}
+    async def collect(self, snapshot: AlertSnapshot, audience: AlertAudience) -> list[Alert]:
+        """Return the alerts of all sources, each with the time of the outage that it leads to."""
+        alerts = list[Alert]()
+        for source in _SOURCES:
+            found = await source(self, snapshot, audience)
+            alerts += [_add_outage_time(alert, snapshot) async for alert in CooperativeIterator(list(found))]
+        return alerts
 
 
-async def _group_requests_by_involved_owner(requests: Sequence[ApprovalRequest]) -> Mapping[str, list[ApprovalRequest]]:
-    requests_by_owner = defaultdict[str, list[ApprovalRequest]](list)
-    async for request in CooperativeIterator(requests):
-        for owner in {request.owner, *request.outstanding_teams}:
-            requests_by_owner[owner].append(request)
-    return requests_by_owner
+def _add_outage_time(alert: Alert, snapshot: AlertSnapshot) -> Alert:
+    """Add the time of the outage. An alert is as critical as the health of the certificates that it affects."""
+    outage_at = alert.by or snapshot.forecast.find_first_outage_time([alert.key])
+    if outage_at is None:
+        return alert
+    severity = worst_severity([alert.severity, rate_outage(outage_at, snapshot.overview.at)])
+    return replace(alert, by=outage_at, severity=severity)
 
 
-def _long_paused_bulk_operation_alerts(operations: Iterable[BulkOperation], now: datetime) -> Iterator[Alert]:
-    """Yield an alert for each bulk operation paused for a day: the certificates that it holds eventually expire."""
-    for operation in operations:
-        since = from_unix_milliseconds(operation.since)
-        if operation.state is BulkOperationState.PAUSED and now - since >= timedelta(days=1):
-            title = f"Bulk operation {operation.id} is paused"
-            page = build_page_url("operation", id=operation.id)
-            detail = (
-                "Resume or abort the operation. Until then, the certificates that it revokes or rekeys are not renewed."
-            )
-            yield Alert(
-                key=f"operation {operation.id}",
-                severity=Severity.WARN,
-                title=title,
-                detail=detail,
-                since=since,
-                page=page,
-            )
+async def _list_system_alerts(
+    collector: AlertCollector, _snapshot: AlertSnapshot, audience: AlertAudience
+) -> Iterable[Alert]:
+    if audience.is_receiver and not audience.sees_all:  # only administrators can fix these problems
+        return ()
+    context = collector.context
+    budgets = report_issuer_budgets(collector.budgets) if audience.sees_all else {}
+    alerts = compute_system_alerts(context, budgets, sees_all=audience.sees_all, is_admin=audience.is_admin)
+    if not audience.is_admin:
+        return alerts
+    own_keys = {alert.key for alert in node_local_alerts(context)}
+    published = collector.node_alerts.merge_alerts(include_own=audience.is_receiver)
+    if audience.is_receiver:
+        excluded_keys = {*_LEADERLESS_ALERT_KEYS, PLAIN_HTTP_ALERT_KEY, *own_keys}
+        return [*(alert for alert in alerts if alert.until is None and alert.key not in excluded_keys), *published]
+    return [*alerts, *(alert for alert in published if alert.key not in own_keys)]
 
 
-async def _grouped_certificate_alerts(
-    problem_entries: Iterable[CatalogueEntry], forecast: OutageForecast
-) -> list[Alert]:
-    """Return one alert for each CA, or zone at a CA, that lists the causes like the home page.
-
-    Alerts are not keyed by cause, because a certificate can fail for a different reason in each attempt, and expire
-    meanwhile. Alerts that share a single cause are sent together.
-    """
-    groups: dict[tuple[str, ...], list[CertificateProblem]] = defaultdict(list)
-    async for entry in CooperativeIterator(problem_entries):
-        condition = entry.condition
-        if condition.code in HOST_CONDITION_CODES or condition.code in _USER_CAUSED_CODES:
-            continue
-        is_transient = condition.cure != FailureRecovery.PERSON and (
-            condition.failures < _TRANSIENT_FAILURE_THRESHOLD or condition.runbook_key in _ISSUER_ALERT_CAUSES
-        )
-        if condition.cause and is_transient and condition.severity is not Severity.BAD:
-            continue
-        issuer = entry.certificate.next_issuer
-        kind = "renewal" if condition.code in _RENEWAL_CODES else condition.code
-        group_key = issuer_wide_cause(condition, issuer) or (kind, issuer, guess_dns_zone(entry.certificate.domain))
-        groups[group_key].append(problem_from_catalogue_entry(entry))
-    alerts = []
-    async for (kind, issuer, *zones), cases in CooperativeIterator(groups.items()):
-        alert = _make_certificate_group_alert(
-            " ".join(("certificates", kind, issuer, *zones)), issuer, "".join(zones), cases
-        )
-        alerts.append(replace(alert, by=forecast.find_first_outage_time((), (case.id.key for case in cases))))
-    return alerts
+async def _list_certificate_alerts(
+    collector: AlertCollector, snapshot: AlertSnapshot, audience: AlertAudience
+) -> Iterable[Alert]:
+    if not audience.is_receiver:  # viewers get the same problems as groups with actions: see grouping.py
+        return ()
+    findings = collector.context.issuer_findings.all() if audience.sees_all else {}
+    alerted_issuers = {name for name, finding in findings.items() if finding.warning or not finding.ok}
+    entries = audience.select_by_owner(await snapshot.compute_once(_group_problems_by_owner, collector))
+    ordered = [entry for _, entry in sorted(entries, key=itemgetter(0))]
+    return await build_certificate_alerts(ordered, snapshot.forecast, alerted_issuers)
 
 
-def _make_certificate_group_alert(key: str, issuer: str, zone: str, cases: Sequence[CertificateProblem]) -> Alert:
-    causes = group_problems_by_cause(cases)
-    first = causes[0]
-    same_code_count = sum(case.condition.code is first.condition.code for case in cases)
-    if same_code_count > 1:
-        in_zone = f" in {zone}" if zone else ""
-        subject = f"{same_code_count:,} certificates{in_zone}"
-    else:
-        subject = first.first.title
-    others = f", and {len(cases) - same_code_count:,} more with other problems" if len(cases) > same_code_count else ""
-    paragraphs = [
-        _describe_problem_group(group, issuer, is_single_certificate=len(cases) == 1)
-        for group in causes[:_MAX_CAUSES_PER_ALERT]
+async def _group_problems_by_owner(
+    _collector: AlertCollector, snapshot: AlertSnapshot
+) -> Mapping[str, Sequence[tuple[int, CatalogueEntry]]]:
+    """Return the certificates with problems by owner, each with its place in the order of urgency."""
+    by_owner = defaultdict[str, list[tuple[int, CatalogueEntry]]](list)
+    async for place, entry in CooperativeIterator(enumerate(snapshot.overview.problems)):
+        by_owner[entry.certificate.owner].append((place, entry))
+    return by_owner
+
+
+async def _list_rate_limit_alerts(
+    collector: AlertCollector, snapshot: AlertSnapshot, audience: AlertAudience
+) -> Iterable[Alert]:
+    """Return an alert for each issuer whose rate limits will let certificates expire."""
+    issuers = collector.context.settings.issuers if audience.is_admin else {}
+    keys = (f"{RATE_LIMIT_ALERT_PREFIX}{name}" for name in issuers)
+    return [
+        replace(describe_obstacle(key), key=f"forecast {key}", by=snapshot.forecast.find_first_outage_time([key]))
+        for key in keys
+        if key in snapshot.forecast.obstacles
     ]
-    if len(causes) > _MAX_CAUSES_PER_ALERT:
-        paragraphs.append(f"Further causes, not listed here: {len(causes) - _MAX_CAUSES_PER_ALERT}.")
-    list_page = build_page_url("certificates", condition=first.condition.code, issuer=issuer)
-    return Alert(
-        key=key,
-        severity=first.condition.severity,
-        title=f"{subject}: {_TITLES.get(first.condition.code, 'needs attention')}{others}",
-        detail="\n\n".join(paragraphs),
-        worse=max((expired_at for case in cases if (expired_at := case.expired) is not None), default=None),
-        page=build_certificate_page_url(first.first.about) if len(cases) == 1 else list_page,
-        cause=" ".join(first.first.cause) if len(causes) == 1 else "",
-        runbook_key=first.condition.runbook_key,
-    )
 
 
-def _describe_problem_group(group: CertificateProblemGroup, issuer: str, *, is_single_certificate: bool) -> str:
-    names = [case.title for case in group.cases[:_MAX_NAMES_PER_CAUSE]]
-    if group.count > _MAX_NAMES_PER_CAUSE:
-        names.append(f"{group.count - _MAX_NAMES_PER_CAUSE:,} more")
-    listed = "" if is_single_certificate else f"\n\nCertificates from {issuer}: {', '.join(names)}"
-    # A notification has no page around it that says which certificate "it" is.
-    expired = f"{group.count:,} certificates have expired." if group.count > 1 else f"{names[0]} has expired."
-    sentence = group.condition.sentence.replace(EXPIRED_SENTENCE, expired)
-    return f"{sentence}\n{group.condition.advice}".strip() + listed
+async def _list_shared_name_alerts(
+    collector: AlertCollector, _snapshot: AlertSnapshot, audience: AlertAudience
+) -> Iterable[Alert]:
+    def is_visible(key: str) -> bool:
+        certificate = collector.deps.state.certificates.get(key)
+        return certificate is not None and audience.covers(certificate)
+
+    return collector.shared_names.list_alerts(is_visible)
 
 
-_TITLES = {
-    ConditionCode.EXPIRED: "expired",
-    ConditionCode.REVOKED: "revoked because the private key may be compromised",
-    ConditionCode.FAILING: "the renewal is failing",
-    ConditionCode.LATE: "not renewed in time",
-    ConditionCode.KEY_DISCLOSED: "the private key was exposed",
-    ConditionCode.NO_ISSUER: "the issuer is not configured",
-    ConditionCode.WAITING: "the renewal is delayed",
-    ConditionCode.UNKNOWN: "no expiry date",
-}
+async def _list_dane_alerts(
+    collector: AlertCollector, _snapshot: AlertSnapshot, audience: AlertAudience
+) -> Iterable[Alert]:
+    return collector.tlsa.build_mismatch_alerts(audience.covers)
 
 
-def _per_host_alerts(host: HostStatus, forecast: OutageForecast) -> Iterator[Alert]:
-    """Yield the alerts of a single host, which stay the same while other hosts are fixed."""
-    for alert in compute_host_alerts([host], forecast):
-        yield alert if alert.key.startswith(host.alert_key) else replace(alert, key=host.alert_key)
+async def _list_discovery_alerts(
+    collector: AlertCollector, snapshot: AlertSnapshot, audience: AlertAudience
+) -> Iterable[Alert]:
+    if audience.is_public:
+        return ()
+    new = collector.discovery.list_new_certificates(audience.owner_filter)
+    if new and audience.access.is_restricted:
+        new = await collector.discovery.filter_by_access(audience.access, new)
+    scopes = [audience.access]
+    if audience.is_receiver and audience.owner_filter is not None:
+        owners = await snapshot.compute_once(_list_possible_discovery_owners, collector)
+        scopes = [CertificateAccessFilter(owner) for owner in filter(audience.owner_filter, owners)]
+    expiring = {}
+    for access in scopes:
+        entries, problems = await collector.discovered_expiry.find_expiring(access)
+        expiring.update({problem.id: (entry, problem) for entry, problem in zip(entries, problems, strict=True)})
+    alerts = build_discovery_alerts(new, expiring.values(), snapshot.overview.at)
+    return alerts if audience.is_receiver else [replace(alert, until=None) for alert in alerts]
 
 
-def _add_outage_time(alert: Alert, forecast: OutageForecast) -> Alert:
-    return alert if alert.by else replace(alert, by=forecast.find_first_outage_time([alert.key]))
+async def _list_possible_discovery_owners(collector: AlertCollector, _snapshot: AlertSnapshot) -> Sequence[str]:
+    """Return the owners that may see an expiring discovered certificate: by its names, or as its reporter."""
+    entries, _ = await collector.discovered_expiry.find_expiring(ALL_CERTIFICATES)
+    if not entries:
+        return ()
+    reporters = {seen.owner async for entry in CooperativeIterator(entries) for seen in entry.seen if seen.owner}
+    state = collector.deps.state
+    return sorted({*state.certificates.owners(), *state.teams.keys(), *reporters})
 
 
-def merge_node_alerts(alerts_by_node: Iterable[tuple[str, Sequence[Alert]]]) -> Iterator[Alert]:
-    """Merge the alerts that nodes report about themselves into one alert for each key, which names the nodes."""
-    by_key: dict[str, list[tuple[str, Alert]]] = defaultdict(list)
-    for name, alerts in alerts_by_node:
-        for alert in alerts:
-            by_key[alert.key].append((name, alert))
-    for reports in by_key.values():
-        names = ", ".join(sorted(name for name, _ in reports))
-        yield replace(reports[0][1], title=f"{reports[0][1].title} ({names})")
+async def _list_approval_alerts(
+    collector: AlertCollector, snapshot: AlertSnapshot, audience: AlertAudience
+) -> Iterable[Alert]:
+    approvals = collector.approvals
+    if audience.participant is not None:
+        requests = await approvals.list_visible_requests(audience.participant)
+    elif audience.is_admin:
+        requests = await approvals.list_all_requests()
+    elif audience.is_receiver:
+        requests = list(audience.select_by_owner(await snapshot.compute_once(_group_requests_by_owner, collector)))
+    else:
+        return ()
+    return await build_approval_alerts(approvals, requests, audience.owner_filter, snapshot.overview.at)
+
+
+async def _group_requests_by_owner(
+    collector: AlertCollector, _snapshot: AlertSnapshot
+) -> Mapping[str, Sequence[ApprovalRequest]]:
+    """Return the approval requests that each owner has made, or has to decide."""
+    by_owner = defaultdict[str, list[ApprovalRequest]](list)
+    async for request in CooperativeIterator(await collector.approvals.list_all_requests()):
+        for owner in {request.owner, *request.outstanding_teams}:
+            by_owner[owner].append(request)
+    return by_owner
+
+
+async def _list_unrestricted_ca_alerts(
+    collector: AlertCollector, _snapshot: AlertSnapshot, audience: AlertAudience
+) -> Iterable[Alert]:
+    return await unrestricted_ca_alerts(collector.deps) if audience.is_admin else ()
+
+
+async def _list_acme_client_alerts(
+    collector: AlertCollector, _snapshot: AlertSnapshot, audience: AlertAudience
+) -> Iterable[Alert]:
+    count = collector.acme_clients.count_accounts_awaiting_approval() if audience.is_admin else 0
+    if not count:
+        return ()
+    title = "1 ACME client is pending approval" if count == 1 else f"{count:,} ACME clients are pending approval"
+    return [Alert(key="ACME clients", severity=Severity.WARN, title=title, page="acme-clients", action="Review")]
+
+
+async def _list_bulk_operation_alerts(
+    collector: AlertCollector, snapshot: AlertSnapshot, audience: AlertAudience
+) -> Iterable[Alert]:
+    """Return an alert for each bulk operation paused for a day: the certificates that it holds eventually expire."""
+    operations = collector.deps.state.open_operations if audience.is_admin else ()
+    detail = "Resume or abort the operation. Until then, the certificates that it revokes or rekeys are not renewed."
+    return [
+        Alert(
+            key=f"operation {operation.id}",
+            severity=Severity.WARN,
+            title=f"Bulk operation {operation.id} is paused",
+            detail=detail,
+            since=from_unix_milliseconds(operation.since),
+            page=build_page_url("operation", id=operation.id),
+        )
+        for operation in operations
+        if operation.state is BulkOperationState.PAUSED
+        and snapshot.overview.at - from_unix_milliseconds(operation.since) >= _MAX_QUIET_PAUSE
+    ]
+
+
+async def _list_host_alerts(
+    collector: AlertCollector, snapshot: AlertSnapshot, audience: AlertAudience
+) -> Iterable[Alert]:
+    if audience.is_receiver:
+        return audience.select_by_owner(await snapshot.compute_once(_build_alerts_per_host, collector))
+    return summarize_host_alerts(await collector.hosts.get_index(audience.access), snapshot.forecast)
+
+
+async def _build_alerts_per_host(collector: AlertCollector, snapshot: AlertSnapshot) -> _AlertsByOwner:
+    """Return the alerts of single hosts, which stay the same while other hosts are fixed."""
+    by_owner = defaultdict[str, list[Alert]](list)
+    async for host in CooperativeIterator(await collector.hosts.list_hosts_needing_attention(ALL_CERTIFICATES)):
+        for alert in compute_host_alerts([host], snapshot.forecast):
+            is_about_host = alert.key.startswith(host.alert_key)
+            by_owner[host.owner].append(alert if is_about_host else replace(alert, key=host.alert_key))
+    return by_owner
+
+
+async def _list_token_alerts(
+    collector: AlertCollector, snapshot: AlertSnapshot, audience: AlertAudience
+) -> Iterable[Alert]:
+    if audience.is_public:
+        return ()
+    alerts = audience.select_by_owner(await snapshot.compute_once(_build_token_alerts, collector))
+    if audience.only_token_id is None:
+        return alerts
+    key = f"{TOKEN_ALERT_PREFIX}{audience.only_token_id}"
+    return [replace(alert, page="") for alert in alerts if alert.key == key]
+
+
+async def _build_token_alerts(collector: AlertCollector, snapshot: AlertSnapshot) -> _AlertsByOwner:
+    by_owner = defaultdict[str, list[Alert]](list)
+    for owner, alert in await build_token_expiry_alerts(
+        collector.deps.state.token_index, collector.fetches, collector.acme_clients, snapshot.overview.at
+    ):
+        by_owner[owner].append(alert)
+    return by_owner
+
+
+_SOURCES: Sequence[Callable[[AlertCollector, AlertSnapshot, AlertAudience], Awaitable[Iterable[Alert]]]] = (
+    _list_system_alerts,
+    _list_rate_limit_alerts,
+    _list_shared_name_alerts,
+    _list_dane_alerts,
+    _list_discovery_alerts,
+    _list_approval_alerts,
+    _list_unrestricted_ca_alerts,
+    _list_acme_client_alerts,
+    _list_bulk_operation_alerts,
+    _list_host_alerts,
+    _list_token_alerts,
+    _list_certificate_alerts,
+)

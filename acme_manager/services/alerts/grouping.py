@@ -3,23 +3,20 @@
 from __future__ import annotations
 
 import re
-from collections import Counter, defaultdict
-from collections.abc import Iterable, Iterator, Mapping, Sequence
-from datetime import datetime, timedelta
+from collections import Counter
+from collections.abc import Iterable, Mapping, Sequence
+from datetime import datetime
 
 import msgspec
 
-from acme_manager.domain.alerts.alert import Alert
 from acme_manager.domain.alerts.severity import Severity
 from acme_manager.domain.certificates.certificate import Certificate, CertificateId, is_server_certificate
 from acme_manager.domain.certificates.names import guess_dns_zone
 from acme_manager.domain.certificates.titles import format_certificate_title
 from acme_manager.domain.health.condition import CertificateCondition, ConditionCode
 from acme_manager.domain.text.comma_lists import split_comma_list
-from acme_manager.domain.text.name_lists import format_truncated_name_list
 from acme_manager.domain.times import parse_go_time
 from acme_manager.services.catalogue.views import CatalogueEntry, DashboardOverview
-from acme_manager.services.discovery.inventory import DiscoveryNotifications
 
 # Causes that have nothing to do with the certificate itself.
 _EXTERNAL_CAUSES = frozenset(
@@ -197,49 +194,3 @@ def mask_names_and_numbers(sentence: str, names: Iterable[str]) -> str:
     for name in sorted({name.strip().removeprefix("*.") for name in names} - {""}, key=len, reverse=True):
         sentence = sentence.replace(name, "…")
     return _NUMBER.sub("#", sentence)
-
-
-_MAX_DISCOVERY_SOURCES = 10
-_REVIEW_DISCOVERED = "Under Certificates > Discovered, replace each with a managed certificate, or ignore it."
-
-
-def discovered_certificate_alerts(news: DiscoveryNotifications, now: datetime) -> Iterator[Alert]:
-    """Yield alerts for newly discovered, expiring, and expired but still served certificates: at most one of each.
-
-    An alert covers one day or one week. So later discoveries cause a new notification, and the end of a period is not
-    reported as a resolution.
-    """
-    timestamp = now.timestamp()
-    today = now.replace(hour=0, minute=0, second=0, microsecond=0)
-    expiring = [discovered for discovered in news.expiring if discovered.about.ends > timestamp]
-    expired = [discovered for discovered in news.expiring if discovered.about.ends <= timestamp and discovered.served]
-    for certificates, days, key, title in (  # the keys are stored with sent notifications, so they must not change
-        (news.new, 1, "unknown {} for your domains since yesterday", "unmanaged {} discovered since yesterday"),
-        (expiring, 7, "{} seen elsewhere will end soon", "discovered {} will expire soon"),
-        (expired, 7, "expired {} still served elsewhere", "discovered {} expired but still being served"),
-    ):
-        if certificates:
-            day = today - timedelta(days=today.weekday() if days > 1 else 0)
-            sources = defaultdict[str, list[str]](list)
-            for discovered in certificates:
-                seen = datetime.fromtimestamp(discovered.about.seen, now.tzinfo)  # a scan may be weeks old
-                separator = " at " if discovered.served else ""
-                where = f"{discovered.names[0]}{separator}{format_truncated_name_list(discovered.served)}"
-                sources[f"{discovered.about.by} on {seen:%-d %b}"].append(where)
-            # Sources with few certificates come first, so that a flood from one source can't hide them.
-            listed_sources = sorted(sources.items(), key=lambda item: len(item[1]))[:_MAX_DISCOVERY_SOURCES]
-            yield Alert(
-                key=f"{key} {day:%Y-%m-%d}",
-                severity=Severity.WARN,
-                title=(
-                    f"{len(certificates):,} {title.format('certificate' if len(certificates) == 1 else 'certificates')}"
-                ),
-                detail=" ".join(
-                    (
-                        *(f"Found by {by}: {format_truncated_name_list(names)}." for by, names in listed_sources),
-                        _REVIEW_DISCOVERED,
-                    )
-                ),
-                until=day + timedelta(days=days),
-                page="findings",
-            )

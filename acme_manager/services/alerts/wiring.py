@@ -9,12 +9,16 @@ from acme_manager.services.access.wiring import AccessServices
 from acme_manager.services.activity.wiring import ActivityServices
 from acme_manager.services.alerts.alerts import AlertCollector
 from acme_manager.services.alerts.forecasts import OutageForecaster
+from acme_manager.services.alerts.health_report import HealthReporter
+from acme_manager.services.alerts.node_alerts import NodeAlertExchange
+from acme_manager.services.alerts.obstacles import RenewalObstacleTracker
 from acme_manager.services.alerts.server_url import ManualUrlMetric
 from acme_manager.services.alerts.system import SystemAlertContext
 from acme_manager.services.catalogue.wiring import CatalogueServices
 from acme_manager.services.certificate_store.shared_names import SharedNameMonitor
 from acme_manager.services.certificates.identity_scan import IdentityReports
 from acme_manager.services.dane.tlsa_monitor import TlsaMonitor
+from acme_manager.services.discovery.expiry import DiscoveredExpiryMonitor
 from acme_manager.services.health.wiring import HealthServices
 from acme_manager.services.limits.ca_budgets import CaRateLimitBudgets
 from acme_manager.services.renewal.ari import moved_window_entries
@@ -28,6 +32,7 @@ class AlertServices:
     context: SystemAlertContext
     collector: AlertCollector
     forecasts: OutageForecaster
+    health: HealthReporter
 
 
 def make_alert_services(  # noqa: PLR0913, PLR0917 one parameter for each source of alerts
@@ -60,14 +65,18 @@ def make_alert_services(  # noqa: PLR0913, PLR0917 one parameter for each source
         identity_reports=IdentityReports(deps.ring),
         restore_reviews=access.restore_reviews,
     )
-    forecasts = OutageForecaster(
-        context=alert_context,
-        state=deps.state,
-        catalogue=catalogue.certificates,
-        fetches=activity.fetches,
-        hosts=catalogue.hosts,
-        budgets=budgets,
+    catalogue.certificates.add_reason_source(tlsa)
+    catalogue.certificates.add_obstacle_source(
+        RenewalObstacleTracker(context=alert_context, state=deps.state, fetches=activity.fetches, budgets=budgets)
     )
+    discovered_expiry = DiscoveredExpiryMonitor(activity.discovery)
+    reporter = HealthReporter(
+        context=alert_context,
+        catalogue=catalogue.certificates,
+        hosts=catalogue.hosts,
+        problem_sources=[discovered_expiry],
+    )
+    forecasts = OutageForecaster(state=deps.state, clock=deps.clock, catalogue=catalogue.certificates, health=reporter)
     alerts = AlertCollector(
         deps=deps,
         context=alert_context,
@@ -79,7 +88,9 @@ def make_alert_services(  # noqa: PLR0913, PLR0917 one parameter for each source
         tlsa=tlsa,
         acme_clients=acme_clients,
         discovery=activity.discovery,
+        discovered_expiry=discovered_expiry,
+        node_alerts=NodeAlertExchange(deps.ring),
         approvals=access.approvals,
         fetches=activity.fetches,
     )
-    return AlertServices(context=alert_context, collector=alerts, forecasts=forecasts)
+    return AlertServices(context=alert_context, collector=alerts, forecasts=forecasts, health=reporter)

@@ -6,7 +6,7 @@ import math
 from collections import Counter
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
-from datetime import UTC, datetime, tzinfo
+from datetime import UTC, datetime, timedelta, tzinfo
 from typing import TypeVar
 
 import structlog
@@ -15,7 +15,7 @@ from msgspec.structs import replace
 
 from acme_manager.config.model import Config
 from acme_manager.domain.access.filter import ALL_CERTIFICATES, CertificateAccessFilter
-from acme_manager.domain.alerts.forecast import NEVER, ForecastCertificate
+from acme_manager.domain.alerts.forecast import NEVER
 from acme_manager.domain.certificates.certificate import Certificate, CertificateId, is_server_certificate
 from acme_manager.domain.health.certificate_status import (
     evaluate_certificate_status,
@@ -29,13 +29,23 @@ from acme_manager.domain.health.condition import (
     ConditionInputs,
     ConditionRemedy,
 )
-from acme_manager.domain.health.condition_rules import evaluate_condition, evaluate_failed_request
+from acme_manager.domain.health.condition_rules import (
+    evaluate_condition,
+    evaluate_failed_request,
+    list_conditions,
+    select_condition,
+)
+from acme_manager.domain.health.health import HealthLevel
+from acme_manager.domain.health.reasons import FAILED_RENEWAL_CODES
 from acme_manager.domain.hosts.host_report import HostDeploymentStatus
 from acme_manager.domain.renewal.plan import get_validity_period
+from acme_manager.domain.times import parse_timestamp
 from acme_manager.errors import CertificateNotFound
 from acme_manager.services.activity.attempts import REMOVED, make_unsuccessful_attempts_table
 from acme_manager.services.activity.host_reports import HostReportRegistry
 from acme_manager.services.catalogue.expiry import ExpirySummary, summarize_expiry
+from acme_manager.services.catalogue.health_index import CertificateHealthIndex, ObstacleSource, ReasonSource
+from acme_manager.services.catalogue.host_indexes import HostIndexes
 from acme_manager.services.catalogue.row import (
     SORT_KEYS,
     CatalogueRow,
@@ -73,6 +83,7 @@ T = TypeVar("T")
 
 
 _OWN_CERTIFICATE_HOSTS: Mapping[HostDeploymentStatus, Sequence[str]] = {HostDeploymentStatus.CURRENT: ("this server",)}
+_MAX_IGNORED_CLOCK_SETBACK = timedelta(minutes=1)
 _ROWS_PER_CHECKPOINT = 25  # rows processed before other tasks may run
 _IDLE_REFRESH_SECONDS = 60.0  # between updates while there are no changes and no queries
 _MIN_REFRESH_INTERVAL_SECONDS = 1.0  # between background updates: an order changes its row several times
@@ -81,13 +92,13 @@ _MAX_CACHED_ACCESS_SCOPES = 1000  # for facets, sort orders and search words
 
 
 class CatalogueRowCache:
-    """Keeps a row with the condition of each certificate, in sync with this node's copy of the state.
+    """Keeps a row with the condition and health of each certificate, in sync with this node's copy of the state.
 
-    Rows are built at the first query, because many nodes never serve pages. After that, a row is updated when its
-    certificate changes, or at the time when its condition changes. Enter `watch_state` before use.
+    Rows are built at the first query. After that, a row is updated when a fact about its certificate changes, or at the
+    time when its condition changes. Enter `watch_state` before use.
     """
 
-    def __init__(self, deps: NodeDeps, plans: RenewalPlanner, reports: HostReportRegistry) -> None:
+    def __init__(self, deps: NodeDeps, plans: RenewalPlanner, reports: HostReportRegistry, hosts: HostIndexes) -> None:
         self.state = deps.state
         self.settings = deps.context.settings
         self.clock = deps.clock
@@ -104,6 +115,8 @@ class CatalogueRowCache:
         self._rows = ObservableTable[CatalogueRow]()
         self._dirty_keys = KeyBacklog()
         self._refresh_schedule = DelayQueue()  # when conditions change with time
+        self._refreshed_at = datetime.min.replace(tzinfo=UTC)
+        self.health = CertificateHealthIndex(self._rows, hosts, self._mark_row_dirty)
 
     @contextmanager
     def watch_state(self) -> Iterator[None]:
@@ -115,6 +128,7 @@ class CatalogueRowCache:
                 stack.enter_context(watched.watch_changes(self._mark_row_dirty))
             stack.enter_context(state.operations.watch_changes(lambda _id: self._mark_all_rows_dirty()))
             stack.enter_context(self.attempts.subscribed())
+            stack.enter_context(self.health.watch_sources())
             yield
 
     def _on_certificate_changed(self, key: str) -> None:
@@ -142,8 +156,11 @@ class CatalogueRowCache:
         if self.settings.config is not self._config:  # also true at the first query
             self._config = self.settings.config
             self._mark_all_rows_dirty()
-        self.reports.mark_offline_hosts()
+        await self.health.refresh_hosts()
         now = self.clock.now()
+        if self._refreshed_at - now > _MAX_IGNORED_CLOCK_SETBACK:
+            self._mark_all_rows_dirty()
+        self._refreshed_at = now
         async for due_key in CooperativeIterator(self._refresh_schedule.pop_due(now.timestamp())):
             self._dirty_keys.add(due_key)
         async for key in CooperativeIterator(self._dirty_keys.drain()):  # a row with many hosts can take long
@@ -157,6 +174,7 @@ class CatalogueRowCache:
                 )
                 self._remove_row(key)
         await self._rows.sort_cooperatively()
+        await self.health.refresh_obstacles(now)
         return now
 
     def _refresh_row(self, key: str, now: datetime) -> None:
@@ -167,17 +185,29 @@ class CatalogueRowCache:
             self._refresh_failed_request(key, now)
             return
         self.failed_request_keys.discard(key)
+        self.update_row(key, certificate, now)
+
+    def update_row(self, key: str, certificate: Certificate, now: datetime) -> CatalogueRow:
+        """Evaluate a certificate's condition and health, and return its row."""
         issuer = self.settings.issuers.get(certificate.next_issuer)
         row = self._rows.get(key)
         if row is None or row.certificate is not certificate or row.issuer is not issuer:
+            previous = row
             row = build_catalogue_row(key, certificate, issuer)
+            if previous is not None:
+                self.health.remove_row(previous)
+            self.health.add_row(row)
             self._rows.put(key, row)
             self.version += 1
         facts = self.collect_condition_facts(certificate, now)
-        current_condition = evaluate_condition(facts, now)
+        conditions = list_conditions(facts, now)
+        current_condition = select_condition(conditions, facts, now)
         row.set_condition(current_condition, facts)
         row.deployment = evaluate_deployment_state(facts, now)
+        row.own_reasons = self.health.collect_reasons(row, facts, conditions, now)
+        self.health.update_row(row, now)
         self._schedule_refresh(key, current_condition.until)
+        return row
 
     def _refresh_failed_request(self, key: str, now: datetime) -> None:
         """Track a failed request that left no certificate, for as long as it should be shown."""
@@ -199,7 +229,9 @@ class CatalogueRowCache:
 
     def _remove_row(self, key: str) -> None:
         """Remove a row, if there is one."""
-        if self._rows.get(key) is not None:
+        row = self._rows.get(key)
+        if row is not None:
+            self.health.remove_row(row)
             self._rows.remove(key)
             self.version += 1
 
@@ -218,6 +250,7 @@ class CatalogueRowCache:
             has_acme_client=bool(certificate.acme_account),
             hold_reason=requirements.hold_reason,
             revoked=bool(certificate.revoked_at),
+            revoked_at=parse_timestamp(certificate.revoked_at),
             disclosed=self.state.is_key_disclosed(certificate),
             host_key=bool(certificate.csr),
             hosts=hosts,
@@ -339,10 +372,33 @@ class CertificateCatalogue:
             self._words, access, self._rows.list_visible_rows(access), collect_search_vocabulary
         )
 
-    async def list_forecast_inputs(self, access: CertificateAccessFilter) -> Iterator[ForecastCertificate]:
-        """Return the forecast input of each visible certificate."""
+    def add_reason_source(self, source: ReasonSource) -> None:
+        """Include a service's findings in the health of certificates. Call this before `watch_state`."""
+        self._rows.health.reason_sources.append(source)
+
+    def add_obstacle_source(self, source: ObstacleSource) -> None:
+        """Include obstacles to renewals in the health of certificates. Call this before `watch_state`."""
+        self._rows.health.obstacle_sources.append(source)
+
+    async def count_by_health(self, access: CertificateAccessFilter) -> Mapping[HealthLevel, int]:
+        """Return how many visible certificates have each level. Only a restricted viewer needs a pass over rows."""
         await self._rows.refresh_dirty_rows()
-        return (row.forecast_input for row in self._rows.list_visible_rows(access))
+        if not access.is_restricted:
+            return self._rows.health.count_by_level(access.owner)
+        counts = Counter([row.health.level for row in self._rows.list_visible_rows(access)])
+        return {level: counts[level] for level in HealthLevel}
+
+    async def list_unhealthy_rows(self, access: CertificateAccessFilter) -> list[CatalogueRow]:
+        """Return the visible certificates that have an outage or are at risk, in the order of their keys."""
+        await self._rows.refresh_dirty_rows()
+        batches = iter_row_batches(self._rows.list_visible_rows(access))
+        return [row async for batch in batches for row in batch if row.health.reasons]
+
+    async def count_unverified(self, access: CertificateAccessFilter) -> int:
+        """Return how many visible certificates were not recently verified as served, whatever their health is."""
+        await self._rows.refresh_dirty_rows()
+        batches = iter_row_batches(self._rows.list_visible_rows(access))
+        return sum([not row.is_verified async for batch in batches for row in batch])
 
     async def list_rows_by_expiry(self, access: CertificateAccessFilter) -> list[CatalogueRow]:
         """Return all visible rows, sorted by expiry date, earliest first."""
@@ -356,13 +412,13 @@ class CertificateCatalogue:
         )
 
     async def get_entry(self, certificate_id: CertificateId) -> CatalogueEntry:
-        """Return one certificate's entry, without building the other rows. Raises CertificateNotFound."""
-        self._state.require_loaded()
+        """Return one certificate's entry. Raises CertificateNotFound."""
+        await self._rows.refresh_dirty_rows()
         certificate = self._state.certificates.get(certificate_id.key)
         if certificate is None:
             raise CertificateNotFound(certificate_id.key)
-        issuer = self._rows.settings.issuers.get(certificate.next_issuer)
-        return self._build_entry(build_catalogue_row(certificate_id.key, certificate, issuer), self._rows.clock.now())
+        now = self._rows.clock.now()
+        return self._build_entry(self._rows.update_row(certificate_id.key, certificate, now), now)
 
     async def build_overview(
         self,
@@ -386,10 +442,15 @@ class CertificateCatalogue:
         # The latest due date in `upcoming`, once that list is full.
         latest_due = NEVER
         verified_count = 0
+        attention_count = 0
+        failed_renewal_count = 0
         async for batch in iter_row_batches(visible):
             counts.update([row.code for row in batch])
             verified_count += sum([row.is_verified for row in batch])
-            problem_rows += [row for row in batch if row.has_problem]
+            attention_rows = [row for row in batch if row.has_problem or row.health.reasons]
+            attention_count += len(attention_rows)
+            failed_renewal_count += sum([row.has_reason(FAILED_RENEWAL_CODES) for row in attention_rows])
+            problem_rows += [row for row in attention_rows if row.has_problem]
             upcoming += [row for row in batch if row.due < latest_due and not (row.has_problem or row.forced)]
             upcoming = sorted(upcoming, key=SORT_KEYS["due"])[:upcoming_count]
             if len(upcoming) == upcoming_count:
@@ -402,6 +463,8 @@ class CertificateCatalogue:
             counts=_fill_missing_codes_with_zero(counts),
             problems=[self._get_problem_entry(row, now) async for row in CooperativeIterator(urgent)],
             problem_count=len(problem_rows),
+            attention_count=attention_count,
+            failed_renewal_count=failed_renewal_count,
             requests=self._list_failed_requests(access, now, max_problems),
             following=await self.build_entries(upcoming, now),
             running=self._list_running_attempts(access, now),
@@ -438,7 +501,7 @@ class CertificateCatalogue:
     def _get_problem_entry(self, row: CatalogueRow, now: datetime) -> CatalogueEntry:
         """Return an entry for the overview. A problem on hosts is reused, with its timeline, until the row changes."""
         built_at, entry = self._rows.host_problem_entries.get(row.key, (now, None))
-        if entry is None or now < built_at:
+        if entry is None or now < built_at or entry.health is not row.health:
             entry = self._build_entry(row, now)
             if entry.condition.remedy is ConditionRemedy.HOSTS:
                 self._rows.host_problem_entries[row.key] = (now, entry)
@@ -451,6 +514,7 @@ class CertificateCatalogue:
             key=row.key,
             certificate=row.certificate,
             condition=condition,
+            health=row.health,
             status=evaluate_certificate_status(condition, facts, now),
             deployment=summarize_deployment(facts, now),
             plan=facts.plan,

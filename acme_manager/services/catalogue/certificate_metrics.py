@@ -13,7 +13,7 @@ from __future__ import annotations
 import math
 import re
 from collections import Counter
-from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from datetime import datetime
 from functools import partial
 from itertools import chain, islice
@@ -23,10 +23,11 @@ import msgspec
 import trio
 
 from acme_manager.domain.access.token import EXPIRY_NOTICE, NEVER_EXPIRES, Token
-from acme_manager.domain.alerts.forecast import ForecastCertificate, OutageForecast
+from acme_manager.domain.alerts.forecast import OutageForecast
 from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.certificates.labels import split_labels
 from acme_manager.domain.health.condition import ConditionInputs
+from acme_manager.domain.health.health import HealthTotals
 from acme_manager.domain.renewal.plan import (
     EMPTY_RENEWAL_STATE,
     RenewalPlan,
@@ -59,7 +60,6 @@ from acme_manager.util.concurrency import CooperativeIterator
 Series = Iterable[tuple[str, float | str]]  # (text of the labels, value)
 Counts = Mapping[tuple[str, ...], Mapping[str, int] | CertificateEventCounts]  # of events, by labels
 TokenSample = tuple[bytes, float]  # the start of the line, and the Unix time of expiry
-Forecaster = Callable[[Iterable[ForecastCertificate]], Awaitable[OutageForecast]]
 
 _SAMPLES_PER_CHECKPOINT = 500  # samples rendered before other tasks may run: about a millisecond
 _ROW_BUILD_COST_SAMPLES = 20  # samples that could be rendered in the time it takes to make a row
@@ -175,6 +175,9 @@ CRL_WARNING = _define_gauge(
     "host_crl_warning_timestamp_seconds", "Unix time from which an alert warns that a CRL on a host is about to expire"
 )
 TOKEN_EXPIRY = _define_gauge("token_expiry", "Days until a token expires")
+HEALTH = _define_gauge(
+    "health_status", "Certificates and hosts by health level; of kinds other than `managed`, only those with a problem"
+)
 OUTAGE = _define_gauge(
     "next_outage_timestamp_seconds",
     "Unix time of the first predicted certificate outage if no action is taken; +Inf if none within 90 days",
@@ -205,11 +208,6 @@ class _CertificateMetricsRow(msgspec.Struct, gc=False):
     def is_renewal_due(self, unix_now: float) -> bool:
         """Return True if the renewal is due or failing, or can't be planned."""
         return self.failures > 0 or self.due is None or unix_now >= min(self.due, self.overdue_at or self.due)
-
-    def to_forecast_input(self) -> ForecastCertificate:
-        """Return the certificate's input for the outage forecast."""
-        expires = math.inf if self.expires is None else self.expires
-        return ForecastCertificate(self.certificate, expires, self.due or 0.0, self.overdue_at or 0.0)
 
     def with_formatted_labels(self) -> _CertificateMetricsRow:
         """Format the row's label texts if that has not happened yet, and return the row."""
@@ -271,7 +269,7 @@ class CertificateMetrics:
         openmetrics: bool,
         due_only: bool = False,
         due_tokens_only: bool = False,
-        forecast: Forecaster | None = None,
+        health_series: Iterable[tuple[MetricFamily, Series]] = (),
     ) -> list[bytes]:
         """Return the text of all metric families in chunks, in either format, without OpenMetrics' last line.
 
@@ -281,7 +279,6 @@ class CertificateMetrics:
         """
         rows = await self._refresh_rows()
         unix_now = self._clock.now().timestamp()
-        outage = await forecast(row.to_forecast_input() for row in rows) if forecast else None
         totals: Sequence[_CertificateMetricsRow | _IssuerOwnerTotal]
         if due_only:
             totals, counts = await _sum_by_issuer_and_owner(rows, self._counters.all_counts())
@@ -305,10 +302,8 @@ class CertificateMetrics:
             await self._collect_host_series(due_only=due_only),
             self._collect_node_series(unix_now),
         )
-        if outage is not None and self._state.loaded.is_set():
-            others = chain(others, [(OUTAGE, [("", outage.first.at if outage.first else "+Inf")])])
         parts: list[bytes] = []
-        for family, series in chain(certificates, others):
+        for family, series in chain(certificates, others, health_series):
             parts.append(family.format_header(openmetrics=openmetrics).encode())
             lines = (f"{family.name}{labels and f'{{{labels}}}'} {value}\n" for labels, value in series)
             while batch := "".join(islice(lines, _SAMPLES_PER_CHECKPOINT)):
@@ -388,6 +383,16 @@ class CertificateMetrics:
         if len(self._token_samples) <= _MAX_EXACT_TOKEN_SAMPLES:
             return [format_samples(self._token_samples)]
         return self._token_samples.render(format_samples, now.timestamp() / _MAX_TOKEN_SAMPLE_AGE_SECONDS)
+
+
+def build_health_series(totals: HealthTotals, forecast: OutageForecast) -> list[tuple[MetricFamily, Series]]:
+    """Return the series of the health totals and the first outage, for `render_metrics`."""
+    counts = [
+        (format_prometheus_labels({"kind": kind, "level": level}), count)
+        for kind, by_level in totals.by_kind.items()
+        for level, count in by_level.items()
+    ]
+    return [(HEALTH, counts), (OUTAGE, [("", forecast.first.at if forecast.first else "+Inf")])]
 
 
 def _build_token_sample(token_id: str, token: Token) -> TokenSample | None:

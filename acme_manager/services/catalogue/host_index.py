@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from typing import Any
 
 import msgspec
@@ -10,9 +10,11 @@ import structlog
 
 from acme_manager.domain.access.filter import CertificateAccessFilter
 from acme_manager.domain.alerts.forecast import FORECAST_HORIZON_SECONDS, NEVER, PredictedOutage
+from acme_manager.domain.health.health import HealthLevel, HealthReason
 from acme_manager.domain.hosts.host_report import HostDeploymentStatus
 from acme_manager.domain.text.name_lists import MAX_LISTED_NAMES
-from acme_manager.services.catalogue.host_outages import OutagePhase
+from acme_manager.services.catalogue.host_health import build_certificate_outage_reason
+from acme_manager.services.catalogue.host_outages import HostOutage, OutagePhase
 from acme_manager.services.catalogue.host_problems import HostProblemKind
 from acme_manager.services.catalogue.host_row import Dependency, HostRow, Input, build_host_row
 from acme_manager.services.catalogue.host_status import HostEvaluator, HostState, HostStatus, parse_host_alert_key
@@ -56,6 +58,9 @@ class HostIndex:
         self.online_by_version = SortedGroups(_place_online_by_version)
         self.by_certificate = SortedGroups(_place_by_certificate)
         self.by_deployment = SortedGroups(_place_by_deployment)  # sorted by name
+        self.by_health = SortedGroups(_place_by_health)  # only hosts with a `health_problem`
+        self._outages_by_certificate = SortedGroups(_place_outage_by_certificate)
+        self._outage_listeners: list[Callable[[str], None]] = []
         self._keys_by_dependency: dict[Dependency, set[str]] = {}
         self._by_outage_phase = SortedGroups(_place_by_outage_phase)
         self._by_problem = SortedGroups(_place_by_problem)
@@ -104,13 +109,24 @@ class HostIndex:
             self.online_by_version,
             self.by_certificate,
             self.by_deployment,
+            self.by_health,
             self._by_outage_phase,
             self._by_problem_and_outage,
         )
         for groups in all_groups:
             groups.replace(old, new)
         self._update_problems(old, new)
+        self._update_certificate_outages(old, new)
         self._update_dependencies(key, old.dependencies if old else (), new.dependencies if new else ())
+
+    def _update_certificate_outages(self, old: HostRow | None, new: HostRow | None) -> None:
+        old_outages = _index_first_outages(old)
+        new_outages = _index_first_outages(new)
+        for key in old_outages | new_outages:
+            if old_outages.get(key) != new_outages.get(key):
+                self._outages_by_certificate.replace(old_outages.get(key), new_outages.get(key))
+                for listener in self._outage_listeners:
+                    listener(key)
 
     def _update_problems(self, old: HostRow | None, new: HostRow | None) -> None:
         affected = {(problem.kind, problem.subject) for row in (old, new) if row for problem in row.problems}
@@ -156,6 +172,15 @@ class HostIndex:
         row, transition_times = result
         self._transitions.track(key, transition_times, unix_now)
         return row
+
+    def add_outage_listener(self, listener: Callable[[str], None]) -> None:
+        """Call `listener` with the key of each managed certificate whose outages on hosts change."""
+        self._outage_listeners.append(listener)
+
+    def find_first_outage(self, certificate_key: str) -> HealthReason | None:
+        """Return the earliest outage of a managed certificate on any host, if one is predicted."""
+        outages = self._outages_by_certificate.get(certificate_key)
+        return build_certificate_outage_reason(outages[0]) if outages else None
 
     def list_earliest_outages(self, unix_now: float) -> Iterator[PredictedOutage]:
         """Yield the earliest outage that has begun, one without a known start, and the next outage, if they exist."""
@@ -208,6 +233,19 @@ def _place_by_certificate(row: HostRow) -> Mapping[str, object]:
 
 def _place_by_deployment(row: HostRow) -> Mapping[tuple[str, HostDeploymentStatus], str]:
     return {(key, deployment.use): row.key for key, deployment in row.status.deployments_by_key.items()}
+
+
+def _place_by_health(row: HostRow) -> Mapping[HealthLevel, str]:
+    return {} if row.health_problem is None else {row.health_problem.health.level: row.key}
+
+
+def _index_first_outages(row: HostRow | None) -> dict[str, HostOutage]:
+    outages = row.certificate_outages if row else ()
+    return {outage.prediction.certificate: outage for outage in reversed(outages)}
+
+
+def _place_outage_by_certificate(outage: HostOutage) -> Mapping[str, object]:
+    return {outage.prediction.certificate: (outage.sort_key, outage.prediction.host)}
 
 
 def _place_by_outage_phase(row: HostRow) -> Mapping[OutagePhase, object]:

@@ -21,7 +21,7 @@ _MAX_RESTRICTED_ROWS = 20_000
 
 
 class HostIndexes:
-    """The host indexes of this node. Each is built at its first use, because many nodes never serve pages."""
+    """The host indexes of this node. Each is built at its first use."""
 
     def __init__(self, evaluator: HostEvaluator, settings: Settings) -> None:
         self._evaluator = evaluator

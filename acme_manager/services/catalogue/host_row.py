@@ -12,10 +12,12 @@ from acme_manager.domain.access.filter import CertificateAccessFilter
 from acme_manager.domain.alerts.severity import Severity
 from acme_manager.domain.bulk_operations.operation import normalize_serial
 from acme_manager.domain.certificates.names import normalize_for_search
+from acme_manager.domain.health.health import IMMINENT_OUTAGE_PERIOD, HealthProblem
 from acme_manager.domain.health.status_labels import HOST_USE_LABELS
 from acme_manager.domain.hosts.host_report import InstalledCertificate
 from acme_manager.services.activity.host_reports import HostReport
 from acme_manager.services.catalogue.host_crls import iter_crl_transition_times
+from acme_manager.services.catalogue.host_health import evaluate_host_problem
 from acme_manager.services.catalogue.host_outages import HostOutage, HostOutagePredictor, OutagePhase
 from acme_manager.services.catalogue.host_problems import HostProblem, iter_host_problems
 from acme_manager.services.catalogue.host_status import HostEvaluator, HostState, HostStatus, get_agent_request_deadline
@@ -50,6 +52,8 @@ class HostRow(msgspec.Struct, frozen=True, kw_only=True, eq=False):
     search_text: str
     problems: Sequence[HostProblem]
     outages: Sequence[HostOutage]  # the earliest of each obstacle, the earliest first
+    certificate_outages: Sequence[HostOutage]  # those of managed certificates, the earliest first
+    health_problem: HealthProblem | None  # from all other outages
     dependencies: Sequence[Dependency]
 
 
@@ -74,6 +78,10 @@ def build_host_row(
     inputs = _RowInputs(evaluator, host)
     # An outage without a known start has the current time. As a transition, that time would outdate the row at once.
     inputs.times += [outage.prediction.at for outage in outages if outage.phase is not OutagePhase.NOW]
+    certificate_outages = tuple(outage for outage in outages if evaluator.get_facts(outage.prediction.certificate))
+    other_outages = [outage for outage in outages if not evaluator.get_facts(outage.prediction.certificate)]
+    health_problem = evaluate_host_problem(host, other_outages, now)
+    inputs.times += [outage.prediction.at - IMMINENT_OUTAGE_PERIOD.total_seconds() for outage in other_outages]
     offline_since = status.reported.timestamp() if status.silent else 0
     row = HostRow(
         key=host.key,
@@ -91,6 +99,8 @@ def build_host_row(
         search_text=_build_search_text(status),
         problems=tuple(iter_host_problems(status)),
         outages=tuple(earliest_outages.values()),
+        certificate_outages=certificate_outages,
+        health_problem=health_problem,
         dependencies=tuple(dict.fromkeys(inputs.dependencies)),
     )
     return row, inputs.times

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
-from collections.abc import AsyncIterator, Callable, Mapping, Sequence
+from collections.abc import AsyncIterator, Callable, Collection, Mapping, Sequence
 from functools import lru_cache
 from operator import attrgetter
 from sys import intern
@@ -13,7 +13,7 @@ import msgspec
 import trio
 
 from acme_manager.config.model import IssuerConfig
-from acme_manager.domain.alerts.forecast import NEVER, ForecastCertificate
+from acme_manager.domain.alerts.forecast import NEVER, CertificateRenewalCycle
 from acme_manager.domain.alerts.severity import Severity
 from acme_manager.domain.bulk_operations.operation import get_key_type
 from acme_manager.domain.certificates.certificate import Certificate, FieldUsage, list_fields_with_usage
@@ -27,7 +27,9 @@ from acme_manager.domain.health.condition import (
     CertificateCondition,
     ConditionCode,
     ConditionInputs,
+    compute_urgency_rank,
 )
+from acme_manager.domain.health.health import NOT_VERIFIED, Health, HealthReason
 from acme_manager.domain.renewal.plan import get_validity_period
 from acme_manager.domain.times import SECONDS_PER_DAY
 from acme_manager.util.concurrency import CooperativeIterator
@@ -77,7 +79,10 @@ class CatalogueRow(msgspec.Struct, kw_only=True, eq=False, gc=False):
     overdue_at: float = 0.0  # 0 if no renewal is planned
     code: ConditionCode = ConditionCode.UNKNOWN
     deployment: DeploymentState = DeploymentState.NOT_REPORTED
-    has_problem: bool = True
+    condition_severity: Severity = Severity.WARN
+    has_problem: bool = True  # its condition needs an alert
+    own_reasons: tuple[HealthReason, ...] = ()  # see CertificateHealthIndex
+    health: Health = NOT_VERIFIED
     forced: bool = False  # its renewal is part of a bulk operation
     is_verified: bool = False  # recently verified as served
     urgency: int = 0
@@ -99,13 +104,30 @@ class CatalogueRow(msgspec.Struct, kw_only=True, eq=False, gc=False):
 
     @property
     def severity(self) -> Severity:
-        """The severity of the certificate's condition."""
+        """The severity of the certificate's condition, or of its health if that is worse."""
         return SEVERITIES[self.urgency // len(CONDITION_CODES)]
 
     @property
-    def forecast_input(self) -> ForecastCertificate:
-        """The certificate's input for the outage forecast."""
-        return ForecastCertificate(self.certificate, self.expires, self.due, self.overdue_at, self.is_verified)
+    def renewal_cycle(self) -> CertificateRenewalCycle | None:
+        """The input for predictions; None if no renewal is planned."""
+        if self.due == NEVER or not 0 < self.expires - self.issued < NEVER:
+            return None
+        return CertificateRenewalCycle(self.expires, self.due, self.expires - self.issued)
+
+    def has_reason(self, codes: Collection[str]) -> bool:
+        """Return True if one of the certificate's health reasons has one of these codes."""
+        return any(reason.code in codes for reason in self.health.reasons)
+
+    def set_health(self, health: Health) -> None:
+        """Store the certificate's health."""
+        self.health = health
+        self._update_urgency()
+
+    def _update_urgency(self) -> None:
+        severity = self.condition_severity
+        if self.health.reasons and self.health.severity.rank < severity.rank:
+            severity = self.health.severity
+        self.urgency = compute_urgency_rank(severity, self.code)
 
     def set_condition(self, condition: CertificateCondition, facts: ConditionInputs) -> None:
         """Store the certificate's condition, and when its renewal is due and overdue."""
@@ -116,7 +138,8 @@ class CatalogueRow(msgspec.Struct, kw_only=True, eq=False, gc=False):
             self.expires_in_use = min(self.expires, facts.predecessor_end.timestamp())
         self.code = condition.code
         self.has_problem = condition.severity.needs_attention
-        self.urgency = condition.urgency
+        self.condition_severity = condition.severity
+        self._update_urgency()
         self.due = NEVER if plan is None else plan.due.timestamp()
         self.overdue_at = 0.0 if late is None else late.timestamp()
         self.forced = plan is not None and plan.code == "forced"
@@ -247,6 +270,7 @@ FILTER_PROPERTIES: Mapping[str, Callable[[CatalogueRow], str]] = {
     "client": attrgetter("certificate.acme_client"),
     "lifetime": classify_lifetime,
     "deployment": attrgetter("deployment"),
+    "health": attrgetter("health.level"),
     "automation": classify_automation,
 }
 """Properties for filters and counts, by name."""

@@ -16,6 +16,8 @@ from acme_manager.domain.certificates.labels import LabelFilter, matches_label_f
 from acme_manager.domain.certificates.names import normalize_for_search
 from acme_manager.domain.health.certificate_status import CertificateStatus, DeploymentSummary
 from acme_manager.domain.health.condition import CertificateCondition, ConditionCode, IssuanceAttempt
+from acme_manager.domain.health.health import Health
+from acme_manager.domain.health.reasons import REASON_LABELS
 from acme_manager.domain.renewal.plan import RenewalPlan, ValidityPeriod
 from acme_manager.domain.text.search import matches_search_terms, parse_search_terms
 from acme_manager.domain.times import SECONDS_PER_DAY
@@ -51,6 +53,7 @@ class CatalogueQuery(msgspec.Struct, frozen=True, kw_only=True):
     serial: str = ""
     fingerprint: str = ""
     conditions: frozenset[ConditionCode] = frozenset()
+    reasons: frozenset[str] = frozenset()  # codes of health reasons, one of which must apply
     labels: LabelFilter = ()
     expired: bool = False
     expiring: float | None = None
@@ -88,6 +91,18 @@ class CatalogueQuery(msgspec.Struct, frozen=True, kw_only=True):
         for name, value in self.traits.items():
             trait = FILTER_PROPERTIES[name]
             rows = [row for row in rows if (trait(row) or EMPTY_FILTER_VALUE) == value]
+        if self.reasons:
+            rows = [row for row in rows if row.health.reasons and row.has_reason(self.reasons)]
+        rows = self._filter_by_expiry(rows, unix_now)
+        if self.labels:
+            rows = [row for row in rows if matches_label_filter(row.labels, self.labels)]
+        if self.weakness:
+            rows = WEAKNESSES[self.weakness].select_affected_rows(rows, unix_now)
+        if self.reported is not None:
+            rows = [row for row in rows if (row.key in reported_keys) is self.reported]
+        return rows
+
+    def _filter_by_expiry(self, rows: Sequence[CatalogueRow], unix_now: float) -> Sequence[CatalogueRow]:
         if self.expired:
             rows = [row for row in rows if row.expires_in_use <= unix_now]
         if self.expiring is not None:
@@ -96,12 +111,6 @@ class CatalogueQuery(msgspec.Struct, frozen=True, kw_only=True):
         if self.expires is not None:
             first, last = self.expires
             rows = [row for row in rows if first <= row.expires <= last]
-        if self.labels:
-            rows = [row for row in rows if matches_label_filter(row.labels, self.labels)]
-        if self.weakness:
-            rows = WEAKNESSES[self.weakness].select_affected_rows(rows, unix_now)
-        if self.reported is not None:
-            rows = [row for row in rows if (row.key in reported_keys) is self.reported]
         return rows
 
 
@@ -111,6 +120,7 @@ class CatalogueEntry(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     key: str
     certificate: Certificate
     condition: CertificateCondition
+    health: Health
     status: CertificateStatus
     deployment: DeploymentSummary
     plan: RenewalPlan | None
@@ -123,6 +133,15 @@ class CatalogueEntry(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     def id(self) -> CertificateId:
         """The certificate's identity."""
         return self.certificate.id
+
+    @property
+    def status_detail(self) -> str:
+        """The label beside the health level: the problem of the certificate, of its deployment, or any other."""
+        if self.status.severity.needs_attention or not self.health.reasons:
+            return self.status.label
+        if self.deployment.severity.needs_attention:
+            return self.deployment.label
+        return REASON_LABELS[self.health.reasons[0].code]
 
 
 class FilterFacets(msgspec.Struct, frozen=True, kw_only=True):
@@ -180,6 +199,8 @@ class DashboardOverview(msgspec.Struct, frozen=True, kw_only=True):
     counts: Mapping[ConditionCode, int]  # has all codes
     problems: Sequence[CatalogueEntry] = msgspec.field(name="wrong")
     problem_count: int = msgspec.field(name="wrong_total")
+    attention_count: int  # also includes the certificates whose problem has an alert of its own
+    failed_renewal_count: int
     requests: Sequence[IssuanceAttemptEntry]
     following: Sequence[CatalogueEntry]
     running: Sequence[IssuanceAttemptEntry]  # oldest first

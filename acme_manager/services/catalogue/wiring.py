@@ -29,12 +29,12 @@ def build_catalogue_services(deps: NodeDeps, activity: ActivityServices, plans: 
     state = deps.state
     clock = deps.clock
     reports = activity.reports
-    catalogue = CertificateCatalogue(CatalogueRowCache(deps, plans, reports))
-    deps.tasks.add_subscriptions(catalogue.watch_state)
-    deps.tasks.on_every_node.add_loops(catalogue.run_refresh_loop)
     evaluator = HostEvaluator(state=state, reports=reports, plans=plans, clock=clock)
     host_indexes = HostIndexes(evaluator, deps.context.settings)
     deps.tasks.on_every_node.add_loops(host_indexes.run_refresh_loop)
+    catalogue = CertificateCatalogue(CatalogueRowCache(deps, plans, reports, host_indexes))
+    deps.tasks.add_subscriptions(catalogue.watch_state)
+    deps.tasks.on_every_node.add_loops(catalogue.run_refresh_loop)
     packages = AgentPackageRepository(deps.context.flags.agent_packages)
     return CatalogueServices(
         certificates=catalogue,

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager
 
 import attrs
 import dns.rdatatype
@@ -17,7 +18,7 @@ from cryptography import x509
 from dns.rdtypes.tlsabase import TLSABase
 
 from acme_manager.domain.alerts.alert import Alert
-from acme_manager.domain.alerts.runbook_alerts import build_runbook_alert
+from acme_manager.domain.alerts.runbook_alerts import build_runbook_alert, format_as_sentence
 from acme_manager.domain.alerts.severity import Severity
 from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.certificates.labels import split_labels
@@ -31,6 +32,8 @@ from acme_manager.domain.dane import (
     evaluate_tlsa_records,
     list_tlsa_record_names,
 )
+from acme_manager.domain.health.health import HealthReason
+from acme_manager.domain.health.reasons import ReasonCode
 from acme_manager.domain.text.name_lists import format_truncated_name_list
 from acme_manager.errors import CertificateNotFound, DnsFailed, InvalidRequest
 from acme_manager.services.activity.host_reports import HostReportRegistry
@@ -63,6 +66,11 @@ class TlsaResult(msgspec.Struct, frozen=True, kw_only=True):
 
     record_to_publish: str
     statuses: Mapping[str, TlsaStatus]
+
+    @property
+    def worst_problem(self) -> TlsaStatus | None:
+        """The most urgent status that needs an alert, if there is one."""
+        return next((status for status in _RUNBOOK_ENTRIES if status in self.statuses.values()), None)
 
 
 class DaneSummary(msgspec.Struct, frozen=True, kw_only=True):
@@ -117,9 +125,27 @@ class TlsaMonitor:
             certificate = self.deps.state.certificates.get(key)
             if certificate is None or not is_visible(certificate):
                 continue
-            status = next((status for status in _RUNBOOK_ENTRIES if status in result.statuses.values()), None)
-            if status is not None:
-                yield self._build_mismatch_alert(certificate, result, status)
+            if result.worst_problem is not None:
+                yield self._build_mismatch_alert(certificate, result, result.worst_problem)
+
+    def watch_changes(self, listener: Callable[[str], None]) -> AbstractContextManager[None]:
+        """Call `listener` with the key of each certificate whose result changes, while the block runs."""
+        return self._results.watch_changes(lambda key, _result: listener(key))
+
+    def list_health_reasons(self, certificate: Certificate) -> Iterator[HealthReason]:
+        """Yield a reason if a certificate's records don't match now, or won't match after the renewal."""
+        result = self.get_last_result(certificate)
+        if result is None or result.worst_problem is None:
+            return
+        alert = self._build_mismatch_alert(certificate, result, result.worst_problem)
+        yield HealthReason(
+            code=ReasonCode.DANE_MISMATCH,
+            message=format_as_sentence(alert.title),
+            advice=alert.detail,
+            runbook_key=alert.runbook_key,
+            is_outage=alert.severity is Severity.BAD,
+            alert_key=alert.key,
+        )
 
     async def check_due_certificates(self) -> WorkerStats:
         """Check the certificates that have records, then look for records of the other certificates."""

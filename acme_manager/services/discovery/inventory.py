@@ -57,9 +57,6 @@ _GLOBAL_LIMIT_FACTOR = 2  # all owners together may have this many times as much
 _MAX_CHANGES_PER_DAY = 4 * _MAX_OBSERVATIONS
 _MAX_IGNORED_CERTIFICATES = 1000
 _STORAGE_SHARDS = 1024
-# A certificate should have been replaced by 14 days before its expiry, or by the last fifth of a short lifetime.
-_EXPIRY_WARNING_SECONDS = 14 * SECONDS_PER_DAY
-_EXPIRY_WARNING_LIFETIME_DIVISOR = 5
 _MAX_NOTIFIED_CERTIFICATES = 1000  # for which the owners are looked up
 
 
@@ -105,13 +102,6 @@ class DiscoveryEntry(msgspec.Struct, frozen=True, kw_only=True, gc=False):
         return _rank_entry(self), self.about.certificate
 
 
-class DiscoveryNotifications(msgspec.Struct, frozen=True):
-    """The certificates to notify an owner about: first discovered yesterday, or still in use and expiring soon."""
-
-    new: Sequence[DiscoveryEntry] = ()
-    expiring: Sequence[DiscoveryEntry] = ()
-
-
 @attrs.define(eq=False, repr=False)
 class DiscoveryInventory:
     """Holds all discovered certificates. Every node has them; only the leader writes.
@@ -130,7 +120,7 @@ class DiscoveryInventory:
     _rows: Sequence[DiscoveryEntry] = attrs.field(default=(), init=False)  # the same entries, the most urgent first
     _notifications_version: tuple[int, ...] = attrs.field(default=(), init=False)  # of their inputs
     # Keyed by owner; None stands for the administrators.
-    _notifications: Mapping[str | None, DiscoveryNotifications] = attrs.field(factory=dict, init=False)
+    _new_by_owner: Mapping[str | None, Sequence[DiscoveryEntry]] = attrs.field(factory=dict, init=False)
     _removed_first_seen: dict[str, int] = attrs.field(factory=dict, init=False)  # by subject: the service may return
     _changes_day: int = attrs.field(default=0, init=False)  # the day that `_changes` counts
     _changes: Counter[str] = attrs.field(factory=Counter, init=False)  # by owner
@@ -314,7 +304,7 @@ class DiscoveryInventory:
         these locations. A limited token sees only those of the owner's certificates that its patterns cover.
         """
         await self.classify_changed_certificates()
-        return await self._filter_by_access(access, self._rows)
+        return await self.filter_by_access(access, self._rows)
 
     async def get_discovered_certificate(self, access: CertificateAccessFilter, certificate_id: str) -> DiscoveryEntry:
         """Return a discovered certificate by its ID, the `certificate` field of its observations. Raises NotFound."""
@@ -336,16 +326,14 @@ class DiscoveryInventory:
             fresh, ours=fresh.ours if can_view_managed else "", partly=entry.partly, protected_by=protected_by
         )
 
-    def get_notifications(self, is_selected_owner: Callable[[str], bool] | None) -> DiscoveryNotifications:
-        """Return the notifications for the owners that `is_selected_owner` accepts; None selects administrators."""
+    def list_new_certificates(self, is_selected_owner: Callable[[str], bool] | None) -> Sequence[DiscoveryEntry]:
+        """Return the unmanaged certificates first seen yesterday, for some owners or for administrators (None)."""
         if is_selected_owner is None:
-            return self._notifications.get(None, DiscoveryNotifications())
-        selected = [
-            notices for owner, notices in self._notifications.items() if owner is not None and is_selected_owner(owner)
-        ]
-        new = {entry.about.certificate: entry for notices in selected for entry in notices.new}
-        expiring = {entry.about.certificate: entry for notices in selected for entry in notices.expiring}
-        return DiscoveryNotifications(list(new.values()), list(expiring.values()))
+            return self._new_by_owner.get(None, ())
+        owners = (owner for owner in self._new_by_owner if owner is not None and is_selected_owner(owner))
+        return list(
+            {entry.about.certificate: entry for owner in owners for entry in self._new_by_owner[owner]}.values()
+        )
 
     async def classify_changed_certificates(self) -> None:
         """Classify the certificates whose observations changed. Raises StillStarting until the state is loaded."""
@@ -399,9 +387,10 @@ class DiscoveryInventory:
         key = related.key if related else ""
         return DiscoveryEntry(verdict=verdict, seen=tuple(observations), ours=key, left=ignore_rule, replaced=replaced)
 
-    async def _filter_by_access(
+    async def filter_by_access(
         self, access: CertificateAccessFilter, rows: Sequence[DiscoveryEntry]
     ) -> Sequence[DiscoveryEntry]:
+        """Return the entries that a viewer may see, as `list_visible_certificates` describes."""
         owner = access.owner
         if owner is None:
             return rows
@@ -440,15 +429,12 @@ class DiscoveryInventory:
         self._notifications_version = version
         now = self._get_unix_seconds()
         first_seen = dict[tuple[str, str], int]()
-        latest_expiry = Counter[str]()
         today = now - now % SECONDS_PER_DAY
         async for observation in CooperativeIterator(self._observations.records()):
             first_seen[observation.issuer, observation.names] = min(
                 observation.since, first_seen.get((observation.issuer, observation.names), now)
             )
-            latest_expiry[observation.names] = max(observation.ends, latest_expiry[observation.names])
         new = dict[str, DiscoveryEntry]()
-        expiring = dict[str, DiscoveryEntry]()
         async for row in CooperativeIterator(self._rows):
             details = row.about
             if (
@@ -465,32 +451,14 @@ class DiscoveryInventory:
                 and today - SECONDS_PER_DAY <= first_seen[details.issuer, details.names] < today
             ):
                 new[details.certificate] = row
-            expires_soon = details.ends - now < min(
-                _EXPIRY_WARNING_SECONDS, (details.ends - details.begins) // _EXPIRY_WARNING_LIFETIME_DIVISOR
-            )
-            is_in_use = row.served or (
-                details.ends == latest_expiry[details.names]
-                and not all(observation.is_from_ct_log for observation in row.seen)
-            )
-            if (
-                expires_soon
-                and is_in_use
-                and row.verdict in {DiscoveredCertificateStatus.UNMANAGED, DiscoveredCertificateStatus.REPLACED}
-            ):
-                expiring[details.certificate] = row
-        relevant = await self._filter_to_managed_domains([*(new | expiring).values()])
+        relevant = await self._filter_to_managed_domains(list(new.values()))
         rows_by_owner: dict[str | None, Sequence[DiscoveryEntry]] = {None: relevant}
         owners = self.deps.state.certificates.owners() | self.deps.state.teams.keys()
         async for owner in CooperativeIterator(owners if relevant else ()):
-            rows_by_owner[owner] = await self._filter_by_access(
+            rows_by_owner[owner] = await self.filter_by_access(
                 CertificateAccessFilter(owner), relevant[:_MAX_NOTIFIED_CERTIFICATES]
             )
-        self._notifications = {
-            owner: DiscoveryNotifications(
-                *([row for row in rows if row.about.certificate in kind] for kind in (new, expiring))
-            )
-            for owner, rows in rows_by_owner.items()
-        }
+        self._new_by_owner = rows_by_owner
 
     async def _filter_to_managed_domains(self, rows: Sequence[DiscoveryEntry]) -> Sequence[DiscoveryEntry]:
         """Return the entries that have a name in the domain of a managed certificate."""

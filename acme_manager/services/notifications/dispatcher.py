@@ -10,7 +10,6 @@ from __future__ import annotations
 import functools
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from datetime import datetime, timedelta, tzinfo
-from typing import TypeVar
 
 import attrs
 import msgspec
@@ -46,7 +45,8 @@ from acme_manager.domain.notifications.schedule import (
 )
 from acme_manager.domain.renewal.calendar import RenewalCalendar, parse_renewal_calendar
 from acme_manager.domain.renewal.plan import get_validity_period
-from acme_manager.services.alerts.alerts import AlertCollector, AlertSnapshot, OwnerFilter, merge_node_alerts
+from acme_manager.services.alerts.alerts import AlertCollector, AlertSnapshot
+from acme_manager.services.alerts.audience import OwnerFilter
 from acme_manager.services.alerts.server_url import server_url
 from acme_manager.services.alerts.system import (
     NO_LEADER_ALERT_KEY,
@@ -68,7 +68,6 @@ _LEADERLESS_STAGGER_SECONDS = 60.0  # how long each node waits for the node befo
 _ADDRESS_REFRESH_INTERVAL_SECONDS = 600.0  # for receiver addresses that are stored as secrets
 _MAX_STORED_CHARS = 500_000  # OpenBao's Raft accepts twice as much
 _AUDIT_LOG_RECEIVER = NotificationReceiver(name="", to="", after=60.0)  # configured receivers have names
-T = TypeVar("T")
 
 StatesByReceiver = dict[str, NotificationState]
 """The notification state of each receiver, by name."""
@@ -94,11 +93,9 @@ class NotificationDispatcher:
     _addresses_refreshed_at: float = -_ADDRESS_REFRESH_INTERVAL_SECONDS
     _refreshed_names: set[str] = attrs.field(factory=set)
     _sent_attribute: NodeAttribute = attrs.field(init=False)
-    _alerts_attribute: NodeAttribute = attrs.field(init=False)
 
     def __attrs_post_init__(self) -> None:
         self._sent_attribute = NodeAttribute(self.deps.ring, "told")
-        self._alerts_attribute = NodeAttribute(self.deps.ring, "troubles")
 
     @property
     def context(self) -> SystemAlertContext:
@@ -114,9 +111,7 @@ class NotificationDispatcher:
             self._addresses_refreshed_at = trio.current_time()
             self._refreshed_names = names
             await self.notifier.refresh_receiver_addresses()
-        self._publish_attribute_if_needed(
-            self._alerts_attribute, msgspec.json.encode(node_local_alerts(self.context)), b"[]"
-        )
+        self.alerts.node_alerts.publish(node_local_alerts(self.context))
         if self.context.cluster.is_leader():
             if self.deps.state.loaded.is_set():
                 await self._dispatch_as_leader(has_all_receivers=has_all_receivers)
@@ -171,17 +166,7 @@ class NotificationDispatcher:
         incidents = self.notifier.is_incident_receiver(receiver)
         is_dismissed = self.alerts.hosts.is_alert_of_dismissed_host
         alerts = await self.alerts.compute_alerts(snapshot, owner_filter)
-        alerts_by_node = {
-            name: _decode_json_or_warn(value, list[Alert]) or []
-            for name, value in self._alerts_attribute.values_by_node(alive_only=False).items()
-        }
         if owner_filter is None:
-            alerts |= {
-                alert.key: alert
-                for alert in merge_node_alerts(
-                    (name, alerts_by_node[name]) for name in self._alerts_attribute.values_by_node()
-                )
-            }
             state = merge_states_from_other_nodes(
                 state, self._published_leaderless_states(receiver), unix_now, is_leader=True
             )
@@ -189,8 +174,7 @@ class NotificationDispatcher:
             self.notifier.tested.discard(receiver.name)
             state = replace(state, attempts={})
         state = initialize_digest_month(state, current_time, calendar.zone)
-        # Includes the alerts of nodes that are down.
-        node_alert_keys = {alert.key for node_alerts in alerts_by_node.values() for alert in node_alerts}
+        node_alert_keys = self.alerts.node_alerts.list_all_keys()
         selected = _select_alerts_by_severity(alerts, receiver, state)
         state = prune_lagging_targets(
             track_active_alerts(
@@ -289,7 +273,8 @@ class NotificationDispatcher:
             for name, state in self._leaderless_states.items()
             if state.problems[NO_LEADER_ALERT_KEY].delivered
         }
-        self._publish_attribute_if_needed(self._sent_attribute, msgspec.json.encode(notified), b"{}")
+        if notified or self._sent_attribute.value_of_node(self.context.cluster.name) is not None:
+            self._sent_attribute.publish(msgspec.json.encode(notified))
 
     def _leaderless_notification_delay(self) -> float:
         """Return how many seconds this node lets other nodes go first before it reports a missing leader."""
@@ -326,10 +311,6 @@ class NotificationDispatcher:
     def _unix_now(self) -> float:
         return self.context.clock.now().timestamp()
 
-    def _publish_attribute_if_needed(self, attribute: NodeAttribute, value: bytes, empty_value: bytes) -> None:
-        if value != empty_value or attribute.value_of_node(self.context.cluster.name) is not None:
-            attribute.publish(value)
-
     def _published_leaderless_states(
         self, receiver: NotificationReceiver, *, alive_only: bool = False
     ) -> Iterator[NotificationState]:
@@ -350,19 +331,15 @@ def _select_alerts_by_severity(
 
 
 def _decode_notification_states(text: str | bytes) -> StatesByReceiver:
-    return _decode_json_or_warn(text, StatesByReceiver) or {}
-
-
-def _decode_json_or_warn(text: str | bytes, kind: type[T]) -> T | None:
     try:
-        return msgspec.json.decode(text, type=kind)
+        return msgspec.json.decode(text, type=StatesByReceiver)
     except msgspec.DecodeError as error:  # written by a node of another version
         _log.warning(
             "notification history can't be read; some notifications may be repeated. If this recurs, check that all "
             "nodes run the same release",
             error=str(error),
         )
-        return None
+        return {}
 
 
 def _quiet_hours_calendar(receiver: NotificationReceiver) -> RenewalCalendar:

@@ -5,10 +5,15 @@ from __future__ import annotations
 import math
 from bisect import bisect_right
 from collections.abc import Iterable, Iterator
+from typing import Any
 
 import msgspec
 
 from acme_manager.services.runtime.queues import DelayQueue
+from acme_manager.services.state.tables import ObservableTable
+
+_COARSE_VERSION_SECONDS = 300.0
+_RECORDS_PER_TOLERATED_CHANGE = 500
 
 
 class StablePeriod(msgspec.Struct, frozen=True, gc=False):
@@ -28,6 +33,15 @@ def find_stable_period(transition_times: Iterable[float], unix_now: float) -> St
     start = times[past_count - 1] if past_count else -math.inf
     end = times[past_count] if past_count < len(times) else math.inf
     return StablePeriod(start, end)
+
+
+def compute_coarse_version(table: ObservableTable[Any], unix_now: float) -> tuple[int, float]:
+    """Return the version for a cached result that takes a pass over a table, and may be five minutes old.
+
+    The version follows every change of a small table. In a large table, many changes share the cost of one pass.
+    """
+    changes_per_version = 1 + len(table) // _RECORDS_PER_TOLERATED_CHANGE
+    return table.change_count // changes_per_version, unix_now // _COARSE_VERSION_SECONDS
 
 
 class TransitionSchedule:

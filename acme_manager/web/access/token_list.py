@@ -18,7 +18,14 @@ from acme_manager.actions.access.tokens import (
     list_unknown_issuers,
     token_matches_search,
 )
-from acme_manager.domain.access.token import NEVER_EXPIRES, Token, parse_token_expiry
+from acme_manager.domain.access.token import (
+    EXPIRY_NOTICE,
+    NEVER_EXPIRES,
+    Token,
+    estimate_secret_creation_time,
+    is_credential_expiring_soon,
+    parse_token_expiry,
+)
 from acme_manager.domain.alerts.severity import Severity
 from acme_manager.domain.certificates.titles import reveal_hidden_whitespace
 from acme_manager.domain.cluster import formats
@@ -37,7 +44,6 @@ from acme_manager.web.rendering.paging import paginate
 routes = Blueprint("ui_token_list", __name__, url_prefix="/ui")
 
 YEAR_DAYS = 365
-_EXPIRY_WARNING_PERIOD = timedelta(days=14)
 _RENEWAL_EXTENSION_THRESHOLD = timedelta(days=180)  # the pages offer to extend a shorter renewal period
 
 
@@ -159,7 +165,10 @@ def get_token_status(token: Token, now: datetime) -> TokenStatus:
         return TokenStatus.UNREADABLE
     if expires_at <= now:
         return TokenStatus.EXPIRED
-    return TokenStatus.EXPIRING if expires_at - now < _EXPIRY_WARNING_PERIOD else TokenStatus.VALID
+    if expires_at - now >= EXPIRY_NOTICE:  # the usual case, which needs no creation time
+        return TokenStatus.VALID
+    is_expiring = is_credential_expiring_soon(estimate_secret_creation_time(token, expires_at), expires_at, now)
+    return TokenStatus.EXPIRING if is_expiring else TokenStatus.VALID
 
 
 def get_max_renewal_days(token: Token) -> int:

@@ -26,6 +26,8 @@ from acme_manager.domain.certificates.labels import parse_label_filter
 from acme_manager.domain.certificates.titles import build_page_url, reveal_hidden_whitespace
 from acme_manager.domain.health.certificate_status import DEPLOYMENT_BADGES
 from acme_manager.domain.health.condition import ConditionCode
+from acme_manager.domain.health.health import HealthLevel
+from acme_manager.domain.health.reasons import REASON_LABELS, parse_reason_filter
 from acme_manager.domain.orders.http_challenge import format_challenge
 from acme_manager.domain.text.go_json import JsonFragments, append_json_members
 from acme_manager.errors import InvalidRequest
@@ -55,6 +57,7 @@ _UNLIMITED = 10**9
 PAGE_SIZES = (25, 50, 100, 200)
 DEFAULT_PAGE_SIZE = 50
 LINK_ONLY_FILTERS: Mapping[str, str] = {
+    "reason": "Reason",
     "weakness": "Weakness",
     "automation": "Automation",
     "lifetime": "Lifetime",
@@ -71,6 +74,7 @@ LINK_ONLY_FILTERS: Mapping[str, str] = {
 _FILTERS = (
     "q",
     "condition",
+    "health",
     "deployment",
     "issuer",
     "owner",
@@ -94,6 +98,8 @@ class CertificateTableQuery(msgspec.Struct, frozen=True, kw_only=True):
 
     q: str = ""
     condition: Sequence[ConditionCode] = ()
+    health: Annotated[str, describe_choices("Only this health level", HealthLevel)] = ""
+    reason: str = ""
     issuer: str = ""
     owner: str = ""
     key_type: str = ""
@@ -151,8 +157,11 @@ async def show_certificates_page() -> Response:
         filters=filters,
         select_filters=_build_select_filters(viewer, result.facets, filters),
         link_only_filters=LINK_ONLY_FILTERS if viewer.sees_all else {"owner": "Owner", **LINK_ONLY_FILTERS},
-        automation_labels=AUTOMATION_LEVELS,
-        weakness_descriptions={code: weakness.description for code, weakness in WEAKNESSES.items()},
+        filter_value_labels={
+            "automation": AUTOMATION_LEVELS,
+            "weakness": {code: weakness.description for code, weakness in WEAKNESSES.items()},
+            "reason": {table_query.reason: ", ".join(sorted({REASON_LABELS[code] for code in query.reasons}))},
+        },
         condition_tabs=count_conditions_by_label(result.counts),
         link_parameters=link_parameters | {"limit": query.limit if query.limit != DEFAULT_PAGE_SIZE else None},
         sort=f"-{query.sort}" if query.descending else query.sort,
@@ -182,6 +191,7 @@ def _build_select_filters(
         return [(value, format_value(value)) for value in counts if value]
 
     filters: list[tuple[str, str, FilterOptions]] = [
+        ("health", "Health", [(level, level.label) for level in HealthLevel]),
         ("deployment", "Deployment", [(state, label) for state, (_, label) in DEPLOYMENT_BADGES.items()]),
         ("expiring", "Expires", [(str(days), f"Within {days} days") for days in _EXPIRY_FILTER_DAYS]),
         ("issuer", "Issuer", list_options(facets.issuers)),
@@ -234,6 +244,7 @@ def _build_catalogue_query(query: CertificateTableQuery, *, max_limit: int = PAG
     return CatalogueQuery(
         q=query.q,
         conditions=frozenset(query.condition),
+        reasons=parse_reason_filter(query.reason),
         labels=parse_label_filter(query.label.split(",")),
         expired=query.expired,
         expiring=query.expiring,
@@ -265,6 +276,7 @@ def query_to_bulk_selector(query: CatalogueQuery) -> Mapping[str, Sequence[str]]
     unsupported_filters = (query.q, query.conditions, query.traits.keys() - _SELECTOR_FIELDS.keys(), query.weakness)
     if (
         any(unsupported_filters)
+        or query.reasons
         or query.expired
         or (query.expiring, query.expires, query.reported) != (None, None, None)
     ):

@@ -29,14 +29,14 @@ from acme_manager.domain.alerts.severity import Severity
 from acme_manager.domain.certificates.certificate import SERVER_OWNER, CertificateId, is_server_certificate
 from acme_manager.domain.certificates.titles import build_page_url
 from acme_manager.domain.health.condition import ConditionCode
+from acme_manager.domain.health.health import HealthLevel, HealthTotals
+from acme_manager.domain.health.reasons import FAILED_RENEWAL_CODES
 from acme_manager.http_server.requests.request import current_services
 from acme_manager.http_server.responses.json import json_response
-from acme_manager.services.activity.attempts import REMOVED
 from acme_manager.services.alerts.grouping import (
     CertificateProblem,
     group_overview_problems,
 )
-from acme_manager.services.catalogue.expiry import EXPIRING_SOON_DAYS, ExpirySummary
 from acme_manager.services.catalogue.host_status import HostState
 from acme_manager.services.catalogue.views import DashboardOverview, IssuanceAttemptEntry
 from acme_manager.services.limits.ca_budgets import IssuerBudget
@@ -55,7 +55,6 @@ routes = Blueprint("ui_home", __name__, url_prefix="/ui")
 
 _MAX_LISTED_ORDERS = 5
 _LOW_RATE_LIMIT_FRACTION = 0.2  # a rate limit is shown once no more than this remains
-_FAILED_RENEWAL_CODES = (ConditionCode.FAILING, ConditionCode.LATE)
 
 
 class KeyFigure(msgspec.Struct, frozen=True):
@@ -91,10 +90,12 @@ async def show_overview_page() -> Response:
         viewer,
         overview=overview,
         is_empty=_awaits_first_certificate(viewer, overview),
-        severity=compute_overall_severity(overview, visible),
+        severity=compute_overall_severity(visible),
+        outage_count=visible.health.count(HealthLevel.OUTAGE),
+        risk_count=visible.health.count(HealthLevel.AT_RISK),
         deployment_summary=_summarize_deployment_status(overview),
         outage=outage,
-        key_figures=await _build_key_figures(viewer, overview, expiry),
+        key_figures=await _build_key_figures(viewer, overview, visible),
         alert_count=len(visible.groups) + len(visible.alerts),
         alert_rows=await build_alert_rows(viewer, visible),
         unlisted_alert_count=len(visible.groups[MAX_LISTED_GROUPS:]),
@@ -122,36 +123,28 @@ def _awaits_first_certificate(viewer: Viewer, overview: DashboardOverview) -> bo
     return overview.total == sum(map(is_server_certificate, reserved))
 
 
-async def _build_key_figures(viewer: Viewer, overview: DashboardOverview, expiry: ExpirySummary) -> Sequence[KeyFigure]:
-    expired_detail = "on the server or on a host"
-    if expiry.expired_on_host:
-        expired_detail = f"{expiry.expired_on_host:,} renewed, but not deployed"
-    failed_detail = "including overdue renewals"
-    failed_request_count = sum(request.attempt.outcome != REMOVED for request in overview.requests)
-    if failed_request_count:
-        failed_detail = f"and {format_count(failed_request_count, 'failed request')}"
+async def _build_key_figures(
+    viewer: Viewer, overview: DashboardOverview, visible: VisibleAlerts
+) -> Sequence[KeyFigure]:
+    risk_severity = visible.forecast.rate_outage_time(visible.forecast.next_start)
     return [
+        _build_health_figure(visible.health, HealthLevel.OUTAGE, Severity.BAD, "no known TLS errors"),
+        _build_health_figure(visible.health, HealthLevel.AT_RISK, risk_severity, "no known risks"),
         KeyFigure(
-            expiry.expired, "Expired", build_page_url("certificates", expired="yes"), Severity.BAD, expired_detail
-        ),
-        KeyFigure(
-            expiry.expiring_soon,
-            f"Expiring in {EXPIRING_SOON_DAYS} days",
-            build_page_url("certificates", expiring=EXPIRING_SOON_DAYS, sort="expires"),
-            Severity.WARN if expiry.expiring_soon_with_problem else Severity.QUIET,
-            f"{expiry.expiring_soon_with_problem:,} with a problem"
-            if expiry.expiring_soon_with_problem
-            else "none with a problem",
-        ),
-        KeyFigure(
-            sum(overview.counts[code] for code in _FAILED_RENEWAL_CODES),
+            overview.failed_renewal_count,
             "Failed renewals",
-            build_page_url("certificates", condition=list(_FAILED_RENEWAL_CODES)),
+            build_page_url("certificates", reason=",".join(FAILED_RENEWAL_CODES)),
             Severity.BAD,
-            failed_detail,
+            "including overdue renewals",
         ),
         await _build_approval_or_host_figure(viewer),
     ]
+
+
+def _build_health_figure(totals: HealthTotals, level: HealthLevel, severity: Severity, empty_detail: str) -> KeyFigure:
+    parts = [format_count(counts[level], kind.label) for kind, counts in totals.by_kind.items() if counts[level]]
+    link = build_page_url("health", level=level)
+    return KeyFigure(totals.count(level), level.label, link, severity, ", ".join(parts) or empty_detail)
 
 
 async def _build_approval_or_host_figure(viewer: Viewer) -> KeyFigure:
@@ -248,7 +241,7 @@ async def _build_overview_json(
     viewer: Viewer, overview: DashboardOverview, visible: VisibleAlerts, outage: FirstPredictedOutage | None
 ) -> dict[str, Any]:
     return {
-        "in_order": not visible.alerts and not visible.groups,
+        "in_order": visible.is_ok,
         "at": overview.at,
         "total": overview.total,
         "seen": overview.seen,

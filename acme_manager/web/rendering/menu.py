@@ -10,13 +10,16 @@ from msgspec.structs import replace
 
 from acme_manager.actions.access.approvals import to_approval_participant
 from acme_manager.actions.access.permissions import Viewer
+from acme_manager.actions.health import count_visible_health
 from acme_manager.domain.access.token import Scope
 from acme_manager.domain.alerts.severity import Severity
+from acme_manager.domain.health.health import PROBLEM_LEVELS
 from acme_manager.errors import StillStarting
 from acme_manager.http_server.requests.request import current_services
 
 HELP_PAGES: Mapping[str, str] = {
     "./": "manual/operations/troubleshooting.html",
+    "health": "manual/operations/health.html",
     "certificates": "manual/operations/web-ui.html#certificates",
     "certificates-deleted": "manual/certificates/deleted-certificates.html",
     "certificate-request": "manual/certificates/request.html",
@@ -156,7 +159,14 @@ _SECTIONS = (
 
 async def build_navigation(viewer: Viewer) -> Navigation:
     """Return the sidebar of a viewer."""
-    return Navigation(list_navigation_sections(viewer), await _count_page_items(viewer))
+    overview, *other_sections = list_navigation_sections(viewer)
+    counts = await _count_page_items(viewer)
+    if not viewer.read_access.is_restricted:  # see `_count_page_items`
+        with suppress(StillStarting):
+            health = await count_visible_health(viewer)
+            counts["./"] = sum(map(health.count, PROBLEM_LEVELS))
+            overview = replace(overview, count_severity=health.level.severity)
+    return Navigation([overview, *other_sections], counts)
 
 
 def list_navigation_sections(viewer: Viewer) -> Sequence[NavigationSection]:
@@ -184,7 +194,7 @@ def list_navigation_sections(viewer: Viewer) -> Sequence[NavigationSection]:
     return sections
 
 
-async def _count_page_items(viewer: Viewer) -> Mapping[str, int]:
+async def _count_page_items(viewer: Viewer) -> dict[str, int]:
     """Return the numbers in the sidebar. Every page shows them, so they come from totals that are kept up to date."""
     services = current_services()
     counts = dict[str, int]()

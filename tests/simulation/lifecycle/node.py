@@ -90,4 +90,5 @@ async def open_node(
                 leading.make_periodic_loop(_INTERVAL, "storage picture", snapshot.update_if_worthwhile),
             ),
         )
-        yield Node(seat=seat, world=world, reign=reign, registry=registry)
+        with world.services.catalogue.certificates.watch_state():
+            yield Node(seat=seat, world=world, reign=reign, registry=registry)

@@ -144,8 +144,8 @@ BROKEN: Mapping[str, tuple[str, Any, Mapping[str, Any], str]] = {
         "renewals by ari are not even",
     ),
     "people are told to sleep whatever fails": (
-        "services.alerts.forecasts.OutageForecaster._is_renewal_stuck",
-        lambda *_: False,
+        "services.catalogue.health_index.list_certificate_reasons",
+        lambda *_: [],
         {"certificates": 51, "share_of_short_lived": 1, "length": 30 * DAY},
         "no error was forecast",
     ),

@@ -6,7 +6,7 @@ import itertools
 import math
 import time
 from collections import Counter
-from collections.abc import AsyncIterator, Callable, Iterable, Iterator, MutableMapping
+from collections.abc import AsyncIterator, Callable, Iterator, MutableMapping
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, contextmanager
 from datetime import UTC, datetime, timedelta
 from random import Random
@@ -19,13 +19,12 @@ import trio
 from cryptography.hazmat.primitives.asymmetric import ec
 from trio._core import _run as scheduler
 
-from acme_manager.domain.alerts.forecast import ForecastCertificate, OutageForecast
+from acme_manager.domain.access.filter import ALL_CERTIFICATES
 from acme_manager.domain.certificates.certificate import CertificateId
 from acme_manager.domain.certificates.keys import PrivateKey, hash_pem_text
 from acme_manager.domain.cluster import formats
-from acme_manager.errors import AcmeManagerError, BudgetSpent, CertificateExists, Unavailable
+from acme_manager.errors import AcmeManagerError, BudgetSpent, CertificateExists, StillStarting, Unavailable
 from acme_manager.ring.storage_guard.identity import StorageIdentity, identity_to_json
-from acme_manager.services.wiring import Services
 from tests.fakes.clock import virtual_clock
 from tests.fakes.single_node import SingleNode
 from tests.fakes.storage import MemoryStorage
@@ -200,18 +199,14 @@ class _Year:
             if self._leader is None:
                 continue
             services, at = self._leader.world.services, self._clock.now()
-
-            async def note(
-                certificates: Iterable[ForecastCertificate], node_services: Services = services, at: datetime = at
-            ) -> OutageForecast:
-                forecast = await node_services.alerts.forecasts.forecast_certificates(certificates)
-                until = datetime.max.replace(tzinfo=UTC)
-                if forecast.first is not None:
-                    until = datetime.fromtimestamp(forecast.first.at, UTC)
-                self._outcome.promises.append((at, until))
-                return forecast
-
-            await services.catalogue.certificate_metrics.render_metrics(openmetrics=False, due_only=True, forecast=note)
+            try:
+                forecast = await services.alerts.forecasts.forecast_visible_certificates(ALL_CERTIFICATES)
+            except StillStarting:
+                continue
+            until = datetime.max.replace(tzinfo=UTC)
+            if forecast.first is not None:
+                until = datetime.fromtimestamp(forecast.first.at, UTC)
+            self._outcome.promises.append((at, until))
 
     async def _customer(self, member: Member, rng: Random) -> None:
         """Asks for a certificate until there is one."""

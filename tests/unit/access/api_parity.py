@@ -14,6 +14,7 @@ DELETIONS = ["DELETE /certificate/{issuer}/{domain}", "DELETE /certificate/{name
 API_EQUIVALENTS = {  # pages are below /ui, and operations below /api/v1
     # Overview and search
     "GET /": [STATUS, ALERTS],
+    "GET /health": ["GET /health"],
     "GET /events": ["GET /events"],
     "GET /find": ["GET /search"],
     "POST /certificates-retry": ["POST /alerts/{id}/retry"],

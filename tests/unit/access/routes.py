@@ -155,6 +155,7 @@ STATUS_API = (
     *(
         attrs.evolve(route, given=scene.given_failed_request)
         for route in (
+            Route("GET /api/v1/health", ALERT_READERS),
             Route("GET /api/v1/alerts", ALERT_READERS, shows="failed.shop.example"),
             Route("GET /api/v1/alerts/<id>", ALERT_READERS, path="/api/v1/alerts/{alert}"),
             Route("POST /api/v1/alerts/<id>/retry", WRITERS, path="/api/v1/alerts/{alert}/retry"),
@@ -499,6 +500,7 @@ CERTIFICATE_PAGES = (
     Route("GET /ui/certificates", VIEWERS, shows=DOMAIN),
     Route("GET /ui/certificates-deleted", VIEWERS, given=scene.given_deletion, shows=DOMAIN),
     Route("GET /ui/certificates-csv", VIEWERS, shows=DOMAIN),
+    Route("GET /ui/health", LOGGED_IN),
     Route("GET /ui/inventory", LOGGED_IN),
     Route("GET /ui/inventory-csv", LOGGED_IN),
     Route("GET /ui/fleet", LOGGED_IN),

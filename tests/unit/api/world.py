@@ -82,6 +82,7 @@ async def open_api(
             node_status=services.activity.node_status,
         )
         services = _replace_attribute(services, "alerts.context", alert_context)
+        services = _replace_attribute(services, "alerts.collector.context", alert_context)
         async with open_leader_forwarder(
             services.cluster, tls or ServerTlsManager(Flags()), lambda: waits or ForwardingTimeouts()
         ) as forwarder:

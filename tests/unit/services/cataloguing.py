@@ -90,7 +90,9 @@ def _catalogue(
     shared: SingleNode, state: ClusterState, settings: Settings, clock: MovableClock, reports: HostReportRegistry
 ) -> CertificateCatalogue:
     base = make_partial_deps(MemoryStorage(clock), shared, clock, settings, state)
-    return CertificateCatalogue(CatalogueRowCache(base, RenewalPlanner(state, settings, clock), reports))
+    plans = RenewalPlanner(state, settings, clock)
+    hosts = HostIndexes(HostEvaluator(state=state, reports=reports, plans=plans, clock=clock), settings)
+    return CertificateCatalogue(CatalogueRowCache(base, plans, reports, hosts))
 
 
 @contextmanager

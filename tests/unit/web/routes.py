@@ -71,6 +71,7 @@ GETS: Mapping[str, Get] = {
     "ui_hosts.show_remove_host_form": Get(who=Role.ADMIN, query={"id": "{machine}"}),
     "ui_emergencies.show_lock_out_host_form": Get(who=Role.ADMIN, query={"owner": "{owner}", "host": "{host}"}),
     "ui_emergencies.show_replace_key_form": Get(who=Role.SCOPED, query=_NAMED, about_one=True),
+    "ui_health.show_health_page": Get(who=Role.PUBLIC),
     "ui_inventory.show_inventory_page": Get(who=Role.PUBLIC),
     "ui_inventory.export_inventory_csv": Get(who=Role.PUBLIC, html=False),
     "ui_findings.show_discovery_page": Get(who=Role.OWNER, query={"q": "{domain}"}),

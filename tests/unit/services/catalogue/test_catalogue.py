@@ -15,7 +15,7 @@ from acme_manager.domain.access.filter import ALL_CERTIFICATES, CertificateAcces
 from acme_manager.domain.bulk_operations.operation import BulkOperation, BulkOperationKind, CertificateSelector
 from acme_manager.domain.certificates.certificate import CertificateId
 from acme_manager.domain.health.condition import ConditionCode
-from acme_manager.domain.health.condition_rules import evaluate_condition
+from acme_manager.domain.health.condition_rules import list_conditions
 from acme_manager.domain.hosts.host_report import InstalledCertificate, ServedCertificateProbe
 from acme_manager.errors import CertificateNotFound, StorageUnavailable
 from acme_manager.services.catalogue.row import ROWS_PER_BATCH, SORT_KEYS
@@ -271,10 +271,10 @@ async def test_certificate_that_cannot_be_evaluated_is_skipped_and_reported(monk
     def fails(facts: Any, now: Any) -> Any:
         if facts.issuer == "other":
             raise RuntimeError("nobody foresaw this")
-        return evaluate_condition(facts, now)
+        return list_conditions(facts, now)
 
     with open_catalogue(*MANY) as shelf:
-        monkeypatch.setattr("acme_manager.services.catalogue.catalogue.evaluate_condition", fails)
+        monkeypatch.setattr("acme_manager.services.catalogue.catalogue.list_conditions", fails)
         with capture_logs() as logs:
             assert "b" not in await domains(shelf)
     assert [(line["key"], line["log_level"]) for line in logs] == [(OTHERS.id.key, "error")]

@@ -216,7 +216,7 @@ async def test_certificate_reported_again_after_restart_or_renewal_is_not_new() 
             clock.at += timedelta(days=2)
         clock.at -= timedelta(days=1)
         await seen.refresh_notifications()
-        assert not seen.get_notifications(None).new
+        assert not seen.list_new_certificates(None)
 
 
 async def test_new_certificates_are_notified_daily_and_expiring_ones_weekly() -> None:
@@ -230,7 +230,7 @@ async def test_new_certificates_are_notified_daily_and_expiring_ones_weekly() ->
             ),
         )
         await seen.refresh_notifications()
-        assert not seen.get_notifications(None).new, "the day is not over"
+        assert not seen.list_new_certificates(None), "the day is not over"
         clock.at += timedelta(days=1)
         alerts = world.services.alerts.collector
 
@@ -239,7 +239,7 @@ async def test_new_certificates_are_notified_daily_and_expiring_ones_weekly() ->
             return [
                 alert.title
                 for alert in (await alerts.compute_alerts(await alerts.take_snapshot(), None)).values()
-                if alert.page == "findings"
+                if "discovered" in alert.title
             ]
 
         with world.services.catalogue.certificates.watch_state(), world.services.activity.reports.subscribed():
@@ -250,29 +250,29 @@ async def test_new_certificates_are_notified_daily_and_expiring_ones_weekly() ->
             await seen.record_submission(
                 "", build_report("nmap", *((make_certificate(name, name), f"{name}:443") for name in names))
             )
-            assert await titles() == ["3 discovered certificates will expire soon"]
+            assert await titles() == ["4 discovered certificates will expire soon"]
             more = make_certificate("a.example.com", "a.example.com", "www.a.example.com", ends=LATER)
             # It was replaced by one with more names.
             await seen.record_submission("", build_report("nmap", (more, "a.example.com:443")))
-            assert await titles() == ["2 discovered certificates will expire soon"]
+            assert await titles() == ["3 discovered certificates will expire soon"]
             alone, successor = (
                 make_certificate("d.example.com", "d.example.com"),
                 make_certificate("d.example.com", "d.example.com", ends=LATER),
             )
             await seen.record_submission("", build_report("files", (alone, "")))
-            assert await titles() == ["3 discovered certificates will expire soon"]
+            assert await titles() == ["4 discovered certificates will expire soon"]
             await seen.record_submission("", build_report("files", (successor, "")))
-            assert await titles() == ["2 discovered certificates will expire soon"]
+            assert await titles() == ["3 discovered certificates will expire soon"]
             scanned = clock.at
             clock.at += timedelta(days=1)  # they may have been renewed since
             [ending] = [
                 alert
                 for alert in (await alerts.compute_alerts(await alerts.take_snapshot(), None)).values()
-                if alert.page == "findings"
+                if "discovered" in alert.title
             ]
-            assert ending.detail.startswith(f"Found by nmap on {scanned:%-d %b}: ")
+            assert f"Found by nmap on {scanned:%-d %b}: " in ending.detail
             clock.at = END + timedelta(days=1)  # the one in a file is of no use to anybody
-            assert await titles() == ["2 discovered certificates expired but still being served"]
+            assert await titles() == ["3 discovered certificates expired but still being served"]
 
 
 async def test_deleted_managed_certificate_in_ct_logs_causes_no_notification() -> None:
@@ -290,7 +290,7 @@ async def test_deleted_managed_certificate_in_ct_logs_causes_no_notification() -
         clock.at += timedelta(days=1)
         for _ in range(2):
             await seen.refresh_notifications()
-            assert [discovered.about.serial for discovered in seen.get_notifications(None).new] == ["5"]
+            assert [discovered.about.serial for discovered in seen.list_new_certificates(None)] == ["5"]
         assert [discovered.about.serial for discovered in await seen.list_visible_certificates(ALL_CERTIFICATES)] == [
             "5"
         ]

@@ -159,7 +159,7 @@ async def test_receiver_for_critical_alerts_is_notified_once_an_alert_becomes_cr
             return [title for title, _ in box.posts]
 
         with services.catalogue.certificates.watch_state(), services.activity.reports.subscribed():
-            assert await dispatch_after(2, expires_in_hours=3) == []
-            (title,) = await dispatch_after(3)
+            assert await dispatch_after(2, expires_in_hours=27) == []
+            (title,) = await dispatch_after(3)  # within a day of the outage
             assert "a.example" in title
             assert await dispatch_after(3, expires_in_hours=100) == [title], "a warning again, but not resolved"

@@ -101,16 +101,17 @@ async def test_key_figures_and_chart_columns_link_to_the_certificates_that_they_
         alice = await owner(api)
 
         async def list_names(link: str) -> set[str]:
-            return {record["domain"].removesuffix(".example") for record in (await alice.json(link)).json}
+            field = "title" if link.startswith("health") else "domain"
+            return {record[field].removesuffix(".example") for record in (await alice.json(link)).json}
 
         page = await alice.get()
         *certificate_figures, host_figure = page.id("key-figures").all("a")
         assert [(figure.text, await list_names(figure["href"])) for figure in certificate_figures] == [
-            ("Expired 2 1 renewed, but not deployed", {"expired", "undeployed"}),
-            ("Expiring in 30 days 4 2 with a problem", {"expired", "failing", "soon", "also-soon"}),
-            ("Failed renewals 1 including overdue renewals", {"failing"}),
+            ("Outage 2 2 managed certificates", {"expired", "undeployed"}),
+            ("At risk 1 1 managed certificate", {"failing"}),
+            ("Failed renewals 2 including overdue renewals", {"expired", "failing"}),
         ]
-        assert "In total, 2 certificates have expired." in page.id("status").text
+        assert "In total, there are 2 outages" in page.id("status").text
         assert host_figure.text == "Hosts with problems 1 out of 1; 0 offline"
         assert "lb-1" in (await alice.get(host_figure["href"])).text
         columns = page.id("expiry").one("svg").all("a")

@@ -17,9 +17,7 @@ def draw(*counts: tuple[int, int]) -> ExpiryChart:
         ExpiryWeek(start=NOW + index * WEEK, total=healthy + failing, with_problem=failing)
         for index, (healthy, failing) in enumerate(counts)
     ]
-    return ExpiryChart(
-        ExpirySummary(expired=0, expired_on_host=0, expiring_soon=0, expiring_soon_with_problem=0, weeks=weeks, later=0)
-    )
+    return ExpiryChart(ExpirySummary(weeks=weeks, later=0))
 
 
 @pytest.mark.parametrize(

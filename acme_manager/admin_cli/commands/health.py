@@ -1,0 +1,48 @@
+"""`acme-manager health`: the certificates and hosts that have an outage or are at risk."""
+
+from __future__ import annotations
+
+import click
+
+from acme_manager.admin_cli.client import JsonObject
+from acme_manager.admin_cli.command import command
+from acme_manager.admin_cli.options import limit_option
+from acme_manager.admin_cli.output import Colored, Columns, color_by_severity
+from acme_manager.admin_cli.session import Session
+from acme_manager.admin_cli.text import format_relative_time
+
+
+def describe_health(subject: JsonObject) -> Colored | None:
+    """Return the health level of a certificate or host; None if the server is too old to report it."""
+    result = subject.get("health")
+    return color_by_severity(result["label"], result["severity"]) if result else None
+
+
+_COLUMNS: Columns = {
+    "Name": "title",
+    "Kind": "kind",
+    "Owner": "owner",
+    "Health": describe_health,
+    "Outage": lambda problem: format_relative_time(problem["health"]["outage_at"]),
+    "Reasons": lambda problem: " ".join(reason["message"] for reason in problem["health"]["reasons"]),
+}
+
+
+@command(
+    "health",
+    examples="""
+    acme-manager health
+    acme-manager health --level outage --json
+    """,
+)
+@click.option("--level", type=click.Choice(["outage", "at_risk"]), help="Only this health level.")
+@limit_option
+@click.pass_obj
+def health(session: Session, level: str | None, limit: int | None) -> None:
+    """List everything that has an outage or is at risk.
+
+    The list includes discovered certificates, and starts with the earliest outage. For an exit code that monitoring can
+    use, run 'acme-manager status'.
+    """
+    problems = session.client.get_all("/health", {"level": level}, limit=limit)
+    session.print_list(problems, _COLUMNS, empty="No matches." if level else "No known outage or risk.")

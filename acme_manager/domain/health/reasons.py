@@ -1,0 +1,137 @@
+"""Turns facts into health reasons: a certificate's conditions, its hosts, obstacles to its renewal, and its expiry."""
+
+from __future__ import annotations
+
+import enum
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from datetime import UTC, datetime
+from typing import NamedTuple
+
+from msgspec.structs import replace
+
+from acme_manager.domain.alerts.forecast import NEVER, CertificateRenewalCycle
+from acme_manager.domain.health.condition import CertificateCondition, ConditionCode, ConditionInputs
+from acme_manager.domain.health.condition_rules import EXPIRED_SENTENCE
+from acme_manager.domain.health.health import HealthReason
+from acme_manager.domain.health.status_labels import get_condition_label
+from acme_manager.domain.text.comma_lists import split_comma_list
+from acme_manager.domain.times import SECONDS_PER_DAY
+from acme_manager.errors import InvalidRequest
+
+# A certificate should have been replaced by 14 days before its expiry, or by the last fifth of a short lifetime.
+_EXPIRY_WARNING_SECONDS = 14 * SECONDS_PER_DAY
+_EXPIRY_WARNING_LIFETIME_DIVISOR = 5
+
+_STUCK_RENEWAL_CODES = frozenset({ConditionCode.FAILING, ConditionCode.NO_ISSUER, ConditionCode.HELD})
+_DEPLOYMENT_CODES = frozenset({ConditionCode.NOT_SERVED, ConditionCode.OLD_SERVED, ConditionCode.NOT_INSTALLED})
+FAILED_RENEWAL_CODES = (ConditionCode.FAILING, ConditionCode.LATE)
+
+
+class ReasonCode(enum.StrEnum):
+    """The codes of the reasons that are not a condition. All other reasons have a ConditionCode."""
+
+    RENEWAL_BLOCKED = "renewal_blocked"
+    HOST_NOT_UPDATED = "host_not_updated"
+    DANE_MISMATCH = "dane_mismatch"
+    EXPIRING = "expiring"
+    CRL_NOT_UPDATED = "crl_not_updated"
+    DELETED_IN_USE = "deleted_in_use"
+
+
+REASON_LABELS: Mapping[str, str] = {
+    **{code.value: get_condition_label(code) for code in ConditionCode},
+    ReasonCode.RENEWAL_BLOCKED.value: "Renewal blocked",
+    ReasonCode.HOST_NOT_UPDATED.value: "Host not updated",
+    ReasonCode.DANE_MISMATCH.value: "DANE mismatch",
+    ReasonCode.EXPIRING.value: "Expires soon",
+    ReasonCode.CRL_NOT_UPDATED.value: "CRL not updated",
+    ReasonCode.DELETED_IN_USE.value: "Deleted, still in use",
+}
+
+
+def parse_reason_filter(text: str) -> frozenset[str]:
+    """Return the reason codes in a comma-separated list. Raises InvalidRequest."""
+    selected = frozenset(split_comma_list(text))
+    if not selected <= REASON_LABELS.keys():
+        raise InvalidRequest(f"'reason' must be one of: {', '.join(REASON_LABELS)}", "reason")
+    return selected
+
+
+class RenewalObstacle(NamedTuple):
+    """Something that stops orders or deliveries from the Unix time `works_until`, and the reason that describes it."""
+
+    works_until: float
+    reason: HealthReason
+
+
+def list_certificate_reasons(
+    inputs: ConditionInputs, conditions: Sequence[CertificateCondition], host_outage: HealthReason | None, now: datetime
+) -> list[HealthReason]:
+    """Return the reasons that follow from all `conditions` of a certificate, and the first outage on its hosts."""
+    expires_at = None if inputs.validity is None else inputs.validity.end
+    reasons = []
+    if expires_at is not None and expires_at <= now:
+        reasons.append(HealthReason(code=ConditionCode.EXPIRED, message=EXPIRED_SENTENCE, outage_at=expires_at))
+    for condition in conditions:
+        if not _affects_clients(condition, conditions):
+            continue
+        lasts_until_expiry = condition.code in _STUCK_RENEWAL_CODES or condition.code is ConditionCode.LATE
+        reason = HealthReason(
+            code=condition.code,
+            message=condition.sentence,
+            advice=condition.advice,
+            runbook_key=condition.runbook_key,
+            outage_at=expires_at if lasts_until_expiry else condition.outage_at,
+            is_outage=condition.is_outage,
+        )
+        if host_outage is not None and _describes_host(condition, inputs, host_outage.host):
+            reason = replace(
+                reason,
+                outage_at=host_outage.outage_at,
+                is_outage=host_outage.is_outage or reason.is_outage,
+                host=host_outage.host,
+                alert_key=host_outage.alert_key,
+            )
+            host_outage = None
+        reasons.append(reason)
+    return reasons if host_outage is None else [*reasons, host_outage]
+
+
+def _affects_clients(condition: CertificateCondition, conditions: Iterable[CertificateCondition]) -> bool:
+    """Return True for a problem, except for a failed edit, and for a delay that another condition explains."""
+    if not condition.severity.needs_attention or condition.code is ConditionCode.REQUEST_FAILED:
+        return False
+    return condition.code is not ConditionCode.LATE or all(
+        other.code not in _STUCK_RENEWAL_CODES for other in conditions
+    )
+
+
+def _describes_host(condition: CertificateCondition, inputs: ConditionInputs, host: str) -> bool:
+    return condition.code in _DEPLOYMENT_CODES and any(
+        host in names for status, names in inputs.hosts.items() if status.needs_attention
+    )
+
+
+def iter_obstacle_reasons(
+    cycle: CertificateRenewalCycle, obstacles: Iterable[RenewalObstacle], unix_now: float
+) -> Iterator[HealthReason]:
+    """Yield a reason for each obstacle that lets the certificate or a successor expire within the forecast horizon."""
+    for obstacle in obstacles:
+        expiry = cycle.predict_expiry(obstacle.works_until, unix_now)
+        if unix_now < expiry < NEVER:  # an obstacle may have begun after a past expiry, and is then not its cause
+            yield replace(obstacle.reason, outage_at=datetime.fromtimestamp(expiry, UTC))
+
+
+def compute_expiry_warning_time(begins: float, ends: float) -> float:
+    """Return from when a certificate that this server does not renew is at risk. Times are in Unix seconds."""
+    return ends - max(0, min(_EXPIRY_WARNING_SECONDS, (ends - begins) / _EXPIRY_WARNING_LIFETIME_DIVISOR))
+
+
+def build_expiry_reason(expires_at: datetime, now: datetime, *, places: str, advice: str) -> HealthReason:
+    """Return the reason for an unmanaged certificate after its warning time. `places` serve the certificate."""
+    subject = f"The certificate at {places}" if places else "The certificate"
+    if expires_at <= now:
+        message = f"{subject} has expired."
+        return HealthReason(code=ConditionCode.EXPIRED, message=message, advice=advice, outage_at=expires_at)
+    message = f"{subject} expires soon, and this server does not renew it."
+    return HealthReason(code=ReasonCode.EXPIRING, message=message, advice=advice, outage_at=expires_at)

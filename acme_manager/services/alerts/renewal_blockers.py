@@ -1,0 +1,172 @@
+"""Finds what blocks renewals and deliveries, now or from a known time."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Collection, Iterator, Mapping
+
+import attrs
+
+from acme_manager.dns.challenge import split_challenge_type_and_provider
+from acme_manager.domain.alerts.forecast import (
+    FORECAST_HORIZON_SECONDS,
+)
+from acme_manager.domain.certificates.certificate import Certificate
+from acme_manager.domain.limits.ca_budget import ACCOUNT_BUCKET, get_pause_end
+from acme_manager.services.activity.fetches import CertificateFetchLog
+from acme_manager.services.alerts.system import SystemAlertContext, issuance_blocking_alerts
+from acme_manager.services.catalogue.row import CatalogueRow
+from acme_manager.services.limits.ca_budgets import CaRateLimitBudgets
+from acme_manager.services.state.token_index import TokenIndex
+
+BlockerDeadlines = Mapping[str, float]
+"""The time (Unix seconds) until which each prerequisite of certificates works, by alert key."""
+
+ALREADY_BROKEN = -math.inf
+# Prefixes of alert keys:
+TOKEN_ALERT_PREFIX = "token "  # noqa: S105 a key prefix
+EXPIRY_ALERT_PREFIX = "expiry "
+RATE_LIMIT_ALERT_PREFIX = "limits of "
+EXPIRING_DEPENDENCIES = ("secret id", "expiry server certificate")
+"""Dependencies that expire at a known time, even if no action is needed yet."""
+_DNS_PREFIX = "dns "
+_PLUGIN_PREFIX = "plugin "
+_RENEWAL_WORKER = "renewal"
+
+
+@attrs.frozen(kw_only=True, repr=False)
+class RenewalBlockers:
+    """The conditions that block renewals and deliveries, now or from a known time. Create with `collect`."""
+
+    context: SystemAlertContext
+    fetches: CertificateFetchLog
+    _of_issuers: Mapping[str, BlockerDeadlines]  # by issuer; includes blockers of all certificates
+    issuers_without_fallback: Collection[str]  # no healthy fallback CA
+    pauses: Mapping[str, float]  # until when each issuer accepts no orders
+    _tokens: TokenIndex
+    _horizon: float = attrs.field(eq=False)
+    owners_with_expiring_tokens: Collection[str]
+    _of_choices: Mapping[tuple[str, str], str]  # alert keys, by profile or DNS provider
+
+    @classmethod
+    def collect(
+        cls, context: SystemAlertContext, tokens: TokenIndex, fetches: CertificateFetchLog, budgets: CaRateLimitBudgets
+    ) -> RenewalBlockers:
+        """Collect the current blockers."""
+        at = context.clock.now()
+        horizon = at.timestamp() + FORECAST_HORIZON_SECONDS
+        global_blockers = _find_global_blockers(context)
+        without_fallback = [name for name in context.settings.issuers if not _has_healthy_fallback_ca(context, name)]
+        paused_until_by_issuer = {
+            name: get_pause_end(budgets.get_ledger(name), ACCOUNT_BUCKET, at) for name in without_fallback
+        }
+        issuer_blockers = {name: _find_issuer_blockers(context, name) for name in without_fallback}
+        return cls(
+            context=context,
+            fetches=fetches,
+            of_issuers={
+                name: {**global_blockers, **issuer_blockers.get(name, {})} for name in context.settings.issuers
+            },
+            issuers_without_fallback=without_fallback,
+            pauses={name: until.timestamp() for name, until in paused_until_by_issuer.items() if until > at},
+            tokens=tokens,
+            horizon=horizon,
+            owners_with_expiring_tokens=tokens.list_owners_with_final_expiry_before(horizon),
+            of_choices=_find_unusable_profiles_and_dns_providers(context),
+        )
+
+    @property
+    def has_shared_blockers(self) -> bool:
+        """Whether anything other than a token can block a certificate within the forecast's horizon."""
+        deadlines = (until for blockers in self._of_issuers.values() for until in blockers.values())
+        return bool(self.pauses or self._of_choices) or any(until < self._horizon for until in deadlines)
+
+    def find_deadlines(self, row: CatalogueRow) -> BlockerDeadlines:
+        """Return the blockers of a certificate. A missing issuer is not a blocker, but a condition."""
+        certificate = row.certificate
+        issuer = certificate.next_issuer
+        blockers = self._of_issuers.get(issuer)
+        if blockers is None:
+            return {}
+        if certificate.owner in self.owners_with_expiring_tokens:
+            blockers = {**blockers, **self._expiring_tokens_used_for(certificate)}
+        if self.pauses.get(issuer, 0.0) >= row.expires:
+            blockers = {**blockers, f"{RATE_LIMIT_ALERT_PREFIX}{issuer}": ALREADY_BROKEN}
+        if self._of_choices:
+            refused = (self._of_choices.get(chosen) for chosen in self._profile_and_dns_provider_keys(certificate))
+            blockers = {**blockers, **dict.fromkeys(filter(None, refused), ALREADY_BROKEN)}
+        return blockers
+
+    def _profile_and_dns_provider_keys(self, certificate: Certificate) -> Iterator[tuple[str, str]]:
+        """Yield a certificate's lookup keys: (issuer, profile), then an empty string and the DNS provider."""
+        config = self.context.settings.config
+        issuer = certificate.next_issuer
+        yield issuer, "" if certificate.moved_to else certificate.profile
+        challenge = certificate.dns_challenge
+        if not (challenge or certificate.http_challenge) and issuer in config.issuers:
+            challenge = config.issuers[issuer].dns_challenge
+        _, name = split_challenge_type_and_provider(challenge)
+        credentials = config.dns_credentials.get(name)
+        yield "", name if credentials is None else credentials.provider
+
+    def _expiring_tokens_used_for(self, certificate: Certificate) -> BlockerDeadlines:
+        """Return the tokens with which clients last downloaded a certificate, if they finally expire soon."""
+        fetches = reversed(self.fetches.latest_fetches(certificate.id))
+        latest = {(fetch.address, fetch.program.partition("/")[0]): fetch.by for fetch in fetches}
+        expiries = {
+            by: self._tokens.get_final_expiry(certificate.owner, by.removeprefix(TOKEN_ALERT_PREFIX))
+            for by in latest.values()
+        }
+        return {by: expiry for by, expiry in expiries.items() if expiry is not None and expiry < self._horizon}
+
+
+def _find_global_blockers(context: SystemAlertContext) -> BlockerDeadlines:
+    """Return the blockers of orders at every CA, or of deliveries to every host."""
+    expiry_times = context.dependencies.expiry_times
+    now = context.clock.now()
+    workers = [
+        run
+        for run in context.worker_runs.latest_runs()
+        if run.worker == _RENEWAL_WORKER and (run.error or run.is_overdue(now))
+    ]
+    hooks = [part for part in _failing_dependencies(context) if part.startswith(_PLUGIN_PREFIX)]
+    broken = [alert.key for alert in issuance_blocking_alerts(context)]
+    broken += [f"worker {run.worker}" for run in workers]
+    broken += hooks
+    return {part: expiry_times[part] for part in EXPIRING_DEPENDENCIES if part in expiry_times} | dict.fromkeys(
+        broken, ALREADY_BROKEN
+    )
+
+
+def _find_issuer_blockers(context: SystemAlertContext, issuer: str) -> BlockerDeadlines:
+    """Return the blockers of orders at one CA."""
+    deadlines = dict[str, float]()
+    finding = context.issuer_findings.get(issuer)
+    part = f"{EXPIRY_ALERT_PREFIX}issuer.{issuer}.ca_bundle"
+    if part in context.dependencies.expiry_times:
+        deadlines[part] = context.dependencies.expiry_times[part]
+    if finding is not None and not finding.ok:
+        deadlines[f"issuer {issuer}"] = ALREADY_BROKEN
+    return deadlines
+
+
+def _has_healthy_fallback_ca(context: SystemAlertContext, issuer: str) -> bool:
+    """Return whether another CA takes over if one can't be used."""
+    findings = map(context.issuer_findings.get, context.settings.issuers[issuer].fallback)
+    return any(finding is not None and finding.ok for finding in findings)
+
+
+def _find_unusable_profiles_and_dns_providers(context: SystemAlertContext) -> Mapping[tuple[str, str], str]:
+    """Return the alert key of each unusable profile and DNS provider, by `_profile_and_dns_provider_keys`."""
+    alert_keys = {
+        ("", part.removeprefix(_DNS_PREFIX)): part
+        for part in _failing_dependencies(context)
+        if part.startswith(_DNS_PREFIX)
+    }
+    for name, finding in context.issuer_findings.all().items():
+        alert_keys |= {(name, profile): f"account at {name}" for profile in finding.withdrawn}
+    return alert_keys
+
+
+def _failing_dependencies(context: SystemAlertContext) -> Iterator[str]:
+    return (part for part, error in context.dependencies.latest_results().items() if error)
