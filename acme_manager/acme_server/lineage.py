@@ -22,6 +22,7 @@ from acme_manager.acme_server.accounts import AcmeClientAccountStore
 from acme_manager.acme_server.jws import decode_base64url
 from acme_manager.acme_server.problems import AcmeProblem
 from acme_manager.acme_server.records import AcmeAccount
+from acme_manager.domain.audit.entries import DELETE_ACTION
 from acme_manager.domain.certificates.certificate import Certificate, CertificateId, StoredCertificate
 from acme_manager.domain.certificates.issued import (
     AcmeClientOrderIdentity,
@@ -36,6 +37,7 @@ from acme_manager.domain.times import to_unix_milliseconds
 from acme_manager.errors import CertificateNotFound, EditConflict, Unavailable
 from acme_manager.ports.clock import Clock
 from acme_manager.services.activity.fetches import CertificateFetchLog
+from acme_manager.services.audit.change import record_system_change
 from acme_manager.services.state.state import ClusterState
 from acme_manager.services.state.tables import LazyCertificateIndex
 from acme_manager.services.wiring import Services
@@ -271,7 +273,10 @@ class SupersededCertificateCleaner:
                 ]
                 superseded += [(old, new) for old in chain(*candidate_lists) if self._is_superseded_by(old, new)]
         for old, new in superseded:
-            with suppress(CertificateNotFound, EditConflict):
+            with (
+                suppress(CertificateNotFound, EditConflict),
+                record_system_change(self.services.audit, DELETE_ACTION, old.key, f"superseded by {new.key}"),
+            ):
                 await self.services.certificates.deletion.delete(old.id, revoke=False, versions=(old.version,))
                 _log.info(
                     "certificate deleted from this server (not revoked), because its ACME client has replaced it with "

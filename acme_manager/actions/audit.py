@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import enum
 from collections.abc import AsyncIterator, Mapping, Sequence
+from contextlib import suppress
 from typing import Annotated, Any
 
 import attrs
@@ -12,6 +13,8 @@ import trio
 from msgspec import Meta
 from quart import Response
 
+from acme_manager.actions.access.permissions import Viewer
+from acme_manager.actions.access.tokens import can_open_token_page
 from acme_manager.domain.access.filter import CertificateAccessFilter
 from acme_manager.domain.audit.entries import (
     AuditRecord,
@@ -25,11 +28,12 @@ from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.text.csv_text import encode_csv_rows, escape_csv_cell
 from acme_manager.domain.text.go_json import encode_go_json
 from acme_manager.domain.times import from_unix_milliseconds
-from acme_manager.errors import StorageUnavailable, Unavailable
+from acme_manager.errors import StillStarting, StorageUnavailable, Unavailable
 from acme_manager.http_server.requests.request import current_request, current_services
 from acme_manager.http_server.responses.json import build_struct_from_attributes
 from acme_manager.services.audit.log import AuditLog
 from acme_manager.services.audit.segments import AuditPage
+from acme_manager.util.concurrency import CooperativeIterator
 
 _MAX_CONCURRENT_EXPORTS = 4  # per node; each export reads storage at full speed
 _EXPORT_BATCH_ENTRIES = 1000  # held in memory at a time
@@ -74,6 +78,9 @@ class AuditEntry(msgspec.Struct, frozen=True, kw_only=True):
     - `forwarded_for`: the `X-Forwarded-For` header, which any client can forge.
     - `serial`, `names`: of the certificate that was issued or revoked, or whose private key was read.
     - `id`: identifies the entry, also in the logs of the nodes.
+    - `sha256`, `sha1`: the fingerprints of the certificate that was issued or revoked.
+    - `actor_token_name`, `object_token_name`: `OWNER/NAME` at that time, if the actor or the object is a named token.
+    - `on_behalf_of`: who started the bulk operation that caused the entry.
     """
 
     number: int
@@ -97,6 +104,11 @@ class AuditEntry(msgspec.Struct, frozen=True, kw_only=True):
     serial: str = ""
     names: str = ""
     id: str = ""
+    sha256: str = ""
+    sha1: str = ""
+    actor_token_name: str = ""
+    object_token_name: str = ""
+    on_behalf_of: str = ""
 
 
 class AuditPageResponse(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -119,6 +131,17 @@ class AuditExportFormat(enum.StrEnum):
 
     JSONL = "jsonl"
     CSV = "csv"
+
+
+async def collect_token_names(viewer: Viewer) -> Mapping[str, str]:
+    """Return the names of the tokens whose pages the viewer may open, by ID."""
+    with suppress(StillStarting):
+        return {
+            token.id: token.token_name or token.purpose or token.id
+            async for token in CooperativeIterator(current_services().access.tokens.list_tokens())
+            if can_open_token_page(viewer, token)
+        }
+    return {}
 
 
 def build_audit_search(
@@ -220,6 +243,7 @@ async def _stream_export_chunks(
     _export_limiter.acquire_on_behalf_of_nowait(borrower)
     try:
         columns = [*attrs.fields_dict(AuditRecord), "event", "result", "actor_name"]
+        columns.remove("decisive_write")  # no logged entry has this field
         if format is AuditExportFormat.CSV:
             yield csv_prefix.encode() + encode_csv_rows([columns])
         while True:

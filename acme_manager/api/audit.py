@@ -8,6 +8,7 @@ import msgspec
 from msgspec import Meta
 from quart import Blueprint, Response
 
+from acme_manager.actions.access.permissions import Viewer
 from acme_manager.actions.audit import (
     AuditExportFormat,
     AuditFilterQuery,
@@ -15,11 +16,11 @@ from acme_manager.actions.audit import (
     build_audit_export_response,
     build_audit_page_response,
     build_audit_search,
+    collect_token_names,
 )
-from acme_manager.domain.access.filter import ALL_CERTIFICATES, CertificateAccessFilter
 from acme_manager.domain.access.token import Scope
 from acme_manager.domain.audit.chain import AuditChainBreak
-from acme_manager.domain.audit.entries import AuditGap
+from acme_manager.domain.audit.entries import AuditGap, AuditSearchCriteria
 from acme_manager.http_server.openapi import API_KEY_SCHEME, BEARER_SCHEME, Csv, Lines, describe_route
 from acme_manager.http_server.requests.auth import (
     describe_admin_route,
@@ -67,6 +68,7 @@ class AuditVerificationResponse(msgspec.Struct, frozen=True, kw_only=True):
 
     - `ok`: true if no checked segment was altered. Otherwise `breaks` lists the alterations.
     - `gaps`: the periods in which entries may be missing, for example after a restore. Gaps don't affect `ok`.
+    - `unconfirmed_revocations`: the serial numbers that a CA was asked to revoke, and that have no entry yet.
     - `first`, `last`: the numbers of the oldest and the newest segment.
     - `next`: the segment to send as `begin` to continue the check, or 0 if the check is complete.
     - `digest`: the hash of the newest segment. The node that stored the segment also wrote this hash to its log, so you
@@ -82,6 +84,7 @@ class AuditVerificationResponse(msgspec.Struct, frozen=True, kw_only=True):
     breaks: list[AuditChainBreakResponse]
     digest: str
     gaps: list[AuditGap]
+    unconfirmed_revocations: list[str]
 
 
 @routes.get("")
@@ -94,7 +97,7 @@ async def search_audit() -> Response:
     Returns the newest entries first: the admin API key sees all entries, and a token sees only its owner's entries. Any
     node can answer. While storage is unavailable, only the newest 1,000 entries are searched.
     """
-    criteria = build_audit_search(_require_read_access(), parse_query(AuditFilterQuery))
+    criteria = await _build_authorized_search()
     query = parse_query(AuditQuery)
     page = await current_services().audit.search(criteria, limit=query.limit, before=query.cursor)
     return json_response(build_audit_page_response(page))
@@ -110,7 +113,7 @@ async def export_audit() -> Response:
     Returns all matching entries, newest first, as JSON Lines or CSV. If storage fails during the export, the server
     aborts the connection, so that a partial file is not mistaken for a complete export.
     """
-    criteria = build_audit_search(_require_read_access(), parse_query(AuditFilterQuery))
+    criteria = await _build_authorized_search()
     return await build_audit_export_response(criteria, AuditExportFormat(parse_query(AuditExportQuery).format))
 
 
@@ -126,8 +129,9 @@ async def verify_audit() -> Response:
     return json_response(build_struct_from_attributes(AuditVerificationResponse, result, ok=not result.breaks))
 
 
-def _require_read_access() -> CertificateAccessFilter:
+async def _build_authorized_search() -> AuditSearchCriteria:
     if has_bearer_authorization():
-        return require_token(Scope.READ).read_access
-    require_api_key()
-    return ALL_CERTIFICATES
+        viewer = Viewer.from_token(require_token(Scope.READ))
+    else:
+        viewer = Viewer.from_api_key(require_api_key())
+    return build_audit_search(viewer.read_access, parse_query(AuditFilterQuery), await collect_token_names(viewer))

@@ -14,7 +14,7 @@ from prometheus_client import CollectorRegistry, Counter, Gauge, Histogram
 from quart import Response
 
 from acme_manager.domain.access.token import decode_bearer_token
-from acme_manager.domain.audit.entries import AuditRecord
+from acme_manager.domain.audit.entries import INVALID_TOKEN_ACTOR_PREFIX, REFUSED_TOKEN_ACTION, AuditRecord
 from acme_manager.domain.certificates.certificate import CertificateId
 from acme_manager.domain.text.sanitize import remove_private_keys
 from acme_manager.errors import NotAuthenticated
@@ -202,9 +202,12 @@ def _build_audit_entry(services: Services, request: ApiRequest, view: object, st
     action = request.audit_action
     if action == "" and request.method in _WRITE_METHODS:
         action = getattr(view, _AUDIT_ACTION_ATTRIBUTE, "")
+    refused_token_id = request.refused_token_id if status >= HTTPStatus.BAD_REQUEST and not request.actor else ""
+    if refused_token_id and not action:
+        action = REFUSED_TOKEN_ACTION
     if not action or request.forwarded_to:
         return None  # the node that a request was forwarded to records it
-    if not (request.actor or services.cluster.is_leader() or action == WRONG_API_KEY_ACTION):
+    if not (request.actor or refused_token_id or services.cluster.is_leader() or action == WRONG_API_KEY_ACTION):
         return None  # without a leader, nothing was done
     is_disconnected = status == _CLIENT_DISCONNECTED_STATUS
     if request.continues_after_response:
@@ -219,6 +222,12 @@ def _build_audit_entry(services: Services, request: ApiRequest, view: object, st
         "error": "the client disconnected before the response" if is_disconnected else request.failure,
         "detail": request.audit_detail,
     }
+    if refused_token_id:
+        texts["actor"] = INVALID_TOKEN_ACTOR_PREFIX + refused_token_id
+        texts["owner"] = services.audit.owners.owner_of(REFUSED_TOKEN_ACTION, refused_token_id)
+    if action == REFUSED_TOKEN_ACTION:
+        texts["object"] = refused_token_id
+        texts["detail"] = f"{request.method} {request.path}"
     return services.audit.build_entry(
         status=status,
         **{name: redact_request_credentials(text, request, services.access.tokens) for name, text in texts.items()},

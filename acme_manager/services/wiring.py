@@ -155,7 +155,7 @@ def make_node_deps(
 
     @asynccontextmanager
     async def log_before_write(path: str) -> AsyncIterator[None]:
-        await store_audit_intent(path)
+        await store_audit_intent()
         async with dirty_log.log_before_write(path):
             yield
 
@@ -265,7 +265,7 @@ def make_services(
         alerts=alerting,
         catalogue=catalogue,
         certificates=lifecycle,
-        search=build_search_services(deps, lifecycle),
+        search=build_search_services(deps, lifecycle, audit),
         health=health,
         limits=limits,
         renewal=renewal,

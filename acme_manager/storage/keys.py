@@ -95,6 +95,7 @@ API_KEYS = RecordKind("api-keys")  # the known API key holders, to detect change
 APPROVAL = RecordKind("approvals/{owner}/{id}")  # an approval request, with the decisions of the teams
 AUDIT_HEAD = RecordKind("audit/head")  # the list of segments
 AUDIT_INBOX = RecordKind("audit-inbox/{id}")  # entries that the leader has yet to add to the audit log
+AUDIT_KEY_READS = RecordKind("audit-key-reads/{page}")  # the IDs of the key downloads that the audit log has
 AUDIT_SEGMENT = RecordKind("audit/{thousand}/{number}")  # written only once
 AUDIT_WRITE_AHEAD = RecordKind("audit-write-ahead")  # the leader's entries that are not in a segment yet
 CA_CRL_ADDITION = RecordKind("private-ca/crl-additions/{id}")  # revoked serial numbers without certificates

@@ -45,6 +45,7 @@ _SECTIONS: Mapping[SearchKind, _Section] = {
     SearchKind.WILDCARD: _Section("Covered by a wildcard", "file-badge"),
     SearchKind.EARLIER: _Section("Earlier versions", "file-badge"),
     SearchKind.DELETED: _Section("Deleted certificates", "file-badge", "certificates-deleted"),
+    SearchKind.REVOKED: _Section("Revoked certificates", "file-badge"),
     SearchKind.DISCOVERED: _Section("Discovered certificates", "file-badge", "findings"),
     SearchKind.AUDIT: _Section("Audit log entries", "scroll-text"),
     SearchKind.PAGE: _Section("Pages", "arrow-right"),

@@ -12,6 +12,8 @@ from acme_manager.actions.discovery import get_discovery_badge
 from acme_manager.actions.schemas import format_optional_time
 from acme_manager.actions.search.results import SearchHit
 from acme_manager.domain.alerts.severity import Severity
+from acme_manager.domain.audit.entries import AuditRecord
+from acme_manager.domain.audit.text import format_audit_actor
 from acme_manager.domain.bulk_operations.operation import normalize_serial
 from acme_manager.domain.certificates.certificate import Certificate, CertificateId
 from acme_manager.domain.certificates.titles import (
@@ -67,6 +69,18 @@ async def build_deleted_hit(viewer: Viewer, deleted: DeletedCertificate) -> Sear
         status=_get_validity_badge(parse_timestamp(record.expires), is_revoked=bool(deleted.revoked)),
     )
     return _link_to_deleted_list(hit)
+
+
+async def build_revoked_hit(viewer: Viewer, revocation: AuditRecord) -> SearchHit:
+    """Return the result for a version of which only the audit entry of its revocation remains."""
+    id = CertificateId.from_key(revocation.object)
+    record = Certificate(owner=id.owner, issuer=id.issuer, domain=id.domain, name=id.name)
+    return replace(
+        _link_to_deleted_list(await _build_record_hit(viewer, record, revocation.serial)),
+        link=build_page_url("audit", q=revocation.serial),
+        detail=f"Revoked at {format_optional_time(revocation.at)} by {format_audit_actor(revocation)}",
+        status=_get_validity_badge(None, is_revoked=True),
+    )
 
 
 def build_discovered_hit(viewer: Viewer, entry: DiscoveryEntry) -> SearchHit:

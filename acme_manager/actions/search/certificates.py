@@ -15,6 +15,7 @@ from acme_manager.actions.search.certificate_hits import (
     build_current_hit,
     build_deleted_hit,
     build_discovered_hit,
+    build_revoked_hit,
     build_version_hit,
 )
 from acme_manager.actions.search.results import SearchHit, SearchHitGroup, SearchKind
@@ -46,6 +47,9 @@ class CertificateSearch:
     async def run(self) -> Sequence[SearchHitGroup]:
         """Return the results by kind. Some groups may be empty."""
         groups = await self._find_managed()
+        has_current_match = any(group.kind is SearchKind.CURRENT and group.total for group in groups)
+        if self._may_read and not (has_current_match or self._is_identified(groups)):
+            groups.append(await self._find_revoked())
         if not self.viewer.public:
             groups.append(await self._find_discovered(is_identified=self._is_identified(groups)))
         if self.query.identifiers and self._may_read and not any(group.total for group in groups):
@@ -98,6 +102,12 @@ class CertificateSearch:
         return SearchHitGroup(
             SearchKind.DELETED, [await build_deleted_hit(self.viewer, entry) for entry in entries], total
         )
+
+    async def _find_revoked(self) -> SearchHitGroup:
+        visible = build_audit_search(self.viewer.read_access, AuditFilterQuery())
+        entries = await current_services().search.revoked.find(visible, self.query, self.coverage)
+        hits = [await build_revoked_hit(self.viewer, entry) for entry in entries[: self.limit]]
+        return SearchHitGroup(SearchKind.REVOKED, hits, len(entries))
 
     async def _add_versions(self, current: SearchHitGroup, deleted: SearchHitGroup) -> list[SearchHitGroup]:
         """Return the current, earlier and deleted certificates, with all versions that have the identifier."""

@@ -17,6 +17,7 @@ class SearchKind(enum.StrEnum):
     WILDCARD = "wildcard"
     EARLIER = "earlier"
     DELETED = "deleted"
+    REVOKED = "revoked"
     DISCOVERED = "discovered"
     AUDIT = "audit"
     PAGE = "page"

@@ -63,7 +63,7 @@ def _explain_empty_result(viewer: Viewer, query: GlobalQuery) -> Sequence[str]:
     if query.identifiers:
         notes.append(
             "Storage does not keep revoked versions, and keeps only the latest expired versions. "
-            "Such a version is found only by its serial number, if the audit log or a host has recorded the number."
+            "Such a version is found only if the audit log or a host has recorded the version."
         )
     return notes
 

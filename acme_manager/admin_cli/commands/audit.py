@@ -70,7 +70,7 @@ def _print_entry_details(entry: JsonObject) -> None:
 _COLUMNS: Columns = {
     "Time": lambda entry: format_time(entry["at"]),
     "Action": "action",
-    "Object": "object",
+    "Object": lambda entry: entry.get("object_token_name") or entry.get("object"),
     "Actor": _describe_actor,
     "Result": _describe_result,
 }
@@ -138,6 +138,8 @@ def verify_log(session: Session) -> int:
         state = f"unaltered, but has {format_count(len(gaps), 'gap')}" if gaps else "intact"
         lines.append(f"The audit log is {state}: checked {format_count(result['segments'], 'segment')}.")
     lines += [f"Entries may be missing from {gap['since']} to {gap['until']}: {gap['cause']}." for gap in gaps]
+    for serial in result.get("unconfirmed_revocations", []):
+        lines.append(f"The revocation of {serial} has no entry yet, because the CA has not confirmed the revocation.")
     if result["digest"]:
         lines.append(f"Digest of the newest segment: {result['digest']}")
     session.print_result(result, "\n".join(lines))

@@ -19,6 +19,7 @@ _HISTORY_COMMANDS = {
     "wildcard": "certificate show",
     "earlier": "certificate show",
     "deleted": "audit list --object",
+    "revoked": "audit list --object",
     "discovered": "discovery show",
     "audit": "audit list --object",
 }

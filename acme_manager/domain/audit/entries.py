@@ -5,6 +5,7 @@ Entries never contain secrets: they have no bodies or credentials, and text that
 
 from __future__ import annotations
 
+import hashlib
 import re
 from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence
 from typing import Any
@@ -20,6 +21,7 @@ from acme_manager.domain.times import format_rfc3339, from_unix_milliseconds
 SYSTEM_ACTOR = "system"  # the actor of actions that no user requested
 ENROLLMENT_ACTOR = "enrollment token"  # a host that has no API token yet
 INVITATION_ACTOR = "invitation code"  # a node that joins the cluster
+INVALID_TOKEN_ACTOR_PREFIX = "invalid token "  # noqa: S105 followed by the ID that the caller claims
 MAX_AUDIT_TEXT_CHARACTERS = 256
 _MAX_NAMES_CHARACTERS = 2048
 
@@ -113,6 +115,17 @@ class AuditRecord:
     serial: str = _sanitized_text_field()  # of the certificate that was issued or revoked, or whose key was read
     names: str = attrs.field(default="", converter=_sanitize_names)  # of that certificate, separated by spaces
     id: str = _sanitized_text_field()  # the same in all copies of an entry; earlier releases drop it
+    sha256: str = _sanitized_text_field()  # the fingerprints of the certificate that was issued or revoked
+    sha1: str = _sanitized_text_field()
+    actor_token_name: str = _sanitized_text_field()  # `owner/name` at that time, if the actor is a named token
+    object_token_name: str = _sanitized_text_field()  # the same for the object
+    on_behalf_of: str = _sanitized_text_field()  # who started the bulk operation that the server carries out
+    decisive_write: str = ""  # only until the entry is logged; see services/audit/outcomes.py
+
+    @property
+    def has_invalid_token(self) -> bool:
+        """Whether the caller sent a token that is revoked or expired, or has another secret."""
+        return self.actor.startswith(INVALID_TOKEN_ACTOR_PREFIX)
 
     @property
     def refused(self) -> bool:
@@ -138,6 +151,7 @@ class AuditOrigin(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True)
     forwarded_for: str = ""
     request_id: str = ""
     cause: str = ""
+    on_behalf_of: str = ""
 
     def to_entry_fields(self) -> dict[str, str]:
         """Return the fields that an AuditRecord has too."""
@@ -147,6 +161,25 @@ class AuditOrigin(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True)
 
 
 SYSTEM_ORIGIN = AuditOrigin()
+
+
+def derive_entry_id(*parts: str) -> str:
+    """Return the ID of an event that must be recorded only once, however often the event is reported."""
+    return hashlib.blake2b("\n".join(parts).encode(), digest_size=12).hexdigest()
+
+
+def derive_key_read_id(certificate_key: str, serial: str, actor: str) -> str:
+    """Return the ID of a credential's first download of a certificate version's private key."""
+    return derive_entry_id(KEY_READ_ACTION, sanitize_audit_text(certificate_key), serial, actor)
+
+
+def collect_key_read_ids(entries: Iterable[AuditRecord]) -> set[str]:
+    """Return the IDs of the first downloads that these entries record, also as part of a request."""
+    return {
+        derive_key_read_id(entry.object, entry.serial, entry.actor)
+        for entry in entries
+        if entry.serial and entry.has_action(KEY_READ_ACTION)
+    }
 
 
 def exclude_known_entries(entries: Iterable[AuditRecord], known: Iterable[AuditRecord]) -> list[AuditRecord]:
@@ -178,7 +211,8 @@ def find_missing_entries(entries: Iterable[AuditRecord], known: Sequence[AuditRe
     for entry in entries:
         if entry.id in ids_without_key and entry.detail.endswith(KEY_RETURNED_SUFFIX):
             detail = f"serial: {entry.serial}"
-            candidates.append(attrs.evolve(entry, id=f"{entry.id}-key", action=KEY_READ_ACTION, detail=detail))
+            entry_id = derive_key_read_id(entry.object, entry.serial, entry.actor)
+            candidates.append(attrs.evolve(entry, id=entry_id, action=KEY_READ_ACTION, detail=detail))
         else:
             candidates.append(entry)
     return exclude_known_entries(candidates, known)
@@ -222,6 +256,8 @@ def audit_entry_from_json(record: Mapping[str, Any]) -> AuditRecord:
 
 
 _TEXT_FIELDS = tuple(field.name for field in attrs.fields(AuditRecord) if field.default == "")
+# Short words occur in hashes by chance.
+_SEARCHED_FIELDS = tuple(name for name in _TEXT_FIELDS if name not in {"id", "sha256", "sha1"})
 
 
 def parse_approval_decision(entry: AuditRecord, requester: str) -> tuple[str, str] | None:
@@ -280,7 +316,7 @@ class AuditSearchCriteria(msgspec.Struct, frozen=True, kw_only=True):
 
     def _matches_query_text(self, entry: AuditRecord) -> bool:
         query = self.q.casefold()
-        return any(query in normalize_for_search(getattr(entry, name)) for name in _TEXT_FIELDS if name != "id")
+        return any(query in normalize_for_search(getattr(entry, name)) for name in _SEARCHED_FIELDS)
 
 
 RENAME_ACTION = "certificate.rename"
@@ -291,6 +327,7 @@ ISSUE_ACTION = "certificate.issue"
 ORDER_ACTIONS = frozenset({"certificate.request", "certificate.update", "certificate.renew"})
 KEY_RETURNED_SUFFIX = "; private key returned"
 KEY_READ_ACTION = "key.read"
+REFUSED_TOKEN_ACTION = "token.refused"  # noqa: S105 not a secret
 DELETE_ACTION = "certificate.delete"
 RESTORE_ACTION = "certificate.restore"
 REVOKE_ACTION = "certificate.revoke"
@@ -298,9 +335,11 @@ CREATED_DETAIL_PREFIX = "created; "
 EDITED_DETAIL_PREFIX = "edited; "
 
 _MINUTE_MS = 60_000
+_HOUR_MS = 3_600_000
 _DAY_MS = 86_400_000
 # limits on the groups of similar entries that are tracked at the same time
 _MAX_REFUSAL_GROUPS = 500
+_MAX_INVALID_TOKEN_GROUPS = 200
 _MAX_KEY_READ_GROUPS = 20_000
 
 
@@ -326,7 +365,7 @@ class _RepeatedEntryCounter:
             self._groups[key] = _RepeatedEntryGroup(entry.at)
             return True
         if group.last is not None and group.last.owner != entry.owner:  # owners must not learn about each other
-            entry = attrs.evolve(entry, owner="", object="")
+            entry = attrs.evolve(entry, owner="", object="", object_token_name="")
         group.last = entry
         group.count += 1
         return False
@@ -349,10 +388,14 @@ class AuditRepeatThrottle:
     Refusals are grouped by source, actor, action and status; those of unknown callers only by source. Actions that need
     no authentication are grouped by source and action, and key reads by source, actor and certificate. All other
     entries pass.
+
+    A forgotten client sends its invalid token forever, so such refusals are combined for an hour. Anyone can invent
+    token IDs, so beyond a limit, these callers count as unknown.
     """
 
     def __init__(self) -> None:
         self._refusals = _RepeatedEntryCounter(_MINUTE_MS)
+        self._invalid_tokens = _RepeatedEntryCounter(_HOUR_MS)
         self._reads = _RepeatedEntryCounter(_DAY_MS)
 
     def admit_or_count(self, entry: AuditRecord, *, is_public_action: bool = False) -> bool:
@@ -363,6 +406,11 @@ class AuditRepeatThrottle:
                 return True
             return self._reads.admit_or_count(key, entry)
         key = (entry.source, entry.actor, entry.action, entry.status) if entry.actor else entry.source
+        if entry.has_invalid_token:
+            if self._invalid_tokens.can_track_group(key, _MAX_INVALID_TOKEN_GROUPS):
+                return self._invalid_tokens.admit_or_count(key, entry)
+            key = entry.source
+            entry = attrs.evolve(entry, actor="", actor_token_name="")
         if is_public_action:
             key = entry.source, entry.action
         if not self._refusals.can_track_group(key, _MAX_REFUSAL_GROUPS):
@@ -372,7 +420,8 @@ class AuditRepeatThrottle:
 
     def pop_due_summaries(self, now: int) -> list[AuditRecord]:
         """Return a summary entry, with the number of suppressed entries, for each group whose period has ended."""
-        return [*self._refusals.pop_due_summaries(now), *self._reads.pop_due_summaries(now)]
+        counters = (self._refusals, self._invalid_tokens, self._reads)
+        return [summary for counter in counters for summary in counter.pop_due_summaries(now)]
 
 
 class AuditActionDescription(msgspec.Struct, frozen=True):
@@ -441,6 +490,8 @@ AUDIT_ACTIONS: Mapping[str, AuditActionDescription] = {
     "token.revoke": AuditActionDescription("Revoked a token", _TOKEN, "the token's owner and name"),
     "token.hand_over": AuditActionDescription("Handed over a token", _TOKEN, _OFFBOARDING),
     "token.expire": AuditActionDescription("Removed an expired token", _TOKEN),
+    "token.bind": AuditActionDescription("Changed the certificates of a host token", _TOKEN, "the certificates"),
+    REFUSED_TOKEN_ACTION: AuditActionDescription("Tried to use an invalid token", _TOKEN, "the method and the path"),
     "token.acme_key": AuditActionDescription("Viewed EAB credentials", _TOKEN),
     "user.offboard": AuditActionDescription(
         "Offboarded a user", "name of the user or API key", "the number of credentials that ended or were handed over"

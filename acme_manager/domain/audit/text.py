@@ -128,7 +128,11 @@ def get_audit_result(entry: AuditRecord) -> tuple[Severity, str]:
 
 
 def format_audit_actor(entry: AuditRecord) -> str:
-    """Return the person or the named credential behind an entry, such as `nightly (API token)`."""
+    """Return the person or the named credential behind an entry, such as `shop/ci (API token)`."""
+    if entry.actor_token_name:
+        return format_actor_name("invalid token" if entry.has_invalid_token else "API token", entry.actor_token_name)
+    if entry.on_behalf_of:
+        return f"this server for {entry.on_behalf_of}"
     if entry.purpose:
         return format_actor_name("API token" if entry.actor.startswith("token ") else entry.actor, entry.purpose)
     if entry.actor == SYSTEM_ACTOR:
@@ -142,6 +146,8 @@ def format_audit_object(entry: AuditRecord, token_names: Mapping[str, str]) -> s
         return entry.object or entry.detail
     if entry.action.startswith("operation.") and entry.object.isdecimal():
         return f"Bulk operation {entry.object}"
+    if entry.object_token_name:
+        return entry.object_token_name
     return token_names.get(entry.object, entry.object) if entry.action.startswith("token.") else entry.object
 
 
@@ -169,7 +175,11 @@ class AuditTextFilter:
 
     def _names_identifier(self, entry: AuditRecord) -> bool:
         """Return True if the text is a serial number or fingerprint that the entry has in any notation."""
-        numbers = _HEX_NUMBER.findall(f"{entry.serial} {entry.detail}") if self._identifiers else ()
+        numbers = (
+            _HEX_NUMBER.findall(f"{entry.serial} {entry.sha256} {entry.sha1} {entry.detail}")
+            if self._identifiers
+            else ()
+        )
         return not self._identifiers.isdisjoint(map(normalize_serial, numbers))
 
     def _matches_text(self, entry: AuditRecord) -> bool:
@@ -185,7 +195,7 @@ class AuditTextFilter:
 
 def _matches_actor(entry: AuditRecord, text: str) -> bool:
     """Match part of the actor or of its name. Words that only the display adds must be whole: `API` means API keys."""
-    if text in f"{entry.actor}\n{entry.purpose}".casefold():
+    if text in f"{entry.actor}\n{entry.purpose}\n{entry.actor_token_name}\n{entry.on_behalf_of}".casefold():
         return True
     labels = [
         format_audit_actor(entry),
@@ -194,6 +204,8 @@ def _matches_actor(entry: AuditRecord, text: str) -> bool:
     ]
     if entry.actor.startswith("token "):
         labels.append("API token")
+    if entry.actor == SYSTEM_ACTOR:
+        labels.append("this server")
     return text in map(str.casefold, labels)
 
 

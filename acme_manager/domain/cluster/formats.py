@@ -57,6 +57,7 @@ written; `Cluster.get_data_format` returns it. Older versions stay readable fore
 | 21 | SSO users can be offboarded; older nodes would let them log in |
 | 22 | discovered certificates can have fingerprints; older nodes ignore them, and the next report adds them again |
 | 22 | deleted certificates are archived; older leaders would leave restored and revoked certificates in the archive |
+| 22 | leaders index the recorded key downloads; older leaders ignore the index, and record no first downloads |
 | 22 | bulk operations record the certificates that were confirmed; older leaders would apply the filters again |
 | 22 | audit entries have IDs and a write-ahead record, and orders name their requester; older leaders ignore these |
 """
@@ -97,6 +98,7 @@ STAMP_REQUESTS = 19
 CREDENTIAL_ORIGINS = 20
 OFFBOARDED_USERS = 21
 CERTIFICATE_ARCHIVE = 22
+KEY_READ_INDEX = 22
 CONFIRMED_SELECTIONS = 22
 NEWEST = 22
 

@@ -170,6 +170,7 @@ class LeaderForwarder:
             except WrongStorage:  # persists until an administrator fixes it
                 raise
             except _ERRORS_WITHOUT_EFFECT as error:  # the next leader can take the request
+                request.forwarded_to = ""
                 retry_until = self._extend_retry_deadline(retry_until, error)
                 if trio.current_time() >= min(retry_until, hold_until):
                     _log.warning(
@@ -258,8 +259,14 @@ class LeaderForwarder:
         caller sets a timeout.
         """
         while not (self._cluster.is_leader() or HOP_HEADER in request.headers):
-            with suppress(Unavailable, trio.TooSlowError):
-                return await self._forward_to_leader(request, trio.current_effective_deadline())
+            response = None
+            try:
+                with suppress(Unavailable, trio.TooSlowError):
+                    response = await self._forward_to_leader(request, trio.current_effective_deadline())
+                    return response
+            finally:
+                if response is None:  # this node may answer the read after all
+                    request.forwarded_to = ""
             with trio.move_on_after(_READ_RETRY_DELAY_SECONDS):
                 await self._cluster.wait_for_leader_change()
         return None
@@ -289,6 +296,7 @@ class LeaderForwarder:
             # The leader may still have a key that this node's configuration has dropped. With a random key in its
             # place, the leader refuses the request, and counts and audits it like any other wrong key.
             outgoing.headers["X-API-Key"] = secrets.token_urlsafe()
+        request.forwarded_to = leader or str(url)  # the leader records the request, even if its response is lost
         with trio.fail_at(deadline + self._get_timeouts().grace):
             async with run_in_background(partial(self._raise_after_leader_change, leader)):
                 response = await self._send_with_certificate_pinning(outgoing, leader)
@@ -308,7 +316,6 @@ class LeaderForwarder:
                 NotAuthenticated(_API_KEY_MISMATCH_MESSAGE.format(leader=leader)), request
             )
         request.owner = response.headers.get("Owner", "")
-        request.forwarded_to = leader or str(url)
         return response
 
     async def _raise_after_leader_change(self, leader: str | None) -> None:
@@ -508,7 +515,8 @@ async def serve_on_leader(handler: Callable[[], Awaitable[Response]]) -> Respons
 
     async def store_changes(change: AuditedChange, status: int) -> None:
         await services.store_shared_changes()
-        if status < HTTPStatus.BAD_REQUEST and not (request.changes_only_memory or request.is_open_to_anonymous):
+        needs_no_write = request.changes_only_memory and not change.may_have_had_effect
+        if status < HTTPStatus.BAD_REQUEST and not (needs_no_write or request.is_open_to_anonymous):
             await change.store_result(status)
 
     async def run_and_store_changes() -> Response:
@@ -539,6 +547,7 @@ async def serve_on_leader_or_locally(
         return await handler()
     with trio.move_on_after(timeout_seconds), suppress(Unavailable):
         return await serve_on_leader(handler)
+    current_request().forwarded_to = ""
     return await handler()
 
 

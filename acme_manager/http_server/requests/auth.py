@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import functools
+import re
 from collections.abc import Awaitable, Callable, Mapping
+from contextlib import suppress
 from typing import Any
 
 import structlog
@@ -11,7 +13,7 @@ import trio
 from quart import Response
 
 from acme_manager.config.model import ApiKey
-from acme_manager.domain.access.token import Scope, Token
+from acme_manager.domain.access.token import Scope, Token, decode_bearer_token
 from acme_manager.errors import Conflict, MissingScope, NotAuthenticated, RateLimited, ReadOnlyRole, Unavailable
 from acme_manager.http_server.listener.capacity import acquire_request_slot
 from acme_manager.http_server.middleware import WRONG_API_KEY_ACTION
@@ -29,6 +31,7 @@ RouteHandler = Callable[..., Awaitable[Response]]
 
 API_KEY_ACTOR = "API key"
 _MISSING_HEADER_MESSAGE = "authorization Header is missing or empty"
+_TOKEN_ID = re.compile(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}")
 _READ_METHODS = frozenset({"GET", "HEAD"})  # these change nothing, and return no secret to administrators
 
 
@@ -91,7 +94,19 @@ def authenticate_bearer(bearer: str) -> Token:
     error = current_request().token_check_error
     if error is not None:
         raise error
-    return current_services().access.tokens.authenticate(bearer)
+    try:
+        return current_services().access.tokens.authenticate(bearer)
+    except NotAuthenticated:
+        note_refused_token(bearer)
+        raise
+
+
+def note_refused_token(bearer: str) -> None:
+    """Have the audit log name the token of a refused bearer value. Any other text than a token ID could be a secret."""
+    with suppress(NotAuthenticated):
+        token_id, _ = decode_bearer_token(bearer)
+        if _TOKEN_ID.fullmatch(token_id):
+            current_request().refused_token_id = token_id
 
 
 def require_unchanged_token() -> None:

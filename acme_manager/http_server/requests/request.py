@@ -58,6 +58,7 @@ class ApiRequest(TrioRequest):
     actor: str = ""  # the caller in the audit log, once known: `token <id>`, `API key`, `oidc <subject>`
     purpose: str = ""  # of the caller's token or API key
     token: Token | None = None  # the caller's token, as it was when the caller was authenticated
+    refused_token_id: str = ""  # the ID in a bearer value that is not valid
     token_check_error: Unavailable | None = None  # why this node can't tell whether the bearer token is valid
     is_token_renewal_due: bool = False
     is_served_as_leader: bool = False  # True once this node runs the request as a write
@@ -66,7 +67,9 @@ class ApiRequest(TrioRequest):
     audit_object: str = ""  # overrides `certificate_names`: the ID of a token or operation, or a node's name
     audit_detail: str = ""  # a description of the changes
     continues_after_response: bool = False  # if True, the audit entry has status 202
-    changes_only_memory: bool = False  # if True, the response does not wait until the audit entry is durable
+    # If True, the response waits for a durable audit entry only if the request has written to storage. A request that
+    # only starts an order sets this, because the order's record names the requester.
+    changes_only_memory: bool = False
     is_open_to_anonymous: bool = False  # if True, the audit log counts similar requests
     failure: str = ""  # why the request was refused or failed
     certificate_names: Mapping[str, str] = {}  # identifies the certificate in problem documents

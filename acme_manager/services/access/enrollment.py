@@ -7,6 +7,7 @@ storage key, which is not secret: the token is created only when the code is red
 from __future__ import annotations
 
 from collections import defaultdict
+from collections.abc import Sequence
 from contextlib import suppress
 from datetime import datetime
 from itertools import islice, takewhile
@@ -37,6 +38,8 @@ from acme_manager.services.access.install_commands import InstallCommandCreator,
 from acme_manager.services.access.invitations import Invitation, InvitationStore
 from acme_manager.services.access.tokens import Tokens, build_token_patterns
 from acme_manager.services.activity.host_reports import HostReport, HostReportRegistry
+from acme_manager.services.audit.change import record_system_change
+from acme_manager.services.audit.log import AuditLog
 from acme_manager.services.runtime.dependencies import NodeDeps
 from acme_manager.services.state.state import ClusterState
 from acme_manager.storage import keys
@@ -254,6 +257,7 @@ class HostTokenBinder:
 
     deps: NodeDeps
     tokens: Tokens
+    audit: AuditLog
 
     async def bind_legacy_tokens(self) -> dict[str, int]:
         """Limit each legacy host token to the certificates that it was created for, if they still exist.
@@ -280,7 +284,7 @@ class HostTokenBinder:
                 ]
                 if certificate_keys:
                     with suppress(TokenNotFound, StaleVersion):  # the token is being changed or revoked concurrently
-                        await self.tokens.bind_to_certificates(token.id, certificate_keys)
+                        await self._bind_token(token.id, certificate_keys)
                         _log.info(
                             "a host token from an earlier release now grants access to the listed certificates, "
                             "instead of to any certificate with the same domain name",
@@ -300,9 +304,11 @@ class HostTokenBinder:
         async for token in CooperativeIterator(bound_tokens):
             if not attrs.evolve(token, certificates=()).write_access.covers(new_certificate):
                 with suppress(TokenNotFound, StaleVersion):
-                    await self.tokens.bind_to_certificates(
-                        token.id, [key for key in token.certificates if key != new_certificate.key]
-                    )
+                    await self._bind_token(token.id, [key for key in token.certificates if key != new_certificate.key])
+
+    async def _bind_token(self, token_id: str, certificate_keys: Sequence[str]) -> None:
+        with record_system_change(self.audit, "token.bind", token_id, " ".join(certificate_keys)):
+            await self.tokens.bind_to_certificates(token_id, certificate_keys)
 
     async def _covers_current_or_past_names(self, access: CertificateAccessFilter, certificate: Certificate) -> bool:
         """Return True if a token's access covers a certificate's current names, or those of an earlier version."""

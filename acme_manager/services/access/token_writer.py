@@ -10,8 +10,9 @@ clients rely on that state.
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, suppress
+from typing import Any
 
 import attrs
 import msgspec
@@ -22,6 +23,8 @@ from acme_manager.domain.access.token import Token, token_from_json, token_to_st
 from acme_manager.domain.cluster import formats
 from acme_manager.errors import InvalidRequest, OutcomeUnknown, StaleVersion, StorageUnavailable, Unavailable
 from acme_manager.ports.storage import Storage
+from acme_manager.services.audit.context import get_current_change, store_audit_intent
+from acme_manager.services.audit.outcomes import DecisiveWrite, digest_stored_value
 from acme_manager.services.runtime.dependencies import NodeDeps
 from acme_manager.services.state.state import TOKEN_PREFIX
 from acme_manager.storage import keys
@@ -69,6 +72,7 @@ class TokenWriter:
 
         Raises StorageUnavailable, StorageDenied, StaleVersion.
         """
+        _announce_decisive_write(token.id, self.build_storage_path(token), version, self._encode(token))
         async with self._record_change(token):
             await self._store(token, version)
             self.deps.state.tokens.publish(token.id, token)
@@ -84,6 +88,7 @@ class TokenWriter:
         write = UnconfirmedTokenWrite(
             old=old, old_version=old_version, new=new, version=expected + 1, term=self.deps.ring.leader_term()
         )
+        _announce_decisive_write(new.id, self.build_storage_path(new), expected, self._encode(new))
         async with self._record_change(new, old):
             self.unconfirmed_writes[new.id] = write
             try:
@@ -110,6 +115,7 @@ class TokenWriter:
         StaleVersion, OutcomeUnknown.
         """
         stored = await self.deps.storage.get(paths[0])
+        _announce_decisive_write(token_id, paths[0], stored.version, {})
         async with self.deps.access_changes.record_change(TOKEN_PREFIX + token_id, *reversed(paths)):
             if stored.value:
                 await self.deps.storage.put(paths[0], {}, expected=stored.version)
@@ -132,6 +138,7 @@ class TokenWriter:
         if stored is None or (stored.token_hash, version) != (write.new.token_hash, write.version):
             return
         await self.deps.ring.confirm_leadership()
+        await store_audit_intent()  # a rollback is never the decisive write of the current change
         new_path = self.build_storage_path(write.new)
         if write.old is None:
             await self.remove(write.new.id, [new_path])
@@ -150,9 +157,11 @@ class TokenWriter:
         )
 
     async def _store(self, token: Token, expected: int) -> None:
+        await self.deps.storage.put(self.build_storage_path(token), self._encode(token), expected=expected)
+
+    def _encode(self, token: Token) -> Mapping[str, Any]:
         can_store_timestamps = self.deps.ring.get_data_format() >= formats.RENEWED_TOKENS
-        record = token_to_storage_record(token, include_updated_at=can_store_timestamps)
-        await self.deps.storage.put(self.build_storage_path(token), record, expected=expected)
+        return token_to_storage_record(token, include_updated_at=can_store_timestamps)
 
     def _record_change(self, token: Token, replaced: Token | None = None) -> AbstractAsyncContextManager[None]:
         paths = [self.build_storage_path(version) for version in (replaced, token) if version is not None]
@@ -169,6 +178,14 @@ class TokenWriter:
                 key=key,
                 error=str(error),
             )
+
+
+def _announce_decisive_write(token_id: str, path: str, expected_version: int, value: Mapping[str, Any]) -> None:
+    """Tell the audit log which write decides whether the current change takes effect."""
+    change = get_current_change()
+    if change is not None:
+        write = DecisiveWrite(path=path, expected_version=expected_version, digest=digest_stored_value(value))
+        change.expect_token_write(token_id, write)
 
 
 def is_same_token(published: Token | None, stored: Token | None) -> bool:

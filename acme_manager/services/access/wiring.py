@@ -79,7 +79,7 @@ def build_access_services(
     freshness = AccessFreshness(deps, tokens, teams)
     sessions = WebSessions(deps, tokens, freshness, users)
     token_cleaner = ExpiredTokenCleaner(tokens, ring, context.registry, audit)
-    host_token_binder = HostTokenBinder(deps=deps, tokens=tokens)
+    host_token_binder = HostTokenBinder(deps=deps, tokens=tokens, audit=audit)
     api_key_auditor = ApiKeyChangeAuditor(deps, audit)
 
     tasks.add_subscriptions(sessions.revocations.watch_peer_logouts, approvals.subscribed)

@@ -5,13 +5,13 @@ The IDs of these entries are derived from the certificate, so a step that is rep
 
 from __future__ import annotations
 
-import hashlib
 import math
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager, suppress
+from contextlib import asynccontextmanager
 from http import HTTPStatus
 
 import attrs
+from cryptography import x509
 from msgspec.structs import replace
 
 from acme_manager.domain.audit.entries import (
@@ -22,11 +22,13 @@ from acme_manager.domain.audit.entries import (
     SYSTEM_ORIGIN,
     AuditOrigin,
     AuditRecord,
+    derive_entry_id,
+    derive_key_read_id,
     describe_field_changes,
 )
 from acme_manager.domain.bulk_operations.operation import BulkOperation
 from acme_manager.domain.certificates.certificate import Certificate, StoredCertificate
-from acme_manager.domain.certificates.keys import parse_leaf_certificate
+from acme_manager.domain.certificates.keys import compute_leaf_fingerprints, parse_leaf_certificate
 from acme_manager.domain.request_bodies import RevocationReason
 from acme_manager.domain.times import to_unix_milliseconds
 from acme_manager.errors import InputRejected, InvalidRequest, IssuanceFailed
@@ -43,7 +45,10 @@ _REASON_NAMES: dict[int | None, str] = {reason.value: reason.name for reason in 
 
 def describe_operation_origin(operation: BulkOperation) -> AuditOrigin:
     """Return the origin of a bulk operation's work. Owners can't see operations, so the origin names the person."""
-    return AuditOrigin(cause=f"bulk operation {operation.id} started by {operation.created_by}")
+    return AuditOrigin(
+        cause=f"bulk operation {operation.id} started by {operation.created_by}",
+        on_behalf_of=operation.created_by.partition(", request ")[0],
+    )
 
 
 class CertificateAudit:
@@ -68,14 +73,14 @@ class CertificateAudit:
                 return describe_operation_origin(operation)
         return origin
 
-    def record_issuance(self, certificate: Certificate, origin: AuditOrigin, reason: str) -> None:
+    def record_issuance(self, stored: StoredCertificate, origin: AuditOrigin, reason: str) -> None:
         """Record a certificate that a CA has just delivered. Keep the order's record until the next `log.commit`."""
-        self._merge_or_record(self._build_entry(ISSUE_ACTION, certificate, origin, reason))
+        self._merge_or_record(self._build_leaf_entry(ISSUE_ACTION, stored, origin, reason))
 
-    def recover_issuance(self, certificate: Certificate, origin: AuditOrigin, reason: str) -> None:
+    def recover_issuance(self, stored: StoredCertificate, origin: AuditOrigin, reason: str) -> None:
         """Record the stored certificate of an interrupted order, unless the log has the certificate already."""
-        entry = self._build_entry(ISSUE_ACTION, certificate, origin, reason)
-        self.log.adopt_entries([attrs.evolve(entry, at=certificate.issued_at or entry.at)])
+        entry = self._build_leaf_entry(ISSUE_ACTION, stored, origin, reason)
+        self.log.adopt_entries([attrs.evolve(entry, at=stored.certificate.issued_at or entry.at)])
 
     @asynccontextmanager
     async def record_revocation(
@@ -90,7 +95,7 @@ class CertificateAudit:
         if not write_ahead.is_claimed:
             await self.log.commit()
         reason_name = _REASON_NAMES.get(reason, "unspecified")
-        entry = self._build_entry(REVOKE_ACTION, _with_leaf_serial(stored), get_current_origin(), reason_name)
+        entry = self._build_leaf_entry(REVOKE_ACTION, stored, get_current_origin(), reason_name)
         earlier = write_ahead.revocations.get(entry.id)
         if earlier is None and is_repeated:
             yield
@@ -129,7 +134,7 @@ class CertificateAudit:
         if setting is False:
             return
         count_every_read = setting is True  # by default, only each credential's first read is recorded
-        entry_id = _derive_entry_id(KEY_READ_ACTION, certificate.key, certificate.serial, origin.actor)
+        entry_id = derive_key_read_id(certificate.key, certificate.serial, origin.actor)
         if not count_every_read and self._key_reads.get(entry_id):
             return
         entry = self._build_entry(KEY_READ_ACTION, certificate, origin)
@@ -144,6 +149,18 @@ class CertificateAudit:
         if change is None or self.log.has_recent_entry(entry.id) or not change.try_merge(entry):
             self.log.record_once(entry)
 
+    def _build_leaf_entry(
+        self, action: str, stored: StoredCertificate, origin: AuditOrigin, reason: str
+    ) -> AuditRecord:
+        """Return an entry with the serial number and fingerprints of the certificate itself, which old records lack."""
+        try:
+            certificate = replace(stored.certificate, serial=parse_leaf_certificate(stored.cert).serial)
+            fingerprints = compute_leaf_fingerprints(x509.load_pem_x509_certificate(stored.cert.encode()))
+        except (ValueError, InvalidRequest):
+            return self._build_entry(action, stored.certificate, origin, reason)
+        entry = self._build_entry(action, certificate, origin, reason)
+        return attrs.evolve(entry, sha256=fingerprints["sha256"], sha1=fingerprints["sha1"])
+
     def _build_entry(self, action: str, certificate: Certificate, origin: AuditOrigin, reason: str = "") -> AuditRecord:
         # Releases without the field `serial` keep only the detail.
         detail_fields = {
@@ -153,7 +170,7 @@ class CertificateAudit:
         }
         names = f"{certificate.domain},{certificate.san}".replace(",", " ").split()
         return self.log.build_entry(
-            id=_derive_entry_id(action, certificate.actual_issuer, certificate.serial),
+            id=derive_entry_id(action, certificate.actual_issuer, certificate.serial),
             action=action,
             owner=certificate.owner,
             object=certificate.key,
@@ -162,14 +179,3 @@ class CertificateAudit:
             detail=describe_field_changes(None, detail_fields),
             **origin.to_entry_fields(),
         )
-
-
-def _with_leaf_serial(stored: StoredCertificate) -> Certificate:
-    """Return the metadata with the serial number of the certificate itself, which old records lack."""
-    with suppress(ValueError, InvalidRequest):
-        return replace(stored.certificate, serial=parse_leaf_certificate(stored.cert).serial)
-    return stored.certificate
-
-
-def _derive_entry_id(*parts: str) -> str:
-    return hashlib.blake2b("\n".join(parts).encode(), digest_size=12).hexdigest()

@@ -28,6 +28,7 @@ from acme_manager.domain.audit.entries import (
 from acme_manager.errors import Unavailable
 from acme_manager.services.audit.context import acting_for
 from acme_manager.services.audit.log import AuditLog, generate_entry_id
+from acme_manager.services.audit.outcomes import DecisiveWrite
 
 _RESULT_TIMEOUT_SECONDS = 3.0
 
@@ -52,6 +53,8 @@ class AuditedChange:
         self._merged: AuditRecord | None = None
         self._has_unsaved_entries = False
         self._is_finished = False
+        self._token_id = ""
+        self._decisive_write = ""
         self.may_have_had_effect = False
 
     async def store_intent(self, target: str) -> None:
@@ -62,12 +65,27 @@ class AuditedChange:
             entry = self._describe(HTTPStatus.SERVICE_UNAVAILABLE.value)
             if entry is None:
                 return
-            error = f"outcome unknown: the leader failed during this change, which began with {target}"
-            self._set_provisional(attrs.evolve(entry, error=error))
+            error = "outcome unknown: the leader failed during this change"
+            if target:
+                error += f", which began with {target}"
+            self._set_provisional(self._add_decisive_write(attrs.evolve(entry, error=error)))
         if self._has_unsaved_entries:
             await self._log.commit()
             self._has_unsaved_entries = False
         self.may_have_had_effect = True
+
+    def expect_token_write(self, token_id: str, write: DecisiveWrite) -> None:
+        """Take note of the write with which a change of a token takes effect, unless other writes have preceded it."""
+        if not self.may_have_had_effect:
+            self._token_id = token_id
+            self._decisive_write = write.encode()
+
+    def _add_decisive_write(self, entry: AuditRecord) -> AuditRecord:
+        """Let the next leader find the outcome of an interrupted change, if the change concerns only one token."""
+        is_about_token = entry.action.startswith("token.") and entry.object in {"", self._token_id}
+        if not is_about_token or entry.status < HTTPStatus.INTERNAL_SERVER_ERROR:
+            return entry
+        return attrs.evolve(entry, object=self._token_id, decisive_write=self._decisive_write)
 
     def note_further_entry(self) -> None:
         """Take note that a step of the change has recorded its own entry, which the next write must not overtake."""
@@ -125,7 +143,7 @@ class AuditedChange:
             if entry is not None:
                 self._log.record_entry(entry)
         elif entry is not None and self.may_have_had_effect and not is_unauthenticated:
-            self._log.record_once(attrs.evolve(entry, id=self._id))
+            self._log.record_once(self._add_decisive_write(attrs.evolve(entry, id=self._id)))
         elif entry is not None:
             self._log.record_entry(attrs.evolve(entry, id=self._id), is_unauthenticated=is_unauthenticated)
 
@@ -147,6 +165,8 @@ def _merge_entries(request: AuditRecord, certificate: AuditRecord) -> AuditRecor
         object=request.object or certificate.object,
         serial=certificate.serial,
         names=certificate.names,
+        sha256=certificate.sha256,
+        sha1=certificate.sha1,
         detail="; ".join(filter(None, (request.detail, certificate.detail))),
     )
 

@@ -8,6 +8,7 @@ from contextvars import ContextVar
 from typing import Protocol
 
 from acme_manager.domain.audit.entries import SYSTEM_ORIGIN, AuditOrigin, AuditRecord
+from acme_manager.services.audit.outcomes import DecisiveWrite
 
 
 class ChangeInProgress(Protocol):
@@ -15,6 +16,9 @@ class ChangeInProgress(Protocol):
 
     async def store_intent(self, target: str) -> None:
         """Store a provisional entry before `target` is written."""
+
+    def expect_token_write(self, token_id: str, write: DecisiveWrite) -> None:
+        """Take note of the write with which a change of a token takes effect."""
 
     def note_further_entry(self) -> None:
         """Take note that a step of the change has recorded its own entry."""
@@ -51,10 +55,10 @@ def get_current_origin() -> AuditOrigin:
     return subject if isinstance(subject, AuditOrigin) else subject.get_origin()
 
 
-async def store_audit_intent(target: str) -> None:
+async def store_audit_intent(target: str = "") -> None:
     """Make sure that the current change gets an entry even if this node fails. Raises Unavailable.
 
-    The node's storage calls this before every write. Call it directly before a change outside storage.
+    The node's storage calls this before every write. Before a change outside storage, call this with a `target`.
     """
     change = get_current_change()
     if change is not None:

@@ -26,6 +26,7 @@ from prometheus_client import CollectorRegistry, Counter, Gauge
 from acme_manager.domain.audit.chain import AuditChainHead, take_entries_fitting_segment
 from acme_manager.domain.audit.entries import (
     GAP_ACTION,
+    INVALID_TOKEN_ACTOR_PREFIX,
     KEY_READ_ACTION,
     SYSTEM_ACTOR,
     SYSTEM_ORIGIN,
@@ -35,6 +36,7 @@ from acme_manager.domain.audit.entries import (
     audit_entry_from_json,
     audit_entry_to_json,
     build_gap_entry,
+    collect_key_read_ids,
     exclude_known_entries,
     find_missing_entries,
 )
@@ -43,6 +45,7 @@ from acme_manager.domain.times import to_unix_milliseconds
 from acme_manager.errors import AcmeManagerError, RecordTooLarge, Unavailable
 from acme_manager.observability.metrics import METRIC_PREFIX
 from acme_manager.services.audit.context import acting_for, get_current_change
+from acme_manager.services.audit.key_reads import KeyReadIndex
 from acme_manager.services.audit.outbox import (
     AuditInbox,
     AuditInboxBatch,
@@ -50,6 +53,7 @@ from acme_manager.services.audit.outbox import (
     AuditOutbox,
     open_outbox_journal,
 )
+from acme_manager.services.audit.outcomes import resolve_outcomes
 from acme_manager.services.audit.owners import AuditObjectOwnerResolver
 from acme_manager.services.audit.segments import AuditChainVerification, AuditPage, AuditSegmentStore, search_audit_log
 from acme_manager.services.audit.write_ahead import WriteAheadRecord
@@ -118,6 +122,7 @@ class AuditLog:
         """Create the log. Entries that storage can't accept yet are buffered in the local certificate directory."""
         buffer_dir = deps.context.settings.common.rootpath_certificate
         node = deps.ring.name
+        self._deps = deps
         self._ring = deps.ring
         self._clock = deps.clock
         self._metrics = metrics
@@ -126,6 +131,7 @@ class AuditLog:
         self._inbox = AuditInbox(deps.storage, deps.certificate_prefix)
         self._journal = AuditJournal(buffer_dir, node)
         self.outbox = AuditOutbox(self._inbox, open_outbox_journal(buffer_dir, node), metrics.failures)
+        self._key_reads = KeyReadIndex(deps)
         self._repeats = AuditRepeatThrottle()
         self.write_ahead = WriteAheadRecord(deps, self._list_unstored_entries, self.adopt_entries)
         self._commit = CoalescedCall(self._save_write_ahead_record)
@@ -153,8 +159,13 @@ class AuditLog:
 
     def build_entry(self, **fields: Any) -> AuditRecord:
         """Return an entry for this moment and node. Without an `owner`, the entry belongs to its object's owner."""
-        if not fields.get("owner"):
-            fields["owner"] = self.owners.owner_of(fields["action"], fields.get("object", ""))
+        object_owner = self.owners.owner_of(fields["action"], fields.get("object", ""))
+        fields["owner"] = fields.get("owner") or object_owner
+        actor = fields.get("actor", "")
+        if actor.startswith(("token ", INVALID_TOKEN_ACTOR_PREFIX)):
+            fields["actor_token_name"] = self.owners.get_token_name(actor.partition("token ")[2])
+        if fields["action"].startswith("token.") and fields["owner"] == object_owner:
+            fields["object_token_name"] = self.owners.get_token_name(fields.get("object", ""))
         fields.setdefault("id", generate_entry_id())
         return AuditRecord(at=to_unix_milliseconds(self._clock.now()), node=self._ring.name, **fields)
 
@@ -178,11 +189,24 @@ class AuditLog:
         """Record an entry without throttling, unless the log has an entry with the same ID. Never raises."""
         if self.has_recent_entry(entry.id):
             return
-        if self._ring.is_leader() or entry.action == KEY_READ_ACTION:
-            self._enqueue_entry(entry)
+        logged_entry = attrs.evolve(entry, decisive_write="")
+        if entry.action == KEY_READ_ACTION:
+            self._record_first_key_read(entry)
+        elif self._ring.is_leader():
+            self._enqueue_entry(logged_entry)
         else:  # the next leader may have found the provisional entry
-            self._log_and_count_entry(entry)
+            self._log_and_count_entry(logged_entry)
             self.adopt_entries([entry])
+
+    def _record_first_key_read(self, entry: AuditRecord) -> None:
+        """Record a download unless the log has it. Only a leader that has loaded the index can tell."""
+        if self._ring.is_leader() and self._synced_term == self._ring.leader_term():
+            if entry.id not in self._key_reads:
+                self._enqueue_entry(entry)
+            return
+        self._log_and_count_entry(entry)
+        if not self.outbox.try_enqueue(entry):
+            self._report_dropped_entry(entry)
 
     def has_recent_entry(self, entry_id: str) -> bool:
         """Return True if one of the newest entries has this ID."""
@@ -261,7 +285,9 @@ class AuditLog:
         self, first_segment: int = 1, max_segments: int = _MAX_SEGMENTS_PER_VERIFICATION
     ) -> AuditChainVerification:
         """Check that storage still holds what was written to it. Raises StorageUnavailable, StorageDenied."""
-        return await self._segments.verify_hash_chain(first_segment, max_segments)
+        verification = await self._segments.verify_hash_chain(first_segment, max_segments)
+        serials = await self.write_ahead.read_unconfirmed_serials()
+        return msgspec.structs.replace(verification, unconfirmed_revocations=serials)
 
     async def purge_expired_entries(self, retention_seconds: float) -> None:
         """As the leader, delete stored entries that are older than `retention_seconds`.
@@ -321,7 +347,7 @@ class AuditLog:
             self._journal.append_entry(entry)
             self._publish_queued_entries()
             self._wakeup.notify()
-        elif not entry.refused and not self.outbox.try_enqueue(entry):
+        elif (entry.has_invalid_token or not entry.refused) and not self.outbox.try_enqueue(entry):
             self._report_dropped_entry(entry)
 
     def _publish_queued_entries(self) -> None:
@@ -412,8 +438,10 @@ class AuditLog:
                         self._skip_oversized_entry(waiting[0], error)
                         continue
                 self._mark_stored_and_renumber_conflicts(stored, head.entry)
+                self._key_reads.add_stored_entries(stored)
                 stored_count += len(stored)
             await self._inbox.delete_batches(inbox_batches)
+            await self._key_reads.save_if_due(head)
         self._may_have_duplicates = False
         self._report_dropped_period()
         return stored_count
@@ -484,6 +512,11 @@ class AuditLog:
         term = self._ring.leader_term()
         if self._synced_term != term:
             await self._fill_map_from_storage(head)
+            await self._key_reads.load()
+            last_stored_number = min(head.entry, self._last_stored_number)
+            self._key_reads.add_stored_entries(
+                entry for entry in self._slots.values() if entry.number <= last_stored_number
+            )
             self._synced_term = term
         self._newest = max(self._newest or 0, head.entry)
         if head.entry < self._last_stored_number:  # storage went back in time; the map's entries are stored again
@@ -520,6 +553,9 @@ class AuditLog:
             times = [entry.at for entry in entries]
             stored = await self._segments.read_entries_around_time_range(head, min(times), max(times))
             entries = find_missing_entries(entries, stored)
+        entries = await resolve_outcomes(self._deps, entries)
+        unstored_key_reads = collect_key_read_ids((*self._unstored_entries_in_map(), *self._queue))
+        entries = [entry for entry in entries if entry.id not in self._key_reads and entry.id not in unstored_key_reads]
         self._queue.extendleft(reversed(entries))
         return entries
 

@@ -1,10 +1,11 @@
-"""Finds the owner who may see an audit entry."""
+"""Finds the owner who may see an audit entry, and the names of the tokens in the entry."""
 
 from __future__ import annotations
 
 import math
 from collections.abc import Callable
 
+from acme_manager.domain.access.token import Token
 from acme_manager.services.state.state import ClusterState
 from acme_manager.util.cache import ExpiringCache
 
@@ -19,8 +20,9 @@ class AuditObjectOwnerResolver:
 
     def __init__(self, state: ClusterState, owner_of_account: Callable[[str], str]) -> None:
         self._state = state
-        self._tokens: dict[str, str] = {}  # the owners of tokens, by ID
-        self._removed = ExpiringCache[str](math.inf, _MAX_REMOVED_OBJECTS)  # the owners of certificates and tokens
+        self._tokens: dict[str, Token] = {}  # by ID
+        self._removed_tokens = ExpiringCache[Token](math.inf, _MAX_REMOVED_OBJECTS)
+        self._removed = ExpiringCache[str](math.inf, _MAX_REMOVED_OBJECTS)  # the owners of certificates
         self._resolvers: dict[str, Callable[[str], str]] = {
             "certificate": self._owner_of_certificate,
             "key": self._owner_of_certificate,
@@ -33,12 +35,20 @@ class AuditObjectOwnerResolver:
             "team": lambda key: key.partition("/")[0],
         }
         state.certificates.add_listener(self._remember_removed_certificate)
-        state.tokens.add_listener(self._track_token_owner)
+        state.tokens.add_listener(self._track_token)
 
     def owner_of(self, action: str, object: str) -> str:
         """Return the owner of an entry's object; empty if it has none."""
         resolver = self._resolvers.get(action.partition(".")[0])
         return resolver(object) if resolver else ""
+
+    def get_token_name(self, id: str) -> str:
+        """Return `owner/name` for a current or recently removed token; empty if the token has no name."""
+        token = self._find_token(id)
+        return f"{token.username}/{token.token_name}" if token and token.token_name else ""
+
+    def _find_token(self, id: str) -> Token | None:
+        return self._tokens.get(id) or self._removed_tokens.get(id)
 
     # An object name may come from an unauthenticated URL, so only existing objects have an owner.
 
@@ -48,7 +58,8 @@ class AuditObjectOwnerResolver:
         return _owner_prefix_of_key(key)
 
     def _owner_of_token(self, id: str) -> str:
-        return self._tokens.get(id) or self._removed.get(id) or ""
+        token = self._find_token(id)
+        return token.username if token else ""
 
     def _owner_of_bulk_operation(self, id: str) -> str:
         """Return the only owner whose certificates an operation selects."""
@@ -60,12 +71,12 @@ class AuditObjectOwnerResolver:
         if self._state.certificates.get(key) is None:
             self._removed.put(key, _owner_prefix_of_key(key))
 
-    def _track_token_owner(self, id: str) -> None:
+    def _track_token(self, id: str) -> None:
         token = self._state.tokens.get(id)
         if token is not None:
-            self._tokens[id] = token.username
-        elif owner := self._tokens.pop(id, ""):
-            self._removed.put(id, owner)
+            self._tokens[id] = token
+        elif id in self._tokens:
+            self._removed_tokens.put(id, self._tokens.pop(id))
 
 
 def _owner_prefix_of_key(key: str) -> str:

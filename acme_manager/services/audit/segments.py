@@ -44,6 +44,7 @@ class AuditChainVerification(msgspec.Struct, frozen=True, kw_only=True):
     breaks: tuple[AuditChainBreak, ...]
     digest: str  # of the last segment, as that node's log has it; to compare with later
     gaps: tuple[AuditGap, ...] = ()
+    unconfirmed_revocations: tuple[str, ...] = ()  # serial numbers
 
 
 class AuditSegmentStore:

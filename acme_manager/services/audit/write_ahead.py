@@ -56,6 +56,14 @@ class WriteAheadRecord:
         """Return True if the last write has included this entry."""
         return entry in self._saved_entries
 
+    async def read_unconfirmed_serials(self) -> tuple[str, ...]:
+        """On any node, return the serial numbers that a CA may have revoked without an entry. Raises Unavailable."""
+        try:
+            record = (await self._storage.get(self._path)).value or {}
+        except StorageDenied:  # the leader reports that error
+            return ()
+        return tuple(entry.serial for entry in parse_segment_entries({"entries": record.get("revocations")}))
+
     async def save(self) -> None:
         """Write the record if it has changed. Calls must not overlap. Raises Unavailable."""
         try:

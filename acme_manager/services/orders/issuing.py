@@ -218,7 +218,7 @@ class IssuanceService:
         match choose_recovery_action(record, requested, version, is_deleted=current is None):
             case RecoveryAction.FINISH:
                 if current is not None:
-                    self.audit.recover_issuance(current.certificate, record.origin, record.reason)
+                    self.audit.recover_issuance(current, record.origin, record.reason)
                 if is_same_request:
                     self.attempts.record_already_stored(requested.id)
                 await self.open_orders.finish_stored_order(record)
@@ -429,7 +429,7 @@ class IssuanceService:
         id = record.certificate.id
         stored = self._build_stored_certificate(record, issued)
         with acting_for(change or record.origin):
-            self.audit.record_issuance(stored.certificate, record.origin, record.reason)
+            self.audit.record_issuance(stored, record.origin, record.reason)
         chain = stored.cert if stored.certificate.bundle else stored.cert + stored.ca_issuer
 
         async def rebuild_after_conflict() -> tuple[StoredCertificate, int]:

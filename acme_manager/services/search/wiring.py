@@ -8,10 +8,12 @@ import attrs
 
 from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.certificates.names import collect_certificate_names
+from acme_manager.services.audit.log import AuditLog
 from acme_manager.services.certificates.wiring import CertificateServices
 from acme_manager.services.runtime.dependencies import NodeDeps
 from acme_manager.services.search.deleted import DeletedSearch
 from acme_manager.services.search.fingerprints import FingerprintCache
+from acme_manager.services.search.revoked import RevokedSearch
 from acme_manager.services.search.versions import VersionSearch
 from acme_manager.services.state.tables import LazyCertificateIndex
 
@@ -22,15 +24,17 @@ class SearchServices:
 
     versions: VersionSearch
     deleted: DeletedSearch
+    revoked: RevokedSearch
     wildcards: LazyCertificateIndex
     fingerprints: FingerprintCache
 
 
-def build_search_services(deps: NodeDeps, certificates: CertificateServices) -> SearchServices:
+def build_search_services(deps: NodeDeps, certificates: CertificateServices, audit: AuditLog) -> SearchServices:
     """Create the search services, which register their background loops."""
     return SearchServices(
         versions=VersionSearch(deps, certificates.deletion.revocations, certificates.deleted),
         deleted=DeletedSearch(deps, certificates.deleted),
+        revoked=RevokedSearch(deps, audit),
         wildcards=LazyCertificateIndex(deps.state.certificates, _list_wildcards),
         fingerprints=FingerprintCache(deps),
     )

@@ -38,6 +38,7 @@ from acme_manager.errors import (
 from acme_manager.http_server.endpoint import TLS_EXTENSION, get_public_server_url, is_browser_using_tls
 from acme_manager.http_server.forwarding.forward import serve_on_leader_or_locally
 from acme_manager.http_server.middleware import with_audit_action
+from acme_manager.http_server.requests.auth import note_refused_token
 from acme_manager.http_server.requests.query import parse_query
 from acme_manager.http_server.requests.request import current_request, current_services, get_throttling_source
 from acme_manager.http_server.tls.contexts import ServerTlsManager
@@ -244,7 +245,11 @@ async def _authenticate_login_form(form: Form) -> LoginSession:
             return current_services().access.sessions.log_in_with_api_key(secret)
         except NotAuthenticated:  # a mistyped token also ends up here
             raise NotAuthenticated("the API key or token is not valid") from None
-    return await current_services().access.sessions.log_in_with_token(secret)
+    try:
+        return await current_services().access.sessions.log_in_with_token(secret)
+    except NotAuthenticated:
+        note_refused_token(secret)
+        raise
 
 
 async def render_login_page(

@@ -13,13 +13,13 @@ from msgspec.structs import replace
 from quart import Blueprint, Response
 
 from acme_manager.actions.access.permissions import Viewer
-from acme_manager.actions.access.tokens import can_open_token_page
 from acme_manager.actions.audit import (
     AuditExportFormat,
     AuditFilterQuery,
     build_audit_export_response,
     build_audit_page_response,
     build_audit_search,
+    collect_token_names,
 )
 from acme_manager.domain.access.token import Scope
 from acme_manager.domain.audit.entries import (
@@ -46,7 +46,6 @@ from acme_manager.http_server.requests.query import DEFAULT_IF_INVALID, parse_qu
 from acme_manager.http_server.requests.request import current_services
 from acme_manager.http_server.responses.downloads import get_csv_byte_order_mark
 from acme_manager.services.audit.segments import AuditPage
-from acme_manager.util.concurrency import CooperativeIterator
 from acme_manager.web.access.viewer import get_current_viewer, require_admin_or_auditor
 from acme_manager.web.rendering.page import (
     format_error_for_template,
@@ -84,7 +83,7 @@ _EVENT_FILTER_OPTIONS = (
     ("acme_order", "ACME orders"),
 )
 _ROUTINE_ACTIONS = frozenset(
-    {"login", "login.refused", "logout", "key.read", "token.renew", "token.expire", "api_key.refused"}
+    {"login", "login.refused", "logout", "key.read", "token.renew", "token.expire", "token.refused", "api_key.refused"}
 )
 
 
@@ -124,7 +123,7 @@ async def show_audit_log_page() -> Response:
     """Show the latest entries, or those that match the filters."""
     viewer = await _require_audit_reader()
     page_query = parse_query(AuditPageQuery)
-    token_names = await _collect_token_names(viewer)
+    token_names = await collect_token_names(viewer)
     error = None
     try:
         query = _apply_ui_audit_filters(build_audit_search(viewer.read_access, page_query, token_names))
@@ -164,7 +163,7 @@ async def show_audit_log_page() -> Response:
 async def export_audit_csv() -> Response:
     """Return all matching entries as CSV. The last row lets auditors verify later that the log is unchanged."""
     viewer = await _require_audit_reader()
-    token_names = await _collect_token_names(viewer)
+    token_names = await collect_token_names(viewer)
     query = _apply_ui_audit_filters(build_audit_search(viewer.read_access, parse_query(AuditPageQuery), token_names))
     trailer = list[AuditRecord]()
     if viewer.is_admin_or_auditor:
@@ -195,17 +194,6 @@ def _list_event_options(selected_action: str) -> Sequence[tuple[str, str]]:
     if selected_action in AUDIT_ACTIONS and selected_action not in dict(_EVENT_FILTER_OPTIONS):
         return (*_EVENT_FILTER_OPTIONS, (selected_action, AUDIT_ACTIONS[selected_action].label))
     return _EVENT_FILTER_OPTIONS
-
-
-async def _collect_token_names(viewer: Viewer) -> Mapping[str, str]:
-    """Return the names of the tokens whose pages the viewer may open, by ID."""
-    with suppress(StillStarting):
-        return {
-            token.id: token.token_name or token.purpose or token.id
-            async for token in CooperativeIterator(current_services().access.tokens.list_tokens())
-            if can_open_token_page(viewer, token)
-        }
-    return {}
 
 
 def _describe_object(viewer: Viewer, token_names: Mapping[str, str], entry: AuditRecord) -> AuditObject:

@@ -374,6 +374,7 @@ async def submit_renew_certificate(viewer: Viewer, form: Form) -> Response:
     """Start renewing the certificate unchanged, and go to its page, which shows the progress."""
     certificate_id = (await get_authorized_certificate(viewer, form, Scope.UPDATE)).id
     caller = None if viewer.admin else viewer.get_acting_token(certificate_id.owner)
+    current_request().changes_only_memory = True
     return redirect_to(
         build_certificate_page_url(
             await current_services().certificates.actions.begin_renewal(caller, certificate_id), flash="renewing"

@@ -120,6 +120,7 @@ async def submit_certificate_request(viewer: Viewer, form: Form) -> Response:
         certificate_id = await current_services().certificates.actions.begin_request(caller, params)
     except ApprovalPending as pending:
         return await queue_for_approval(viewer, caller, params, pending, purpose=purpose)
+    current_request().changes_only_memory = True
     # This request replaces an earlier one.
     await current_services().certificates.queued_requests.dismiss(certificate_id)
     usage = form["usage"] if form["usage"] == CertificatePurpose.CLIENT else ""
@@ -314,6 +315,7 @@ async def submit_update_certificate(viewer: Viewer, form: Form) -> Response:
         )
     except ApprovalPending as pending:
         return await queue_for_approval(viewer, caller, params, pending, purpose=purpose, edited=certificate)
+    current_request().changes_only_memory = bool(reissue_fields)
     return redirect_to(build_certificate_page_url(certificate_id, flash="changing" if reissue_fields else "changed"))
 
 

@@ -24,6 +24,7 @@ from tests.parts.source_tree import extract_commit
 ROOT = Path(__file__).parents[3]
 FORMAT_16_RELEASE = "4922e806fe355de419ee775895c315f20931b224"
 FORMAT_18_RELEASE = "7dfa86b393e5eec7ca289a90c4532da330e2e950"
+FORMAT_21_RELEASE = "fedddb83514ab8d2870e23aeb7e29a664167b0ff"
 CERTIFICATE = "/api/v1/certificate"
 AGENT_COMMAND = (sys.executable, "-c", "import sys; from acme_manager.cli.start import client; sys.exit(client())")
 
@@ -32,6 +33,7 @@ AGENT_COMMAND = (sys.executable, "-c", "import sys; from acme_manager.cli.start 
     params=[
         pytest.param(FORMAT_16_RELEASE, id="format-16"),
         pytest.param(FORMAT_18_RELEASE, id="format-18", marks=pytest.mark.long),
+        pytest.param(FORMAT_21_RELEASE, id="format-21", marks=pytest.mark.long),
     ]
 )
 def earlier_release(request, tmp_path):
@@ -80,6 +82,18 @@ async def wait_until_usable(cluster, token):
             await eventually(issuers_are_healthy)
 
 
+async def check_audit_log(node, domain):
+    """Wait until a node shows a certificate's revocation, whichever release has recorded it, and verifies the log."""
+    async with node.anonymous(**AS_ADMINISTRATOR) as admin:
+
+        async def shows_revocation_and_verifies_log():
+            found = await admin.get("/api/v1/audit", params={"q": domain, "action": "certificate.revoke"})
+            verified = await admin.get("/api/v1/audit/verify")
+            return found.is_success and verified.is_success and found.json()["entries"] and verified.json()["ok"]
+
+        await eventually(shows_revocation_and_verifies_log)
+
+
 async def use_every_node(stage, cluster, token, agents, revoked):
     """Issue and revoke a certificate through each node, and wait until the agents have all revocations."""
     for number, node in enumerate(cluster.nodes):
@@ -98,6 +112,9 @@ async def use_every_node(stage, cluster, token, agents, revoked):
 
         with case(stage, "agent", source):
             await eventually(has_all_revocations, within=2 * PATIENCE)
+    for node in cluster.nodes:
+        with case(stage, "audit log", node.name):
+            await check_audit_log(node, domain)
 
 
 async def test_rolling_upgrade_keeps_data_and_clients_working(tmp_path, earlier_release):

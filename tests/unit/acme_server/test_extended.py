@@ -5,8 +5,10 @@ from __future__ import annotations
 from datetime import timedelta
 
 import pytest
+import trio.testing
 
 from acme_manager.domain.certificates.keys import KeyType, generate_private_key
+from acme_manager.util.concurrency import run_in_background
 from tests.unit.acme_server.helpers import list_validity_at_ca, revoke
 from tests.unit.acme_server.world import AcmeTestServer, csr_for, open_acme_test_server
 from tests.unit.services.world import MovableClock
@@ -42,6 +44,10 @@ async def test_certificate_superseded_by_one_with_more_names_is_removed_but_revo
         await server.acme.clean_up_expired_records()
         clock.at += timedelta(days=2)
         assert await client_late_metric(server) == {f"{WWW} {SHOP}": "0"}
+        async with run_in_background(lambda: server.world.audit(1)):
+            await trio.testing.wait_all_tasks_blocked()
+        (deletion,) = server.world.audit.recent_entries_for_action("certificate.delete")
+        assert deletion.detail.startswith("superseded by ")
         assert await revoke(client, old) == (200, "")
         assert list_validity_at_ca(server, old, new) == [False, True]
 

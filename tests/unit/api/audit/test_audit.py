@@ -11,6 +11,7 @@ from quart_trio.testing import TrioClient
 from acme_manager.config.model import ApiKey, CommonConfig
 from acme_manager.domain.access.invitation_code import InvitationCode
 from acme_manager.domain.access.token import Scope, decode_bearer_token, hash_secret
+from acme_manager.errors import OutcomeUnknown
 from tests.unit.api.audit.helpers import BODY, actions, audited, entries, open_audited
 from tests.unit.api.served import Follower, open_server
 from tests.unit.api.world import ADMIN, open_api
@@ -84,7 +85,11 @@ async def test_entries_record_actor_action_and_object() -> None:
             ("token.revoke", "API key", id, 204),
             ("ring.forget", "API key", "node-9", 404),
         ]
-        assert {name: value for name, value in recorded[-1].items() if name not in {"source", "id", "serial"}} == {
+        assert {
+            name: value
+            for name, value in recorded[-1].items()
+            if name not in {"source", "id", "serial", "sha256", "sha1"}
+        } == {
             "number": 1,
             "at": "2026-11-24T12:00:00.000Z",
             "event": "Requested a certificate",
@@ -261,6 +266,20 @@ async def test_leader_records_source_of_forwarded_request() -> None:
             ("127.0.0.7", "198.51.100.1"),
             ("127.0.0.7", "203.0.113.9"),
         ], "a stranger's word counts for nothing"
+
+
+async def test_next_leader_does_not_record_the_request_that_it_has_forwarded(monkeypatch: pytest.MonkeyPatch) -> None:
+    cluster = Follower("http://127.0.0.1:1")
+
+    async def take_over_without_response(*_arguments: object) -> None:
+        cluster.leading = True
+        raise OutcomeUnknown("the leader did not respond")
+
+    monkeypatch.setattr("acme_manager.http_server.forwarding.forward.send_to_leader", take_over_without_response)
+    async with open_api(replaced={"cluster": cluster}) as api, audited(api):
+        response = await api.client.post("/api/v1/certificate", json=BODY, headers=api.token())
+        assert (await response.get_json())["type"] == "/problems/outcome-unknown"
+        assert await entries(api) == []
 
 
 async def test_request_succeeds_when_audit_recording_fails(monkeypatch: pytest.MonkeyPatch) -> None:

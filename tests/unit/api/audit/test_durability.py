@@ -18,7 +18,7 @@ from tests.fakes.storage import MemoryStorage
 from tests.unit.api.audit.helpers import BODY, audited, entries
 from tests.unit.api.world import ADMIN, open_api
 from tests.unit.services.world import NOW, FixedClock
-from tests.unit.web.browser import administrator
+from tests.unit.web.browser import administrator, owner
 
 WRITE_AHEAD = keys.AUDIT_WRITE_AHEAD.build_path("certificates")
 
@@ -105,6 +105,60 @@ async def test_issuing_takes_one_write_for_the_audit_log() -> None:
     async with open_api(storage=storage) as api:
         await api.client.post("/api/v1/certificate", json=BODY, headers=api.token())
         assert [path for path, _ in storage.copies if "audit" in path] == [WRITE_AHEAD]
+
+
+async def test_issuing_in_the_web_ui_takes_one_write_for_the_audit_log() -> None:
+    storage = RecordingStorage()
+    async with open_api(storage=storage) as api:
+        browser = await owner(api)
+        for page, form, fields in (
+            ("certificate-request", "certificate-request", BODY),
+            ("certificate?owner=alice&issuer=test&domain=a.example", "certificate-renew", {}),
+        ):
+            storage.copies.clear()
+            await browser.submit((await browser.get(page)).form(form), **fields)
+            await api.settle()
+            paths = [path for path, _ in storage.copies]
+            assert (paths.count("certificates/alice/test/a.example"), paths.count(WRITE_AHEAD)) == (1, 1)
+
+
+@pytest.mark.parametrize(("method", "suffix"), [("POST", "/rotate"), ("DELETE", "")])
+async def test_next_leader_finds_the_outcome_of_a_token_change(method: str, suffix: str) -> None:
+    storage = RecordingStorage()
+    async with open_api(storage=storage) as api:
+        created = await api.client.post("/api/v1/token", json={"username": "ci", "scope": ["read"]}, headers=ADMIN)
+        token = await created.get_json()
+        storage.copies.clear()
+        headers = ADMIN | {"X-Request-ID": "the-change"}
+        await api.client.open(f"/api/v1/token/{token['id']}{suffix}", method=method, headers=headers)
+    outcomes = set()
+    for _, remains in storage.copies:
+        async with open_api(storage=remains) as successor, audited(successor):
+            old_secret = {"Authorization": f"Bearer {token['token']}"}
+            response = await successor.client.get("/api/v1/audit", headers=old_secret)
+            for entry in await entries(successor, "?q=the-change"):
+                outcomes.add((entry["result"], response.status_code))
+                assert "tokens/" not in str(entry)
+    assert outcomes == {("Failed", 200), ("Success", 401)}
+
+
+async def test_interrupted_revocation_is_reported_until_it_has_its_entry() -> None:
+    storage = RecordingStorage()
+    async with open_api(storage=storage) as api:
+        issued = await (await api.client.post("/api/v1/certificate", json=BODY, headers=api.token())).get_json()
+        await api.client.delete("/api/v1/certificate/test/a.example?revoke=true", headers=api.token())
+    (remains,) = [
+        remains
+        for path, remains in storage.copies
+        if path == WRITE_AHEAD and ((await remains.get(path)).value or {})["revocations"]
+    ]
+    async with open_api(storage=remains, ca=api.world.ca, load=False) as waiting:
+        assert (await waiting.world.audit.verify_hash_chain()).unconfirmed_revocations == (issued["serial"],)
+    async with open_api(storage=remains, ca=api.world.ca) as successor, audited(successor):
+        await successor.settle()
+        (entry,) = await entries(successor, f"?action=certificate.revoke&q={issued['serial']}")
+        result = await (await successor.client.get("/api/v1/audit/verify", headers=ADMIN)).get_json()
+        assert (entry["actor"], result["unconfirmed_revocations"]) == ("token t-alice-", [])
 
 
 async def test_entries_name_each_issued_and_revoked_certificate() -> None:

@@ -87,3 +87,30 @@ async def test_every_node_audits_its_key_reads(leads: bool, autojump_clock: Mock
         async with audited(api):
             await trio.sleep(30)
             assert [entry["object"] for entry in await entries(api, "?action=key")] == ["alice/test/a.example"]
+
+
+@pytest.mark.parametrize("leads", [True, False])
+@pytest.mark.parametrize("later_segments", [0, 110])
+async def test_key_read_is_not_recorded_again_after_a_restart(
+    leads: bool, later_segments: int, autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("acme_manager.services.audit.key_reads._PAGE_IDS", 1)
+    async with open_api() as api, audited(api):
+        await api.client.post("/api/v1/certificate", json=BODY, headers=api.token())
+        await api.client.get(PATH, headers=api.token(Scope.READ))
+        for _ in range(later_segments):
+            await trio.sleep(4)
+            api.world.audit.record_action(action="login")
+    async with (
+        open_api(storage=api.world.storage) as restarted,
+        audited(restarted),
+        run_in_background(restarted.world.audit.run_outbox_and_throttle),
+    ):
+        callers = [restarted.token(), restarted.token(Scope.READ), restarted.token(Scope.READ, Scope.CREATE)]
+        restarted.world.cluster.leading = leads
+        for headers in callers:
+            assert (await restarted.client.get(PATH, headers=headers)).status_code == 200
+        restarted.world.cluster.leading = True
+        await trio.sleep(60)
+        actors = sorted(entry["actor"] for entry in await entries(restarted, "?action=key"))
+        assert actors == ["token t-alice-", "token t-alice-read", "token t-alice-read-create"]

@@ -131,7 +131,7 @@ class Model:
         found = [
             (result["kind"], int(result["serial"], 16), result["hosts"])
             for result in response["results"]
-            if result["kind"] not in {"host", "audit"}
+            if result["kind"] not in {"host", "audit", "revoked"}
         ]
         kind = self.predict_kind(version, caller)
         assert found == ([(kind, version.leaf.serial_number, version.hosts)] if kind else []), (text, version, caller)

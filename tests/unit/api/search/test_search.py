@@ -133,6 +133,33 @@ async def test_destroyed_version_is_found_in_the_audit_log_of_its_owner() -> Non
         assert "revoked versions" in response["notes"][-1]
 
 
+async def test_revoked_certificate_is_found_in_any_part_of_the_audit_log(autojump_clock: object) -> None:
+    async with open_api() as api, audited(api):
+        body = {"issuer": "test", "domain": "a.example", "san": "leak.example", "name": "web"}
+        record = await call(api, "POST", "certificate?owner=alice", json=body)
+        leaf = x509.load_pem_x509_certificate(record["cert"].encode())
+        await call(api, "DELETE", "certificate/web?owner=alice&revoke=true")
+        assert await find_kinds(api, "leak.example") == ["revoked"]
+        for _ in range(240):  # more segments than the shared map and one search of the log cover
+            api.world.audit.record_action(action="login")
+            await trio.sleep(4)
+    async with open_api(storage=api.world.storage) as restarted, audited(restarted):
+        strangers = (
+            restarted.token(username="bob"),
+            restarted.token(Scope.CREATE),
+            restarted.token(Scope.READ, domains=("other.example",), limits_reading=True),
+        )
+        for text in ("leak.example", record["serial"], sha256(leaf), leaf.fingerprint(hashes.SHA1()).hex(":")):
+            (result,) = (await search(restarted, text, restarted.token()))["results"]
+            assert (result["kind"], result["id"], result["serial"]) == ("revoked", "alice/web", record["serial"])
+            for headers in strangers:
+                assert (await search(restarted, text, headers))["results"] == []
+        admin = await administrator(restarted)
+        assert "Revoked certificates" in (await admin.get("find?q=leak.example")).text
+        for link in ("link", "history_link", "hosts_link"):
+            assert (await admin.get(result[link])).status == 200
+
+
 async def test_storage_outage_is_reported_and_memory_is_still_searched() -> None:
     async with open_api() as api:
         earlier = await issue(api, "a.example")

@@ -100,7 +100,12 @@ async def test_every_audit_action_has_a_label() -> None:
     assert commands
     async with open_api() as api:
         named = set(actions(api).values())
-    assert AUDIT_ACTIONS.keys() == named | own | commands | {"login.refused", KEY_READ_ACTION, WRONG_API_KEY_ACTION}
+    assert AUDIT_ACTIONS.keys() == named | own | commands | {
+        "login.refused",
+        "token.refused",
+        KEY_READ_ACTION,
+        WRONG_API_KEY_ACTION,
+    }
 
 
 async def test_date_quick_filters_keep_the_search() -> None:

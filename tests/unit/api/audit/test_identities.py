@@ -1,0 +1,79 @@
+"""Entries can be traced to a token, also after its revocation, and to the person who started a bulk operation."""
+
+from __future__ import annotations
+
+import uuid
+from typing import Any
+
+import pytest
+import trio
+
+from acme_manager.domain.access.token import encode_bearer_token
+from acme_manager.domain.audit.entries import AuditRecord, AuditRepeatThrottle
+from acme_manager.domain.certificates.certificate import CertificateId
+from acme_manager.services.audit.certificates import describe_operation_origin
+from acme_manager.services.audit.context import acting_for
+from acme_manager.util.concurrency import run_in_background
+from tests.unit.api.audit.helpers import BODY, entries, open_audited
+from tests.unit.api.search.helpers import call
+from tests.unit.api.world import Api
+
+
+async def create_token(api: Api, owner: str) -> tuple[Any, dict[str, str]]:
+    body = {"username": owner, "token_name": "ci", "purpose": "deploy job", "scope": ["read", "create"]}
+    token = await call(api, "POST", "token", json=body)
+    return token, {"Authorization": f"Bearer {token['token']}"}
+
+
+async def test_filters_find_a_revoked_token_by_name() -> None:
+    async with open_audited() as api:
+        for owner in ("pay", "shop"):
+            token, headers = await create_token(api, owner)
+            await call(api, "POST", "certificate", headers, json=BODY)
+        await call(api, "DELETE", f"token/{token['id']}")
+        await api.client.post("/api/v1/certificate", json=BODY, headers=headers)
+        assert [entry["action"] for entry in await entries(api, "?object=shop/ci")] == ["token.revoke", "token.create"]
+        assert [(entry["actor_name"], entry["result"]) for entry in await entries(api, "?actor=shop/ci")] == [
+            ("shop/ci (invalid token)", "Denied"),
+            ("shop/ci (API token)", "Success"),
+        ]
+        assert len(await entries(api, "?q=shop/ci")) == 4
+
+
+@pytest.mark.parametrize("leads", [True, False])
+async def test_reads_with_a_revoked_token_are_recorded_once(leads: bool, autojump_clock: object) -> None:
+    async with open_audited() as api, run_in_background(api.world.audit.run_outbox_and_throttle):
+        token, headers = await create_token(api, "shop")
+        await call(api, "DELETE", f"token/{token['id']}")
+        not_a_token = {"Authorization": f"Bearer {encode_bearer_token('password', 'x')}"}
+        api.world.cluster.leading = leads
+        for sent in (headers, headers, not_a_token):
+            assert (await api.client.get("/api/v1/certificate/web", headers=sent)).status_code == 401
+        api.world.cluster.leading = True
+        await trio.sleep(60)
+        (entry,) = await entries(api, "?action=token.refused")
+        assert (entry["object"], entry["owner"], entry["detail"]) == (
+            token["id"],
+            "shop",
+            "GET /api/v1/certificate/web",
+        )
+
+
+def test_invented_token_ids_cannot_flood_the_log() -> None:
+    throttle = AuditRepeatThrottle()
+    refusals = [AuditRecord(at=0, actor=f"invalid token {uuid.UUID(int=number)}", status=401) for number in range(1000)]
+    assert sum(map(throttle.admit_or_count, refusals)) == 201
+    assert [(summary.actor, summary.count) for summary in throttle.pop_due_summaries(60_000)] == [("", 799)]
+
+
+async def test_actor_filter_finds_the_revocations_of_a_bulk_operation() -> None:
+    async with open_audited() as api:
+        await call(api, "POST", "certificate", api.token(), json=BODY)
+        await call(api, "POST", "operations/renew", json={"ari": True})
+        (operation,) = api.world.state.open_operations
+        with acting_for(describe_operation_origin(operation)):
+            await api.world.removal.revocations.revoke_all_versions(CertificateId("alice", "test", "a.example"), None)
+        assert [(entry["action"], entry["actor_name"]) for entry in await entries(api, "?actor=API+key")] == [
+            ("certificate.revoke", "this server for API key"),
+            ("operation.start", "API key"),
+        ]
