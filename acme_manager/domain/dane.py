@@ -21,6 +21,7 @@ MAX_OWNER_NAMES = 100  # looked up for one certificate
 _PKIX_TA, _PKIX_EE, _DANE_TA, _DANE_EE = range(4)  # certificate usages
 _FULL_CERTIFICATE, _PUBLIC_KEY = range(2)  # selectors
 _EXACT, _SHA256, _SHA512 = range(3)  # matching types
+_DIGESTS = {_SHA256: hashlib.sha256, _SHA512: hashlib.sha512}
 _MAX_DNS_NAME_LENGTH = 253
 _CHECK_PORT = re.compile(r":([0-9]{1,5})(?:/\w+)?(?= |$)")
 
@@ -44,7 +45,9 @@ class TlsaRecord(msgspec.Struct, frozen=True):
     def is_usable(self, port: int) -> bool:
         """Return False for a record that clients ignore. Mail servers ignore the PKIX usages (RFC 7672, 3.1.3)."""
         usages = (_DANE_TA, _DANE_EE) if port == SMTP_PORT else (_PKIX_TA, _PKIX_EE, _DANE_TA, _DANE_EE)
-        return self.usage in usages and self.selector <= _PUBLIC_KEY and self.matching_type <= _SHA512
+        digest = _DIGESTS.get(self.matching_type)
+        is_well_formed = len(self.data) == digest().digest_size if digest else self.matching_type == _EXACT
+        return self.usage in usages and self.selector <= _PUBLIC_KEY and is_well_formed
 
     def matches(self, certificate: x509.Certificate) -> bool:
         """Return True if the record's data describes this certificate."""
@@ -53,11 +56,8 @@ class TlsaRecord(msgspec.Struct, frozen=True):
             if self.selector == _PUBLIC_KEY
             else certificate.public_bytes(Encoding.DER)
         )
-        if self.matching_type == _SHA256:
-            return hashlib.sha256(selected).digest() == self.data
-        if self.matching_type == _SHA512:
-            return hashlib.sha512(selected).digest() == self.data
-        return selected == self.data
+        digest = _DIGESTS.get(self.matching_type)
+        return self.data == (digest(selected).digest() if digest else selected)
 
 
 class TlsaStatus(enum.StrEnum):
@@ -70,9 +70,15 @@ class TlsaStatus(enum.StrEnum):
     NEXT_CA_MISMATCH = "next_ca_mismatch"  # the records pin the CA, and another CA issues the next certificate
 
 
-def build_recommended_tlsa_record(leaf: x509.Certificate) -> TlsaRecord:
-    """Return the `3 1 1` record of a certificate, which stays valid for as long as the key is kept."""
-    return TlsaRecord(_DANE_EE, _PUBLIC_KEY, _SHA256, hashlib.sha256(encode_public_key_info(leaf)).digest())
+def build_recommended_tlsa_record(leaf: x509.Certificate, published: Iterable[TlsaRecord] = ()) -> TlsaRecord:
+    """Return the record that pins a certificate's key, which stays valid for as long as the key is kept.
+
+    That is a `3 1 1` record, unless a `3 1 2` record is already `published`: clients then ignore `3 1 1` records.
+    """
+    types = {(record.usage, record.selector, record.matching_type) for record in published}
+    matching_type = _SHA512 if (_DANE_EE, _PUBLIC_KEY, _SHA512) in types else _SHA256
+    digest = _DIGESTS[matching_type](encode_public_key_info(leaf)).digest()
+    return TlsaRecord(_DANE_EE, _PUBLIC_KEY, matching_type, digest)
 
 
 def parse_check_ports(check: str) -> set[int]:
@@ -94,10 +100,10 @@ def evaluate_tlsa_records(
 ) -> TlsaStatus | None:
     """Compare the records of one name with a chain, leaf first, and with what the next renewal will produce.
 
-    One matching record is enough for a client, so spare records of a key rollover are no mismatch. Returns None if
-    there is no usable record, or if the result depends on a root that only clients have.
+    One match among the records that clients use is enough, so spare records of a key rollover are no mismatch. Returns
+    None if there is no usable record, or if the result depends on a root that only clients have.
     """
-    usable = [record for record in records if record.is_usable(port)]
+    usable = _select_effective_records(records, port)
     leaf, *authorities = chain
     matching = [record for record in usable if any(map(record.matches, authorities if record.pins_ca else [leaf]))]
     pins_key = any(not record.pins_ca and record.selector == _PUBLIC_KEY for record in matching)
@@ -111,6 +117,17 @@ def evaluate_tlsa_records(
     if pins_ca:
         return TlsaStatus.NEXT_CA_MISMATCH
     return TlsaStatus.NEXT_CERTIFICATE_MISMATCH if matching else TlsaStatus.MISMATCH
+
+
+def _select_effective_records(records: Iterable[TlsaRecord], port: int) -> list[TlsaRecord]:
+    """Return the records that clients use: for each usage and selector, only the strongest digest (RFC 7671, 9)."""
+    usable = [record for record in records if record.is_usable(port)]
+    with_sha512 = {(record.usage, record.selector) for record in usable if record.matching_type == _SHA512}
+    return [
+        record
+        for record in usable
+        if record.matching_type != _SHA256 or (record.usage, record.selector) not in with_sha512
+    ]
 
 
 def _may_name_absent_root(record: TlsaRecord) -> bool:

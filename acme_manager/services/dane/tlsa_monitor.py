@@ -78,6 +78,7 @@ class DaneSummary(msgspec.Struct, frozen=True, kw_only=True):
 
     key: KeyDecision
     checked_names: Sequence[str]
+    sha512_record: str  # the record to publish, if published records make clients ignore the usual `3 1 1` record
     statuses: Mapping[str, TlsaStatus]
 
 
@@ -112,6 +113,7 @@ class TlsaMonitor:
         return DaneSummary(
             key=self.key_reuse.predict_for_renewal(certificate),
             checked_names=checked_names,
+            sha512_record=result.record_to_publish if result and result.record_to_publish.startswith("3 1 2") else "",
             statuses=result.statuses if result else {},
         )
 
@@ -245,7 +247,10 @@ class TlsaMonitor:
             status = evaluate_tlsa_records(name_records, ports[name], chain, keeps_key=keeps_key, keeps_ca=keeps_ca)
             if status:
                 statuses[name] = status
-        result = TlsaResult(record_to_publish=str(build_recommended_tlsa_record(chain[0])), statuses=statuses)
+        published = (record for name_records in records.values() for record in name_records)
+        result = TlsaResult(
+            record_to_publish=str(build_recommended_tlsa_record(chain[0], published)), statuses=statuses
+        )
         if result != self.get_last_result(current):
             self._results.put(current.key, result)
 

@@ -12,6 +12,7 @@ from cryptography.hazmat.primitives.serialization import Encoding
 
 from acme_manager.config.model import CommonConfig
 from acme_manager.domain.alerts.runbook import get_runbook_entry
+from acme_manager.domain.certificates.keys import encode_public_key_info
 from acme_manager.domain.dane import (
     TlsaRecord,
     TlsaStatus,
@@ -28,6 +29,7 @@ from tests.unit.web.browser import administrator, owner
 
 DOMAIN = "mail.example.com"
 NAME = f"_25._tcp.{DOMAIN}"
+STALE_SHA512 = TlsaRecord(3, 1, 2, bytes(64))
 
 
 def pin(certificate, usage=3):
@@ -53,6 +55,11 @@ def whole(certificate):
         ([pin(ROOT, 0)], 443, True, True, None),  # the client has the root
         ([pin(ROOT, 1)], 443, True, True, TlsaStatus.MISMATCH),
         ([pin(ROOT, 1)], 25, True, True, None),  # mail servers ignore PKIX-EE
+        ([STALE_SHA512, pin(LEAF)], 25, True, True, TlsaStatus.MISMATCH),  # only the strongest digest counts
+        ([STALE_SHA512, pin(INTERMEDIATE, 2)], 25, True, True, TlsaStatus.MATCH),  # for each usage
+        ([whole(ROOT), pin(LEAF)], 25, True, True, TlsaStatus.MATCH),  # and selector
+        ([STALE_SHA512, TlsaRecord(3, 1, 0, encode_public_key_info(LEAF))], 25, True, True, TlsaStatus.MATCH),
+        ([TlsaRecord(3, 1, 2, bytes(32)), pin(LEAF)], 25, True, True, TlsaStatus.MATCH),  # a malformed digest
         ([TlsaRecord(3, 1, 9, b"x")], 25, True, True, None),
     ],
 )
@@ -169,3 +176,16 @@ async def test_check_can_be_turned_off():
     async with mail_server(common=CommonConfig(tlsa_check=False)) as mail:
         mail.publish(pin(LEAF))
         assert (await mail.alerts(), mail.dns.asked) == ({}, [])
+
+
+async def test_advised_record_has_the_strongest_published_digest():
+    async with mail_server() as mail:
+        await mail.update(reuse_key=True)
+        leaf = await mail.leaf()
+        advised = f"3 1 2 {hashlib.sha512(encode_public_key_info(leaf)).hexdigest()}"
+        mail.publish(STALE_SHA512, pin(leaf))
+        assert advised in (await mail.alerts())[title("TLSA mismatch")]
+        page = await (await administrator(mail.api)).get(f"certificate?owner=alice&issuer=test&domain={DOMAIN}")
+        assert advised in page.id("dane").text
+        mail.publish(STALE_SHA512, advised)
+        assert await mail.alerts() == {}
