@@ -468,6 +468,10 @@ class PrivateCaFault(IssuanceFailed):
     """A private CA can't sign any request: its CA certificate, its key, the role or a permission is missing."""
 
 
+class PkiRequestTooLarge(IssuanceFailed):
+    """A request to a PKI engine exceeds a size limit of Vault or OpenBao. The message names the setting."""
+
+
 class PrivateCaRefused(IssuanceFailed):
     """The role of a private CA does not allow this request."""
 
@@ -492,6 +496,10 @@ class CertificateRejected(IssuanceFailed):
     def with_issuer_name(self, name: str) -> CertificateRejected:
         """Return the same error, with the issuer's name in its message."""
         return CertificateRejected(f"issuer '{name}': {self}", self.chain, ca_at_fault=self.ca_at_fault)
+
+
+class CertificateNotYetValid(CertificateRejected):
+    """The validity period of an issued certificate has not begun, so the certificate can only be used later."""
 
 
 class IssuanceTimedOut(IssuanceFailed):

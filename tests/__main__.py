@@ -92,6 +92,7 @@ _ON_VAULT = (
     "tests/integration/storage/test_cluster.py",
     "tests/integration/storage/test_docs.py",
     "tests/integration/storage/test_login.py",
+    "tests/integration/storage/test_pki_limits.py",
     "tests/integration/agent/test_fleet.py",
     "tests/integration/agent/test_new_key_after_revocation.py",
     "tests/integration/issuance/test_crl_warnings.py",

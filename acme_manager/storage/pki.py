@@ -11,7 +11,7 @@ import httpx
 
 from acme_manager.build import locate_manual_page
 from acme_manager.domain.limits.sizes import truncate_text
-from acme_manager.errors import AccountRefused, IssuanceFailed, PrivateCaFault, StorageDenied
+from acme_manager.errors import AccountRefused, IssuanceFailed, PkiRequestTooLarge, PrivateCaFault, StorageDenied
 from acme_manager.storage.client import VaultClient
 from acme_manager.storage.errors import RequiredPermission, VaultResponseError
 from acme_manager.storage.transport import with_read_timeout
@@ -58,6 +58,11 @@ class PkiEngine:
                 f"storage denies {permission}; add this permission to the server's Vault policy, as described in {page}"
             ) from error
         except VaultResponseError as refusal:
+            if refusal.exceeded_limit:
+                raise PkiRequestTooLarge(
+                    f"{refusal.backend_name} refuses {permission}: {_format_engine_errors(refusal)}. Raise this limit: "
+                    f"{refusal.exceeded_limit}"
+                ) from refusal
             error_class = PrivateCaFault if _is_permanent_engine_error(refusal) else IssuanceFailed
             raise error_class(
                 f"{refusal.backend_name} refuses {permission}: {_format_engine_errors(refusal)}"
