@@ -26,8 +26,6 @@ from acme_manager.cli.storage_flags import DryRunFlags
 from acme_manager.cli.storage_status import StatusFlags, format_status_as_json, format_status_as_text
 from acme_manager.config.load import ConfigSources
 from acme_manager.config.model import Config, Flags, VaultConfig
-from acme_manager.domain.private_ca.builtin import import_signed_intermediate
-from acme_manager.domain.private_ca.offline_root import validate_offline_root_import
 from acme_manager.errors import AcmeManagerError, ConfigInvalid, Conflict, InvalidRequest, NotFound, ValidationError
 from acme_manager.ports.storage import Storage
 from acme_manager.ring.settings import apply_ring_members_to_flags, get_node_name
@@ -40,7 +38,6 @@ from acme_manager.services.audit.outbox import (
 from acme_manager.services.backup.backup import get_backup_prefixes, list_stored_keys
 from acme_manager.services.backup.restore_record import record_restore
 from acme_manager.services.private_ca.builtin_ca import (
-    builtin_ca_record,
     create_intermediate_csr,
     import_from_offline_root,
 )
@@ -339,19 +336,20 @@ async def _import_signed_intermediate(config: Config, flags: DryRunFlags, source
     for warning in warnings:
         print(f"Warning: {warning}", file=sys.stderr)
     print(
-        f"{file} was imported; no further action is needed. The server loads it within an hour, or on restart. If the "
-        "file contains a new intermediate CA, that CA takes over within a week; the current intermediate CA issues "
-        "certificates until then."
+        f"{file} was imported; no further action is needed. The server loads it within a minute. If the file contains "
+        "a new intermediate CA, that CA takes over within a week, or immediately if the current intermediate CA has "
+        "expired or is revoked."
     )
 
 
 async def _print_ca_import(vault: VaultConfig, contents: PkiFile, pem: str) -> None:
     """List what `storage ca-signed` would import. Raises InvalidRequest if the import would be refused."""
     async with open_vault(vault, CollectorRegistry()) as storage:
-        stored_bundle, _ = await builtin_ca_record(storage, vault.certificate_prefix).get()
-    for warning in validate_offline_root_import(stored_bundle or "", pem, SystemClock().now()):
+        warnings = await import_from_offline_root(
+            storage, vault.certificate_prefix, pem, SystemClock().now(), dry_run=True
+        )
+    for warning in warnings:
         print(f"Warning: {warning}", file=sys.stderr)
-    import_signed_intermediate(stored_bundle or "", pem)
     for certificate in contents.certificates:
         print(f"Would import the certificate {certificate.subject.rfc4514_string()}")
     for crl in contents.crls:

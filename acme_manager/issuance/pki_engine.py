@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
+from datetime import datetime
 from typing import Any, Protocol
 
+import msgspec
 from cryptography import x509
 
+from acme_manager.domain.certificates.client_validation import TrustStore
 from acme_manager.ports.issuance import TrustBundle
 
 
@@ -17,11 +20,19 @@ class PkiEngineApi(Protocol):
         """Send a request to the engine, and return the response's data, with its `lease_id` if there is one.
 
         Raises StorageUnavailable, and IssuanceFailed with the engine's reason: AccountRefused for a missing permission,
-        PrivateCaFault for a persistent error with status 500.
+        PrivateCaFault for a persistent error with status 500, PkiRequestTooLarge.
         """
 
     async def read_if_allowed(self, path: str) -> Mapping[str, Any]:
         """Return the data at a path, or an empty mapping if the policy denies access. Raises like `send_request`."""
+
+
+class SigningCaStatus(msgspec.Struct, frozen=True, kw_only=True):
+    """Why clients reject the certificates that a CA signs now, if they do, and until when the CA can sign."""
+
+    defect: str
+    expires_at: datetime
+    expires_soon: bool
 
 
 class PrivateCaApi(Protocol):
@@ -32,6 +43,12 @@ class PrivateCaApi(Protocol):
 
     async def fetch_trust_bundle(self) -> TrustBundle:
         """Return the roots and CRLs."""
+
+    async def read_trust_store(self, chain: Sequence[x509.Certificate]) -> TrustStore:
+        """Return the roots and revocations against which to validate the chain of a signing CA. Raises no errors."""
+
+    async def check_signing_ca(self, chain: Sequence[x509.Certificate]) -> SigningCaStatus:
+        """Validate the chain that the engine sends with new certificates."""
 
 
 def format_serial_number(number: int) -> str:

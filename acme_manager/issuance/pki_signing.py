@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 import re
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from datetime import datetime
 from typing import Any, TypeVar
 
@@ -16,12 +16,13 @@ from cryptography.hazmat.primitives.serialization import Encoding
 from acme_manager.config.model import IssuerConfig
 from acme_manager.domain.certificates.chain import describe_chain
 from acme_manager.domain.certificates.keys import load_der_csr, requests_client_auth
-from acme_manager.domain.certificates.validation import check_csr_for_private_ca, validate_issued_certificate
+from acme_manager.domain.certificates.validation import check_csr_for_private_ca
 from acme_manager.domain.private_ca.builtin import is_root_ca
 from acme_manager.domain.renewal.plan import MAX_LIFETIME_DAYS
 from acme_manager.domain.times import format_utc_time
 from acme_manager.errors import AccountRefused, CertificateRejected, IssuanceFailed, PrivateCaFault, PrivateCaRefused
-from acme_manager.issuance.pki_engine import PkiEngineApi
+from acme_manager.issuance.acceptance import accept_issued_chain
+from acme_manager.issuance.pki_engine import PkiEngineApi, PrivateCaApi
 from acme_manager.ports.clock import Clock
 from acme_manager.ports.issuance import OrderRequest
 
@@ -44,10 +45,15 @@ class PkiSigner:
     `built_in` is true if this server sets up the engine itself, which may still be in progress at its first start.
     """
 
-    def __init__(self, config: IssuerConfig, engine: PkiEngineApi, clock: Clock, *, built_in: bool) -> None:
+    def __init__(
+        self, config: IssuerConfig, engine: PkiEngineApi, ca: PrivateCaApi, clock: Clock, *, built_in: bool
+    ) -> None:
         self._config = config
         self._engine = engine
+        self._ca = ca
         self._clock = clock
+        self.ca_chain: Sequence[x509.Certificate] = ()
+        """The signing CA and the CAs above it, as of the last `check_role_can_sign`; empty if unknown."""
         self._set_up_deadline = math.inf if built_in else -math.inf
 
     async def sign_csr(self, request: OrderRequest, deadline: float) -> str:
@@ -60,9 +66,9 @@ class PkiSigner:
         signed = await self._retry_until_engine_is_set_up(lambda: self._request_signature(request), deadline)
         leaf = signed["certificate"]
         authorities = signed.get("ca_chain") or [signed["issuing_ca"]]
-        self._validate_issued_chain(_join_pem_certificates(leaf, *authorities), request)
         # An issuer can be configured to sign past its expiry.
         self._check_ca_not_expired(_parse_certificate_expiry(authorities[0]))
+        await self._validate_issued_chain(_join_pem_certificates(leaf, *authorities), request)
         if signed.get("lease_id"):  # the engine revokes this certificate itself, when the lease ends
             raise self._build_generate_lease_error()
         if requests_client_auth(request.csr) and "client auth" not in describe_chain(leaf)[0].usages:
@@ -87,7 +93,10 @@ class PkiSigner:
         try:
             authority = await self._engine.send_request("GET", f"issuer/{role.get('issuer_ref') or 'default'}/json")
         except IssuanceFailed:  # there is no default issuer: the probe has shown that the role uses another issuer
+            self.ca_chain = ()
             return
+        chain = _join_pem_certificates(authority["certificate"], *(authority.get("ca_chain") or ()))
+        self.ca_chain = x509.load_pem_x509_certificates(chain.encode())
         self._check_ca_not_expired(_parse_certificate_expiry(authority["certificate"]))
 
     async def _probe_sign_endpoint(self) -> None:
@@ -143,21 +152,13 @@ class PkiSigner:
                 raise self._build_ca_fault(str(error)) from error
             raise PrivateCaRefused(f"issuer '{self._config.name}': {error}") from error
 
-    def _validate_issued_chain(self, chain: str, request: OrderRequest) -> None:
+    async def _validate_issued_chain(self, chain: str, request: OrderRequest) -> None:
         name = self._config.name
+        trust = await self._ca.read_trust_store(x509.load_pem_x509_certificates(chain.encode())[1:])
         try:
-            tolerated_defects = validate_issued_certificate(
-                chain, request.csr, request.identifiers, replaces=request.replaces, private_ca=True
-            )
+            accept_issued_chain(name, chain, request, self._clock.now(), trust=trust, private_ca=True)
         except CertificateRejected as rejection:
             raise rejection.with_issuer_name(name) from rejection
-        if tolerated_defects:
-            _log.warning(
-                "the CA issued a certificate that clients may reject; it was accepted so that the renewal does not "
-                "fail. Fix the cause shown in the reason field, then renew the certificate again",
-                issuer=name,
-                reason=tolerated_defects[0],
-            )
 
     def _check_ca_not_expired(self, ca_expiry: datetime) -> None:
         if ca_expiry <= self._clock.now():

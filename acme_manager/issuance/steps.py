@@ -20,7 +20,6 @@ from msgspec.structs import replace
 from acme_manager.config.model import IssuerConfig
 from acme_manager.domain.certificates.keys import compute_ari_certificate_id, requests_client_auth
 from acme_manager.domain.certificates.names import Identifier, IdentifierType
-from acme_manager.domain.certificates.validation import validate_issued_certificate
 from acme_manager.domain.limits.ca_rate_limits import ClientAuthSupport, get_ca_capabilities
 from acme_manager.domain.orders.order import (
     AbandonOrderStep,
@@ -35,12 +34,14 @@ from acme_manager.errors import (
     AccountRefused,
     AcmeManagerError,
     AcmeProblemDocument,
+    CertificateNotYetValid,
     CertificateRejected,
     IssuanceFailed,
     IssuerRateLimited,
     IssuerUnavailable,
     OrderLost,
 )
+from acme_manager.issuance.acceptance import accept_issued_chain
 from acme_manager.issuance.client import AcmeClient, AmbiguousCaError, to_transient_error
 from acme_manager.issuance.documents import (
     CaAuthorization,
@@ -81,6 +82,7 @@ _CLEANUP_TIMEOUT_SECONDS = 10.0
 _FAILURE_LOOKUP_TIMEOUT_SECONDS = 5.0  # for asking the CA why an order failed
 _DNS_RETRY_DELAYS_SECONDS = (2.0, 4.0, 8.0, 16.0, 30.0)  # before a challenge is answered again: resolvers cache misses
 _HTTP_RETRY_DELAYS_SECONDS = _DNS_RETRY_DELAYS_SECONDS[:2]  # fewer, since no resolver caches these responses
+_EARLY_CERTIFICATE_RETRY_SECONDS = 60.0
 _ALTERNATE_CHAINS_TIMEOUT_SECONDS = 15.0  # for finding the preferred chain
 
 # Error codes with which CAs reject `replaces`: the certificate has already been replaced, is unknown (RFC 9773 section
@@ -326,7 +328,11 @@ class AcmeOrderSteps(msgspec.Struct, frozen=True, kw_only=True):
         """Fetch the certificate, with the preferred chain if the CA has it."""
         chain, alternate_urls = await self._fetch_chain(order.certificate, request.csr)
         try:
-            _validate_issued_chain(chain, request)
+            self._validate_issued_chain(chain, request)
+        except CertificateNotYetValid as rejection:  # the download is repeated: a new order would be just as early
+            raise IssuerUnavailable(
+                f"issuer '{self.config.name}': {rejection}", _EARLY_CERTIFICATE_RETRY_SECONDS
+            ) from rejection
         except CertificateRejected as rejection:
             if rejection.__cause__ is not None:  # the certificate is unreadable: a new order would not help
                 raise self._build_issuance_error(str(rejection)) from rejection
@@ -338,6 +344,9 @@ class AcmeOrderSteps(msgspec.Struct, frozen=True, kw_only=True):
         if root == preferred:
             return IssuedChain(chain, order.certificate)
         return await self._find_preferred_chain(root, alternate_urls, request) or IssuedChain(chain, order.certificate)
+
+    def _validate_issued_chain(self, chain: str, request: OrderRequest) -> None:
+        accept_issued_chain(self.config.name, chain, request, self.clock.now(), private_ca=False)
 
     async def _find_preferred_chain(
         self, default_root: str, alternate_urls: Sequence[str], request: OrderRequest
@@ -353,7 +362,7 @@ class AcmeOrderSteps(msgspec.Struct, frozen=True, kw_only=True):
                     chain, _ = await self._fetch_chain(url, request.csr, retries=1)
                     offered.append(get_root_common_name(chain))
                     if offered[-1] == preferred:
-                        _validate_issued_chain(chain, request)
+                        self._validate_issued_chain(chain, request)
                         return IssuedChain(chain, url)
                 except (ValueError, AcmeManagerError) as error:
                     _log.info(
@@ -591,7 +600,3 @@ def _is_matching_open_order(order: Mapping[str, Any], payload: Mapping[str, Any]
         and order.get("status") in {"pending", "ready"}
         and parse_order_identifiers(order) == parse_order_identifiers(payload)
     )
-
-
-def _validate_issued_chain(chain: str, request: OrderRequest) -> None:
-    validate_issued_certificate(chain, request.csr, request.identifiers, replaces=request.replaces, private_ca=False)

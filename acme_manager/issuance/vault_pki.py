@@ -19,7 +19,7 @@ from acme_manager.domain.orders.order import AcmeStatus, CaOrder
 from acme_manager.errors import AcmeDirectoryUnavailable, IssuanceFailed, StorageUnavailable
 from acme_manager.issuance.base import ConcurrencyLimitedIssuer
 from acme_manager.issuance.metrics import IssuanceMetrics
-from acme_manager.issuance.pki_engine import PkiEngineApi, PrivateCaApi, format_serial_number
+from acme_manager.issuance.pki_engine import PkiEngineApi, PrivateCaApi, SigningCaStatus, format_serial_number
 from acme_manager.issuance.pki_signing import PkiSigner
 from acme_manager.ports.challenges import Challenge
 from acme_manager.ports.clock import Clock
@@ -41,8 +41,13 @@ class PkiIssuer(ConcurrencyLimitedIssuer):
     ) -> None:
         """For `built_in`, see PkiSigner."""
         super().__init__(config, metrics)
-        self._signer = PkiSigner(config, engine, clock, built_in=built_in)
+        self._signer = PkiSigner(config, engine, ca, clock, built_in=built_in)
         self.ca = ca
+
+    async def check_signing_ca(self) -> SigningCaStatus | None:
+        """Return the status of the CA that the last `check_account` has found; None if that CA is unknown."""
+        chain = self._signer.ca_chain
+        return await self.ca.check_signing_ca(chain) if chain else None
 
     @override
     async def place_order(self, request: OrderRequest, deadline: float) -> CaOrder:

@@ -35,7 +35,8 @@ class OrderRequest:
     """What to order from a CA. `csr` is DER; 0 `days` and empty strings leave the choice to the CA.
 
     `replaces` is the PEM leaf that the new certificate replaces (RFC 9773 section 5). If the CA does not support this,
-    or says that the leaf has already been replaced, the order is placed without it.
+    or says that the leaf has already been replaced, the order is placed without it. `current_chain` is the PEM chain
+    that is in use, from any CA: while that chain works, a certificate that clients would reject is refused.
     """
 
     identifiers: tuple[Identifier, ...]
@@ -44,6 +45,7 @@ class OrderRequest:
     not_after: datetime | None = None  # an exact expiry, which `days` approximates; for CAs that can honor it
     profile: str = ""
     replaces: str = attrs.field(default="", repr=False)
+    current_chain: str = attrs.field(default="", repr=False)
 
 
 class PlacedOrder(msgspec.Struct, frozen=True):

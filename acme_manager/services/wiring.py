@@ -61,6 +61,7 @@ from acme_manager.services.preflight.check import PreflightChecker
 from acme_manager.services.preflight.wiring import build_preflight_checker
 from acme_manager.services.private_ca.administration import PrivateCaService
 from acme_manager.services.private_ca.recovered_revocations import RecoveredRevocationHandler
+from acme_manager.services.private_ca.revalidation import CertificateRevalidator
 from acme_manager.services.renewal.wiring import RenewalServices, build_renewal_services
 from acme_manager.services.revocation.wiring import build_revocation_service
 from acme_manager.services.runtime.background_tasks import BackgroundTasks, WorkerRunTracker
@@ -304,7 +305,9 @@ def make_services(
                 archive=revocations.archiver.archive,
                 restore_reviews=access.restore_reviews,
             ),
-            check_managed_certificates=renewal.check_crls.notify,
+            revalidator=CertificateRevalidator(
+                deps=deps, store=issuing.store, reports=activity.reports, crls=renewal.crls
+            ),
         ),
         notifier=make_notifier_and_dispatcher(deps, alerting.collector, renewal.plans, audit, receivers),
         receivers=receivers,

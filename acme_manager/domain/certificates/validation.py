@@ -1,4 +1,4 @@
-"""Validation of an issued certificate against its request, before it is stored. The same rules apply to all issuers.
+"""Validation of an issued certificate before it is stored. The same rules apply to all issuers.
 
 A private CA validates no names, so only this server stands between a CSR and the identity in the certificate. Its
 certificates must therefore have no identity that was not requested. ACME CAs validate each name, and some add one.
@@ -6,15 +6,22 @@ certificates must therefore have no identity that was not requested. ACME CAs va
 
 from __future__ import annotations
 
-import ipaddress
 import warnings
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from contextlib import suppress
+from datetime import datetime
 from typing import Any
 
 from cryptography import x509
 from cryptography.x509.oid import NameOID
 
+from acme_manager.domain.certificates.client_validation import (
+    UNKNOWN_ROOTS,
+    CertificateDefect,
+    DefectKind,
+    TrustStore,
+    validate_as_client,
+)
 from acme_manager.domain.certificates.keys import (
     UNREADABLE_X509,
     find_x509_extension,
@@ -25,10 +32,10 @@ from acme_manager.domain.certificates.keys import (
     reject_hidden_csr_names,
     split_chain,
 )
-from acme_manager.domain.certificates.names import Identifier, IdentifierType, domain_to_unicode, normalize_name
+from acme_manager.domain.certificates.names import Identifier, domain_to_unicode, normalize_name
 from acme_manager.domain.limits.sizes import truncate_text
 from acme_manager.domain.text.name_lists import format_truncated_name_list
-from acme_manager.errors import CertificateRejected, InvalidRequest
+from acme_manager.errors import CertificateNotYetValid, CertificateRejected, InvalidRequest
 
 MAX_IDENTITY_CHARACTERS = 100
 
@@ -53,31 +60,65 @@ _SAN_LABELS: dict[type[x509.GeneralName], str] = {
     x509.UniformResourceIdentifier: "URI",
     x509.RFC822Name: "email",
 }
+_ADVICE_BY_DEFECT = {
+    DefectKind.NAME_MISMATCH: "create the CSR with that entry",
+    DefectKind.NAME_NOT_PERMITTED: "remove this name, or choose another issuer",
+    DefectKind.EXPIRED: "check the clocks of this server and of the CA",
+    DefectKind.NOT_YET_VALID: "check the clocks of this server and of the CA",
+}
 
 
 def validate_issued_certificate(
-    chain: str, csr: bytes, identifiers: Sequence[Identifier], *, replaces: str = "", private_ca: bool
+    chain: str,
+    csr: bytes,
+    identifiers: Sequence[Identifier],
+    now: datetime,
+    *,
+    replaces: str = "",
+    current_chain: str = "",
+    trust: TrustStore = UNKNOWN_ROOTS,
+    private_ca: bool,
 ) -> Sequence[str]:
-    """Raise CertificateRejected unless the leaf of a PEM chain is what a CSR (DER) and these names have requested.
+    """Raise CertificateRejected unless a PEM chain is what a CSR (DER) and these names have requested, and works.
 
-    A name for which TLS clients would refuse the certificate is tolerated only if the leaf that it `replaces` has that
-    name too: its users evidently don't mind, and a failed renewal would be worse. Returns the tolerated problems.
+    A defect for which TLS clients reject the certificate is tolerated if a failed order would be no better. For a name,
+    the leaf that the certificate `replaces` must have that name too: its users evidently don't mind. For other defects,
+    there must be no working `current_chain`. Returns the tolerated defects.
     """
     try:
-        defect = _find_mismatch_with_request(chain, csr, identifiers, replaces, private_ca=private_ca)
-        rejections = [] if defect else list(_find_tls_client_rejections(chain, identifiers))
+        mismatch = _find_mismatch_with_request(chain, csr, identifiers, replaces, private_ca=private_ca)
+        certificates = x509.load_pem_x509_certificates(chain.encode())
+        defects = validate_as_client(certificates, now, names=identifiers, trust=trust).defects
     except (*UNREADABLE_X509, InvalidRequest) as error:
         raise CertificateRejected(
             f"the certificate that the CA returned can't be read: {error}. Report this error to the CA's operator",
             chain,
         ) from error
-    if defect:
-        raise CertificateRejected(defect, chain)
-    tolerated_names = _read_leaf_names(replaces) if rejections else set()
-    for name, reason in rejections:
-        if name not in tolerated_names:
-            raise CertificateRejected(reason, chain, ca_at_fault=False)
-    return [reason for _, reason in rejections]
+    if mismatch:
+        raise CertificateRejected(mismatch, chain)
+    for defect in defects:
+        if defect.name:
+            if defect.name not in _read_leaf_names(replaces):
+                raise CertificateRejected(_explain_defect(defect), chain, ca_at_fault=False)
+        elif _is_working(current_chain, now, certificates[0].issuer, trust):
+            error_class = CertificateNotYetValid if defect.kind is DefectKind.NOT_YET_VALID else CertificateRejected
+            raise error_class(f"{_explain_defect(defect)}. The current certificate stays in use", chain)
+    return [_explain_defect(defect) for defect in defects]
+
+
+def _explain_defect(defect: CertificateDefect) -> str:
+    advice = _ADVICE_BY_DEFECT.get(defect.kind, "repair the CA's chain, or choose another issuer")
+    return f"TLS clients would reject the new certificate, because {defect.reason}: {advice}"
+
+
+def _is_working(chain: str, now: datetime, ca_name: x509.Name, trust: TrustStore) -> bool:
+    """Return whether clients accept a stored PEM chain. `trust` applies only if the named CA has issued the leaf."""
+    with suppress(*UNREADABLE_X509):
+        certificates = x509.load_pem_x509_certificates(chain.encode())
+        is_same_ca = certificates[0].issuer == ca_name
+        verdict = validate_as_client(certificates, now, trust=trust if is_same_ca else UNKNOWN_ROOTS)
+        return all(defect.name for defect in verdict.defects)
+    return False
 
 
 def _find_mismatch_with_request(
@@ -184,41 +225,3 @@ def _sanitize_for_message(text: str) -> str:
     """Return a text from a CSR or certificate in one short line, for messages."""
     visible = "".join(character if character.isprintable() else "?" for character in text)
     return truncate_text(visible, MAX_IDENTITY_CHARACTERS)
-
-
-def _find_tls_client_rejections(chain: str, identifiers: Sequence[Identifier]) -> Iterator[tuple[str, str]]:
-    """Yield each name for which TLS clients refuse the leaf of a PEM chain, with the reason."""
-    leaf, *authorities = x509.load_pem_x509_certificates(chain.encode())
-    names = list_subject_alternative_names(leaf)
-    addresses = {str(name.value) for name in names if isinstance(name, x509.IPAddress)}
-    for identifier in identifiers:
-        if identifier.type is IdentifierType.IP and identifier.value not in addresses:
-            reason = f"TLS clients would reject the certificate: create the CSR with IP:{identifier} in subjectAltName"
-            yield identifier.value, reason
-    extensions = (find_x509_extension(authority, x509.NameConstraints) for authority in authorities)
-    all_constraints = [constraints for constraints in extensions if constraints is not None]
-    for name in names:
-        if not isinstance(name, x509.DNSName | x509.IPAddress):
-            continue
-        if not all(_is_permitted_by_constraints(constraints, name) for constraints in all_constraints):
-            reason = (
-                "TLS clients would reject the certificate, because the CA's nameConstraints do not permit "
-                f"{name.value}: remove this name, or choose another issuer"
-            )
-            yield normalize_name(str(name.value)), reason
-
-
-def _is_permitted_by_constraints(constraints: x509.NameConstraints, name: x509.DNSName | x509.IPAddress) -> bool:
-    """Return whether a CA may certify a name (RFC 5280 section 4.2.1.10)."""
-    permitted = [tree.value for tree in constraints.permitted_subtrees or () if type(tree) is type(name)]
-    excluded = [tree.value for tree in constraints.excluded_subtrees or () if type(tree) is type(name)]
-    if any(_is_name_in_subtree(tree, name.value) for tree in excluded):
-        return False
-    return not permitted or any(_is_name_in_subtree(tree, name.value) for tree in permitted)
-
-
-def _is_name_in_subtree(subtree: Any, name: object) -> bool:
-    """Return whether a name is in a domain, or an address in a network. The empty domain covers all names."""
-    if isinstance(subtree, ipaddress.IPv4Network | ipaddress.IPv6Network):
-        return name in subtree
-    return not subtree or f".{name}".lower().endswith(f".{subtree.lstrip('.')}".lower())

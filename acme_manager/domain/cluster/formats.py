@@ -56,6 +56,8 @@ written; `Cluster.get_data_format` returns it. Older versions stay readable fore
 | 20 | tokens and ACME accounts record their origin, and tokens their grants; older leaders would drop these fields |
 | 21 | SSO users can be offboarded; older nodes would let them log in |
 | 22 | discovered certificates can have fingerprints; older nodes ignore them, and the next report adds them again |
+| 22 | renewal states say why clients reject a certificate; older leaders would not update that |
+| 22 | the built-in CA can be below a policy CA; older leaders would try to sign with the policy CA |
 | 22 | deleted certificates are archived; older leaders would leave restored and revoked certificates in the archive |
 | 22 | leaders index the recorded key downloads; older leaders ignore the index, and record no first downloads |
 | 22 | bulk operations record the certificates that were confirmed; older leaders would apply the filters again |
@@ -97,6 +99,8 @@ ACCESS_CHANGE_LOG = 19
 STAMP_REQUESTS = 19
 CREDENTIAL_ORIGINS = 20
 OFFBOARDED_USERS = 21
+CHAIN_DEFECTS = 22
+POLICY_CAS = 22
 CERTIFICATE_ARCHIVE = 22
 KEY_READ_INDEX = 22
 CONFIRMED_SELECTIONS = 22

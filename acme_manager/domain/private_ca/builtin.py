@@ -1,23 +1,30 @@
 """The built-in private CA: a root, and a succession of intermediates that issue certificates.
 
 The whole CA is one PEM bundle, as Vault's PKI engine imports it: the current root, then earlier roots, then the
-intermediates from oldest to newest. Each certificate follows its private key. An offline root has only its certificate
-and its CRL. A key at the end of the bundle is waiting for the offline root to certify it.
+intermediates from oldest to newest. Each certificate follows its private key. An offline root, and any policy CA
+between that root and an intermediate, has only its certificate and its CRL. A key at the end of the bundle is waiting
+for an offline CA to certify it.
 """
 
 from __future__ import annotations
 
 import re
-from collections.abc import Collection
+from collections.abc import Collection, Sequence
 from datetime import datetime, timedelta
 
 from cryptography import x509
-from cryptography.exceptions import InvalidSignature
 from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.serialization import Encoding
 
+from acme_manager.domain.certificates.client_validation import (
+    CertificationPath,
+    DefectKind,
+    TrustStore,
+    validate_as_client,
+)
 from acme_manager.domain.certificates.keys import (
     CA_KEY_USAGE,
+    UNREADABLE_X509,
     KeyType,
     PrivateKey,
     build_x509_name,
@@ -27,6 +34,7 @@ from acme_manager.domain.certificates.keys import (
     read_private_key,
 )
 from acme_manager.domain.discovery.pem_files import is_ca_certificate
+from acme_manager.domain.private_ca.ca_hierarchy import certificate_to_pem, read_revoked_serials
 from acme_manager.domain.private_ca.crl_bundle import CRL_PEM_BLOCK
 from acme_manager.domain.private_ca.crl_location import build_crl_distribution_points
 from acme_manager.errors import Conflict, InvalidRequest
@@ -44,6 +52,7 @@ _CA_PEM_ENTRY = re.compile(
     r"-----BEGIN CERTIFICATE-----.*?-----END CERTIFICATE-----\n?",
     re.DOTALL,
 )
+_DISTRUSTED = frozenset({DefectKind.UNTRUSTED, DefectKind.REVOKED, DefectKind.CA_REVOKED, DefectKind.CA_EXPIRED})
 _END_CERTIFICATE_LINE = "-----END CERTIFICATE-----\n"
 
 
@@ -95,13 +104,21 @@ def get_newest_root(bundle: str) -> x509.Certificate:
 def select_signing_intermediate(bundle: str, now: datetime, retired_roots: Collection[x509.Certificate] = ()) -> str:
     """Return the intermediate that signs: the newest one whose activation delay has passed, or else the first.
 
-    Intermediates of retired roots don't count, unless there is no other.
+    Intermediates that are revoked, or below a retired or expired CA, don't count, unless there is no other.
     """
-    intermediates = [pem for pem in split_ca_bundle(bundle) if not is_root_ca(pem)]
-    retired_names = {root.subject for root in retired_roots}
-    candidates = [
-        pem for pem in intermediates if _load_ca_certificate(pem).issuer not in retired_names
-    ] or intermediates
+    entries = split_ca_bundle(bundle)
+    cas = [_load_ca_certificate(pem) for pem in entries]
+    trust = TrustStore(
+        [ca for ca in cas if ca.issuer == ca.subject and ca not in retired_roots],
+        revoked_serials=read_revoked_serials(CRL_PEM_BLOCK.findall(bundle), cas),
+    )
+
+    def is_trusted(pem: str) -> bool:
+        verdict = validate_as_client([_load_ca_certificate(pem), *cas], now, trust=trust)
+        return not any(defect.kind in _DISTRUSTED for defect in verdict.defects)
+
+    intermediates = [pem for pem in entries if "PRIVATE KEY" in pem and not is_root_ca(pem)]
+    candidates = [pem for pem in intermediates if is_trusted(pem)] or intermediates
     # Prefer CRL signers.
     signer, *successors = [pem for pem in candidates if can_sign_crls(_load_ca_certificate(pem))] or candidates
     for successor in successors:
@@ -111,6 +128,11 @@ def select_signing_intermediate(bundle: str, now: datetime, retired_roots: Colle
         if since + min(INTERMEDIATE_ACTIVATION_DELAY, (end - since) / 2) <= now:
             signer = successor
     return signer
+
+
+def has_policy_ca(bundle: str) -> bool:
+    """Return True if the bundle has an offline CA between a root and an intermediate."""
+    return any("PRIVATE KEY" not in pem and not is_root_ca(pem) for pem in split_ca_bundle(bundle))
 
 
 def is_root_ca(ca_pem: str) -> bool:
@@ -148,35 +170,84 @@ def prepare_intermediate_csr(bundle: str) -> tuple[str, str]:
 def import_signed_intermediate(bundle: str, signed: str) -> str:
     """Return the bundle with the intermediate for the pending key. Raises InvalidRequest.
 
-    `signed` has the intermediate, its root, and the root's CRL. If `signed` has only CRLs, only these are replaced.
+    `signed` has the intermediate, and the certificate and CRL of each CA above it. If `signed` has only CRLs, only
+    these are replaced.
     """
     if CRL_PEM_BLOCK.search(signed) and not CRL_PEM_BLOCK.sub("", signed).strip():
         return merge_root_crls(bundle, signed)
     pending_key = bundle.rpartition(_END_CERTIFICATE_LINE)[2]
     try:
-        pending_spki = encode_public_key_info(_load_ca_private_key(pending_key))
-        cas = [*filter(is_ca_certificate, x509.load_pem_x509_certificates(signed.encode()))]
-        # Each unpacking raises ValueError unless the expected number of items match.
-        [intermediate] = (ca for ca in cas if encode_public_key_info(ca) == pending_spki and can_sign_crls(ca))
-        [root] = (ca for ca in cas if ca.issuer == ca.subject)
-        intermediate.verify_directly_issued_by(root)
-        crls = map(x509.load_pem_x509_crl, map(str.encode, CRL_PEM_BLOCK.findall(bundle + signed)))
-        [_, *_] = (crl for crl in crls if crl.is_signature_valid(root.public_key()))  # type: ignore[arg-type]
-    except (ValueError, TypeError, InvalidSignature) as error:
-        expected = (
-            "the intermediate certificate for the latest ca-request (a CA certificate with keyUsage keyCertSign and "
-            "cRLSign, and a subjectKeyIdentifier)"
-        )
+        certificates = list(dict.fromkeys(x509.load_pem_x509_certificates(signed.encode())))
+        intermediate = _find_certificate_for_pending_key(pending_key, certificates)
+        crls = CRL_PEM_BLOCK.findall(merge_root_crls(bundle, signed))
+        _, *policy_cas, root = _find_path_to_offline_root(intermediate, certificates, crls)
+    except UNREADABLE_X509 as error:
         raise InvalidRequest(
-            f"the file must contain, in PEM: {expected}, the root certificate, and the root's CRL"
+            f"the certificates in the file can't be read: {error}. Export them in PEM format"
         ) from error
-    root_pem, intermediate_pem = (
-        certificate.public_bytes(Encoding.PEM).decode() for certificate in (root, intermediate)
-    )
-    updated = "".join(
-        [root_pem, *(pem for pem in split_ca_bundle(bundle) if pem != root_pem), pending_key, intermediate_pem]
-    )
+    entries = [certificate_to_pem(root), *split_ca_bundle(bundle), *map(certificate_to_pem, reversed(policy_cas))]
+    updated = "".join([*dict.fromkeys(entries), pending_key, certificate_to_pem(intermediate)])
     return merge_root_crls(updated, bundle + signed)
+
+
+def _find_certificate_for_pending_key(pending_key: str, certificates: Sequence[x509.Certificate]) -> x509.Certificate:
+    """Return the intermediate that was signed for the latest CSR. Raises InvalidRequest."""
+    if "PRIVATE KEY" not in pending_key:
+        raise InvalidRequest(
+            "no request is waiting for a certificate. If the file was not imported before, run 'acme-manager-server "
+            "storage ca-request', and have that request signed. To replace a CRL, import a file with only the CRL"
+        )
+    public_key = encode_public_key_info(_load_ca_private_key(pending_key))
+    matching = [certificate for certificate in certificates if encode_public_key_info(certificate) == public_key]
+    if not matching:
+        raise InvalidRequest(
+            "the file has no certificate for the key of the latest ca-request: have that request signed, and add the "
+            "certificate to the file"
+        )
+    if len(matching) > 1:
+        signers = " and ".join(f"'{certificate.issuer.rfc4514_string()}'" for certificate in matching)
+        raise InvalidRequest(
+            f"the file has {len(matching)} certificates for the latest ca-request, signed by {signers}. The built-in "
+            "CA sends a single chain: keep only the certificate under the root that clients should trust"
+        )
+    if not (is_ca_certificate(matching[0]) and can_sign_crls(matching[0])):
+        raise InvalidRequest(
+            "the certificate for the latest ca-request must have basicConstraints CA:TRUE, keyUsage keyCertSign and "
+            "cRLSign, and a subjectKeyIdentifier: sign the request again with '-copy_extensions copy'"
+        )
+    return matching[0]
+
+
+def _find_path_to_offline_root(
+    intermediate: x509.Certificate, certificates: Sequence[x509.Certificate], crls: Sequence[str]
+) -> CertificationPath:
+    """Return the path from an intermediate to a root among `certificates`. Raises InvalidRequest.
+
+    The dates are left to offline_root.py.
+    """
+    others = [certificate for certificate in certificates if certificate != intermediate]
+    revoked_serials = read_revoked_serials(crls, others)
+    roots = [ca for ca in others if ca.issuer == ca.subject and is_ca_certificate(ca)]
+    trust = TrustStore(roots, revoked_serials=revoked_serials)
+    verdict = validate_as_client([intermediate, *others], intermediate.not_valid_before_utc, trust=trust)
+    if verdict.path[-1] not in roots:
+        last = verdict.path[-1]
+        raise InvalidRequest(
+            f"the file lacks the CA certificate '{last.issuer.rfc4514_string()}' that has signed "
+            f"'{last.subject.rfc4514_string()}': add all CA certificates up to and including the root"
+        )
+    reasons = verdict.describe_defects({*_DISTRUSTED, DefectKind.INVALID_CA})
+    if reasons:
+        raise InvalidRequest(
+            f"clients would reject the intermediate, because {reasons}: have a suitable CA sign the request"
+        )
+    for ca in verdict.path[1:]:
+        if ca not in revoked_serials:
+            raise InvalidRequest(
+                f"the file lacks the CRL of '{ca.subject.rfc4514_string()}', without which services that check "
+                "revocation refuse all clients: create that CRL with 'openssl ca -gencrl', and add it to the file"
+            )
+    return verdict.path
 
 
 def merge_root_crls(bundle: str, crls_pem: str) -> str:

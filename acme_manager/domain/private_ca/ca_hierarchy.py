@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 from datetime import datetime, timedelta
 from typing import Any, cast
 
@@ -94,6 +94,19 @@ def is_crl_signed_by(crl: x509.CertificateRevocationList, ca: x509.Certificate) 
         return crl.issuer == ca.subject and crl.is_signature_valid(cast("Any", ca.public_key()))
     except (ValueError, TypeError, UnsupportedAlgorithm):
         return False
+
+
+def read_revoked_serials(
+    crls: Iterable[str], cas: Collection[x509.Certificate]
+) -> dict[x509.Certificate, frozenset[int]]:
+    """Return the serial numbers in PEM CRLs, by the CA that has signed each CRL. Raises ValueError."""
+    parsed_crls = (x509.load_pem_x509_crl(pem.encode()) for pem in crls)
+    return {
+        ca: frozenset(entry.serial_number for entry in crl)
+        for crl in parsed_crls
+        for ca in cas
+        if is_crl_signed_by(crl, ca)
+    }
 
 
 def find_root_certificates(certificate: x509.Certificate, cas: Iterable[x509.Certificate]) -> set[x509.Certificate]:

@@ -62,6 +62,9 @@ def _find_ca_certificate_errors(certificate: x509.Certificate, now: datetime) ->
     if kind == "root":
         yield from _find_root_errors(certificate, name)
         return
+    usage = _find_extension(certificate, x509.KeyUsage)
+    if usage is not None and not (usage.value.key_cert_sign and usage.value.crl_sign):
+        yield f"{name} may not sign both certificates and CRLs: sign it again with keyUsage keyCertSign and cRLSign"
     if isinstance(certificate.signature_hash_algorithm, hashes.SHA1 | hashes.MD5):
         yield f"{name} is signed with SHA-1 or MD5, which clients refuse: sign it again with -sha256"
     if _find_extension(certificate, x509.AuthorityKeyIdentifier) is None:

@@ -67,6 +67,12 @@ class RenewalState(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     forced: str = ""  # why the certificate must be renewed now, regardless of the calendar
     forced_at: datetime | None = None  # the time of a forced renewal, if not now; then all other rules apply too
     noted_at: datetime | None = None
+    defect: str = ""  # why clients reject the certificate's chain, such as a retired root
+
+    @property
+    def is_revoked(self) -> bool:
+        """Whether the CA's CRL lists the certificate."""
+        return self.ari is not None and self.ari.revoked
 
     def for_fingerprint(self, fingerprint: str) -> RenewalState:
         """Return this state if it belongs to the certificate with this fingerprint, otherwise an empty state."""
@@ -81,12 +87,17 @@ class RenewalState(msgspec.Struct, frozen=True, kw_only=True, gc=False):
         if not is_recorded_in_future(recorded_at.timestamp(), now.timestamp()):
             return self
         return RenewalState(
-            leaf=self.leaf, ari_id=self.ari_id, ari=self.ari, forced=self.forced, forced_at=self.forced_at
+            leaf=self.leaf,
+            ari_id=self.ari_id,
+            ari=self.ari,
+            forced=self.forced,
+            forced_at=self.forced_at,
+            defect=self.defect,
         )
 
 
 EMPTY_RENEWAL_STATE = RenewalState()
-_TEXT_FIELDS = ("leaf", "ari_id", "error", "cause", "cure", "runbook_key", "waits_for", "forced")
+_TEXT_FIELDS = ("leaf", "ari_id", "error", "cause", "cure", "runbook_key", "waits_for", "forced", "defect")
 _NUMBER_FIELDS = ("ask_failures", "failures")
 _TIME_FIELDS = ("ask_at", "retry_at", "noted_at")
 
@@ -305,7 +316,7 @@ def plan_renewal(
     if state.forced_at is not None and state.forced_at < planned.due:
         planned = replace(planned, due=state.forced_at, code="forced", reason=state.forced)
     earliest_renewal = validity.start + min(validity.length / 20, _MIN_RENEWAL_INTERVAL)
-    if certificate.renewal_count and planned.due < earliest_renewal:
+    if certificate.renewal_count and planned.due < earliest_renewal and not state.is_revoked:
         reason = (
             f"{planned.reason}; not before {format_utc_time(earliest_renewal)}, because the certificate has just "
             "been renewed"

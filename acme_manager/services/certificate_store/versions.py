@@ -51,7 +51,7 @@ _LEAKED_KEY_RETENTION = timedelta(days=1000)  # longer than hosts keep a key
 
 
 class RevokedSerials:
-    """The serial numbers of unexpired certificates that this cluster revoked. Writes raise NotLeader, NoQuorum.
+    """The serial numbers of revoked certificates that have not expired. Writes raise NotLeader, NoQuorum.
 
     They are in the shared map. ACME clients may ask about their certificates until they expire, so the leader also
     persists those entries in storage (leader/reconciler.py). Other revoked certificates are destroyed in storage; if
@@ -98,6 +98,10 @@ class RevokedSerials:
         self._shared.put(
             f"{_AUTHORITY_PREFIX}{cert_info.serial}/{stored.certificate.actual_issuer}", authority.encode()
         )
+
+    def record_serial(self, serial: str, issuer: str, until: datetime) -> None:
+        """Publish to all nodes that a CA's CRL lists a serial number."""
+        self._shared.put(f"{_REVOKED_PREFIX}{serial}/{issuer}", str(to_unix_milliseconds(until)).encode())
 
     def may_be_signed_by(self, serial: str, issuer: str, authority: str) -> bool:
         """Return False if a revoked certificate is known to have another authority key identifier (base64url)."""

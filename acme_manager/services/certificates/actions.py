@@ -426,7 +426,7 @@ class CertificateService(CertificateReader):
             )
             raise InvalidRequest(f"{message}. {_NEW_KEY_ADVICE}", "csr")
         renewal = self._state.get_renewal_state(current)
-        if renewal.cause == REFUSED_KEY or (renewal.ari is not None and renewal.ari.revoked):
+        if renewal.cause == REFUSED_KEY or renewal.is_revoked:
             self.validate_csr_key(requested.csr)  # a leaked key may be the cause
             self.reject_revoked_key(requested.csr)  # or an administrator's revocation by serial number
         self._deps.issuers.get(requested.next_issuer)

@@ -17,6 +17,7 @@ from msgspec.structs import replace
 from acme_manager.domain.certificates.keys import find_limiting_issuer_expiry
 from acme_manager.domain.times import from_unix_milliseconds, to_unix_milliseconds
 from acme_manager.errors import AcmeDirectoryUnavailable, AcmeManagerError, StorageUnavailable
+from acme_manager.issuance.vault_pki import PkiIssuer
 from acme_manager.ports.issuance import Issuer
 from acme_manager.services.certificate_store.store import CertificateStore
 from acme_manager.services.issuers.health import IssuerHealthRegistry
@@ -74,6 +75,8 @@ class IssuerHealthChecker:
                 continue
             profile_counts, from_before, own_end = await self._scan_issuer_certificates(name, previous.new_ca_since)
             withdrawn = {profile: profile_counts[profile] for profile in previous.withdrawn if profile_counts[profile]}
+            if self._issuers.is_private_ca(name):  # the date was read from the CA
+                own_end = previous.own_end
             updated = replace(previous, withdrawn=withdrawn, from_before=from_before, own_end=own_end)
             if self._issuer_health.get(name) is previous:  # else it was checked meanwhile
                 self._issuer_health.put(name, updated)
@@ -105,6 +108,7 @@ class IssuerHealthChecker:
                     "own_end": own_end,
                     "withdrawn": withdrawn,
                 }
+                details |= await self._check_private_ca(issuer, own_end)
         except StorageUnavailable:
             self.blocked_by_storage = True  # which says nothing about the CA
             return
@@ -133,6 +137,17 @@ class IssuerHealthChecker:
                     reason=current.warning,
                     alerted_as=current.warning_key,
                 )
+
+    async def _check_private_ca(self, issuer: Issuer, shortened_to: datetime | None) -> dict[str, Any]:
+        """Return the fields of IssuerHealth that are read from a private CA itself; none for an ACME CA.
+
+        `shortened_to` is the expiry of the newest certificate, if a CA certificate has limited its lifetime.
+        """
+        status = await issuer.check_signing_ca() if isinstance(issuer, PkiIssuer) else None
+        if status is None:
+            return {}
+        should_warn = status.expires_soon or status.expires_at == shortened_to
+        return {"chain_defect": status.defect, "own_end": status.expires_at if should_warn else None}
 
     async def _scan_issuer_certificates(
         self, name: str, new_ca_since: datetime | None

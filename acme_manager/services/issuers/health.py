@@ -28,7 +28,8 @@ class IssuerHealth(msgspec.Struct, frozen=True, kw_only=True):
     """Profiles that the CA no longer offers, with the number of certificates that have them."""
     from_before: int = 0  # number of certificates from the CA that the issuer used before
     new_ca_since: datetime | None = None  # when the issuer began to use the current CA
-    own_end: datetime | None = None  # expiry of the CA's own certificate, once that limits new certificates
+    own_end: datetime | None = None  # expiry of the CA's own certificate, once that is near or limits new certificates
+    chain_defect: str = ""  # why clients reject the certificates that a private CA signs
 
     @property
     def ok(self) -> bool:
@@ -43,9 +44,13 @@ class IssuerHealth(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def warning_key(self) -> str:
         """The key of the runbook entry for the warning."""
+        if self.chain_defect:
+            return "CA chain"
         return "profile" if self.own_end is None else "CA expiry"
 
     def _iter_warnings(self) -> Iterator[str]:
+        if self.chain_defect:
+            yield self.chain_defect
         if self.own_end is not None:
             yield (
                 f"the CA's own certificate expires on {self.own_end:%-d %b %Y}, and no certificate that it issues is "

@@ -76,6 +76,7 @@ class ActiveOrder:
     open_orders: OpenOrders
     progress: IssuanceStepPublisher
     max_background_seconds: float  # how long the order may continue without its callers
+    current_chain: str = ""  # as in OrderRequest
     _timeout_scope: trio.CancelScope = attrs.field(factory=trio.CancelScope, init=False)
     _slot: AsyncExitStack = attrs.field(factory=AsyncExitStack, init=False)
     _stage: str = attrs.field(default="", init=False)
@@ -90,7 +91,7 @@ class ActiveOrder:
     @property
     def request(self) -> OrderRequest:
         """The request for that issuer, adjusted to its configured lifetime limits."""
-        request = self.record.request
+        request = attrs.evolve(self.record.request, current_chain=self.current_chain)
         config = self.settings.issuers.get(self.issuer)
         if config is None:
             return request

@@ -130,6 +130,7 @@ class IssuanceService:
                 open_orders=self.open_orders,
                 progress=self.progress,
                 max_background_seconds=self._max_background_seconds(current),
+                current_chain=f"{current.cert}\n{current.ca_issuer}" if current else "",
             )
             issued = await self._order_with_fallback(order)
             job.set_interim_response(None)
@@ -313,7 +314,7 @@ class IssuanceService:
             spooled_chain = self.spool.load(requested.id, placed.url)
             if spooled_chain and leaf_matches_csr_key(spooled_chain, record.csr):
                 await solver.remove_records(placed.traces)
-                await self._validate_spooled_chain(record, spooled_chain)
+                await self._validate_spooled_chain(order, spooled_chain)
                 return IssuedChain(spooled_chain, "")
         else:  # first, because hooks can be slow, and can refuse
             if isinstance(solver, Dns01Solver):
@@ -342,14 +343,21 @@ class IssuanceService:
                     await self.open_orders.delete_record(self.open_orders.get_record(requested.id))
                 raise
 
-    async def _validate_spooled_chain(self, record: OrderRecord, chain: str) -> None:
+    async def _validate_spooled_chain(self, order: ActiveOrder, chain: str) -> None:
         """Validate a certificate from the spool, which an earlier release may have left. Raises CertificateRejected."""
-        request = record.request
+        record = order.record
+        request = order.request
         issuer = record.ordered.issuer
         private_ca = self.deps.issuers.is_private_ca(issuer)
         try:
             validate_issued_certificate(
-                chain, request.csr, request.identifiers, replaces=request.replaces, private_ca=private_ca
+                chain,
+                request.csr,
+                request.identifiers,
+                self.deps.clock.now(),
+                replaces=request.replaces,
+                current_chain=request.current_chain,
+                private_ca=private_ca,
             )
         except CertificateRejected as rejection:
             with trio.move_on_after(_RECORD_DELETE_TIMEOUT_SECONDS, shield=True):

@@ -2,5 +2,6 @@
 
 A revoked certificate stays revoked. `revoker` returns only when the published CRL lists the certificate, and `recovery`
 revokes again what a restore has lost. `publication` reads what hosts get. `engine_ca` joins these parts for one engine,
-and `administration` has the use cases of the API and the UI.
+and `administration` has the use cases of the API and the UI. `signing_ca` and `revalidation` check that clients accept
+new and current certificates.
 """

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 from collections import Counter
-from collections.abc import Awaitable, Callable, Collection, Sequence
+from collections.abc import Callable, Collection, Hashable, Sequence
 from functools import partial
 
 import attrs
@@ -14,11 +14,10 @@ from msgspec.structs import replace
 
 from acme_manager.domain.bulk_operations.operation import normalize_serial
 from acme_manager.domain.certificates.certificate import Certificate, StoredCertificate
-from acme_manager.domain.certificates.client_validation import is_issued_by
 from acme_manager.domain.cluster import formats
 from acme_manager.domain.discovery.pem_files import iter_certificates_in_text
 from acme_manager.domain.private_ca.builtin import get_newest_root
-from acme_manager.domain.private_ca.ca_hierarchy import PrivateCaAuthority
+from acme_manager.domain.private_ca.ca_hierarchy import PrivateCaAuthority, find_root_certificates
 from acme_manager.domain.renewal.plan import get_validity_period
 from acme_manager.domain.text.name_lists import format_truncated_name_list
 from acme_manager.domain.times import format_utc_time
@@ -40,6 +39,7 @@ from acme_manager.services.private_ca.engine_ca import EnginePrivateCa
 from acme_manager.services.private_ca.publication import PublishedCaState, read_engine_certificate
 from acme_manager.services.private_ca.recovered_revocations import RecoveredRevocationHandler
 from acme_manager.services.private_ca.recovery import RestoredRevocations
+from acme_manager.services.private_ca.revalidation import CertificateRevalidator
 from acme_manager.services.private_ca.root_usage import RootUsageFinder, chains_only_to_root
 from acme_manager.services.revocation.revocation import RevocationService
 from acme_manager.services.revocation.revoked_keys import require_new_key
@@ -91,8 +91,9 @@ class PrivateCaService:
     _revocations: RevocationService
     _impact: ImpactAnalyzer
     _recovered_revocations: RecoveredRevocationHandler
-    _check_managed_certificates: Callable[[], None]  # schedules the renewal of certificates in a CRL
-    _set_up_built_in_ca: Callable[[], Awaitable[object]] | None = attrs.field(default=None, init=False)
+    _revalidator: CertificateRevalidator
+    _maintainer: BuiltinCaMaintainer | None = attrs.field(default=None, init=False)
+    _hierarchies: dict[str, Hashable] = attrs.field(factory=dict, init=False)  # as last seen, by engine
 
     def register_background_tasks(self, engines: Callable[[str], PkiEngine]) -> None:
         """Have the leader maintain the built-in CA and all CRLs, and have every node watch the CRLs."""
@@ -100,8 +101,11 @@ class PrivateCaService:
         set_up_now = WakeupEvent()
         reconcile_now = WakeupEvent()
         tasks.recheck_triggers += [set_up_now, reconcile_now]
-        self._set_up_built_in_ca = BuiltinCaMaintainer(self._deps, engines, after_set_up=reconcile_now.notify).run_once
-        tasks.on_leader.add_periodic_worker(_SET_UP_INTERVAL_SECONDS, "house CA", self._set_up_built_in_ca, set_up_now)
+        self._maintainer = BuiltinCaMaintainer(self._deps, engines, after_set_up=reconcile_now.notify)
+        tasks.on_leader.add_periodic_worker(_SET_UP_INTERVAL_SECONDS, "house CA", self._maintainer.run_once, set_up_now)
+        tasks.on_leader.add_periodic_worker(
+            _CRL_CHECK_INTERVAL_SECONDS, "private CA validation", self.revalidate, self._revalidator.check_now
+        )
         tasks.on_leader.add_periodic_worker(
             _RECONCILE_INTERVAL_SECONDS, "private CA revocations", self.reconcile, reconcile_now
         )
@@ -137,14 +141,35 @@ class PrivateCaService:
         totals = Counter[str]()
         for ca in dict.fromkeys(self._cas_by_issuer().values()):
             totals.update(await ca.reconcile())
+        self._revalidator.check_now.notify()
         return totals
+
+    async def revalidate(self) -> WorkerStats:
+        """Load a new intermediate of the built-in CA, and validate the current certificates of all private CAs."""
+        cas = self._cas_by_issuer()
+        if not cas:
+            return {}
+        await self._take_over.wait_until_loaded()
+        if self._maintainer:
+            await self._maintainer.apply_changes()
+        return await self._revalidator.run_once(cas)
 
     async def check_crl_readiness(self) -> HealthResults:
         """Return the parts `crl ENGINE` of `/ready`, for the engines that have a problem."""
         problems = {
             f"crl {ca.path}": await ca.check_crl_health() for ca in dict.fromkeys(self._cas_by_issuer().values())
         }
+        self._recheck_issuers_of_changed_cas()
         return {part: problem for part, problem in problems.items() if problem}
+
+    def _recheck_issuers_of_changed_cas(self) -> None:
+        for ca in dict.fromkeys(self._cas_by_issuer().values()):
+            if ca.last_published is None:
+                continue
+            hierarchy = ca.last_published.summarize_hierarchy(self._deps.clock.now())
+            if self._hierarchies.get(ca.path, hierarchy) != hierarchy:
+                self._deps.context.issuers_changed.notify()
+            self._hierarchies[ca.path] = hierarchy
 
     async def get_trust_bundle(self, issuer: str) -> TrustBundle:
         """Return the roots and CRLs for hosts. There is at least one root."""
@@ -246,7 +271,7 @@ class PrivateCaService:
             was_valid = await self._revocations.revoker.revoke(managed)
             if managed.certificate.csr and not managed.certificate.acme_account:
                 require_new_key(self._deps, managed.certificate, "an administrator has revoked the certificate")
-            self._check_managed_certificates()
+            self._revalidator.replace_revoked_now()
         return Revoked(serial=serial, subject=certificate.subject.rfc4514_string(), already_revoked=not was_valid)
 
     async def _find_managed_record(self, certificate: x509.Certificate) -> StoredCertificate | None:
@@ -271,7 +296,7 @@ class PrivateCaService:
         await self._deps.ring.confirm_leadership()
         result = await ca.restore_from(crl, self._recovered_revocations.block_keys_and_hold_names)
         if result.restored:
-            self._check_managed_certificates()
+            self._revalidator.replace_revoked_now()
         return result
 
     async def add_root(self, issuer: str) -> None:
@@ -333,16 +358,19 @@ class PrivateCaService:
         return normalized
 
     async def _publish_roots(self, ca: EnginePrivateCa) -> None:
-        if ca.built_in and self._set_up_built_in_ca:
-            await self._set_up_built_in_ca()
+        if ca.built_in and self._maintainer:
+            await self._maintainer.run_once()
         await ca.records.announce_change()
+        self._revalidator.check_now.notify()
 
     async def _require_newer_root(self, published: PublishedCaState, root: PrivateCaAuthority) -> None:
         """Raise Conflict unless the built-in CA can go on signing under its newest root."""
         bundle, _ = await builtin_ca_record(self._deps.storage, self._deps.certificate_prefix).get()
         newest = get_newest_root(bundle or "")
         intermediates = [authority.certificate for authority in published.crl_signers if not authority.is_root]
-        if newest == root.certificate or not any(is_issued_by(signer, newest) for signer in intermediates):
+        cas = [authority.certificate for authority in published.authorities]
+        can_sign = any(newest in find_root_certificates(signer, cas) for signer in intermediates)
+        if newest == root.certificate or not can_sign:
             raise Conflict(
                 f"the private CA can't issue certificates without {root.name}. Create a new root first, then retire "
                 "the old root"

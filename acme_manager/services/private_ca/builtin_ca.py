@@ -17,8 +17,10 @@ from cryptography import x509
 
 from acme_manager.config.model import VAULT_PKI
 from acme_manager.domain.access.token import is_credential_expiring_soon
+from acme_manager.domain.cluster import formats
 from acme_manager.domain.private_ca.builtin import (
     add_new_root_to_bundle,
+    has_policy_ca,
     import_signed_intermediate,
     prepare_intermediate_csr,
     rotate_ca_bundle_if_due,
@@ -26,14 +28,15 @@ from acme_manager.domain.private_ca.builtin import (
     split_ca_bundle,
 )
 from acme_manager.domain.private_ca.offline_root import validate_offline_root_import
-from acme_manager.errors import IssuanceFailed
+from acme_manager.errors import Conflict, IssuanceFailed
 from acme_manager.ports.storage import Storage
+from acme_manager.ring.storage_guard.identity import identity_from_json
 from acme_manager.services.issuers.private_ca_roles import set_distribution_point, write_roles
 from acme_manager.services.private_ca.records import PrivateCaRecords
 from acme_manager.services.runtime.background_tasks import WorkerStats
 from acme_manager.services.runtime.dependencies import NodeDeps
 from acme_manager.services.runtime.readiness import HealthResults
-from acme_manager.storage.keys import PRIVATE_CA
+from acme_manager.storage.keys import IDENTITY, PRIVATE_CA
 from acme_manager.storage.pki import PkiEngine
 from acme_manager.storage.records import RecordStore
 
@@ -51,6 +54,7 @@ class BuiltinCaMaintainer:
     _get_engine: Callable[[str], PkiEngine]
     _after_set_up: Callable[[], None] = lambda: None
     _lock: trio.Lock = attrs.field(factory=trio.Lock, init=False)
+    _last_run: tuple[str, str] | None = attrs.field(default=None, init=False)  # the bundle and its signer
     _applied_settings: dict[str, tuple[str, ...]] = attrs.field(factory=dict, init=False)
     """By engine: the CA bundle, the signing intermediate, the base URL of CRLs, and the signer's ID."""
 
@@ -58,6 +62,20 @@ class BuiltinCaMaintainer:
         """Create the CA certificates that are missing or will soon be needed, and configure the engines."""
         async with self._lock:  # an administrator's change of the roots starts a run, too
             return await self._update_ca_and_engines()
+
+    async def apply_changes(self) -> None:
+        """Run early if `storage ca-signed` has changed the CA since the last run, or another intermediate is due."""
+        if self._last_run is None:
+            return
+        bundle, _ = await builtin_ca_record(self._deps.storage, self._deps.certificate_prefix).get()
+        if bundle and (bundle, await self._select_signer(bundle)) != self._last_run:
+            await self.run_once()
+
+    async def _select_signer(self, bundle: str) -> str:
+        """Return the intermediate that signs now; empty if the offline root has yet to sign the first intermediate."""
+        if not split_ca_bundle(bundle):
+            return ""
+        return select_signing_intermediate(bundle, self._deps.clock.now(), await self._ca_records.list_retired_roots())
 
     @property
     def _ca_records(self) -> PrivateCaRecords:
@@ -78,9 +96,10 @@ class BuiltinCaMaintainer:
                 "created a new root or intermediate certificate for the private CA",
                 certificates=len(split_ca_bundle(bundle)),
             )
-        if not split_ca_bundle(bundle):  # the offline root has yet to sign
+        signing_pem = await self._select_signer(bundle)
+        if not signing_pem:
+            self._last_run = bundle, signing_pem
             return {"certificates": 0}
-        signing_pem = select_signing_intermediate(bundle, now, await self._ca_records.list_retired_roots())
         for engine in map(self._get_engine, sorted(engine_paths)):
             if self._applied_settings.get(engine.path) == (
                 bundle,
@@ -92,6 +111,7 @@ class BuiltinCaMaintainer:
                 continue
             issuer_id = await self._configure_engine(engine, bundle, signing_pem, config.crl_base_url)
             self._applied_settings[engine.path] = bundle, signing_pem, config.crl_base_url, issuer_id
+        self._last_run = bundle, signing_pem
         return {"certificates": len(split_ca_bundle(bundle))}
 
     async def _write_roles(self, engine: PkiEngine) -> None:
@@ -135,13 +155,24 @@ async def create_intermediate_csr(storage: Storage, prefix: str) -> str:
     return request
 
 
-async def import_from_offline_root(storage: Storage, prefix: str, signed: str, now: datetime) -> Sequence[str]:
-    """Store an intermediate or a CRL from an offline root (PEM), and return warnings. Raises InvalidRequest."""
+async def import_from_offline_root(
+    storage: Storage, prefix: str, signed: str, now: datetime, *, dry_run: bool = False
+) -> Sequence[str]:
+    """Store an intermediate or a CRL from an offline CA (PEM), and return warnings. Raises InvalidRequest, Conflict."""
     records = builtin_ca_record(storage, prefix)
     stored_bundle, version = await records.get()
     warnings = validate_offline_root_import(stored_bundle or "", signed, now)
-    await records.put(import_signed_intermediate(stored_bundle or "", signed), expected=version)
-    await PrivateCaRecords(storage, prefix).announce_change()
+    bundle = import_signed_intermediate(stored_bundle or "", signed)
+    if has_policy_ca(bundle):
+        identity = (await storage.get(IDENTITY.build_path(prefix))).value
+        if identity is not None and identity_from_json(identity).format < formats.POLICY_CAS:
+            raise Conflict(
+                "an intermediate below a policy CA needs this release on all nodes: upgrade all nodes, then import "
+                "the file again"
+            )
+    if not dry_run:
+        await records.put(bundle, expected=version)
+        await PrivateCaRecords(storage, prefix).announce_change()
     return warnings
 
 

@@ -2,23 +2,26 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 
 import trio
 from cryptography import x509
 
+from acme_manager.domain.certificates.client_validation import UNKNOWN_ROOTS, TrustStore, validate_as_client
 from acme_manager.domain.times import format_utc_time
-from acme_manager.errors import Conflict, IssuanceFailed, Unavailable
-from acme_manager.issuance.pki_engine import PkiEngineApi
+from acme_manager.errors import AcmeManagerError, Conflict, IssuanceFailed, Unavailable
+from acme_manager.issuance.pki_engine import PkiEngineApi, SigningCaStatus
 from acme_manager.ports.clock import Clock
 from acme_manager.ports.issuance import TrustBundle
 from acme_manager.services.private_ca.publication import CaPublicationReader, PublishedCaState
 from acme_manager.services.private_ca.records import PrivateCaRecords
 from acme_manager.services.private_ca.recovery import BeforeRevoking, RestoredRevocations, RevocationRecovery
 from acme_manager.services.private_ca.revoker import PrivateCaRevoker
+from acme_manager.services.private_ca.signing_ca import evaluate_signing_ca, validate_successors
 
 _ALERT_AT_LIFETIME_FRACTION_LEFT = 0.4  # a CRL should have been rebuilt at one half
+_TRUST_STORE_TIMEOUT_SECONDS = 20.0
 _LOST_ALERT_SECONDS = 3600.0  # agents send their CRL again at each run
 
 
@@ -63,6 +66,32 @@ class EnginePrivateCa:
     async def fetch_trust_bundle(self) -> TrustBundle:
         """Return the roots and the complete CRLs in PEM. Raises Unavailable and IssuanceFailed."""
         return (await self.read_published()).trust
+
+    async def read_trust_store(self, chain: Sequence[x509.Certificate]) -> TrustStore:
+        """Return the roots and revocations against which to validate the chain of a signing CA.
+
+        Every order calls this, so the engine is asked only if the last known state rejects the chain. If that fails,
+        the roots count as unknown: a CRL that can't be built must not stop renewals.
+        """
+        known = self._publication.last_read
+        if known and not validate_as_client(chain, self._clock.now(), trust=known.trust_store).defects:
+            return known.trust_store
+        with suppress(AcmeManagerError), trio.move_on_after(_TRUST_STORE_TIMEOUT_SECONDS):
+            return (await self._publication.read()).trust_store
+        return UNKNOWN_ROOTS
+
+    async def check_signing_ca(self, chain: Sequence[x509.Certificate]) -> SigningCaStatus:
+        """Validate the chain that the engine sends with new certificates."""
+        now = self._clock.now()
+        verdict = validate_as_client(chain, now, trust=await self.read_trust_store(chain))
+        published = self.last_published
+        successors = validate_successors(chain[0], published, now) if self.built_in and published else ()
+        return evaluate_signing_ca(verdict, successors, self.path, now)
+
+    @property
+    def last_published(self) -> PublishedCaState | None:
+        """The state that this node has last read, whose CRLs may be incomplete."""
+        return self._publication.last_read
 
     async def revoke_certificate(self, certificate: x509.Certificate) -> bool:
         """Revoke a certificate, and return whether it was valid until then. Raises Unavailable and IssuanceFailed."""

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Hashable, Mapping, Sequence
 from contextlib import suppress
 from datetime import datetime, timedelta
 
@@ -11,9 +11,20 @@ import trio
 from cryptography import x509
 from msgspec.structs import replace
 
-from acme_manager.domain.certificates.client_validation import is_issued_by
+from acme_manager.domain.certificates.client_validation import (
+    UNKNOWN_ROOTS,
+    ClientVerdict,
+    TrustStore,
+    is_issued_by,
+    validate_as_client,
+)
 from acme_manager.domain.private_ca.builtin import can_sign_crls
-from acme_manager.domain.private_ca.ca_hierarchy import PrivateCaAuthority, SignedCrl, certificate_to_pem
+from acme_manager.domain.private_ca.ca_hierarchy import (
+    PrivateCaAuthority,
+    SignedCrl,
+    certificate_to_pem,
+    read_revoked_serials,
+)
 from acme_manager.domain.private_ca.retired_root import RetiredRoot
 from acme_manager.errors import AccountRefused, IssuanceFailed, StorageUnavailable, Unavailable
 from acme_manager.issuance.pki_engine import PkiEngineApi, format_serial_number
@@ -33,6 +44,19 @@ class PublishedCaState(msgspec.Struct, frozen=True, kw_only=True):
 
     authorities: Sequence[PrivateCaAuthority]
     trust: TrustBundle
+    trust_store: TrustStore = UNKNOWN_ROOTS  # of a client that has installed `trust`
+
+    def validate_ca(self, ca: x509.Certificate, now: datetime) -> ClientVerdict:
+        """Validate a CA certificate, with all CAs of the engine as its chain."""
+        chain = [ca, *(authority.certificate for authority in self.authorities)]
+        return validate_as_client(chain, now, trust=self.trust_store)
+
+    def summarize_hierarchy(self, now: datetime) -> Hashable:
+        """Return a value that changes when a CA is added, removed, retired or revoked, expires, or starts to sign."""
+        return frozenset(
+            (ca.certificate, ca.is_default, ca.retired, *self.validate_ca(ca.certificate, now).defects)
+            for ca in self.authorities
+        )
 
     @property
     def crl_signers(self) -> list[PrivateCaAuthority]:
@@ -89,6 +113,11 @@ class CaPublicationReader:
         """Why the engine has failed to rebuild its CRLs; empty after a rebuild has succeeded."""
         self.merge_error = ""
         """Why the engine has failed to merge the additions into a CRL."""
+
+    @property
+    def last_read(self) -> PublishedCaState | None:
+        """The result of the last successful `read`. Each node reads once a minute."""
+        return self._cached
 
     async def rebuild_crls(self) -> None:
         """Have the engine rebuild its CRLs. Lacking the permission is no error here: the engine may auto-rebuild."""
@@ -149,13 +178,16 @@ class CaPublicationReader:
             for ca in authorities
         ]
         roots = dict.fromkeys(certificate_to_pem(ca.certificate) for ca in authorities if ca.is_root and not ca.retired)
-        pems = [*await self._records.list_offline_root_crls(), *(crl.pem for crl in merged.values())]
+        offline_crls = await self._records.list_offline_root_crls()
+        pems = [*offline_crls, *(crl.pem for crl in merged.values())]
         trust = TrustBundle(
             roots="".join(roots),
             revoked="".join(f"{pem}\n" for pem in pems),
             retired_roots=await self._list_retired_roots(authorities),
         )
-        return PublishedCaState(authorities=authorities, trust=trust)
+        return PublishedCaState(
+            authorities=authorities, trust=trust, trust_store=_build_trust_store(authorities, offline_crls)
+        )
 
     async def _list_retired_roots(self, authorities: Sequence[PrivateCaAuthority]) -> tuple[RetiredRoot, ...]:
         retired = [
@@ -239,6 +271,18 @@ class CaPublicationReader:
         except IssuanceFailed as error:
             self.merge_error = str(error)
             raise
+
+
+def _build_trust_store(authorities: Sequence[PrivateCaAuthority], offline_crls: Sequence[str]) -> TrustStore:
+    """Return what clients know. If the engine has no root at all, they have got their roots from elsewhere."""
+    roots = [ca for ca in authorities if ca.is_root]
+    revoked_serials = read_revoked_serials(offline_crls, [ca.certificate for ca in authorities])
+    revoked_serials |= {ca.certificate: ca.crl.serials for ca in authorities if ca.crl}
+    return TrustStore(
+        [root.certificate for root in roots if not root.retired] if roots else None,
+        revoked_serials=revoked_serials,
+        retired_roots=[root.certificate for root in roots if root.retired],
+    )
 
 
 class EngineCertificate(msgspec.Struct, frozen=True, kw_only=True):

@@ -11,7 +11,9 @@ from typing import Generic, TypeVar
 import msgspec
 from cryptography import x509
 
-from acme_manager.domain.private_ca.ca_hierarchy import certificate_to_pem, is_crl_signed_by
+from acme_manager.domain.certificates.keys import encode_public_key_info
+from acme_manager.domain.private_ca.builtin import split_ca_bundle
+from acme_manager.domain.private_ca.ca_hierarchy import certificate_to_pem, find_root_certificates, is_crl_signed_by
 from acme_manager.domain.private_ca.crl_bundle import CRL_PEM_BLOCK
 from acme_manager.errors import StaleVersion
 from acme_manager.ports.storage import Storage
@@ -181,13 +183,24 @@ class PrivateCaRecords:
             await self._lost.put(_Fingerprints((*earlier, fingerprint)), expected=version)
 
     async def list_offline_root_crls(self) -> list[str]:
-        """Return the CRLs (PEM) that `storage ca-signed` has imported, without those of retired roots."""
+        """Return the CRLs (PEM) that `storage ca-signed` has imported, without those of and below retired roots."""
         record, _ = await self._built_in_ca.get()
-        crls = CRL_PEM_BLOCK.findall(record.pem if record else "")
-        retired = await self.list_retired_roots() if crls else []
-        return [pem.strip() for pem in crls if not _is_crl_of_any_root(pem, retired)]
+        bundle = record.pem if record else ""
+        crls = CRL_PEM_BLOCK.findall(bundle)
+        retired_roots = set(await self.list_retired_roots() if crls else ())
+        retired = [*retired_roots, *_list_cas_only_below(retired_roots, bundle)]
+        return [pem.strip() for pem in crls if not _is_crl_of_any(pem, retired)]
 
 
-def _is_crl_of_any_root(pem: str, roots: Sequence[x509.Certificate]) -> bool:
+def _list_cas_only_below(roots: set[x509.Certificate], bundle: str) -> list[x509.Certificate]:
+    """Return the CAs of a bundle that chain only to these roots, also through other certificates for their keys."""
+    if not roots:
+        return []
+    cas = [x509.load_pem_x509_certificate(pem.encode()) for pem in split_ca_bundle(bundle)]
+    keys_in_use = {encode_public_key_info(ca) for ca in cas if not find_root_certificates(ca, cas) <= roots}
+    return [ca for ca in cas if encode_public_key_info(ca) not in keys_in_use]
+
+
+def _is_crl_of_any(pem: str, cas: Sequence[x509.Certificate]) -> bool:
     crl = x509.load_pem_x509_crl(pem.encode())
-    return any(is_crl_signed_by(crl, root) for root in roots)
+    return any(is_crl_signed_by(crl, ca) for ca in cas)

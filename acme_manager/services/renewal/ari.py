@@ -4,8 +4,7 @@ from __future__ import annotations
 
 import logging
 from collections import defaultdict
-from collections.abc import Awaitable, Callable, Collection, Iterator, Mapping
-from contextlib import suppress
+from collections.abc import Awaitable, Callable, Collection, Iterator, Mapping, Sequence
 from datetime import datetime, timedelta
 from functools import partial
 from typing import Any, cast
@@ -20,12 +19,11 @@ from msgspec.structs import replace
 from prometheus_client import CollectorRegistry, Counter
 
 from acme_manager.config.model import VAULT_PKI, IssuerConfig
-from acme_manager.domain.bulk_operations.operation import normalize_serial
 from acme_manager.domain.certificates.certificate import Certificate, StoredCertificate
 from acme_manager.domain.certificates.chain import describe_chain
 from acme_manager.domain.certificates.keys import compute_ari_certificate_id, encode_public_key_info
 from acme_manager.domain.clock_skew import should_wait_until
-from acme_manager.domain.private_ca.crl_bundle import CRL_PEM_BLOCK, parse_crl_bundle
+from acme_manager.domain.private_ca.crl_bundle import CRL_PEM_BLOCK
 from acme_manager.domain.renewal.plan import (
     AriRenewalWindow,
     RenewalState,
@@ -49,7 +47,7 @@ from acme_manager.services.runtime.queues import PerIssuerWorkQueue
 from acme_manager.services.state.state import ClusterState
 from acme_manager.services.state.tables import SharedMapRecords
 from acme_manager.util.backoff import Backoff
-from acme_manager.util.concurrency import WakeupEvent, run_in_thread_if
+from acme_manager.util.concurrency import CooperativeIterator, run_in_thread_if
 
 _log = structlog.get_logger(__name__)
 
@@ -297,7 +295,6 @@ class AriPoller:
 
 
 _CRL_CHECK_INTERVAL_SECONDS = 86400.0
-_EARLY_CHECK_DELAYS_SECONDS = (15.0, 45.0, 240.0)  # after a restore, the CRL takes a while to return
 _INITIAL_CRL_CHECK_DELAY_SECONDS = 3600.0  # a new leader has more urgent work to do first
 _MAX_INLINE_CRL_BYTES = 100_000  # parsed in a few milliseconds; larger CRLs go to a thread
 _GOOD = "good"
@@ -323,7 +320,8 @@ class _CrlSource(msgspec.Struct, frozen=True):
 class CrlRevocationChecker:
     """Checks the CRLs of CAs without ARI once a day, and schedules the renewal of revoked certificates.
 
-    A CRL that can't be fetched or has expired is ignored until the next day.
+    A CRL that can't be fetched or has expired is ignored until the next day. Revocations by private CAs are noticed
+    sooner, by private_ca/revalidation.py.
     """
 
     deps: NodeDeps
@@ -331,7 +329,6 @@ class CrlRevocationChecker:
     revoked: RevokedSerials
     result_counter: Counter
     fetch: CrlFetcher = fetch_crl
-    check_now: WakeupEvent = attrs.field(factory=WakeupEvent)
 
     @staticmethod
     def create_result_counter(registry: CollectorRegistry) -> Counter:
@@ -345,43 +342,20 @@ class CrlRevocationChecker:
     async def __call__(self) -> None:
         """Check the CRLs at intervals. Never returns."""
         initialize_counter_labels(self.result_counter, self.deps.issuers.names(), _RESULTS)
-        with trio.move_on_after(_INITIAL_CRL_CHECK_DELAY_SECONDS):
-            await self._wait_until_check_needed()
+        await trio.sleep(_INITIAL_CRL_CHECK_DELAY_SECONDS)
         await self.deps.tasks.on_leader.make_periodic_loop(
-            _CRL_CHECK_INTERVAL_SECONDS, "revocation lists", self.run_once, self.check_now
+            _CRL_CHECK_INTERVAL_SECONDS, "revocation lists", self.run_once
         )()
 
-    async def _wait_until_check_needed(self) -> None:
-        """Return once a check is requested, or a private CA has revoked a current certificate, as after a restore."""
-        for delay in _EARLY_CHECK_DELAYS_SECONDS:
-            with trio.move_on_after(delay):
-                await self.check_now.wait()
-                return
-            if await self._private_crl_lists_current_certificate():
-                return
-        await self.check_now.wait()
-
-    async def _private_crl_lists_current_certificate(self) -> bool:
-        """Compare only serial numbers, which needs no certificate from storage."""
-        serials: dict[str, set[str]] = {}
-        for name in filter(self.deps.issuers.is_private_ca, self.deps.issuers.names()):
-            with suppress(AcmeManagerError, ValueError):  # the issuer's health check reports that
-                trust = await self.deps.issuers.get(name).fetch_trust_bundle()
-                if trust:
-                    serials[name] = await run_in_thread_if(
-                        len(trust.revoked) > _MAX_INLINE_CRL_BYTES, _parse_crl_serials, trust.revoked
-                    )
-        if any(serials.values()):
-            async for certificate in self.deps.state.certificates.iter_records_cooperatively():
-                is_listed = normalize_serial(certificate.serial) in serials.get(certificate.actual_issuer, ())
-                if is_listed and self._may_be_revoked(certificate):
-                    return True
-        return False
-
     async def run_once(self) -> WorkerStats:
-        """Fetch each CRL once, and look up all its certificates. Raises StorageUnavailable, StorageDenied."""
+        """Check all certificates. Raises StorageUnavailable, StorageDenied."""
+        records = self.deps.state.certificates.iter_records_cooperatively()
+        return await self.check_certificates([certificate async for certificate in records])
+
+    async def check_certificates(self, records: Sequence[Certificate]) -> WorkerStats:
+        """Fetch each CRL once, and look up its certificates. Raises StorageUnavailable, StorageDenied."""
         counts = dict.fromkeys(_RESULTS, 0)
-        for source, certificates in (await self._group_certificates_by_crl()).items():
+        for source, certificates in (await self._group_certificates_by_crl(records)).items():
             revocations = await self._find_revocations_in_crl(source, certificates)
             for serial, certificate in certificates.items():
                 if revocations is None:
@@ -396,12 +370,12 @@ class CrlRevocationChecker:
                     await self._schedule_replacement(certificate, revocations[serial])
         return counts
 
-    async def _group_certificates_by_crl(self) -> Mapping[_CrlSource, Mapping[int, Certificate]]:
+    async def _group_certificates_by_crl(
+        self, records: Sequence[Certificate]
+    ) -> Mapping[_CrlSource, Mapping[int, Certificate]]:
         """Return the certificates to check, by CRL source and serial number."""
         candidates = [
-            certificate
-            async for certificate in self.deps.state.certificates.iter_records_cooperatively()
-            if self._may_be_revoked(certificate)
+            certificate async for certificate in CooperativeIterator(records) if self.may_be_revoked(certificate)
         ]
         issuers_without_ari = {
             name
@@ -420,7 +394,7 @@ class CrlRevocationChecker:
                         by_source[source][serial] = certificate
         return by_source
 
-    def _may_be_revoked(self, certificate: Certificate) -> bool:
+    def may_be_revoked(self, certificate: Certificate) -> bool:
         """Return True if the CA may have revoked a certificate unnoticed. Our own revocations are deleted or marked."""
         validity = get_validity_period(certificate)
         now = self.deps.clock.now()
@@ -489,6 +463,7 @@ class CrlRevocationChecker:
             revoked=revoked_at,
             leaked=revocation.key_compromised,
         )
+        self.revoked.record_revocation(stored)  # hosts may still serve the certificate after its renewal
         if revocation.key_compromised:
             self.revoked.record_leaked_key(stored)
         suggestion = AriRenewalWindow(start=revoked_at, end=revoked_at + timedelta(seconds=1), revoked=True)
@@ -497,10 +472,6 @@ class CrlRevocationChecker:
         )
         if self.deps.issuers.is_private_ca(issuer) and current.csr and not current.acme_account:
             require_new_key(self.deps, current, "the private CA has revoked the certificate")
-
-
-def _parse_crl_serials(crls: str) -> set[str]:
-    return {f"{serial:x}" for crl in parse_crl_bundle(crls) for serial in crl.read_revoked_serials()}
 
 
 def _iter_crl_sources(stored: StoredCertificate) -> Iterator[tuple[_CrlSource, int]]:

@@ -15,7 +15,6 @@ from acme_manager.services.renewal.plans import RenewalPlanner
 from acme_manager.services.renewal.renewals import RenewalMetrics, RenewalScheduler
 from acme_manager.services.runtime.background_tasks import wrap_loop_in_context
 from acme_manager.services.runtime.dependencies import NodeDeps
-from acme_manager.util.concurrency import WakeupEvent
 
 
 @attrs.frozen(kw_only=True, eq=False, repr=False)
@@ -24,7 +23,7 @@ class RenewalServices:
 
     plans: RenewalPlanner
     scheduler: RenewalScheduler
-    check_crls: WakeupEvent  # makes the leader check the CRLs now, and renew revoked certificates
+    crls: CrlRevocationChecker
 
 
 def build_renewal_services(
@@ -57,4 +56,4 @@ def build_renewal_services(
     crl_worker = CrlRevocationChecker(deps=deps, store=store, revoked=revoked, result_counter=results)
     renewal_worker = tasks.on_leader.make_periodic_loop(interval, "renewal", renewals.run_once, renewals.wakeup)
     tasks.on_leader.add_loops(wrap_loop_in_context(renewals.leadership_term, renewal_worker), crl_worker)
-    return RenewalServices(plans=plans, scheduler=renewals, check_crls=crl_worker.check_now)
+    return RenewalServices(plans=plans, scheduler=renewals, crls=crl_worker)

@@ -16,6 +16,7 @@ from prometheus_client import CollectorRegistry
 from structlog.testing import capture_logs
 
 from acme_manager.config.model import VAULT_PKI, IssuerConfig
+from acme_manager.domain.certificates.client_validation import UNKNOWN_ROOTS
 from acme_manager.domain.certificates.keys import KeyType, create_csr, generate_private_key, identifier_to_general_name
 from acme_manager.domain.certificates.names import parse_san
 from acme_manager.errors import IssuanceFailed
@@ -30,7 +31,9 @@ NAME = x509.Name([])
 
 def issuer_of(engine: AsyncMock) -> PkiIssuer:
     config = IssuerConfig(name="house", type=VAULT_PKI, role="clients")
-    return PkiIssuer(config, engine, IssuanceMetrics.for_registry(CollectorRegistry()), SystemClock(), AsyncMock())
+    ca = AsyncMock()
+    ca.read_trust_store.return_value = UNKNOWN_ROOTS
+    return PkiIssuer(config, engine, IssuanceMetrics.for_registry(CollectorRegistry()), SystemClock(), ca)
 
 
 async def test_revoking_unreadable_certificate_fails_without_engine_request() -> None:

@@ -2,19 +2,23 @@
 
 from __future__ import annotations
 
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
 
 import pytest
 from cryptography import x509
 from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.serialization import Encoding
 
+from acme_manager.domain.certificates.client_validation import TrustStore
 from acme_manager.domain.certificates.keys import KeyType, create_csr, generate_private_key
 from acme_manager.domain.certificates.names import parse_san
 from acme_manager.domain.certificates.validation import list_unrequested_identities, validate_issued_certificate
 from acme_manager.errors import CertificateRejected
+from tests.fakes.hierarchy import LEAF_KEY, make_ca, to_pem
 
-KEY = generate_private_key(KeyType.EC256)
+KEY = LEAF_KEY
+NOW = datetime(2026, 6, 1, tzinfo=UTC)
+DAY = timedelta(days=1)
 NAMES = parse_san("a.example.com")
 
 
@@ -30,7 +34,7 @@ def certificate(subject="", *names, key=KEY, extension=None):
 
 
 def validate(chain, names=NAMES, **options):
-    return validate_issued_certificate(chain, create_csr(KEY, names), names, **options)
+    return validate_issued_certificate(chain, create_csr(KEY, names), names, NOW, **options)
 
 
 @pytest.mark.parametrize("private_ca", [True, False])
@@ -85,3 +89,31 @@ def test_edit_may_keep_but_not_add_a_name_outside_name_constraints(private_ca):
     with pytest.raises(CertificateRejected, match=r"nameConstraints do not permit a.example.org") as rejection:
         validate(chain, names, replaces=certificate("", "a.example.com"), private_ca=private_ca)
     assert not rejection.value.ca_at_fault
+
+
+ROOT = make_ca("Root")
+
+
+def issue_chain(ca, **dates):
+    return to_pem(ca.issue("a.example.com", **dates), ca.certificate)
+
+
+@pytest.mark.parametrize("private_ca", [True, False])
+@pytest.mark.parametrize(
+    ("chain", "reason"),
+    [
+        (issue_chain(ROOT, end=NOW - DAY), "the certificate expired"),
+        (issue_chain(ROOT, start=NOW + DAY), "is not valid before"),
+        (issue_chain(make_ca("Old", ROOT, end=NOW - DAY)), "'CN=Old' expired"),
+        (issue_chain(make_ca("Issuing", make_ca("Policy", ROOT))), "'CN=Policy' is neither in the chain"),
+    ],
+    ids=["expired", "early", "expired CA", "incomplete"],
+)
+def test_unusable_certificate_never_replaces_a_working_certificate(chain, reason, private_ca):
+    options = {"trust": TrustStore([ROOT.certificate]), "private_ca": private_ca}
+    for working in (issue_chain(ROOT), issue_chain(make_ca("Another issuer's root"))):
+        with pytest.raises(CertificateRejected, match=reason):
+            validate(chain, current_chain=working, **options)
+    for not_working in ("", chain, issue_chain(ROOT, end=NOW - DAY)):
+        (tolerated,) = validate(chain, current_chain=not_working, **options)
+        assert reason in tolerated

@@ -148,3 +148,14 @@ async def test_crl_is_skipped_with_ari_or_for_an_already_reported_revocation() -
         renewing.world.state.publish_certificate(replace(stored.certificate, revoked_at=1))
         await crls.run_once()
         assert fetched == []
+
+
+async def test_revoked_certificate_is_due_although_it_has_just_been_renewed() -> None:
+    async with open_renewing() as renewing:
+        renewing.ca.crl_url = URL
+        certificates = renewing.world.certificates
+        first = await certificates.request(ALICE, certificate_params())
+        renewed = await certificates.renew(first.certificate.id, "test")
+        await worker(renewing, lambda: renewing.ca.crl(renewed.cert), []).run_once()
+        now = renewing.world.base.clock.now()
+        assert renewing.plans.plan_renewal(renewed.certificate, now).due < now + timedelta(minutes=1)

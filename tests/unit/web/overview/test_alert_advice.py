@@ -146,6 +146,9 @@ async def test_advice_for_a_failed_issuer_check_depends_on_the_error_and_the_iss
             assert for_owner.detail == f"{str(error)[0].upper()}{str(error)[1:]}. {get_runbook_entry(key).user_advice}"
             async with view.expect_alert(key, issuer):
                 findings.record_check(issuer, None)
+        findings.record_check("test", None, chain_defect="the root 'CN=Old' is retired")
+        async with view.expect_alert("CA chain", "test"):
+            findings.record_check("test", None)
         findings.record_check("test", None, own_end=NOW)
         async with view.expect_alert("CA expiry", "test"):
             findings.record_check("test", None)

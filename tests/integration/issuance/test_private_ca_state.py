@@ -1,0 +1,169 @@
+"""The state of a private CA is read from a real PKI engine, and certificates are validated against that state."""
+
+from __future__ import annotations
+
+from contextlib import asynccontextmanager
+from datetime import timedelta
+
+import pytest
+
+from acme_manager.domain.certificates.certificate import CertificateId
+from acme_manager.domain.certificates.keys import key_to_pem, read_private_key
+from acme_manager.domain.cluster import formats
+from acme_manager.domain.private_ca.crl_bundle import parse_crl_bundle
+from acme_manager.errors import CertificateRejected, Conflict
+from acme_manager.ring.storage_guard.identity import StorageIdentity, identity_to_json
+from acme_manager.services.health.issuers import IssuerHealthChecker
+from acme_manager.services.private_ca import revalidation
+from acme_manager.services.private_ca.builtin_ca import (
+    builtin_ca_record,
+    create_intermediate_csr,
+    import_from_offline_root,
+)
+from acme_manager.storage.keys import IDENTITY
+from acme_manager.util.clock import SystemClock
+from acme_manager.util.concurrency import WakeupEvent
+from tests.fakes.hierarchy import make_ca, to_pem
+from tests.integration.issuance.pki_site import OPEN_ROLE
+from tests.integration.issuance.private_ca_nodes import ShiftedClock, open_ca_node
+from tests.integration.site import case
+from tests.integration.storage.roles import make_role, set_policy
+from tests.parts.mutual_tls import CLIENT_ISSUER
+from tests.parts.openbao import openbao
+
+POLICY = """
+path "pki/*" { capabilities = ["create", "read", "update", "list"] }
+path "sys/mounts/pki" { capabilities = ["create", "update"] }
+"""
+WORKER = CertificateId("alice", CLIENT_ISSUER, "worker")
+DAY = timedelta(days=1)
+
+
+@asynccontextmanager
+async def open_node(folder, *, built_in=False):
+    async with openbao(folder) as bao:
+        await set_policy(bao, "pki", POLICY)
+        login = await make_role(bao, token_policies=["shipped", "pki"])
+        async with open_ca_node(login, ShiftedClock(), built_in=built_in) as node:
+            yield bao, node
+
+
+async def run_checks(node):
+    """Run the periodic checks, and return the issuer's warning."""
+    world = node.api.world
+    await node.api.services.private_cas.revalidate()
+    await IssuerHealthChecker(
+        world.base.issuers, world.issuer_health, world.issuing.store, WakeupEvent()
+    ).check_all_issuers()
+    health = world.issuer_health.get(CLIENT_ISSUER)
+    assert health.ok, health.error
+    return health.warning
+
+
+def get_renewal_state(node):
+    state = node.api.world.state
+    return state.get_renewal_state(state.certificates.get(WORKER.key))
+
+
+async def import_ca(bao, ca, *, signs=False):
+    pem = to_pem(ca.certificate) + (key_to_pem(ca.key) if signs else "")
+    (issuer_id,) = (await bao.api("POST", "pki/issuers/import/bundle", {"pem_bundle": pem}))["data"]["imported_issuers"]
+    if signs:
+        await bao.api("POST", "pki/config/issuers", {"default": issuer_id})
+    return issuer_id
+
+
+async def test_changes_made_directly_in_the_engine_are_noticed(tmp_path, monkeypatch):
+    monkeypatch.setattr(revalidation, "_OWN_REVOCATION_SECONDS", 0)
+    root = make_ca("Root")
+    policy = make_ca("Policy", root, end=SystemClock().now() + 170 * DAY)
+    async with open_node(tmp_path) as (bao, node):
+        certificates = node.api.world.certificates
+        await bao.api("POST", "sys/mounts/pki", {"type": "pki"})
+        await bao.api("POST", "pki/roles/clients", OPEN_ROLE)
+        await import_ca(bao, make_ca("First", root), signs=True)
+        leaf, _ = await node.issue("worker")
+        assert (await run_checks(node), get_renewal_state(node).defect) == ("", ""), "the roots are unknown"
+        root_id = await import_ca(bao, root)
+
+        with case("an incomplete chain is reported, and does not replace a working certificate"):
+            await import_ca(bao, make_ca("Second", policy), signs=True)
+            warning = await run_checks(node)
+            assert "'CN=Policy' is neither in the chain" in warning
+            assert "vault write pki/issuers/import/cert" in warning
+            with pytest.raises(CertificateRejected, match="CN=Policy"):
+                await certificates.renew(WORKER, "due")
+            assert (await certificates.get(WORKER)).cert.startswith(to_pem(leaf))
+
+        with case("the repair works at once, and any CA in the path is reported months before its expiry"):
+            await import_ca(bao, policy)
+            renewed = await certificates.renew(WORKER, "due")
+            assert f"expires on {policy.certificate.not_valid_after_utc:%-d %b %Y}" in await run_checks(node)
+
+        with case("a root that is no longer published"):
+            await import_ca(bao, make_ca("Other root"))
+            await bao.api("DELETE", f"pki/issuer/{root_id}")
+            await run_checks(node)
+            assert "'CN=Root'" in get_renewal_state(node).defect
+            await import_ca(bao, root)
+            await run_checks(node)
+            assert get_renewal_state(node).defect == ""
+
+        with case("a revocation"):
+            await bao.api("POST", "pki/revoke", {"certificate": renewed.cert})
+            await node.ca.records.announce_change()  # instead of waiting a minute for the cached CRL to age
+            assert await node.api.services.private_cas.revalidate() == {"certificates checked": 0}
+            assert get_renewal_state(node).is_revoked
+
+
+async def sign_offline(node, name, *cas, **dates):
+    """Have the first of these offline CAs sign an intermediate, and import the result."""
+    base = node.api.world.base
+    await create_intermediate_csr(base.storage, base.certificate_prefix)
+    bundle, _ = await builtin_ca_record(base.storage, base.certificate_prefix).get()
+    key = read_private_key(bundle.rpartition("END CERTIFICATE-----")[2])
+    signed = to_pem(make_ca(name, cas[0], key=key, **dates).certificate)
+    signed += "".join(to_pem(ca.certificate) + ca.sign_crl() for ca in cas)
+    await import_from_offline_root(base.storage, base.certificate_prefix, signed, base.clock.now())
+
+
+async def set_storage_format(node, version):
+    base = node.api.world.base
+    path = IDENTITY.build_path(base.certificate_prefix)
+    identity = identity_to_json(StorageIdentity(id="cluster", format=version))
+    await base.storage.put(path, identity, expected=(await base.storage.get(path)).version)
+
+
+async def list_crl_signers(node):
+    return {crl.signer.name for crl in parse_crl_bundle((await node.trust()).json()["revoked"])}
+
+
+async def test_built_in_ca_below_a_policy_ca_is_rotated_and_retired(tmp_path):
+    now = SystemClock().now()
+    root = make_ca("Root")
+    policy = make_ca("Policy", root)
+    async with open_node(tmp_path, built_in=True) as (_, node):
+        await set_storage_format(node, formats.POLICY_CAS - 1)
+        with pytest.raises(Conflict, match="upgrade all nodes"):
+            await sign_offline(node, "First", policy, root)
+        await set_storage_format(node, formats.POLICY_CAS)
+        await sign_offline(node, "First", policy, root, end=now + 170 * DAY)
+        await node.api.services.private_cas._maintainer.run_once()
+        assert "own certificate expires on" in await run_checks(node)
+        assert (await node.issue("worker"))[-1] == policy.certificate
+        assert await list_crl_signers(node) == {"CN=Root", "CN=Policy", "CN=First"}
+        (old_root,) = await node.roots()
+
+        with case("an imported successor is loaded, and ends the warning before it signs"):
+            new_root = make_ca("New root")
+            await sign_offline(node, "Second", make_ca("New policy", new_root), new_root, start=now)
+            assert (await run_checks(node), get_renewal_state(node).defect) == ("", "")
+
+        with case("a certificate under a retired root is untrusted until it is renewed"):
+            await node.api.services.private_cas.retire_root(CLIENT_ISSUER, old_root["fingerprint"], force=True)
+            assert await run_checks(node) == ""
+            assert get_renewal_state(node).defect == "the root 'CN=Root' is retired"
+            assert not await list_crl_signers(node) & {"CN=Root", "CN=Policy"}
+            await node.api.world.certificates.renew(WORKER, "test")
+            await run_checks(node)
+            assert get_renewal_state(node).defect == ""
