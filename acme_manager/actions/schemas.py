@@ -11,7 +11,6 @@ import msgspec
 from acme_manager.domain.alerts.severity import Severity
 from acme_manager.domain.certificates.certificate import Certificate, CertificateId
 from acme_manager.domain.health.health import Health, HealthLevel
-from acme_manager.domain.health.status_labels import HOST_USE_LABELS
 from acme_manager.domain.hosts.host_report import HostDeploymentStatus
 from acme_manager.domain.times import format_rfc3339, parse_timestamp
 from acme_manager.services.catalogue.host_status import HostDeployment
@@ -61,6 +60,7 @@ class DeploymentResponse(msgspec.Struct, frozen=True, kw_only=True):
       that the probe received.
     - `error`: why the probe failed, or why the agent could not probe.
     - `deadline`: when a pending deployment is overdue, or when the outdated certificate expires.
+    - `revoked`: true if the host still has a revoked version of the certificate.
     """
 
     certificate: CertificateReference
@@ -75,6 +75,7 @@ class DeploymentResponse(msgspec.Struct, frozen=True, kw_only=True):
     served_expires_at: str | None
     error: str
     deadline: str | None
+    revoked: bool
 
 
 class HealthReasonResponse(msgspec.Struct, frozen=True, kw_only=True):
@@ -153,7 +154,7 @@ def build_deployment_response(host: str, deployment: HostDeployment) -> Deployme
         certificate=build_certificate_reference(deployment.id),
         host=host,
         status=deployment.display_state,
-        status_label=HOST_USE_LABELS[deployment.display_state],
+        status_label=deployment.label,
         severity=SEVERITY_LEVELS[deployment.severity],
         installed_serial=installed.serial,
         installed_at=format_optional_time(installed.installed_at),
@@ -162,4 +163,5 @@ def build_deployment_response(host: str, deployment: HostDeployment) -> Deployme
         served_expires_at=format_optional_time(served.not_after) if served else None,
         error=installed.unseen or (served.why if served else ""),
         deadline=format_optional_time(deployment.until),
+        revoked=deployment.revoked,
     )

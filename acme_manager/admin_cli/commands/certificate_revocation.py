@@ -31,6 +31,7 @@ from acme_manager.admin_cli.text import format_command
 from acme_manager.admin_cli.waiting import poll
 
 _REVOCATION_GRACE_SECONDS = 120
+_DEPLOYMENT_TIMEOUT_SECONDS = 30.0  # a connected agent needs a few seconds
 _NEXT_STEP_BY_KEY_SOURCE = {
     "server": "The server generates the new key.",
     "host": "The host's agent generates the new key. Without an agent, run 'acme-manager certificate update --csr'.",
@@ -54,11 +55,12 @@ _NEXT_STEP_BY_KEY_SOURCE = {
 @click.pass_obj
 def replace_key(
     session: Session, /, reason: str, token_ids: list[str], no_wait: bool, yes: bool, **selection: Any
-) -> None:
+) -> int:
     """Replace a leaked private key, and revoke the old certificate.
 
     The server first issues a certificate with a new key, so the service keeps running. Agents install the new
-    certificate. Files that you have downloaded must be downloaded again.
+    certificate. Files that you have downloaded must be downloaded again. If hosts still have the revoked certificate
+    after 30 seconds, the command names them, and exits with 4.
     """
     client = session.client
     reference = find_certificate(client, **selection)
@@ -84,12 +86,38 @@ def replace_key(
             f"Started to replace the key of {reference.id}. {_NEXT_STEP_BY_KEY_SOURCE[result['key_generated_by']]}\n"
             "The old certificate stays valid until the new certificate is issued.",
         )
-        return
+        return ExitCode.SUCCESS
     serial = _wait_for_key_replacement(session, reference, result["old_serial"], earlier_attempts)
+    hosts = _wait_for_hosts(session, reference, result["old_serial"])
     session.print_result(
-        {**result, "new_serial": serial},
+        {**result, "new_serial": serial, "hosts_with_revoked": hosts},
         f"Replaced the key of {reference.id}, and revoked the old certificate {result['old_serial']}.",
     )
+    if not hosts:
+        return ExitCode.SUCCESS
+    print_note(f"These hosts still have the revoked certificate and its key: {', '.join(hosts)}.")
+    print_note(f"Run or repair their agents, then check: {format_command('certificate', 'show', reference.id)}")
+    return ExitCode.NEEDS_ATTENTION
+
+
+def _wait_for_hosts(session: Session, reference: CertificateRef, old_serial: str) -> list[str]:
+    """Give agents time to deploy the new certificate, and return the hosts that still have a revoked version."""
+    hosts: list[str] = []
+    with show_progress(f"Waiting for the hosts of {reference.id}"):
+        for _ in poll(_DEPLOYMENT_TIMEOUT_SECONDS):
+            deployments = session.client.get("/certificates/details", reference.query)["deployments"]
+            hosts = [deployment["host"] for deployment in deployments if _has_revoked_version(deployment, old_serial)]
+            if not hosts:
+                break
+    return hosts
+
+
+def _has_revoked_version(deployment: JsonObject, old_serial: str) -> bool:
+    """Compare the serial numbers too, because the node that answers may not know of the revocation yet."""
+    return bool(deployment.get("revoked")) or old_serial in {
+        deployment["installed_serial"],
+        deployment["served_serial"],
+    }
 
 
 def _wait_for_key_replacement(

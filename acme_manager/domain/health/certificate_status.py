@@ -34,6 +34,7 @@ class DeploymentState(enum.StrEnum):
     """The worst deployment status among a certificate's online hosts, worst first."""
 
     EXPIRED = "expired"
+    REVOKED = "revoked"
     OUTDATED = "outdated"
     NOT_DEPLOYED = "not_deployed"
     DEPLOYING = "deploying"
@@ -44,6 +45,7 @@ class DeploymentState(enum.StrEnum):
 
 DEPLOYMENT_BADGES: Mapping[DeploymentState, tuple[Severity, str]] = {
     DeploymentState.EXPIRED: (Severity.BAD, "Expired on host"),
+    DeploymentState.REVOKED: (Severity.BAD, "Revoked on host"),
     DeploymentState.OUTDATED: (Severity.WARN, "Outdated on host"),
     DeploymentState.NOT_DEPLOYED: (Severity.WARN, "Not deployed"),
     DeploymentState.DEPLOYING: (Severity.BUSY, "Deploying"),
@@ -95,6 +97,8 @@ def evaluate_deployment_state(inputs: ConditionInputs, now: datetime) -> Deploym
         return DeploymentState.NOT_REPORTED
     if inputs.validity is not None and inputs.validity.end <= now:
         return DeploymentState.EXPIRED
+    if inputs.hosts_with_revoked:
+        return DeploymentState.REVOKED
     overdue = [status for status in inputs.hosts if inputs.is_deployment_overdue(status, now)]
     outdated_count = sum(len(inputs.hosts[status]) for status in overdue if status.is_outdated)
     if outdated_count > len(inputs.never_delivered):

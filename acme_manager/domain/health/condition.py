@@ -96,7 +96,8 @@ class ConditionCode(enum.StrEnum):
     """The machine-readable condition of a certificate, most urgent first."""
 
     EXPIRED = "expired"
-    REVOKED = "revoked"  # by a holder of the private key, or because the key is compromised
+    REVOKED = "revoked"  # by its CA or a holder of the private key, or because the key is compromised
+    UNTRUSTED = "untrusted"  # clients reject its chain
     FAILING = "failing"  # the renewal fails
     LATE = "late"  # past its renewal window, for no known reason
     KEY_DISCLOSED = "key_disclosed"  # the private key may have been exposed
@@ -185,6 +186,7 @@ class ConditionInputs(msgspec.Struct, frozen=True, kw_only=True):
     host_key: bool = False  # the host generated the key, not the server
     hosts: Mapping[HostDeploymentStatus, Sequence[str]] = {}  # host names by deployment status
     predecessor_end: datetime | None = None  # the earliest expiry of the predecessors that hosts serve
+    hosts_with_revoked: Sequence[str] = ()  # the outdated hosts whose version is revoked
     never_delivered: Collection[str] = ()  # destinations whose first delivery failed: they have no predecessor
     attempt: IssuanceAttempt | None = None  # the latest attempt, unless it succeeded
 
@@ -239,9 +241,9 @@ class ConditionInputs(msgspec.Struct, frozen=True, kw_only=True):
         )
 
     def is_past_deployment_deadline(self, now: datetime) -> bool:
-        """Return True if the hosts have had enough time to install the certificate."""
+        """Return True if the hosts have had enough time to install the certificate. A revocation leaves no time."""
         deadline = self.deployment_deadline
-        return deadline is None or now >= deadline
+        return deadline is None or now >= deadline or bool(self.hosts_with_revoked)
 
     def is_deployment_overdue(self, status: HostDeploymentStatus, now: datetime) -> bool:
         """Return True if a host with this status is overdue. Only a pending installation gets a grace period."""
@@ -251,6 +253,8 @@ class ConditionInputs(msgspec.Struct, frozen=True, kw_only=True):
 
     def compute_outdated_host_severity(self, now: datetime) -> Severity:
         """Return the severity of a host that still has the previous certificate."""
+        if self.hosts_with_revoked:
+            return Severity.BAD
         expires_at = self.predecessor_expires_at
         return Severity.BAD if expires_at is not None and now >= expires_at else Severity.WARN
 

@@ -174,6 +174,35 @@ def _check_certificate_revoked(inputs: ConditionInputs, _now: datetime) -> Certi
     return replace(condition, outage_at=inputs.revoked_at, is_outage=True)
 
 
+def _check_revoked_by_ca(inputs: ConditionInputs, _now: datetime) -> CertificateCondition | None:
+    window = inputs.renewal.ari
+    if inputs.revoked or window is None or not window.revoked:
+        return None
+    return CertificateCondition(
+        code=ConditionCode.REVOKED,
+        severity=Severity.BAD,
+        sentence=f"The CA revoked the certificate at {format_utc_time(window.start)}.",
+        remedy=ConditionRemedy.HOSTS if inputs.has_acme_client else ConditionRemedy.RENEW,
+        advice="Make the ACME client order a new certificate." if inputs.has_acme_client else _RENEW_NOW_ADVICE,
+        outage_at=window.start,
+        is_outage=True,
+    )
+
+
+def _check_chain_rejected(inputs: ConditionInputs, _now: datetime) -> CertificateCondition | None:
+    if not inputs.renewal.defect:
+        return None
+    return CertificateCondition(
+        code=ConditionCode.UNTRUSTED,
+        severity=Severity.BAD,
+        sentence=f"Clients reject the certificate, because {inputs.renewal.defect}.",
+        remedy=ConditionRemedy.HOSTS if inputs.has_acme_client else ConditionRemedy.RENEW,
+        advice=load_runbook_entries()["untrusted"].advice,
+        runbook_key="untrusted",
+        is_outage=True,
+    )
+
+
 def _check_key_disclosed(inputs: ConditionInputs, _now: datetime) -> CertificateCondition | None:
     if not inputs.disclosed:
         return None
@@ -251,12 +280,14 @@ def _check_deployment_overdue(inputs: ConditionInputs, now: datetime) -> Certifi
         [names for status, names in overdue.items() if status.is_outdated], excluded=set(inputs.never_delivered)
     )
     unserved_hosts = _format_host_names([overdue.get(HostDeploymentStatus.NOT_SERVED, ()), inputs.never_delivered])
+    revoked_hosts = _format_host_names([inputs.hosts_with_revoked])
     expiry_note = ""
     if inputs.predecessor_end is not None and inputs.predecessor_end <= now:
         expiry_note = f"The outdated certificate expired on {format_utc_time(inputs.predecessor_end)}."
     sentences = (
         f"The previous certificate is still served by {outdated_hosts}." if outdated_hosts else "",
         expiry_note,
+        f"The certificate on {revoked_hosts} is revoked." if revoked_hosts else "",
         f"The certificate is not served by {unserved_hosts}." if unserved_hosts else "",
     )
     if HostDeploymentStatus.OLD_SERVED in overdue:
@@ -363,7 +394,9 @@ def _build_healthy_condition(inputs: ConditionInputs, _now: datetime) -> Certifi
 
 _RULES: tuple[Callable[[ConditionInputs, datetime], CertificateCondition | None], ...] = (
     _check_certificate_revoked,
+    _check_chain_rejected,
     _check_renewal_failing,
+    _check_revoked_by_ca,
     _check_issuer_missing,
     _check_renewal_in_progress,
     _check_key_disclosed,

@@ -9,7 +9,7 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from acme_manager.domain.alerts.forecast import NEVER, CertificateRenewalCycle
+from acme_manager.domain.alerts.forecast import FORECAST_HORIZON_SECONDS, NEVER, CertificateRenewalCycle
 from acme_manager.domain.health.condition import CertificateCondition, ConditionCode, ConditionInputs
 from acme_manager.domain.health.condition_rules import EXPIRED_SENTENCE
 from acme_manager.domain.health.health import HealthReason
@@ -62,6 +62,7 @@ class RenewalObstacle(NamedTuple):
 
     works_until: float
     reason: HealthReason
+    limits_validity: bool = False  # no certificate is valid beyond that time, as with the expiry of a CA
 
 
 def list_certificate_reasons(
@@ -118,6 +119,8 @@ def iter_obstacle_reasons(
     """Yield a reason for each obstacle that lets the certificate or a successor expire within the forecast horizon."""
     for obstacle in obstacles:
         expiry = cycle.predict_expiry(obstacle.works_until, unix_now)
+        if obstacle.limits_validity and obstacle.works_until < unix_now + FORECAST_HORIZON_SECONDS:
+            expiry = min(expiry, obstacle.works_until)
         if unix_now < expiry < NEVER:  # an obstacle may have begun after a past expiry, and is then not its cause
             yield replace(obstacle.reason, outage_at=datetime.fromtimestamp(expiry, UTC))
 

@@ -11,6 +11,7 @@ from acme_manager.domain.hosts.host_report import HostDeploymentStatus
 CONDITION_BADGES: Mapping[ConditionCode, tuple[Severity, str]] = {
     ConditionCode.EXPIRED: (Severity.BAD, "Expired"),
     ConditionCode.REVOKED: (Severity.BAD, "Revoked"),
+    ConditionCode.UNTRUSTED: (Severity.BAD, "Untrusted"),
     ConditionCode.FAILING: (Severity.BAD, "Renewal failed"),
     ConditionCode.LATE: (Severity.BAD, "Renewal overdue"),
     ConditionCode.KEY_DISCLOSED: (Severity.BAD, "Key exposed"),

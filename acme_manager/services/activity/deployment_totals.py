@@ -19,6 +19,7 @@ class CountedDeployment(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     is_outdated: bool  # has an old certificate installed
     is_not_served: bool  # was checked, and does not serve what it should
     is_never_delivered: bool  # a destination whose first delivery has failed
+    has_revoked_version: bool  # has installed or serves an earlier version that is revoked
     predecessor_expiry: datetime | None  # of the old certificate that the host serves
 
 
@@ -39,6 +40,8 @@ def _place_by_problem(deployment: CountedDeployment) -> Mapping[str, object]:
         places["outdated"] = deployment.host
     if deployment.is_not_served:
         places["not served"] = deployment.host
+    if deployment.has_revoked_version:
+        places["revoked"] = deployment.host
     if deployment.is_never_delivered:
         places["never delivered"] = deployment.host
     if deployment.predecessor_expiry is not None:
@@ -83,6 +86,11 @@ class DeploymentTotals:
         """The earliest reported expiry of the old certificates that hosts serve."""
         deployments = self._by_problem.get("predecessor")
         return deployments[0].predecessor_expiry if deployments else None
+
+    @property
+    def hosts_with_revoked(self) -> Sequence[str]:
+        """The sorted names of the hosts that still have a revoked earlier version."""
+        return self._by_problem.sort_keys.get("revoked", ())
 
     @property
     def never_delivered(self) -> Sequence[str]:

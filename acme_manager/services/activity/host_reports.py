@@ -132,6 +132,7 @@ class HostReportRegistry:
     def __init__(self, shared: SharedMap, clock: Clock) -> None:
         self._clock = clock
         self._revoked = RevokedSerials(shared, clock)
+        self._revoking_issuers: set[str] = set()
         self._entries = SharedMapRecords(shared, REPORT_PREFIX, decode_host_report, encode_host_report)
         self._reports: dict[str, HostReport] = {}
         self._installed: dict[str, dict[str, InstalledCertificate]] = {}  # by certificate key, then by report key
@@ -143,6 +144,8 @@ class HostReportRegistry:
         self.sender_ids = set[str]()  # of all tokens with which hosts have reported
         self._tlsa_ports: dict[str, Counter[int]] = {}  # by certificate key
         self._cached_totals: dict[str, _CachedTotals] = {}  # by certificate key
+        # By the serial number of an earlier version: the keys of the hosts whose totals depend on its revocation.
+        self._hosts_by_old_serial: dict[str, set[str]] = {}
         self._redelivery_requested: set[str] = set()
         self._total_bytes = 0
         self._bytes_by_owner: Counter[str] = Counter()
@@ -340,12 +343,15 @@ class HostReportRegistry:
             return None
         status = self.deployment_state(host, installed, certificate)
         is_outdated = self.is_outdated(installed, certificate)
+        for serial in _list_old_serials(installed, certificate):
+            self._hosts_by_old_serial.setdefault(serial, set()).add(host.key)
         return CountedDeployment(
             host=host.report.host,
             status=status,
             is_outdated=is_outdated and not self._is_host_down_since_renewal(host, installed, certificate),
             is_not_served=self.is_not_served(installed, certificate),
             is_never_delivered=status is HostDeploymentStatus.REFUSED and installed.never_delivered,
+            has_revoked_version=status.is_outdated and self.has_revoked_version(installed, certificate),
             predecessor_expiry=installed.served.end if installed.served and status.is_outdated else None,
         )
 
@@ -380,6 +386,14 @@ class HostReportRegistry:
         return installed.fingerprint != certificate.fingerprint and not self._is_valid_acme_client_alternative(
             installed.serial, certificate
         )
+
+    def has_revoked_version(self, installed: InstalledCertificate, certificate: Certificate) -> bool:
+        """Return whether a host has installed or serves a revoked earlier version of a certificate."""
+        return any(map(self.is_serial_revoked, _list_old_serials(installed, certificate)))
+
+    def is_serial_revoked(self, serial: str) -> bool:
+        """Return whether any issuer has revoked a serial number. Reports don't say which CA has signed a version."""
+        return self._revoked.is_revoked(normalize_serial(serial), self._revoking_issuers)
 
     def _is_host_down_since_renewal(
         self, host: HostReport, installed: InstalledCertificate, certificate: Certificate
@@ -522,10 +536,10 @@ class HostReportRegistry:
             self._add_to_indexes(key, new)
         self._notify_listeners(key, *filter(None, (old, new)))
 
-    def _on_revocation(self, serial: str) -> None:
-        for key, cached in tuple(self._cached_totals.items()):
-            if serial in cached.certificate.others:
-                del self._cached_totals[key]
+    def _on_revocation(self, serial: str, issuer: str) -> None:
+        self._revoking_issuers.add(issuer)
+        for host_key in tuple(self._hosts_by_old_serial.get(serial, ())):
+            self._notify_listeners(host_key, self._reports[host_key])
         for listener in self._revocation_listeners:
             listener(serial)
 
@@ -562,6 +576,10 @@ class HostReportRegistry:
             installed_by_host.pop(key, None)
             if not installed_by_host:
                 self._installed.pop(certificate_key, None)
+            for serial in _list_serials(installed) & self._hosts_by_old_serial.keys():
+                self._hosts_by_old_serial[serial].discard(key)
+                if not self._hosts_by_old_serial[serial]:
+                    del self._hosts_by_old_serial[serial]
             if ports := _list_tlsa_ports(installed):
                 _decrement_counts(self._tlsa_ports[certificate_key], ports)
                 if not self._tlsa_ports[certificate_key]:
@@ -582,6 +600,15 @@ class HostReportRegistry:
             self._installed.setdefault(certificate_key, {})[key] = installed
             if ports := _list_tlsa_ports(installed):
                 self._tlsa_ports.setdefault(certificate_key, Counter()).update(ports)
+
+
+def _list_serials(installed: InstalledCertificate) -> set[str]:
+    """Return the serial numbers of the installed and the served certificate."""
+    return {normalize_serial(copy.serial) for copy in (installed, installed.served) if copy and copy.serial}
+
+
+def _list_old_serials(installed: InstalledCertificate, certificate: Certificate) -> set[str]:
+    return _list_serials(installed) - {normalize_serial(certificate.serial)}
 
 
 def _list_tlsa_ports(installed: InstalledCertificate) -> set[int]:

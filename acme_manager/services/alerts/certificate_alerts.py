@@ -112,7 +112,8 @@ def _describe_problem_group(group: CertificateProblemGroup, issuer: str, *, is_s
 
 _TITLES = {
     ConditionCode.EXPIRED: "expired",
-    ConditionCode.REVOKED: "revoked because the private key may be compromised",
+    ConditionCode.REVOKED: "revoked",
+    ConditionCode.UNTRUSTED: "rejected by clients",
     ConditionCode.FAILING: "the renewal is failing",
     ConditionCode.LATE: "not renewed in time",
     ConditionCode.KEY_DISCLOSED: "the private key was exposed",

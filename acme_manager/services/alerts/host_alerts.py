@@ -83,7 +83,11 @@ def _build_outdated_alert(group: HostProblemGroup, forecast: OutageForecast) -> 
     first = group.hosts[0]
     is_single_host = group.count == 1
     old_count = sum(certificate.display_state.is_outdated for certificate in first.problem_deployments)
-    if old_count:
+    revoked_count = sum(certificate.revoked for certificate in first.problem_deployments)
+    if revoked_count:
+        verb = "serves" if is_single_host else "serve"
+        subject = "a revoked certificate" if revoked_count == 1 else f"{revoked_count} revoked certificates"
+    elif old_count:
         verb = "serves" if is_single_host else "serve"
         subject = "an old certificate" if old_count == 1 else f"{old_count} old certificates"
     else:

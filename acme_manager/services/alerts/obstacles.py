@@ -23,6 +23,7 @@ from acme_manager.services.alerts.renewal_blockers import (
     RATE_LIMIT_ALERT_PREFIX,
     TOKEN_ALERT_PREFIX,
     RenewalBlockers,
+    is_ca_expiry,
 )
 from acme_manager.services.alerts.system import SystemAlertContext, compute_system_alerts
 from acme_manager.services.catalogue.row import CatalogueRow
@@ -94,7 +95,10 @@ class RenewalObstacleTracker:
         deadlines = {} if self._blockers is None else self._blockers.find_deadlines(row)
         cycle = row.renewal_cycle if deadlines else None
         if cycle is not None:
-            obstacles = [RenewalObstacle(until, self._get_reason(key)) for key, until in deadlines.items()]
+            obstacles = [
+                RenewalObstacle(until, self._get_reason(key), is_ca_expiry(key, until))
+                for key, until in deadlines.items()
+            ]
             yield from iter_obstacle_reasons(cycle, obstacles, now.timestamp())
         outage_time = self._rate_limit_outages.get(row.key)
         if outage_time is not None and outage_time >= row.expires:  # an earlier time was that of the previous version

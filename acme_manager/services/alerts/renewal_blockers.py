@@ -27,6 +27,7 @@ ALREADY_BROKEN = -math.inf
 TOKEN_ALERT_PREFIX = "token "  # noqa: S105 a key prefix
 EXPIRY_ALERT_PREFIX = "expiry "
 RATE_LIMIT_ALERT_PREFIX = "limits of "
+_ISSUER_WARNING_PREFIX = "account at "
 EXPIRING_DEPENDENCIES = ("secret id", "expiry server certificate")
 """Dependencies that expire at a known time, even if no action is needed yet."""
 _DNS_PREFIX = "dns "
@@ -147,7 +148,16 @@ def _find_issuer_blockers(context: SystemAlertContext, issuer: str) -> BlockerDe
         deadlines[part] = context.dependencies.expiry_times[part]
     if finding is not None and not finding.ok:
         deadlines[f"issuer {issuer}"] = ALREADY_BROKEN
+    elif finding is not None and finding.chain_defect:
+        deadlines[f"{_ISSUER_WARNING_PREFIX}{issuer}"] = ALREADY_BROKEN
+    elif finding is not None and finding.own_end is not None:
+        deadlines[f"{_ISSUER_WARNING_PREFIX}{issuer}"] = finding.own_end.timestamp()
     return deadlines
+
+
+def is_ca_expiry(alert_key: str, works_until: float) -> bool:
+    """Return True if a deadline is the expiry of a CA certificate, the only warning of an issuer that has a date."""
+    return alert_key.startswith(_ISSUER_WARNING_PREFIX) and works_until != ALREADY_BROKEN
 
 
 def _has_healthy_fallback_ca(context: SystemAlertContext, issuer: str) -> bool:
@@ -164,7 +174,7 @@ def _find_unusable_profiles_and_dns_providers(context: SystemAlertContext) -> Ma
         if part.startswith(_DNS_PREFIX)
     }
     for name, finding in context.issuer_findings.all().items():
-        alert_keys |= {(name, profile): f"account at {name}" for profile in finding.withdrawn}
+        alert_keys |= {(name, profile): f"{_ISSUER_WARNING_PREFIX}{name}" for profile in finding.withdrawn}
     return alert_keys
 
 

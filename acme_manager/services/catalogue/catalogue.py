@@ -255,6 +255,7 @@ class CatalogueRowCache:
             host_key=bool(certificate.csr),
             hosts=hosts,
             predecessor_end=deployments.earliest_predecessor_expiry if has_outdated_hosts else None,
+            hosts_with_revoked=deployments.hosts_with_revoked if has_outdated_hosts else (),
             never_delivered=deployments.never_delivered if has_outdated_hosts else (),
             attempt=self.attempts.get(certificate.id.key),
         )

@@ -80,13 +80,14 @@ class HostOutagePredictor(msgspec.Struct, frozen=True, kw_only=True):
         served = installed.served
         if served is None or self.access.is_restricted:
             return
-        will_be_requested = (get_agent_request_deadline(installed) or self.now) > self.now
+        is_revoked = self.evaluator.reports.is_serial_revoked(served.serial)
+        will_be_requested = not is_revoked and (get_agent_request_deadline(installed) or self.now) > self.now
         if will_be_requested and not self._is_report_stale(installed):
             return
         if not serves_deleted_certificate(self.evaluator.state, self.evaluator.reports, self.host, installed):
             return
-        if served.end is not None or not served.ok:
-            yield self._build_outage(served.end, certificate=key, obstacle_suffix=f" {key}")
+        if is_revoked or served.end is not None or not served.ok:
+            yield self._build_outage(None if is_revoked else served.end, certificate=key, obstacle_suffix=f" {key}")
 
     def _predict_for_certificate(
         self, installed: InstalledCertificate, facts: CertificateFacts
@@ -97,7 +98,8 @@ class HostOutagePredictor(msgspec.Struct, frozen=True, kw_only=True):
         certificate = facts.certificate
         reports = self.evaluator.reports
         status = reports.deployment_state(self.host, installed, certificate)
-        if status is HostDeploymentStatus.NOT_SERVED:
+        is_revoked = status.is_outdated and reports.has_revoked_version(installed, certificate)
+        if is_revoked or status is HostDeploymentStatus.NOT_SERVED:
             yield self._build_outage(None, certificate=key)
         elif status.is_outdated or reports.is_outdated(installed, certificate):
             conditions = self.evaluator.get_rollout(facts).conditions

@@ -9,7 +9,6 @@ from datetime import datetime
 import msgspec
 
 from acme_manager.domain.access.filter import CertificateAccessFilter
-from acme_manager.domain.alerts.severity import Severity
 from acme_manager.domain.bulk_operations.operation import normalize_serial
 from acme_manager.domain.certificates.names import normalize_for_search
 from acme_manager.domain.health.health import IMMINENT_OUTAGE_PERIOD, HealthProblem
@@ -131,7 +130,9 @@ class _RowInputs:
         if facts is None:
             self.dependencies.append((Input.OTHER_OWNERS_CERTIFICATE, remove_owner_from_key(key)))
             self.dependencies.append((Input.OTHER_OWNERS_HOST, self._host.report.host))
-            yield served.end if served else None
+            if served is not None:
+                self.dependencies.append((Input.REVOCATION, normalize_serial(served.serial)))
+                yield served.end
             yield get_agent_request_deadline(installed)
             return
         yield facts.validity.end if facts.validity else None
@@ -150,9 +151,8 @@ def _build_search_text(host: HostStatus) -> str:
     labels = {HOST_USE_LABELS[deployment.use] for deployment in host.certificates}
     if host.silent:
         labels.update(("offline", OFFLINE_SEARCH_TERM))
-    if any(
-        deployment.display_state.is_outdated and deployment.severity is Severity.BAD for deployment in host.certificates
-    ):
+    if any(deployment.is_expired_predecessor for deployment in host.certificates):
         labels.add("expired on host")
+    labels.update(deployment.label for deployment in host.certificates if deployment.revoked)
     titles = (deployment.title for deployment in host.certificates)
     return normalize_for_search(" ".join((host.name, host.owner, host.version, *labels, *host.senders, *titles)))

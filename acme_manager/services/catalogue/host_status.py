@@ -20,6 +20,7 @@ from acme_manager.domain.certificates.certificate import Certificate, Certificat
 from acme_manager.domain.certificates.issued import list_current_and_previous_serials
 from acme_manager.domain.certificates.titles import format_certificate_title
 from acme_manager.domain.health.condition import ConditionInputs
+from acme_manager.domain.health.status_labels import HOST_USE_LABELS
 from acme_manager.domain.hosts.host_report import HostDeploymentStatus, InstalledCertificate, UnmanagedCertificate
 from acme_manager.domain.renewal.plan import ValidityPeriod, get_validity_period
 from acme_manager.domain.times import from_unix_milliseconds
@@ -40,7 +41,7 @@ class HostState(enum.StrEnum):
 
 
 class HostDeployment(msgspec.Struct, frozen=True, kw_only=True):
-    """The deployment state of a certificate on a host. The severity is bad once clients get an expired certificate.
+    """The state of a certificate on a host. The severity is bad if the version there is expired or revoked.
 
     `until` is the deadline for the deployment, or the expiry of the outdated or deleted certificate that is served.
     """
@@ -51,6 +52,7 @@ class HostDeployment(msgspec.Struct, frozen=True, kw_only=True):
     use: HostDeploymentStatus
     severity: Severity = msgspec.field(name="tone")
     until: datetime | None = None
+    revoked: bool = False  # the host still has a revoked version
 
     @property
     def display_state(self) -> HostDeploymentStatus:
@@ -58,6 +60,16 @@ class HostDeployment(msgspec.Struct, frozen=True, kw_only=True):
         if self.use is HostDeploymentStatus.REFUSED and self.installed.never_delivered:
             return HostDeploymentStatus.NOT_SERVED
         return self.use
+
+    @property
+    def label(self) -> str:
+        """The label of the state."""
+        return "Revoked on host" if self.revoked else HOST_USE_LABELS[self.display_state]
+
+    @property
+    def is_expired_predecessor(self) -> bool:
+        """Whether the host has an earlier version that has expired."""
+        return self.display_state.is_outdated and self.severity is Severity.BAD and not self.revoked
 
     @property
     def sort_key(self) -> SortKey:
@@ -297,7 +309,10 @@ class HostEvaluator:
         use = self.reports.deployment_state(host, installed, facts.certificate)
         severity = Severity.QUIET
         until = None
-        if use is HostDeploymentStatus.CURRENT:
+        revoked = use.is_outdated and self.reports.has_revoked_version(installed, facts.certificate)
+        if revoked:
+            severity = Severity.BAD
+        elif use is HostDeploymentStatus.CURRENT:
             if facts.validity is None or facts.validity.end > now:
                 severity = Severity.GOOD
             else:
@@ -313,7 +328,13 @@ class HostEvaluator:
                 severity = Severity.BUSY
                 until = conditions.deployment_deadline
         return HostDeployment(
-            id=facts.id, title=facts.title, installed=installed, use=use, severity=severity, until=until
+            id=facts.id,
+            title=facts.title,
+            installed=installed,
+            use=use,
+            severity=severity,
+            until=until,
+            revoked=revoked,
         )
 
     def _evaluate_missing_certificate(
@@ -323,13 +344,18 @@ class HostEvaluator:
         use = HostDeploymentStatus.GONE
         severity = Severity.QUIET
         until = None
+        revoked = False
         if served is not None and serves_deleted_certificate(self.state, self.reports, host, installed):
             now = self.clock.now()
             use = HostDeploymentStatus.DELETED
             until = served.end
             severity = Severity.WARN if served.ok and (until is None or until > now) else Severity.BAD
             due = get_agent_request_deadline(installed) or now
-            if due > now:
+            revoked = self.reports.is_serial_revoked(served.serial)
+            if revoked:
+                severity = Severity.BAD
+                until = None
+            elif due > now:
                 use = HostDeploymentStatus.ARRIVING
                 severity = Severity.BUSY
                 until = due
@@ -340,6 +366,7 @@ class HostEvaluator:
             use=use,
             severity=severity,
             until=until,
+            revoked=revoked,
         )
 
 

@@ -76,11 +76,12 @@ class RevokedSerials:
         return any(int(self._shared.get(f"{prefix}{serial}/{issuer}") or 0) > now for prefix, issuer in locations)
 
     @contextmanager
-    def watch_changes(self, listener: Callable[[str], None]) -> Iterator[None]:
-        """Call `listener` with the serial number of each recorded or forgotten revocation while the block runs."""
+    def watch_changes(self, listener: Callable[[str, str], None]) -> Iterator[None]:
+        """Call `listener` with the serial number and issuer of each recorded or forgotten revocation."""
 
         def on_map_change(map_key: str, _value: bytes | None) -> None:
-            listener(map_key.split("/")[1])
+            _, serial, issuer = map_key.split("/", 2)
+            listener(serial, issuer)
 
         with (
             self._shared.watch(_REVOKED_PREFIX, on_map_change),

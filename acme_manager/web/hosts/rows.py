@@ -89,7 +89,5 @@ def _iter_problem_badges(host: HostStatus) -> Iterator[Badge]:
 
 
 def _get_deployment_label(deployment: HostDeployment) -> str:
-    state = deployment.display_state
-    if deployment.severity is Severity.BAD and (state.is_outdated or state is HostDeploymentStatus.CURRENT):
-        return "Expired on host"
-    return HOST_USE_LABELS[state]
+    has_current_expired = deployment.use is HostDeploymentStatus.CURRENT and deployment.severity is Severity.BAD
+    return "Expired on host" if has_current_expired or deployment.is_expired_predecessor else deployment.label

@@ -27,7 +27,7 @@ from acme_manager.domain.certificates.titles import (
     reveal_hidden_whitespace,
 )
 from acme_manager.domain.health.condition import ConditionCode
-from acme_manager.domain.health.status_labels import CONDITION_BADGES, HOST_USE_LABELS, get_condition_label
+from acme_manager.domain.health.status_labels import CONDITION_BADGES, get_condition_label
 from acme_manager.domain.orders.http_challenge import format_challenge
 from acme_manager.domain.request_bodies import RevocationReason
 from acme_manager.domain.text.comma_lists import split_comma_list
@@ -204,7 +204,6 @@ def explain_unmatchable_pattern(pattern: str, field: str) -> str:
 FILTERS: Mapping[str, Callable[..., Any]] = {
     "instant": format_absolute_time,
     "condition": get_condition_label,
-    "use": HOST_USE_LABELS.__getitem__,
     "span": format_approximate_duration,
     "size": format_byte_size,
     "capital": capitalize_sentence,

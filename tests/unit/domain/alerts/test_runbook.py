@@ -28,6 +28,7 @@ FILES_THAT_CAUSE_ALERTS = (
     "unit/web/overview/test_dashboard.py",
     "unit/services/alerts/test_host_problems.py",
     "unit/services/alerts/test_crl_expiry.py",
+    "unit/admin_cli/test_rejected_certificates.py",
     "unit/services/dane/test_tlsa_monitor.py",
     "integration/test_runbook_advice.py",
     "integration/issuance/test_identity_scan.py",

@@ -1,0 +1,99 @@
+"""A certificate that clients reject is a problem at once, wherever it is shown."""
+
+from __future__ import annotations
+
+from datetime import timedelta
+
+import trio
+from msgspec.structs import replace
+
+from acme_manager.admin_cli.commands import certificate_revocation
+from acme_manager.domain.certificates.certificate import CertificateId
+from acme_manager.domain.hosts.host_report import AgentHostReport, InstalledCertificate, ServedCertificateProbe
+from acme_manager.domain.times import format_rfc3339
+from tests.unit.admin_cli.cli import open_cli, work_in_empty_folder  # noqa: F401 an autouse fixture
+
+REQUEST = "certificate request mx.shop.example --name mx --owner shop --issuer test"
+MX = CertificateId("shop", name="mx")
+
+
+def report_current_version(cli, host):
+    services = cli.scene.services
+    certificate = services.certificates.actions.get_metadata(MX)
+    served = ServedCertificateProbe(ok=True, serial=certificate.serial)
+    installed = InstalledCertificate(
+        name="mx",
+        issuer="test",
+        domain=certificate.domain,
+        fingerprint=certificate.fingerprint,
+        serial=certificate.serial,
+        served=served,
+        listed=True,
+    )
+    services.activity.reports.accept_report("shop", AgentHostReport(host=host, certificates=(installed,)))
+
+
+async def show(cli):
+    """Return the certificate's health level in the list, and its status on each host."""
+    (listed,) = [row for row in await cli.json("certificate list") if row["id"] == MX.key]
+    deployments = (await cli.json("certificate show shop/mx"))["deployments"]
+    return listed["health"]["level"], {deployment["host"]: deployment["status_label"] for deployment in deployments}
+
+
+async def test_revocation_ends_the_grace_period_of_hosts():
+    async with open_cli() as cli:
+        await cli.run(REQUEST)
+        report_current_version(cli, "mx1")
+        await cli.run("certificate renew shop/mx")
+        assert await show(cli) == ("not_verified", {"mx1": "Deploying"})
+
+        await cli.run("certificate revoke shop/mx --earlier-versions --yes")
+        assert await show(cli) == ("outage", {"mx1": "Revoked on host"})
+        assert "mx1 serves a revoked certificate" in await cli.text("status", expect=4)
+
+        report_current_version(cli, "mx1")
+        assert await show(cli) == ("healthy", {"mx1": "Deployed"})
+
+        await cli.run("certificate revoke shop/mx --yes")
+        assert "Revoked on host" in await cli.text("host show mx1")
+
+
+async def test_key_replacement_names_the_hosts_that_keep_the_revoked_certificate(monkeypatch):
+    monkeypatch.setattr(certificate_revocation, "_DEPLOYMENT_TIMEOUT_SECONDS", 0)
+    async with open_cli() as cli, trio.open_nursery() as nursery:
+        services = cli.scene.services
+        await cli.run(REQUEST)
+        report_current_version(cli, "mx1")
+        earlier_count = len(services.operations.list_operations())
+
+        async def renew_when_asked():
+            while len(services.operations.list_operations()) == earlier_count:  # noqa: ASYNC110
+                await trio.sleep(0.01)
+            await services.certificates.actions.renew(MX, "key replacement")
+
+        nursery.start_soon(renew_when_asked)
+        output = await cli.text("certificate replace-key shop/mx --yes", expect=4)
+        assert "still have the revoked certificate and its key: mx1." in output
+
+
+async def test_untrusted_certificate_is_critical_until_it_is_renewed():
+    async with open_cli() as cli:
+        await cli.run(REQUEST)
+        state = cli.scene.acme_test_server.world.state
+        renewal = state.get_renewal_state(state.certificates.get(MX.key))
+        state.publish_renewal_state(MX.key, replace(renewal, defect="the root 'CN=Old' is retired"))
+        details = await cli.json("certificate show shop/mx")
+        assert (details["status"], details["health"]["level"]) == ("untrusted", "outage")
+        assert "CN=Old" in str(await cli.json("status", expect=4))
+        await cli.run("certificate renew shop/mx")
+        assert (await cli.json("certificate show shop/mx"))["status"] == "issued"
+
+
+async def test_expiry_of_the_ca_is_the_time_of_the_outage():
+    async with open_cli() as cli:
+        await cli.run(REQUEST)
+        world = cli.scene.acme_test_server.world
+        ca_expiry = world.base.clock.now() + timedelta(days=80)
+        world.issuer_health.record_check("test", None, own_end=ca_expiry)
+        health = (await cli.json("certificate show shop/mx"))["health"]
+        assert (health["level"], health["outage_at"]) == ("at_risk", format_rfc3339(ca_expiry))
