@@ -60,6 +60,12 @@ async def add_certificate(scene: Scene, name: str) -> str:
     return name
 
 
+async def add_expired_certificate(scene: Scene, name: str) -> str:
+    age = 91 + int(name[-1]) % 3
+    scene.world.state.publish_certificate(certificate(f"{name}.shop.example", "shop", issuer="test", age=age))
+    return name
+
+
 async def remove_certificate(scene: Scene, name: str) -> None:
     scene.world.state.certificates.remove(f"shop/test/{name}.shop.example")
 

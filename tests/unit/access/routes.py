@@ -148,6 +148,7 @@ ALERT_READERS = OVERSEERS | PLAIN | Principal.READ_TOKEN
 STATUS_API = (
     Route("GET /api/v1/whoami", OVERSEERS | ALL_TOKENS),
     Route("GET /api/v1/status", API_CALLERS),
+    Route("GET /api/v1/health", READERS, shows=DOMAIN, given=scene.given_failing_renewal),
     Route("GET /api/v1/cluster", API_CALLERS),
     Route("GET /api/v1/dns", API_CALLERS),
     Route("GET /api/v1/reports/inventory", READERS, shows=LABEL),
@@ -155,7 +156,6 @@ STATUS_API = (
     *(
         attrs.evolve(route, given=scene.given_failed_request)
         for route in (
-            Route("GET /api/v1/health", ALERT_READERS),
             Route("GET /api/v1/alerts", ALERT_READERS, shows="failed.shop.example"),
             Route("GET /api/v1/alerts/<id>", ALERT_READERS, path="/api/v1/alerts/{alert}"),
             Route("POST /api/v1/alerts/<id>/retry", WRITERS, path="/api/v1/alerts/{alert}/retry"),
@@ -500,7 +500,7 @@ CERTIFICATE_PAGES = (
     Route("GET /ui/certificates", VIEWERS, shows=DOMAIN),
     Route("GET /ui/certificates-deleted", VIEWERS, given=scene.given_deletion, shows=DOMAIN),
     Route("GET /ui/certificates-csv", VIEWERS, shows=DOMAIN),
-    Route("GET /ui/health", LOGGED_IN),
+    Route("GET /ui/health", VIEWERS, shows=DOMAIN, given=scene.given_failing_renewal),
     Route("GET /ui/inventory", LOGGED_IN),
     Route("GET /ui/inventory-csv", LOGGED_IN),
     Route("GET /ui/fleet", LOGGED_IN),

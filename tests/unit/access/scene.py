@@ -31,6 +31,7 @@ from acme_manager.domain.certificates.keys import compute_ari_certificate_id
 from acme_manager.domain.discovery.discovered import DiscoveryReport, DiscoveryReportItem, extract_discovery_fields
 from acme_manager.domain.hosts.host_report import AgentHostReport, InstalledCertificate
 from acme_manager.domain.private_ca.crl_bundle import parse_crl_bundle
+from acme_manager.domain.renewal.plan import RenewalState
 from acme_manager.domain.request_bodies import OperationParams, RenewParams, TokenParams
 from acme_manager.errors import IssuanceFailed
 from acme_manager.ports.issuance import TrustBundle
@@ -323,6 +324,12 @@ async def given_failed_request(scene: Scene) -> None:
     await trio.testing.wait_all_tasks_blocked()
     alerts = await scene.send(Principal.ADMINISTRATOR, "GET", "/api/v1/alerts?q=failed.shop.example", "", None)
     scene.values["alert"] = json.loads(alerts.text)[0]["id"]
+
+
+async def given_failing_renewal(scene: Scene) -> None:
+    certificate = scene.world.state.certificates.get(f"shop/test/{DOMAIN}")
+    failure = RenewalState(leaf=certificate.fingerprint, failures=1, error="the CA refuses")
+    scene.world.state.publish_renewal_state(certificate.key, failure)
 
 
 async def given_no_host(scene: Scene) -> None:

@@ -46,6 +46,7 @@ ROW_KINDS = {
         ["certificates", "certificates?sort=-expires", "certificate/metadata", "certificate/metadata?sort=-domain"],
         ["certificates", "certificates?sort=-issuer"],
     ),
+    "health": RowKind(rows.add_expired_certificate, rows.remove_certificate, ["health"], ["health"]),
     "deleted": RowKind(
         rows.add_deleted, None, ["certificates/deleted", "certificates/deleted?q=row"], ["certificates-deleted"]
     ),

@@ -18,6 +18,7 @@ from prometheus_client.parser import text_string_to_metric_families
 from acme_manager.domain.access.token import Scope
 from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.hosts.host_report import AgentHostReport, InstalledCertificate, ServedCertificateProbe
+from acme_manager.domain.limits.ca_rate_limits import CaRateLimits, TokenBucketLimit
 from acme_manager.domain.renewal.plan import RenewalState
 from acme_manager.domain.times import format_go_time, format_rfc3339, to_unix_milliseconds
 from acme_manager.errors import IssuerUnavailable
@@ -350,6 +351,27 @@ async def test_notified_token_expiry_is_listed_for_those_who_may_know_the_token(
             assert [alert["title"] for alert in await fleet.read("/api/v1/alerts", headers)] == [notified.title]
         for headers in (fleet.api.token(Scope.READ), fleet.api.token(username="bob")):
             assert await fleet.read("/api/v1/alerts", headers) == []
+
+
+async def test_rate_limit_puts_every_late_certificate_at_risk_and_is_notified() -> None:
+    async with open_fleet() as fleet:
+        settings = fleet.api.services.settings
+        limits = CaRateLimits(preset="none", new_orders=TokenBucketLimit(1, 100 * DAY.total_seconds()))
+        issuers = {"test": attrs.evolve(settings.config.issuers["test"], limits=limits)}
+        settings.apply_config(attrs.evolve(settings.config, issuers=issuers))
+        outage_times = [row["health"]["outage_at"] for row in await fleet.read("/api/v1/health?level=at_risk")]
+        assert outage_times.count(format_rfc3339(fleet.sites[0].expires)) == len(fleet.sites) - 1
+        (notified,) = await fleet.list_notified()
+        assert [alert["title"] for alert in await fleet.read("/api/v1/alerts")] == [notified.title]
+
+
+async def test_deleted_certificate_on_a_host_counts_as_a_problem_of_the_host() -> None:
+    async with open_fleet() as fleet:
+        fleet.api.world.state.unpublish_certificate("alice/test/a.example")
+        (problem,) = await fleet.read("/api/v1/health")
+        assert (problem["kind"], problem["title"]) == ("host", "host.a.example")
+        assert problem["health"]["outage_at"] == format_rfc3339(fleet.sites[0].expires)
+        assert (await fleet.read("/api/v1/status"))["health"]["at_risk"] == 1
 
 
 async def test_discovered_outage_reaches_its_reporter_but_not_other_owners_or_the_public() -> None:

@@ -140,6 +140,8 @@ async def test_mismatch_alerts_the_owner_with_the_record_to_publish():
         await mail.api.world.certificates.renew(mail.id, "test")
         assert str(pin(await mail.leaf())) in (await mail.alerts())[title("TLSA mismatch")]
         assert title("TLSA mismatch") in (await (await owner(mail.api)).get("")).text
+        (problem,) = (await (await owner(mail.api)).json("health?level=outage")).json
+        assert [reason["code"] for reason in problem["health"]["reasons"]] == ["dane_mismatch"]
         assert "TLSA" not in (await (await owner(mail.api, username="bob")).get("")).text
 
         mail.dns.failing.add(NAME)
