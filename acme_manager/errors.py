@@ -460,6 +460,16 @@ class OrderLost(IssuanceFailed):
     """This order can't succeed, but a new one may."""
 
 
+class DomainValidationFailed(IssuanceFailed):
+    """The CA has checked a challenge, and did not accept it. `problem` is the challenge's error."""
+
+
+class AcmeClientLost(IssuanceFailed):
+    """The ACME client for which the order was placed has not reconnected. The CA is not at fault."""
+
+    runbook_key = "client"
+
+
 class AccountRefused(IssuanceFailed):
     """The CA does not accept our account, or refuses to register one: every order there would fail."""
 
@@ -531,12 +541,29 @@ class ChallengeFailed(AcmeManagerError):
 class DnsFailed(ChallengeFailed):
     """A DNS record could not be written, removed or looked up. `server` is the one that failed, if any.
 
-    `cause` is the kind of problem, if the provider reports it: `credentials`, `zone`, `unavailable` or `input`; or
-    `dnssec`, if a resolver rejects a zone's signatures.
+    `cause` is the kind of problem, if it is known. Providers report `credentials`, `zone`, `unavailable` or `input`.
+    The other causes are `dnssec` (a resolver rejects a zone's signatures), `signature` (the TSIG signature of a
+    response is missing or wrong), `clock` (TSIG times differ) and `propagation` (a written record is not visible).
+
+    `outcome_unknown` means that the record may have been changed, even if the cause is a refusal.
     """
 
-    def __init__(self, message: str, server: str = "", cause: str = "", retry_after: float | None = None) -> None:
+    def __init__(
+        self,
+        message: str,
+        server: str = "",
+        cause: str = "",
+        retry_after: float | None = None,
+        *,
+        outcome_unknown: bool = False,
+    ) -> None:
         super().__init__(message)
         self.server = server
         self.cause = cause
         self.retry_after = retry_after
+        self.outcome_unknown = outcome_unknown
+
+    @property
+    def is_refusal(self) -> bool:
+        """Whether the provider rejects the credentials or the zone, so that a retry is pointless."""
+        return self.cause in {"credentials", "zone"}

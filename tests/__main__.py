@@ -95,6 +95,7 @@ _ON_VAULT = (
     "tests/integration/storage/test_pki_limits.py",
     "tests/integration/agent/test_fleet.py",
     "tests/integration/agent/test_new_key_after_revocation.py",
+    "tests/integration/issuance/test_contract.py::test_openbao_or_vault",
     "tests/integration/issuance/test_crl_warnings.py",
     "tests/integration/issuance/test_csr_identities.py",
     "tests/integration/issuance/test_private_ca_faults.py",

@@ -23,13 +23,14 @@ from acme_manager.config.model import AUTHORITATIVE, RESOLVERS, DnsConfig
 from acme_manager.dns.challenge import MAX_DNS_NAME_LENGTH, is_within_zone, list_name_and_parent_domains
 from acme_manager.dns.query import PROBE_TIMEOUT_DIVISOR, DnsQueryRejected, DnsServer, FailoverDnsClient, NoDnsResponse
 from acme_manager.dns.responses import (
+    Delegation,
     describe_non_authoritative_response,
     get_answer_records,
     get_answer_texts,
     get_cname_target,
-    get_delegated_name_servers,
     get_referral_zone,
     get_zone_from_soa,
+    parse_delegation,
 )
 from acme_manager.dns.tcp_pool import DnsTcpConnectionPool
 from acme_manager.errors import DnsFailed
@@ -344,10 +345,10 @@ class DnsLookup:
         if not configured and len(candidate_zones) > 1:
             candidate_zones = candidate_zones[1:]
         zone = await self._find_zone_by_soa_walk(candidate_zones, accept_parent_zone=True)
-        hosts = list[str]()
+        delegation = None
         for _ in range(_MAX_DELEGATIONS):
             try:
-                servers = configured or await self._find_zone_name_servers(zone, hosts)
+                servers = configured or await self._find_zone_name_servers(zone, delegation)
                 response = await self.client.query_with_failover(servers, name, record_type, zone=zone)
             except DnsFailed:
                 self.invalidate_cached_zone(name)
@@ -359,9 +360,9 @@ class DnsLookup:
                 if soa_zone is not None or record_type == CNAME:  # a name with a CNAME record is not the apex of a zone
                     self._zone_by_name.put(name, name_zone)
                 return _AuthoritativeResponse(name_zone, response)
+            delegation = parse_delegation(response, zone, child_zone)
             zone = child_zone
             configured = ()
-            hosts = get_delegated_name_servers(response, child_zone)
         raise DnsFailed(
             f"the zone of {name} can't be found: more than {_MAX_DELEGATIONS} delegations in a row; check its NS "
             "records"
@@ -412,42 +413,76 @@ class DnsLookup:
             return DnsQueryRejected(f"{reason}. {remedy}", server=query_error.server, cause=query_error.cause)
         return DnsFailed(f"{reason}. {remedy}", cause="zone")
 
-    async def _find_zone_name_servers(self, zone: str, delegated_to: Sequence[str] = ()) -> tuple[DnsServer, ...]:
-        """Return a zone's servers, or else those in its parent's delegation: many routers hide their network's zone."""
+    async def _find_zone_name_servers(self, zone: str, delegation: Delegation | None = None) -> tuple[DnsServer, ...]:
+        """Return a zone's servers. Raises DnsFailed.
+
+        What the resolvers don't know is taken from the parent's delegation, which a CA follows too. Many routers hide
+        their network's zone, and the zone of an acme-dns server often lacks the server's own address.
+        """
         cached = self._servers_by_zone.get(zone)
         if cached is not None:
             return cached
-        hosts = sorted(set(get_answer_texts(await self._query_resolvers(zone, NS), NS) or delegated_to))
-        servers = tuple(sorted(chain.from_iterable(await map_concurrently(self._resolve_name_server_addresses, hosts))))
+        errors: list[DnsFailed] = []
+
+        async def resolve(name: str, record_type: RdataType) -> Sequence[str]:
+            try:
+                return get_answer_texts(await self._query_resolvers(name, record_type), record_type)
+            except DnsFailed as error:
+                if record_type == NS and not isinstance(error, DnsQueryRejected):
+                    raise  # the resolvers are down, or reject the zone's DNSSEC signatures
+                errors.append(error)
+                return ()
+
+        servers_by_host = await self._locate_name_servers(await resolve(zone, NS), resolve)
+        if not servers_by_host or not all(servers_by_host.values()):
+            delegation = delegation or await self._fetch_delegation(zone)
+            glue = delegation.glue
+
+            async def resolve_with_glue(host: str, record_type: RdataType) -> Sequence[str]:
+                return glue.get((host, record_type)) or await resolve(host, record_type)
+
+            missing_hosts = [host for host in delegation.hosts if not servers_by_host.get(host)]
+            servers_by_host |= await self._locate_name_servers(missing_hosts, resolve_with_glue)
+        servers = tuple(sorted(chain.from_iterable(servers_by_host.values())))
         if not servers:
-            names = ", ".join(hosts) or "none"
-            raise DnsFailed(
-                f"no name server of zone {zone} has an IP address (NS records: {names}); correct the zone's NS records"
+            raise _make_no_name_server_error(zone, list(servers_by_host), errors)
+        skipped_hosts = [host for host, addresses in servers_by_host.items() if not addresses]
+        if errors and skipped_hosts:
+            _log.warning(
+                "can't resolve the address of a name server; skipping this name server. Check the zone's NS records",
+                host=", ".join(skipped_hosts),
+                error=str(errors[0]),
             )
         self._servers_by_zone.put(zone, servers)
         return servers
 
-    async def _resolve_name_server_addresses(self, host: str) -> Sequence[DnsServer]:
-        """Return a name server at its IPv4 addresses, or at its IPv6 addresses if this host can't reach those.
+    async def _fetch_delegation(self, zone: str) -> Delegation:
+        """Ask the servers of the parent zone for a zone's delegation. The result is empty if they give none."""
+        parents = list_name_and_parent_domains(zone)[1:]
+        if parents:
+            with suppress(DnsFailed), trio.move_on_after(self._config.timeout):
+                parent = await self._find_zone_by_soa_walk(parents, accept_parent_zone=True)
+                servers = self.get_query_settings(parent).servers or await self._find_zone_name_servers(parent)
+                response = await self.client.query_with_failover(servers, zone, NS, zone=parent)
+                return parse_delegation(response, parent, zone)
+        return Delegation()
 
-        A server without an address is lame; a CA will not find it either.
-        """
-        servers: list[DnsServer] = []
-        try:
-            for kind in (A, AAAA):
-                addresses = get_answer_texts(await self._query_resolvers(host, kind), kind)
+    async def _locate_name_servers(
+        self, hosts: Sequence[str], resolve: Callable[[str, RdataType], Awaitable[Sequence[str]]]
+    ) -> dict[str, list[DnsServer]]:
+        """Return each name server at its IPv4 addresses, or at its IPv6 addresses if this host can't reach those."""
+
+        async def locate(host: str) -> list[DnsServer]:
+            servers: list[DnsServer] = []
+            for record_type in (A, AAAA):
+                addresses = await resolve(host, record_type)
                 candidates = [DnsServer(address, self._config.authoritative_port, host) for address in addresses]
                 if candidates and await self.client.can_reach_address_family(candidates[0]):
-                    servers = candidates
-                    break
+                    return candidates
                 servers = servers or candidates  # if neither can be reached, the error names the first
-        except DnsFailed as error:
-            _log.warning(
-                "can't resolve the address of a name server; skipping this name server. Check the zone's NS records",
-                host=host,
-                error=str(error),
-            )
-        return servers
+            return servers
+
+        return dict(zip(hosts, await map_concurrently(locate, hosts), strict=True))
 
     async def _query_resolvers(
         self, name: str, record_type: RdataType, override_servers: Sequence[DnsServer] = ()
@@ -455,6 +490,17 @@ class DnsLookup:
         return await self.client.query_with_failover(
             override_servers or self.get_resolvers(name), name, record_type, recurse=not override_servers
         )
+
+
+def _make_no_name_server_error(zone: str, hosts: Sequence[str], lookup_errors: Sequence[DnsFailed]) -> DnsFailed:
+    problem = f"no name server of zone {zone} has an IP address (NS records: {', '.join(sorted(hosts)) or 'none'})"
+    remedy = (
+        "correct the zone's NS records, add A or AAAA records for the name servers (also inside the zone, if their "
+        f"names belong to it), or list their addresses in dns_zones.{zone}.servers in config.yml"
+    )
+    if lookup_errors:
+        return DnsFailed(f"{problem}: {lookup_errors[0]}; {remedy}", cause=lookup_errors[0].cause)
+    return DnsFailed(f"{problem}; {remedy}")
 
 
 def _get_soa_identity(soa: Rdata) -> list[str]:

@@ -367,6 +367,8 @@ class PluginDnsProvider(msgspec.Struct, frozen=True, kw_only=True):
             f"plugin '{self.plugin.name}' failed to {change.action} the TXT record {change.name}: {reason}",
             cause=(failure.cause or self.classify_error(failure.error)) if failure else "",
             retry_after=failure.retry_after if failure else None,
+            # A cause that is guessed from a library's text may be about a later step, such as reloading the zone.
+            outcome_unknown=not (failure and failure.cause),
         )
 
     async def _find_zone_or_empty(self, name: str) -> str:

@@ -62,6 +62,7 @@ def make_propagation_timeout_error(
     return DnsFailed(
         f"TXT record not visible in DNS after {timeout:g} s: {'; '.join(parts)}. {remedy}",
         server=str(missing[0][0]),
+        cause="propagation",
     )
 
 

@@ -5,12 +5,13 @@ Names are strings: absolute, lower case, without the final dot.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 
 import dns.flags
 import dns.message
 import dns.name
 import dns.rdtypes.ANY.TXT
+import msgspec
 from dns.edns import EDEOption
 from dns.flags import AA, RD
 from dns.message import Message
@@ -18,7 +19,7 @@ from dns.name import Name
 from dns.rcode import Rcode
 from dns.rcode import to_text as rcode_text
 from dns.rdata import Rdata
-from dns.rdatatype import CNAME, NS, SOA, TXT, RdataType
+from dns.rdatatype import AAAA, CNAME, NS, SOA, TXT, A, RdataType
 from dns.rrset import RRset
 
 from acme_manager.dns.challenge import TxtQueryResult, is_within_zone
@@ -144,14 +145,27 @@ def get_referral_zone(message: Message, name: str, zone: str) -> str | None:
     return next((cut for cut in cuts if cut != zone and is_within_zone(cut, zone) and is_within_zone(name, cut)), None)
 
 
-def get_delegated_name_servers(message: Message, child_zone: str) -> list[str]:
-    """Return the servers of a zone to which a response refers."""
-    return [
+class Delegation(msgspec.Struct, frozen=True):
+    """A zone's name servers according to its parent zone. `glue` has their addresses, by host and record type."""
+
+    hosts: tuple[str, ...] = ()
+    glue: Mapping[tuple[str, RdataType], Sequence[str]] = {}
+
+
+def parse_delegation(message: Message, parent_zone: str, child_zone: str) -> Delegation:
+    """Return the delegation in a referral. Like a resolver, ignore glue records from outside the parent zone."""
+    hosts = tuple(
         host
         for rrset in _filter_rrsets_by_type(message.authority, NS)
         if normalize_dns_name(rrset.name) == child_zone
         for host in _iter_target_names(rrset)
-    ]
+    )
+    glue = {}
+    for rrset in message.additional:
+        host = normalize_dns_name(rrset.name)
+        if rrset.rdtype in {A, AAAA} and host in hosts and is_within_zone(host, parent_zone):
+            glue[host, rrset.rdtype] = [str(address) for address in rrset]
+    return Delegation(hosts, glue)
 
 
 def get_answer_texts(message: Message, record_type: RdataType) -> list[str]:

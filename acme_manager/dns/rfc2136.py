@@ -150,9 +150,8 @@ class Rfc2136DnsProvider:
                 f"can't be reached: {describe_connection_error(error)}", "unavailable"
             ) from error
         except dns.exception.DNSException as error:
-            is_transient = isinstance(error, (dns.exception.FormError, dns.tsig.PeerBadTime, dns.tsig.BadTime))
             raise self._make_server_error(
-                self._describe_dns_exception(error), "" if is_transient else "credentials"
+                self._describe_dns_exception(error), _classify_dns_exception(error)
             ) from error
 
     async def _update_txt_record(self, name: str, value: str, *, add: bool) -> None:
@@ -160,20 +159,39 @@ class Rfc2136DnsProvider:
         confirmed_zone = self._zone_by_name.get(name)
         guessed_zone = None if confirmed_zone else self._get_cached_zone(name, self._name_server)
 
+        unconfirmed_updates = 0  # the pool repeats an exchange whose connection breaks
+
+        async def send_to_zone(stream: trio.SocketStream, zone: str) -> dns.message.Message:
+            nonlocal unconfirmed_updates
+            unconfirmed_updates += 1
+            try:
+                reply = await self._send_signed_message(stream, build_txt_update_message(zone, name, value, ttl))
+            except dns.tsig.PeerError:  # the name server has rejected the signature
+                unconfirmed_updates -= 1
+                raise
+            unconfirmed_updates -= 1
+            return reply
+
         async def send_update(stream: trio.SocketStream) -> tuple[str, dns.message.Message]:
             zone = confirmed_zone or guessed_zone or await self._query_zone(stream, name)
-            reply = await self._send_signed_message(stream, build_txt_update_message(zone, name, value, ttl))
+            reply = await send_to_zone(stream, zone)
             if guessed_zone and reply.rcode() in _WRONG_ZONE_RCODES:
                 zone = await self._query_zone(stream, name)
-                reply = await self._send_signed_message(stream, build_txt_update_message(zone, name, value, ttl))
+                reply = await send_to_zone(stream, zone)
             return zone, reply
 
-        zone, reply = await self._run_with_connection(send_update)
-        if reply.rcode() != NOERROR:
-            self._zone_by_name.invalidate(name)
-            raise self._make_server_error(
-                self._describe_rejected_update(reply, name, zone), _CAUSE_BY_RCODE.get(reply.rcode(), "")
-            )
+        try:
+            zone, reply = await self._run_with_connection(send_update)
+            if reply.rcode() != NOERROR:
+                self._zone_by_name.invalidate(name)
+                raise self._make_server_error(
+                    self._describe_rejected_update(reply, name, zone), _CAUSE_BY_RCODE.get(reply.rcode(), "")
+                )
+        except DnsFailed as error:
+            if not unconfirmed_updates:
+                raise
+            message = f"{error}. The update may have been applied"
+            raise DnsFailed(message, error.server, error.cause, outcome_unknown=True) from error
         self._zone_by_name.put(name, zone)
 
     async def _query_zone(self, stream: trio.SocketStream, name: str) -> str:
@@ -241,7 +259,10 @@ class Rfc2136DnsProvider:
                     "server"
                 )
             case dns.tsig.BadSignature() | dns.tsig.BadKey() | dns.tsig.BadAlgorithm() | dns.message.UnknownTSIGKey():
-                return f"does not sign its responses with the TSIG key '{key}'; check that both sides have the same key"
+                return (
+                    f"sent a response whose signature does not verify with the TSIG key '{key}'; check whether a "
+                    "proxy or firewall between the two servers changes DNS messages"
+                )
             case _UnsignedResponseError():
                 return (
                     "did not sign its response to a signed message: the response may be forged; check that "
@@ -280,6 +301,24 @@ class Rfc2136DnsProvider:
 
 class _UnsignedResponseError(dns.exception.DNSException):
     """The response to a signed message is not signed, which only errors may be (RFC 8945 section 5.3)."""
+
+
+def _classify_dns_exception(error: dns.exception.DNSException) -> str:
+    """Return the DnsFailed cause. Only dnspython's `Peer…` errors mean that the name server has rejected a message."""
+    match error:
+        case dns.tsig.PeerBadTime() | dns.tsig.BadTime():
+            return "clock"
+        case dns.tsig.PeerError():
+            return "credentials"
+        case (
+            dns.tsig.BadSignature()
+            | dns.tsig.BadKey()
+            | dns.tsig.BadAlgorithm()
+            | dns.message.UnknownTSIGKey()
+            | _UnsignedResponseError()
+        ):
+            return "signature"
+    return ""
 
 
 def _parse_and_verify_response(wire: bytes, key: Key | None, request_mac: bytes) -> dns.message.Message:

@@ -24,7 +24,6 @@ _log = structlog.get_logger(__name__)
 
 MAX_CONCURRENT_CHANGES_PER_ORDER = 16
 _REMOVAL_RETRY_SECONDS = 5.0  # then the order continues, and the record is removed later
-_NO_CHANGE_CAUSES = ("credentials", "zone")  # failures that leave nothing to remove
 DEFAULT_ORDER_TIMEOUT_SECONDS = 240.0  # if there is no other limit
 
 
@@ -69,12 +68,23 @@ class TxtRecordWriter:
         Records that may have to be removed later are added to `attempted`.
         """
         provider = await self.get_provider_for_record(record)
+        failures: list[DnsFailed] = []
 
         async def reference_and_write(name: str, value: str) -> None:
             if record not in attempted:
                 attempted[record] = None
                 self._state.ref_counts.add_reference(record)
-            await provider.put_txt(name, value)
+            try:
+                await provider.put_txt(name, value)
+            except DnsFailed as error:
+                failures.append(error)
+                raise
+
+        def forget_if_always_refused() -> None:
+            # An earlier attempt that has timed out, for example, may have written the record.
+            if record in attempted and all(failure.is_refusal for failure in failures):
+                del attempted[record]
+                self._state.ref_counts.remove_reference(record)
 
         try:
             async with self._state.ref_counts.lock_record(record):
@@ -82,15 +92,16 @@ class TxtRecordWriter:
                 # The other half of the time is for propagation.
                 await self._run_rate_limited_change(record, "put", reference_and_write, time_left / 2)
         except DnsFailed as error:
-            if error.cause in _NO_CHANGE_CAUSES and record in attempted:
-                del attempted[record]
-                self._state.ref_counts.remove_reference(record)
-            if error.cause not in _NO_CHANGE_CAUSES or not record.elsewhere:
+            if error.is_refusal and not error.outcome_unknown:
+                forget_if_always_refused()
+            if not error.is_refusal or not record.elsewhere:
                 raise
             try:
-                return await self.write_record(self._move_to_fallback_name(record), attempted)
+                written = await self.write_record(self._move_to_fallback_name(record), attempted)
             except DnsFailed:
                 raise error from None
+            forget_if_always_refused()  # writing works, so the provider has refused the name itself
+            return written
         return record
 
     async def remove_records(self, records: Sequence[TxtRecord]) -> list[DnsFailed]:
@@ -141,7 +152,7 @@ class TxtRecordWriter:
             try:
                 await self._run_rate_limited_change(record, "remove", provider.remove_txt, retry_timeout)
             except DnsFailed as error:
-                if error.cause not in _NO_CHANGE_CAUSES or not record.elsewhere:
+                if not error.is_refusal or not record.elsewhere:
                     raise
                 try:
                     await self.remove_record(self._move_to_fallback_name(record), retry_timeout)

@@ -17,6 +17,7 @@ import msgspec
 from cryptography import x509
 from cryptography.hazmat.primitives.serialization import Encoding
 from cryptography.x509.oid import NameOID
+from msgspec.structs import replace
 
 from acme_manager.domain.certificates.keys import load_der_csr
 from acme_manager.domain.limits.sizes import truncate_keeping_final_link
@@ -39,6 +40,8 @@ _LIFETIME_ADVICE = (
     "the order requests a lifetime, which this CA may not allow: remove 'days' from the request ('cert_days' in the "
     "agent's configuration)"
 )
+_FAILED_STATUSES = frozenset({AcmeStatus.INVALID, AcmeStatus.DEACTIVATED, AcmeStatus.EXPIRED, AcmeStatus.REVOKED})
+_WRONG_RESPONSE_CODES = frozenset({"unauthorized", "rejectedIdentifier"})  # in a challenge; step-ca uses the second
 # For a failed authorization without an error, as ZeroSSL often sends it.
 _UNEXPLAINED_FAILURE = AcmeProblemDocument("urn:ietf:params:acme:error:incorrectResponse", "no reason was given")
 
@@ -60,7 +63,7 @@ _ERROR_EXPLANATIONS = {
     "malformed": "the CA could not understand the request",
     "orderNotReady": "the order is not ready to be finalized",
     "rateLimited": "a rate limit of the CA has been reached",
-    "rejectedIdentifier": "the CA does not issue for the name (internal names need a private CA)",
+    "rejectedIdentifier": "the CA does not issue for the name",
     "serverInternal": "the CA has an internal error",
     "tls": "the CA encountered a TLS error at the domain's server",
     "unauthorized": "the CA denied authorization",
@@ -115,9 +118,9 @@ def parse_error_body(body: bytes, status: int) -> AcmeProblemDocument | None:
 def format_problem(problem: AcmeProblemDocument, *, validating: bool = False) -> str:
     """Format a problem for users: an explanation of its code, and the CA's detail for each name.
 
-    Set `validating` for challenge validation, where most CAs use `unauthorized` for a missing or wrong response.
+    Set `validating` for challenge validation, where most CAs use other codes for a missing or wrong response.
     """
-    code = "incorrectResponse" if validating and problem.code == "unauthorized" else problem.code
+    code = "incorrectResponse" if validating and problem.code in _WRONG_RESPONSE_CODES else problem.code
     explanation = _ERROR_EXPLANATIONS.get(code, "")
     prefix = f"{problem.identifier}: " if problem.identifier else ""
     message = ": ".join(part for part in (explanation, problem.detail) if part) or problem.type
@@ -203,6 +206,13 @@ class OfferedChallenge(msgspec.Struct, frozen=True, kw_only=True):
     problem: AcmeProblemDocument | None = None
     issuers: tuple[str, ...] = ()  # the CA's issuer domain names (dns-persist-01)
 
+    @property
+    def final_problem(self) -> AcmeProblemDocument | None:
+        """The CA's error if the challenge is invalid, which no retry can change."""
+        if self.status is not AcmeStatus.INVALID:
+            return None
+        return self.problem or _UNEXPLAINED_FAILURE
+
 
 class CaAuthorization(msgspec.Struct, frozen=True, kw_only=True):
     """An ACME authorization, as received from a CA. `name` has no `*.` prefix."""
@@ -215,9 +225,22 @@ class CaAuthorization(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def problem(self) -> AcmeProblemDocument | None:
-        """The CA's error for the failed challenge, or None if the authorization has not failed."""
-        fallback = _UNEXPLAINED_FAILURE if self.status is AcmeStatus.INVALID else None
-        return next((offer.problem for offer in self.offered_challenges if offer.problem is not None), fallback)
+        """The error of the CA's last validation attempt, with the name; None if no attempt has failed."""
+        if self.status is AcmeStatus.VALID:
+            return None  # some CAs keep the error of an earlier attempt
+        problems = [offer.problem for offer in self.offered_challenges if offer.problem is not None]
+        if AcmeStatus.INVALID in {self.status, *(offer.status for offer in self.offered_challenges)}:
+            problems.append(_UNEXPLAINED_FAILURE)
+        return replace(problems[0], identifier=self.name) if problems else None
+
+    def has_failed(self, challenge_type: str) -> bool:
+        """Return whether no challenge of this type can validate the name any more.
+
+        step-ca leaves the authorization and its order pending for a day after the challenge has become invalid.
+        """
+        if self.status is AcmeStatus.PENDING:
+            return any(offer.final_problem for offer in self.offered_challenges if offer.type == challenge_type)
+        return self.status in _FAILED_STATUSES
 
 
 def parse_order(document: Document, url: str, retry_at: float = 0.0) -> CaOrder:

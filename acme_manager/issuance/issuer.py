@@ -93,7 +93,7 @@ class AcmeIssuer(ConcurrencyLimitedIssuer):
     @override
     async def answer_challenges(self, order: CaOrder, challenges: Sequence[Challenge], deadline: float) -> CaOrder:
         await self._run_step_with_account(
-            lambda steps: map_concurrently(steps.answer_challenge, challenges), deadline, order_exists=True
+            lambda steps: steps.answer_challenges(order, challenges), deadline, order_exists=True
         )
         return order if order.answered else replace(order, answered=True, poll_count=0)
 

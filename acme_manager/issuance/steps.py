@@ -5,7 +5,6 @@ The callers of the Issuer port decide which step to take when.
 
 from __future__ import annotations
 
-import math
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from datetime import timedelta
@@ -36,6 +35,7 @@ from acme_manager.errors import (
     AcmeProblemDocument,
     CertificateNotYetValid,
     CertificateRejected,
+    DomainValidationFailed,
     IssuanceFailed,
     IssuerRateLimited,
     IssuerUnavailable,
@@ -56,6 +56,7 @@ from acme_manager.issuance.documents import (
     normalize_chain,
     parse_authorization,
     parse_caa_identities,
+    parse_directory_profiles,
     parse_offered_challenge,
     parse_order,
     parse_order_identifiers,
@@ -73,6 +74,7 @@ _log = structlog.get_logger(__name__)
 
 _PEM_CHAIN_MEDIA_TYPE = "application/pem-certificate-chain"
 _UNKNOWN_ORDER_CODES = frozenset({"malformed", "unauthorized"})  # with 4xx: the account has no such order
+_REJECTED_NAME_CODES = frozenset({"rejectedIdentifier", "unsupportedIdentifier"})
 # Limits for searching an account's order list.
 _MAX_ORDER_LIST_PAGES = 5
 _MAX_ORDERS_INSPECTED = 20
@@ -83,6 +85,7 @@ _FAILURE_LOOKUP_TIMEOUT_SECONDS = 5.0  # for asking the CA why an order failed
 _DNS_RETRY_DELAYS_SECONDS = (2.0, 4.0, 8.0, 16.0, 30.0)  # before a challenge is answered again: resolvers cache misses
 _HTTP_RETRY_DELAYS_SECONDS = _DNS_RETRY_DELAYS_SECONDS[:2]  # fewer, since no resolver caches these responses
 _EARLY_CERTIFICATE_RETRY_SECONDS = 60.0
+_CA_RETRY_POLL_DELAYS_SECONDS = (5.0,) * 24  # while a CA repeats a failed validation itself; Vault does for 105 s
 _ALTERNATE_CHAINS_TIMEOUT_SECONDS = 15.0  # for finding the preferred chain
 
 # Error codes with which CAs reject `replaces`: the certificate has already been replaced, is unknown (RFC 9773 section
@@ -111,13 +114,29 @@ class AcmeOrderSteps(msgspec.Struct, frozen=True, kw_only=True):
         Let's Encrypt returns an existing pending order for the same names, even if another task has reserved it.
         """
         while True:
-            order = await self._request_order(request)
+            try:
+                order = await self._request_order(request)
+            except IssuanceFailed as error:
+                if error.problem is None or error.problem.code not in _REJECTED_NAME_CODES:
+                    raise
+                raise IssuanceFailed(
+                    f"{error}; {await self._advise_on_rejected_names(request)}", error.problem
+                ) from error
             if order.url not in self.reserved_orders:
                 return await self._raise_if_order_failed(order)
             _log.info(
                 "waiting for another order for the same names to finish", issuer=self.config.name, order=order.url
             )
             await self.reserved_orders[order.url].wait()
+
+    async def _advise_on_rejected_names(self, request: OrderRequest) -> str:
+        """Return what to do about an order whose names the CA has rejected."""
+        meta = (await self.client.get_directory())["meta"]
+        capabilities = get_ca_capabilities(parse_caa_identities(meta.caa_identities))
+        profile_advice = capabilities.suggest_profile_for_addresses(
+            request.identifiers, request.profile, parse_directory_profiles(meta.profiles)
+        )
+        return profile_advice or "internal names and addresses need a private CA"
 
     async def _request_order(self, request: OrderRequest) -> CaOrder:
         """Request an order, first with the ARI `replaces` field if possible. The CA may return an existing order."""
@@ -205,19 +224,24 @@ class AcmeOrderSteps(msgspec.Struct, frozen=True, kw_only=True):
     async def fetch_pending_challenges(
         self, order: CaOrder, request: OrderRequest, challenge_type: str
     ) -> Sequence[Challenge]:
-        """Return a challenge of the given type for each pending authorization of the order."""
+        """Return a challenge of the given type for each pending authorization. Raises if an authorization failed."""
         authorizations = await map_concurrently(self._fetch_authorization, order.authorizations)
         failed = [
             authorization
             for authorization in authorizations
-            if authorization.status not in {AcmeStatus.PENDING, AcmeStatus.VALID}
+            if authorization.has_failed(challenge_type)
+            or (not order.answered and authorization.status not in {AcmeStatus.PENDING, AcmeStatus.VALID})
         ]
-        if failed and not order.answered:
-            raise OrderLost(
-                f"issuer '{self.config.name}': the authorization for {failed[0].name} is {failed[0].status}"
-            )
+        problems = [authorization.problem for authorization in failed if authorization.problem]
+        if problems and order.answered:
+            raise self._build_validation_error(order, problems)
         pending = [authorization for authorization in authorizations if authorization.status is AcmeStatus.PENDING]
         try:
+            if failed:  # not because of this attempt's responses, so a new order may succeed
+                reason = f"the authorization for {failed[0].name} is {failed[0].status}"
+                if problems:
+                    reason = f"an earlier validation has failed: {format_problem(problems[0], validating=True)}"
+                raise OrderLost(f"issuer '{self.config.name}': {reason}")
             return [
                 self._build_challenge(
                     authorization, self._select_offered_challenge(authorization, challenge_type), request
@@ -270,30 +294,45 @@ class AcmeOrderSteps(msgspec.Struct, frozen=True, kw_only=True):
             problem=offer.problem,
         )
 
-    async def answer_challenge(self, challenge: Challenge) -> None:
-        """Ask the CA to validate a challenge, and retry while the CA reports a failed attempt.
+    async def answer_challenges(self, order: CaOrder, challenges: Sequence[Challenge]) -> None:
+        """Ask the CA to validate challenges. Raises DomainValidationFailed with the failures that are known by then."""
+        results = await map_concurrently(lambda challenge: self._answer_challenge(order, challenge), challenges)
+        problems = [problem for problem in results if problem is not None]
+        if problems:
+            raise self._build_validation_error(order, problems)
 
-        step-ca validates only on request, and reports in the challenge what was missing (RFC 8555 section 8.2). Its
-        resolver may lag slightly. Raises IssuanceFailed with the CA's reason if the retries don't help.
+    async def _answer_challenge(self, order: CaOrder, challenge: Challenge) -> AcmeProblemDocument | None:
+        """Ask the CA to validate a challenge, and return the CA's error if the challenge has become invalid.
+
+        After a failed attempt, a challenge may stay open and have an error (RFC 8555 section 8.2). step-ca then
+        validates again on request, and Vault automatically. Raises DomainValidationFailed if the retries don't help.
         """
-        if challenge.answered:
-            return  # by an earlier process
-        retry_delays = _DNS_RETRY_DELAYS_SECONDS if challenge.type.startswith("dns") else _HTTP_RETRY_DELAYS_SECONDS
-        for wait_seconds in (*retry_delays, math.inf):
-            validation_problem = await self._request_validation(challenge)
-            if validation_problem is None:
-                return
-            problem = replace(validation_problem, identifier=challenge.identifier.value)
-            message = f"issuer '{self.config.name}': {format_problem(problem, validating=True)}"
-            if not self.client.retry_policy.can_wait(wait_seconds):
-                raise IssuanceFailed(message, problem)
+        if challenge.answered and challenge.problem is None:
+            return None  # by an earlier process
+        offer = await (self._fetch_challenge(challenge) if challenge.answered else self._request_validation(challenge))
+        failures = 0
+        while offer is not None:
+            if offer.final_problem is not None:
+                return replace(offer.final_problem, identifier=challenge.identifier.value)
+            if offer.problem is None or offer.status is AcmeStatus.VALID:
+                break
+            error = self._build_validation_error(order, [replace(offer.problem, identifier=challenge.identifier.value)])
+            delays = _get_validation_retry_delays(offer)
+            if failures >= len(delays) or not self.client.retry_policy.can_wait(delays[failures]):
+                raise error
             _log.info(
                 "the CA has not validated the name yet; retrying",
                 issuer=self.config.name,
-                reason=message,
-                retry_in=wait_seconds,
+                reason=str(error),
+                retry_in=delays[failures],
             )
-            await trio.sleep(wait_seconds)
+            await trio.sleep(delays[failures])
+            failures += 1
+            if offer.status is AcmeStatus.PROCESSING:
+                offer = await self._fetch_challenge(challenge)
+            else:
+                offer = await self._request_validation(challenge)
+        return None
 
     async def poll_order(self, order: CaOrder) -> CaOrder:
         """Return the order's current state. Raises the CA's reasons if the order has failed."""
@@ -403,25 +442,29 @@ class AcmeOrderSteps(msgspec.Struct, frozen=True, kw_only=True):
                 authorizations = await map_concurrently(self._fetch_authorization, order.authorizations)
             except AcmeManagerError:
                 authorizations = []
-            problems = [
-                replace(authorization.problem, identifier=authorization.name)
-                for authorization in authorizations
-                if authorization.problem
-            ]
+            problems = [authorization.problem for authorization in authorizations if authorization.problem]
+        if problems:
+            raise self._build_validation_error(order, problems)
+        raise self._build_order_error(order, order.problem or AcmeProblemDocument("about:blank", step.reason))
+
+    def _build_validation_error(self, order: CaOrder, problems: Sequence[AcmeProblemDocument]) -> IssuanceFailed:
+        """Return the error for the failed challenges of an order, which have one problem each."""
+        problem = problems[0]
         if len(problems) > 1:
             problem = AcmeProblemDocument(
-                "urn:ietf:params:acme:error:compound", step.reason, subproblems=tuple(problems)
+                "urn:ietf:params:acme:error:compound", "the CA refused the order", subproblems=tuple(problems)
             )
-        elif problems:
-            problem = problems[0]
-        else:
-            problem = order.problem or AcmeProblemDocument("about:blank", step.reason)
-        message = f"issuer '{self.config.name}': {format_problem(problem, validating=True)}"
+        return self._build_order_error(order, problem, validating=True)
+
+    def _build_order_error(
+        self, order: CaOrder, problem: AcmeProblemDocument, *, validating: bool = False
+    ) -> IssuanceFailed:
+        message = f"issuer '{self.config.name}': {format_problem(problem, validating=validating)}"
         causes = problem.subproblems or (problem,)
         if all(cause.code == "rateLimited" for cause in causes):
             wait_seconds = order.retry_at - trio.current_time()
-            raise IssuerRateLimited(message, problem, wait_seconds if wait_seconds > 0 else None)
-        raise IssuanceFailed(message, problem)
+            return IssuerRateLimited(message, problem, wait_seconds if wait_seconds > 0 else None)
+        return DomainValidationFailed(message, problem) if validating else IssuanceFailed(message, problem)
 
     def _build_issuance_error(self, message: str, code: str = "") -> IssuanceFailed:
         problem = AcmeProblemDocument(f"urn:ietf:params:acme:error:{code}", message) if code else None
@@ -527,8 +570,15 @@ class AcmeOrderSteps(msgspec.Struct, frozen=True, kw_only=True):
         response = await self.client.post_signed("authorization", url, None, self.account, expect_replica_lag=True)
         return self.client.parse_json_response("authorization", response, parse_authorization, url)
 
-    async def _request_validation(self, challenge: Challenge) -> AcmeProblemDocument | None:
-        """Ask the CA to validate a challenge. Return the CA's error if an attempt failed and may be repeated."""
+    async def _fetch_challenge(self, challenge: Challenge) -> OfferedChallenge | None:
+        """Return a challenge as the CA has it now, or None if its authorization is no longer pending."""
+        authorization = await self._fetch_authorization(challenge.authorization)
+        if authorization.status is not AcmeStatus.PENDING:
+            return None
+        return self._select_offered_challenge(authorization, challenge.type)
+
+    async def _request_validation(self, challenge: Challenge) -> OfferedChallenge | None:
+        """Ask the CA to validate a challenge. Return the challenge's new state, if the CA reveals it."""
         try:
             response = await self.client.post_signed(
                 "answer challenge", challenge.url, {}, self.account, expect_replica_lag=True
@@ -537,19 +587,13 @@ class AcmeOrderSteps(msgspec.Struct, frozen=True, kw_only=True):
             request_error = error
         else:
             with suppress(IssuerUnavailable):  # some CAs send a web page or nothing: the order shows the result
-                offer = self.client.parse_json_response("answer challenge", response, parse_offered_challenge)
-                return offer.problem if offer.status is AcmeStatus.PENDING else None
+                return self.client.parse_json_response("answer challenge", response, parse_offered_challenge)
             return None
         # The CA rejects a retry if the first request did arrive, so check whether validation has started.
-        authorization = await self._fetch_authorization(challenge.authorization)
-        started_offers = [
-            candidate
-            for candidate in authorization.offered_challenges
-            if candidate.url == challenge.url and candidate.status is not AcmeStatus.PENDING
-        ]
-        if authorization.status is AcmeStatus.PENDING and not started_offers:
+        offer = await self._fetch_challenge(challenge)
+        if offer is not None and offer.status is AcmeStatus.PENDING:
             raise request_error
-        return None
+        return offer
 
     async def _send_csr(self, order: CaOrder, csr: bytes) -> CaOrder:
         """Send the CSR without retries: if the response is lost, the CA may still have accepted the CSR."""
@@ -588,6 +632,12 @@ class AcmeOrderSteps(msgspec.Struct, frozen=True, kw_only=True):
     def _parse_order_response(self, response: CaResponse, url: str) -> CaOrder:
         retry_at = trio.current_time() + response.retry_after if response.retry_after else 0.0
         return self.client.parse_json_response("order", response, parse_order, url, retry_at)
+
+
+def _get_validation_retry_delays(offer: OfferedChallenge) -> Sequence[float]:
+    if offer.status is AcmeStatus.PROCESSING:
+        return _CA_RETRY_POLL_DELAYS_SECONDS
+    return _DNS_RETRY_DELAYS_SECONDS if offer.type.startswith("dns") else _HTTP_RETRY_DELAYS_SECONDS
 
 
 def _is_matching_open_order(order: Mapping[str, Any], payload: Mapping[str, Any]) -> bool:

@@ -142,10 +142,14 @@ class Issuer(Protocol):
     async def get_pending_challenges(
         self, order: CaOrder, request: OrderRequest, challenge_type: str, deadline: float
     ) -> Sequence[Challenge]:
-        """Return the order's unsolved challenges of a type. Raises OrderLost if they can't be solved with that type."""
+        """Return the order's unsolved challenges of a type.
+
+        A failed challenge or authorization is final, whatever the order's status. Raises DomainValidationFailed if the
+        CA has rejected this attempt's responses, and otherwise OrderLost.
+        """
 
     async def answer_challenges(self, order: CaOrder, challenges: Sequence[Challenge], deadline: float) -> CaOrder:
-        """Ask the CA to validate the challenges, and ask again while its validation attempts fail."""
+        """Ask the CA to validate the challenges, and retry failed attempts. Raises DomainValidationFailed."""
 
     async def poll_order(self, order: CaOrder, deadline: float) -> CaOrder:
         """Fetch the current status of an order."""

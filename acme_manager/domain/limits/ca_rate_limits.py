@@ -13,6 +13,7 @@ from datetime import datetime, timedelta
 import attrs
 import msgspec
 
+from acme_manager.domain.certificates.names import Identifier, IdentifierType
 from acme_manager.domain.clock_skew import TOLERATED_CLOCK_SKEW_SECONDS
 
 _MAX_COUNTING_LAG = timedelta(minutes=5)
@@ -240,6 +241,18 @@ class CaCapabilities(msgspec.Struct, frozen=True, kw_only=True):
     address_as_common_name: bool = True  # accepts CSRs whose common name is an IP address
     needs_contact: bool = False  # accepts only accounts with a contact
     reuses_authorizations: bool = False  # accepts an earlier validation of a name instead of a new one, for some days
+
+    def suggest_profile_for_addresses(
+        self, names: Collection[Identifier], profile: str, offered_profiles: Collection[str]
+    ) -> str:
+        """Return advice on the profile to use for IP addresses; empty if no profile suits better than `profile`."""
+        if not any(name.type is IdentifierType.IP for name in names):
+            return ""
+        suitable = [name for name, limits in self.profiles.items() if limits.addresses]
+        if suitable:
+            return "" if profile in suitable else f"use the profile '{suitable[0]}' for public IP addresses"
+        others = ", ".join(f"'{name}'" for name in sorted(offered_profiles) if name != profile)
+        return f"IP addresses may need another profile: the CA offers {others}" if others else ""
 
 
 _CLASSIC = CertificateProfileLimits(names=100, common_name=True)

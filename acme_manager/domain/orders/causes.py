@@ -85,15 +85,24 @@ _CAUSE_BY_DNS_FAILURE: Mapping[str, tuple[str, FailureRecovery]] = {
     "zone": ("unknown_zone", FailureRecovery.PERSON),
     "input": ("dns", FailureRecovery.PERSON),
     "dnssec": ("dns", FailureRecovery.PERSON),
+    "signature": ("dns", FailureRecovery.PERSON),
 }
 _REJECTED = ("rejected", FailureRecovery.PERSON)
+_FAILED_CHALLENGE = (CHALLENGE, FailureRecovery.TIME)
 _RUNBOOK_KEY_BY_PROBLEM = {
     "serverInternal": "CA error",
     "badNonce": "CA error",
     "orderNotReady": "order failed",
+    "dns": "CA lookup",
     "dnssec": "dnssec",
 }
-_RUNBOOK_KEY_BY_DNS_CAUSE = {"dnssec": "dnssec", "unavailable": "DNS provider unavailable"}
+_RUNBOOK_KEY_BY_DNS_CAUSE = {
+    "dnssec": "dnssec",
+    "unavailable": "DNS provider unavailable",
+    "signature": "TSIG response",
+    "clock": "TSIG clock",
+    "propagation": "propagation",
+}
 
 
 def classify_issuance_error(error: errors.AcmeManagerError) -> IssuanceFailureCause:
@@ -122,6 +131,8 @@ def _find_specific_runbook_key(error: errors.AcmeManagerError, cause: str) -> st
     match error:
         case errors.DnsFailed():
             return _RUNBOOK_KEY_BY_DNS_CAUSE.get(error.cause, "")
+        case errors.OrderLost(__cause__=errors.CertificateRejected()):
+            return _WRONG_CERTIFICATE
         case errors.OrderLost(problem=None):
             return "order failed"
         case errors.IssuanceFailed(problem=errors.AcmeProblemDocument() as problem):
@@ -178,16 +189,20 @@ def _classify_ca_failure(error: errors.IssuanceFailed) -> tuple[str, FailureReco
             return (_WRONG_CERTIFICATE if error.ca_at_fault else "rejected"), FailureRecovery.PERSON
         case errors.OrderLost(problem=None):  # a second order has not helped: the fault is the CA's
             return "rejected", FailureRecovery.ANOTHER_CA
-    return _classify_acme_problem(error.problem)
+        case errors.DomainValidationFailed():  # step-ca reports a wrong response as `rejectedIdentifier`
+            return _classify_acme_problem(error.problem, _FAILED_CHALLENGE)
+    return _classify_acme_problem(error.problem, _REJECTED)
 
 
-def _classify_acme_problem(problem: errors.AcmeProblemDocument | None) -> tuple[str, FailureRecovery]:
+def _classify_acme_problem(
+    problem: errors.AcmeProblemDocument | None, default: tuple[str, FailureRecovery]
+) -> tuple[str, FailureRecovery]:
     """Return the cause and recovery of an ACME problem. With subproblems, the hardest one to fix decides."""
     if problem is None:
         return "rejected", FailureRecovery.TIME
     if any(is_key_refusal(leaf.code, leaf.detail) for leaf in _iter_leaf_problems(problem)):
         return REFUSED_KEY, FailureRecovery.PERSON
-    kinds = [_CAUSE_BY_ACME_PROBLEM.get(leaf.code, _REJECTED) for leaf in _iter_leaf_problems(problem)]
+    kinds = [_CAUSE_BY_ACME_PROBLEM.get(leaf.code, default) for leaf in _iter_leaf_problems(problem)]
     return next((kind for kind in kinds if kind[1] is FailureRecovery.PERSON), kinds[0])
 
 

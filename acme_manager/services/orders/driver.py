@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import AsyncIterator, Sequence
-from contextlib import AsyncExitStack, asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
 
 import attrs
 import structlog
@@ -18,6 +18,7 @@ from acme_manager.domain.certificates.certificate import StoredCertificate
 from acme_manager.domain.certificates.keys import reject_hidden_csr_names
 from acme_manager.domain.certificates.lifetime import compute_lifetime_days_to_request
 from acme_manager.domain.orders.order import (
+    AcmeStatus,
     AnswerChallengesStep,
     CaOrder,
     FinalizeOrderStep,
@@ -25,7 +26,9 @@ from acme_manager.domain.orders.order import (
     choose_next_order_step,
 )
 from acme_manager.errors import (
+    AcmeClientLost,
     ChallengeFailed,
+    DnsFailed,
     IssuanceFailed,
     IssuanceTimedOut,
     IssuerUnavailable,
@@ -114,8 +117,8 @@ class ActiveOrder:
     async def running_at_ca(self, slot: AsyncExitStack) -> AsyncIterator[None]:
         """Apply the order's deadline to a block that talks to the CA. The slot is freed once the callers stop waiting.
 
-        Raises IssuanceTimedOut or IssuerUnavailable at the deadline. The next request resumes the order, or places a
-        new one if `max_background_seconds` have passed: some CAs never finish an order.
+        Raises IssuanceTimedOut, OrderStalled or DnsFailed at the deadline. The next request resumes the order, or
+        places a new one if `max_background_seconds` have passed: some CAs never finish an order.
         """
         self._timeout_scope = trio.CancelScope()
         self._slot = slot
@@ -128,6 +131,8 @@ class ActiveOrder:
         if self._timeout_scope.cancelled_caught and self._in_background:
             if trio.current_time() >= self._background_deadline:
                 await self.open_orders.delete_record(self.record)
+            if self._stage == _STAGE_PRESENTING:  # the CA has not been asked to validate anything
+                raise DnsFailed(f"the order timed out: {self._stage}", cause="propagation")
             raise OrderStalled(f"issuer '{self.issuer}': the order timed out: {self._stage}")
         if self._timeout_scope.cancelled_caught:
             limit = f"{self.settings.common.cert_timeout:g} s (common.cert_timeout)"
@@ -300,21 +305,33 @@ class OrderDriver:
                 await issuer.abandon_challenges(challenges)
             raise
 
-    async def _validate_final_challenges(self, placed: CaOrder, unanswered: Sequence[Challenge]) -> CaOrder:
+    async def _validate_final_challenges(self, placed: CaOrder, challenges: Sequence[Challenge]) -> CaOrder:
         """Have the CA validate the last challenges, and poll until the order can proceed."""
-        issuer = self.issuer
         order = self.order
+        placed = await self.issuer.answer_challenges(placed, challenges, order.deadline)
         while True:
-            placed = await issuer.answer_challenges(placed, unanswered, order.deadline)
-            placed = await self._poll_until_deadline(placed, trio.current_time() + _CHALLENGE_RECHECK_SECONDS)
+            now = trio.current_time()
+            recheck_at = now + min(_CHALLENGE_RECHECK_SECONDS, (order.deadline - now) / 2)
+            placed = await self._poll_until_deadline(placed, recheck_at)
             if placed.is_csr_accepted or not isinstance(choose_next_order_step(placed), WaitForOrderStep):
                 return placed
             if not self._can_wait(_CHALLENGE_RECHECK_SECONDS):
                 return await self._poll_until_ready(
                     placed, OrderPollTimer(order, order.deadline - _FINAL_POLL_MARGIN_SECONDS)
                 )
-            pending = await issuer.get_pending_challenges(placed, order.request, self.solver.type, order.deadline)
-            unanswered = [challenge for challenge in pending if challenge.problem is not None]
+            await self._recheck_challenges(placed)
+
+    async def _recheck_challenges(self, placed: CaOrder) -> Sequence[Challenge]:
+        """Return the open challenges of a pending order, after retrying failed attempts. Raises if one has failed.
+
+        The order's status is not enough: some CAs leave an order pending after its validation has failed.
+        """
+        deadline = self.order.deadline - 2 * _FINAL_POLL_MARGIN_SECONDS  # callers get the reason, and not a timeout
+        pending = await self.issuer.get_pending_challenges(placed, self.order.request, self.solver.type, deadline)
+        failing = [challenge for challenge in pending if challenge.problem is not None]
+        if failing:
+            await self.issuer.answer_challenges(placed, failing, deadline)
+        return pending
 
     async def _validate_challenge_batch(self, placed: CaOrder, challenges: Sequence[Challenge]) -> CaOrder:
         """Have the CA validate these challenges, and wait until it has. More challenges follow."""
@@ -331,13 +348,7 @@ class OrderDriver:
             await poller.sleep_before_next_poll(step.at - trio.current_time())
             async with poller.polling_attempt():
                 placed = await issuer.poll_order(placed, order.deadline)
-                batch_order = replace(placed, authorizations=authorizations)
-                pending = await issuer.get_pending_challenges(
-                    batch_order, order.request, self.solver.type, order.deadline
-                )
-                if poller.elapsed_seconds > _CHALLENGE_RECHECK_SECONDS:
-                    unanswered = [challenge for challenge in pending if challenge.problem is not None]
-                    placed = await issuer.answer_challenges(placed, unanswered, order.deadline)
+                pending = await self._recheck_challenges(replace(placed, authorizations=authorizations))
         return replace(placed, answered=False)
 
     async def _poll_until_deadline(self, placed: CaOrder, deadline: float) -> CaOrder:
@@ -365,7 +376,7 @@ class OrderDriver:
     async def _wait_for_lost_client(self, placed: CaOrder) -> None:
         """Wait for a disconnected ACME client: it will return with a new key, and could not use this certificate.
 
-        Raises IssuanceFailed if the client does not return, or if another certificate needs the order meanwhile.
+        Raises AcmeClientLost if the client does not return, or if another certificate needs the order meanwhile.
         """
         if not self.order.is_client_lost():
             return
@@ -378,12 +389,12 @@ class OrderDriver:
         while self.order.is_client_lost():
             waited = trio.current_time() - started_at
             if waited > _CLIENT_RECONNECT_TIMEOUT_SECONDS:
-                raise IssuanceFailed(
+                raise AcmeClientLost(
                     "the ACME client lost its connection when a node failed, and has not reconnected: run the client "
                     "again"
                 )
             if waited > _CONTENDED_RECONNECT_TIMEOUT_SECONDS and self.issuer.is_order_awaited(placed):
-                raise IssuanceFailed(
+                raise AcmeClientLost(
                     "the ACME client did not reconnect in time, so its order at the CA was released to another "
                     "request for the same domains: run the client again"
                 )
@@ -403,10 +414,15 @@ class OrderDriver:
 
     async def _poll_until_ready(self, placed: CaOrder, poller: OrderPollTimer) -> CaOrder:
         """Poll an order until it can proceed, however long the CA takes."""
+        recheck_at = trio.current_time()
         while True:
             step = choose_next_order_step(placed, trio.current_time())
             if not isinstance(step, WaitForOrderStep):
                 break
+            if placed.status is AcmeStatus.PENDING and not placed.finalized and trio.current_time() >= recheck_at:
+                with trio.move_on_at(poller.callers_deadline), suppress(IssuerUnavailable):  # polls detect outages
+                    await self._recheck_challenges(placed)
+                recheck_at = trio.current_time() + _CHALLENGE_RECHECK_SECONDS
             await poller.sleep_before_next_poll(step.at - trio.current_time())
             async with poller.polling_attempt():
                 placed = await self.issuer.poll_order(placed, self.order.deadline)

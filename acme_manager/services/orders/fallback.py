@@ -129,7 +129,9 @@ class IssuerFailover:
                 hint = await self._diagnose_missing_addresses(ordered)
             if hint:
                 message = f"{error}; {hint}"
-        return IssuanceFailed(message, error.problem) if message else error
+        if message:
+            error.args = (message,)  # the error keeps its class, which determines its cause
+        return error
 
     async def _diagnose_caa(self, ordered: Certificate, deadline: float) -> str:
         """Describe the CAA record that forbids a certificate, and the fix; empty if no such record is found."""

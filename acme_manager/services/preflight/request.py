@@ -250,7 +250,12 @@ async def check_profile(request: PreflightRequest, issuer: IssuerMetadataCache) 
                 check="profile", ok=False, detail=f"the CA does not offer the profile '{profile}'", remedy=remedy
             )
         ]
-    limits = get_ca_capabilities(facts.caa_identities).profiles.get(profile)
+    capabilities = get_ca_capabilities(facts.caa_identities)
+    limits = capabilities.profiles.get(profile)
+    address_advice = capabilities.suggest_profile_for_addresses(request.names, profile, facts.profiles)
+    if limits is None and address_advice and not profile and not facts.private_ca:
+        detail = "it is not known whether the CA's default profile allows IP addresses"
+        return [PreflightResult(check="profile", ok=None, detail=detail, remedy=address_advice)]
     if limits is None:
         offered = f"the CA offers the profile '{profile}'" if profile else "the CA's default profile is used"
         return [PreflightResult(check="profile", ok=True, detail=f"{offered}; the profile's limits are not known")]
@@ -265,7 +270,7 @@ async def check_profile(request: PreflightRequest, issuer: IssuerMetadataCache) 
     addresses = [name for name in request.names if name.type is IdentifierType.IP]
     if addresses and not limits.addresses:
         detail = f"the profile does not allow IP addresses: {format_truncated_name_list(addresses)}"
-        errors.append(PreflightResult(check="profile", ok=False, detail=detail, remedy="use the profile 'shortlived'"))
+        errors.append(PreflightResult(check="profile", ok=False, detail=detail, remedy=address_advice))
     subject = "a" if limits.common_name else "no"
     detail = f"the profile allows up to {limits.names} names; the certificate will have {subject} common name"
     return errors or [PreflightResult(check="profile", ok=True, detail=detail)]

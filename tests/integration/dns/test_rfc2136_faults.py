@@ -71,6 +71,13 @@ def unsigned(query: dns.message.Message) -> dns.message.Message:
     return answer
 
 
+def corrupt_update_signature(query: dns.message.Message) -> bytes:
+    wire = bytearray(answer_to(query).to_wire(prepend_length=True))
+    if query.opcode() == dns.opcode.UPDATE:
+        wire[-8] ^= 1  # in the MAC
+    return bytes(wire)
+
+
 def like_powerdns(query: dns.message.Message) -> dns.message.Message:
     """To a key that it does not know, or with another secret."""
     answer = unsigned(query)
@@ -95,9 +102,10 @@ def delegating(query: dns.message.Message) -> dns.message.Message:
     [
         (lambda _query: b"", "closed the connection without a response", "unavailable"),
         (lambda _query: b"\x00\x03abc", "sent a response that can't be read", ""),
-        (unsigned, "did not sign its response to a signed message", "credentials"),
+        (unsigned, "did not sign its response to a signed message", "signature"),
+        (corrupt_update_signature, "signature does not verify .* may have been applied", "signature"),
         (like_powerdns, "does not know the TSIG key .*, or has a different secret", "credentials"),
-        (late, "has a clock that differs", ""),
+        (late, "has a clock that differs", "clock"),
         (delegating, r"refers to the servers of zone www\.example\.test", "zone"),
         (partial(answer_to, rcode=dns.rcode.SERVFAIL), "failed to change .*; see the name server's log", "unavailable"),
         (partial(answer_to, rcode=dns.rcode.NOTAUTH), "is not the primary server of that zone", "zone"),
@@ -109,6 +117,7 @@ async def test_server_faults_have_clear_messages(script: Script, words: str, cau
         with pytest.raises(DnsFailed, match=words) as caught:
             await Rfc2136DnsProvider(read_rfc2136_settings(variables)).put_txt(NAME, "value")
     assert caught.value.cause == cause
+    assert caught.value.outcome_unknown == (script is corrupt_update_signature)
     assert KEY.secret not in str(caught.value)
 
 

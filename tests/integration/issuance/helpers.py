@@ -25,7 +25,7 @@ from acme_manager.domain.cluster import formats
 from acme_manager.issuance.account_store import AccountStorageLocation
 from acme_manager.issuance.issuer import AcmeIssuer, open_acme_issuer
 from acme_manager.ports.challenges import Challenge, ChallengeRecord, ChallengeSolver
-from acme_manager.ports.issuance import IssuanceStep, IssuedChain, OrderRequest, PlacedOrder
+from acme_manager.ports.issuance import IssuanceStep, IssuedChain, Issuer, OrderRequest, PlacedOrder
 from acme_manager.ports.storage import Storage
 from acme_manager.util.clock import SystemClock
 from tests.fakes.order import obtain
@@ -135,7 +135,7 @@ def make_foreign_leaf() -> str:
 
 
 async def issue(
-    issuer: AcmeIssuer,
+    issuer: Issuer,
     request: OrderRequest,
     solver: ChallengeSolver,
     *,

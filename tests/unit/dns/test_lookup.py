@@ -164,6 +164,42 @@ async def test_zone_hidden_by_resolver_is_found_through_parent_referral(autojump
         await trio.sleep(301)  # the cache expires
 
 
+class GlueLookup(ServedLookup):
+    """Only the referral to `auth.example.test` has an address for the name server `host`."""
+
+    def __init__(self, host: str, *, is_only_server: bool = True) -> None:
+        super().__init__({"example.test": "", "auth.example.test": f"@ NS {host}."})
+        self.host = host
+        self.is_only_server = is_only_server
+
+    async def ask(self, server: DnsServer, name: str, kind: RdataType, *, recurse: bool, **more: Any) -> Message:
+        response = make_response(make_query(name, kind))
+        if server.name == "ns.example.test" and name.endswith("auth.example.test"):
+            response.authority.append(rrset.from_text("auth.example.test.", 300, "IN", "NS", f"{self.host}."))
+            response.additional.append(rrset.from_text(f"{self.host}.", 300, "IN", "A", "127.0.0.4"))
+        elif name != "ns.auth.example.test" or not self.is_only_server:
+            return await super().ask(server, name, kind, recurse=recurse, **more)
+        return response
+
+
+@pytest.mark.parametrize("failing_name", ["", "inner.auth.example.test", "auth.example.test"])
+async def test_name_server_is_found_through_its_glue_record(autojump_clock: MockClock, failing_name: str) -> None:
+    lookup = GlueLookup("inner.auth.example.test")
+    lookup.failing = {failing_name}
+    assert await lookup.find_authoritative_servers("a.auth.example.test") == (DnsServer("127.0.0.4", 53, lookup.host),)
+
+
+async def test_glue_record_adds_to_the_name_servers_that_resolve(autojump_clock: MockClock) -> None:
+    lookup = GlueLookup("inner.auth.example.test", is_only_server=False)
+    servers = await lookup.find_authoritative_servers("a.auth.example.test")
+    assert [server.address for server in servers] == ["127.0.0.1", "127.0.0.4"]
+
+
+async def test_glue_record_from_outside_the_parent_zone_is_ignored(autojump_clock: MockClock) -> None:
+    with pytest.raises(DnsFailed, match=r"has an IP address .* dns_zones\.auth\.example\.test\.servers"):
+        await GlueLookup("ns.other.test").find_authoritative_servers("a.auth.example.test")
+
+
 class RecordingLookup(ServedLookup):
     """Records the names that resolvers were asked for. If `lost` is set, only resolvers can be reached."""
 

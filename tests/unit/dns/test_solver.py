@@ -1,6 +1,7 @@
 from __future__ import annotations
 
 from contextlib import nullcontext
+from unittest.mock import AsyncMock
 
 import pytest
 import trio
@@ -82,6 +83,31 @@ async def test_failed_present_removes_exactly_the_attempted_records(
     put = {value for action, _, value in provider.calls if action == "put"}
     removed = {value for action, _, value in provider.calls if action == "remove"}
     assert removed == put
+
+
+@pytest.mark.parametrize(
+    ("failures", "is_removed"),
+    [
+        ([DnsFailed("refused", cause="credentials")], False),
+        ([DnsFailed("does not verify", cause="signature")], True),
+        ([DnsFailed("403 for the zone's reload", cause="credentials", outcome_unknown=True)], True),
+        ([DnsFailed("no response", cause="unavailable"), DnsFailed("refused", cause="credentials")], True),
+    ],
+)
+async def test_record_is_removed_unless_every_attempt_was_certainly_refused(
+    autojump_clock: MockClock,
+    monkeypatch: pytest.MonkeyPatch,
+    solver: Dns01Solver,
+    provider: MemoryProvider,
+    *,
+    failures: list[DnsFailed],
+    is_removed: bool,
+) -> None:
+    monkeypatch.setattr(MemoryProvider, "put_txt", AsyncMock(side_effect=failures))
+    with pytest.raises(DnsFailed):
+        async with solver.present(challenge_records("a")):
+            raise AssertionError("not reached")
+    assert [action for action, _, _ in provider.calls] == (["remove"] if is_removed else [])
 
 
 async def test_several_failures_are_raised_as_one_not_as_a_group(solver: Dns01Solver, provider: MemoryProvider) -> None:

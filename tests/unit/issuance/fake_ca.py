@@ -380,7 +380,9 @@ class FakeCa(httpx.AsyncBaseTransport):
         if self.habits.silent:
             return httpx.Response(200)
         challenge = self._authorization(number, None).json()["challenges"][0]
-        return httpx.Response(200, json=challenge if self.habits.once else challenge | {"status": "processing"})
+        return httpx.Response(
+            200, json=challenge if self.habits.once else challenge | {"status": "processing", "error": None}
+        )
 
     def _finalize(self, number: str, payload: Any) -> httpx.Response:
         order = self._orders[number]

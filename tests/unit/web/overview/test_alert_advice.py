@@ -98,6 +98,11 @@ SPECIFIC_CAUSES = {
     "login refused": ("storage", errors.StorageLoginRefused("invalid role or secret ID")),
     "rights": ("storage", errors.StorageDenied("permission denied")),
     "dnssec": ("dns", errors.IssuanceFailed("refused", AcmeProblemDocument(f"{ACME}dnssec", "bogus"))),
+    "CA lookup": ("dns", errors.DomainValidationFailed("refused", AcmeProblemDocument(f"{ACME}dns", "NXDOMAIN"))),
+    "propagation": ("dns", errors.DnsFailed("not visible", cause="propagation")),
+    "TSIG response": ("dns", errors.DnsFailed("does not verify", cause="signature")),
+    "TSIG clock": ("dns", errors.DnsFailed("BADTIME", cause="clock")),
+    "client": ("rejected", errors.AcmeClientLost("the ACME client did not reconnect")),
     "DNS provider unavailable": ("dns", errors.DnsFailed("status 503", cause="unavailable")),
     "internal": ("internal", errors.AcmeManagerError("unexpected")),
 }

@@ -1,0 +1,87 @@
+"""Runs the issuer contract and its failure cases against every ACME CA. The cases of one CA share its server."""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+
+import attrs
+import pytest
+import trio
+
+from tests.contracts import acme_failure_contract, issuer_contract
+from tests.contracts.issuer_contract import CaUnderTest
+from tests.integration.issuance.helpers import DnsSolver, HttpSolver, opened
+from tests.integration.site import case
+from tests.parts.acme2certifier import acme2certifier
+from tests.parts.caddy import caddy
+from tests.parts.challtestsrv import challtestsrv
+from tests.parts.openbao import openbao
+from tests.parts.pebble import pebble
+from tests.parts.program import PATIENCE
+
+CASES = [
+    function
+    for module in (issuer_contract, acme_failure_contract)
+    for name, function in vars(module).items()
+    if name.startswith("test_")
+]
+CADDY_SITE_ADDRESS = "127.0.80.9"
+
+
+@pytest.fixture(autouse=True)
+def short_validation_retries(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Shorten the retries of failed validations, which take minutes. A slow validation is still waited for."""
+    monkeypatch.setattr("acme_manager.services.orders.driver._CHALLENGE_RECHECK_SECONDS", 0.3)
+    for name in ("_DNS_RETRY_DELAYS_SECONDS", "_HTTP_RETRY_DELAYS_SECONDS", "_CA_RETRY_POLL_DELAYS_SECONDS"):
+        monkeypatch.setattr(f"acme_manager.issuance.steps.{name}", (0.05, 0.05))
+
+
+async def run_cases(ca: CaUnderTest, address: str = "") -> None:
+    """Run each case with its own names, because CAs reuse validations, or else with one IP address."""
+    errors = []
+    for number, run_case in enumerate(CASES):
+        names = (address,) if address else (f"a{number}.example.test", f"b{number}.example.test")
+        try:
+            with case(run_case.__name__), trio.fail_after(2 * PATIENCE):
+                await run_case(attrs.evolve(ca, names=names))
+        except (Exception, pytest.fail.Exception) as error:  # DEBUG
+            errors.append(f"{run_case.__name__}: {error!r}"[:600])
+    assert not errors, "\n".join(errors)
+
+
+async def test_pebble(tmp_path: Path) -> None:
+    async with (
+        challtestsrv(tmp_path) as world,
+        pebble(tmp_path, dns=world.dns, http_port=world.http_port) as server,
+        opened(server.directory, None, ca=server.ca_pem) as issuer,
+    ):
+        await run_cases(CaUnderTest(issuer=issuer, solver=DnsSolver(world)))
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="the CA connects to port 80")
+async def test_caddy(tmp_path: Path) -> None:
+    async with (
+        challtestsrv(tmp_path, http01=(CADDY_SITE_ADDRESS, 80)) as world,
+        caddy(tmp_path) as server,
+        opened(server.directory, None, ca=server.ca_pem) as issuer,
+    ):
+        await run_cases(CaUnderTest(issuer=issuer, solver=HttpSolver(world)), CADDY_SITE_ADDRESS)
+
+
+async def test_acme2certifier(tmp_path: Path) -> None:
+    async with (
+        challtestsrv(tmp_path) as world,
+        acme2certifier(tmp_path, dns=world.dns) as server,
+        opened(server.directory, None) as issuer,
+    ):
+        await run_cases(CaUnderTest(issuer=issuer, solver=DnsSolver(world), revokes_with_certificate_key=False))
+
+
+async def test_openbao_or_vault(tmp_path: Path) -> None:
+    async with (
+        challtestsrv(tmp_path) as world,
+        openbao(tmp_path, pki_acme=True, dns_resolver=world.dns) as server,
+        opened(server.directory, None) as issuer,
+    ):
+        await run_cases(CaUnderTest(issuer=issuer, solver=DnsSolver(world)))

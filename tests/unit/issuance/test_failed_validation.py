@@ -1,0 +1,112 @@
+"""Tests of orders that stay pending although their validation has failed."""
+
+from __future__ import annotations
+
+import math
+from typing import Any
+
+import attrs
+import httpx
+import pytest
+import trio
+from trio.testing import MockClock
+
+from acme_manager.domain.orders.causes import CHALLENGE, classify_issuance_error
+from acme_manager.errors import DomainValidationFailed, IssuanceFailed
+from acme_manager.ports.issuance import PlacedOrder
+from tests.fakes.clock import elapsed
+from tests.unit.issuance.bench import MemorySolver, issue, make_request, open_test_issuer
+from tests.unit.issuance.fake_ca import FakeCa, problem
+from tests.unit.issuance.habits import CAS, CaQuirks
+
+MISMATCH = {"type": "urn:ietf:params:acme:error:rejectedIdentifier", "detail": "keyAuthorization does not match"}
+
+
+@attrs.define
+class PendingOrderCa(FakeCa):
+    """Shows a failure only in the authorization of its first order, from `fails_at` seconds on."""
+
+    authorization_status: str = "pending"
+    challenge_status: str = "invalid"
+    fails_at: float = 1.0
+
+    def _authorization(self, number: str, payload: Any) -> httpx.Response:
+        document = super()._authorization(number, payload).json()
+        if number == "1" and elapsed() >= self.fails_at and document["status"] == "pending":
+            document["status"] = self.authorization_status
+            document["challenges"][-1] |= {"status": self.challenge_status, "error": MISMATCH}  # dns-01
+        return httpx.Response(200, json=document)
+
+
+@pytest.mark.parametrize("timeout", [8, 20, 240])
+@pytest.mark.parametrize(
+    ("authorization", "challenge"),
+    [("pending", "invalid"), ("invalid", "invalid"), ("pending", "processing"), ("pending", "pending")],
+)
+async def test_caller_gets_the_reason_before_the_timeout(
+    autojump_clock: MockClock, authorization: str, challenge: str, timeout: float
+) -> None:
+    ca = PendingOrderCa(
+        habits=CaQuirks(once=True, challenges=("dns-01",)),
+        validates=False,
+        authorization_status=authorization,
+        challenge_status=challenge,
+    )
+    async with open_test_issuer(ca) as issuer:
+        with pytest.raises(DomainValidationFailed, match="does not match") as caught, trio.fail_after(timeout):
+            await issue(issuer)
+    cause = classify_issuance_error(caught.value)
+    assert (cause.name, cause.allows_fallback, len(ca.placed)) == (CHALLENGE, False, 1)
+    assert "does not issue for the name" not in cause.sentence
+
+
+async def test_order_with_an_invalid_challenge_is_not_resumed(autojump_clock: MockClock) -> None:
+    ca = PendingOrderCa(fails_at=0)
+    async with open_test_issuer(ca) as issuer:
+        order = await issuer.place_order(make_request(), math.inf)
+        await issue(issuer, resume=PlacedOrder(order.url))
+    assert (len(ca.placed), ca.given_up) == (2, ["1"])
+
+
+async def test_invalid_challenge_of_another_type_is_ignored(autojump_clock: MockClock) -> None:
+    ca = PendingOrderCa(fails_at=0)
+    async with open_test_issuer(ca) as issuer:
+        await issue(issuer, solver=MemorySolver(type="http-01"))
+    assert len(ca.placed) == 1
+
+
+async def test_ca_that_retries_the_validation_itself_is_waited_for(autojump_clock: MockClock) -> None:
+    ca = PendingOrderCa(habits=CaQuirks(validating=105), challenge_status="processing")
+    async with open_test_issuer(ca) as issuer:
+        with trio.fail_after(240):
+            await issue(issuer)
+    assert (len(ca.placed), ca.answered) == (1, 1)
+
+
+async def test_failure_ends_an_order_that_continues_in_the_background(autojump_clock: MockClock) -> None:
+    async def remove_deadline(_seconds: float) -> None:
+        scope.deadline = math.inf
+
+    async with open_test_issuer(PendingOrderCa(validates=False, fails_at=600)) as issuer:
+        with pytest.raises(DomainValidationFailed), trio.fail_after(900), trio.fail_after(60) as scope:
+            await issue(issuer, late=remove_deadline)
+
+
+@pytest.mark.parametrize(
+    ("meta", "name", "advice"),
+    [
+        (CAS["Let's Encrypt"].meta, "203.0.113.9", "use the profile 'shortlived'"),
+        ({"profiles": {"short": "", "long": ""}}, "203.0.113.9", "the CA offers 'long', 'short'"),
+        (CAS["Let's Encrypt"].meta, "db.internal", "need a private CA"),
+        ({}, "203.0.113.9", "need a private CA"),
+    ],
+)
+async def test_advice_for_a_rejected_name_depends_on_the_profiles(
+    autojump_clock: MockClock, meta: dict[str, Any], name: str, advice: str
+) -> None:
+    ca = FakeCa(meta=meta)
+    ca.always = lambda request: problem("rejectedIdentifier") if request.url.path == "/newOrder" else None
+    async with open_test_issuer(ca) as issuer:
+        with pytest.raises(IssuanceFailed, match=advice) as caught:
+            await issue(issuer, make_request(name))
+    assert classify_issuance_error(caught.value).name == "rejected"
