@@ -162,15 +162,17 @@ AGENT_LOG_HINT = "see the agent's log" + _JOURNALCTL_HINT.format("acme-manager-c
 
 
 class TlsRequired(InputRejected):
-    """A request without TLS on a port that serves only https."""
+    """A request without TLS on a port that serves only https. Old agents can only print this server's advice."""
 
-    def __init__(self) -> None:
-        super().__init__(
-            "this port requires HTTPS: use https:// in the URL, also in the settings of any reverse proxy. For an "
-            "agent, change ACME_MANAGER_URL in /etc/default/acme-manager-client. If the host does not trust the "
-            "server's certificate, add -client.tls-pinned-key=… to FLAGS in that file, with the value of tls_key from "
-            "the server's log. Then restart the agent"
-        )
+    def __init__(self, *, may_be_agent: bool = True) -> None:
+        message = "this port requires HTTPS: use https:// in the URL, also in the settings of any reverse proxy"
+        if may_be_agent:
+            message += (
+                ". For an agent, change ACME_MANAGER_URL in /etc/default/acme-manager-client. If the host does not "
+                "trust the server's certificate, add -client.tls-pinned-key=… to FLAGS in that file, with the value "
+                "of tls_key from the server's log. Then restart the agent"
+            )
+        super().__init__(message)
 
 
 class ConfigInvalid(InputRejected):

@@ -99,7 +99,8 @@ def main(arguments: Sequence[str] | None = None) -> int:
         error.show()
         return int(error.exit_code)
     except OSError as error:  # such as a full disk behind standard output
-        CliError(str(error)).show()
+        advice = "Check the file's permissions and the free disk space."
+        CliError(f"can't read or write {error.filename or 'a file'}: {error.strerror or error}", advice).show()
         return ExitCode.FAILED
     except click.Abort:
         print("Interrupted. A request that the server has already received may still finish.", file=sys.stderr)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Mapping
 from datetime import UTC, datetime
 
 # Control characters, line separators, the marks that reorder text, and lone surrogates, which can't be encoded.
@@ -86,3 +87,10 @@ def format_duration(seconds: float) -> str:
 def format_time_with_distance(text: str | None) -> str:
     """Return a time of the API as `2027-01-22 08:45 UTC (in 3 days)`."""
     return f"{format_time(text)} ({format_relative_time(text)})" if parse_time(text) else text or ""
+
+
+def describe_token(token: Mapping[str, str]) -> str:
+    """Return a token's name, if it has one, with its ID and its purpose or owner."""
+    holder = token["purpose"] or token["owner"]
+    name = token.get("token_name")
+    return f"'{name}' ({token['id']}, {holder})" if name else f"{token['id']} ({holder})"

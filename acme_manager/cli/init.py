@@ -95,10 +95,10 @@ def _create_or_update_installation(flags: InitFlags) -> int:
         places, InitQuestionnaire(flags, SettingPrompter(variables=load_environment_with_file(flags.variables)))
     )
     if not places.config.exists():
-        print(
-            f"This command creates {places.config} and the files that hold its secrets. Press Enter to accept "
-            "the default answer shown in [brackets]."
-        )
+        introduction = f"This command creates {places.config} and the files that hold its secrets."
+        if writer.questions.dialogue.is_interactive:
+            introduction += " Press Enter to accept the default answer shown in [brackets]."
+        print(introduction)
         issuer_name = writer.create_installation()
         if flags.dry_run:
             return 0

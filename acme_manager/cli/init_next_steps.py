@@ -5,7 +5,8 @@ from __future__ import annotations
 from acme_manager.config.address import join_host_port
 from acme_manager.domain.cluster.server_identity import ServerIdentity
 from acme_manager.ring.settings import detect_local_address
-from acme_manager.setup.files import ServerInstallationPaths, is_in_container
+from acme_manager.service_manager import is_in_container
+from acme_manager.setup.files import ServerInstallationPaths
 from acme_manager.setup.installed_config import load_installed_config
 
 _START_INSTRUCTIONS = """

@@ -41,7 +41,7 @@ from acme_manager.services.runtime.storage import open_storage
 from acme_manager.storage.embedded.folder import StorageFolder
 from acme_manager.storage.packing import PackingStorage
 from acme_manager.util.clock import SystemClock
-from acme_manager.util.files import read_text_file
+from acme_manager.util.files import describe_read_error, read_text_file
 
 _STORAGE_CONNECTIONS = 8
 
@@ -172,7 +172,9 @@ async def _describe_contents(file: Path, identities: Sequence[Identity]) -> str:
         with open_seekable_as_invoker(file) as backup_file:
             await decrypt_to_callback(backup_file, identities, reader.feed_chunk)
         reader.finish_and_verify()
-    except (BackupInvalid, OSError) as error:
+    except OSError as error:
+        return describe_read_error(error)
+    except BackupInvalid as error:
         return str(error)
     return str(reader.totals)
 

@@ -8,20 +8,15 @@ from typing import Any
 
 from acme_manager.config.address import join_host_port
 from acme_manager.net.tls import create_client_tls_context
+from acme_manager.service_manager import KUBERNETES_HOST_VARIABLE
 
 SERVICE_ACCOUNT_PATH = Path("/var/run/secrets/kubernetes.io/serviceaccount")
-HOST_VARIABLE = "KUBERNETES_SERVICE_HOST"
 PORT_VARIABLE = "KUBERNETES_SERVICE_PORT"
-
-
-def is_in_pod() -> bool:
-    """Return whether this process runs in a Kubernetes pod."""
-    return HOST_VARIABLE in os.environ
 
 
 def find_api_server_url() -> str | None:
     """Return the API server's URL without a final slash, or None if the environment names no API server."""
-    host = os.environ.get(HOST_VARIABLE)
+    host = os.environ.get(KUBERNETES_HOST_VARIABLE)
     port = os.environ.get(PORT_VARIABLE, "443")
     if not host or not port.isdecimal():
         return None

@@ -399,7 +399,11 @@ def _check_issuer(name: str, raw: dict[Any, Any], all_issuers: dict[Any, Any]) -
     if not re.fullmatch(r"[^\s/\\\x00-\x1f\x7f]+", name) or name in {".", ".."}:
         yield (), "must have a name without spaces or slashes: the name is part of paths and URLs"
     if raw.get("dns_challenge") and raw.get("http_challenge"):
-        yield (), f"invalid config in '{name}' issuer, 'dns_challenge' and 'http_challenge' are mutually exclusive"
+        yield (
+            (),
+            f"invalid config in '{name}' issuer, 'dns_challenge' and 'http_challenge' are mutually exclusive: "
+            "remove one of them",
+        )
     yield from _check_issuer_type_keys(raw)
     default_days = str(raw.get("default_days"))
     max_days = str(raw.get("max_days"))

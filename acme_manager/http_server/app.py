@@ -370,7 +370,8 @@ def redirect_to_https_or_refuse(request: ApiRequest) -> Response:
         target = b"?".join(filter(None, (request.scope["raw_path"], request.query_string))).decode("latin-1")
         response = Response(b"", 307, headers={"Location": f"https://{request.host}{target}"})
     else:
-        response = build_problem_response(TlsRequired(), request)
+        is_admin_cli = request.headers.get("User-Agent", "").startswith("acme-manager/")
+        response = build_problem_response(TlsRequired(may_be_agent=not is_admin_cli), request)
         # The request was forwarded by another node, which soon learns that TLS is required and retries.
         if HOP_HEADER in request.headers:
             response.headers[HOP_HEADER] = HOP_REFUSED

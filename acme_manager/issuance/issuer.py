@@ -54,6 +54,7 @@ _REVOCATION_HINTS = {
     "badPublicKey": "a CA that has blocked a compromised key revokes all certificates with that key itself",
 }
 _BAD_REVOCATION_REASON = "badRevocationReason"
+_UNKNOWN_CERTIFICATE_AT_VAULT = "no global cert entry found"  # Vault and OpenBao send this refusal with status 500
 
 
 class AcmeIssuer(ConcurrencyLimitedIssuer):
@@ -317,6 +318,10 @@ async def revoke_certificate(
     error_code = ""
     try:
         await client.post_signed("revoke", await client.require_resource_url("revokeCert"), payload, account)
+    except CaInternalError as error:
+        if _UNKNOWN_CERTIFICATE_AT_VAULT not in str(error):
+            raise
+        raise IssuanceFailed(f"{error}; {_REVOCATION_HINTS['malformed']}") from error
     except IssuanceFailed as error:
         error_code = error.problem.code if error.problem else ""
         hint = _REVOCATION_HINTS.get(error_code, "")

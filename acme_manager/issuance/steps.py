@@ -73,7 +73,10 @@ from acme_manager.util.concurrency import map_concurrently
 _log = structlog.get_logger(__name__)
 
 _PEM_CHAIN_MEDIA_TYPE = "application/pem-certificate-chain"
-_UNKNOWN_ORDER_CODES = frozenset({"malformed", "unauthorized"})  # with 4xx: the account has no such order
+# With 4xx: the account has no such order. acme2certifier uses `orderNotReady`.
+_UNKNOWN_ORDER_CODES = frozenset({"malformed", "orderNotReady", "unauthorized"})
+# With 4xx: the CSR is rejected, although acme2certifier leaves the order `processing` afterwards.
+_REJECTED_CSR_CODES = frozenset({"badCSR", "badPublicKey", "caa", "rejectedIdentifier", "serverInternal"})
 _REJECTED_NAME_CODES = frozenset({"rejectedIdentifier", "unsupportedIdentifier"})
 # Limits for searching an account's order list.
 _MAX_ORDER_LIST_PAGES = 5
@@ -346,6 +349,8 @@ class AcmeOrderSteps(msgspec.Struct, frozen=True, kw_only=True):
                 current_order = await self._send_csr(order, request.csr)
                 break
             except (IssuanceFailed, IssuerUnavailable) as error:
+                if isinstance(error, IssuanceFailed) and error.problem and error.problem.code in _REJECTED_CSR_CODES:
+                    raise
                 finalize_error = error
             current_order = await self._refresh_order(order)
             if not current_order.is_csr_accepted and isinstance(finalize_error, IssuerUnavailable):
@@ -445,7 +450,9 @@ class AcmeOrderSteps(msgspec.Struct, frozen=True, kw_only=True):
             problems = [authorization.problem for authorization in authorizations if authorization.problem]
         if problems:
             raise self._build_validation_error(order, problems)
-        raise self._build_order_error(order, order.problem or AcmeProblemDocument("about:blank", step.reason))
+        problem = order.problem or AcmeProblemDocument("about:blank", step.reason)
+        was_validating = order.answered and not order.finalized and problem.code == "unauthorized"
+        raise self._build_order_error(order, problem, validating=was_validating)
 
     def _build_validation_error(self, order: CaOrder, problems: Sequence[AcmeProblemDocument]) -> IssuanceFailed:
         """Return the error for the failed challenges of an order, which have one problem each."""

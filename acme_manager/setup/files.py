@@ -16,10 +16,10 @@ from acme_manager.config import dotenv
 from acme_manager.config.address import parse_listen_address
 from acme_manager.config.flag_types import FlagType, flag, list_declared_flags
 from acme_manager.config.flags import Flags
-from acme_manager.config.kubernetes import is_in_pod
 from acme_manager.errors import ConfigInvalid, ValidationError, make_flag_error
+from acme_manager.service_manager import is_in_container, is_in_pod
 from acme_manager.setup.host_commands import SYSTEMD_RUNTIME_DIR
-from acme_manager.util.files import open_for_atomic_replace, read_text_file
+from acme_manager.util.files import describe_read_error, open_for_atomic_replace, read_text_file
 
 # the defaults of -config-path and -env-config-path
 _DEFAULT_CONFIG_PATH = "config.yml"
@@ -35,11 +35,6 @@ _READ_ONLY_IN_POD_MESSAGE = (
     "is read-only in a pod, so this command can't run here. Change the Helm values or the Secret instead, and add "
     "nodes by scaling the StatefulSet"
 )
-
-
-def is_in_container() -> bool:
-    """Return True if this program runs in one of the project's container images, which set this variable."""
-    return bool(os.environ.get("ACME_MANAGER_CONTAINER"))
 
 
 @attrs.frozen
@@ -77,7 +72,9 @@ class ServerInstallationPaths:
         """Read the variables in the server's `.env`. Raises ConfigInvalid."""
         try:
             return dotenv.read_dotenv(self.env) if self.env.exists() else {}
-        except (OSError, dotenv.DotenvInvalid) as error:
+        except OSError as error:
+            raise ConfigInvalid(str(self.env), [ValidationError(str(self.env), describe_read_error(error))]) from None
+        except dotenv.DotenvInvalid as error:
             raise ConfigInvalid(str(self.env), [ValidationError(str(self.env), str(error))]) from None
 
     def require_writable(self) -> None:

@@ -20,9 +20,9 @@ import structlog
 import trio
 
 from acme_manager.build import locate_manual_page
-from acme_manager.config.kubernetes import is_in_pod
 from acme_manager.config.model import Config, Flags
 from acme_manager.errors import StorageDenied, StorageUnavailable
+from acme_manager.service_manager import is_in_pod
 from acme_manager.storage.keys import strip_slashes
 from acme_manager.util.files import get_user_name, write_text_atomically
 

@@ -17,6 +17,8 @@ from pathlib import Path
 from shlex import quote
 from typing import Any, BinaryIO, Self, cast
 
+from acme_manager.service_manager import is_in_container
+
 DISK_FULL_ERRNOS = frozenset({errno.ENOSPC, errno.EDQUOT})
 _MAX_VALUE_FILE_BYTES = 65536  # for a file that holds a single value
 _MAX_TEMP_PREFIX_CHARS = 50  # of a file's name that are used in the name of its temporary file
@@ -199,6 +201,8 @@ def describe_write_error(error: OSError, folder: Path, *, optional: bool = False
     """Describe why a folder can't be written, with advice if the cause may be the sandbox of the systemd unit."""
     if error.errno != errno.EROFS:
         return str(error.strerror)
+    if is_in_container():
+        return f"{error.strerror} (mount a writable volume at {folder})"
     # An existing folder may belong to root. `chown` preserves the permissions of other users.
     name = quote(str(folder))
     ownership_command = "chown" if os.access(folder, os.F_OK) else "install -d -o"

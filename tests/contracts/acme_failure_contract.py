@@ -44,7 +44,8 @@ async def fail_validation_then_recover(ca: CaUnderTest, solver: ChallengeSolver,
     assert caught.value.problem is not None
     assert caught.value.problem.identifier == names[-1]
     assert caught.value.problem.detail in str(caught.value)
-    assert "no reason was given" not in str(caught.value)
+    if ca.explains_failed_validations:
+        assert "no reason was given" not in str(caught.value)
     cause = classify_issuance_error(caught.value)
     assert not cause.allows_fallback
     assert leaf_matches_csr_key((await issue(ca.issuer, request, ca.solver, record=record)).chain, request.csr)
@@ -99,7 +100,7 @@ async def test_challenge_type_that_is_not_offered_is_named(ca: CaUnderTest) -> N
 
 
 async def test_rejected_csr_is_not_blamed_on_the_ca_or_the_challenge(ca: CaUnderTest) -> None:
-    request = attrs.evolve(make_request(ca.names[0]), csr=make_request(ca.names[0], "other.example.test").csr)
+    request = attrs.evolve(make_request(ca.names[0]), csr=make_request(ca.names[0], "127.0.80.10").csr)
     with pytest.raises(IssuanceFailed) as caught:
         await issue(ca.issuer, request, ca.solver)
     cause = classify_issuance_error(caught.value)

@@ -32,6 +32,7 @@ class CaUnderTest:
     names: tuple[str, ...] = ("a.example.test", "b.example.test")
     url_scheme: str = "http"
     revokes_with_certificate_key: bool = True
+    explains_failed_validations: bool = True
 
 
 @attrs.define

@@ -37,6 +37,8 @@ dbfile: {folder}/acme_srv.db
 profiles: {profiles}
 [Directory]
 caaidentities: ["{caa_identity}"]
+[Certificate]
+enrollment_timeout: 60
 [Challenge]
 dns_persist_01_support: {persist}
 dns_persist_allow_policy_wildcard: True

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import click
 
+from acme_manager.admin_cli.advice import adapt_advice_to_terminal
 from acme_manager.admin_cli.client import JsonObject, build_path
 from acme_manager.admin_cli.command import Group
 from acme_manager.admin_cli.options import limit_option, search_argument
@@ -46,7 +47,7 @@ def print_alert(alert: JsonObject) -> None:
         elif action["name"] in {"renew", "restore"} and certificate_ids:
             lines.append(f"{action['label']}: {format_command('certificate', action['name'], certificate_ids[0])}")
     for line in filter(None, lines):
-        print_line("  " + line.replace("\n", "\n  "))
+        print_line("  " + adapt_advice_to_terminal(line).replace("\n", "\n  "))
 
 
 @group.command(

@@ -11,6 +11,7 @@ from typing import Any
 
 import click
 
+from acme_manager.admin_cli.advice import adapt_advice_to_terminal
 from acme_manager.admin_cli.client import ORDER_TIMEOUT_SECONDS, ApiClient, JsonObject, Response
 from acme_manager.admin_cli.command import command
 from acme_manager.admin_cli.commands.certificate_lookup import CertificateRef, certificate_argument, find_certificate
@@ -326,7 +327,7 @@ def _check_request(session: Session, client: ApiClient, owner: str | None, body:
         print_items(report["findings"], columns)
         for finding in report["findings"]:
             if finding.get("remedy"):
-                print_line(f"Fix for {finding['check']}: {finding['remedy']}")
+                print_line(f"Fix for {finding['check']}: {adapt_advice_to_terminal(finding['remedy'])}")
             if finding.get("record"):
                 print_line(f"  {finding['record']}")
         print_line("No check failed. Nothing was ordered." if report["ok"] else "The request would fail.")

@@ -27,7 +27,7 @@ from acme_manager.admin_cli.errors import ApiError, CliError, ExitCode, InvalidI
 from acme_manager.admin_cli.options import list_option, no_wait_option, reason_option
 from acme_manager.admin_cli.output import print_note, show_progress
 from acme_manager.admin_cli.session import Session
-from acme_manager.admin_cli.text import format_command
+from acme_manager.admin_cli.text import describe_token, format_command
 from acme_manager.admin_cli.waiting import poll
 
 _REVOCATION_GRACE_SECONDS = 120
@@ -79,7 +79,7 @@ def replace_key(
     earlier_attempts = client.get("/certificate/attempts", reference.query)
     result = client.post("/certificate/replace-key", {**reference.query, "reason": reason, "end_tokens": token_ids})
     for token in result.get("readers", ()):
-        print_note(f"The token {token['id']} ({token['purpose'] or token['owner']}) can read the new key.")
+        print_note(f"The token {describe_token(token)} can read the new key.")
     if no_wait or result["key_generated_by"] != "server":
         session.print_result(
             result,

@@ -26,7 +26,7 @@ from acme_manager.admin_cli.options import (
 )
 from acme_manager.admin_cli.output import confirm, print_json, print_line, print_note, show_progress
 from acme_manager.admin_cli.session import Session
-from acme_manager.admin_cli.text import format_command, format_count, format_duration, format_value
+from acme_manager.admin_cli.text import describe_token, format_command, format_count, format_duration, format_value
 
 _MAX_CERTIFICATES_IN_PROMPT = 20
 _FILTER_FIELDS = ("all", "names", "owners", "issuers", "labels", "key_types", "serials", "issued_before", "ari")
@@ -189,10 +189,7 @@ def _describe_preview(preview: JsonObject, *, limit: int | None) -> str:
             lines += describe_impact(preview["impact"])
     lines += [f"Warning: {warning}" for warning in preview["warnings"]]
     lines += [f"Not possible for {failure['key']}: {failure['error']}" for failure in preview["unable"]]
-    lines += [
-        f"The token {token['id']} ({token['purpose'] or token['owner']}) can read the new keys."
-        for token in preview["readers"]
-    ]
+    lines += [f"The token {describe_token(token)} can read the new keys." for token in preview["readers"]]
     return "\n".join(lines)
 
 

@@ -90,6 +90,10 @@ def show_team(session: Session, name: str) -> None:
 
 
 def _print_team(team: JsonObject) -> None:
+    weekly_orders = "not counted, because the team has no weekly limit"
+    if team["max_orders_per_week"]:
+        usage = _format_usage(team["ordered_this_week"], team["max_orders_per_week"])
+        weekly_orders = f"{usage} (renewals don't count)"
     print_fields(
         [
             ("Team", team["owner"]),
@@ -100,7 +104,7 @@ def _print_team(team: JsonObject) -> None:
             ("Protected names", team["protected_names"]),
             ("Approved names", team["approved_names"]),
             ("Certificates", _format_usage(team["certificates"], team["max_certificates"])),
-            ("Orders this week", _format_usage(team["ordered_this_week"], team["max_orders_per_week"])),
+            ("Orders this week", weekly_orders),
             ("Token lifetime", f"at most {team['max_token_days']} days" if team["max_token_days"] else None),
         ]
     )

@@ -241,13 +241,15 @@ def _read_certificate_sections(
     for steps, certificate in reader.read_section_list("certificate", raw, ConfiguredCertificate):
         for key, message in _validate_certificate_settings(certificate, common):
             reader.add_error((*steps, key) if key else steps, message)
-        if certificate.identity in certificates:  # same message as in the Go original
+        if certificate.identity in certificates:  # the message starts like the Go original's
             duplicate = (
                 f"name '{certificate.name}'"
                 if certificate.name
                 else f"issuer '{certificate.issuer}' and domain '{certificate.domain}'"
             )
-            reader.add_error(steps, f"found multiple certificate config with {duplicate}")
+            reader.add_error(
+                steps, f"found multiple certificate config with {duplicate}: give each entry its own 'name'"
+            )
         certificates[certificate.identity] = certificate
     return list(certificates.values())
 
@@ -296,7 +298,7 @@ def _validate_certificate_settings(
 ) -> Iterator[tuple[str, str]]:
     """Yield the key and an error message for each conflict among the settings of one certificate."""
     if certificate.dns_challenge and certificate.http_challenge:
-        yield "", "'dns_challenge' and 'http_challenge' are mutually exclusive"
+        yield "", "'dns_challenge' and 'http_challenge' are mutually exclusive: remove one of them"
     suggested_name = derive_certificate_name(certificate.domain)
     if suggested_name and not certificate.name:
         yield "name", f"is required if 'domain' is a SPIFFE ID: add a name for the files, such as '{suggested_name}'"

@@ -14,6 +14,8 @@ from importlib.resources import files
 
 import msgspec
 
+from acme_manager.service_manager import adapt_server_commands
+
 MANUAL_PAGE = "manual/operations/alert-runbooks.html"
 """The address of the troubleshooting page, relative to `/ui/`."""
 _NAME_PLACEHOLDER = "…"
@@ -69,9 +71,9 @@ class _RunbookFile(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 @cache
 def load_runbook_sections() -> Sequence[RunbookSection]:
-    """Return the sections in the order of the troubleshooting page."""
-    content = files(__package__).joinpath("runbook.toml").read_bytes()
-    return msgspec.toml.decode(content, type=_RunbookFile).sections
+    """Return the sections in the order of the troubleshooting page, with the commands for this installation."""
+    content = files(__package__).joinpath("runbook.toml").read_text(encoding="utf-8")
+    return msgspec.toml.decode(adapt_server_commands(content), type=_RunbookFile).sections
 
 
 @cache

@@ -72,6 +72,10 @@ UNREADABLE_X509 = (
 _MIN_RSA_BITS = 2048
 _WINDOWS_PRINCIPAL_NAME = x509.ObjectIdentifier("1.3.6.1.4.1.311.20.2.3")
 _ACCEPTED_CURVES = (ec.SECP256R1, ec.SECP384R1, ec.SECP521R1)
+_MISSING_END_LINE_MESSAGE = (
+    "the text contains an incomplete certificate signing request: its END line is missing. "
+    "Copy all lines from BEGIN to END again"
+)
 _SMALL_CSR_CHARACTERS = 4096  # shorter CSRs use the larger cache
 _MAX_BACKDATING = timedelta(days=3)  # of notBefore by CAs
 _MAX_COMMON_NAME_CHARACTERS = 64  # RFC 5280, appendix A.1: ub-common-name
@@ -239,7 +243,10 @@ def _parse_and_validate_csr(text: str) -> ParsedCsr:
     try:
         pem = base64.b64decode(re.sub(r"[\r\n]", "", text), validate=True)
     except (binascii.Error, ValueError) as error:
-        raise InvalidRequest(f"invalid 'csr' parameter, bad format: {error}", "csr") from error
+        reason = "the text is not base64. Send the whole CSR, from its BEGIN line to its END line, encoded in base64"
+        if "-BEGIN " in text and "-END " not in text:
+            reason = _MISSING_END_LINE_MESSAGE
+        raise InvalidRequest(f"invalid 'csr' parameter, bad format: {reason}", "csr") from error
     try:
         der = _csr_pem_to_der(pem)
         request = load_der_csr(der)
@@ -279,14 +286,19 @@ def _parse_and_validate_csr(text: str) -> ParsedCsr:
 
 def _explain_csr_parse_error(content: bytes, error: Exception) -> str:
     """Explain in plain words why the library could not parse a CSR."""
+    if b"REQUEST-" in content and b"-END " not in content:
+        return _MISSING_END_LINE_MESSAGE
     file = PkiFile(content, decrypt=False)
     if b"-BEGIN " in content and not file.csrs:
         return f"the text {file.explain_missing(PkiObjectKind.CSR)}"
     if str(error).startswith("Unable to load PEM"):
-        return "PEM decode did not yield a valid block. Is the certificate in the right format?"  # as the Go original
+        return (
+            "PEM decode did not yield a valid block. Is the certificate in the right format? "  # as the Go original
+            "Send a CSR that starts with BEGIN CERTIFICATE REQUEST"
+        )
     if str(error).startswith("error parsing"):
         return "the CSR is damaged. Copy all lines from BEGIN to END again"
-    return str(error)
+    return f"the CSR can't be read ({error}). Create a new CSR, for example with 'openssl req -new'"
 
 
 _parse_small_csr = functools.lru_cache(1024)(_parse_and_validate_csr)
@@ -317,7 +329,8 @@ def validate_csr_names(csr: ParsedCsr, identifiers: Sequence[Identifier]) -> Non
     san = identifiers[1:]
     if csr.common_name and normalize_name(csr.common_name) != domain.value:
         raise InvalidRequest(
-            f"CSR Common Name should match 'domain' parameter. Domain '{domain}' - Common Name '{csr.common_name}'",
+            f"CSR Common Name should match 'domain' parameter. Domain '{domain}' - Common Name '{csr.common_name}'. "
+            "Correct 'domain', or generate a CSR for that name",
             "csr",
         )
     reject_hidden_csr_names(csr.der, identifiers)

@@ -73,7 +73,6 @@ _CAUSE_BY_ACME_PROBLEM: Mapping[str, tuple[str, FailureRecovery]] = {  # RFC 855
     "connection": (CHALLENGE, FailureRecovery.TIME),
     "tls": (CHALLENGE, FailureRecovery.TIME),
     "incorrectResponse": (CHALLENGE, FailureRecovery.TIME),
-    "unauthorized": (CHALLENGE, FailureRecovery.TIME),  # the response was not there yet, or was wrong
     "accountDoesNotExist": (_ACCOUNT, FailureRecovery.PERSON),
     "externalAccountRequired": (_ACCOUNT, FailureRecovery.PERSON),
     "userActionRequired": (_ACCOUNT, FailureRecovery.PERSON),
@@ -189,7 +188,7 @@ def _classify_ca_failure(error: errors.IssuanceFailed) -> tuple[str, FailureReco
             return (_WRONG_CERTIFICATE if error.ca_at_fault else "rejected"), FailureRecovery.PERSON
         case errors.OrderLost(problem=None):  # a second order has not helped: the fault is the CA's
             return "rejected", FailureRecovery.ANOTHER_CA
-        case errors.DomainValidationFailed():  # step-ca reports a wrong response as `rejectedIdentifier`
+        case errors.DomainValidationFailed():  # a wrong response is `unauthorized`, or at step-ca `rejectedIdentifier`
             return _classify_acme_problem(error.problem, _FAILED_CHALLENGE)
     return _classify_acme_problem(error.problem, _REJECTED)
 

@@ -140,7 +140,8 @@ def parse_renewal_window(text: str) -> RenewalWindow:
     parts = text.split("-")
     if len(parts) > 2:
         raise InvalidRequest(
-            f"invalid value in 'cert_days_renewal': '{text}', it should (min-days)-(max-days)' or 'days'",
+            f"invalid value in 'cert_days_renewal': '{text}', it should (min-days)-(max-days)' or 'days': write "
+            "'30' or '20-30'",
             "renewal_days",
         )
     try:
@@ -156,7 +157,9 @@ def parse_renewal_window(text: str) -> RenewalWindow:
         )
     if latest > earliest:
         raise InvalidRequest(
-            "invalid value in 'cert_days_renewal': 'min-days' could not be higher than 'max-days'", "renewal_days"
+            "invalid value in 'cert_days_renewal': 'min-days' could not be higher than 'max-days': write the lower "
+            "number first, as in '20-30'",
+            "renewal_days",
         )
     return RenewalWindow(latest, earliest)
 

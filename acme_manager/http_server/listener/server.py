@@ -349,7 +349,7 @@ def _parse_ip_networks(flag: str, text: str) -> tuple[Network, ...]:
     try:
         return tuple(ip_network(network, strict=False) for network in split_comma_list(text))
     except ValueError as error:
-        raise make_flag_error(flag, str(error)) from None
+        raise make_flag_error(flag, f"{error}: list addresses or networks, as in 192.0.2.7,10.0.0.0/8") from None
 
 
 async def _open_listening_sockets(flag: str, address: str) -> list[trio.SocketListener]:

@@ -11,8 +11,10 @@ from werkzeug.exceptions import HTTPException, MethodNotAllowed, NotFound, Reque
 
 from acme_manager import errors
 from acme_manager.domain.alerts.runbook import load_runbook_entries
+from acme_manager.domain.orders.causes import classify_issuance_error
 
 _SEE_DETAIL = "`detail` gives the reason."
+_SEE_REMEDY = "`detail` gives the reason, and `remedy` the advice for that reason."
 _SEE_ISSUER_PROBLEM = (
     "`issuer_problem` has the CA's own message, with an entry in `subproblems` for each name that failed."
 )
@@ -145,7 +147,7 @@ PROBLEM_KINDS: Mapping[type[Exception], HttpProblemKind] = {
         409,
         "certificate-exists",
         "This certificate already exists",
-        "Edit the existing certificate, or give the new certificate a unique name (under More options).",
+        "Edit the existing certificate, or give the new certificate a unique name (in the web UI: More options).",
         "Use PUT to update the existing certificate, or set `name` to create a second one.",
     ),
     errors.StaleVersion: HttpProblemKind(409, "stale-version", "Another request changed the same record", "Try again."),
@@ -177,7 +179,7 @@ PROBLEM_KINDS: Mapping[type[Exception], HttpProblemKind] = {
         503, "issuer-rate-limited", "rate_limit", _SEE_ISSUER_PROBLEM, title="A rate limit of the CA has been reached"
     ),
     errors.IssuanceFailed: HttpProblemKind(
-        500, "issuance-failed", "The CA did not issue the certificate", program=_SEE_ISSUER_PROBLEM
+        500, "issuance-failed", "The CA did not issue the certificate", program=f"{_SEE_REMEDY} {_SEE_ISSUER_PROBLEM}"
     ),
     errors.PrivateCaFault: _build_problem_kind_from_runbook(
         500, "private-ca-fault", "private_ca", title="The private CA can't sign"
@@ -187,7 +189,7 @@ PROBLEM_KINDS: Mapping[type[Exception], HttpProblemKind] = {
     ),
     errors.OrderRejectedByHook: _build_problem_kind_from_runbook(500, "order-refused", "hook"),
     errors.ChallengeFailed: _build_problem_kind_from_runbook(500, "challenge-failed", "response"),
-    errors.DnsFailed: HttpProblemKind(500, "dns-failed", load_runbook_entries()["dns"].title, program=_SEE_DETAIL),
+    errors.DnsFailed: _build_problem_kind_from_runbook(500, "dns-failed", "dns", _SEE_REMEDY),
     errors.StorageUnavailable: _build_problem_kind_from_runbook(503, "storage-unavailable", "storage"),
     errors.StorageDenied: _build_problem_kind_from_runbook(503, "storage-denied", "rights"),
     errors.RecordTooLarge: HttpProblemKind(
@@ -227,7 +229,7 @@ PROBLEM_KINDS: Mapping[type[Exception], HttpProblemKind] = {
         "outcome-unknown",
         "It is not known whether the request was carried out",
         "Check whether the change was made, and submit the request again if not. If you were creating a token and it "
-        "appears in the list, revoke it: its secret is lost. If the error persists, contact your administrator.",
+        "appears in the list, revoke it: its secret is lost.",
         "Repeating a certificate request is safe: it waits for the running order, or reports the existing certificate.",
     ),
     errors.NodeBusy: HttpProblemKind(
@@ -240,7 +242,7 @@ PROBLEM_KINDS: Mapping[type[Exception], HttpProblemKind] = {
         503,
         "unavailable",
         "A service that this server depends on is unavailable",
-        "Try again in a minute. If the error persists, contact your administrator.",
+        "Try again in a minute. If the error persists, an administrator must fix the cause.",
     ),
     trio.TooSlowError: HttpProblemKind(
         504,
@@ -280,7 +282,7 @@ PROBLEM_KINDS: Mapping[type[Exception], HttpProblemKind] = {
         500,
         "internal-error",
         "Internal error",
-        "An unexpected error occurred. Ask your administrator to search the server's log for the request ID.",
+        "An unexpected error occurred. An administrator can find the details in the server's log by the request ID.",
     ),
 }
 
@@ -297,7 +299,7 @@ ALL_PROBLEM_KINDS = (*PROBLEM_KINDS.values(), _MALFORMED_ORDER_KIND)
 def get_problem_kind(error: BaseException) -> HttpProblemKind:
     """Return the problem kind of an error's class, or of its nearest base class.
 
-    If the error has its own runbook entry, the remedy comes from that entry.
+    If the error or its cause has its own runbook entry, the remedy comes from that entry.
     """
     if isinstance(error, errors.IssuanceFailed) and error.problem is not None and error.problem.code == "malformed":
         return _MALFORMED_ORDER_KIND
@@ -306,6 +308,11 @@ def get_problem_kind(error: BaseException) -> HttpProblemKind:
     kind = next(
         (PROBLEM_KINDS[base] for base in type(error).__mro__ if base in PROBLEM_KINDS), PROBLEM_KINDS[Exception]
     )
-    if isinstance(error, errors.AcmeManagerError) and error.runbook_key:
-        return replace(kind, remedy=load_runbook_entries()[error.runbook_key].combined_advice)
+    runbook_key = error.runbook_key if isinstance(error, errors.AcmeManagerError) else ""
+    # A bare IssuanceFailed may also be about a revocation, which the advice for failed orders does not fit.
+    if isinstance(error, errors.DnsFailed | errors.IssuanceFailed) and not isinstance(error, errors.RevocationFailed):
+        cause = classify_issuance_error(error)
+        runbook_key = cause.runbook_key or ("" if type(error) is errors.IssuanceFailed else cause.name)
+    if runbook_key:
+        return replace(kind, remedy=load_runbook_entries()[runbook_key].combined_advice)
     return kind

@@ -15,7 +15,7 @@ from typing import Any
 import msgspec
 import structlog
 from quart import Response, current_app
-from werkzeug.exceptions import MethodNotAllowed, NotFound
+from werkzeug.exceptions import HTTPException, MethodNotAllowed, NotFound
 from werkzeug.http import quote_etag
 
 from acme_manager import errors
@@ -40,6 +40,7 @@ class ProblemDocument(msgspec.Struct, frozen=True, kw_only=True):
     """An API error response (RFC 9457).
 
     - `type`: the URL of an explanation of this kind of error.
+    - `remedy`: what to do, for people. Missing if `detail` is the only advice.
     - `complaints`: the validation errors, one for each invalid field.
     - `changes`: the fields that another request has changed in the meantime.
     - `issuer_problem`: the CA's own error response.
@@ -53,6 +54,7 @@ class ProblemDocument(msgspec.Struct, frozen=True, kw_only=True):
     detail: str
     request_id: str
     error: str
+    remedy: str = ""
     err: str = ""
     owner: str = ""
     issuer: str = ""
@@ -89,6 +91,8 @@ def build_problem_response(error: BaseException, request: ApiRequest) -> Respons
         **_build_legacy_error_fields(request, detail),
         **_build_error_specific_fields(error, request),
     }
+    if kind.remedy and not isinstance(error, HTTPException):  # the remedies for wrong URLs are meant for browsers
+        document["remedy"] = kind.remedy
     response = Response(encode_go_json(document) + b"\n", kind.status, content_type="application/problem+json")
     response.headers.extend(_build_error_headers(error, request))
     return response

@@ -50,10 +50,10 @@ def check_token_params(params: TokenParams) -> TokenValidity:
     if params.username:
         errors.run_and_collect(keys.build_token_path, "", params.username, "id")
     else:
-        errors.add_error("username", "missing/empty 'username' parameter")
+        errors.add_error("username", "missing/empty 'username' parameter: name the owner of the token")
     errors.run_and_collect(_check_token_name, params.token_name)
     if not params.scope:
-        errors.add_error("scope", "missing/empty 'scope' parameter")
+        errors.add_error("scope", f"missing/empty 'scope' parameter: list at least one of {', '.join(Scope)}")
     for scope in params.scope:
         if scope not in set(Scope):
             errors.add_error("scope", f"invalid scope value '{scope}', must be in [{' '.join(Scope)}]")

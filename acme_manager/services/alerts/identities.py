@@ -9,6 +9,7 @@ from acme_manager.domain.alerts.runbook import get_runbook_entry
 from acme_manager.domain.alerts.severity import Severity
 from acme_manager.domain.certificates.certificate import CertificateId
 from acme_manager.domain.certificates.titles import build_certificate_page_url
+from acme_manager.service_manager import adapt_server_commands
 from acme_manager.services.certificates.identity_scan import IdentityReport
 
 
@@ -31,12 +32,12 @@ def identity_alerts(report: IdentityReport) -> Iterator[Alert]:
         )
     unlisted = report.total - len(report.findings)
     if unlisted:
-        command = "journalctl -u acme-manager -g 'unrequested identities'"
+        command = adapt_server_commands("`journalctl -u acme-manager -g 'unrequested identities'`")
         yield Alert(
             key="identities",
             severity=Severity.BAD,
             title=entry.format_title(f"{unlisted:,} more certificates"),
-            detail=f"The leader's log lists all affected certificates: `{command}`. {entry.alert_advice}",
+            detail=f"The leader's log lists all affected certificates: {command}. {entry.alert_advice}",
             cause="identities",
             runbook_key="identities",
         )

@@ -416,11 +416,12 @@ class KeyReaderToken(msgspec.Struct, frozen=True, kw_only=True):
     id: str
     owner: str
     purpose: str
+    token_name: str = ""
 
     @classmethod
     def from_token(cls, token: Token) -> KeyReaderToken:
         """Return the fields that identify a token's holder."""
-        return cls(id=token.id, owner=token.username, purpose=token.purpose)
+        return cls(id=token.id, owner=token.username, purpose=token.purpose, token_name=token.token_name)
 
 
 def check_tokens_to_revoke(token_ids: Collection[str], readers: Iterable[Token | KeyReaderToken]) -> None:

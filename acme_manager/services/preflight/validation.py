@@ -84,7 +84,9 @@ def check_certificate_params(
     """
     validate_field_sizes(params, stored)
     if not params.issuer or not params.domain:
-        raise InvalidRequest("missing 'issuer' and/or 'domain' parameter", "issuer" if not params.issuer else "domain")
+        raise InvalidRequest(
+            "missing 'issuer' and/or 'domain' parameter: set both fields", "issuer" if not params.issuer else "domain"
+        )
     errors = ValidationErrorCollector()
     ordering_issuer = stored.next_issuer if stored and stored.issuer == params.issuer else params.issuer
     errors.run_and_collect(issuers.get, ordering_issuer)
@@ -94,7 +96,9 @@ def check_certificate_params(
     errors.run_and_collect(check_lifetime_and_renewal_window, params, common)
     if params.dns_challenge and params.http_challenge:
         errors.run_and_collect(validate_names_share_challenge_type, filter(None, (domain, *san)))
-        errors.add_error("dns_challenge", "'dns_challenge' and 'http_challenge' are mutually exclusive")
+        errors.add_error(
+            "dns_challenge", "'dns_challenge' and 'http_challenge' are mutually exclusive: remove one of them"
+        )
     labels_unchanged = stored is not None and stored.labels == params.labels
     errors.run_and_collect(parse_labels if labels_unchanged else validate_labels, params.labels)
     if domain is not None and not errors.has_error_for("san"):
@@ -176,7 +180,9 @@ def check_lifetime_and_renewal_window(params: CertificateParams, common: CommonC
     # A configured window that is too long is not an error: a share of the lifetime is used instead.
     if params.days and params.renewal_days and window.earliest >= params.days:
         raise InvalidRequest(
-            f"'renewal_days' ({params.renewal_days}) should be lower than 'days' ({params.days})", "renewal_days"
+            f"'renewal_days' ({params.renewal_days}) should be lower than 'days' ({params.days}): lower "
+            "'renewal_days', or omit it for the default",
+            "renewal_days",
         )
 
 
@@ -218,7 +224,10 @@ def check_csr_or_key_type(params: CertificateParams, identifiers: tuple[Identifi
     if params.csr:
         validate_csr_names(parse_csr(params.csr), identifiers)
     elif not common.server_managed_keys:
-        raise InvalidRequest("missing 'csr' parameter", "csr")
+        raise InvalidRequest(
+            "missing 'csr' parameter: send a CSR, because this server generates no keys (common.server_managed_keys)",
+            "csr",
+        )
     else:
         parse_key_type(params.key_type or DEFAULT_KEY_TYPE)
 

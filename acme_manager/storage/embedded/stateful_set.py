@@ -15,10 +15,11 @@ import msgspec
 import trio
 
 from acme_manager.config.embedded import KubernetesConfig
-from acme_manager.config.kubernetes import HOST_VARIABLE, PORT_VARIABLE, find_api_server_url, read_api_client_options
+from acme_manager.config.kubernetes import PORT_VARIABLE, find_api_server_url, read_api_client_options
 from acme_manager.errors import StorageDenied, StorageUnavailable
 from acme_manager.net.errors import describe_connection_error
 from acme_manager.net.tls_files import UnusableTlsFile
+from acme_manager.service_manager import KUBERNETES_HOST_VARIABLE
 from acme_manager.util.files import describe_read_error
 
 _REQUEST_TIMEOUT_SECONDS = 3.0
@@ -123,7 +124,8 @@ class StatefulSet:
         server_url = find_api_server_url()
         if server_url is None:
             raise self._build_error(
-                f"{HOST_VARIABLE} and {PORT_VARIABLE} do not name an API server. Outside Kubernetes, replace "
+                f"{KUBERNETES_HOST_VARIABLE} and {PORT_VARIABLE} do not name an API server. "
+                "Outside Kubernetes, replace "
                 "storage.embedded.kubernetes with storage.embedded.members"
             )
         options = await trio.to_thread.run_sync(self._read_client_options)

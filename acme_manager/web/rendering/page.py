@@ -44,7 +44,7 @@ _log = structlog.get_logger(__name__)
 
 _THEMES = frozenset({"dark", "light"})
 _INVALID_PARAMETER_PREFIX = re.compile(r"^invalid '\w+' parameter: ")  # not needed next to the field
-_MISSING_PARAMETER_MESSAGE = re.compile(r"^missing/empty '\w+' parameter$")  # the Go implementation's wording
+_MISSING_PARAMETER_MESSAGE = re.compile(r"^missing/empty '\w+' parameter.*")  # the Go implementation's wording
 _PATH_BELOW_PAGE = re.compile(r"/ui/(?!static/|images/)([a-z0-9-]+)(/.*)")
 _TIME_ZONE_COOKIE = "acme_manager_zone"
 _MESSAGE_REPLACEMENTS = {  # for the Go implementation's validation messages

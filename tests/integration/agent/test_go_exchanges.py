@@ -330,7 +330,8 @@ async def test_invalid_request_gives_the_reason() -> None:
             ({"csr": csr_for("b.example.com")}, None),
         ):
             refused = await go.send("POST", PATH, whole | changes)
-            refused.error(400, message if message is not None else refused.json()["error"])
+            refused.error(400, refused.json()["error"])
+            assert refused.json()["error"].startswith(message or "")  # a remedy may follow
         assert "CSR Common Name should match 'domain' parameter" in refused.json()["error"]
         (await go.send("POST", PATH, b"")).error(400, "the body is empty (EOF): it must be a JSON object")
 

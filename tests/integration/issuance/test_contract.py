@@ -39,15 +39,10 @@ def short_validation_retries(monkeypatch: pytest.MonkeyPatch) -> None:
 
 async def run_cases(ca: CaUnderTest, address: str = "") -> None:
     """Run each case with its own names, because CAs reuse validations, or else with one IP address."""
-    errors = []
     for number, run_case in enumerate(CASES):
         names = (address,) if address else (f"a{number}.example.test", f"b{number}.example.test")
-        try:
-            with case(run_case.__name__), trio.fail_after(2 * PATIENCE):
-                await run_case(attrs.evolve(ca, names=names))
-        except (Exception, pytest.fail.Exception) as error:  # DEBUG
-            errors.append(f"{run_case.__name__}: {error!r}"[:600])
-    assert not errors, "\n".join(errors)
+        with case(run_case.__name__), trio.fail_after(2 * PATIENCE):
+            await run_case(attrs.evolve(ca, names=names))
 
 
 async def test_pebble(tmp_path: Path) -> None:
@@ -75,7 +70,14 @@ async def test_acme2certifier(tmp_path: Path) -> None:
         acme2certifier(tmp_path, dns=world.dns) as server,
         opened(server.directory, None) as issuer,
     ):
-        await run_cases(CaUnderTest(issuer=issuer, solver=DnsSolver(world), revokes_with_certificate_key=False))
+        await run_cases(
+            CaUnderTest(
+                issuer=issuer,
+                solver=DnsSolver(world),
+                revokes_with_certificate_key=False,
+                explains_failed_validations=False,
+            )
+        )
 
 
 async def test_openbao_or_vault(tmp_path: Path) -> None:

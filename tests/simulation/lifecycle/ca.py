@@ -16,7 +16,7 @@ from msgspec.structs import replace
 from acme_manager.domain.certificates.keys import compute_ari_certificate_id, hash_pem_text, split_chain
 from acme_manager.domain.certificates.names import Identifier
 from acme_manager.domain.orders.order import AcmeStatus, CaOrder
-from acme_manager.errors import AcmeProblemDocument, IssuanceFailed, IssuerUnavailable
+from acme_manager.errors import AcmeProblemDocument, DomainValidationFailed, IssuerUnavailable
 from acme_manager.ports.challenges import Challenge
 from acme_manager.ports.clock import Clock
 from acme_manager.ports.issuance import IssuedChain, IssuerMetadata, OrderRequest, RenewalInfo
@@ -103,7 +103,7 @@ class SimulatedCa(MemoryCa):
         self.limits.failed(name, at)
         self.book.refused(names)
         problem = AcmeProblemDocument(f"urn:ietf:params:acme:error:{failure.code}", "not there", 400, name)
-        raise IssuanceFailed(f"{failure.code}: {name} could not be validated", problem)
+        raise DomainValidationFailed(f"{failure.code}: {name} could not be validated", problem)
 
     async def finalize_order(self, order: CaOrder, request: OrderRequest, deadline: float) -> CaOrder:
         """See ports.Issuer."""

@@ -5,6 +5,7 @@
 - An error is a problem document (RFC 9457) that also has the fields of the Go program.
 - The key of a certificate begins with its owner: `certificate 'ops/…'`, not `certificate 'certificate/ops/…'`.
 - A response may have more fields than in the Go program.
+- A validation error may have a remedy after the Go program's text.
 """
 
 from __future__ import annotations
@@ -85,7 +86,8 @@ MEANT: Mapping[str, Mapping[str, str]] = {
         "available providers: dnsupdate, rfc2136",
     },
     "the words of Go's decoders are ours, and say what would be right": {
-        "create, CSR isn't base64": "400 invalid 'csr' parameter, bad format: Only base64 data is allowed",
+        "create, CSR isn't base64": "400 invalid 'csr' parameter, bad format: the text is not base64. "
+        "Send the whole CSR, from its BEGIN line to its END line, encoded in base64",
         "create, bad renewal_days": "400 invalid value in 'cert_days_renewal': "
         "'soon' must be whole numbers of days, as in '30' or '20-30'",
         "create, days as text": "400 'days' must be a whole number, not a string",
@@ -103,7 +105,8 @@ MEANT: Mapping[str, Mapping[str, str]] = {
         "token, bad scope": "400 invalid scope value 'write', must be in [create read update delete report]"
     },
     "the parameter that is missing is the one that is named": {
-        "token, no scope": "400 missing/empty 'scope' parameter"
+        "token, no scope": "400 missing/empty 'scope' parameter: "
+        "list at least one of create, read, update, delete, report"
     },
     "a token that doesn't exist is told in the same words everywhere": {
         "show a token, unknown": "404 token ID 'none' not found",
@@ -227,6 +230,7 @@ def with_issuer(api: Api, name: str) -> None:
 
 
 async def test_responses_match_go_version_except_for_intended_differences() -> None:
+    intended = {name: answer for answers in MEANT.values() for name, answer in answers.items()}
     async with open_api() as api:
         with_issuer(api, "pebble")
         client, token_id, differing = await Client.of(api), "", dict[str, str]()
@@ -238,7 +242,8 @@ async def test_responses_match_go_version_except_for_intended_differences() -> N
             ours = await client.send(recorded, token_id)
             if name == "token":
                 token_id = ours.document["id"]
-            if str(ours) != str(theirs):
+            adds_remedy = ours.status == 400 and str(ours).startswith(str(theirs)) and name not in intended
+            if str(ours) != str(theirs) and not adds_remedy:
                 differing[name] = str(ours).replace(token_id or "{id}", "{id}")
             elif recorded["path"] != "/swagger/doc.json":  # ours is OpenAPI 3
                 expected, there = theirs.members or members_of(theirs.document), members_of(ours.document)
@@ -250,4 +255,4 @@ async def test_responses_match_go_version_except_for_intended_differences() -> N
                     assert {field: ours.document[field] for field in about} == {
                         field: theirs.document[field] for field in about
                     }
-        assert differing == {name: answer for answers in MEANT.values() for name, answer in answers.items()}
+        assert differing == intended

@@ -463,7 +463,7 @@ def test_all_errors_are_reported_together_with_line_numbers(file: File) -> None:
 def test_two_challenge_types_are_rejected_with_the_message_of_the_go_implementation(file: File) -> None:
     file.issuer.update(dns_challenge="rfc2136", http_challenge="kvring")
     assert file.validation_errors()["issuer.le"].startswith(
-        "invalid config in 'le' issuer, 'dns_challenge' and 'http_challenge' are mutually exclusive"
+        "invalid config in 'le' issuer, 'dns_challenge' and 'http_challenge' are mutually exclusive: remove one of them"
     )
 
 

@@ -170,6 +170,8 @@ def _pem64(der: bytes) -> str:
     ("text", "message"),
     [
         ("%%%", "invalid 'csr' parameter, bad format: "),
+        ("-----BEGIN CERTIFICATE REQUEST-----\nMIIB\n", "END line is missing"),
+        (base64.b64encode(b"-----BEGIN CERTIFICATE REQUEST-----\nMIIB\n").decode(), "END line is missing"),
         ("AAAA", "PEM decode did not yield a valid block"),
         (
             base64.b64encode(

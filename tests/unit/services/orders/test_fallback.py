@@ -20,6 +20,7 @@ from acme_manager.errors import (
     BudgetSpent,
     CertificateExists,
     DnsFailed,
+    DomainValidationFailed,
     IssuanceFailed,
     IssuanceTimedOut,
     IssuerRateLimited,
@@ -299,7 +300,7 @@ def refusing(problem: AcmeProblemDocument) -> Callable[[str], Awaitable[None]]:
     async def refuse(step: str) -> None:
         await trio.lowlevel.checkpoint()
         if step == "order":
-            raise IssuanceFailed(problem.detail, problem)
+            raise DomainValidationFailed(problem.detail, problem)
 
     return refuse
 

@@ -305,7 +305,7 @@ async def test_node_alerts_have_plain_descriptions() -> None:
             "The new config.yml can't be applied",
         } <= set(titles)
         alerts = alerts_by_title(await (await owner(api)).get())["Issuer test is unavailable"].text
-        assert "contact your administrator" in alerts
+        assert "an administrator must fix the cause" in alerts
         assert "ca_dir_url" not in alerts
         await api.services.health.dependencies.run_probe(report_failed_health_checks)
         alerts = alerts_by_title(await (await administrator(api)).get())

@@ -1,0 +1,83 @@
+"""Replaces the pages and buttons of the web UI in the server's advice with the commands that do the same.
+
+The server has one text for all readers, and stores such texts with failed orders and alerts.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping
+from typing import NamedTuple
+
+
+class PageCommands(NamedTuple):
+    """The command that shows what a page shows, and the commands for its actions, by a pattern for the verb."""
+
+    show: str
+    actions: Mapping[str, str] = {}
+
+
+COMMANDS_BY_PAGE = {
+    "ACME clients": PageCommands("acme-client pending", {"approve": "acme-client approve"}),
+    "Approvals": PageCommands("approval list", {"approved": "approval approve", "withdraw": "approval withdraw"}),
+    "Bulk operations": PageCommands(
+        "operation list", {"move": "operation move", "replace": "operation replace", "resume": "operation"}
+    ),
+    "certificate's": PageCommands("certificate show", {"revoke": "certificate revoke"}),
+    "Cluster": PageCommands("cluster show", {"remove": "cluster remove-node"}),
+    "DNS providers": PageCommands("dns show"),
+    "Hosts": PageCommands("host list", {"remove": "host remove", "lock": "host lock-out", "reason": "host show"}),
+    "Issuers": PageCommands("issuer list", {"revoke": "issuer revoke"}),
+    "Notifications": PageCommands("receiver list", {"test": "receiver test"}),
+    "Overview": PageCommands("status", {"replace now": "operation replace"}),
+    "Teams": PageCommands("team list", {"add|change|restrict": "team update"}),
+    "Tokens": PageCommands(
+        "token list",
+        {
+            "EAB": "acme-client eab",
+            "create": "token create",
+            "revoke": "token revoke",
+            "rotate|replace": "token rotate",
+            "allow renewal": "token update",
+        },
+    ),
+}
+_PAGE_REFERENCE = re.compile(
+    r"""\b(?:
+        (?P<button>(?:[Cc]hoose|[Ss]elect)\ "?[A-Z][a-z ]+"?(?:\ in\ this\ alert)?\ on\ )
+        | (?P<open>[Oo]pen\ )
+        | (?P<on>(?:with\ Actions\ >\ [A-Za-z ]+\ )?[Oo]n\ )
+    )?[Tt]he\ (?:server's\ )?"""
+    rf"(?P<page>{'|'.join(map(re.escape, COMMANDS_BY_PAGE))})\ page(?:\ in\ the\ web\ UI)?",
+    re.VERBOSE,
+)
+_CLAUSE_END = re.compile(r"[.:;] ")
+_OTHER_REFERENCES = {
+    "Under Certificates > Discovered,": "List the certificates with 'acme-manager discovery list'. Then",
+    "certificate on its page": "certificate on the certificate's page",
+}
+
+
+def adapt_advice_to_terminal(text: str) -> str:
+    """Return a text from the server with commands in place of the web UI's pages and buttons."""
+    for reference, replacement in _OTHER_REFERENCES.items():
+        text = text.replace(reference, replacement)
+    return _PAGE_REFERENCE.sub(_replace_page_reference, text)
+
+
+def _replace_page_reference(reference: re.Match[str]) -> str:
+    commands = COMMANDS_BY_PAGE[reference["page"]]
+    clause = _CLAUSE_END.split(reference.string[: reference.end()])[-1]
+    command = next(
+        (action for verb, action in commands.actions.items() if re.search(rf"\b({verb})\b", clause, re.IGNORECASE)),
+        commands.show,
+    )
+    if reference["button"] or reference["open"]:
+        lead_in = "run"
+    elif reference["on"]:
+        lead_in = "in the output of" if command == commands.show else "with"
+    else:
+        lead_in = "the output of"
+    if reference[0][0].isupper():
+        lead_in = lead_in.capitalize()
+    return f"{lead_in} 'acme-manager {command}'"
