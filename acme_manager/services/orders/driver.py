@@ -29,6 +29,7 @@ from acme_manager.errors import (
     AcmeClientLost,
     ChallengeFailed,
     DnsFailed,
+    DomainValidationFailed,
     IssuanceFailed,
     IssuanceTimedOut,
     IssuerUnavailable,
@@ -50,6 +51,7 @@ _log = structlog.get_logger(__name__)
 
 _CLEANUP_TIMEOUT_SECONDS = 10.0
 _CHALLENGE_RECHECK_SECONDS = 15.0  # then ask the CA why a name is not validated yet
+_MAX_CHALLENGE_RETRIES = 5  # at a CA that reports a failed attempt only after it has responded
 _MAX_VALIDATION_POLL_SECONDS = 120.0  # between polls while callers wait for validation
 _SHORT_WAIT_SECONDS = 10.0  # callers wait at most this long if the CA asks for more time than they have
 _FINAL_POLL_MARGIN_SECONDS = 1.0  # reserved for one last poll before the callers' deadline
@@ -220,6 +222,7 @@ class OrderDriver:
     issuer: Issuer
     solver: ChallengeSolver
     order: ActiveOrder
+    _retry_times: dict[str, list[float]] = attrs.field(factory=dict, init=False)  # of challenges, by authorization
 
     async def issue(self, previous_order: PlacedOrder) -> IssuedChain:
         """Obtain a certificate, resuming the order of an earlier process if that is still usable."""
@@ -328,10 +331,23 @@ class OrderDriver:
         """
         deadline = self.order.deadline - 2 * _FINAL_POLL_MARGIN_SECONDS  # callers get the reason, and not a timeout
         pending = await self.issuer.get_pending_challenges(placed, self.order.request, self.solver.type, deadline)
-        failing = [challenge for challenge in pending if challenge.problem is not None]
+        failing = [challenge for challenge in pending if self._claim_retry(challenge)]
         if failing:
             await self.issuer.answer_challenges(placed, failing, deadline)
         return pending
+
+    def _claim_retry(self, challenge: Challenge) -> bool:
+        """Return whether to answer a challenge again now. Raises DomainValidationFailed after too many retries."""
+        if challenge.problem is None:
+            return False
+        retry_times = self._retry_times.setdefault(challenge.authorization, [])
+        if retry_times and trio.current_time() < retry_times[-1] + _CHALLENGE_RECHECK_SECONDS:
+            return False
+        if len(retry_times) >= _MAX_CHALLENGE_RETRIES:
+            problem = replace(challenge.problem, identifier=challenge.identifier.value)
+            raise DomainValidationFailed(f"issuer '{self.order.issuer}': the CA can't validate {problem}", problem)
+        retry_times.append(trio.current_time())
+        return True
 
     async def _validate_challenge_batch(self, placed: CaOrder, challenges: Sequence[Challenge]) -> CaOrder:
         """Have the CA validate these challenges, and wait until it has. More challenges follow."""

@@ -60,6 +60,14 @@ async def test_caller_gets_the_reason_before_the_timeout(
     assert "does not issue for the name" not in cause.sentence
 
 
+async def test_retries_end_if_only_the_authorization_shows_the_error(autojump_clock: MockClock) -> None:
+    ca = PendingOrderCa(validates=False, challenge_status="pending")
+    async with open_test_issuer(ca) as issuer:
+        with pytest.raises(DomainValidationFailed, match="does not match"), trio.fail_after(240):
+            await issue(issuer)
+    assert ca.answered == 6
+
+
 async def test_order_with_an_invalid_challenge_is_not_resumed(autojump_clock: MockClock) -> None:
     ca = PendingOrderCa(fails_at=0)
     async with open_test_issuer(ca) as issuer:

@@ -245,7 +245,7 @@ async def test_conflicting_challenges_are_presented_sequentially(
         "example.com": 2,
         "a.example": 2,
     }
-    assert 2 * (15 + takes) <= elapsed() < 2.3 * (20 + takes)
+    assert 2 * takes <= elapsed() < 2.3 * (20 + takes)
 
 
 async def test_an_order_goes_on_after_its_issuer_has_left_the_configuration(autojump_clock: MockClock) -> None:
