@@ -42,6 +42,12 @@ _LIFETIME_ADVICE = (
 )
 _FAILED_STATUSES = frozenset({AcmeStatus.INVALID, AcmeStatus.DEACTIVATED, AcmeStatus.EXPIRED, AcmeStatus.REVOKED})
 _WRONG_RESPONSE_CODES = frozenset({"unauthorized", "rejectedIdentifier"})  # in a challenge; step-ca uses the second
+# step-ca sends only the generic text of the code, which suggests that its policy forbids the name.
+_STEP_CA_MISMATCH_DETAIL = "The server will not issue certificates for the identifier"
+_STEP_CA_MISMATCH_EXPLANATION = (
+    "the CA received a response that does not match the challenge, such as a default page or an old TXT record. "
+    "step-ca and Caddy report this as"
+)
 # For a failed authorization without an error, as ZeroSSL often sends it.
 _UNEXPLAINED_FAILURE = AcmeProblemDocument("urn:ietf:params:acme:error:incorrectResponse", "no reason was given")
 
@@ -122,6 +128,8 @@ def format_problem(problem: AcmeProblemDocument, *, validating: bool = False) ->
     """
     code = "incorrectResponse" if validating and problem.code in _WRONG_RESPONSE_CODES else problem.code
     explanation = _ERROR_EXPLANATIONS.get(code, "")
+    if validating and problem.detail == _STEP_CA_MISMATCH_DETAIL:
+        explanation = _STEP_CA_MISMATCH_EXPLANATION
     prefix = f"{problem.identifier}: " if problem.identifier else ""
     message = ": ".join(part for part in (explanation, problem.detail) if part) or problem.type
     subproblem_messages = [format_problem(subproblem, validating=validating) for subproblem in problem.subproblems]

@@ -19,7 +19,10 @@ from tests.unit.issuance.bench import MemorySolver, issue, make_request, open_te
 from tests.unit.issuance.fake_ca import FakeCa, problem
 from tests.unit.issuance.habits import CAS, CaQuirks
 
-MISMATCH = {"type": "urn:ietf:params:acme:error:rejectedIdentifier", "detail": "keyAuthorization does not match"}
+MISMATCH = {
+    "type": "urn:ietf:params:acme:error:rejectedIdentifier",
+    "detail": "The server will not issue certificates for the identifier",
+}
 
 
 @attrs.define
@@ -63,7 +66,7 @@ async def test_caller_gets_the_reason_before_the_timeout(
 async def test_retries_end_if_only_the_authorization_shows_the_error(autojump_clock: MockClock) -> None:
     ca = PendingOrderCa(validates=False, challenge_status="pending")
     async with open_test_issuer(ca) as issuer:
-        with pytest.raises(DomainValidationFailed, match="does not match"), trio.fail_after(240):
+        with pytest.raises(DomainValidationFailed, match="will not issue"), trio.fail_after(240):
             await issue(issuer)
     assert ca.answered == 6
 
