@@ -23,10 +23,17 @@ COMMANDS_BY_PAGE = {
     "Bulk operations": PageCommands(
         "operation list", {"move": "operation move", "replace": "operation replace", "resume": "operation"}
     ),
-    "certificate's": PageCommands("certificate show", {"revoke": "certificate revoke"}),
+    "certificate's": PageCommands(
+        "certificate show",
+        {
+            "earlier versions": "certificate revoke --earlier-versions",
+            "revoke": "certificate revoke",
+            "steps": "certificate replace-key",
+        },
+    ),
     "Cluster": PageCommands("cluster show", {"remove": "cluster remove-node"}),
     "DNS providers": PageCommands("dns show"),
-    "Hosts": PageCommands("host list", {"remove": "host remove", "lock": "host lock-out", "reason": "host show"}),
+    "Hosts": PageCommands("host list", {"remove": "host remove", "lock": "host lock-out", "reason|error": "host show"}),
     "Issuers": PageCommands("issuer list", {"revoke": "issuer revoke"}),
     "Notifications": PageCommands("receiver list", {"test": "receiver test"}),
     "Overview": PageCommands("status", {"replace now": "operation replace"}),
@@ -37,8 +44,9 @@ COMMANDS_BY_PAGE = {
             "EAB": "acme-client eab",
             "create": "token create",
             "revoke": "token revoke",
-            "rotate|replace": "token rotate",
-            "allow renewal": "token update",
+            "rotate": "token rotate",
+            "replace": "token rotate --duration DURATION",
+            "allow renewal": "token update --renewable-for DURATION",
         },
     ),
 }

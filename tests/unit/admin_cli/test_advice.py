@@ -26,6 +26,10 @@ from tests.unit.api.world import open_api
         ('Or choose "Remove from list" on the Hosts page.', "Or run 'acme-manager host remove'."),
         ("Open the certificate's page in the web UI to see", "Run 'acme-manager certificate show' to see"),
         ("The Overview page shows the fix.", "The output of 'acme-manager status' shows the fix."),
+        (
+            "revoke the earlier versions on the certificate's page",
+            "revoke the earlier versions with 'acme-manager certificate revoke --earlier-versions'",
+        ),
         ("Check the CA's status page.", "Check the CA's status page."),
     ],
 )
@@ -37,7 +41,8 @@ def test_every_suggested_command_exists() -> None:
     reference = (Path(__file__).parents[3] / "docs/reference/cli.md").read_text()
     for commands in COMMANDS_BY_PAGE.values():
         for command in (commands.show, *commands.actions.values()):
-            assert f"# acme-manager {command}\n" in reference
+            name, _, _options = command.partition(" --")
+            assert f"# acme-manager {name}\n" in reference
 
 
 def test_no_runbook_entry_sends_a_terminal_user_to_a_page() -> None:
