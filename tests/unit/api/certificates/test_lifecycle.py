@@ -240,7 +240,7 @@ async def test_token_from_go_test_suite_is_accepted() -> None:
         (b"[]", "must be a JSON object, not a list"),
         (b'{"days": "3"}', "'days' must be a whole number, not a string"),
         (b"{}", "missing 'issuer' and/or 'domain' parameter"),
-        (b'{"issuer": "test", "domian": "example.com"}', "parameter (unknown fields were ignored: domian)"),
+        (b'{"issuer": "test", "domian": "example.com"}', "fields (unknown fields were ignored: domian)"),
         (b'{"domain": "example.com", "issuer": "x"}', "invalid issuer 'x' must be one of ["),
         (b'{"domain": "exa mple.com", "issuer": "test"}', "invalid 'domain' parameter"),
     ],
