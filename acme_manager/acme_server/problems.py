@@ -10,6 +10,7 @@ import msgspec
 
 from acme_manager import errors
 from acme_manager.domain.limits.sizes import truncate_text
+from acme_manager.domain.orders.causes import CHALLENGE, classify_issuance_error
 from acme_manager.errors import AcmeManagerError, InputRejected
 
 ACME_ERROR_PREFIX = "urn:ietf:params:acme:error:"
@@ -132,7 +133,9 @@ def to_acme_problem(error: AcmeManagerError) -> AcmeProblem:
             "domain validation between this server and its CA failed, which an administrator of the server has to "
             f"fix: {error}"
         )
-    if ca_problem is not None and ca_problem.code in _PASS_THROUGH_CA_ERROR_TYPES:
+    # step-ca reports a wrong challenge response as `rejectedIdentifier`, which would tell clients not to retry.
+    is_failed_challenge = classify_issuance_error(error).name == CHALLENGE
+    if ca_problem is not None and ca_problem.code in _PASS_THROUGH_CA_ERROR_TYPES and not is_failed_challenge:
         error_type = ca_problem.code
         status = _HTTP_STATUS_BY_TYPE.get(ca_problem.code, 400)
     retry_after = error.retry_after or (5.0 if status == 503 else 0.0)

@@ -7,6 +7,7 @@ from typing import Any
 
 import click
 
+from acme_manager.admin_cli.advice import adapt_advice_to_terminal
 from acme_manager.admin_cli.client import JsonObject
 from acme_manager.admin_cli.command import Group
 from acme_manager.admin_cli.commands import (
@@ -202,7 +203,10 @@ def _print_summary(details: JsonObject) -> None:
             ("Status", color_by_severity(details["status_label"], details["severity"])),
             ("Message", details["message"]),
             ("Fix", details["remedy"]),
-            *(("Reason", f"{reason['message']} {reason['remedy']}".strip()) for reason in other_reasons),
+            *(
+                ("Reason", adapt_advice_to_terminal(f"{reason['message']} {reason['remedy']}".strip()))
+                for reason in other_reasons
+            ),
             ("Issuer", _describe_issuer(details)),
             ("Issued by", leaf.get("issuer")),
             ("Usage", leaf.get("usages")),

@@ -11,6 +11,7 @@ import pytest
 import trio
 from trio.testing import MockClock
 
+from acme_manager.acme_server.problems import to_acme_problem
 from acme_manager.domain.orders.causes import CHALLENGE, classify_issuance_error
 from acme_manager.errors import DomainValidationFailed, IssuanceFailed
 from acme_manager.ports.issuance import PlacedOrder
@@ -61,6 +62,7 @@ async def test_caller_gets_the_reason_before_the_timeout(
     cause = classify_issuance_error(caught.value)
     assert (cause.name, cause.allows_fallback, len(ca.placed)) == (CHALLENGE, False, 1)
     assert "does not issue for the name" not in cause.sentence
+    assert to_acme_problem(caught.value).status >= 500  # temporary, for a client of the ACME server
 
 
 async def test_retries_end_if_only_the_authorization_shows_the_error(autojump_clock: MockClock) -> None:
