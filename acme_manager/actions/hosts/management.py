@@ -44,10 +44,10 @@ def can_change_hosts(viewer: Viewer, owner: str) -> bool:
     return viewer.has_scope(Scope.UPDATE, owner) and not viewer.write_access.is_restricted
 
 
-async def dismiss_offline_hosts(viewer: Viewer, owner: str = "", name: str = "") -> int:
-    """Remove one offline host from the list, or without a `name` all offline hosts. Return how many were removed.
+async def dismiss_hosts(viewer: Viewer, owner: str = "", name: str = "") -> int:
+    """Remove one host from the list, or without a `name` all offline hosts. Return how many were removed.
 
-    Raises NotFound, MissingScope, and InvalidRequest for a host that still reports.
+    Raises NotFound, MissingScope, and InvalidRequest if the agent is still active and the viewer is no administrator.
     """
     reports = current_services().activity.reports
     current_request().audit_object = f"{owner}/{name}" if name else "silent hosts"
@@ -61,10 +61,10 @@ async def dismiss_offline_hosts(viewer: Viewer, owner: str = "", name: str = "")
     host_reports = [report for report in host_reports if can_change_hosts(viewer, report.owner)]
     if not host_reports:
         raise NotFound(f"there is no host '{name}' that you may remove" if name else "no hosts are offline")
-    if not all(map(current_services().catalogue.hosts.can_dismiss_host, host_reports)):
+    if not viewer.admin and not all(map(current_services().catalogue.hosts.can_dismiss_host, host_reports)):
         raise InvalidRequest(
-            f"host '{name}' can't be removed from the list until it has been offline for 7 days, or its token has been"
-            " revoked",
+            f"host '{name}' can't be removed from the list until it is disconnected, has been offline for 7 days, or "
+            "its token has been revoked. An administrator can remove the host at any time",
             "host",
         )
     await current_services().activity.host_records.remove_hosts(host_reports)
@@ -104,7 +104,8 @@ def find_enrolled_machines(viewer: Viewer, owner: str, host: str, token_id: str 
     if not (tokens and all(viewer.can_manage_tokens(token.username) for token in tokens)):
         subject = f"host '{host}'" if host or not token_id else f"the host with the token '{token_id}'"
         raise NotFound(
-            f"{subject} is unknown, or was not enrolled with the install command. To remove a host that was set "
-            "up manually, revoke its token on the Tokens page"
+            f"{subject} is unknown, or was not enrolled with the install command, so it has no token of its own to "
+            "revoke. Remove a host that was set up manually without revoking tokens. If no other host uses its "
+            "token, revoke that token on the Tokens page"
         )
     return tokens

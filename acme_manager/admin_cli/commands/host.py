@@ -38,10 +38,16 @@ from acme_manager.admin_cli.text import (
     format_time_with_distance,
 )
 
+
+def _format_status(host: JsonObject) -> str:
+    is_disconnected = host.get("disconnected_at") and host["status"] != "offline"  # older servers lack the field
+    return color_by_severity("disconnected" if is_disconnected else host["status"], host["severity"])
+
+
 _COLUMNS: Columns = {
     "Host": "name",
     "Owner": "owner",
-    "Status": lambda host: color_by_severity(host["status"], host["severity"]),
+    "Status": _format_status,
     "Certificates": lambda host: host.get("deployment_count", len(host["deployments"])),  # older servers: no count
     "Agent": lambda host: f"{host['agent_version']} (outdated)" if host["agent_outdated"] else host["agent_version"],
     "Reported": lambda host: format_relative_time(host["reported_at"]),
@@ -120,7 +126,7 @@ def show_host(session: Session, name: str, owner: str | None) -> None:
         [
             ("Host", host["name"]),
             ("Owner", host["owner"]),
-            ("Status", color_by_severity(host["status"], host["severity"])),
+            ("Status", _format_status(host)),
             ("Fix", host["remedy"]),
             ("Agent", host["agent_version"]),
             ("Reported", format_time_with_distance(host["reported_at"])),
@@ -217,7 +223,10 @@ def print_upgrade_command(session: Session) -> None:
 @confirmation_options
 @click.pass_obj
 def remove_host(session: Session, name: str, owner: str | None, revoke_tokens: bool, yes: bool) -> None:
-    """Remove a host that no longer exists. Its certificates stay."""
+    """Remove a host that no longer exists. Its certificates stay.
+
+    An administrator can remove a host at any time. If its agent still runs, the host reappears within an hour.
+    """
     client = session.admin_client if revoke_tokens else session.client
     host = _find_host(client, name, owner)
     consequence = ", and revoke its tokens" if revoke_tokens else ""

@@ -20,7 +20,7 @@ from acme_manager.actions.hosts.enrollment import (
 )
 from acme_manager.actions.hosts.management import (
     build_upgrade_advice,
-    dismiss_offline_hosts,
+    dismiss_hosts,
     find_enrolled_machines,
     request_redeployment,
 )
@@ -72,8 +72,9 @@ class HostResponse(msgspec.Struct, frozen=True, kw_only=True):
     """A host, according to the last report of its agent. Times are in RFC 3339.
 
     - `remedy`: the recommended action for the most urgent problem.
+    - `disconnected_at`: since when the agent counts as disconnected; otherwise null. `status` is then not `ok`.
     - `duplicate`: true if several machines report under this name.
-    - `removable`: true if the host can be removed without revoking a token, because it no longer reports.
+    - `removable`: true if the owner can remove the host, because it no longer reports. Administrators always can.
     - `can_redeploy`: true for a destination whose agent can deploy its certificates again on request.
     - `token_ids`: the tokens with which the host reports.
     - `deployment_count`: the number of all deployments, even if `nested_limit` has shortened the list.
@@ -88,6 +89,7 @@ class HostResponse(msgspec.Struct, frozen=True, kw_only=True):
     agent_version: str
     agent_outdated: bool
     reported_at: str
+    disconnected_at: str | None
     duplicate: bool
     removable: bool
     can_redeploy: bool
@@ -220,8 +222,9 @@ async def get_host(owner: str, name: str) -> Response:
 async def remove_host(owner: str, name: str) -> Response:
     """Remove a host.
 
-    Without `revoke_tokens`, the host must have been offline for seven days, or its token must have been revoked. A
-    token needs the scope `update`, and access to all certificates of its owner.
+    The admin API key can remove a host at any time. If the agent still runs, the host reappears within an hour. A token
+    needs the scope `update` and access to all certificates of its owner, and the host must be `removable`:
+    disconnected, offline for seven days, or without a valid token.
 
     `revoke_tokens=true` requires the admin API key, and works for hosts that were enrolled with the install command.
     The host's certificates stay valid: use `/api/v1/hosts/lock-out` for a compromised host.
@@ -232,7 +235,7 @@ async def remove_host(owner: str, name: str) -> Response:
         await revoke_tokens_with_audit(find_enrolled_machines(viewer, owner, name))
         request.audit_action = None  # each revoked token has its own audit entry
     else:
-        await dismiss_offline_hosts(viewer, owner, name)
+        await dismiss_hosts(viewer, owner, name)
     return Response(b"", 204)
 
 
@@ -246,7 +249,7 @@ async def remove_offline_hosts() -> Response:
 
     A token needs the scope `update`, and access to all certificates of its owner. Returns 404 if no host is offline.
     """
-    return json_response(HostCountResponse(hosts=await dismiss_offline_hosts(await require_viewer())))
+    return json_response(HostCountResponse(hosts=await dismiss_hosts(await require_viewer())))
 
 
 @routes.post("/<owner>/<name>/redeploy")
@@ -393,6 +396,7 @@ def _convert_host(host: HostStatus, newest_agent_version: str, max_deployments: 
         agent_version=host.version,
         agent_outdated=is_older_version(host.version, newest_agent_version),
         reported_at=format_rfc3339(host.reported),
+        disconnected_at=format_rfc3339(host.disconnected_at) if host.disconnected_at else None,
         duplicate=host.doubled,
         removable=host.gone,
         can_redeploy=host.redelivers,

@@ -12,15 +12,15 @@ from acme_manager.util.sorted_groups import SortedGroups
 
 
 class CountedDeployment(msgspec.Struct, frozen=True, kw_only=True, gc=False):
-    """The contribution of one online host to a certificate's totals."""
+    """The contribution of one host to a certificate's totals."""
 
     host: str
     status: HostDeploymentStatus
-    is_outdated: bool  # has an old certificate installed
-    is_not_served: bool  # was checked, and does not serve what it should
-    is_never_delivered: bool  # a destination whose first delivery has failed
-    has_revoked_version: bool  # has installed or serves an earlier version that is revoked
-    predecessor_expiry: datetime | None  # of the old certificate that the host serves
+    is_outdated: bool = False  # has an old certificate installed
+    is_not_served: bool = False  # was checked, and does not serve what it should
+    is_never_delivered: bool = False  # a destination whose first delivery has failed
+    has_revoked_version: bool = False  # has installed or serves an earlier version that is revoked
+    predecessor_expiry: datetime | None = None  # of the old certificate that the host serves
 
 
 class HostDeploymentCounts(msgspec.Struct, frozen=True):
@@ -50,7 +50,7 @@ def _place_by_problem(deployment: CountedDeployment) -> Mapping[str, object]:
 
 
 class DeploymentTotals:
-    """Summarizes the online hosts of one certificate. Don't keep its lists of names across a checkpoint."""
+    """Summarizes the hosts of one certificate. Don't keep its lists of names across a checkpoint."""
 
     def __init__(self) -> None:
         self._deployments: dict[str, CountedDeployment] = {}
@@ -58,7 +58,7 @@ class DeploymentTotals:
         self._by_problem = SortedGroups(_place_by_problem)
 
     def update_host(self, host_key: str, deployment: CountedDeployment | None) -> None:
-        """Replace a host's contribution. None means that the host is offline, or no longer has the certificate."""
+        """Replace a host's contribution. None means that the host no longer has the certificate."""
         old = self._deployments.pop(host_key, None)
         if deployment is not None:
             self._deployments[host_key] = deployment
@@ -74,7 +74,7 @@ class DeploymentTotals:
 
     @property
     def counts(self) -> HostDeploymentCounts | None:
-        """How many hosts are not up to date; None if no online host reports the certificate."""
+        """How many hosts are not up to date; None if no host reports the certificate."""
         if not self._deployments:
             return None
         return HostDeploymentCounts(

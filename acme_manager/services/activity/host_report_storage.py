@@ -206,4 +206,6 @@ def _collect_usage(host: HostReport | None) -> tuple[tuple[str, ...], dict[str, 
 def _needs_storing(host: HostReport, stored: HostReport | None) -> bool:
     if stored is None or abs(host.at - stored.at) >= _STORAGE_REFRESH_INTERVAL_MS or host.senders != stored.senders:
         return True
+    if (host.keeps_stream, host.disconnected_at) != (stored.keeps_stream, stored.disconnected_at):
+        return True
     return host.report is not stored.report and host.report.comparison_key != stored.report.comparison_key

@@ -1,8 +1,8 @@
 """Hosts' reports about installed and served certificates, kept in the shared map so that every node has them.
 
 Reports are not verified: only alerts, pages and the cleanup's choice of what to keep depend on them. A host's last
-report is kept until a user removes the host (`HostReportPersister` stores it), and is ignored for alerts while the host
-is offline.
+report is kept until a user removes the host (`HostReportPersister` stores it). Once the agent is gone, a good result no
+longer counts as verified, but a failed verification still counts.
 
 A report replaces only the certificates that its sender may see, because several agents on one host can have tokens for
 different names.
@@ -84,6 +84,8 @@ class HostReport(msgspec.Struct, frozen=True, kw_only=True):
     setbacks: tuple[int, ...] = ()
     senders: tuple[str, ...] = ()
     crl_senders: Mapping[str, str] = {}  # the ID of the token that last reported each issuer's CRLs
+    keeps_stream: bool = False  # the agent runs as a service, and has had an event stream
+    disconnected_at: int = 0  # when the leader concluded that this service is gone; 0 while the agent is there
 
     @property
     def key(self) -> str:
@@ -209,11 +211,13 @@ class HostReportRegistry:
                 map(previous.last_reported_at, compress(previous.report.certificates, visible)), default=previous.at
             )
             senders = tuple(dict.fromkeys((*previous.senders, *senders)))[-_MAX_SENDERS_PER_HOST:]
-            if (previous.report.comparison_key, previous.senders) == (new.report.comparison_key, senders) and abs(
-                new.at - oldest_report_time
-            ) < _REFRESH_INTERVAL_MS:
+            is_unchanged = (previous.report.comparison_key, previous.senders) == (new.report.comparison_key, senders)
+            is_agent_back = previous.disconnected_at and all(visible)
+            if is_unchanged and not is_agent_back and abs(new.at - oldest_report_time) < _REFRESH_INTERVAL_MS:
                 return
             new = replace(new, redeliver=previous.redeliver, setbacks=previous.setbacks)
+            if not is_agent_back:  # an agent that is back may run from cron now
+                new = replace(new, keeps_stream=previous.keeps_stream, disconnected_at=previous.disconnected_at)
             if _has_install_time_gone_backwards(previous.report, report):
                 new = replace(new, setbacks=(*previous.setbacks[-1:], new.at))
         _check_report_size(sent)
@@ -301,15 +305,15 @@ class HostReportRegistry:
         return [self._reports[key] for key in sorted(self._keys_by_sender.get(token_id, ()))]
 
     def count_outdated_hosts(self, certificate: Certificate) -> HostDeploymentCounts | None:
-        """Return how many of a certificate's online hosts are not up to date, or None if no online host reports it."""
+        """Return how many of a certificate's hosts are not up to date, or None if no host reports it."""
         return self.get_deployment_totals(certificate).counts
 
     def hosts_by_deployment_state(self, certificate: Certificate) -> Mapping[HostDeploymentStatus, Sequence[str]]:
-        """Return the sorted names of a certificate's online hosts, by state. Don't keep them across a checkpoint."""
+        """Return the sorted names of a certificate's hosts, by state. Don't keep them across a checkpoint."""
         return self.get_deployment_totals(certificate).hosts_by_status
 
     def get_deployment_totals(self, certificate: Certificate) -> DeploymentTotals:
-        """Return the totals of a certificate's online hosts. Evaluates only hosts that changed since the last call."""
+        """Return the totals of a certificate's hosts. Evaluates only hosts that changed since the last call."""
         key = certificate.id.key
         installed_by_host = self._installed.get(key)
         if installed_by_host is None:
@@ -337,10 +341,10 @@ class HostReportRegistry:
 
     def _count_deployment(
         self, host: HostReport, installed: InstalledCertificate, certificate: Certificate
-    ) -> CountedDeployment | None:
-        """Return a host's contribution to a certificate's totals; None if the host is offline."""
-        if self.is_offline(host, (installed,)):
-            return None
+    ) -> CountedDeployment:
+        """Return a host's contribution to a certificate's totals."""
+        if self.is_offline(host, (installed,)) and not self.is_not_served(installed, certificate):
+            return CountedDeployment(host=host.report.host, status=HostDeploymentStatus.UNSEEN)
         status = self.deployment_state(host, installed, certificate)
         is_outdated = self.is_outdated(installed, certificate)
         for serial in _list_old_serials(installed, certificate):
@@ -370,7 +374,8 @@ class HostReportRegistry:
             )
         if self.is_not_served(installed, certificate):
             return HostDeploymentStatus.OLD_SERVED if served and served.shown else HostDeploymentStatus.NOT_SERVED
-        if outdated or installed.unseen or (served and host.oldest_report_time < self._cutoff_ms(UNVERIFIED_AFTER)):
+        is_probe_stale = served and host.oldest_report_time < self._cutoff_ms(UNVERIFIED_AFTER)
+        if outdated or installed.unseen or is_probe_stale or host.disconnected_at:
             return HostDeploymentStatus.UNSEEN
         return HostDeploymentStatus.CURRENT if served else HostDeploymentStatus.INSTALLED
 
@@ -707,7 +712,7 @@ def encode_host_report(host: HostReport) -> bytes:
     """Return a report as it is shared and stored."""
     record = {"at": host.at, "report": host_report_to_json(host.report)}
     optional_fields = {
-        name: getattr(host, name) for name in ("earlier", "redeliver", "setbacks", "senders", "crl_senders")
+        name: getattr(host, name) for name in ("earlier", "redeliver", "setbacks", "senders", "crl_senders", "keeps_stream", "disconnected_at")
     }
     return json.dumps(
         record | {name: value for name, value in optional_fields.items() if value}, separators=(",", ":")

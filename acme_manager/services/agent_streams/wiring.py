@@ -6,6 +6,7 @@ from prometheus_client import Gauge
 
 from acme_manager.services.access.wiring import AccessServices
 from acme_manager.services.activity.wiring import ActivityServices
+from acme_manager.services.agent_streams.disconnects import DisconnectDetector
 from acme_manager.services.agent_streams.presence import HostPresence
 from acme_manager.services.agent_streams.streams import AgentStreams
 from acme_manager.services.catalogue.hosts import HostCatalogue
@@ -38,4 +39,6 @@ def build_agent_streams(
     )
     open_streams.set_function(lambda: streams.open_count)
     deps.tasks.on_every_node.add_loops(streams.monitor_node_forever, streams.presence.publish_forever)
+    detector = DisconnectDetector(ring=deps.ring, presence=streams.presence, reports=activity.reports, clock=deps.clock)
+    deps.tasks.on_leader.add_loops(detector.check_forever)
     return streams

@@ -16,7 +16,7 @@ from acme_manager.services.alerts.crl_expiry import build_crl_expiry_alert
 from acme_manager.services.alerts.grouping import worst_severity
 from acme_manager.services.catalogue.host_index import HostIndex, HostProblemGroup
 from acme_manager.services.catalogue.host_problems import MAX_REASONS_PER_ALERT, HostProblemKind, iter_host_problems
-from acme_manager.services.catalogue.host_row import OFFLINE_SEARCH_TERM
+from acme_manager.services.catalogue.host_row import DISCONNECTED_SEARCH_TERM, OFFLINE_SEARCH_TERM
 from acme_manager.services.catalogue.host_status import HostState, HostStatus
 
 _UNVERIFIED_SEARCH_TERM = "not verified"
@@ -140,6 +140,17 @@ def _build_offline_alert(group: HostProblemGroup, forecast: OutageForecast) -> A
     )
 
 
+def _build_disconnected_alert(group: HostProblemGroup, forecast: OutageForecast) -> Alert:
+    return build_runbook_alert(
+        "disconnected hosts",
+        "disconnected",
+        _format_names(group),
+        since=group.hosts[0].disconnected_at,
+        by=forecast.find_first_outage_time(host.alert_key for host in group.hosts),
+        page=_build_group_url(group, DISCONNECTED_SEARCH_TERM),
+    )
+
+
 def _build_duplicated_alert(group: HostProblemGroup, _forecast: OutageForecast) -> Alert:
     host = group.hosts[0]
     return build_runbook_alert(
@@ -169,6 +180,7 @@ _ALERT_BUILDERS: Mapping[HostProblemKind, Callable[[HostProblemGroup, OutageFore
     HostProblemKind.OUTDATED: _build_outdated_alert,
     HostProblemKind.DELETED: _build_deleted_certificate_alert,
     HostProblemKind.OFFLINE: _build_offline_alert,
+    HostProblemKind.DISCONNECTED: _build_disconnected_alert,
     HostProblemKind.DUPLICATED: _build_duplicated_alert,
     HostProblemKind.MANUAL_STEPS: _build_manual_steps_alert,
     HostProblemKind.CRL: _build_crl_alert,

@@ -118,6 +118,8 @@ class HostOutagePredictor(msgspec.Struct, frozen=True, kw_only=True):
                 yield self._build_outage(crl.expires_at, crl_issuer=crl.issuer)
 
     def _is_report_stale(self, installed: InstalledCertificate) -> bool:
+        if self.host.disconnected_at:
+            return True
         return self.host.last_reported_at(installed) < to_unix_milliseconds(self.now - UNVERIFIED_AFTER)
 
     def _build_outage(

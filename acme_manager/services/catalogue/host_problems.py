@@ -17,6 +17,7 @@ class HostProblemKind(enum.IntEnum):
     OUTDATED = enum.auto()
     DELETED = enum.auto()
     OFFLINE = enum.auto()
+    DISCONNECTED = enum.auto()
     DUPLICATED = enum.auto()
     MANUAL_STEPS = enum.auto()
     CRL = enum.auto()
@@ -37,9 +38,12 @@ def iter_host_problems(host: HostStatus) -> Iterator[HostProblem]:
         yield HostProblem(HostProblemKind.DUPLICATED, (host.alert_key,))
     for crl in host.expiring_crls:
         yield HostProblem(HostProblemKind.CRL, (crl.issuer,), crl.expires_at.timestamp())
-    if host.silent:
-        if host.has_managed_certificates:
+    if host.has_managed_certificates:
+        if host.disconnected_at:  # also after a week, because the end of this alert would announce a recovery
+            yield HostProblem(HostProblemKind.DISCONNECTED, rank=host.disconnected_at.timestamp())
+        elif host.silent:
             yield HostProblem(HostProblemKind.OFFLINE, rank=host.reported.timestamp())
+    if host.silent and not host.failed_verifications:
         return
     deployments = host.problem_deployments
     if deployments:

@@ -23,6 +23,7 @@ from acme_manager.services.catalogue.host_status import HostEvaluator, HostState
 from acme_manager.util.paging import SortKey
 
 OFFLINE_SEARCH_TERM = "silent"
+DISCONNECTED_SEARCH_TERM = "disconnected"
 
 
 class Input(enum.IntEnum):
@@ -151,6 +152,8 @@ def _build_search_text(host: HostStatus) -> str:
     labels = {HOST_USE_LABELS[deployment.use] for deployment in host.certificates}
     if host.silent:
         labels.update(("offline", OFFLINE_SEARCH_TERM))
+    if host.disconnected_at:
+        labels.add(DISCONNECTED_SEARCH_TERM)
     if any(deployment.is_expired_predecessor for deployment in host.certificates):
         labels.add("expired on host")
     labels.update(deployment.label for deployment in host.certificates if deployment.revoked)

@@ -93,6 +93,7 @@ class HostStatus(msgspec.Struct, frozen=True, kw_only=True):
     foreign: Sequence[UnmanagedCertificate]  # unmanaged certificates that its services present
     undone: Sequence[str]  # manual steps that its agent has left, with the reasons
     crls: Sequence[HostCrl] = ()
+    disconnected_at: datetime | None = None  # since when its agent, which ran as a service, counts as gone
 
     @property
     def alert_key(self) -> str:
@@ -108,6 +109,15 @@ class HostStatus(msgspec.Struct, frozen=True, kw_only=True):
     def problem_deployments(self) -> Sequence[HostDeployment]:
         """The certificates that need attention."""
         return [deployment for deployment in self.certificates if deployment.use.needs_attention]
+
+    @property
+    def failed_verifications(self) -> Sequence[HostDeployment]:
+        """The problems that a probe has shown. These problems outlast the agent, because services keep running."""
+        return [
+            deployment
+            for deployment in self.problem_deployments
+            if deployment.installed.served is not None and not deployment.installed.served.ok
+        ]
 
     @property
     def deleted(self) -> Sequence[HostDeployment]:
@@ -140,6 +150,7 @@ class HostStatus(msgspec.Struct, frozen=True, kw_only=True):
         return any(
             (
                 self.silent,
+                self.disconnected_at,
                 self.problem_deployments,
                 self.deleted,
                 self.doubled,
@@ -171,6 +182,8 @@ class HostStatus(msgspec.Struct, frozen=True, kw_only=True):
         problems += [kind for kind, is_present in other_problems if is_present]
         if self.silent:
             return load_runbook_entries()["silent"].advice
+        if self.disconnected_at:
+            return load_runbook_entries()["disconnected"].advice
         return load_runbook_entries()[problems[0]].advice if problems else ""
 
     @property
@@ -184,13 +197,13 @@ class HostStatus(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def severity(self) -> Severity:
-        """The host's severity. An offline host's certificates don't count, because its report may be outdated."""
+        """The host's severity. Of an offline host's certificates, only the failed verifications count."""
         if any(crl.expired for crl in self.crls):
             return Severity.BAD
-        if self.silent:
-            return Severity.WARN
-        severities = {deployment.severity for deployment in self.certificates}
-        severities.add(Severity.WARN if self.doubled or self.undone or self.expiring_crls else Severity.GOOD)
+        deployments = self.failed_verifications if self.silent else self.certificates
+        severities = {deployment.severity for deployment in deployments}
+        has_warning = self.silent or self.disconnected_at or self.doubled or self.undone or self.expiring_crls
+        severities.add(Severity.WARN if has_warning else Severity.GOOD)
         return min(severities, key=operator.attrgetter("rank"))
 
 
@@ -280,6 +293,7 @@ class HostEvaluator:
             version=host.report.version,
             reported=from_unix_milliseconds(host.get_oldest_report_time(visible)),
             silent=self.reports.is_offline(host, visible),
+            disconnected_at=from_unix_milliseconds(host.disconnected_at) if host.disconnected_at else None,
             gone=self.can_dismiss_host(host),
             redelivers=host.report.redelivers,
             doubled=self.reports.is_duplicated(host),
@@ -295,9 +309,9 @@ class HostEvaluator:
         return certificate is not None and access.covers(certificate)
 
     def can_dismiss_host(self, host: HostReport) -> bool:
-        """Return True if a host is offline, or all tokens that it has reported with are revoked."""
+        """Return True if a host is offline or disconnected, or all tokens that it has reported with are revoked."""
         revoked = host.senders and not any(map(self.state.tokens.get, host.senders))
-        return bool(revoked) or self.reports.is_offline(host)
+        return bool(revoked or host.disconnected_at) or self.reports.is_offline(host)
 
     def evaluate_deployment(self, host: HostReport, installed: InstalledCertificate) -> HostDeployment:
         """Return the deployment state of a certificate that a host has reported."""

@@ -31,7 +31,7 @@ from acme_manager.actions.hosts.enrollment import (
 )
 from acme_manager.actions.hosts.management import (
     build_upgrade_advice,
-    dismiss_offline_hosts,
+    dismiss_hosts,
     find_enrolled_machines,
     request_redeployment,
 )
@@ -167,8 +167,8 @@ def _find_unreported_machines(viewer: Viewer, search_words: SearchTerms) -> Sequ
 
 @form_handler(routes, "hosts-dismiss", "host.dismiss")
 async def submit_dismiss_hosts(viewer: Viewer, form: Form) -> Response:
-    """Remove one offline host from the list, or all offline hosts if the form names none."""
-    await dismiss_offline_hosts(viewer, form.sent.get("owner", ""), form.sent.get("host", ""))
+    """Remove one host from the list, or all offline hosts if the form names none."""
+    await dismiss_hosts(viewer, form.sent.get("owner", ""), form.sent.get("host", ""))
     return redirect_to("hosts", flash="dismissed-host")
 
 

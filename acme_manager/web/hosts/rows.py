@@ -45,7 +45,7 @@ def build_host_row(viewer: Viewer, host: HostStatus, newest_agent_version: str) 
         has_outdated_agent=is_older_version(host.version, newest_agent_version),
         machine_count=_count_enrolled_machines(host) if can_revoke else 0,
         can_redeploy=can_change and host.lacks_delivery,
-        can_dismiss=can_change and host.gone,
+        can_dismiss=can_change and (host.gone or viewer.admin),
         can_lock_out=can_revoke and viewer.session is not None,
     )
 
@@ -76,7 +76,11 @@ def _iter_problem_badges(host: HostStatus) -> Iterator[Badge]:
         yield (Severity.BAD, "CRL expired") if crl.expired else (Severity.WARN, "CRL expires soon")
     if host.silent:  # the rest of its last report may be outdated
         yield Severity.WARN, "Offline"
+        for deployment in host.failed_verifications:
+            yield deployment.severity, _get_deployment_label(deployment)
         return
+    if host.disconnected_at:
+        yield Severity.WARN, "Disconnected"
     for deployment in host.certificates:
         if deployment.severity.needs_attention:
             yield deployment.severity, _get_deployment_label(deployment)

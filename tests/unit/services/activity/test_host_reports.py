@@ -104,7 +104,7 @@ def test_duplicate_host_name_is_distinguished_from_a_rolled_back_host(shelf: She
     assert list_duplicated_hosts(shelf.reports) == []
 
 
-def test_offline_host_is_not_counted_but_retained_until_dismissed(shelf: Shelf) -> None:
+def test_offline_host_is_not_verified_and_retained_until_dismissed(shelf: Shelf) -> None:
     changed_keys: list[str] = []
     shelf.reports.accept_report("alice", REPORT)
     shelf.clock.at += timedelta(days=6)

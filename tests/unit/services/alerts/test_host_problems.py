@@ -202,6 +202,19 @@ async def test_all_offline_hosts_share_one_alert(shelf: CatalogueSetup) -> None:
     assert silent.title == get_runbook_entry("silent").format_title("web-1, web-2")
 
 
+async def test_going_offline_neither_ends_a_failure_nor_verifies_a_certificate(shelf: CatalogueSetup) -> None:
+    good = has("b.example", served=ServedCertificateProbe(ok=True))
+    shelf.report("alice", "web-1", has("a.example", served=ServedCertificateProbe(serial="1")), good)
+    (outdated,) = compute_host_alerts(await shelf.list_hosts())
+    shelf.clock.at += 8 * DAY
+    shelf.report("alice", "web-2", good)
+    assert [alert.key for alert in compute_host_alerts(await shelf.list_hosts())] == [outdated.key, "silent hosts"]
+    assert [shelf.reports.hosts_by_deployment_state(deployed) for deployed in CERTIFICATES[:2]] == [
+        {HostDeploymentStatus.OLD_SERVED: ["web-1"]},
+        {HostDeploymentStatus.UNSEEN: ["web-1"], HostDeploymentStatus.CURRENT: ["web-2"]},
+    ]
+
+
 async def test_host_that_changed_owner_is_not_reported_for_deleted_certificates(shelf: CatalogueSetup) -> None:
     shelf.report("alice", "web-1", has("d.example", served=ServedCertificateProbe(ok=True, serial="1")))
     (deleted,) = compute_host_alerts(await shelf.list_hosts())

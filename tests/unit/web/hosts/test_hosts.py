@@ -138,6 +138,9 @@ async def test_host_is_listed_until_authorized_user_dismisses_it() -> None:
         assert list(rows(page)) == ["two", "web-0", "web-2", "web-3"]
         everything = next(form for form in page.root.all("form") if "2 offline hosts" in form.text)
         assert list(rows(await alice.follow(await alice.submit(Form.read(everything))))) == ["two", "web-3"]
+        admin = await administrator(api)
+        form = Form.read((await admin.get("hosts?q=web-3")).id("host-list").one("form", action="hosts-dismiss"))
+        assert list(rows(await admin.follow(await admin.submit(form)))) == ["two"]
 
 
 async def test_redelivery_request_reaches_agents_for_a_limited_time() -> None:
