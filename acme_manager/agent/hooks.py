@@ -310,11 +310,13 @@ async def try_defer_revocation(identity: str, context: RunContext) -> bool:
     return True
 
 
-async def revoke_replaced_versions(context: RunContext, still_served: Collection[str]) -> list[str]:
+async def revoke_replaced_versions(
+    context: RunContext, still_served: Collection[str], not_seen: Collection[str]
+) -> list[str]:
     """Perform the deferred revocations of certificates whose new version is installed and served.
 
-    `still_served` has the identities for which a service on this host still presents an earlier version. Returns the
-    errors. Raises OSError.
+    `still_served` has the identities for which a service on this host may still present an earlier version, and
+    `not_seen` the identities whose new version no service has presented. Returns the errors. Raises OSError.
     """
     problems: list[str] = []
     server_client = context.server_client
@@ -326,6 +328,15 @@ async def revoke_replaced_versions(context: RunContext, still_served: Collection
         if entry.fingerprint == entry.doomed or not entry.doomed or (deployment and not deployment.served):
             continue
         if identity in still_served or _is_rollout_in_progress(identity, entry, context):
+            continue
+        configured = context.config.certificates_by_identity.get(identity)
+        if identity in not_seen and not (configured and configured.destinations):
+            _log.warning(
+                "the replaced certificate is not revoked, because the agent has found no service that serves the new "
+                "certificate. Add 'check: host:port' to the certificate's entry. To revoke without verification, set "
+                "'verify: false' in 'common'",
+                certificate=identity,
+            )
             continue
         try:
             if (await server_client.list_hosts_using_certificate(entry, outdated=True)).keys() - {

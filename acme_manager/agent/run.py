@@ -200,9 +200,13 @@ class AgentRunner:
         config = (await trio.to_thread.run_sync(self.load_config)).config
         accept_redeliveries = partial(self.redeliveries.add_redelivery_requests, own_destinations=config.destinations)
         async with self.open_server_client(config.common) as server_client:
-            return await self.event_streams.wait_for_change(
-                server_client, get_reported_host_name(), accept_redeliveries, digest, timeout_seconds
-            )
+            try:
+                return await self.event_streams.wait_for_change(
+                    server_client, get_reported_host_name(), accept_redeliveries, digest, timeout_seconds
+                )
+            except ServerUnavailable:  # if all nodes have crashed, they may have lost the last report
+                self.reporter.mark_reports_as_due()
+                raise
 
     async def plan_and_apply(
         self, *, forced: bool = False, cleanup: bool = False, periodic: bool = False
@@ -449,7 +453,9 @@ class AgentRunner:
             )
         with collecting_state_write_errors(problems):
             if not pre_command_errors:
-                problems += await revoke_replaced_versions(prepared.context, verification.not_revocable)
+                problems += await revoke_replaced_versions(
+                    prepared.context, verification.not_revocable, verification.not_seen
+                )
 
         exit_code = _compute_run_exit_code(command_errors, problems)
         if exit_code == OK:
@@ -534,7 +540,7 @@ class AgentRunner:
         """Verify that services serve the installed certificates. Return the results, and the problems among them."""
         context = prepared.context
         verification = await self.verifier.verify_deployments(
-            context.config, prepared.plan_input.disk, context.server_time, changed=deployed, may_reload=True
+            context.config, prepared.plan_input.disk, context.server_time, changed=deployed, read_only=False
         )
         checked = dict(verification.checked)
         faults = {

@@ -16,7 +16,7 @@ import structlog
 import trio
 
 from acme_manager.agent import daemon
-from acme_manager.agent.config.ineffective import find_ineffective_flags
+from acme_manager.agent.config.ineffective import find_ineffective_flags, warn_about_temporary_folder
 from acme_manager.agent.config.load import load_agent_config
 from acme_manager.agent.destinations.program import find_broken_destination_programs, find_unverifiable_destinations
 from acme_manager.agent.flags import AgentFlags
@@ -136,6 +136,8 @@ def _check_agent_config(flags: AgentFlags, environ: Mapping[str, str]) -> int:
     for warning in (*find_ineffective_flags(flags), *loaded.warnings, *tolerated_problems, *unverifiable_warnings):
         print(f"warning: {warning}")
     common = loaded.config.common
+    for warning in warn_about_temporary_folder(common, Path(flags.config_path)):
+        print(f"warning: {warning}")
     host_certificates = [certificate for certificate in loaded.config.certificates if not certificate.device_key]
     if host_certificates and not (flags.pull_only or common.certificate_deploy or common.certificate_backup):
         print(

@@ -132,6 +132,7 @@ _NO_TLS_REASONS = {"WRONG_VERSION_NUMBER", "HTTP_REQUEST", "UNKNOWN_PROTOCOL"}  
 
 
 _NO_TLS = "no TLS"
+_NO_ANSWER = "no answer"
 
 
 async def fetch_served_certificate(check: ProbeTarget, name: str, key_type: str = "") -> LeafCertificate:
@@ -146,7 +147,7 @@ async def fetch_served_certificate(check: ProbeTarget, name: str, key_type: str 
             check, name, partial(fetch_leaf_by_handshake, protocol=check.application_protocol)
         )
     except trio.TooSlowError:
-        raise TlsUnavailable(f"no answer within {ATTEMPT_TIMEOUT_SECONDS:.0f} s") from None
+        raise TlsUnavailable(f"{_NO_ANSWER} within {ATTEMPT_TIMEOUT_SECONDS:.0f} s") from None
     except trio.BrokenResourceError as error:
         description = _describe_probe_error(error)
         if description == _NO_TLS:
@@ -246,9 +247,14 @@ def is_ip_address(name: str) -> bool:
     return True
 
 
+def is_unanswered_probe(error: TlsUnavailable | ProbeInconclusive) -> bool:
+    """Return True if a failed probe says nothing about the server's certificates, unlike a TLS alert or plain text."""
+    return isinstance(error, ProbeInconclusive) or str(error).startswith(_NO_ANSWER)
+
+
 def _describe_probe_error(error: BaseException) -> str:
     """Describe the TLS or system error that Trio's exception wraps."""
     cause = error.__cause__
     if isinstance(cause, ssl.SSLError):
         return _NO_TLS if cause.reason in _NO_TLS_REASONS else f"TLS handshake failed: {cause.reason or cause}"
-    return f"no answer: {describe_connection_error(error) or type(error).__name__}"
+    return f"{_NO_ANSWER}: {describe_connection_error(error) or type(error).__name__}"

@@ -12,6 +12,7 @@ from __future__ import annotations
 import stat
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
+from pathlib import Path
 from typing import Any
 
 import attrs
@@ -41,6 +42,7 @@ _IGNORED_IN_PULL_MODE = {
     "revoke_on_delete": "revoke the certificate on its page in the web UI",
     "delay_before_delete": "this agent deletes no certificates on the server",
 }
+_TEMPORARY_FOLDERS = ("/tmp", "/var/tmp")  # noqa: S108 only compared
 _NEEDS_COMMANDS = "has no effect: commands only run with 'cmd_enabled: true' in 'common'"
 _NEEDS_DEPLOY = "has no effect: files are only installed with 'certificate_deploy: true' in 'common'"
 _COMMON_FILE_SETTINGS = ("certificate_file_perm", "certificate_keyfile_perm", "certificate_plain_files", "reload")
@@ -83,6 +85,19 @@ def find_ineffective_flags(flags: AgentFlags) -> Iterator[str]:
         yield f"-client.max-deletions {_NO_EFFECT_IN_PULL_MODE}: to remove unused files, add -client.cleanup-enabled"
     if flags.tls_cert_file and not flags.listen_address:
         yield "-server.tls-cert-file has no effect, because /metrics is not served: set -server.listen-address"
+
+
+def warn_about_temporary_folder(common: CommonSection, config_path: Path) -> Iterator[str]:
+    """Yield a warning if `certificate_dir` is temporary, unless the configuration is too, as in a trial."""
+
+    def is_temporary(path: Path) -> bool:
+        return any(map(path.absolute().is_relative_to, _TEMPORARY_FOLDERS))
+
+    if common.certificate_dir is not None and is_temporary(common.certificate_dir) and not is_temporary(config_path):
+        yield (
+            f"common.certificate_dir: {common.certificate_dir} is a temporary directory. The system may delete the "
+            "keys, and services with PrivateTmp can't see the files: use /var/lib/acme-manager-client/certificates/"
+        )
 
 
 def _find_ineffective_common_settings(

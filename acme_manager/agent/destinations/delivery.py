@@ -39,8 +39,13 @@ from acme_manager.agent.state.model import (
     DestinationDeliveryState,
     destination_delivery_key,
 )
-from acme_manager.agent.verification.probe import RELOAD_WAIT_SECONDS, TlsProbeResult, verify_served_certificate
-from acme_manager.agent.verification.verifier import CHECK_TIMEOUT_SECONDS, make_unverified_result
+from acme_manager.agent.verification.probe import (
+    RELOAD_WAIT_SECONDS,
+    TlsProbeResult,
+    make_unverified_result,
+    verify_served_certificate,
+)
+from acme_manager.agent.verification.verifier import CHECK_TIMEOUT_SECONDS
 from acme_manager.domain.certificates.chain import PemBundle
 from acme_manager.domain.certificates.keys import hash_pem_text, parse_leaf_certificate
 from acme_manager.errors import AcmeManagerError, OrderInProgress

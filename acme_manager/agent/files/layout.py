@@ -13,6 +13,7 @@ from acme_manager.agent.config.model import CertificateFileFormat, CommonSection
 STATE_FILE_NAME = ".acme-manager-client.json"
 TOKENS_FILE_NAME = ".acme-manager-client.tokens"  # the renewed API tokens of this host
 NODES_FILE_NAME = ".acme-manager-client.nodes"  # the addresses of the server's nodes
+EVIDENCE_FILE_PREFIX = ".acme-manager-client.verified."  # followed by the host name
 VERSIONS_FOLDER_NAME = ".acme-manager"
 RETAINED_KEYS_FOLDER_NAME = ".retained"  # in the folder of the versions
 CURRENT_MARKER_NAME = "current"

@@ -246,12 +246,10 @@ class ServerClient:
     ) -> Mapping[str, str]:
         """Return the hosts that reported within a day that their configuration lists the certificate.
 
-        With `outdated`, return instead the hosts that had installed or served an earlier version in their last report,
-        within a week. Each host maps to its installed fingerprint. Older servers return no hosts.
+        With `outdated`, return instead the hosts that may use an earlier version, however old their last report is.
+        Each host maps to its installed fingerprint. Older servers return no hosts.
         """
-        return await self._list_reporting_hosts(
-            certificate, partial(self._is_matching_recent_report, outdated=outdated)
-        )
+        return await self._list_reporting_hosts(certificate, partial(self._is_matching_report, outdated=outdated))
 
     async def list_hosts_with_certificate(self, certificate: Certificate) -> Collection[str]:
         """Return all hosts whose last report has the certificate, including offline and pull-only hosts."""
@@ -273,15 +271,11 @@ class ServerClient:
             document,
         )
 
-    def _is_matching_recent_report(self, report: Mapping[str, Any], *, outdated: bool) -> bool:
+    def _is_matching_report(self, report: Mapping[str, Any], *, outdated: bool) -> bool:
         if outdated:
-            matches = not report["current"] or report.get("use") in _OUTDATED_HOST_USES
-            max_age = timedelta(days=7)
-        else:
-            matches = bool(report.get("listed"))
-            max_age = timedelta(days=1)
-        cutoff = self.server_time and self.server_time - max_age  # by the server's clock
-        return matches and (cutoff is None or datetime.fromisoformat(report["reported_at"]) > cutoff)
+            return not report["current"] or report.get("use") in _OUTDATED_HOST_USES or bool(report.get("unseen"))
+        cutoff = self.server_time and self.server_time - timedelta(days=1)  # by the server's clock
+        return bool(report.get("listed")) and (cutoff is None or datetime.fromisoformat(report["reported_at"]) > cutoff)
 
     async def list_preflight_failures(self, params: Mapping[str, Any]) -> Sequence[str]:
         """Return why a certificate request would fail, with remedies, as far as the server knows without an order."""

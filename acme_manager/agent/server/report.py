@@ -80,6 +80,10 @@ class HostReportSender:
         self._sent_by_host = dict[str, tuple[host_report.ReportComparisonKey, float]]()  # with the next due time
         self._sent_discovery: tuple[Sequence[Mapping[str, str]], float] = (), 0.0  # with the next due time
 
+    def mark_reports_as_due(self) -> None:
+        """Have the next run send its reports, even if nothing has changed."""
+        self._sent_by_host.clear()
+
     async def send_report_if_due(
         self, server_client: ServerClient, report: host_report.AgentHostReport, unix_now: float
     ) -> None:

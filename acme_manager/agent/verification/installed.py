@@ -5,9 +5,11 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Mapping
 from datetime import datetime
+from pathlib import Path
 
 import msgspec
 
+from acme_manager.agent.verification.evidence import EvidenceByIdentity, KnownPort
 from acme_manager.agent.verification.probe import list_hostnames_to_probe
 from acme_manager.domain.hosts.verification import (
     ServedNameStatus,
@@ -33,15 +35,27 @@ class ServedCertificateMatch(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class InstalledCertificateIndex:
-    """The installed certificates by identity (`leaves`), and unmanaged certificates by file path (`unmanaged`)."""
+    """The installed certificates by identity (`leaves`), and unmanaged certificates by file path (`unmanaged`).
+
+    `folder` contains the installed files, and `evidence` has the ports that have served the certificates before.
+    """
 
     def __init__(
         self,
         leaves: Mapping[str, LeafCertificate],
         unmanaged: Mapping[str, LeafCertificate],
         now: datetime | None = None,
+        *,
+        folder: Path | None = None,
+        evidence: EvidenceByIdentity | None = None,
     ) -> None:
         self.leaves = leaves
+        self.folder = folder
+        self.known_ports: dict[str, dict[str, KnownPort]] = defaultdict(dict)  # by endpoint, then by identity
+        for identity, known in (evidence or {}).items():
+            if identity in leaves:
+                for endpoint, port in known.ports.items():
+                    self.known_ports[endpoint][identity] = port
         # With few certificates, every service can be probed for each certificate.
         self.has_few_certificates = len(leaves) <= _MAX_CERTIFICATES_TO_PROBE_EVERYWHERE
         self._now = now or SystemClock().now()

@@ -14,13 +14,14 @@ import socket
 import struct
 import sys
 from collections import defaultdict
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 
 import msgspec
 import structlog
 import trio
+from msgspec.structs import replace
 
 from acme_manager.tls_probe.target import ProbeTarget
 
@@ -52,7 +53,11 @@ class LocalServiceId(msgspec.Struct, frozen=True):
 
 
 class TcpListener(msgspec.Struct, frozen=True):
-    """A listening TCP socket, with the service and the processes that own it."""
+    """An address at which a service listens, with the processes that accept its connections.
+
+    Independent processes can listen at the same address (SO_REUSEPORT). The kernel then chooses one of their sockets
+    for each connection, so one handshake says nothing about the other processes.
+    """
 
     service: LocalServiceId
     program: str
@@ -60,6 +65,13 @@ class TcpListener(msgspec.Struct, frozen=True):
     port: int
     processes: frozenset[tuple[int, int]]  # PID and start time of each process that holds the socket
     network: Path | None = None  # a container's network namespace; None: the host's
+    shared_by: tuple[str, ...] = ()  # describes the independent processes at this address, if there are several
+    socket_count: int = 1  # of all processes at this address
+
+    @property
+    def endpoint(self) -> str:
+        """The address and port, in a form that stays the same when a service or its container is replaced."""
+        return f"{self.place()} in a container of {self.program}" if self.network else str(self.place())
 
     def __str__(self) -> str:
         if self.service.container:
@@ -72,8 +84,8 @@ class TcpListener(msgspec.Struct, frozen=True):
 
 
 def find_tcp_listeners() -> list[TcpListener]:
-    """Return the TCP listeners whose service can be identified, one per service and port. This function blocks."""
-    listeners_by_port: dict[tuple[LocalServiceId, int], TcpListener] = {}
+    """Return the TCP listeners whose service can be identified, one per service, address and port. Blocks."""
+    sockets_by_address: dict[tuple[Path, str, int], list[TcpListener]] = defaultdict(list)
     own_namespace = (_PROC / "self/ns/net").readlink()
     for namespace, process in _find_network_namespaces(own_namespace).items():
         sockets = dict(_read_listening_sockets(process))
@@ -93,10 +105,34 @@ def find_tcp_listeners() -> list[TcpListener]:
                 processes=frozenset((pid, _read_process_start_time(pid)) for pid in holders),
                 network=None if namespace == own_namespace else process / "ns/net",
             )
-            existing = listeners_by_port.setdefault((service, port), listener)
-            if address in _LOOPBACK_BY_WILDCARD and existing.address not in _LOOPBACK_BY_WILDCARD.values():
-                listeners_by_port[service, port] = listener
-    return list(listeners_by_port.values())
+            sockets_by_address[namespace, listener.address, port].append(listener)
+    return [listener for group in sockets_by_address.values() for listener in _merge_sockets_of_address(group)]
+
+
+def _merge_sockets_of_address(sockets: Sequence[TcpListener]) -> Iterable[TcpListener]:
+    """Return one listener for each service. Sockets with a common process, as nginx has them, are not independent."""
+    processes = set[tuple[int, int]]()
+    owners = []
+    for listener in sockets:
+        pids = {pid for pid, _ in listener.processes} - {_SYSTEMD_PID}
+        if pids.isdisjoint(pid for pid, _ in processes):
+            unit = f", unit {listener.service.unit}" if listener.service.unit else ""
+            owners.append(f"{listener.program} (PID {min(pids)}{unit})")
+        processes |= listener.processes
+    shared_by = tuple(sorted(owners)) if len(owners) > 1 else ()
+    by_service = {listener.service: listener for listener in sockets}
+    return [
+        replace(listener, processes=frozenset(processes), shared_by=shared_by, socket_count=len(sockets))
+        for listener in by_service.values()
+    ]
+
+
+def read_process_file(listener: TcpListener, name: str) -> bytes:
+    """Return a file in the /proc folder of a listener's oldest process; empty if it can't be read. Blocks."""
+    for _, pid in sorted((start_time, pid) for pid, start_time in listener.processes if pid != _SYSTEMD_PID):
+        with suppress(OSError):
+            return (_PROC / str(pid) / name).read_bytes()
+    return b""
 
 
 def _choose_address_to_probe(address: str, process: Path) -> str:

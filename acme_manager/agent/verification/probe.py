@@ -38,6 +38,9 @@ from acme_manager.util.concurrency import map_concurrently
 RELOAD_WAIT_SECONDS = 10.0  # for a reloaded service, or a device after a deployment, to serve a new certificate
 _OVERDUE_LIFETIME_DIVISOR = 10  # with a tenth of its lifetime left, a certificate is long overdue for renewal
 _MAX_NAMES_PER_CHECK = 25
+_CONFIRMING_HANDSHAKES = 20  # all of them miss one of two servers behind an address once in a million times
+_CONFIRMING_HANDSHAKES_IF_RATE_LIMITED = 2  # for mail servers, file servers and databases
+_CONFIRMATION_TIMEOUT_SECONDS = 30.0
 _WILDCARD_LABELS = ("www", "acme-manager-check")  # a site that often exists, and a name that has no site of its own
 _DNS_NAME = re.compile(r"(\*\.)?([a-z0-9_-]{1,63}\.)*[a-z0-9_-]{1,63}")
 INITIAL_RETRY_DELAY_SECONDS = 1.0  # doubles each time, because servers ban clients that fail too often
@@ -63,6 +66,11 @@ class TlsProbeResult(msgspec.Struct, frozen=True, kw_only=True):
     def is_failure(self) -> bool:
         """True if the server was verified and does not serve the expected certificate."""
         return not (self.ok or self.unverified)
+
+
+def make_unverified_result(reason: str) -> TlsProbeResult:
+    """Return the result for a certificate whose verification failed."""
+    return TlsProbeResult(ok=False, unverified=True, message=reason)
 
 
 class _ProbeExpectation(msgspec.Struct, frozen=True, kw_only=True):
@@ -95,6 +103,7 @@ async def verify_served_certificate(
     retry_timeout: float = RELOAD_WAIT_SECONDS,
     neighbors: Collection[LeafCertificate] = (),
     now: datetime | None = None,
+    confirm: bool = False,
 ) -> TlsProbeResult:
     """Verify that a server serves the certificate `expected_pem`, whose main name is `name`.
 
@@ -104,6 +113,8 @@ async def verify_served_certificate(
 
     After a reload, servers may serve the old certificate for a moment, so the check is retried for up to
     `retry_timeout` seconds. The chain is not validated, but a missing chain is reported.
+
+    With `confirm`, a good result needs a series of good handshakes, because several servers may share the address.
     """
     expectation = _build_probe_expectation(
         check, LeafCertificate.from_pem_chain(expected_pem), name, neighbors, now or SystemClock().now()
@@ -111,11 +122,24 @@ async def verify_served_certificate(
     deadline = trio.current_time() + retry_timeout
     delay = INITIAL_RETRY_DELAY_SECONDS
     while True:
-        result = await _verify_all_addresses(check, expectation)
+        result = await _verify_all_addresses(check, expectation, confirm=confirm)
         if not result.is_failure or trio.current_time() + delay > deadline:
             return result
         await trio.sleep(delay)
         delay *= 2
+
+
+async def _search_for_wrong_certificate(check: ProbeTarget, expectation: _ProbeExpectation) -> TlsProbeResult | None:
+    """Repeat a successful check, and return the first result with a wrong certificate."""
+    if expectation.required_name:
+        expectation = replace(expectation, names=[expectation.required_name])
+    handshakes = _CONFIRMING_HANDSHAKES_IF_RATE_LIMITED if check.application_protocol else _CONFIRMING_HANDSHAKES
+    with trio.move_on_after(_CONFIRMATION_TIMEOUT_SECONDS):
+        for _ in range(handshakes):
+            result = await _verify_names_on_server(check, expectation)
+            if not result.ok:
+                return result if result.serial else None  # the server may limit the rate of connections
+    return None
 
 
 def _build_probe_expectation(
@@ -141,7 +165,7 @@ def _build_probe_expectation(
     return _ProbeExpectation(leaf=leaf, names=names[:limit], required_name=required_name, neighbors=neighbors, now=now)
 
 
-async def _verify_all_addresses(check: ProbeTarget, expectation: _ProbeExpectation) -> TlsProbeResult:
+async def _verify_all_addresses(check: ProbeTarget, expectation: _ProbeExpectation, *, confirm: bool) -> TlsProbeResult:
     """Verify a server as a visitor reaches it, and then at each of its addresses.
 
     Other addresses may serve another certificate, which only must be valid for the name and not expire soon.
@@ -151,10 +175,10 @@ async def _verify_all_addresses(check: ProbeTarget, expectation: _ProbeExpectati
         with suppress(OSError, ValueError), trio.move_on_after(ATTEMPT_TIMEOUT_SECONDS):
             address_infos = await trio.socket.getaddrinfo(check.host, check.port, type=socket.SOCK_STREAM)
             targets = [replace(check, address=str(address[0])) for *_, address in address_infos]
-    if len(targets) == 1:
-        return await _verify_names_on_server(targets[0], expectation)
-    result = await _verify_names_on_server(check, expectation)
-    if not result.ok:
+    result = await _verify_names_on_server(targets[0] if len(targets) == 1 else check, expectation)
+    if confirm and result.ok:
+        result = await _search_for_wrong_certificate(targets[0], expectation) or result
+    if len(targets) == 1 or not result.ok:
         return result
     leaf = expectation.leaf
     overdue_threshold = expectation.now + (leaf.ends - leaf.begins) / _OVERDUE_LIFETIME_DIVISOR

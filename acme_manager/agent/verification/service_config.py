@@ -9,14 +9,16 @@ import math
 import os
 import re
 import time
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from contextlib import suppress
 from pathlib import Path
 from threading import Thread
 
+from acme_manager.agent.verification.listeners import TcpListener, read_process_file
 from acme_manager.domain.discovery.pem_files import find_leaf_certificates
 from acme_manager.domain.hosts.host_report import MAX_UNMANAGED_CERTIFICATES
 from acme_manager.tls_probe.leaf import LeafCertificate
+from acme_manager.util.files import get_file_fingerprints
 
 _CONFIG_ROOT = Path("/etc")
 _CERTIFICATE_PATH_PATTERN = re.compile(rb"(?<![\w.@+/-])(?:/[\w.@+-]{1,99}){1,20}\.(?:pem|crt|cer|cert)\b")
@@ -26,6 +28,9 @@ _RESCAN_INTERVAL_SECONDS = 3600.0
 _MAX_CONFIG_FILE_BYTES = 1 << 20  # manually written files are smaller
 _SEARCH_TIMEOUT_SECONDS = 10.0
 _HUNG_SEARCHES = list[Thread]()  # blocked on a file, for example on an unreachable network drive
+_PATH_ARGUMENT = re.compile(rb"(?<=[\0 =])/[^\0 ]+")
+_AGENT_PROGRAM = re.compile(rb"(?:^|/)acme-manager-client\0")
+_GENERIC_NAMES = {"", "systemd", "acme"}  # /etc/systemd and /etc/acme-manager refer to the files of other services
 _IGNORED_NAMES = re.compile(r"mtab|set-ups|[.#].*|.*(-available|~|\.(bak|old|orig|save|dpkg-\w+|rpm\w+))")
 
 
@@ -41,7 +46,9 @@ def find_config_file_referencing(files: Iterable[Path]) -> str:
     results = list[str]()
     _HUNG_SEARCHES[:] = filter(Thread.is_alive, _HUNG_SEARCHES)
     if not _HUNG_SEARCHES:
-        search = (str(path) for path in _list_service_config_files() if pattern.search(_read_small_file_or_empty(path)))
+        search = (
+            str(path) for path in _list_config_files(_CONFIG_ROOT) if pattern.search(_read_small_file_or_empty(path))
+        )
         search_thread = Thread(target=lambda: results.append(next(search, "")), daemon=True)
         search_thread.start()
         search_thread.join(_SEARCH_TIMEOUT_SECONDS)
@@ -50,50 +57,102 @@ def find_config_file_referencing(files: Iterable[Path]) -> str:
     return results[0] if results else f"a file in {_CONFIG_ROOT} that could not be read in time"
 
 
+def find_certificates_in_service_settings(listener: TcpListener, folder: Path, identities: Collection[str]) -> set[str]:
+    """Return the certificates in `folder` that a running service is configured to use.
+
+    This finds the services that opened their files before the agent started. A reference to a whole directory counts
+    for all certificates in that directory.
+    """
+    reference = re.compile(re.escape(os.fsencode(folder)) + rb"(?![\w.-])/*([\w.*@+/-]*)")
+    referenced = set[str]()
+    for text in _read_service_settings(listener):
+        for match in reference.findall(_COMMENT.sub(b"", text)):
+            parts = os.fsdecode(match).rstrip("/").split(".")
+            referenced.update(".".join(parts[: count + 1]) for count in range(len(parts)))  # with any extension
+    return {
+        identity for identity in identities if not referenced.isdisjoint((identity, identity.partition("/")[0], ""))
+    }
+
+
+def _read_service_settings(listener: TcpListener) -> Iterator[bytes]:
+    """Yield a service's mounts if it is a container, and its arguments, environment and configuration files."""
+    arguments = read_process_file(listener, "cmdline")
+    if _AGENT_PROGRAM.search(arguments):  # the port has an agent's metrics
+        return
+    if listener.service.container:
+        yield read_process_file(listener, "mountinfo")
+    if listener.network:  # its paths are not those of this host
+        return
+    yield arguments
+    yield read_process_file(listener, "environ")
+    paths = {Path(os.path.normpath(os.fsdecode(argument))) for argument in _PATH_ARGUMENT.findall(arguments)}
+    service_names = {_get_first_word(listener.program), _get_first_word(listener.service.unit)} - _GENERIC_NAMES
+    with suppress(OSError):
+        paths.update(path for path in _CONFIG_ROOT.iterdir() if _get_first_word(path.name) in service_names)
+    for path in paths:
+        yield _read_small_file_or_empty(path)
+        if _CONFIG_ROOT in path.parents:
+            yield from map(_read_small_file_or_empty, _list_config_files(path))
+
+
+def _get_first_word(name: str) -> str:
+    """Return `redis` for `redis-server`, `redis@6380` and `redis.conf`."""
+    return re.split(r"[-.@]", name)[0]
+
+
 class UnmanagedCertificateScanner:
-    """Finds the unmanaged certificates that service configurations refer to. Scans at most once an hour."""
+    """Finds the unmanaged certificates that service configurations refer to.
+
+    Configurations are searched once an hour. The certificate files are read again as soon as one of them changes.
+    """
 
     def __init__(self) -> None:
-        self._leaves_by_path = dict[str, LeafCertificate]()
+        self._referenced_paths = set[Path]()
         self._next_scan_at = -math.inf
+        self._file_versions: object = None
+        self._leaves_by_path: Mapping[str, LeafCertificate] = {}
 
     def scan_config_files(self, managed_folder: Path | None) -> Mapping[str, LeafCertificate]:
         """Return the unmanaged certificates by path, without those below `managed_folder`."""
         if time.monotonic() >= self._next_scan_at:
-            referenced_paths = set[Path]()
-            for config_file in _list_service_config_files():
-                text = _read_small_file_or_empty(config_file)
-                if any(extension in text for extension in _CERTIFICATE_EXTENSIONS):
-                    matches = _CERTIFICATE_PATH_PATTERN.findall(_COMMENT.sub(b"", text))
-                    referenced_paths.update(Path(os.fsdecode(match)) for match in matches)
-            self._leaves_by_path = {}
+            self._referenced_paths = set(_find_referenced_certificate_files())
             self._next_scan_at = time.monotonic() + _RESCAN_INTERVAL_SECONDS
-            for path in sorted(file for file in referenced_paths if managed_folder not in file.parents):
-                with suppress(OSError, ValueError):
-                    leaf = next(
-                        (
-                            LeafCertificate.from_certificate(parsed.certificate)
-                            for parsed in find_leaf_certificates(path.read_bytes())
-                        ),
-                        None,
-                    )
-                    if (
-                        leaf
-                        and leaf not in self._leaves_by_path.values()
-                        and len(self._leaves_by_path) < MAX_UNMANAGED_CERTIFICATES
-                    ):
-                        self._leaves_by_path[str(path)] = leaf
+        paths = sorted(path for path in self._referenced_paths if managed_folder not in path.parents)
+        file_versions = paths, get_file_fingerprints(*paths)
+        if file_versions != self._file_versions:
+            self._leaves_by_path = _read_distinct_leaves(paths)
+            self._file_versions = file_versions
         return self._leaves_by_path
+
+
+def _find_referenced_certificate_files() -> Iterator[Path]:
+    for config_file in _list_config_files(_CONFIG_ROOT):
+        text = _read_small_file_or_empty(config_file)
+        if any(extension in text for extension in _CERTIFICATE_EXTENSIONS):
+            yield from (
+                Path(os.fsdecode(match)) for match in _CERTIFICATE_PATH_PATTERN.findall(_COMMENT.sub(b"", text))
+            )
+
+
+def _read_distinct_leaves(paths: Iterable[Path]) -> Mapping[str, LeafCertificate]:
+    leaves_by_path = dict[str, LeafCertificate]()
+    for path in paths:
+        with suppress(OSError, ValueError):
+            parsed_leaves = find_leaf_certificates(path.read_bytes())
+            leaf = next((LeafCertificate.from_certificate(parsed.certificate) for parsed in parsed_leaves), None)
+            if leaf and leaf not in leaves_by_path.values() and len(leaves_by_path) < MAX_UNMANAGED_CERTIFICATES:
+                leaves_by_path[str(path)] = leaf
+    return leaves_by_path
 
 
 def _read_small_file_or_empty(path: Path) -> bytes:
     with suppress(OSError):
-        if path.is_file() and path.stat().st_size <= _MAX_CONFIG_FILE_BYTES:
+        if path.is_file() and 0 < path.stat().st_size <= _MAX_CONFIG_FILE_BYTES:  # files in /proc have no size
             return path.read_bytes()
     return b""
 
 
-def _list_service_config_files() -> Iterator[Path]:
-    for folder, folders, names in os.walk(_CONFIG_ROOT):
+def _list_config_files(root: Path) -> Iterator[Path]:
+    for folder, folders, names in os.walk(root):
         folders[:] = [name for name in folders if not _IGNORED_NAMES.fullmatch(name)]
         yield from (Path(folder, name) for name in names if not _IGNORED_NAMES.fullmatch(name))

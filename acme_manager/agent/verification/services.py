@@ -17,12 +17,14 @@ import trio
 from msgspec.structs import replace
 
 from acme_manager.agent.server.report import get_reported_host_name
+from acme_manager.agent.verification.evidence import KnownPort, PortSurvey
 from acme_manager.agent.verification.installed import InstalledCertificateIndex, ServedCertificateMatch
 from acme_manager.agent.verification.listeners import LocalServiceId, TcpListener, find_tcp_listeners
+from acme_manager.agent.verification.service_config import find_certificates_in_service_settings
 from acme_manager.domain.hosts.host_report import MAX_NAMES_CHARACTERS, MAX_UNMANAGED_CERTIFICATES, UnmanagedCertificate
 from acme_manager.domain.hosts.verification import ServedNameStatus, is_name_covered, shares_name
 from acme_manager.domain.times import SECONDS_PER_DAY, format_rfc3339
-from acme_manager.tls_probe.handshake import fetch_served_certificate, open_tcp_connection
+from acme_manager.tls_probe.handshake import fetch_served_certificate, is_unanswered_probe, open_tcp_connection
 from acme_manager.tls_probe.leaf import LeafCertificate
 from acme_manager.tls_probe.starttls import (
     SINGLE_CERTIFICATE_PROTOCOLS,
@@ -57,12 +59,14 @@ _SLOW_PROBE_SECONDS = 3.0  # after such a probe, the other names of that port wa
 _MAX_CONCURRENCY = 4
 _MAX_PROBES_PER_PORT = 200  # in one run; the next run continues
 _MAX_NAMES_PER_OTHER_PORT = 10  # mail servers and the like limit the rate of connections
+_HANDSHAKES_PER_SHARED_SOCKET = 10  # all handshakes miss one of two processes once in a million times
+_MAX_HANDSHAKES_PER_SHARED_PORT = 100  # for one name
 _MAX_READERS = 200
 _QUICK_RETRIES = 6  # runs in a row that repeat a probe with an unchanged bad result; after that, once an hour
 _PROBES_PER_LIFETIME = 10  # at least, for an unmanaged certificate
 _HOUR_SECONDS = 3600.0
 
-ServicePort = tuple[LocalServiceId, int]
+ServicePort = tuple[LocalServiceId, str]  # with `TcpListener.endpoint`
 
 
 class ServedCertificateObservation(msgspec.Struct, frozen=True, kw_only=True):
@@ -87,6 +91,7 @@ class _PortProbeResponse(msgspec.Struct, frozen=True, kw_only=True):
     listener: TcpListener
     leaves: tuple[LeafCertificate, ...] = ()  # the default certificate, then those of other key types
     handshake_refused: bool = False  # another name may still be accepted
+    unanswered: bool = False  # the port may serve any certificate
     at: float = 0.0  # when the probe started, by Trio's clock
     service_state: object = None  # changes when the service may have read its files again
     versions: frozenset[bytes] = frozenset()  # fingerprints of the installed certificates that it concerned
@@ -102,6 +107,7 @@ class LocalServiceProber:
     # Each port's responses are keyed by name.
     _responses: dict[ServicePort, dict[str, _PortProbeResponse]] = attrs.field(factory=lambda: defaultdict(dict))
     _protocols: dict[ServicePort, tuple[object, str | None]] = attrs.field(factory=dict)
+    _pending_names: dict[TcpListener, set[str]] = attrs.field(factory=dict)  # without an answer, for every listener
     # Served certificates that the agent did not install.
     unmanaged: list[UnmanagedCertificate] = attrs.field(factory=list)
     discovered: list[dict[str, str]] = attrs.field(factory=list)  # served or in files, for `POST /findings`
@@ -121,11 +127,13 @@ class LocalServiceProber:
         `verified` have passed their `check`.
         """
         listening = await run_folder_io_in_thread("/proc", find_tcp_listeners, timeout=math.inf)
-        for port in self._responses.keys() - {(listener.service, listener.port) for listener in listening}:
+        for port in self._responses.keys() - {(listener.service, listener.endpoint) for listener in listening}:
             del self._responses[port]
         if len(self.file_reads) > _MAX_READERS:  # each login that reads a certificate is a service of its own
             for service in self.file_reads.keys() - {listener.service for listener in listening}:
                 del self.file_reads[service]
+        await self._add_configured_services(installed, listening)
+        self._pending_names = {listener: set() for listener in listening}
         await map_concurrently(
             partial(self._probe_port, installed, expected), listening, max_concurrency=_MAX_CONCURRENCY
         )
@@ -137,6 +145,44 @@ class LocalServiceProber:
         )
         self._collect_unmanaged_certificates(installed, observations)
         return observations
+
+    def survey_ports(
+        self, known_ports: Mapping[str, KnownPort], observations: Sequence[ServedCertificateObservation]
+    ) -> PortSurvey:
+        """Return what the last call of `probe_services` has shown about the ports of one certificate."""
+        serving: dict[str, KnownPort] = {}
+        for observation in observations:
+            listener = observation.listener
+            _, protocol = self._protocols.get((listener.service, listener.endpoint), (None, ""))
+            port = serving.get(listener.endpoint, KnownPort(program=listener.program, protocol=protocol or ""))
+            serving[listener.endpoint] = replace(
+                port, names=port.names | {observation.name}, is_faulty=port.is_faulty or not observation.is_current
+            )
+        listening = set[str]()
+        unanswered = set[str]()
+        for listener, pending_names in self._pending_names.items():
+            endpoint = listener.endpoint
+            listening.add(endpoint)
+            known = known_ports.get(endpoint)
+            if known and pending_names and (endpoint not in serving or known.names & pending_names):
+                unanswered.add(endpoint)
+        return PortSurvey(serving=serving, unanswered=unanswered, listening=listening)
+
+    async def _add_configured_services(
+        self, installed: InstalledCertificateIndex, listening: Sequence[TcpListener]
+    ) -> None:
+        """Count services as readers of the certificates that their settings refer to. Web ports need no hint."""
+        if installed.folder is None or not installed.leaves:
+            return
+        by_service = {
+            (listener.service, listener.program): listener
+            for listener in listening
+            if listener.port not in _NEVER_PROBED_PORTS and not _is_https_port(listener.port)
+        }
+        for (service, _), listener in by_service.items():
+            search = partial(find_certificates_in_service_settings, listener, installed.folder, installed.leaves)
+            for identity in await run_folder_io_in_thread("/etc", search, timeout=math.inf):
+                self.file_reads[service].setdefault(identity, 1)
 
     def _evaluate_cached_responses(
         self, installed: InstalledCertificateIndex, verified: Collection[str]
@@ -197,14 +243,46 @@ class LocalServiceProber:
     async def _probe_port(
         self, installed: InstalledCertificateIndex, expected: Collection[str], listener: TcpListener
     ) -> None:
+        port = listener.service, listener.endpoint
+        known = {
+            identity: known_port
+            for identity, known_port in installed.known_ports[listener.endpoint].items()
+            if known_port.program == listener.program
+        }
+        for identity, known_port in known.items():
+            self.file_reads[listener.service].setdefault(identity, 1)
+            self._protocols[port] = listener.processes, known_port.protocol
         protocol = await self._detect_starttls_protocol(listener)
         if protocol is None:
             return
-        port = listener.service, listener.port
+        names = _select_names_to_probe(listener.port, protocol, installed, self.file_reads[listener.service])
+        await self._probe_names(installed, expected, listener, protocol, names)
         responses = self._responses[port]
-        file_reads = self.file_reads[listener.service]
-        service_state = listener.processes, file_reads.total()
-        names = _select_names_to_probe(listener.port, protocol, installed, file_reads)
+        nameless = responses.get(_NO_NAME)
+        if nameless is None or nameless.unanswered or not _shows_port_has_no_tls(nameless):
+            self._pending_names[listener] = {
+                name for name in names if name not in responses or responses[name].unanswered
+            }
+        speaks_tls = any(response.leaves for response in responses.values())
+        if names and len(responses) == len(names) and not speaks_tls and not _is_well_known_tls_port(listener.port):
+            self._protocols[port] = listener.processes, None
+
+    async def _probe_names(
+        self,
+        installed: InstalledCertificateIndex,
+        expected: Collection[str],
+        listener: TcpListener,
+        protocol: str,
+        names: Sequence[str],
+    ) -> None:
+        """Update the cached responses of a port, as far as the limits of one run allow."""
+        responses = self._responses[listener.service, listener.endpoint]
+        service_state = listener.processes, self.file_reads[listener.service].total()
+        known_leaves = {
+            name: installed.leaves[identity]
+            for identity, known_port in installed.known_ports[listener.endpoint].items()
+            for name in known_port.names
+        }
         for name in responses.keys() - set(names):
             del responses[name]
         probes = 0
@@ -215,23 +293,22 @@ class LocalServiceProber:
             started = trio.current_time()
             if previous is not None and not _should_probe_again(previous, name, installed, expected, service_state):
                 continue
+            if previous is None and name in known_leaves:
+                previous = _PortProbeResponse(listener=listener, last_valid_leaf=known_leaves[name], repeats=0)
             if probes == _MAX_PROBES_PER_PORT:
                 return
             probes += 1
-            response = await _probe_listener_for_name(listener, protocol, name, installed)
+            response = await _probe_all_processes_for_name(listener, protocol, name, installed)
             versions = installed.get_fingerprints(_find_certificates_affecting_response(response, name, installed))
             response = replace(response, at=started, service_state=service_state, versions=versions)
             responses[name] = _merge_probe_history(response, previous, name)
             if trio.current_time() - started > _SLOW_PROBE_SECONDS:
                 return
-        speaks_tls = any(response.leaves for response in responses.values())
-        if names and not speaks_tls and not _is_well_known_tls_port(listener.port):
-            self._protocols[port] = listener.processes, None
 
     async def _detect_starttls_protocol(self, listener: TcpListener) -> str | None:
         """Return the listener's STARTTLS protocol, "" for direct TLS, or None if it must not be probed."""
         port = listener.port
-        key = (listener.service, listener.port)
+        key = listener.service, listener.endpoint
         if port in _NEVER_PROBED_PORTS:
             return None
         if _is_well_known_tls_port(port):
@@ -301,6 +378,24 @@ def _shows_port_has_no_tls(nameless_response: _PortProbeResponse | None) -> bool
     return not (nameless_response.handshake_refused or _is_https_port(nameless_response.listener.port))
 
 
+async def _probe_all_processes_for_name(
+    listener: TcpListener, protocol: str, name: str, installed: InstalledCertificateIndex
+) -> _PortProbeResponse:
+    """Return the worst response of the processes at an address. Only repeated handshakes reach all of them."""
+
+    def count_installed(response: _PortProbeResponse) -> int:
+        return sum(map(installed.is_installed, response.leaves))
+
+    first = await _probe_listener_for_name(listener, protocol, name, installed)
+    if listener.shared_by and count_installed(first):
+        handshakes = min(_HANDSHAKES_PER_SHARED_SOCKET * listener.socket_count, _MAX_HANDSHAKES_PER_SHARED_PORT)
+        for _ in range(handshakes - 1):
+            response = await _probe_listener_for_name(listener, protocol, name, installed)
+            if count_installed(response) < count_installed(first):
+                return response
+    return first
+
+
 async def _probe_listener_for_name(
     listener: TcpListener, protocol: str, name: str, installed: InstalledCertificateIndex
 ) -> _PortProbeResponse:
@@ -315,9 +410,13 @@ async def _probe_listener_for_name(
                     with suppress(TlsHandshakeRefused):
                         leaves.append(await fetch_served_certificate(target, name, key_type))
         except (TlsUnavailable, ProbeInconclusive) as error:
-            return _PortProbeResponse(listener=listener, handshake_refused=isinstance(error, TlsHandshakeRefused))
+            return _PortProbeResponse(
+                listener=listener,
+                handshake_refused=isinstance(error, TlsHandshakeRefused),
+                unanswered=is_unanswered_probe(error),
+            )
         return _PortProbeResponse(listener=listener, leaves=tuple(dict.fromkeys(leaves)))
-    return _PortProbeResponse(listener=listener)
+    return _PortProbeResponse(listener=listener, unanswered=True)
 
 
 def _merge_probe_history(
@@ -375,7 +474,7 @@ def _should_probe_again(
         # MySQL logs each probe as a failed login, and counts each failed handshake towards blocking this host.
         return service_changed or (age > SECONDS_PER_DAY and not response.handshake_refused)
     if matches and all(_is_served_correctly(match, name, installed) for match in matches):
-        return age > SECONDS_PER_DAY or (installed.has_few_certificates and service_changed)
+        return age > SECONDS_PER_DAY or (service_changed and (installed.has_few_certificates or age > _HOUR_SECONDS))
     if not response.leaves or any(
         not match.is_current and match.status is not ServedNameStatus.FOREIGN for match in matches
     ):

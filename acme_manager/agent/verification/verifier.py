@@ -1,12 +1,14 @@
 """Verifies after each run which certificates are served: by the servers in `check`, and by this host's services.
 
-All of this is optional work. An error or a timeout leaves certificates "not verified", and never fails the run.
+All of this is optional work. An error or a timeout leaves certificates "not verified", and never fails the run. It
+also never ends a failure that an earlier verification has found (`evidence.py`).
 """
 
 from __future__ import annotations
 
 import math
 import os
+from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
 from datetime import datetime
@@ -16,24 +18,32 @@ from shlex import quote
 import msgspec
 import structlog
 import trio
+from msgspec.structs import replace
 
 from acme_manager.agent.commands import HookCommand, run_hook_command
 from acme_manager.agent.config.model import AgentConfig, CommonSection, ConfiguredCertificate
 from acme_manager.agent.files.layout import CertificatePaths, get_certificate_paths
 from acme_manager.agent.metrics import AgentMetrics
 from acme_manager.agent.optional_work import OptionalTask, isolate_optional_task
+from acme_manager.agent.verification.advice import (
+    RELOAD_COMMAND,
+    combine_observations_into_result,
+    get_reload_instruction,
+)
+from acme_manager.agent.verification.evidence import NO_EVIDENCE, CertificateEvidence
+from acme_manager.agent.verification.evidence_store import EvidenceStore
 from acme_manager.agent.verification.installed import InstalledCertificateIndex
-from acme_manager.agent.verification.listeners import CertificateFileAccessMonitor, LocalServiceId, TcpListener
+from acme_manager.agent.verification.listeners import CertificateFileAccessMonitor, LocalServiceId
 from acme_manager.agent.verification.probe import (
     INITIAL_RETRY_DELAY_SECONDS,
     RELOAD_WAIT_SECONDS,
     TlsProbeResult,
+    make_unverified_result,
     verify_served_certificate,
 )
 from acme_manager.agent.verification.service_config import UnmanagedCertificateScanner
 from acme_manager.agent.verification.services import LocalServiceProber, ServedCertificateObservation
-from acme_manager.domain.hosts.verification import ServedNameStatus, is_name_covered
-from acme_manager.domain.text.name_lists import format_truncated_name_list
+from acme_manager.domain.hosts.verification import ServedNameStatus
 from acme_manager.domain.times import format_utc_time
 from acme_manager.tls_probe.leaf import LeafCertificate
 from acme_manager.tls_probe.target import parse_probe_target
@@ -44,12 +54,10 @@ _log = structlog.get_logger(__name__)
 CHECK_TIMEOUT_SECONDS = 180.0  # for one certificate; mail servers may delay their greeting by a minute
 _HOST_TIMEOUT_SECONDS = 60.0  # for all services of this host
 _FILES_TIMEOUT_SECONDS = 10.0
-_SYSTEMCTL_TIMEOUT_SECONDS = 10.0
 _MAX_CONCURRENT_CHECKS = 8
-_RELOAD_COMMAND = "systemctl reload"
-_USE_INSTALLED_FILES = "configure it to use the files in certificate_dir"
 
 ObservationsByIdentity = Mapping[str, Sequence[ServedCertificateObservation]]
+_Evidence = defaultdict[str, CertificateEvidence]  # by identity; each step of a verification updates it
 
 
 class DeploymentVerificationResult(msgspec.Struct, frozen=True, kw_only=True):
@@ -58,6 +66,7 @@ class DeploymentVerificationResult(msgspec.Struct, frozen=True, kw_only=True):
     checked: Mapping[str, TlsProbeResult]  # at the servers in `check`
     on_host: Mapping[str, TlsProbeResult]  # at the services that the agent found itself
     not_revocable: frozenset[str]  # a service serves a predecessor of these certificates, or may do so
+    not_seen: frozenset[str] = frozenset()  # server certificates for which verification has found no service
     discovery_complete: bool = False  # all services and files were inspected for unmanaged certificates
 
     @property
@@ -96,17 +105,13 @@ def select_worst_probe_result(results: Iterable[TlsProbeResult]) -> TlsProbeResu
     )
 
 
-def make_unverified_result(reason: str) -> TlsProbeResult:
-    """Return the result for a certificate whose verification failed."""
-    return TlsProbeResult(ok=False, unverified=True, message=reason)
-
-
 class DeploymentVerifier:
     """Verifies deployments and discovers unmanaged certificates. Caches the services' responses between runs."""
 
     def __init__(self, metrics: AgentMetrics) -> None:
         self.prober = LocalServiceProber()
         self._metrics = metrics
+        self._evidence_store = EvidenceStore()
         self._file_scanner = UnmanagedCertificateScanner()
         self._unmanaged: Mapping[str, LeafCertificate] = {}  # by file
         self._access_monitor = CertificateFileAccessMonitor(self._on_certificate_file_read)
@@ -133,12 +138,12 @@ class DeploymentVerifier:
         now: datetime,
         *,
         changed: Collection[str] = (),
-        may_reload: bool = False,
+        read_only: bool = True,
     ) -> DeploymentVerificationResult:
         """Verify the certificates with these identities, and update the metrics. Never raises.
 
-        Services get a moment to serve certificates that have just `changed`. With `may_reload`, the setting `reload`
-        applies.
+        Services get a moment to serve certificates that have just `changed`. With `read_only`, no service is reloaded,
+        and nothing is stored.
         """
         common = config.common
         with_check = [
@@ -148,17 +153,25 @@ class DeploymentVerifier:
             self._metrics.served.remove_stale_series()
             return DeploymentVerificationResult(checked={}, on_host={}, not_revocable=frozenset())
         leaves: Mapping[str, LeafCertificate] = {}
+        stored: Mapping[str, CertificateEvidence] = {}
         task = OptionalTask.VERIFICATION if with_check or common.verify else OptionalTask.DISCOVERY
         with isolate_optional_task(task, self._metrics, _HOST_TIMEOUT_SECONDS) as outcome:
+            stored = await self._load_evidence(common)
             leaves = await self._read_installed_leaves(common, identities)
+        evidence: _Evidence = defaultdict(CertificateEvidence, stored)
         run_check = partial(
-            self._probe_configured_servers, common=common, neighbors=leaves.values(), changed=changed, now=now
+            self._probe_configured_servers,
+            common=common,
+            neighbors=leaves.values(),
+            changed=changed,
+            now=now,
+            evidence=evidence,
         )
         results = await map_concurrently(run_check, with_check, max_concurrency=_MAX_CONCURRENT_CHECKS)
         checked = {
             certificate.identity: result for certificate, result in zip(with_check, results, strict=True) if result
         }
-        not_revocable = {identity for identity, result in checked.items() if result.unverified}
+        not_revocable = {identity for identity, result in checked.items() if not result.ok}
         on_host: Mapping[str, TlsProbeResult] = {}
         files_read = False
         if not common.discover:
@@ -167,31 +180,44 @@ class DeploymentVerifier:
             files_read = await self._discover_unmanaged_certificate_files(common)
         if common.verify and not outcome.failure:
             verified = {identity for identity, result in checked.items() if result.ok}
-            reload = may_reload and common.reload and common.cmd_enabled
+            reload = not read_only and common.reload and common.cmd_enabled
             # Each step has its own timeout, so that a reload command is never interrupted early.
             with isolate_optional_task(OptionalTask.VERIFICATION, self._metrics, math.inf) as outcome:
-                installed = InstalledCertificateIndex(leaves, self._unmanaged, now)
-                on_host = await self._verify_local_services(common, installed, changed, verified, reload=reload)
+                installed = InstalledCertificateIndex(
+                    leaves, self._unmanaged, now, folder=common.certificate_dir, evidence=stored
+                )
+                observations = await self._observe_local_services(common, installed, changed, verified, reload=reload)
+                on_host = await self._conclude_from_observations(leaves, observations, evidence, now.timestamp())
                 not_revocable |= self.prober.outdated_identities
+                not_revocable |= {
+                    identity for identity in identities if evidence[identity].find_unconfirmed_ports(now.timestamp())
+                }
         elif common.discover and not outcome.failure:
             with isolate_optional_task(OptionalTask.DISCOVERY, self._metrics, _HOST_TIMEOUT_SECONDS) as outcome:
                 await self.prober.probe_services(InstalledCertificateIndex(leaves, self._unmanaged, now))
         if common.verify and outcome.failure:
             on_host = {
-                identity: make_unverified_result(outcome.failure) for identity in identities if identity not in checked
+                identity: evidence[identity].host_failure or make_unverified_result(outcome.failure)
+                for identity in identities
+                if identity not in checked or evidence[identity].host_failure
             }
             not_revocable |= set(identities)
+        if not read_only:
+            await self._save_evidence(common, stored, evidence)
+        for_clients = {identity for identity, leaf in leaves.items() if leaf.client_only}
+        seen = {identity for identity, result in (*checked.items(), *on_host.items()) if result.ok}
         verification = DeploymentVerificationResult(
             checked=checked,
             on_host=on_host,
             not_revocable=frozenset(not_revocable),
+            not_seen=frozenset(identities if common.verify else ()) - for_clients - seen,
             discovery_complete=files_read and not outcome.failure,
         )
         self._update_metrics(config, verification)
         return verification
 
     async def find_reasons_to_keep_certificates(
-        self, common: CommonSection, identities: Collection[str]
+        self, common: CommonSection, identities: Collection[str], now: datetime
     ) -> Mapping[str, str]:
         """Return why each certificate may be in use on this host and must not be deleted, by identity."""
         if not (common.verify and common.certificate_dir and identities):
@@ -200,19 +226,48 @@ class DeploymentVerifier:
         with isolate_optional_task(OptionalTask.VERIFICATION, self._metrics, _HOST_TIMEOUT_SECONDS) as outcome:
             leaves = await self._read_installed_leaves(common, identities)
             fresh_prober = LocalServiceProber(self.prober.file_reads)  # cached responses may be out of date
-            for identity, observations in (
-                await fresh_prober.probe_services(InstalledCertificateIndex(leaves, {}))
-            ).items():
-                for observation in observations:
-                    if _serves_version_of_certificate(observation, leaves[identity]):
-                        reasons.setdefault(
-                            identity,
+            stored = await self._load_evidence(common)
+            installed = InstalledCertificateIndex(leaves, {}, now, folder=common.certificate_dir, evidence=stored)
+            observations = await fresh_prober.probe_services(installed)
+            for identity, leaf in leaves.items():
+                observed = observations.get(identity, ())
+                known = stored.get(identity, NO_EVIDENCE)
+                known = known.with_survey(fresh_prober.survey_ports(known.ports, observed), now.timestamp())
+                for endpoint, port in known.find_unconfirmed_ports(now.timestamp()).items():
+                    if not port.is_closed:
+                        reasons[identity] = (
+                            f"{port.program} may still serve the certificate at {endpoint}, but does not answer: "
+                            "check the service's log"
+                        )
+                for observation in observed:
+                    if _serves_version_of_certificate(observation, leaf):
+                        reasons[identity] = (
                             f"{observation.listener} still serves the certificate: configure that service to use "
-                            "another certificate",
+                            "another certificate"
                         )
         if outcome.failure:
             return dict.fromkeys(identities, f"a service may still use the certificate ({outcome.failure})")
         return reasons
+
+    async def _load_evidence(self, common: CommonSection) -> Mapping[str, CertificateEvidence]:
+        return await run_folder_io_in_thread(EvidenceStore, self._evidence_store.load, common, timeout=math.inf)
+
+    async def _save_evidence(
+        self, common: CommonSection, stored: Mapping[str, CertificateEvidence], evidence: _Evidence
+    ) -> None:
+        changes = {
+            identity: known for identity, known in evidence.items() if known != stored.get(identity, NO_EVIDENCE)
+        }
+        try:
+            await run_folder_io_in_thread(
+                EvidenceStore, self._evidence_store.save, common, changes, timeout=_HOST_TIMEOUT_SECONDS
+            )
+        except OSError as error:
+            _log.warning(
+                "the verification results could not be stored, the next run retries. If this repeats, fix the cause "
+                "in the err field",
+                err=str(error),
+            )
 
     async def _probe_configured_servers(
         self,
@@ -222,8 +277,11 @@ class DeploymentVerifier:
         neighbors: Collection[LeafCertificate],
         changed: Collection[str],
         now: datetime,
+        evidence: _Evidence,
     ) -> TlsProbeResult | None:
         """Probe the servers in a certificate's `check`. Return None if the certificate is not installed."""
+        addresses = certificate.check.split()
+        known = evidence[certificate.identity]
         results: list[TlsProbeResult] = []
         with isolate_optional_task(OptionalTask.VERIFICATION, self._metrics, CHECK_TIMEOUT_SECONDS) as outcome:
             try:
@@ -242,14 +300,15 @@ class DeploymentVerifier:
                 name=certificate.domain,
                 retry_timeout=retry_timeout,
                 neighbors=neighbors,
+                confirm=certificate.identity in changed or bool(known.check_failures),
                 now=now,
             )
-            results = await map_concurrently(
-                verify, [parse_probe_target(address) for address in certificate.check.split()]
-            )
+            results = await map_concurrently(verify, [parse_probe_target(address) for address in addresses])
         if outcome.failure:
-            return make_unverified_result(outcome.failure)
-        result = select_worst_probe_result(results)
+            results = [make_unverified_result(outcome.failure)] * len(addresses)
+        known = known.with_check_results(dict(zip(addresses, results, strict=True)))
+        evidence[certificate.identity] = known
+        result = select_worst_probe_result([*results, *known.check_failures.values()])
         if not result.ok:
             event = "certificate is not served" if result.is_failure else "certificate is not verified"
             _log.warning(
@@ -290,7 +349,7 @@ class DeploymentVerifier:
             self._unmanaged = dict(leaves_by_file)
         return not outcome.failure
 
-    async def _verify_local_services(
+    async def _observe_local_services(
         self,
         common: CommonSection,
         installed: InstalledCertificateIndex,
@@ -298,17 +357,34 @@ class DeploymentVerifier:
         verified: Collection[str],
         *,
         reload: bool,
-    ) -> Mapping[str, TlsProbeResult]:
+    ) -> ObservationsByIdentity:
         expected = {*changed, *self._just_read}
         self._just_read.clear()
         observations = await self._probe_until_served(installed, expected, verified)
         reloaded = await self._reload_outdated_services(common, installed, observations) if reload else ()
         if reloaded:
             observations = await self._probe_until_served(installed, reloaded, verified)
-        return {
-            identity: await _combine_observations_into_result(observed, installed.leaves[identity])
-            for identity, observed in observations.items()
-        }
+        return observations
+
+    async def _conclude_from_observations(
+        self,
+        leaves: Mapping[str, LeafCertificate],
+        observations: ObservationsByIdentity,
+        evidence: _Evidence,
+        unix_now: float,
+    ) -> Mapping[str, TlsProbeResult]:
+        """Add the observations to the `evidence`, and return the results for this host by identity."""
+        results = {}
+        for identity, leaf in leaves.items():
+            observed = observations.get(identity, ())
+            known = evidence[identity]
+            known = known.with_survey(self.prober.survey_ports(known.ports, observed), unix_now)
+            observed_result = await combine_observations_into_result(observed, leaf) if observed else None
+            result = known.conclude(observed_result, unix_now)
+            evidence[identity] = replace(known, host_failure=result if result and result.is_failure else None)
+            if result is not None:
+                results[identity] = result
+        return results
 
     async def _probe_until_served(
         self, installed: InstalledCertificateIndex, expected: Collection[str], verified: Collection[str]
@@ -336,7 +412,7 @@ class DeploymentVerifier:
             for listener in dict.fromkeys(observation.listener for observation in observed if observation.needs_reload):
                 command = await get_reload_instruction(listener)
                 reload_key = command, installed.leaves[identity]
-                if command.startswith(_RELOAD_COMMAND) and reload_key not in self._reloads:
+                if command.startswith(RELOAD_COMMAND) and reload_key not in self._reloads:
                     self._reloads.add(reload_key)
                     identities_by_command.setdefault(command, []).append(identity)
         for command, identities in identities_by_command.items():
@@ -384,71 +460,3 @@ def _serves_version_of_certificate(observation: ServedCertificateObservation, in
         installed.key_type,
     )
     return observation.is_current or (has_same_names_and_key_type and observation.leaf.begins < installed.begins)
-
-
-async def _combine_observations_into_result(
-    observations: Sequence[ServedCertificateObservation], installed: LeafCertificate
-) -> TlsProbeResult:
-    """Combine the observations for the names of one certificate, with one message for each faulty service."""
-    faults = sorted((observation for observation in observations if not observation.is_current), key=_fault_sort_key)
-    if not faults:
-        warnings = dict.fromkeys(
-            installed.describe_missing_chain(observation.leaf, observation.listener) for observation in observations
-        )
-        message = "; ".join(filter(None, warnings))
-        return TlsProbeResult(
-            ok=True, status=observations[0].status, message=message, serial=installed.serial, not_after=installed.ends
-        )
-    by_service: dict[str, ServedCertificateObservation] = {}
-    for fault in faults:
-        by_service.setdefault(str(fault.listener), fault)
-    messages = [await _describe_wrong_served_certificate(fault) for fault in by_service.values()]
-    first = faults[0]
-    return TlsProbeResult(
-        ok=False,
-        status=first.status,
-        foreign=first.status is ServedNameStatus.FOREIGN,
-        message="; ".join(messages),
-        serial=first.leaf.serial,
-        not_after=first.leaf.ends,
-    )
-
-
-def _fault_sort_key(observation: ServedCertificateObservation) -> tuple[bool, datetime]:
-    """Sort predecessors first, beginning with the earliest expiry."""
-    return not observation.needs_reload, observation.leaf.ends
-
-
-async def _describe_wrong_served_certificate(observation: ServedCertificateObservation) -> str:
-    served = observation.leaf
-    if observation.status is ServedNameStatus.FOREIGN:
-        if not is_name_covered(served.names, observation.name):
-            description = f"the certificate of {format_truncated_name_list(sorted(served.names))}"
-        elif served.self_signed:
-            description = "a self-signed certificate"
-        else:
-            description = f"an unmanaged certificate (serial {served.serial})"
-        return f"{observation.listener} serves {description} for {observation.name}: {_USE_INSTALLED_FILES}"
-    return (
-        f"{observation.listener} serves an {observation.status} certificate for {observation.name}, valid until "
-        f"{format_utc_time(served.ends)}. To fix this: {await get_reload_instruction(observation.listener)}; if "
-        f"that doesn't help, check the service's log, and {_USE_INSTALLED_FILES}"
-    )
-
-
-async def get_reload_instruction(listener: TcpListener) -> str:
-    """Return the command or instruction that makes a service read its certificate files again."""
-    service = listener.service
-    if service.container:
-        return (
-            f"restart container {service.container} (a reload is enough if the container mounts the directory instead "
-            "of single files)"
-        )
-    if not service.unit:
-        return f"reload or restart {listener.program}"
-    can_reload = b""
-    with trio.move_on_after(_SYSTEMCTL_TIMEOUT_SECONDS), suppress(OSError):
-        command = ["systemctl", "show", "--property=CanReload", "--value", f"{service.unit}.service"]
-        can_reload = (await trio.run_process(command, capture_stdout=True, check=False)).stdout.strip()
-    verb = _RELOAD_COMMAND if can_reload == b"yes" else "systemctl restart"
-    return f"{verb} {quote(service.unit)}"

@@ -36,8 +36,8 @@ class HostReportPersister:
     """Stores the hosts' last reports, so that they survive a restart of all nodes. Runs on the leader.
 
     Lock-outs, deletions and key renewals depend on which tokens and certificates a host uses. A report that changes
-    these is stored before it is acknowledged. Other changes are stored by `sync_to_storage`. If nothing else has
-    changed, the time of the last report is written once a day.
+    these, or begins or ends a failed verification, is stored before it is acknowledged. Other changes are stored by
+    `sync_to_storage`. If nothing else has changed, the time of the last report is written once a day.
     """
 
     deps: NodeDeps
@@ -195,12 +195,15 @@ class HostReportPersister:
         self._keys_with_new_usage.discard(host.key)
 
 
-def _collect_usage(host: HostReport | None) -> tuple[tuple[str, ...], dict[str, bool]] | None:
-    """Return the IDs of a host's tokens, and for each of its certificates whether the host keeps the key."""
+def _collect_usage(host: HostReport | None) -> tuple[tuple[str, ...], dict[str, tuple[bool, bool]]] | None:
+    """Return the IDs of a host's tokens, and for each certificate whether its key is kept and its probe has failed."""
     if host is None:
         return None
-    certificates = host.report.certificates
-    return host.senders, {installed.build_certificate_key(host.owner): installed.keep_key for installed in certificates}
+    usage = {}
+    for installed in host.report.certificates:
+        has_failed = installed.served is not None and not installed.served.ok
+        usage[installed.build_certificate_key(host.owner)] = installed.keep_key, has_failed
+    return host.senders, usage
 
 
 def _needs_storing(host: HostReport, stored: HostReport | None) -> bool:

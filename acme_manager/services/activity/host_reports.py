@@ -712,7 +712,8 @@ def encode_host_report(host: HostReport) -> bytes:
     """Return a report as it is shared and stored."""
     record = {"at": host.at, "report": host_report_to_json(host.report)}
     optional_fields = {
-        name: getattr(host, name) for name in ("earlier", "redeliver", "setbacks", "senders", "crl_senders", "keeps_stream", "disconnected_at")
+        name: getattr(host, name)
+        for name in ("earlier", "redeliver", "setbacks", "senders", "crl_senders", "keeps_stream", "disconnected_at")
     }
     return json.dumps(
         record | {name: value for name, value in optional_fields.items() if value}, separators=(",", ":")

@@ -38,11 +38,11 @@ def iter_host_problems(host: HostStatus) -> Iterator[HostProblem]:
         yield HostProblem(HostProblemKind.DUPLICATED, (host.alert_key,))
     for crl in host.expiring_crls:
         yield HostProblem(HostProblemKind.CRL, (crl.issuer,), crl.expires_at.timestamp())
-    if host.has_managed_certificates:
-        if host.disconnected_at:  # also after a week, because the end of this alert would announce a recovery
-            yield HostProblem(HostProblemKind.DISCONNECTED, rank=host.disconnected_at.timestamp())
-        elif host.silent:
-            yield HostProblem(HostProblemKind.OFFLINE, rank=host.reported.timestamp())
+    # A disconnected host keeps its alert after a week, because the end of that alert would announce a recovery.
+    if host.disconnected_at and host.has_managed_certificates:
+        yield HostProblem(HostProblemKind.DISCONNECTED, rank=host.disconnected_at.timestamp())
+    elif host.silent and host.has_managed_certificates:
+        yield HostProblem(HostProblemKind.OFFLINE, rank=host.reported.timestamp())
     if host.silent and not host.failed_verifications:
         return
     deployments = host.problem_deployments

@@ -269,7 +269,7 @@ async def test_symlink_to_the_config_counts_as_the_same_config(host: Host) -> No
 
 
 async def test_changing_certificate_dir_revokes_nothing_in_the_old_folder(host: Host) -> None:
-    text = GOOD.replace("revoke_on_delete", "revoke_on_update")
+    text = GOOD.replace("revoke_on_delete", "verify: false\n  revoke_on_update")
     write(host, text)
     await host.run()
     old = host.text(f"{WWW}.crt")
@@ -289,7 +289,8 @@ async def test_changing_certificate_dir_revokes_nothing_in_the_old_folder(host: 
 @pytest.mark.parametrize("revoke", [True, False])
 async def test_misspelt_key_removes_no_name_and_no_certificate(host: Host, revoke: bool) -> None:
     text = (
-        GOOD.replace("revoke_on_delete: true", f"revoke_on_update: {str(revoke).lower()}") + "    san: a.example.com\n"
+        GOOD.replace("revoke_on_delete: true", f"verify: false\n  revoke_on_update: {str(revoke).lower()}")
+        + "    san: a.example.com\n"
     )
     write(host, text)
     await host.run()
@@ -306,7 +307,7 @@ async def test_misspelt_key_removes_no_name_and_no_certificate(host: Host, revok
 
 
 async def test_lost_key_is_replaced_despite_misspelt_settings(host: Host) -> None:
-    text = GOOD.replace("revoke_on_delete", "revoke_on_update")
+    text = GOOD.replace("revoke_on_delete", "verify: false\n  revoke_on_update")
     write(host, text)
     await host.run()
     host.lose(f"{WWW}.key")

@@ -317,7 +317,7 @@ async def test_replaced_certificate_is_revoked_after_the_commands_succeed(host: 
     host.configure(entry)
     await host.run()
     old, command = host.text(f"{NAME}.crt"), f"sh -c 'test ! -e {broken} || {host.only_with(NAME)}'"
-    common = {"revoke_on_update": True, "cmd_enabled": True, "post_cmd_run": command}
+    common = {"revoke_on_update": True, "verify": False, "cmd_enabled": True, "post_cmd_run": command}
     broken.touch()
     host.configure({**entry, "san": "api.example.com"}, **common)
     assert (await host.run()).exit_code == COMMAND_FAILED
@@ -337,7 +337,7 @@ async def test_nothing_is_revoked_before_the_service_was_reloaded(host: Host, mo
     await host.run()
     broken = host.folder / "broken"
     broken.touch()
-    common = {"revoke_on_update": True, "cmd_enabled": True, "post_cmd_run": f"test ! -e {broken}"}
+    common = {"revoke_on_update": True, "verify": False, "cmd_enabled": True, "post_cmd_run": f"test ! -e {broken}"}
     host.configure({**WWW, "san": "api.example.com"}, **common)
     with monkeypatch.context() as lost:
         lost.setattr(Server, "is_version_revoked", AsyncMock(side_effect=ServerUnavailable("no answer")))
@@ -351,7 +351,7 @@ async def test_nothing_is_revoked_before_the_service_was_reloaded(host: Host, mo
 
 
 async def test_revocation_missed_by_an_earlier_release_happens_with_the_next_replacement(host: Host) -> None:
-    entry, common = {**WWW, "rollback": True}, {"revoke_on_update": True}
+    entry, common = {**WWW, "rollback": True}, {"revoke_on_update": True, "verify": False}
     host.configure(entry, **common)
     await host.run()
     host.configure({**entry, "san": "api.example.com"}, **common)

@@ -129,14 +129,14 @@ async def test_cloned_host_reports_which_host_owns_its_certificate(host: Host) -
 
 
 async def test_only_names_that_another_host_has_taken_over_are_not_changed_back(host: Host) -> None:
-    host.configure(WWW, revoke_on_update=True)
+    host.configure(WWW, revoke_on_update=True, verify=False)
     await host.run()
-    host.configure({**WWW, "san": "api.example.com"}, revoke_on_update=True)
+    host.configure({**WWW, "san": "api.example.com"}, revoke_on_update=True, verify=False)
     await host.run()
     theirs = host.server.stored[NAME]
     host.server.others = {"web1": theirs.certificate.fingerprint}
 
-    host.configure(WWW, revoke_on_update=True)  # this change is intended for both hosts
+    host.configure(WWW, revoke_on_update=True, verify=False)  # this change is intended for both hosts
     host.server.revoked.clear()
     assert (await host.run()).exit_code == OK
     assert host.server.revoked == []  # web1 still has it

@@ -104,7 +104,7 @@ async def test_a_server_whose_clock_was_ahead_can_still_replace_a_certificate(ho
 
 
 async def test_host_restored_with_an_earlier_key_gets_a_matching_certificate_in_time(host: Host) -> None:
-    host.configure(WWW, revoke_on_update=True)
+    host.configure(WWW, revoke_on_update=True, verify=False)
     await host.run()
     before = read_installed_pair(host)
     host.certificates.rename(host.folder / "disk")

@@ -717,7 +717,7 @@ async def test_lost_state_file_is_rebuilt_from_the_installed_files(host: Host) -
     assert steps == ["fetch", "keep", "keep"]
     broken = host.folder / "broken"
     broken.touch()
-    common = {"revoke_on_update": True, "cmd_enabled": True, "post_cmd_run": f"test ! -e {broken}"}
+    common = {"revoke_on_update": True, "verify": False, "cmd_enabled": True, "post_cmd_run": f"test ! -e {broken}"}
     (host.certificates / RECORD).unlink()  # and the configuration changes before the next run
     host.configure({**WWW, "san": ""}, **common)
     assert (await host.run()).exit_code == COMMAND_FAILED
@@ -730,9 +730,9 @@ async def test_lost_state_file_is_rebuilt_from_the_installed_files(host: Host) -
 async def test_replaced_certificate_is_revoked_after_a_crash_before_the_state_was_saved(
     host: Host, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    host.configure(WWW, revoke_on_update=True)
+    host.configure(WWW, revoke_on_update=True, verify=False)
     await host.run()
-    host.configure({**WWW, "san": ""}, revoke_on_update=True)
+    host.configure({**WWW, "san": ""}, revoke_on_update=True, verify=False)
     with monkeypatch.context() as dying:
         dying.setattr(PlanExecutor, "_write_state_entry", None)
         assert (await host.run()).exit_code == INCOMPLETE

@@ -35,7 +35,12 @@ def run_host(host: Host, monkeypatch: pytest.MonkeyPatch) -> Callable[..., Any]:
         monkeypatch.setattr(socket, "gethostname", lambda: name)
         command = f"sh -c 'echo {name} >> {file}; {then}'"
         host.configure(
-            {**WWW, **more}, cmd_enabled=True, post_cmd_run=command, trust=list(trust), revoke_on_update=True
+            {**WWW, **more},
+            cmd_enabled=True,
+            post_cmd_run=command,
+            trust=list(trust),
+            revoke_on_update=True,
+            verify=False,
         )
         code = (await host.run()).exit_code
         return code, file.read_text().replace("\n", " ").strip()

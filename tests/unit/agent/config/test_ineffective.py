@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+from pathlib import Path
+
 import pytest
 import yaml
 
-from acme_manager.agent.config.ineffective import find_ineffective_flags
+from acme_manager.agent.config.ineffective import find_ineffective_flags, warn_about_temporary_folder
 from acme_manager.agent.config.load import load_agent_config
+from acme_manager.agent.config.model import CommonSection
 from acme_manager.agent.flags import AgentFlags
 from acme_manager.cli.agent import main
 from tests.unit.agent.world import host
@@ -131,3 +134,12 @@ def test_config_check_prints_the_warnings_and_succeeds(tmp_path, capsys):
     assert "-client.cleanup-interval" in flag_warning
     assert "reuse_key" in setting_warning
     assert result == "config file is valid"
+
+
+@pytest.mark.parametrize(
+    ("folder", "config_path", "warnings"),
+    [("/tmp/certs", "/etc/agent.yml", 1), ("/tmp/certs", "/tmp/agent.yml", 0), ("/tmpl", "/etc/agent.yml", 0)],
+)
+def test_temporary_certificate_dir_gets_a_warning(folder: str, config_path: str, warnings: int) -> None:
+    common = CommonSection(certificate_dir=Path(folder))
+    assert len(list(warn_about_temporary_folder(common, Path(config_path)))) == warnings

@@ -278,7 +278,7 @@ async def test_pull_only_and_offline_hosts_also_have_a_certificate() -> None:
         assert list(hosts) == ["pull-only", "offline"]
 
 
-async def test_outdated_hosts_count_until_they_are_offline_for_a_week() -> None:
+async def test_outdated_hosts_count_even_if_they_are_offline() -> None:
     def host(name: str, use: str, *, current: bool = True, day: int = 18) -> dict[str, Any]:
         at = f"2026-11-{day}T12:00:00Z"
         return {"host": name, "reported_at": at, "fingerprint": name, "current": current, "use": use}
@@ -294,7 +294,7 @@ async def test_outdated_hosts_count_until_they_are_offline_for_a_week() -> None:
     date = {"Date": "Tue, 24 Nov 2026 12:00:01 GMT"}
     async with manager(Servers(httpx.Response(200, json=reports, headers=date))) as api:
         hosts = await api.list_hosts_using_certificate(Certificate(issuer="ca", domain="*.example.com"), outdated=True)
-        assert list(hosts) == ["not-reloaded", "new-to-it", "without-it"]
+        assert list(hosts) == ["not-reloaded", "new-to-it", "without-it", "gone"]
 
 
 async def test_authentication_error_names_the_token_source() -> None:

@@ -11,7 +11,7 @@ import structlog
 import trio
 import trio.testing
 
-from acme_manager.agent.verification import listeners
+from acme_manager.agent.verification import listeners, service_config
 from acme_manager.agent.verification.listeners import CertificateFileAccessMonitor, LocalServiceId
 from tests.parts.hosts import why_no_hosts
 from tests.parts.program import PATIENCE
@@ -80,14 +80,53 @@ def test_units_containers_and_programs_are_distinguished(proc: Proc) -> None:
     assert listeners.identify_service_of_process(99) is None
 
 
-def test_port_with_several_addresses_is_listed_once(proc: Proc) -> None:
+def test_each_address_of_a_port_is_listed(proc: Proc) -> None:
     proc.process(10, "nginx", "/system.slice/nginx.service", 1, 2, 3)
     proc.process(11, "nginx", "/system.slice/nginx.service", 1, 2, 3)
     proc.listen(1, "050200C0", 443)
     proc.listen(2, "00000000000000000000000000000000", 443)
     proc.listen(3, "0100007F", 50000, state="01")  # a connection
+    found = {(listener.endpoint, listener.processes) for listener in listeners.find_tcp_listeners()}
+    assert found == {(endpoint, frozenset({(10, 77), (11, 77)})) for endpoint in ("192.0.2.5:443", "[::1]:443")}
+
+
+def test_only_independent_processes_share_a_port(proc: Proc) -> None:
+    proc.process(10, "nginx", "/system.slice/nginx.service", 1, 2)
+    proc.process(11, "nginx", "/system.slice/nginx.service", 2)
+    proc.process(20, "haproxy", "/system.slice/haproxy.service", 3)
+    proc.process(21, "haproxy", "/user.slice/session-1.scope", 4)
+    for inode, port in ((1, 443), (2, 443), (3, 8443), (4, 8443)):
+        proc.listen(inode, "00000000", port)
+    assert {(listener.port, listener.shared_by) for listener in listeners.find_tcp_listeners()} == {
+        (443, ()),
+        (8443, ("haproxy (PID 20, unit haproxy)", "haproxy (PID 21)")),
+    }
+
+
+@pytest.mark.parametrize(
+    ("file", "text", "expected"),
+    [
+        ("10/cmdline", "turnserver\0--cert=/certs/www.crt\0", {"www"}),
+        ("10/environ", "CERT=/certs/ca/a.test.fullchain.pem\0", {"ca/a.test"}),
+        ("elsewhere.conf", 'cert = "/certs/www.key"', {"www"}),
+        ("etc/turnserver.conf", "crt /certs/ca/", {"ca/a.test"}),
+        ("etc/coturn/conf.d/tls", "crt /certs", {"www", "ca/a.test"}),
+        ("etc/turnserver.conf", "# /certs/www.crt\n/certs/www2.crt /certs-old/www.crt", set()),
+        ("etc/nginx/nginx.conf", "/certs/www.crt", set()),
+        ("10/cmdline", "python3\0/usr/bin/acme-manager-client\0/certs/www.crt\0", set()),
+    ],
+)
+def test_running_service_is_matched_to_certificates_by_its_settings(proc: Proc, monkeypatch, file, text, expected):
+    monkeypatch.setattr(service_config, "_CONFIG_ROOT", proc.root / "etc")
+    proc.process(10, "turnserver", "/system.slice/coturn.service", 1)
+    proc.listen(1, "00000000", 5349)
+    (proc.root / "10/cmdline").write_text(f"turnserver\0-c\0{proc.root}/elsewhere.conf\0")
+    (proc.root / file).parent.mkdir(parents=True, exist_ok=True)
+    (proc.root / file).write_text(text)
     (listener,) = listeners.find_tcp_listeners()
-    assert (listener.address, listener.port, listener.processes) == ("::1", 443, {(10, 77), (11, 77)})
+    assert (
+        service_config.find_certificates_in_service_settings(listener, Path("/certs"), ["www", "ca/a.test"]) == expected
+    )
 
 
 def test_socket_activated_and_forwarded_ports_are_skipped(proc: Proc) -> None:

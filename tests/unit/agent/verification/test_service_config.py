@@ -73,3 +73,12 @@ def test_an_odd_certificate_hides_no_other(tmp_path: Path, monkeypatch: pytest.M
     (tmp_path / "site.conf").write_text(f"{tmp_path}/odd.cer {tmp_path}/www.pem")
     monkeypatch.setattr("acme_manager.agent.verification.service_config._CONFIG_ROOT", tmp_path)
     assert len(UnmanagedCertificateScanner().scan_config_files(None)) == 2
+
+
+def test_certificate_that_was_renewed_in_place_is_read_again(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(service_config, "_CONFIG_ROOT", tmp_path)
+    (tmp_path / "site.conf").write_text(f"{tmp_path}/www.pem")
+    scanner = UnmanagedCertificateScanner()
+    for name in ("old", "renewed-with-a-longer-name"):
+        (tmp_path / "www.pem").write_text(pem(make_certificate(name, name)))
+        assert [leaf.names for leaf in scanner.scan_config_files(None).values()] == [{name}]

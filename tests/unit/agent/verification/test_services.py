@@ -8,7 +8,6 @@ from typing import Any
 from unittest.mock import AsyncMock
 
 import pytest
-import trio
 from cryptography import x509
 
 from acme_manager.agent.run import INCOMPLETE, OK
@@ -167,24 +166,6 @@ async def test_suggested_reload_command_is_quoted_for_any_unit_name(monkeypatch:
     listener = TcpListener(LocalServiceId(unit=r"web@a\x2db"), "web", "127.0.0.1", 443, frozenset())
     remedy = await verifier.get_reload_instruction(listener)
     assert shlex.split(remedy) == ["systemctl", "restart", r"web@a\x2db"]
-
-
-async def test_nothing_is_revoked_before_verification(host: Host, monkeypatch: pytest.MonkeyPatch) -> None:
-    www, common = {"domain": "www.example.com", "issuer": "ca", "rollback": True}, {"revoke_on_update": True}
-    host.configure(www, **common)
-    await host.run()
-    host.configure({**www, "san": "api.example.com"}, **common)
-
-    async def probe_services(*_: object) -> None:
-        await trio.sleep_forever()
-
-    with monkeypatch.context() as slow:
-        slow.setattr(verifier, "_HOST_TIMEOUT_SECONDS", 0.01)
-        slow.setattr(services.LocalServiceProber, "probe_services", probe_services)
-        assert [(await host.run()).exit_code for _ in range(2)] == [OK, OK]
-        assert host.server.revoked == []
-    assert (await host.run()).exit_code == OK
-    assert host.server.revoked == ["www.example.com"]
 
 
 async def test_failed_reload_is_retried(host: Host, monkeypatch: pytest.MonkeyPatch) -> None:

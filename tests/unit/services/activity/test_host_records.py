@@ -7,9 +7,10 @@ from datetime import timedelta
 import attrs
 import pytest
 import structlog.testing
+from msgspec.structs import replace
 
 from acme_manager.config.model import CommonConfig
-from acme_manager.domain.hosts.host_report import AgentHostReport, InstalledCertificate
+from acme_manager.domain.hosts.host_report import AgentHostReport, InstalledCertificate, ServedCertificateProbe
 from acme_manager.errors import StorageUnavailable
 from acme_manager.services.activity.host_report_storage import HostReportPersister
 from acme_manager.services.activity.host_reports import HostReportRegistry
@@ -64,6 +65,28 @@ async def test_host_survives_a_cluster_restart_until_dismissed(nodes: Nodes) -> 
     assert not second.reports.all_reports()
     third = nodes.start()
     assert await third.sync_to_storage() == {"hosts": 0, "changed": 0}
+
+
+async def test_failed_verification_survives_a_crash_right_after_the_report(nodes: Nodes) -> None:
+    first = nodes.start()
+    for ok in (True, False):
+        installed = attrs.evolve(REPORT.certificates[0], served=ServedCertificateProbe(ok=ok))
+        await first.accept_report("alice", attrs.evolve(REPORT, certificates=(installed,)))
+    second = nodes.start()
+    await second.load_reports()
+    assert second.reports.all_reports()["alice/web1"].report.certificates == (installed,)
+
+
+async def test_disconnect_survives_a_cluster_restart(nodes: Nodes) -> None:
+    first = nodes.start()
+    await first.accept_report("alice", REPORT)
+    first.reports.publish_report(
+        replace(first.reports.all_reports()["alice/web1"], keeps_stream=True, disconnected_at=7)
+    )
+    await first.sync_to_storage()
+    second = nodes.start()
+    await second.load_reports()
+    assert [(host.keeps_stream, host.disconnected_at) for host in second.reports.all_reports().values()] == [(True, 7)]
 
 
 async def test_host_record_is_written_on_change_and_once_a_day(nodes: Nodes) -> None:

@@ -1,0 +1,97 @@
+"""Turns the observations about a certificate into one result that names each faulty service and its fix."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from contextlib import suppress
+from datetime import datetime
+from shlex import quote
+
+import trio
+
+from acme_manager.agent.verification.listeners import TcpListener
+from acme_manager.agent.verification.probe import TlsProbeResult
+from acme_manager.agent.verification.services import ServedCertificateObservation
+from acme_manager.domain.hosts.verification import ServedNameStatus, is_name_covered
+from acme_manager.domain.text.name_lists import format_truncated_name_list
+from acme_manager.domain.times import format_utc_time
+from acme_manager.tls_probe.leaf import LeafCertificate
+
+RELOAD_COMMAND = "systemctl reload"
+_SYSTEMCTL_TIMEOUT_SECONDS = 10.0
+_USE_INSTALLED_FILES = "configure it to use the files in certificate_dir"
+
+
+async def combine_observations_into_result(
+    observations: Sequence[ServedCertificateObservation], installed: LeafCertificate
+) -> TlsProbeResult:
+    """Combine the observations for the names of one certificate, with one message for each faulty service."""
+    faults = sorted((observation for observation in observations if not observation.is_current), key=_fault_sort_key)
+    if not faults:
+        warnings = dict.fromkeys(
+            installed.describe_missing_chain(observation.leaf, observation.listener) for observation in observations
+        )
+        message = "; ".join(filter(None, warnings))
+        return TlsProbeResult(
+            ok=True, status=observations[0].status, message=message, serial=installed.serial, not_after=installed.ends
+        )
+    by_service: dict[object, ServedCertificateObservation] = {}
+    for fault in faults:
+        by_service.setdefault(fault.listener.shared_by or str(fault.listener), fault)
+    messages = [await _describe_wrong_served_certificate(fault) for fault in by_service.values()]
+    first = faults[0]
+    return TlsProbeResult(
+        ok=False,
+        status=first.status,
+        foreign=first.status is ServedNameStatus.FOREIGN,
+        message="; ".join(messages),
+        serial=first.leaf.serial,
+        not_after=first.leaf.ends,
+    )
+
+
+def _fault_sort_key(observation: ServedCertificateObservation) -> tuple[bool, datetime]:
+    """Sort predecessors first, beginning with the earliest expiry."""
+    return not observation.needs_reload, observation.leaf.ends
+
+
+async def _describe_wrong_served_certificate(observation: ServedCertificateObservation) -> str:
+    served = observation.leaf
+    if observation.status is ServedNameStatus.FOREIGN:
+        if not is_name_covered(served.names, observation.name):
+            description = f"the certificate of {format_truncated_name_list(sorted(served.names))}"
+        elif served.self_signed:
+            description = "a self-signed certificate"
+        else:
+            description = f"an unmanaged certificate (serial {served.serial})"
+        return f"{observation.listener} serves {description} for {observation.name}: {_USE_INSTALLED_FILES}"
+    if observation.listener.shared_by:
+        return (
+            f"port {observation.listener.port} serves an {observation.status} certificate for {observation.name}, "
+            f"valid until {format_utc_time(served.ends)}. Several processes share the port's connections: "
+            f"{format_truncated_name_list(observation.listener.shared_by)}. Stop any leftover process, and reload the "
+            "others"
+        )
+    return (
+        f"{observation.listener} serves an {observation.status} certificate for {observation.name}, valid until "
+        f"{format_utc_time(served.ends)}. To fix this: {await get_reload_instruction(observation.listener)}; if "
+        f"that doesn't help, check the service's log, and {_USE_INSTALLED_FILES}"
+    )
+
+
+async def get_reload_instruction(listener: TcpListener) -> str:
+    """Return the command or instruction that makes a service read its certificate files again."""
+    service = listener.service
+    if service.container:
+        return (
+            f"restart container {service.container} (a reload is enough if the container mounts the directory instead "
+            "of single files)"
+        )
+    if not service.unit:
+        return f"reload or restart {listener.program}"
+    can_reload = b""
+    with trio.move_on_after(_SYSTEMCTL_TIMEOUT_SECONDS), suppress(OSError):
+        command = ["systemctl", "show", "--property=CanReload", "--value", f"{service.unit}.service"]
+        can_reload = (await trio.run_process(command, capture_stdout=True, check=False)).stdout.strip()
+    verb = RELOAD_COMMAND if can_reload == b"yes" else "systemctl restart"
+    return f"{verb} {quote(service.unit)}"

@@ -1,0 +1,98 @@
+"""What verification has learned about each certificate, and the rules for when that knowledge stops counting.
+
+A probe without an answer proves nothing. So a port that has served a certificate stays under verification, and a wrong
+certificate counts until a probe shows that it is gone. Does no I/O.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping
+
+import msgspec
+from msgspec.structs import replace
+
+from acme_manager.agent.verification.probe import TlsProbeResult, make_unverified_result
+from acme_manager.domain.times import SECONDS_PER_DAY
+
+_RESTART_GRACE_SECONDS = 600.0  # for a service to answer again, for example after a reboot
+_CLOSED_PORT_RETENTION_SECONDS = 30 * SECONDS_PER_DAY
+
+
+class KnownPort(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """A port on this host that has served a version of a certificate, or another certificate in its place."""
+
+    program: str
+    protocol: str = ""  # for STARTTLS
+    names: frozenset[str] = frozenset()
+    is_faulty: bool = False  # the last answer was not the installed certificate
+    is_closed: bool = False  # nothing listens on the port
+    silent_since: float = 0.0  # Unix time of the first verification without an answer; 0 while the port answers
+
+    def is_restarting(self, unix_now: float) -> bool:
+        """Return True if the port has stopped answering only a moment ago."""
+        return bool(self.silent_since) and abs(unix_now - self.silent_since) < _RESTART_GRACE_SECONDS
+
+
+class PortSurvey(msgspec.Struct, frozen=True, kw_only=True):
+    """The latest probes for one certificate. Ports are identified by `TcpListener.endpoint`."""
+
+    serving: Mapping[str, KnownPort]
+    unanswered: Collection[str]  # known ports that listen, but whose probes have failed or are still to come
+    listening: Collection[str]
+
+
+class CertificateEvidence(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """The stored knowledge about one certificate on this host."""
+
+    ports: dict[str, KnownPort] = {}  # by `TcpListener.endpoint`
+    host_failure: TlsProbeResult | None = None
+    check_failures: dict[str, TlsProbeResult] = {}  # by address in `check`
+
+    def with_check_results(self, results: Mapping[str, TlsProbeResult]) -> CertificateEvidence:
+        """Return the evidence after a `check`. A wrong certificate at an address counts until the check succeeds."""
+        failures = {}
+        for address, result in results.items():
+            if result.is_failure and result.serial:
+                failures[address] = result
+            elif not result.ok and address in self.check_failures:
+                failures[address] = self.check_failures[address]
+        return replace(self, check_failures=failures)
+
+    def with_survey(self, survey: PortSurvey, unix_now: float) -> CertificateEvidence:
+        """Return the evidence with updated ports. A port that answers without the certificate is forgotten."""
+        ports = dict(survey.serving)
+        for endpoint, known in self.ports.items():
+            silent_since = known.silent_since or unix_now
+            if endpoint in survey.unanswered:
+                is_faulty = known.is_faulty or ports.get(endpoint, known).is_faulty  # other names may have answered
+                ports[endpoint] = replace(known, is_faulty=is_faulty, is_closed=False, silent_since=silent_since)
+            elif endpoint not in survey.listening and unix_now - silent_since < _CLOSED_PORT_RETENTION_SECONDS:
+                ports[endpoint] = replace(known, is_closed=True, silent_since=silent_since)
+        return replace(self, ports=ports)
+
+    def find_unconfirmed_ports(self, unix_now: float) -> Mapping[str, KnownPort]:
+        """Return the ports that don't answer, but at which clients may get any version of the certificate."""
+        return {
+            endpoint: port
+            for endpoint, port in self.ports.items()
+            if port.is_restarting(unix_now) or (port.silent_since and not port.is_closed)
+        }
+
+    def conclude(self, observed: TlsProbeResult | None, unix_now: float) -> TlsProbeResult | None:
+        """Return the result for this host, given the result of the ports that have answered. None: not seen."""
+        unconfirmed = self.find_unconfirmed_ports(unix_now)
+        if not unconfirmed or (observed is not None and observed.is_failure):
+            return observed
+        if self.host_failure is not None and any(port.is_faulty for port in unconfirmed.values()):
+            return self.host_failure
+        for endpoint, port in unconfirmed.items():
+            if not port.is_restarting(unix_now):
+                return make_unverified_result(
+                    f"{port.program} has served the certificate at {endpoint}, but no longer answers the agent's "
+                    "probes: check the service's log"
+                )
+        return None
+
+
+NO_EVIDENCE = CertificateEvidence()
+EvidenceByIdentity = Mapping[str, CertificateEvidence]

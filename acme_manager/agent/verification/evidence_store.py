@@ -1,0 +1,82 @@
+"""Stores what verification has learned, for the next process: a restarted agent, a run from cron, or `status`.
+
+Each host has its own file, because hosts can share a `certificate_dir`. Earlier releases ignore the file.
+
+Everything here blocks: call it in a thread.
+"""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import msgspec
+import structlog
+
+from acme_manager.agent.config.model import CommonSection
+from acme_manager.agent.files.folders import lock_folder, write_text_atomically
+from acme_manager.agent.files.layout import EVIDENCE_FILE_PREFIX, get_certificate_paths
+from acme_manager.agent.server.report import get_reported_host_name
+from acme_manager.agent.verification.evidence import NO_EVIDENCE, CertificateEvidence, EvidenceByIdentity
+
+_log = structlog.get_logger(__name__)
+
+
+class _EvidenceFile(msgspec.Struct, frozen=True, kw_only=True):
+    """The content of the file. A later version may add fields, but needs a new file name for any other change."""
+
+    version: int = 1
+    certificates: dict[str, CertificateEvidence]
+
+
+class EvidenceStore:
+    """Reads and updates the file. Changes that can't be written stay in effect in this process."""
+
+    def __init__(self) -> None:
+        self._unwritten: EvidenceByIdentity = {}
+        self._is_damaged = False
+
+    def load(self, common: CommonSection) -> dict[str, CertificateEvidence]:
+        """Return the evidence by identity. A damaged file is logged and treated as empty. Raises OSError."""
+        if common.certificate_dir is None:
+            return {}
+        path = _build_path(common.certificate_dir)
+        stored = {}
+        try:
+            stored = msgspec.json.decode(path.read_bytes(), type=_EvidenceFile).certificates
+        except (FileNotFoundError, NotADirectoryError):
+            pass
+        except (msgspec.DecodeError, UnicodeDecodeError) as error:
+            if not self._is_damaged:
+                _log.warning(
+                    "the stored verification results are damaged, so the agent searches for this host's services "
+                    "again. No action is needed unless this repeats",
+                    path=str(path),
+                    err=str(error),
+                )
+            self._is_damaged = True
+        return {**stored, **self._unwritten}
+
+    def save(self, common: CommonSection, changes: EvidenceByIdentity) -> None:
+        """Store the changed evidence, and drop the evidence of removed certificates. Raises OSError."""
+        self._unwritten = {**self._unwritten, **changes}
+        if common.certificate_dir is None or not (self._unwritten or self._is_damaged):
+            return
+        with lock_folder(common.certificate_dir):  # other agents of this host may have other certificates here
+            certificates = {
+                identity: evidence
+                for identity, evidence in self.load(common).items()
+                if evidence != NO_EVIDENCE and _has_files(common, identity)
+            }
+            content = msgspec.json.encode(_EvidenceFile(certificates=certificates), order="deterministic")
+            write_text_atomically(_build_path(common.certificate_dir), content.decode())
+        self._unwritten = {}
+        self._is_damaged = False
+
+
+def _build_path(folder: Path) -> Path:
+    return folder / f"{EVIDENCE_FILE_PREFIX}{get_reported_host_name()}.json"
+
+
+def _has_files(common: CommonSection, identity: str) -> bool:
+    paths = get_certificate_paths(common, identity)
+    return paths.certificate.exists() or paths.versions.exists()

@@ -1,0 +1,191 @@
+"""What verification has learned outlasts the process. Each `host.run()` is a new agent, as with cron."""
+
+from __future__ import annotations
+
+import random
+from collections import Counter
+from datetime import timedelta
+
+import attrs
+import pytest
+
+from acme_manager.agent.files.layout import EVIDENCE_FILE_PREFIX
+from acme_manager.agent.run import INCOMPLETE, OK
+from acme_manager.agent.subcommands import AgentSubcommands
+from acme_manager.agent.verification import probe, services, verifier
+from acme_manager.agent.verification.listeners import LocalServiceId, TcpListener
+from acme_manager.tls_probe.leaf import LeafCertificate
+from acme_manager.tls_probe.starttls import ProbeInconclusive, TlsHandshakeRefused, TlsUnavailable
+from tests.unit.agent.world import Host, host
+from tests.unit.domain.discovery.samples import make_certificate
+
+__all__ = ["host"]
+
+NAME = "ca/www.example.com"
+WWW = {"domain": "www.example.com", "issuer": "ca"}
+WEB = ("127.0.0.1", 443)
+TURN = ("127.0.0.1", 5349)
+TIMEOUT = TlsUnavailable("no answer within 5 s")
+
+
+@attrs.define
+class Machine:
+    """A host whose addresses have one answer for each process. A random process gets each connection."""
+
+    host: Host
+    answers: dict[tuple[str, int], list[LeafCertificate | Exception]] = attrs.field(factory=dict)
+    rng: random.Random = attrs.field(factory=lambda: random.Random(0))
+
+    @property
+    def installed(self) -> LeafCertificate:
+        return LeafCertificate.from_pem_chain(self.host.text(f"{NAME}.crt"))
+
+    def list_listeners(self) -> list[TcpListener]:
+        listeners = []
+        for (address, port), answers in self.answers.items():
+            shared_by = ("daemon (PID 7)", "daemon (PID 8)") if len(answers) > 1 else ()
+            service = LocalServiceId(session=port)
+            listeners.append(TcpListener(service, "daemon", address, port, frozenset(), None, shared_by, len(answers)))
+        return listeners
+
+    async def handshake(self, target, *_) -> LeafCertificate:
+        answer = self.rng.choice(self.answers[target.host, target.port])
+        if isinstance(answer, Exception):
+            raise answer
+        return answer
+
+    async def start_services(self, **common) -> None:
+        """Start two services while an agent watches. Only this agent sees the second service open the files."""
+        self.host.configure(WWW, **common)
+        runner = self.host.runner()
+        await runner.plan_and_apply()
+        self.answers = {WEB: [self.installed], TURN: [self.installed]}
+        turn = self.list_listeners()[-1]
+        runner.verifier.prober = services.LocalServiceProber(
+            protocols={(turn.service, turn.endpoint): (frozenset(), "")}
+        )
+        runner.verifier.prober.record_file_read(turn.service, NAME)
+        await runner.plan_and_apply()
+
+    async def renew_and_reload_web(self) -> None:
+        self.host.server.renew_by_itself(NAME)
+        await self.host.run()
+        self.answers[WEB] = [self.installed]
+
+    async def verify(self, minutes_later: int = 0) -> str:
+        self.host.clock.at += timedelta(minutes=minutes_later)
+        await self.host.run()
+        reported = self.host.server.reports[-1]["certificates"][0]
+        if "served" in reported:
+            return "deployed" if reported["served"].get("ok") else "failure"
+        return "unverifiable" if "unseen" in reported else "not seen"
+
+
+@pytest.fixture
+def machine(host: Host, monkeypatch: pytest.MonkeyPatch) -> Machine:
+    machine = Machine(host)
+    monkeypatch.setattr(services, "find_tcp_listeners", machine.list_listeners)
+    monkeypatch.setattr(services, "fetch_served_certificate", machine.handshake)
+    monkeypatch.setattr(probe, "fetch_served_certificate", machine.handshake)
+    monkeypatch.setattr(verifier, "RELOAD_WAIT_SECONDS", 0)
+    return machine
+
+
+async def test_failure_on_an_uncommon_port_ends_only_with_a_good_answer(machine: Machine, monkeypatch) -> None:
+    await machine.start_services()
+    await machine.renew_and_reload_web()
+    assert await machine.verify() == "failure"
+    assert await AgentSubcommands(runner=machine.host.runner()).run("status", ()) == INCOMPLETE
+    del machine.answers[TURN]  # a reboot
+    assert await machine.verify() == "failure"
+    machine.answers[TURN] = [TIMEOUT]
+    assert await machine.verify(minutes_later=600) == "failure"
+    with monkeypatch.context() as broken:
+        broken.setattr(services, "find_tcp_listeners", None)
+        assert await machine.verify() == "failure"
+    machine.answers[TURN] = [machine.installed]
+    assert await machine.verify() == "deployed"
+
+
+async def test_stopped_service_no_longer_counts_but_is_verified_when_it_returns(machine: Machine) -> None:
+    await machine.start_services()
+    await machine.renew_and_reload_web()
+    outdated = machine.answers.pop(TURN)
+    assert [await machine.verify(), await machine.verify(minutes_later=11)] == ["failure", "deployed"]
+    machine.answers[TURN] = outdated
+    assert await machine.verify() == "failure"
+    machine.answers[TURN] = [TlsHandshakeRefused("TLS handshake failed: TLSV1_UNRECOGNIZED_NAME")]
+    assert await machine.verify() == "deployed"
+
+
+async def test_silent_service_is_not_verified_and_alerts_only_after_the_time_for_a_restart(machine: Machine) -> None:
+    await machine.start_services()
+    machine.answers[TURN] = [TIMEOUT]
+    assert [await machine.verify(), await machine.verify(minutes_later=11)] == ["not seen", "unverifiable"]
+
+
+async def test_name_that_gets_the_certificate_of_another_site_stays_a_failure(machine: Machine) -> None:
+    await machine.start_services()
+    machine.answers = {WEB: [LeafCertificate.from_certificate(make_certificate("blog", "blog"))]}
+    assert [await machine.verify(), await machine.verify(minutes_later=60)] == ["failure", "failure"]
+
+
+async def test_each_address_of_a_service_is_verified(machine: Machine) -> None:
+    await machine.start_services()
+    machine.answers["::1", 443] = [machine.installed]
+    await machine.renew_and_reload_web()
+    machine.answers[TURN] = [machine.installed]
+    assert await machine.verify() == "failure"
+
+
+@pytest.mark.parametrize("with_check", [False, True])
+async def test_one_outdated_process_of_two_is_always_a_failure(machine: Machine, with_check: bool) -> None:
+    await machine.start_services()
+    if with_check:
+        machine.host.configure({**WWW, "check": "127.0.0.1:443"}, look=False)
+    outdated = machine.installed
+    await machine.renew_and_reload_web()
+    machine.answers = {WEB: [machine.installed, outdated], TURN: [machine.installed]}
+    assert Counter([await machine.verify() for _ in range(8)]) == {"failure": 8}
+    assert with_check or "PID 8" in machine.host.server.reports[-1]["certificates"][0]["served"]["why"]
+    machine.answers[WEB] = [ProbeInconclusive("421 too many connections")]
+    assert await machine.verify() == "failure"
+    machine.answers[WEB] = [machine.installed]
+    assert await machine.verify() == "deployed"
+
+
+async def test_revocation_needs_every_known_service_to_serve_the_new_certificate(machine: Machine) -> None:
+    await machine.start_services(revoke_on_update=True)
+    outdated = machine.installed
+    machine.host.configure({**WWW, "san": "api.example.com"}, revoke_on_update=True)
+    await machine.verify()
+    web = {WEB: [machine.installed]}
+    for answers in (web | {TURN: [outdated]}, web, web | {TURN: [TIMEOUT]}, web | {TURN: [RuntimeError()]}, {}):
+        machine.answers = answers
+        await machine.verify(minutes_later=60)
+        assert machine.host.server.revoked == []
+    machine.answers = web | {TURN: [machine.installed]}
+    await machine.verify()
+    assert machine.host.server.revoked == ["www.example.com"]
+
+
+async def test_certificate_of_a_known_service_is_not_deleted(machine: Machine) -> None:
+    await machine.start_services()
+    other = {"domain": "other.test", "issuer": "ca"}
+    machine.host.configure(WWW, other)
+    await machine.host.run()
+    machine.host.configure(other)
+    for answer in (machine.installed, TIMEOUT):
+        machine.answers = {TURN: [answer]}
+        assert "still serve" in str((await machine.host.run()).problems)
+        assert NAME in machine.host.server.stored
+
+
+async def test_damaged_file_is_replaced_by_a_run_but_not_by_status(machine: Machine) -> None:
+    await machine.start_services()
+    (file,) = machine.host.certificates.glob(f"{EVIDENCE_FILE_PREFIX}*")
+    file.write_text("[")
+    assert await AgentSubcommands(runner=machine.host.runner()).run("status", ()) == OK
+    assert file.read_text() == "["
+    assert await machine.verify() == "deployed"
+    assert "127.0.0.1:443" in file.read_text()
