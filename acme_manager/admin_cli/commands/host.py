@@ -21,6 +21,7 @@ from acme_manager.admin_cli.confirmation import (
 from acme_manager.admin_cli.errors import ApiError, CliError, InvalidInput
 from acme_manager.admin_cli.options import combine_options, limit_option, reason_option, search_argument
 from acme_manager.admin_cli.output import (
+    Colored,
     Columns,
     color_by_severity,
     confirm,
@@ -39,7 +40,7 @@ from acme_manager.admin_cli.text import (
 )
 
 
-def _format_status(host: JsonObject) -> str:
+def _format_status(host: JsonObject) -> Colored:
     is_disconnected = host.get("disconnected_at") and host["status"] != "offline"  # older servers lack the field
     return color_by_severity("disconnected" if is_disconnected else host["status"], host["severity"])
 

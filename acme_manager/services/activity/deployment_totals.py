@@ -16,6 +16,7 @@ class CountedDeployment(msgspec.Struct, frozen=True, kw_only=True, gc=False):
 
     host: str
     status: HostDeploymentStatus
+    is_unknown: bool = False  # offline, without a failed verification
     is_outdated: bool = False  # has an old certificate installed
     is_not_served: bool = False  # was checked, and does not serve what it should
     is_never_delivered: bool = False  # a destination whose first delivery has failed
@@ -36,6 +37,8 @@ def _place_by_status(deployment: CountedDeployment) -> Mapping[HostDeploymentSta
 
 def _place_by_problem(deployment: CountedDeployment) -> Mapping[str, object]:
     places = dict[str, object]()
+    if deployment.is_unknown:
+        places["unknown"] = deployment.host
     if deployment.is_outdated:
         places["outdated"] = deployment.host
     if deployment.is_not_served:
@@ -67,15 +70,21 @@ class DeploymentTotals:
             self._by_problem.replace(old, deployment)
 
     @property
+    def _is_unreported(self) -> bool:
+        return len(self._by_problem.get("unknown")) == len(self._deployments)
+
+    @property
     def hosts_by_status(self) -> Mapping[HostDeploymentStatus, Sequence[str]]:
-        """The sorted host names of each status that occurs, the worst status first."""
+        """The sorted host names of each status that occurs, the worst status first; empty if no host still reports."""
+        if self._is_unreported:
+            return {}
         names = self._by_status.sort_keys
         return {status: names[status] for status in HostDeploymentStatus if status in names}
 
     @property
     def counts(self) -> HostDeploymentCounts | None:
-        """How many hosts are not up to date; None if no host reports the certificate."""
-        if not self._deployments:
+        """How many hosts are not up to date; None if no host still reports the certificate."""
+        if self._is_unreported:
             return None
         return HostDeploymentCounts(
             outdated=len(self._by_problem.get("outdated")), not_served=len(self._by_problem.get("not served"))

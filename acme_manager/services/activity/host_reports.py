@@ -344,7 +344,7 @@ class HostReportRegistry:
     ) -> CountedDeployment:
         """Return a host's contribution to a certificate's totals."""
         if self.is_offline(host, (installed,)) and not self.is_not_served(installed, certificate):
-            return CountedDeployment(host=host.report.host, status=HostDeploymentStatus.UNSEEN)
+            return CountedDeployment(host=host.report.host, status=HostDeploymentStatus.UNSEEN, is_unknown=True)
         status = self.deployment_state(host, installed, certificate)
         is_outdated = self.is_outdated(installed, certificate)
         for serial in _list_old_serials(installed, certificate):

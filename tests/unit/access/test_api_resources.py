@@ -205,7 +205,7 @@ async def test_host_is_enrolled_listed_and_removed(tmp_path):
         assert await admin.get("/hosts?owner=blog") == []
         assert (await admin.get("/hosts/upgrade"))["outdated_hosts"] == 1
 
-        await admin.send("DELETE", "/hosts/shop/web-2", status=400)  # it still reports
+        await Caller(scene, Principal.PLAIN_TOKEN).send("DELETE", "/hosts/shop/web-2", status=400)  # it still reports
         await Caller(scene, Principal.PLAIN_TOKEN).send("DELETE", "/hosts/shop/web-2?revoke_tokens=true", status=403)
         await admin.send("DELETE", "/hosts/shop/web-2?revoke_tokens=true", status=204)
         await admin.get("/hosts/shop/web-2", 404)

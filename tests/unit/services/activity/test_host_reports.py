@@ -298,7 +298,7 @@ def test_another_sender_cannot_mask_a_stopped_agent(shelf: Shelf) -> None:
     assert shelf.reports.online_host_counts() == {"alice": 1}
     newer = replace(NEW, fingerprint="newer")
     assert shelf.reports.count_outdated_hosts(newer) == HostDeploymentCounts(outdated=1, not_served=0)
-    assert shelf.reports.count_outdated_hosts(replace(newer, domain="b.example")) == HostDeploymentCounts(0, 0)
+    assert shelf.reports.count_outdated_hosts(replace(newer, domain="b.example")) is None
 
 
 def test_a_report_that_an_earlier_release_has_stored_is_read(shelf: Shelf) -> None:
