@@ -343,12 +343,14 @@ class HostReportRegistry:
         self, host: HostReport, installed: InstalledCertificate, certificate: Certificate
     ) -> CountedDeployment:
         """Return a host's contribution to a certificate's totals."""
-        if self.is_offline(host, (installed,)) and not self.is_not_served(installed, certificate):
+        for serial in _list_old_serials(installed, certificate):
+            self._hosts_by_old_serial.setdefault(serial, set()).add(host.key)
+        if self.is_offline(host, (installed,)) and not (
+            self.is_not_served(installed, certificate) or self.has_revoked_version(installed, certificate)
+        ):
             return CountedDeployment(host=host.report.host, status=HostDeploymentStatus.UNSEEN, is_unknown=True)
         status = self.deployment_state(host, installed, certificate)
         is_outdated = self.is_outdated(installed, certificate)
-        for serial in _list_old_serials(installed, certificate):
-            self._hosts_by_old_serial.setdefault(serial, set()).add(host.key)
         return CountedDeployment(
             host=host.report.host,
             status=status,

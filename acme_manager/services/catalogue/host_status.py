@@ -112,11 +112,11 @@ class HostStatus(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def failed_verifications(self) -> Sequence[HostDeployment]:
-        """The problems that a probe has shown. These problems outlast the agent, because services keep running."""
+        """The failed probes and revoked versions. These problems outlast the agent, because services keep running."""
         return [
             deployment
             for deployment in self.problem_deployments
-            if deployment.installed.served is not None and not deployment.installed.served.ok
+            if deployment.revoked or (deployment.installed.served is not None and not deployment.installed.served.ok)
         ]
 
     @property
