@@ -117,11 +117,13 @@ def iter_obstacle_reasons(
     cycle: CertificateRenewalCycle, obstacles: Iterable[RenewalObstacle], unix_now: float
 ) -> Iterator[HealthReason]:
     """Yield a reason for each obstacle that lets the certificate or a successor expire within the forecast horizon."""
+    if cycle.expires <= unix_now:  # an obstacle may have begun after the expiry, and is then not its cause
+        return
     for obstacle in obstacles:
         expiry = cycle.predict_expiry(obstacle.works_until, unix_now)
         if obstacle.limits_validity and obstacle.works_until < unix_now + FORECAST_HORIZON_SECONDS:
             expiry = min(expiry, obstacle.works_until)
-        if unix_now < expiry < NEVER:  # an obstacle may have begun after a past expiry, and is then not its cause
+        if expiry < NEVER:
             yield replace(obstacle.reason, outage_at=datetime.fromtimestamp(expiry, UTC))
 
 

@@ -148,10 +148,11 @@ async def _list_system_alerts(
     if not audience.is_admin:
         return alerts
     own_keys = {alert.key for alert in node_local_alerts(context)}
-    published = collector.node_alerts.merge_alerts(include_own=audience.is_receiver)
     if audience.is_receiver:
+        published = collector.node_alerts.list_alerts_of_all_nodes()
         excluded_keys = {*_LEADERLESS_ALERT_KEYS, PLAIN_HTTP_ALERT_KEY, *own_keys}
         return [*(alert for alert in alerts if alert.until is None and alert.key not in excluded_keys), *published]
+    published = collector.node_alerts.list_lasting_alerts_of_other_nodes()
     return [*alerts, *(alert for alert in published if alert.key not in own_keys)]
 
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 
 import msgspec
 import structlog
@@ -15,6 +15,8 @@ from acme_manager.services.state.tables import NodeAttribute
 
 _log = structlog.get_logger(__name__)
 
+_MIN_LASTING_SECONDS = 60.0  # a published alert is up to 30 seconds old, and a restart causes short-lived alerts
+
 
 class NodeAlertExchange:
     """Publishes this node's own alerts, and reads those of all nodes."""
@@ -22,27 +24,41 @@ class NodeAlertExchange:
     def __init__(self, ring: ClusterPort) -> None:
         self._name = ring.name
         self._attribute = NodeAttribute(ring, "troubles")
+        self._first_seen: dict[str, float] = {}  # monotonic time, by the key of another node's alert
+        self._lasting_keys = set[str]()
 
-    def publish(self, alerts: Sequence[Alert]) -> None:
-        """Publish this node's alerts."""
+    def exchange(self, alerts: Sequence[Alert], now: float) -> None:
+        """Publish this node's alerts, and note how long those of other nodes have lasted. Call this periodically."""
         if alerts or self._attribute.value_of_node(self._name) is not None:
             self._attribute.publish(msgspec.json.encode(alerts))
+        others = _merge_alerts(self._attribute.values_of_other_nodes())
+        self._first_seen = {alert.key: self._first_seen.get(alert.key, now) for alert in others}
+        self._lasting_keys = {key for key, seen in self._first_seen.items() if now - seen >= _MIN_LASTING_SECONDS}
 
     def list_all_keys(self) -> set[str]:
         """Return the keys of all published alerts, including those of nodes that are down."""
         values = self._attribute.values_by_node(alive_only=False).values()
         return {alert.key for value in values for alert in _decode_alerts(value)}
 
-    def merge_alerts(self, *, include_own: bool) -> Iterator[Alert]:
-        """Yield one alert for each key that a running node has published. The title names the nodes."""
-        values = self._attribute.values_by_node() if include_own else self._attribute.values_of_other_nodes()
-        by_key = defaultdict[str, dict[str, Alert]](dict)
-        for name, value in values.items():
-            for alert in _decode_alerts(value):
-                by_key[alert.key][name] = alert
-        for by_node in by_key.values():
-            first = next(iter(by_node.values()))
-            yield replace(first, title=f"{first.title} ({', '.join(sorted(by_node))})")
+    def list_alerts_of_all_nodes(self) -> list[Alert]:
+        """Return the alerts of all running nodes, for notifications, which have their own delay."""
+        return list(_merge_alerts(self._attribute.values_by_node()))
+
+    def list_lasting_alerts_of_other_nodes(self) -> list[Alert]:
+        """Return the alerts that other running nodes have had for a minute."""
+        alerts = _merge_alerts(self._attribute.values_of_other_nodes())
+        return [alert for alert in alerts if alert.key in self._lasting_keys]
+
+
+def _merge_alerts(values_by_node: Mapping[str, bytes]) -> Iterator[Alert]:
+    """Yield one alert for each key, with the names of the nodes in its title."""
+    by_key = defaultdict[str, dict[str, Alert]](dict)
+    for name, value in values_by_node.items():
+        for alert in _decode_alerts(value):
+            by_key[alert.key][name] = alert
+    for by_node in by_key.values():
+        first = next(iter(by_node.values()))
+        yield replace(first, title=f"{first.title} ({', '.join(sorted(by_node))})")
 
 
 def _decode_alerts(value: bytes) -> list[Alert]:

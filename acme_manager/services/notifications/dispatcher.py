@@ -111,7 +111,7 @@ class NotificationDispatcher:
             self._addresses_refreshed_at = trio.current_time()
             self._refreshed_names = names
             await self.notifier.refresh_receiver_addresses()
-        self.alerts.node_alerts.publish(node_local_alerts(self.context))
+        self.alerts.node_alerts.exchange(node_local_alerts(self.context), trio.current_time())
         if self.context.cluster.is_leader():
             if self.deps.state.loaded.is_set():
                 await self._dispatch_as_leader(has_all_receivers=has_all_receivers)

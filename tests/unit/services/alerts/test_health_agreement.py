@@ -28,6 +28,7 @@ from tests.unit.api.served import serving
 from tests.unit.api.world import ADMIN, Api, open_api
 from tests.unit.domain.discovery.samples import make_certificate
 from tests.unit.services.discovery.reports import build_report
+from tests.unit.services.notifications.scene import Ring
 from tests.unit.services.world import MovableClock
 from tests.unit.web.browser import Browser, administrator
 from tests.unit.web.overview.public_read import enable_public_read
@@ -351,6 +352,18 @@ async def test_notified_token_expiry_is_listed_for_those_who_may_know_the_token(
             assert [alert["title"] for alert in await fleet.read("/api/v1/alerts", headers)] == [notified.title]
         for headers in (fleet.api.token(Scope.READ), fleet.api.token(username="bob")):
             assert await fleet.read("/api/v1/alerts", headers) == []
+
+
+async def test_notified_alert_of_another_node_is_listed_once_it_lasts() -> None:
+    ring = Ring()
+    ring.others = ("other",)
+    async with open_api(cluster=ring) as api:
+        fleet = Fleet(api, MovableClock(), [])
+        ring.put("member/other/troubles", b'[{"key": "restart", "tone": "warn", "title": "Restart needed"}]')
+        (notified,) = await fleet.list_notified()
+        for now, titles in ((0, []), (30, []), (60, [notified.title])):
+            api.services.alerts.collector.node_alerts.exchange([], now)
+            assert [alert["title"] for alert in await fleet.read("/api/v1/alerts")] == titles
 
 
 async def test_rate_limit_puts_every_late_certificate_at_risk_and_is_notified() -> None:
