@@ -39,6 +39,12 @@ def build_agent_streams(
     )
     open_streams.set_function(lambda: streams.open_count)
     deps.tasks.on_every_node.add_loops(streams.monitor_node_forever, streams.presence.publish_forever)
-    detector = DisconnectDetector(ring=deps.ring, presence=streams.presence, reports=activity.reports, clock=deps.clock)
+    detector = DisconnectDetector(
+        ring=deps.ring,
+        presence=streams.presence,
+        reports=activity.reports,
+        records=activity.host_records,
+        clock=deps.clock,
+    )
     deps.tasks.on_leader.add_loops(detector.check_forever)
     return streams

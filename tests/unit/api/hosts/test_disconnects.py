@@ -20,7 +20,11 @@ def run_detector(node):
     deps = node.api.world.base
     presence = services.agent_streams.presence
     detector = DisconnectDetector(
-        ring=deps.ring, presence=presence, reports=services.activity.reports, clock=deps.clock
+        ring=deps.ring,
+        presence=presence,
+        reports=services.activity.reports,
+        records=services.activity.host_records,
+        clock=deps.clock,
     )
     return run_in_background(detector.check_forever)
 
