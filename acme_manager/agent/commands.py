@@ -24,7 +24,7 @@ import structlog
 import trio
 
 from acme_manager.sandbox.program import describe_why_not_executable
-from acme_manager.util.files import build_program_search_path
+from acme_manager.util.files import build_program_search_path, create_memory_file
 
 _log = structlog.get_logger(__name__)
 
@@ -233,7 +233,7 @@ def _open_output_capture_file() -> IO[bytes]:
             os.posix_fallocate(space_check.fileno(), 0, _MIN_OUTPUT_SPACE_BYTES)
         return tempfile.TemporaryFile()
     except OSError:
-        return os.fdopen(os.memfd_create("output"), "w+b")
+        return os.fdopen(create_memory_file("output"), "w+b")
 
 
 async def _terminate_process_group(process: trio.Process) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ctypes
 import errno
 import grp
 import os
@@ -22,6 +23,7 @@ from acme_manager.service_manager import is_in_container
 DISK_FULL_ERRNOS = frozenset({errno.ENOSPC, errno.EDQUOT})
 _MAX_VALUE_FILE_BYTES = 65536  # for a file that holds a single value
 _MAX_TEMP_PREFIX_CHARS = 50  # of a file's name that are used in the name of its temporary file
+_MFD_CLOEXEC = 1
 _FILE_DESCRIPTOR_PATH = re.compile(r"/dev/(stdout|stderr|fd/\d+)|/proc/\w+/(task/\d+/)?fd/\d+")
 
 PrivilegeContextFactory = Callable[[], AbstractContextManager[None]]
@@ -125,6 +127,18 @@ def write_text_atomically(path: Path, text: str) -> None:
         file.write(text.encode())
 
 
+def create_memory_file(name: str) -> int:
+    """Create a file in memory, and return its descriptor, which child processes don't inherit. Raises OSError.
+
+    This calls the C library, because portable builds of Python, such as conda-forge's, lack `os.memfd_create`.
+    """
+    descriptor: int = ctypes.CDLL(None, use_errno=True).memfd_create(name.encode(), _MFD_CLOEXEC)
+    if descriptor < 0:
+        error_number = ctypes.get_errno()
+        raise OSError(error_number, os.strerror(error_number))
+    return descriptor
+
+
 class MemoryFiles:
     """Files in memory, for libraries and programs that accept secrets only from files.
 
@@ -137,7 +151,7 @@ class MemoryFiles:
 
     def create_file(self, content: bytes) -> str:
         """Create a file that exists until the block ends, and return its path."""
-        descriptor = os.memfd_create("acme-manager")
+        descriptor = create_memory_file("acme-manager")
         self.descriptors.append(descriptor)
         with os.fdopen(descriptor, "wb", closefd=False) as file:
             file.write(content)

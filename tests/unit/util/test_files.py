@@ -19,6 +19,7 @@ from acme_manager.domain.certificates.keys import KeyType, generate_private_key,
 from acme_manager.issuance.account_store import LocalAccountFiles
 from acme_manager.services.backup.encryption import parse_private_keys
 from acme_manager.util.files import (
+    MemoryFiles,
     describe_read_error,
     get_user_name,
     open_for_atomic_replace,
@@ -149,3 +150,12 @@ def test_read_errors_do_not_quote_the_value(tmp_path: Path) -> None:
         read_single_value_file(tmp_path / "secret")
     with pytest.raises(ValueError, match=r"^No such file or directory$"):
         read_single_value_file(tmp_path / "gone")
+
+
+def test_memory_files_work_on_a_python_without_memfd_create(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.delattr(os, "memfd_create", raising=False)
+    with MemoryFiles() as memory_files:
+        path = Path(memory_files.create_file(b"secret"))
+        assert path.read_bytes() == b"secret"
+        assert str(path.readlink()).startswith("/memfd:")
+        assert not os.get_inheritable(memory_files.descriptors[0])
