@@ -5,7 +5,7 @@ that can't be cancelled, and some of its plugins load system libraries. None of 
 cluster.
 
 Standard input is the JSON request from `send_via_apprise`. Standard output is the JSON report of
-`AppriseDeliveryTracker`.
+`AppriseDeliveryTracker`. The request from `is_usable_apprise_url` sends nothing, and is answered with a boolean.
 
 Notifications contain untrusted names, and some services interpret plain text as markup. The text is therefore escaped,
 so that nothing in it becomes a link, a mention or formatting.
@@ -56,6 +56,8 @@ _MESSAGE_REJECTED_STATUSES = frozenset({400, 413, 414, 415, 422})  # caused by t
 _SMTP_AUTHENTICATION_CODES = frozenset({530, 534, 535})
 _REDIRECT_ADVICE = "The service responded with a redirect. If it requires TLS, use the URL scheme that ends in s."
 _NOT_ACCEPTED_REASON = "The service did not accept the notification."
+_EMAIL_ADDRESS = re.compile(r"""[^\s,;:<>"']+(?:'[^\s,;:<>"'@]*)*@[^\s,;<>"']+""")
+_APOSTROPHE_PLACEHOLDER = "{apostrophe}"  # valid in an address for Apprise
 _NO_CURRENT_TARGET = object()
 _SKIPPED_REASON = "Skipped, because the service was too slow for the earlier recipients."
 
@@ -136,7 +138,7 @@ class AppriseDeliveryTracker(logging.Handler):
             self.record_failure("This is not a valid address.", name=dropped_target[1], permanent=True)
         elif response_body and current_failure:
             current_failure["why"] += f" {response_body[1]}"
-        elif record.levelno >= logging.WARNING and not text.startswith(("Unparseable", "Unsupported")):  # see `main`
+        elif record.levelno >= logging.WARNING and not text.startswith(("Unparseable", "Unsupported")):  # has the URL
             status_match = _LOGGED_HTTP_STATUS.search(text)
             status = int(status_match[1]) if status_match else 0
             if self._restricted:
@@ -263,18 +265,42 @@ class _SmtpsClient(_SmtpClient, smtplib.SMTP_SSL):
     pass
 
 
-def configure_email_service(
-    service: Any, tracker: AppriseDeliveryTracker, recipients: str, helo_name: str, *, is_retry: bool
-) -> None:
-    """Add the URL's recipients to an email service, and make Apprise use this module's SMTP clients.
+def _patch_email_address_parser() -> None:
+    """Make Apprise keep an apostrophe in any address. It would read o'neil@example.com as neil@example.com."""
+    email_plugin: Any = import_module("apprise.plugins.email.base")
+    parse_address = email_plugin.is_email
+
+    def parse_address_with_apostrophes(text: str | None) -> dict[str, str]:
+        masked_text = _EMAIL_ADDRESS.sub(lambda match: match[0].replace("'", _APOSTROPHE_PLACEHOLDER), text or "")
+        parts = parse_address(masked_text) or {}
+        return {name: value.replace(_APOSTROPHE_PLACEHOLDER, "'") for name, value in parts.items()}
+
+    email_plugin.is_email = parse_address_with_apostrophes
+
+
+def correct_email_recipients(service: Any, tracker: AppriseDeliveryTracker, url: str) -> None:
+    """Restore the recipients whose domain Apprise has refused or shortened, such as `intranet` or `example.lan2`."""
+    options = parse_qsl(url.partition("?")[2].replace("+", "%2B"))  # Apprise doesn't read + as a space either
+    recipients = ",".join(value for name, value in options if name == "to")
+    addresses = dict.fromkeys(address.rstrip(".") for address in _EMAIL_ADDRESS.findall(recipients))
+    accepted_addresses = {address for _, address in service.targets}
+    missing_addresses = [address for address in addresses if address not in accepted_addresses]
+    service.targets = [
+        (name, address)
+        for name, address in service.targets
+        if address in addresses or not any(missing.startswith(address) for missing in missing_addresses)
+    ]
+    for address in missing_addresses:
+        service.targets.append((False, address))
+        tracker.failed.pop(address, None)
+
+
+def configure_email_service(service: Any, tracker: AppriseDeliveryTracker, helo_name: str, *, is_retry: bool) -> None:
+    """Make an email service use this module's SMTP clients.
 
     A retry omits the CC and BCC recipients, who already have the email.
     """
-    accepted_addresses = {address for _, address in service.targets}
-    for address in re.findall(r"""[^\s,;<>"]+@[^\s,;<>"]+""", recipients):
-        if address not in accepted_addresses:  # Apprise requires a dot in the domain, but the server decides
-            service.targets.append((False, address))
-            tracker.failed.pop(address, None)
+    service.smtp_host = service.smtp_host.strip("[]")  # Apprise keeps the brackets of an IPv6 address
     service.headers.setdefault("Auto-Submitted", "auto-generated")  # RFC 3834: suppresses automatic replies
     if is_retry:
         service.cc, service.bcc = set(), set()
@@ -325,8 +351,7 @@ def configure_apprise_service(service: Any, request: dict[str, Any], tracker: Ap
         if option not in options:
             setattr(service, attribute, SERVICE_TIMEOUT_SECONDS)
     if service.service_name == "E-Mail":
-        recipients = ",".join(value for name, value in parse_qsl(options) if name == "to")
-        configure_email_service(service, tracker, recipients, request["greeting"], is_retry=bool(request["only"]))
+        configure_email_service(service, tracker, request["greeting"], is_retry=bool(request["only"]))
     elif service.password and service.schema in _to_scheme_set(service.protocol) - _to_scheme_set(
         service.secure_protocol
     ):
@@ -396,23 +421,38 @@ def _is_url_allowed(url: str) -> bool:
     return bool(parsed) and parsed["schema"] in ALLOWED_SCHEMES and are_options_allowed(filter(None, parsed["qsd"]))
 
 
-def main() -> None:
-    """Read the request from standard input, send the notification, and print the report."""
-    socket.create_connection = with_quick_first_attempt(socket.create_connection)  # for SMTP
-    request = json.load(sys.stdin)
-    restricted = request["restricted"]
-    _patch_http_libraries(follow_redirects=not restricted)
+def create_service(url: str, tracker: AppriseDeliveryTracker, *, restricted: bool) -> Any:
+    """Return Apprise's service for a URL, or None if the URL is invalid. The tracker records invalid recipients."""
     import apprise  # noqa: PLC0415 takes long
 
-    tracker = AppriseDeliveryTracker(request["only"], request["but"], restricted=restricted)
     log = logging.getLogger("apprise")
     log.addHandler(tracker)
     log.setLevel(logging.DEBUG)
     log.propagate = False
+    _patch_email_address_parser()
+    if restricted and not _is_url_allowed(url):
+        return None
     asset = apprise.AppriseAsset(app_id="ACME Manager", app_desc="ACME Manager", app_url="")
-    service = None
-    if not restricted or _is_url_allowed(request["url"]):
-        service = apprise.Apprise.instantiate(request["url"], asset=asset)
+    service = apprise.Apprise.instantiate(url, asset=asset)
+    if service is not None and service.service_name == "E-Mail":
+        correct_email_recipients(service, tracker, url)
+    return service
+
+
+def is_url_usable(url: str) -> bool:
+    """Return whether Apprise accepts a restricted URL and all its recipients."""
+    tracker = AppriseDeliveryTracker("", [], restricted=True)
+    service = create_service(url, tracker, restricted=True)
+    return service is not None and not any(failure["refused"] for failure in tracker.failed.values())
+
+
+def send_notification(request: dict[str, Any]) -> dict[str, Any]:
+    """Send the notification of a request, and return the delivery report."""
+    socket.create_connection = with_quick_first_attempt(socket.create_connection)  # for SMTP
+    restricted = request["restricted"]
+    _patch_http_libraries(follow_redirects=not restricted)
+    tracker = AppriseDeliveryTracker(request["only"], request["but"], restricted=restricted)
+    service = create_service(request["url"], tracker, restricted=restricted)
     accepted = False
     if service is None and restricted:
         tracker.failed.clear()
@@ -429,7 +469,14 @@ def main() -> None:
         if service.body_maxlen <= _SHORT_MESSAGE_LENGTH:
             text = text[: _MAX_SHORT_MESSAGE_PARTS * service.body_maxlen - len(title) - _MAX_SHORT_MESSAGE_PARTS]
         accepted = service.notify(body=text, title=title, notify_type=request["type"], body_format=body_format)
-    print(json.dumps(tracker.build_delivery_report(accepted=accepted)))  # noqa: T201
+    return tracker.build_delivery_report(accepted=accepted)
+
+
+def main() -> None:
+    """Read the request from standard input, and print its result."""
+    request = json.load(sys.stdin)
+    result = is_url_usable(request["check_url"]) if "check_url" in request else send_notification(request)
+    print(json.dumps(result))  # noqa: T201
 
 
 if __name__ == "__main__":

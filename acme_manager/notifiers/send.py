@@ -12,6 +12,7 @@ import sys
 from collections.abc import Iterable, Mapping
 from datetime import datetime
 from pathlib import Path
+from subprocess import CompletedProcess
 from urllib.parse import unquote, urlsplit
 
 import httpx
@@ -24,7 +25,7 @@ from acme_manager.domain.alerts.severity import Severity
 from acme_manager.domain.notifications.schedule import Notification
 from acme_manager.domain.text.encoding import decode_base64_or_empty
 from acme_manager.domain.times import format_rfc3339
-from acme_manager.errors import AcmeManagerError
+from acme_manager.errors import AcmeManagerError, Unavailable
 from acme_manager.net.errors import describe_error_with_system_trust_advice, iter_error_chain
 from acme_manager.net.pool import ProxyAwareHttpTransport
 from acme_manager.net.proxy_transport import record_proxy_rejection_from_output, strip_rejected_proxy_password
@@ -133,14 +134,7 @@ async def send_via_apprise(
     if restricted:
         child_environ = {**child_environ, "NETRC": os.devnull}  # else requests sends the passwords in ~/.netrc
     with trio.move_on_after(_APPRISE_TIMEOUT_SECONDS) as timeout_scope:
-        process = await trio.run_process(
-            [sys.executable, "-P", str(_APPRISE_PROGRAM)],
-            stdin=json.dumps(request).encode(),
-            capture_stdout=True,
-            capture_stderr=True,
-            check=False,
-            env=child_environ,
-        )
+        process = await _run_apprise_program(request, child_environ)
     if timeout_scope.cancelled_caught:
         raise NotificationFailed(
             f"the notification service did not respond within {_APPRISE_TIMEOUT_SECONDS:g} s"
@@ -170,6 +164,29 @@ async def send_via_apprise(
         unsure = any(failure.unsure for failure in failed.values())
         raise NotificationFailed(format_delivery_failures(failed.values()), refused=refused, unsure=unsure)
     return replace(report, failed=failed, in_clear=report.in_clear and "mode=insecure" not in url)
+
+
+async def is_usable_apprise_url(url: str) -> bool:
+    """Return whether Apprise accepts a restricted URL and all its recipients. Sends nothing. Raises Unavailable."""
+    with trio.move_on_after(_APPRISE_TIMEOUT_SECONDS):
+        process = await _run_apprise_program({"check_url": normalize_apprise_url(url)}, {})
+        if not process.returncode:
+            return msgspec.json.decode(process.stdout, type=bool)
+    raise Unavailable(
+        "the receiver's URL can't be checked, because the notification library Apprise failed or timed out: try "
+        "again. If the error persists, check the leader's load and free memory"
+    )
+
+
+async def _run_apprise_program(request: Mapping[str, object], environ: Mapping[str, str]) -> CompletedProcess[bytes]:
+    return await trio.run_process(
+        [sys.executable, "-P", str(_APPRISE_PROGRAM)],
+        stdin=json.dumps(request).encode(),
+        capture_stdout=True,
+        capture_stderr=True,
+        check=False,
+        env=environ,
+    )
 
 
 def normalize_apprise_url(url: str) -> str:

@@ -12,6 +12,7 @@ import re
 from collections.abc import Iterable
 from urllib.parse import parse_qs, unquote, urlsplit
 
+from acme_manager.domain.cluster import formats
 from acme_manager.errors import InvalidRequest
 
 MAX_URL_CHARACTERS = 2000
@@ -35,6 +36,8 @@ ALLOWED_SCHEMES = frozenset(
         *("pover", "twilio", "pagerduty", "opsgenie", "jira", "splunk", "victorops", "signl4", "pagertree"),
     }
 )
+# Options in the URLs that Teams and Google Chat hand out.
+_NATIVE_URL_OPTIONS = frozenset({"tenantid", "environmentid", "environmentname", "key", "threadkey"})
 ALLOWED_OPTIONS = frozenset(
     {
         *("from", "to", "cc", "bcc", "reply", "name", "smtp", "user", "pass", "mode", "auth", "verify"),
@@ -42,11 +45,15 @@ ALLOWED_OPTIONS = frozenset(
         *("channel", "channels", "team", "thread", "topic", "botname", "footer", "image", "silent", "sound"),
         *("action", "priority", "severity", "urgency", "source", "group", "class", "component", "tags"),
         *("format", "overflow"),
+        *_NATIVE_URL_OPTIONS,
     }
 )
 _SLACK_URL = re.compile(r"https://hooks\.slack(-gov)?\.com/(services|workflows|triggers)/", re.IGNORECASE)
 _TEAMS_URL = re.compile(
     r"https://[\w.-]+\.(logic\.azure\.[a-z]+|(power|apps)platform(\.[a-z0-9-]+)+)(:\d+)?/", re.IGNORECASE
+)
+_OTHER_NATIVE_URL = re.compile(
+    r"https://(discord(app)?\.com|chat\.googleapis\.com|webexapis\.com|api\.ciscospark\.com|ntfy\.sh)/", re.IGNORECASE
 )
 _EXPECTED_URLS = {
     ReceiverType.SLACK: "the URL of an incoming webhook, which starts with https://hooks.slack.com/services/",
@@ -87,13 +94,13 @@ def validate_receiver_url(receiver_type: ReceiverType, url: str) -> None:
     guessed_type = guess_receiver_type(url)
     if receiver_type not in {ReceiverType.APPRISE, guessed_type}:
         raise _build_url_error(f"must be {_EXPECTED_URLS[receiver_type]}")
-    if guessed_type is ReceiverType.APPRISE and _get_scheme(url) not in ALLOWED_SCHEMES:
+    is_allowed_service = _get_scheme(url) in ALLOWED_SCHEMES or _OTHER_NATIVE_URL.match(url)
+    if guessed_type is ReceiverType.APPRISE and not is_allowed_service:
         raise _build_url_error(
             f"must start with one of these schemes, followed by ://: {', '.join(sorted(ALLOWED_SCHEMES))}. For an "
             "https:// URL of your own, choose the type webhook. Add any other service to config.yml"
         )
-    options = re.split(r"[&;]", url.partition("?")[2])
-    if not are_options_allowed(unquote(option.partition("=")[0]) for option in options if option):
+    if not are_options_allowed(_list_option_names(url)):
         raise _build_url_error(
             "has an option that only a receiver in config.yml may use. In a password, write ? as %3F and & as %26. "
             f"The allowed options are: {', '.join(sorted(ALLOWED_OPTIONS))}"
@@ -103,6 +110,26 @@ def validate_receiver_url(receiver_type: ReceiverType, url: str) -> None:
 def are_options_allowed(names: Iterable[str]) -> bool:
     """Return True if all of these options of an Apprise URL are allowed."""
     return all(name.lower() in ALLOWED_OPTIONS for name in names)
+
+
+def get_required_data_format(url: str) -> int:
+    """Return the first data format whose nodes accept an allowed Apprise URL in a stored receiver."""
+    if _OTHER_NATIVE_URL.match(url) or not _NATIVE_URL_OPTIONS.isdisjoint(_list_option_names(url)):
+        return formats.NATIVE_RECEIVER_URLS
+    return formats.STORED_RECEIVERS
+
+
+def build_unusable_url_error(url: str) -> InvalidRequest:
+    """Return the error for an allowed URL that Apprise can't send to."""
+    expected = _EXPECTED_URLS.get(guess_receiver_type(url), "a URL in the form that Apprise documents for the service")
+    return _build_url_error(
+        f"can't be used, because a key, the sender or a recipient is missing or invalid. Expected: {expected}"
+    )
+
+
+def _list_option_names(url: str) -> list[str]:
+    options = re.split(r"[&;]", url.partition("?")[2])
+    return [unquote(option.partition("=")[0]).lower() for option in options if option]
 
 
 def _get_scheme(url: str) -> str:

@@ -18,7 +18,13 @@ import structlog
 import trio
 
 from acme_manager.domain.cluster import formats
+from acme_manager.domain.notifications.receiver_urls import (
+    ReceiverType,
+    build_unusable_url_error,
+    get_required_data_format,
+)
 from acme_manager.errors import Conflict, InvalidRequest, NotFound, StorageDenied, Unavailable
+from acme_manager.notifiers.send import normalize_apprise_url
 from acme_manager.services.notifications.stored_receiver import (
     StoredReceiver,
     decode_receiver,
@@ -91,7 +97,7 @@ class ReceiverStore:
     ) -> StoredReceiver:
         """As the leader, store the receiver that a function builds from the current one, or from None.
 
-        Raises InvalidRequest, Conflict, StorageUnavailable, StorageDenied, OutcomeUnknown.
+        Raises InvalidRequest, Conflict, Unavailable.
         """
         if self._deps.ring.get_data_format() < formats.STORED_RECEIVERS:
             raise Conflict(
@@ -106,6 +112,9 @@ class ReceiverStore:
             validate_receiver(receiver)
             if name not in self._receivers and len(self._receivers) >= MAX_RECEIVERS:
                 raise InvalidRequest(f"there are already {MAX_RECEIVERS} receivers: delete one first", "name")
+            has_new_url = stored is None or (stored.type, stored.to) != (receiver.type, receiver.to)
+            if has_new_url and receiver.type is not ReceiverType.WEBHOOK:
+                await self._check_apprise_url(receiver.to)
             self._loaded_at = -math.inf  # the write may succeed although it raises
             await self._records.put(receiver, name, expected=version)
             self._publish({**self._receivers, name: receiver})
@@ -124,6 +133,16 @@ class ReceiverStore:
             self._publish({other.name: other for other in self._receivers.values() if other.name != name})
             await self._records.destroy_history(name)  # the earlier versions contain the URL
         return receiver
+
+    async def _check_apprise_url(self, url: str) -> None:
+        """Raise Conflict or InvalidRequest unless every node can send to an allowed URL. Also raises Unavailable."""
+        if self._deps.ring.get_data_format() < get_required_data_format(normalize_apprise_url(url)):
+            raise Conflict(
+                "some nodes run an older release, which does not accept this form of URL: upgrade all nodes first, or "
+                "add the receiver to config.yml"
+            )
+        if not await self._deps.context.is_usable_apprise_url(url):
+            raise build_unusable_url_error(url)
 
     async def _read_for_update(self, name: str) -> tuple[StoredReceiver | None, int]:
         """Return a stored receiver and its version. A name that can't be a storage path has no receiver."""

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from functools import partial
 from typing import Any, TypeVar
 
@@ -14,6 +14,7 @@ from acme_manager.config.load import ConfigSources
 from acme_manager.config.model import Config, Flags
 from acme_manager.dns.plugin import DnsPluginDescriptionCache
 from acme_manager.dns.solver import DnsSolverFactory
+from acme_manager.notifiers.send import is_usable_apprise_url
 from acme_manager.observability.metrics import create_metrics_registry
 from acme_manager.plugin_runner import PluginMetrics, PluginRunner
 from acme_manager.ports.cluster import ClusterPort
@@ -52,6 +53,7 @@ class NodeContext(msgspec.Struct, frozen=True, kw_only=True):
     issuers_changed: WakeupEvent  # rung to check the issuers now
     systemd: SystemdNotifier = msgspec.field(default_factory=SystemdNotifier)
     pauses: PauseDetector = msgspec.field(default_factory=PauseDetector)
+    is_usable_apprise_url: Callable[[str], Awaitable[bool]] = is_usable_apprise_url  # starts a process
 
     @classmethod
     def from_config(cls, config: Config, flags: Flags, sources: ConfigSources, hangup: WakeupEvent) -> NodeContext:

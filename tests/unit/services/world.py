@@ -117,11 +117,16 @@ async def always_healthy() -> None:
     """Pass the storage health check."""
 
 
+async def _is_usable_apprise_url(url: str) -> bool:
+    """Stand in for Apprise, whose process takes a second to start."""
+    return "unusable" not in url
+
+
 def make_partial_deps(
     storage: Storage, cluster: SingleNode, clock: Clock, settings: Settings, state: ClusterState | None = None
 ) -> NodeDeps:
     """Return the subset of NodeDeps that the authentication services need."""
-    context = SimpleNamespace(settings=settings)
+    context = SimpleNamespace(settings=settings, is_usable_apprise_url=_is_usable_apprise_url)
     fields = {"context": context, "clock": clock, "certificate_prefix": "certificates", "token_prefix": "tokens"}
     base = SimpleNamespace(storage=storage, ring=cluster, state=state or ClusterState(cluster), **fields)
     base.access_changes = AccessChangeLog(storage, cluster, base.state, "certificates")
@@ -235,6 +240,7 @@ async def open_world(
         issuer_health=IssuerHealthRegistry(clock, registry),
         hangup=WakeupEvent(),
         issuers_changed=WakeupEvent(),
+        is_usable_apprise_url=_is_usable_apprise_url,
     )
     base = make_node_deps(context, storage, cluster, state, issuers, solvers)
     acme_clients = AcmeClientRegistry(base)

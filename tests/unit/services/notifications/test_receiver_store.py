@@ -37,6 +37,8 @@ PATH = "certificates/.acme-manager/receivers/chat"
         "macosx://hidden",
         "fcm://project/hidden?keyfile=/hidden",
         "https://hidden.example.com/",
+        "https://discord.com.hidden.example.com/",
+        "https://discord.com/api/webhooks/1/a?template=/hidden",
         "slack://a/b/c?template=/hidden",
         "slack://a/b/c?%74emplate=/hidden",
         "slack://a/b/c?to=a;TEMPLATE=/hidden",
@@ -135,6 +137,31 @@ async def test_receivers_are_refused_while_older_nodes_run(monkeypatch: pytest.M
         await nodes.leader.save_receiver("chat", lambda _: CHAT)
     assert await nodes.leader.refresh()
     assert (await nodes.storage.list("certificates"), nodes.shared.items("")) == ([], [])
+
+
+async def test_apprise_checks_only_new_urls() -> None:
+    nodes = Nodes()
+    unusable = attrs.evolve(CHAT, to="ntfys://example.com/unusable")
+    await nodes.leader.save_receiver("chat", lambda _: CHAT)
+    with pytest.raises(InvalidRequest, match="the URL can't be used") as raised:
+        await nodes.leader.save_receiver("chat", lambda _: unusable)
+    assert "unusable" not in str(raised.value)
+    assert list_urls(nodes.leader) == [CHAT.to]
+
+    record = await nodes.storage.get(PATH)  # an earlier release has saved the URL
+    await nodes.storage.put(PATH, {**record.value, "to": unusable.to}, expected=record.version)
+    await nodes.leader.save_receiver("chat", lambda current: attrs.evolve(current, min_severity="critical"))
+
+
+@pytest.mark.parametrize("url", ["https://discord.com/api/webhooks/1/a", "workflows://example.com/a/b?tenantId=c"])
+async def test_url_that_older_nodes_reject_is_saved_only_after_the_upgrade(url: str) -> None:
+    nodes = Nodes()
+    with pytest.MonkeyPatch.context() as mixed_cluster:
+        mixed_cluster.setattr(nodes.seats[0], "get_data_format", lambda: formats.NATIVE_RECEIVER_URLS - 1)
+        await nodes.leader.save_receiver("chat", lambda _: CHAT)
+        with pytest.raises(Conflict, match="upgrade all nodes first"):
+            await nodes.leader.save_receiver("chat", lambda _: attrs.evolve(CHAT, to=url))
+    await nodes.leader.save_receiver("chat", lambda _: attrs.evolve(CHAT, to=url))
 
 
 async def test_receiver_for_critical_alerts_is_notified_once_an_alert_becomes_critical() -> None:
