@@ -536,6 +536,10 @@ class OrderRejectedByHook(AcmeManagerError):
     """A configured hook rejected an order, or could not be run. The CA was not contacted."""
 
 
+class HookFailed(OrderRejectedByHook):
+    """A configured hook could not be run or timed out, so it has not judged the order."""
+
+
 class ChallengeFailed(AcmeManagerError):
     """A challenge could not be made visible to the CA, or could not be removed again."""
 

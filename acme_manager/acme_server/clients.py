@@ -9,19 +9,23 @@ from typing_extensions import override
 
 from acme_manager.acme_server.accounts import AcmeClientAccountStore
 from acme_manager.acme_server.orders import AcmeOrderTable
-from acme_manager.acme_server.records import AcmeAccountStatus
+from acme_manager.acme_server.records import AcmeAccountStatus, LastKnownCaMetadata
 from acme_manager.domain.access.origin import CredentialOrigin
 from acme_manager.ports.acme_clients import AcmeAccountSummary, AcmeClientAdministration
 from acme_manager.services.runtime.dependencies import NodeDeps
+from acme_manager.services.state.tables import SharedMapRecords
+
+CA_METADATA_PREFIX = "acme-ca-metadata/"
 
 
 class AcmeClientRegistry(AcmeClientAdministration):
-    """The account and order tables. They need no service, so they are created before the services that query them."""
+    """The ACME server's tables. They need no service, so they are created before the services that query them."""
 
     def __init__(self, deps: NodeDeps) -> None:
         self._settings = deps.context.settings
         self.accounts = AcmeClientAccountStore(deps)
         self.orders = AcmeOrderTable(deps.ring, deps.state, deps.clock)
+        self.ca_metadata = SharedMapRecords(deps.ring, CA_METADATA_PREFIX, LastKnownCaMetadata)
 
     @override
     async def list_accounts(self) -> Sequence[AcmeAccountSummary]:

@@ -16,9 +16,16 @@ import trio
 from quart import Response, current_app
 
 from acme_manager.acme_server.jws import UnverifiedJws, canonicalize_jwk, parse_jws, verify_jws_signature
-from acme_manager.acme_server.problems import REGISTER_AGAIN_HINT, AcmeProblem, StoredAcmeProblem, to_acme_problem
+from acme_manager.acme_server.problems import (
+    REGISTER_AGAIN_HINT,
+    AcmeProblem,
+    StoredAcmeProblem,
+    adapt_problem_to_client,
+    to_acme_problem,
+)
 from acme_manager.acme_server.records import AcmeAccount
 from acme_manager.acme_server.server import APP_EXTENSION_KEY, AcmeServer
+from acme_manager.domain.acme_server.client_behaviors import AcmeClientBehavior, identify_client
 from acme_manager.domain.cluster import formats
 from acme_manager.domain.text.encoding import parse_json_or_none
 from acme_manager.domain.text.go_json import encode_go_json
@@ -164,6 +171,11 @@ def current_acme_server() -> AcmeServer:
     return acme
 
 
+def current_client_behavior() -> AcmeClientBehavior:
+    """Return the behavior of the client that has sent the current request."""
+    return identify_client(current_request().headers.get("User-Agent", ""))
+
+
 def as_acme_endpoint(handler: RouteHandler) -> RouteHandler:
     """Decorate a handler to return errors as ACME problems, and to add the headers of every ACME response."""
     guarded_handler = _with_problem_responses(handler)
@@ -264,6 +276,7 @@ def run_on_leader_with_retries(handler: RouteHandler) -> RouteHandler:
 
 def _build_problem_response(problem: AcmeProblem) -> Response:
     request = current_request()
+    problem = adapt_problem_to_client(problem, current_client_behavior())
     document = msgspec.to_builtins(StoredAcmeProblem.from_problem(problem))
     request.failure = document["detail"]
     if problem.type == "badNonce":  # clients retry automatically, so this needs no audit entry

@@ -19,6 +19,7 @@ from msgspec.structs import replace
 from prometheus_client import Counter
 
 from acme_manager.acme_server.accounts import AcmeClientAccountStore, build_not_approved_problem
+from acme_manager.acme_server.ca_metadata import CA_QUERY_TIMEOUT_SECONDS, CaMetadataSource
 from acme_manager.acme_server.jws import decode_base64url, public_key_to_canonical_jwk
 from acme_manager.acme_server.lineage import CertificateNameResolver, extract_serial_from_ari_id
 from acme_manager.acme_server.orders import AcmeOrderTable
@@ -84,7 +85,6 @@ from acme_manager.util.concurrency import run_in_background
 _log = structlog.get_logger(__name__)
 
 MAX_NAMES_PER_ORDER = 100
-_CA_QUERY_TIMEOUT_SECONDS = 5.0
 _MAX_RATE_LIMIT_WAIT_SECONDS = 60.0  # an order that would wait longer is rejected
 _MAX_OPEN_ORDERS_PER_ACCOUNT = 300
 _MAX_OPEN_NAMES_PER_OWNER = 50_000  # every node holds the orders in memory, and a token can have thousands of accounts
@@ -116,6 +116,7 @@ class AcmeOrderService:
     state: ClusterState
     orders: AcmeOrderTable
     name_resolver: CertificateNameResolver
+    ca_metadata: CaMetadataSource
 
     def require_authorized_token(self, account: AcmeAccount, scope: Scope | None = None) -> Token:
         """Return an account's current token, if it permits ACME and `scope`. Raises AcmeProblem, StorageUnavailable."""
@@ -198,7 +199,7 @@ class AcmeOrderService:
                 "or let them expire, then try again",
                 retry_after=600,
             )
-        ca_metadata = await self.get_ca_metadata(issuer)
+        ca_metadata = await self.ca_metadata.get_for_order(issuer)
         now = self.services.clock.now()
         if ca_metadata.profiles and profile and profile not in ca_metadata.profiles:
             offered_profiles = ", ".join(sorted(ca_metadata.profiles))
@@ -330,14 +331,6 @@ class AcmeOrderService:
                 subproblems=[_build_rejected_name_subproblem(name) for name in names if name.value in denied],
             )
 
-    async def get_ca_metadata(self, issuer: str) -> IssuerMetadata:
-        """Return a CA's metadata, or empty metadata if it does not answer soon: it may recover for the order."""
-        health = self.services.issuer_health.get(issuer)
-        is_reachable = health is None or health.directory
-        if not is_reachable:
-            return IssuerMetadata()
-        return await self.services.issuers.try_fetch_info(issuer, _CA_QUERY_TIMEOUT_SECONDS) or IssuerMetadata()
-
     async def _run_preflight_checks(self, caller: Token, certificate: Certificate, ca_metadata: IssuerMetadata) -> None:
         """Raise AcmeProblem if the CA's health, rate limits or CAA records already rule out the certificate."""
         issuer = certificate.issuer
@@ -384,7 +377,7 @@ class AcmeOrderService:
 
     async def check_ca_accepts_csr(self, issuer: str, csr: ParsedCsr) -> None:
         """Raise AcmeProblem for a key, common name or usage that the CA would reject only after all challenges."""
-        ca_metadata = await self.get_ca_metadata(issuer)
+        ca_metadata = await self.ca_metadata.get_for_order(issuer)
         ca_rules = get_ca_capabilities(ca_metadata.caa_identities)
         if self.services.settings.issuers[issuer].fallback:
             return
@@ -411,7 +404,7 @@ class AcmeOrderService:
         if health is None or health.ok:
             return
         try:
-            with trio.fail_after(_CA_QUERY_TIMEOUT_SECONDS) as scope:
+            with trio.fail_after(CA_QUERY_TIMEOUT_SECONDS) as scope:
                 await self.services.issuers.get(issuer).check_account(scope.deadline)
         except (AcmeManagerError, trio.TooSlowError) as error:
             message = f"the CA '{issuer}' is unavailable, try again later: {str(error) or health.error}"

@@ -42,12 +42,18 @@ class AcmeOrderTable(ReplicatedTable[AcmeOrder]):
         self.close_when = self._waits.close_on_shutdown  # clients then ask another node
         self._accepted_order_ids: set[str] = set()  # accepted in this node's current term, and still processing
         self._awaited_order_ids: set[str] = set()  # as published by this node
+        self.reported_failures: set[str] = set()  # IDs of the orders whose error this node has sent as a response
 
     @override
     def subscribed(self) -> AbstractContextManager[None]:
         """Keep the copy up to date while the block runs."""
         self._waiting_clients_attribute.publish(b"[]")
         return super().subscribed()
+
+    @property
+    def may_be_incomplete(self) -> bool:
+        """Whether an order that this node lacks may exist at other nodes: this node has no leader, or is stopping."""
+        return self._waits.closed or not self._ring.get_leader_name()
 
     async def look_up_order(self, order_id: str) -> AcmeOrder | None:
         """Return an order from the shared map, or rebuilt from the certificate that names it; otherwise None."""
@@ -183,4 +189,6 @@ class AcmeOrderTable(ReplicatedTable[AcmeOrder]):
         order = self.get(order_id)
         if order is None or order.status is not AcmeOrderStatus.PROCESSING:
             self._accepted_order_ids.discard(order_id)
+        if order is None:
+            self.reported_failures.discard(order_id)
         self._waits.notify_change(order_id)

@@ -9,6 +9,7 @@ from typing import Any
 import msgspec
 
 from acme_manager import errors
+from acme_manager.domain.acme_server.client_behaviors import AcmeClientBehavior
 from acme_manager.domain.limits.sizes import truncate_text
 from acme_manager.domain.orders.causes import CHALLENGE, classify_issuance_error
 from acme_manager.errors import AcmeManagerError, InputRejected
@@ -18,6 +19,7 @@ MANUAL_HINT = "see /acme/manual/acme-server.md on this server"
 REGISTER_AGAIN_HINT = f"delete the ACME client's saved account and register again; {MANUAL_HINT}"
 _MAX_DETAIL_LENGTH = 300  # clients display the detail in one line
 _MAX_SUBPROBLEMS = 100
+_MAX_SHORT_RATE_LIMIT_SECONDS = 3600  # a longer limit should fail the order, so that the client's user sees it
 _HTTP_STATUS_BY_TYPE = {
     "caa": 403,
     "externalAccountRequired": 403,
@@ -41,6 +43,8 @@ class AcmeProblem(InputRejected):
 
     For callers that don't use ACME, such as administrators, this error is a rejected request.
     """
+
+    retry_after: float
 
     def __init__(
         self,
@@ -104,6 +108,10 @@ _ASCII_PUNCTUATION = str.maketrans(
 
 
 _TYPE_AND_STATUS_BY_ERROR: Mapping[type[AcmeManagerError], tuple[str, int]] = {
+    # These three conditions pass, but `rejectedIdentifier` says that the server will never issue for a name.
+    errors.ApprovalRequired: ("unauthorized", 403),
+    errors.NameOnHold: ("unauthorized", 403),
+    errors.HookFailed: ("serverInternal", 500),
     errors.NameNotAllowed: ("rejectedIdentifier", 403),
     errors.OrderRejectedByHook: ("rejectedIdentifier", 403),
     errors.InvalidRequest: ("malformed", 400),
@@ -144,3 +152,18 @@ def to_acme_problem(error: AcmeManagerError) -> AcmeProblem:
         ca_fields = {"type": ca_problem.type, "detail": truncate_text(ca_problem.detail, 2 * _MAX_DETAIL_LENGTH)}
         subproblems.append({name: text for name, text in ca_fields.items() if text})
     return AcmeProblem(error_type, detail, status=status, retry_after=retry_after, subproblems=subproblems)
+
+
+def adapt_problem_to_client(problem: AcmeProblem, client: AcmeClientBehavior) -> AcmeProblem:
+    """Return a problem with a type and status after which the client tries again. The detail stays the same."""
+    error_type = "unauthorized" if problem.type in client.final_error_types else problem.type
+    is_short_rate_limit = problem.status == 429 and problem.retry_after <= _MAX_SHORT_RATE_LIMIT_SECONDS
+    return AcmeProblem(
+        error_type,
+        problem.detail,
+        status=503 if is_short_rate_limit and client.gives_up_on_429 else problem.status,
+        retry_after=problem.retry_after,
+        subproblems=problem.subproblems,
+        headers=problem.headers,
+        members=problem.members,
+    )

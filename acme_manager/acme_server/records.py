@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import enum
 import hashlib
+from collections.abc import Mapping
 from datetime import datetime, timedelta
 
 import msgspec
@@ -89,11 +90,6 @@ class AcmeOrder(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         return tuple(map(parse_identifier, self.names))
 
     @property
-    def client_shows_order_errors(self) -> bool:
-        """Whether the client displays the `error` field of an order, and not only error responses."""
-        return not self.client.startswith(("CertbotACMEClient/", "cert-manager"))
-
-    @property
     def expires_at(self) -> int:
         """When the order is deleted, in Unix milliseconds."""
         if self.finalized_at:
@@ -108,6 +104,14 @@ class AcmeOrder(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         if self.serial:
             return AcmeOrderStatus.VALID
         return AcmeOrderStatus.PROCESSING if self.finalized_at else AcmeOrderStatus.READY
+
+
+class LastKnownCaMetadata(msgspec.Struct, frozen=True, kw_only=True):
+    """The part of a CA's directory that this server's directory repeats."""
+
+    ca_dir_url: str
+    caa_identities: tuple[str, ...]
+    profiles: Mapping[str, str]
 
 
 def reconstruct_order_from_certificate(certificate: Certificate, now: datetime) -> AcmeOrder:

@@ -21,6 +21,7 @@ from acme_manager.acme_server.middleware import (
     as_acme_endpoint,
     build_json_response,
     current_acme_server,
+    current_client_behavior,
     format_audit_actor,
     require_signature,
     run_on_leader_with_retries,
@@ -30,6 +31,7 @@ from acme_manager.acme_server.records import AcmeAccount, AcmeOrder, AcmeOrderSt
 from acme_manager.acme_server.registration import AcmeAccountActions
 from acme_manager.acme_server.server import AcmeServer
 from acme_manager.build import locate_manual_page
+from acme_manager.domain.acme_server.client_behaviors import AcmeClientBehavior
 from acme_manager.domain.bulk_operations.operation import NO_REQUIREMENTS, BulkOperationRequirements
 from acme_manager.domain.certificates.certificate import CertificateId, StoredCertificate
 from acme_manager.domain.certificates.issued import get_metadata_for_serial
@@ -37,7 +39,7 @@ from acme_manager.domain.certificates.names import Identifier, IdentifierType
 from acme_manager.domain.renewal.plan import EMPTY_RENEWAL_STATE, RenewalPlan, RenewalState
 from acme_manager.domain.text.encoding import encode_base64url, parse_json_or_none
 from acme_manager.domain.times import format_rfc3339, format_unix_milliseconds
-from acme_manager.errors import CertificateNotFound
+from acme_manager.errors import CertificateNotFound, Unavailable
 from acme_manager.http_server.forwarding.forward import serve_on_leader
 from acme_manager.http_server.middleware import with_audit_action
 from acme_manager.http_server.requests.request import (
@@ -83,7 +85,7 @@ async def get_directory(issuer: str = "") -> Response:
 
 async def _build_directory_response(issuer: str) -> Response:
     acme = current_acme_server()
-    ca_metadata = await acme.order_service.get_ca_metadata(_resolve_issuer_name(issuer))
+    ca_metadata = await acme.ca_metadata.get_for_directory(_resolve_issuer_name(issuer), current_client_behavior())
     return build_json_response(build_directory_object(acme, issuer, ca_metadata))
 
 
@@ -305,7 +307,10 @@ async def _create_order_on_leader(request: VerifiedAcmeRequest, issuer: str) -> 
 async def get_order(request: VerifiedAcmeRequest, id: str) -> Response:
     """Return an order. If it is processing, wait a limited time for its result."""
     order = await _require_own_order(request, id)
-    return await _respond_when_order_is_processed(order, client_shows_order_errors=order.client_shows_order_errors)
+    client = current_client_behavior()
+    needs_invalid_status = client.resumes_order_until_invalid and id in current_acme_server().orders.reported_failures
+    raise_failure = not client.shows_order_error and not needs_invalid_status
+    return await _respond_when_order_is_processed(order, raise_failure=raise_failure)
 
 
 @routes.post("/order/<id>/finalize")
@@ -319,7 +324,7 @@ async def finalize_order(id: str) -> Response:
     order = await current_acme_server().orders.look_up_order(id)
     if response.status_code != 200 or order is None or HOP_HEADER in current_request().headers:
         return response
-    return await _respond_when_order_is_processed(order, client_shows_order_errors=False)
+    return await _respond_when_order_is_processed(order, raise_failure=True)
 
 
 @run_on_leader_with_retries
@@ -366,16 +371,17 @@ async def _write_order_until_replicated(write: Callable[[], Awaitable[Response]]
             return response
 
 
-async def _respond_when_order_is_processed(order: AcmeOrder, *, client_shows_order_errors: bool) -> Response:
+async def _respond_when_order_is_processed(order: AcmeOrder, *, raise_failure: bool) -> Response:
     """Return an order once it is processed, or after `longest_wait`, which saves clients dozens of polls.
 
-    If the order has failed, raise its error, unless the client displays the `error` field of an order.
+    With `raise_failure`, raise the error of a failed order instead of returning the order as `invalid`.
     """
     request = current_request()
     started_at = trio.current_time()
     order = await current_acme_server().orders.wait_until_processed(order, current_acme_server().config.longest_wait)
     request.long_poll_seconds = trio.current_time() - started_at
-    if order.error is not None and not client_shows_order_errors:
+    if order.error is not None and raise_failure:
+        current_acme_server().orders.reported_failures.add(order.id)
         raise order.error.to_non_retryable_problem()
     return _build_order_response(order)
 
@@ -383,17 +389,20 @@ async def _respond_when_order_is_processed(order: AcmeOrder, *, client_shows_ord
 def _build_order_response(order: AcmeOrder, status: int = 200) -> Response:
     # Clients built on Go's library expect `Location` in the finalize response too.
     acme = current_acme_server()
-    response = build_json_response(build_order_object(acme, order), status, Location=acme.build_url("order", order.id))
+    document = build_order_object(acme, order, current_client_behavior())
+    response = build_json_response(document, status, Location=acme.build_url("order", order.id))
     if order.status is AcmeOrderStatus.PROCESSING:
         response.headers["Retry-After"] = _ORDER_RETRY_AFTER_SECONDS
     return response
 
 
 async def _require_own_order(request: VerifiedAcmeRequest, order_id: str, authorization_index: int = 0) -> AcmeOrder:
-    """Return the sender's order, which must have an authorization at that index. Raises AcmeProblem."""
+    """Return the sender's order if it has an authorization at that index. Raises AcmeProblem, Unavailable."""
     order = await current_acme_server().orders.wait_for_order(
         order_id, _REPLICATION_TIMEOUT_SECONDS if current_services().cluster.get_leader_name() else LEADER_WAIT_SECONDS
     )
+    if order is None and current_acme_server().orders.may_be_incomplete:
+        raise Unavailable("this node can't look up the order, because it has no leader or is stopping: try again")
     if order is None:
         raise AcmeProblem(
             "malformed",
@@ -422,6 +431,8 @@ async def download_certificate(request: VerifiedAcmeRequest, id: str) -> Respons
     # Another node may have reported the order as valid, and died since.
     order = await current_acme_server().orders.wait_until_processed(order, LEADER_WAIT_SECONDS)
     current_acme_server().order_service.require_authorized_token(request.required_account)
+    if order.status is AcmeOrderStatus.PROCESSING:
+        raise Unavailable("this node does not have the order's certificate yet: try again")
     stored = await _load_certificate_of_order(order)
     record_certificate_fetch(stored.certificate.id, by=f"ACME account {order.account}")
     chain = "".join(f"{part.strip()}\n" for part in (stored.cert, stored.ca_issuer) if part.strip())
@@ -549,7 +560,7 @@ def build_account_object(server: AcmeServer, account: AcmeAccount) -> Mapping[st
     return {"status": account.status.value, "contact": list(account.contact), "orders": orders_url}
 
 
-def build_order_object(server: AcmeServer, order: AcmeOrder) -> Mapping[str, Any]:
+def build_order_object(server: AcmeServer, order: AcmeOrder, client: AcmeClientBehavior) -> Mapping[str, Any]:
     """Return the complete ACME order object.
 
     `certificate` is set only once the certificate exists, because some clients take that field as the end of the order.
@@ -561,6 +572,8 @@ def build_order_object(server: AcmeServer, order: AcmeOrder) -> Mapping[str, Any
         "authorizations": [server.build_url("authz", order.id, str(index)) for index in range(len(order.names))],
         "finalize": server.build_url("order", order.id, "finalize"),
     }
+    if order.status is AcmeOrderStatus.PROCESSING and client.abandons_processing_order:
+        document["status"] = "pending"
     if order.profile:
         document["profile"] = order.profile
     if order.replaces:

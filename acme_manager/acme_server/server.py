@@ -23,7 +23,8 @@ from cryptography.hazmat.primitives.serialization import Encoding
 from hypercorn.typing import ASGIFramework
 
 from acme_manager.acme_server.accounts import PENDING_ACCOUNT_PREFIX
-from acme_manager.acme_server.clients import AcmeClientRegistry
+from acme_manager.acme_server.ca_metadata import CaMetadataSource
+from acme_manager.acme_server.clients import CA_METADATA_PREFIX, AcmeClientRegistry
 from acme_manager.acme_server.eab_key_id import EabKeyId
 from acme_manager.acme_server.jws import ReplayNonceManager, decode_base64url, jwk_to_der
 from acme_manager.acme_server.lineage import (
@@ -210,7 +211,8 @@ class AcmeServer:
         self.orders = clients.orders
         self.serials = CertificateSerialIndex(state, services.certificates.actions.get)
         self.name_resolver = CertificateNameResolver(self.serials, self.accounts, services.activity.fetches, self.clock)
-        self.order_service = AcmeOrderService(services, state, self.orders, self.name_resolver)
+        self.ca_metadata = CaMetadataSource(services, clients.ca_metadata)
+        self.order_service = AcmeOrderService(services, state, self.orders, self.name_resolver, self.ca_metadata)
         self.revocations = AcmeRevocationHandler(services, self)
         self.order_processor = AcmeOrderProcessor(self.order_service, self.accounts, services.issuers)
         self.superseded_cleaner = SupersededCertificateCleaner(services, state)
@@ -222,11 +224,12 @@ class AcmeServer:
             yield
 
     async def clean_up_expired_records(self) -> None:
-        """Remove expired orders, superseded certificates and ended accounts. Runs on the leader.
+        """Remove expired orders, unused CA metadata, superseded certificates and ended accounts. Runs on the leader.
 
         Raises the errors of AcmeClientAccountStore.clean_up_accounts, and of deleting a certificate.
         """
         self.orders.remove_expired_orders()
+        await self.ca_metadata.forget_removed_issuers()
         await self.superseded_cleaner.delete_superseded_certificates()
         await self.accounts.clean_up_accounts()
 
@@ -476,6 +479,7 @@ def create_acme_server(
     tasks = deps.tasks
     tasks.add_subscriptions(acme.subscribed)
     # The order matters: the last kind of entries may be too many for one record.
+    tasks.persisted_prefixes.append(CA_METADATA_PREFIX)
     deps.persist_decisions(PENDING_ACCOUNT_PREFIX, *RevokedSerials.PERSISTED_PREFIXES)
     if not acme.config.url:
         return acme, None

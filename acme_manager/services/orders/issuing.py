@@ -42,6 +42,7 @@ from acme_manager.errors import (
     AcmeManagerError,
     CertificateNotFound,
     CertificateRejected,
+    HookFailed,
     IssuanceTimedOut,
     OrderRejectedByHook,
     RecordTooLarge,
@@ -366,7 +367,7 @@ class IssuanceService:
             raise rejection.with_issuer_name(issuer) from rejection
 
     async def _run_pre_issuance_hooks(self, identifiers: Iterable[Identifier], issuer: str, *, dns: bool) -> None:
-        """Run all pre-issuance hooks. Raises OrderRefused at the first hook that rejects the order.
+        """Run all pre-issuance hooks. Raises OrderRejectedByHook at the first hook that rejects the order or fails.
 
         Each hook gets the names, the issuer and the challenge type. Its output is only written to the server's log.
         """
@@ -377,7 +378,7 @@ class IssuanceService:
             try:
                 result = await self.deps.context.plugins.run(plugin, HOOK, arguments)
             except PluginFailed as error:
-                raise OrderRejectedByHook(
+                raise HookFailed(
                     f"the certificate was not ordered because a pre-issuance hook failed: {error}. Ask an "
                     "administrator to fix the hook in common.plugins"
                 ) from error

@@ -59,7 +59,7 @@ async def test_order_for_a_protected_name_succeeds_after_approval() -> None:
         teams = server.world.services.access.teams
         await teams.save_team("security", Team(guards=("pay.example.com",), contact="security@example.com"))
         response, problem = await client.order("pay.example.com")
-        assert (response.status_code, problem_type(problem)) == (403, "rejectedIdentifier")
+        assert (response.status_code, problem_type(problem)) == (403, "unauthorized")
         assert "pending approval: pay.example.com is protected by the team 'security' (security@" in problem["detail"]
         approvals = server.world.services.access.approvals
         (request,) = approvals.list_requests()

@@ -10,7 +10,7 @@ from structlog.testing import capture_logs
 from acme_manager.config.model import CommonConfig, Plugin
 from acme_manager.domain.certificates.certificate import CertificateId
 from acme_manager.domain.orders.causes import FailureRecovery, classify_issuance_error
-from acme_manager.errors import LEADER_LOG_HINT, IssuerUnavailable, OrderRejectedByHook
+from acme_manager.errors import LEADER_LOG_HINT, HookFailed, IssuerUnavailable, OrderRejectedByHook
 from tests.fakes.ca import MemoryCa
 from tests.fakes.plugins import plugin
 from tests.fakes.storage import MemoryStorage
@@ -83,7 +83,7 @@ async def test_unavailable_hook_refuses_the_request(notes: Notes) -> None:
     hook = notes.hook("changed")
     hook.path.write_text("#!/bin/sh\n# another\n")
     async with world_with(hook) as world:
-        with pytest.raises(OrderRejectedByHook, match=r"plugin 'changed' was not run: .* does not match its checksum"):
+        with pytest.raises(HookFailed, match=r"plugin 'changed' was not run: .* does not match its checksum"):
             await world.certificates.request(ALICE, certificate_params())
         assert world.ca.requests == []
 
