@@ -13,6 +13,7 @@ import pytest
 
 from acme_manager import admin_cli
 from acme_manager.admin_cli.command import GlobalOption
+from acme_manager.admin_cli.commands.shell import render_completion_script
 from acme_manager.admin_cli.main import PROGRAM_NAME, root
 from scripts.admin_cli_reference import describe_command, walk_commands
 from tests.parts.admin_cli import run_cli
@@ -109,3 +110,8 @@ def test_certificate_list_loads_no_slow_library():
     modules = set(done.stdout.decode().split())
     assert "acme_manager.admin_cli.commands.certificate" in modules
     assert modules & {"rich", "httpx", "yaml", "cryptography", "urllib.request"} == set()
+
+
+@pytest.mark.parametrize("shell", ["bash", "zsh", "fish", "powershell"])
+def test_completion_script_exists_for_each_shell(shell: str) -> None:
+    assert "_ACME_MANAGER_COMPLETE" in render_completion_script(shell, root)
