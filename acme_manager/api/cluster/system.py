@@ -147,6 +147,8 @@ async def show_metrics() -> Response:
 async def _collect_health_series() -> list[tuple[MetricFamily, Series]]:
     alerts = current_services().alerts
     try:
+        if current_services().catalogue.certificates.is_rebuilding():  # waiting could time out the whole scrape
+            return []
         forecast = await alerts.forecasts.forecast_visible_certificates(ALL_CERTIFICATES)
         return build_health_series(await alerts.health.count(ALL_CERTIFICATES), forecast)
     except StillStarting:  # zeros would claim that all is well

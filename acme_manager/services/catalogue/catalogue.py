@@ -84,6 +84,7 @@ T = TypeVar("T")
 
 _OWN_CERTIFICATE_HOSTS: Mapping[HostDeploymentStatus, Sequence[str]] = {HostDeploymentStatus.CURRENT: ("this server",)}
 _MAX_IGNORED_CLOCK_SETBACK = timedelta(minutes=1)
+_MAX_AWAITED_ROWS = 10_000  # about a second of work
 _ROWS_PER_CHECKPOINT = 25  # rows processed before other tasks may run
 _IDLE_REFRESH_SECONDS = 60.0  # between updates while there are no changes and no queries
 _MIN_REFRESH_INTERVAL_SECONDS = 1.0  # between background updates: an order changes its row several times
@@ -146,8 +147,15 @@ class CatalogueRowCache:
         self._dirty_keys.add_all(self.state.certificates.keys())
         self.update_needed.notify()
 
-    async def refresh_dirty_rows(self) -> datetime:
-        """Update the outdated rows, and return the time at which all rows are correct."""
+    def is_rebuilding(self) -> bool:
+        """Return True if a query would have to wait for thousands of rows, as after a start or a reload.
+
+        The refresh loop then updates the rows. Raises StillStarting.
+        """
+        self._detect_outdated_rows()
+        return self._dirty_keys.count_bulk_keys() > _MAX_AWAITED_ROWS
+
+    def _detect_outdated_rows(self) -> None:
         self.state.require_loaded()
         if not self.is_active:
             self.is_active = True
@@ -156,6 +164,10 @@ class CatalogueRowCache:
         if self.settings.config is not self._config:  # also true at the first query
             self._config = self.settings.config
             self._mark_all_rows_dirty()
+
+    async def refresh_dirty_rows(self) -> datetime:
+        """Update the outdated rows, and return the time at which all rows are correct."""
+        self._detect_outdated_rows()
         await self.health.refresh_hosts()
         now = self.clock.now()
         if self._refreshed_at - now > _MAX_IGNORED_CLOCK_SETBACK:
@@ -173,7 +185,6 @@ class CatalogueRowCache:
                     key=key,
                 )
                 self._remove_row(key)
-        await self._rows.sort_cooperatively()
         await self.health.refresh_obstacles(now)
         return now
 
@@ -280,6 +291,7 @@ class CertificateCatalogue:
         self._attempts = rows.attempts
         self._reports = rows.reports
         self.watch_state = rows.watch_state
+        self.is_rebuilding = rows.is_rebuilding
         self._facets: dict[CertificateAccessFilter, tuple[int, FilterFacets]] = {}
         self._by_expiry: dict[CertificateAccessFilter, tuple[int, list[CatalogueRow]]] = {}
         self._searched_at = math.inf  # monotonic time of the last search; infinity once the search cache is freed
@@ -413,8 +425,12 @@ class CertificateCatalogue:
         )
 
     async def get_entry(self, certificate_id: CertificateId) -> CatalogueEntry:
-        """Return one certificate's entry. Raises CertificateNotFound."""
-        await self._rows.refresh_dirty_rows()
+        """Return one certificate's entry, without waiting for a rebuild of all rows. Raises CertificateNotFound."""
+        if self.is_rebuilding():
+            await self._rows.health.refresh_hosts()
+            await self._rows.health.refresh_obstacles(self._rows.clock.now())
+        else:
+            await self._rows.refresh_dirty_rows()
         certificate = self._state.certificates.get(certificate_id.key)
         if certificate is None:
             raise CertificateNotFound(certificate_id.key)

@@ -85,6 +85,7 @@ class CertificateHealthIndex:
     async def refresh_obstacles(self, now: datetime) -> None:
         """Update the health that obstacles or time have changed. Call this after rows were evaluated."""
         async with self._refresh_lock:
+            await self._rows.sort_cooperatively()
             for source in self.obstacle_sources:
                 self._outdated_keys += await source.refresh(self._rows, now)
             async for key in CooperativeIterator(self._pop_outdated_keys(now)):

@@ -6,6 +6,7 @@ import heapq
 import math
 from collections import Counter, deque
 from collections.abc import Awaitable, Callable, Collection, Iterator
+from operator import length_hint
 
 import msgspec
 import trio
@@ -81,6 +82,10 @@ class KeyBacklog:
     def add_all(self, keys: Collection[str]) -> None:
         """Add the keys of all certificates, replacing the keys left from an earlier call."""
         self._bulk_keys = iter(tuple(keys))
+
+    def count_bulk_keys(self) -> int:
+        """Return how many of the keys from `add_all` are left."""
+        return length_hint(self._bulk_keys)
 
     def drain(self) -> Iterator[str]:
         """Remove and yield keys until none is left. Other tasks may add or drain keys meanwhile."""

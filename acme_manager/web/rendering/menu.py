@@ -161,8 +161,9 @@ async def build_navigation(viewer: Viewer) -> Navigation:
     """Return the sidebar of a viewer."""
     overview, *other_sections = list_navigation_sections(viewer)
     counts = await _count_page_items(viewer)
-    if not viewer.read_access.is_restricted:  # see `_count_page_items`
-        with suppress(StillStarting):
+    with suppress(StillStarting):
+        # No page waits for a pass over all certificates, only to show this number.
+        if not (viewer.read_access.is_restricted or current_services().catalogue.certificates.is_rebuilding()):
             health = await count_visible_health(viewer)
             counts["./"] = sum(map(health.count, PROBLEM_LEVELS))
             overview = replace(overview, count_severity=health.level.severity)

@@ -419,3 +419,14 @@ async def test_queries_evaluate_nothing_again_and_a_ca_outage_evaluates_no_condi
         for path in ("/metrics", "/api/v1/status", "/api/v1/health"):
             await fleet.read(path)
         assert calls == {"evaluate_health": len(fleet.sites)}
+
+
+async def test_scrape_and_single_pages_do_not_wait_for_a_rebuild_of_all_rows(monkeypatch) -> None:
+    monkeypatch.setattr(catalogue, "_MAX_AWAITED_ROWS", 2)
+    async with open_fleet() as fleet:
+        fleet.set_ca_down(True)
+        assert "acme_manager_health_status" not in await fleet.read("/metrics")
+        page = await (await administrator(fleet.api)).get("certificate?owner=alice&issuer=test&domain=a.example")
+        assert "At risk" in page.root.one("h1").text
+        assert fleet.api.services.catalogue.certificates.is_rebuilding()
+        await check_server_interfaces(fleet, Random(1))
