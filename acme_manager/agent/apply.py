@@ -145,7 +145,8 @@ class PlanExecutor:
             await self._apply_retrying_with_new_key(step)
         except OrderInProgress as error:
             _log.info(
-                "certificate is still being issued; a later agent run fetches it. No action is needed",
+                "certificate is still being issued; a later agent run fetches it. No action is needed, unless the "
+                "reason field asks for it",
                 **log_fields,
                 reason=str(error),
             )

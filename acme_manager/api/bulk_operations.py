@@ -74,7 +74,7 @@ class BulkOperationPreviewResponse(msgspec.Struct, frozen=True, kw_only=True):
     - `seconds`: the estimated duration; `formula` explains the estimate.
     - `owners`: the number of certificates per owner, for the 100 owners with the most.
     - `readers`: with the reason `keyCompromise`, the tokens that can read the new keys.
-    - `unable`: the first 100 certificates that can't get a key of the `new_key_type`, with the reason.
+    - `unable`: the first 100 certificates that are imported or can't get a key of the `new_key_type`, and why.
     - `per_day`: the number of certificates replaced per day, if the operation is spread over `days`.
     - `certificates`: the IDs of the selected certificates.
     - `selection`: send this value when you start the operation, so that it starts only for these certificates. Empty

@@ -22,7 +22,7 @@ from acme_manager.api import (
     swagger,
 )
 from acme_manager.api.access import approvals, offboarding, queued_requests, restore_review, teams, tokens
-from acme_manager.api.certificates import deleted, key_compromise, lifecycle, rename, search_and_download
+from acme_manager.api.certificates import deleted, imports, key_compromise, lifecycle, rename, search_and_download
 from acme_manager.api.cluster import ring, system, workers
 from acme_manager.api.cluster import status as cluster_status
 from acme_manager.api.hosts import agents, management
@@ -37,6 +37,7 @@ API_BLUEPRINTS = (
     search_and_download.routes,
     deleted.routes,
     rename.routes,
+    imports.routes,
     lifecycle.check_routes,
     key_compromise.routes,
     agents.event_routes,

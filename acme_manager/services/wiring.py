@@ -46,6 +46,7 @@ from acme_manager.services.health.wiring import HealthServices, make_health_serv
 from acme_manager.services.impact.analysis import ImpactAnalyzer
 from acme_manager.services.impact.side_effects import SideEffectFinder
 from acme_manager.services.impact.wiring import build_impact_analyzer
+from acme_manager.services.imports.wiring import ImportServices, build_import_services
 from acme_manager.services.issuers.health import IssuerHealthRegistry
 from acme_manager.services.issuers.issuers import IssuerRegistry
 from acme_manager.services.issuers.solvers import BuiltinHttpSolver
@@ -108,6 +109,7 @@ class Services:
     host_access: HostAccessInspector
     impact: ImpactAnalyzer
     certificate_moves: CertificateMoves
+    imports: ImportServices
     metadata_changes: BulkMetadataChanges
     cleanup: StorageCleanup
     preflight: PreflightChecker
@@ -288,6 +290,7 @@ def make_services(
         host_access=host_access,
         impact=impact,
         certificate_moves=moves,
+        imports=build_import_services(deps, issuing, lifecycle.actions),
         metadata_changes=BulkMetadataChanges(operations=operations, certificates=lifecycle.actions, moves=moves),
         cleanup=build_storage_cleanup(deps, revocations.revoker, activity.reports, audit),
         preflight=build_preflight_checker(deps, activity.attempts, limits, lifecycle.authorization),

@@ -109,6 +109,7 @@ DISCLOSURE = RecordKind("disclosed/{certificate}")  # marks a private key as dis
 ENDED_SESSION = RecordKind("ended-sessions/{until-digest}")  # a web UI session that has logged out
 FENCE = RecordKind("fence")  # the leader, its term, and the voters
 HOST = RecordKind("hosts/{owner}/{host}")  # a host's last report
+PENDING_CSR = RecordKind("csrs/{certificate}")  # the CSR for an imported certificate, with its private key
 PRIVATE_CA = RecordKind("house-ca")  # the private CA in embedded storage, with its keys
 PRIVATE_CA_REVOKED = RecordKind("house-ca-revoked/{serial}")  # a certificate that any private CA has revoked
 IDENTITY = RecordKind("identity")  # distinguishes this storage from any other

@@ -155,6 +155,11 @@ class PkiFile:
         entries += [_make_private_key_entry(keystore.key) for keystore in self._keystores if keystore.key is not None]
         return entries
 
+    @property
+    def may_contain_private_key(self) -> bool:
+        """Whether the file has a private key or a PKCS#12 keystore. Nothing is decrypted to find that out."""
+        return any(block.kind in {PkiObjectKind.PRIVATE_KEY, PkiObjectKind.PKCS12} for block in self._blocks)
+
     @cached_property
     def csrs(self) -> Sequence[bytes]:
         """The CSRs in DER. They are not parsed here, because old clients write a version that the parser refuses."""

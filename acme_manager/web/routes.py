@@ -18,7 +18,7 @@ from acme_manager.web import (
 )
 from acme_manager.web.access import approvals, login, offboarding, restore_review, teams, token_list, tokens
 from acme_manager.web.audit import log
-from acme_manager.web.certificates import deleted, details, forms, key_compromise, table
+from acme_manager.web.certificates import deleted, details, forms, imports, key_compromise, table
 from acme_manager.web.hosts import install_scripts, management
 from acme_manager.web.notifications import receivers
 from acme_manager.web.overview import dashboard, health, heatmap
@@ -51,6 +51,7 @@ UI_BLUEPRINTS: tuple[Blueprint, ...] = (
     details.routes,
     deleted.routes,
     forms.routes,
+    imports.routes,
     key_compromise.routes,
     discovery.routes,
     cluster.routes,

@@ -38,6 +38,7 @@ class Mailbox:
     hook: str = ""
     mails: list[tuple[str, str]] = attrs.field(factory=list)
     posts: list[tuple[str, str]] = attrs.field(factory=list)
+    post_bodies: list[str] = attrs.field(factory=list)
     letters: list[tuple[list[str], Message]] = attrs.field(factory=list)
     answers: dict[str, str] = attrs.field(factory=dict)
     heard: list[str] = attrs.field(factory=list)
@@ -99,6 +100,7 @@ class Mailbox:
         if title.startswith(self.refused):
             return Reply(status=413)
         self.posts.append((title, id))
+        self.post_bodies.append(request.body.decode())
         if title.startswith(self.unheard):
             raise HungUp
         return Reply(status=204)

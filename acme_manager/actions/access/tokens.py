@@ -10,6 +10,7 @@ from acme_manager.actions.access.permissions import Viewer
 from acme_manager.domain.access.restrictions import allows_issuer
 from acme_manager.domain.access.token import Scope, Token
 from acme_manager.domain.audit.entries import describe_field_changes
+from acme_manager.domain.certificates.certificate import IMPORTED_ISSUER
 from acme_manager.domain.certificates.names import normalize_for_search
 from acme_manager.domain.request_bodies import TokenParams
 from acme_manager.domain.text.search import SearchTerms, matches_search_terms
@@ -50,7 +51,7 @@ def filter_tokens_by_creator(tokens: Iterable[Token], name: str) -> list[Token]:
 
 def list_unknown_issuers(token: Token) -> list[str]:
     """Return the entries of a token's `issuers` that match no configured issuer, and are probably misspelled."""
-    configured = current_services().settings.issuers
+    configured = [*current_services().settings.issuers, IMPORTED_ISSUER]
     return [pattern for pattern in token.issuers if not any(allows_issuer((pattern,), name) for name in configured)]
 
 

@@ -43,7 +43,7 @@ from acme_manager.admin_cli.text import format_command, format_time
 
 _PROGRESS_INTERVAL_SECONDS = 0.5
 _SPIFFE_SCHEME = "spiffe://"
-_SETTING_FIELDS = ("csr", *(field.api_key for field in CERTIFICATE.fields if field.key != "owner"))
+_SETTING_FIELDS = ("csr", "renewal_note", *(field.api_key for field in CERTIFICATE.fields if field.key != "owner"))
 _CLEARABLE_SETTINGS = ("csr", "days", "profile", "renewal-days", "dns-challenge", "http-challenge", "labels")
 _CHECK_RESULTS = {True: Colored("ok", "green"), False: Colored("failed", "red"), None: Colored("unknown", "yellow")}
 
@@ -143,6 +143,7 @@ def request_certificate(
 @list_option("--domain", "domains", metavar="DOMAIN", help="The complete new list of names, the primary name first.")
 @click.option("--new-issuer", metavar="ISSUER", help="Order from another CA. Only for a certificate with a name.")
 @_setting_options
+@click.option("--renewal-note", metavar="TEXT", help="How to obtain the next version of an imported certificate.")
 @click.option("--clear", multiple=True, type=click.Choice(_CLEARABLE_SETTINGS), help="Reset a setting to its default.")
 @click.option("--revoke-old", is_flag=True, help="Revoke the earlier versions once the new certificate is stored.")
 @confirmation_options

@@ -80,6 +80,13 @@ def replace_key(
     result = client.post("/certificate/replace-key", {**reference.query, "reason": reason, "end_tokens": token_ids})
     for token in result.get("readers", ()):
         print_note(f"The token {describe_token(token)} can read the new key.")
+    if result.get("imported"):
+        session.print_result(
+            result,
+            f"{reference.id} is imported, so its key is not replaced yet. Run 'acme-manager certificate csr', import "
+            "the new certificate, and revoke the old certificate at its CA.",
+        )
+        return ExitCode.NEEDS_ATTENTION
     if no_wait or result["key_generated_by"] != "server":
         session.print_result(
             result,

@@ -19,6 +19,7 @@ _AUTOMATION_LABELS = {
     "served": "Auto-renewed and verified",
     "installed": "Auto-renewed and installed",
     "renewed": "Auto-renewed",
+    "manual": "Renewed manually",
     "wrong": "Needs attention",
 }
 

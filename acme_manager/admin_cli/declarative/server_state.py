@@ -89,7 +89,7 @@ def _can_describe(kind: Kind, record: JsonObject) -> bool:
     if kind is TOKEN:
         return bool(record.get("token_name")) and not record.get("certificates")
     if kind is CERTIFICATE:
-        return not record.get("csr") and not record.get("acme_account") and record["owner"] != _SERVER_OWNER
+        return not any(map(record.get, ("csr", "acme_account", "imported"))) and record["owner"] != _SERVER_OWNER
     return True
 
 

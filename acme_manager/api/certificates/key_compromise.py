@@ -48,12 +48,14 @@ class KeyReplacementResponse(msgspec.Struct, frozen=True, kw_only=True, omit_def
     - `operation`: the ID of the bulk operation that replaces the key.
     - `old_serial`: the serial number that will be revoked.
     - `key_generated_by`: who generates the new key. For `host`, a host without an agent must send a new CSR.
+    - `imported`: if true, you have to import a certificate with a new key, and revoke the old certificate at its CA.
     - `readers`: the tokens that can read a new server-generated key. Only shown to the admin API key.
     """
 
     operation: str
     old_serial: str
     key_generated_by: Literal["server", "host", "acme_client"]
+    imported: bool = False
     readers: list[KeyReaderToken] = []
 
 
@@ -138,6 +140,7 @@ async def replace_key() -> Response:
         operation=operation.id,
         old_serial=certificate.serial,
         key_generated_by=determine_who_generates_key(certificate),
+        imported=certificate.imported,
         readers=[KeyReaderToken.from_token(token) for token in readers],
     )
     return json_response(body, 202)

@@ -88,6 +88,7 @@ from acme_manager.http_server.responses.json import (
     stream_encoded_json_list,
 )
 from acme_manager.services.certificate_store.versions import CertificateVersion
+from acme_manager.services.orders.manual import CsrStillPending
 
 routes = Blueprint("certificates", __name__, url_prefix="/api/v1/certificate")
 P = TypeVar("P", CertificateParams, RenewParams, RestoreParams)
@@ -118,6 +119,9 @@ async def create_certificate() -> Response:
         check_owner_of_new_certificate(caller.username)
     try:
         stored = await current_services().certificates.actions.request(caller, params)
+    except CsrStillPending:
+        current_request().audit_action = None
+        raise
     except ApprovalPending as pending:
         return await queue_or_refuse(viewer, caller, params, pending, purpose=purpose)
     return await _build_write_response(stored, viewer, 201)
@@ -146,6 +150,9 @@ async def update_certificate() -> Response:
         updated = await current_services().certificates.actions.update(
             caller, params, versions=current_request().if_match_versions, on_changes=current_request().set_audit_detail
         )
+    except CsrStillPending:
+        current_request().audit_action = None
+        raise
     except ApprovalPending as pending:
         certificate_id = CertificateId(caller.username, params.issuer, params.domain, params.name)
         edited = current_services().certificates.actions.get_metadata(certificate_id)

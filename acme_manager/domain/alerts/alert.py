@@ -18,7 +18,7 @@ class Alert(msgspec.Struct, frozen=True, kw_only=True):
     - `page`: the UI page with details; `action` is the action that this page offers.
     - `until`: when the alert ends automatically.
     - `by`: when TLS clients will be affected.
-    - `worse`: when clients of one of its certificates were last newly affected, which causes another notification.
+    - `worse`: when clients were last newly affected, or a reminder was last due. Causes another notification.
     - `episode`: the ID of this occurrence on all nodes, for alerts that any node may have to send.
     - `cause`: alerts with the same non-empty cause need a single fix.
     - `deleted`: the key of a deleted certificate, if restoring that certificate is a fix.

@@ -324,7 +324,9 @@ TRANSFER_TARGET_PREFIX = "now "
 """The start of the detail of a transfer's entry for the previous owner. The certificate's new ID follows."""
 GAP_ACTION = "audit.gap"
 ISSUE_ACTION = "certificate.issue"
-ORDER_ACTIONS = frozenset({"certificate.request", "certificate.update", "certificate.renew"})
+ORDER_ACTIONS = frozenset(
+    {"certificate.request", "certificate.update", "certificate.renew", "certificate.import", "certificate.automate"}
+)
 KEY_RETURNED_SUFFIX = "; private key returned"
 KEY_READ_ACTION = "key.read"
 REFUSED_TOKEN_ACTION = "token.refused"  # noqa: S105 not a secret
@@ -448,6 +450,10 @@ AUDIT_ACTIONS: Mapping[str, AuditActionDescription] = {
     "certificate.update": AuditActionDescription("Edited a certificate", _CERTIFICATE, "the changed fields"),
     "certificate.renew": AuditActionDescription("Renewed a certificate", _CERTIFICATE),
     ISSUE_ACTION: AuditActionDescription("Issued a certificate", _CERTIFICATE, _SERIAL_DETAIL),
+    "certificate.import": AuditActionDescription("Imported a certificate", _CERTIFICATE, "the accepted warnings"),
+    "certificate.csr": AuditActionDescription("Requested a CSR", _CERTIFICATE),
+    "certificate.cancel_csr": AuditActionDescription("Canceled a CSR", _CERTIFICATE),
+    "certificate.automate": AuditActionDescription("Switched to automatic renewal", _CERTIFICATE),
     "certificate.replace_key": AuditActionDescription(
         "Started to replace a key", _CERTIFICATE, "the reason, and the bulk operation"
     ),

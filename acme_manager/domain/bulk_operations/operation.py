@@ -230,7 +230,7 @@ class BulkOperation:
         started_at = self.started_at
         already_moved = self.kind is BulkOperationKind.MOVE and certificate.next_issuer == self.to
         is_unprocessed = certificate.issued_at < started_at and not (
-            already_moved or self.should_skip_key_type_change(certificate)
+            already_moved or self.should_skip_key_type_change(certificate) or self.should_skip_imported(certificate)
         )
         return is_unprocessed and self._selects(certificate, state)
 
@@ -246,6 +246,17 @@ class BulkOperation:
         """Return True if a certificate can't get the new key type, because its host or ACME client creates the key."""
         has_external_key = bool(certificate.csr or certificate.acme_account)
         return bool(self.new_key_type) and has_external_key and self.reason is not RevocationReason.keyCompromise
+
+    def should_skip_imported(self, certificate: Certificate) -> bool:
+        """Return True for an imported certificate, unless the operation has to wait until a person has replaced it.
+
+        A move switches imported certificates to automatic renewal, but only if their issuer is selected explicitly.
+        """
+        if not certificate.imported:
+            return False
+        if self.kind is BulkOperationKind.MOVE:
+            return certificate.issuer not in self.selector.issuers
+        return bool(self.share) or not (self.revokes or self.requires_new_keys)
 
     def compute_scheduled_time(self, certificate: Certificate) -> int:
         """Return when a certificate is to be processed, in Unix milliseconds; 0 means immediately.

@@ -41,6 +41,7 @@ from acme_manager.domain.text.sanitize import contains_private_key, normalize_pa
 # tokens keep working, but can't see the server's own certificates.
 SERVER_OWNER = "acme-server"
 API_CERTIFICATE_NAME = "api.tls"  # independent of the certificate's domains
+IMPORTED_ISSUER = "imported"  # the built-in issuer of imported certificates, unless config.yml uses this name
 INTERNAL_TOKEN_HASH = "0" * 64  # matches no secret; marks callers without a token, who may change server certificates
 RESERVED_OWNER_MESSAGE = "is reserved for this server's own certificates: choose a different name"
 
@@ -155,6 +156,8 @@ class Certificate(
     leaf_sha256: str = ""  # the SHA-256 fingerprint as browsers show it; empty in records of earlier releases
     acme_not_after: int = 0  # the expiry that its ACME client has requested, which `days` approximates; 0: none
     reuse_key: bool = False  # renewals keep the key that the server generated
+    imported: bool = False  # a person has imported this version, and has to import the next version too
+    renewal_note: str = ""  # how to obtain the next version of an imported certificate
 
     def __hash__(self) -> int:
         return hash((self.owner, self.domain, self.name, self.fingerprint, self.updated_at))
@@ -221,6 +224,7 @@ class CertificateParams:
     - `dns_challenge`, `http_challenge`: override the issuer's default challenge.
     - `labels`: `key=value,key2=value2`.
     - `profile`: one of the CA's certificate profiles.
+    - `renewal_note`: for the reminders about an imported certificate. A PUT without this field keeps the note.
     - `revoke`, `reason`: with PUT, revoke the old certificate after the new certificate is stored. `reason` is an RFC
       5280 revocation reason, by name or number; the default is `superseded`.
     """
@@ -243,6 +247,7 @@ class CertificateParams:
     key_type: str = ""
     profile: str = ""
     reuse_key: bool | None = None  # None: as stored, so that clients that don't know the field don't reset it
+    renewal_note: str | None = None  # None: as stored
 
 
 class FieldChangeEffect(enum.Enum):
@@ -303,6 +308,9 @@ CERTIFICATE_FIELDS = (
         FieldUsage.COLUMN | FieldUsage.SEARCH | FieldUsage.API_SEARCH,
     ),
     CertificateField("profile", "Profile", FieldChangeEffect.REISSUE, FieldUsage.COLUMN),
+    CertificateField(
+        "renewal_note", "Renewal note", FieldChangeEffect.METADATA_ONLY, min_format=formats.IMPORTED_CERTIFICATES
+    ),
     CertificateField("owner", "Owner", FieldChangeEffect.READ_ONLY, FieldUsage.COLUMN | FieldUsage.SEARCH),
     CertificateField("issued_by", "Issued by", FieldChangeEffect.READ_ONLY, FieldUsage.SEARCH),
     CertificateField("expires", "Expires", FieldChangeEffect.READ_ONLY, FieldUsage.COLUMN | FieldUsage.API_SORT),
@@ -339,7 +347,7 @@ REQUEST_FIELDS = tuple(
     if field.change is not FieldChangeEffect.READ_ONLY and field.name != "csr"
 )
 """The settings of a certificate that requests choose."""
-AGENT_SETTINGS = tuple(name for name in REQUEST_FIELDS if name != "reuse_key")
+AGENT_SETTINGS = tuple(name for name in REQUEST_FIELDS if name not in {"reuse_key", "renewal_note"})
 """The settings that an agent's configuration controls. An agent keeps its own keys by `key_renewal`."""
 AGENT_EDITS = tuple(name for name in METADATA_ONLY_FIELDS if name in AGENT_SETTINGS)
 

@@ -57,7 +57,7 @@ class IssuedCertificate(msgspec.Struct, frozen=True, kw_only=True, omit_defaults
     def to_stored_certificate(self, certificate_id: CertificateId) -> StoredCertificate:
         """Rebuild the record with this ID as it was when this certificate was current."""
         names = [identifier.value for identifier in parse_leaf_certificate(self.cert).names]
-        domain = certificate_id.domain or names[0]
+        domain = certificate_id.domain or next(iter(names), "unnamed")  # imported certificates can lack SANs
         certificate = Certificate(
             owner=certificate_id.owner,
             name=certificate_id.name,

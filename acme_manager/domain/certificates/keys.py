@@ -17,7 +17,7 @@ import warnings
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from datetime import datetime, timedelta
-from typing import TypeVar
+from typing import Any, TypeVar
 
 import attrs
 import msgspec
@@ -43,7 +43,7 @@ from acme_manager.domain.clock_skew import TOLERATED_CLOCK_SKEW_SECONDS
 from acme_manager.domain.limits.sizes import truncate_text
 from acme_manager.domain.text.encoding import encode_base64url
 from acme_manager.errors import InvalidRequest
-from acme_manager.util.pki_files import PkiFile, PkiObjectKind
+from acme_manager.util.pki_files import PkiFile, PkiObjectKind, encode_pem_block
 
 E = TypeVar("E", bound=x509.ExtensionType)
 PrivateKey = rsa.RSAPrivateKey | ec.EllipticCurvePrivateKey
@@ -141,8 +141,13 @@ def read_private_key(pem: str) -> PrivateKeyTypes:
         raise ValueError(str(error)) from error
 
 
-def create_csr(key: PrivateKey, identifiers: Sequence[Identifier]) -> bytes:
-    """Create a CSR in DER for these names. The common name is the first DNS name that is short enough."""
+def create_csr(
+    key: PrivateKey, identifiers: Sequence[Identifier], attributes: Sequence[x509.NameAttribute[Any]] = ()
+) -> bytes:
+    """Create a CSR in DER for these names, with `attributes` in its subject.
+
+    The default common name is the first DNS name that is short enough.
+    """
     subject_name = next(
         (
             identifier.value
@@ -151,13 +156,20 @@ def create_csr(key: PrivateKey, identifiers: Sequence[Identifier]) -> bytes:
         ),
         None,
     )
-    subject = build_x509_name(subject_name) if subject_name else x509.Name([])
+    subject = x509.Name(attributes)
+    if subject_name and not subject.get_attributes_for_oid(NameOID.COMMON_NAME):
+        subject = x509.Name([*attributes, *build_x509_name(subject_name)])
     names = x509.SubjectAlternativeName([identifier_to_general_name(identifier) for identifier in identifiers])
     needs_sha384 = isinstance(key, ec.EllipticCurvePrivateKey) and key.key_size > 256
-    builder = x509.CertificateSigningRequestBuilder(subject).add_extension(names, critical=not subject_name)
+    builder = x509.CertificateSigningRequestBuilder(subject).add_extension(names, critical=not subject)
     return builder.sign(key, hashes.SHA384() if needs_sha384 else hashes.SHA256()).public_bytes(
         serialization.Encoding.DER
     )
+
+
+def csr_to_pem(der: bytes) -> str:
+    """Convert a CSR from DER to PEM."""
+    return encode_pem_block("CERTIFICATE REQUEST", der)
 
 
 def identifier_to_general_name(identifier: Identifier) -> x509.GeneralName:
@@ -263,7 +275,7 @@ def _parse_and_validate_csr(text: str) -> ParsedCsr:
             else "the CSR's signature does not match its public key: create the CSR again"
         )
         raise InvalidRequest(f"invalid 'csr' parameter: {reason}", "csr")
-    weakness = _describe_key_weakness(key)
+    weakness = describe_key_weakness(key)
     if weakness:
         raise InvalidRequest(f"invalid 'csr' parameter: {weakness}", "csr")
     if not spellings:
@@ -463,7 +475,7 @@ def _is_supported_san(name: x509.GeneralName) -> bool:
     return spiffe or isinstance(name, x509.DNSName | x509.IPAddress)
 
 
-def _describe_key_weakness(key: object) -> str:
+def describe_key_weakness(key: object) -> str:
     """Return why a public key is not acceptable; empty if it is acceptable."""
     match key:
         case rsa.RSAPublicKey():
@@ -618,6 +630,11 @@ def extract_csr_public_key(csr: bytes) -> bytes:
         return encode_public_key_info(load_der_csr(_csr_pem_to_der(csr)))
     except UnsupportedAlgorithm as error:
         raise ValueError(str(error)) from error
+
+
+def extract_leaf_public_key(chain: str) -> bytes:
+    """Return the DER public key of the leaf of a PEM chain. Raises ValueError."""
+    return encode_public_key_info(x509.load_pem_x509_certificate(chain.encode()))
 
 
 def encode_public_key_info(key_holder: x509.Certificate | x509.CertificateSigningRequest | PrivateKeyTypes) -> bytes:

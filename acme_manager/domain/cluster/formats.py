@@ -61,6 +61,7 @@ written; `Cluster.get_data_format` returns it. Older versions stay readable fore
 | 22 | host reports record that the agent keeps a stream, or is disconnected; older leaders would drop both marks |
 | 22 | the shared map has the last known profiles of each CA, for the ACME directory; older nodes ignore them |
 | 22 | stored receivers can have more of the URLs that services hand out; older nodes would not notify them |
+| 22 | certificates can be `imported`, with a `renewal_note` and a pending CSR; older leaders would drop the fields |
 | 22 | deleted certificates are archived; older leaders would leave restored and revoked certificates in the archive |
 | 22 | leaders index the recorded key downloads; older leaders ignore the index, and record no first downloads |
 | 22 | bulk operations record the certificates that were confirmed; older leaders would apply the filters again |
@@ -107,6 +108,7 @@ POLICY_CAS = 22
 DISCONNECTED_HOSTS = 22
 CA_METADATA = 22
 NATIVE_RECEIVER_URLS = 22
+IMPORTED_CERTIFICATES = 22
 CERTIFICATE_ARCHIVE = 22
 KEY_READ_INDEX = 22
 CONFIRMED_SELECTIONS = 22

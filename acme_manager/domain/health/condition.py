@@ -101,6 +101,7 @@ class ConditionCode(enum.StrEnum):
     FAILING = "failing"  # the renewal fails
     LATE = "late"  # past its renewal window, for no known reason
     KEY_DISCLOSED = "key_disclosed"  # the private key may have been exposed
+    MANUAL_RENEWAL = "manual_renewal"  # a person has to import the next version
     NO_ISSUER = "no_issuer"
     NOT_SERVED = "not_served"  # this and the next two codes mirror the hosts' deployment status
     OLD_SERVED = "old_served"
@@ -179,6 +180,8 @@ class ConditionInputs(msgspec.Struct, frozen=True, kw_only=True):
     issuer: str = ""
     is_issuer_configured: bool = True
     has_acme_client: bool = False  # an ACME client renews the certificate, not the server
+    is_renewed_manually: bool = False  # a person has to import the next version
+    renewal_note: str = ""  # for that person
     hold_reason: str = ""  # why a bulk operation has put the renewal on hold
     revoked: bool = False  # because the private key may be compromised
     revoked_at: datetime | None = None
@@ -205,7 +208,7 @@ class ConditionInputs(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def overdue_at(self) -> datetime | None:
         """When the renewal is overdue: its window is over, and the planned time has passed by more than `grace`."""
-        if self.plan is None:
+        if self.plan is None or self.is_renewed_manually:
             return None
         if self.has_acme_client and self.validity is not None:
             return compute_acme_client_overdue_time(self.validity, self.plan)

@@ -228,6 +228,27 @@ def _build_new_key_required_condition(
     )
 
 
+def _check_manual_renewal_due(inputs: ConditionInputs, now: datetime) -> CertificateCondition | None:
+    plan = inputs.plan
+    if not inputs.is_renewed_manually or plan is None or inputs.validity is None or now < plan.due:
+        return None
+    sentence = f"The imported certificate must be renewed manually by {format_utc_time(inputs.validity.end)}."
+    advice = load_runbook_entries()["manual renewal"].advice
+    if plan.code == "forced":
+        sentence = f"The imported certificate must be replaced manually ({plan.reason})."
+        advice = f"{advice} Revoke the old certificate at its CA."
+    if inputs.renewal_note:
+        advice = f"{advice} Renewal note: {inputs.renewal_note}"
+    return CertificateCondition(
+        code=ConditionCode.MANUAL_RENEWAL,
+        severity=Severity.BAD if plan.code == "forced" else _compute_blocked_renewal_severity(inputs, now),
+        sentence=sentence,
+        advice=advice,
+        runbook_key="manual renewal",
+        outage_at=inputs.validity.end,
+    )
+
+
 def _check_renewal_waiting(inputs: ConditionInputs, now: datetime) -> CertificateCondition | None:
     plan = inputs.plan
     limit = inputs.renewal.waits_for
@@ -320,7 +341,7 @@ def _check_request_failed(inputs: ConditionInputs, now: datetime) -> Certificate
 
 
 def _check_renewal_on_hold(inputs: ConditionInputs, now: datetime) -> CertificateCondition | None:
-    if not inputs.hold_reason:
+    if not inputs.hold_reason or inputs.is_renewed_manually:
         return None
     sentence = f"Automatic renewal is on hold: {inputs.hold_reason}."
     advice = (
@@ -336,7 +357,7 @@ def _check_renewal_on_hold(inputs: ConditionInputs, now: datetime) -> Certificat
 
 
 def _check_renewal_due(inputs: ConditionInputs, now: datetime) -> CertificateCondition | None:
-    if inputs.plan is None or inputs.plan.due > now:
+    if inputs.plan is None or inputs.plan.due > now or inputs.is_renewed_manually:
         return None
     sentence = "The renewal is due and about to start."
     if inputs.has_acme_client:
@@ -380,6 +401,8 @@ def _build_healthy_condition(inputs: ConditionInputs, _now: datetime) -> Certifi
     renewal_note = (
         "An ACME client renews this certificate." if inputs.has_acme_client else "It will be renewed automatically."
     )
+    if inputs.is_renewed_manually:
+        renewal_note = "It was imported, so its owner is reminded to renew it."
     if inputs.is_deployment_verified:
         return CertificateCondition(
             code=ConditionCode.FINE, severity=Severity.GOOD, sentence=f"The certificate is deployed. {renewal_note}"
@@ -400,6 +423,7 @@ _RULES: tuple[Callable[[ConditionInputs, datetime], CertificateCondition | None]
     _check_issuer_missing,
     _check_renewal_in_progress,
     _check_key_disclosed,
+    _check_manual_renewal_due,
     _check_renewal_waiting,
     _check_renewal_overdue,
     _check_deployment_overdue,

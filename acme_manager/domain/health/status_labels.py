@@ -15,6 +15,7 @@ CONDITION_BADGES: Mapping[ConditionCode, tuple[Severity, str]] = {
     ConditionCode.FAILING: (Severity.BAD, "Renewal failed"),
     ConditionCode.LATE: (Severity.BAD, "Renewal overdue"),
     ConditionCode.KEY_DISCLOSED: (Severity.BAD, "Key exposed"),
+    ConditionCode.MANUAL_RENEWAL: (Severity.WARN, "Manual renewal due"),
     ConditionCode.NO_ISSUER: (Severity.WARN, "Issuer missing"),
     ConditionCode.NOT_SERVED: (Severity.WARN, "Not deployed"),
     ConditionCode.OLD_SERVED: (Severity.WARN, "Outdated on host"),

@@ -44,6 +44,12 @@ MAX_CSR_BYTES = 2 * MAX_NAMES_BYTES + 16 * KIB  # base64 of PEM, which is base64
 MAX_LABELS_BYTES = 16 * KIB
 MAX_LABELS_PER_CERTIFICATE = 100
 
+MAX_IMPORTED_FILES = 50  # in one import, including the files in archives
+MAX_IMPORTED_CERTIFICATES = 50  # in those files
+MAX_UNPACKED_IMPORT_BYTES = 1024 * KIB
+MAX_IMPORTED_CHAIN_BYTES = 128 * KIB  # as PEM; OpenSSL's clients accept no longer chain
+MAX_PENDING_CSRS_PER_OWNER = 200
+
 MAX_SEARCH_WORDS = 50  # each word is compared with every row
 
 # The lists of a token or an operation. An operation may name more certificates by their serials.
@@ -70,6 +76,7 @@ class FieldSizeLimit(msgspec.Struct, frozen=True):
 
 
 _SIZE_LIMIT_KEY = "most"
+KEY_FILE_KEY = "key_file"
 _FieldValue = str | tuple[str, ...]
 
 
@@ -77,6 +84,13 @@ def limited_text_field(max_bytes: int, max_elements: int = 0, converter: Callabl
     """Declare a text field of a request, with its size limits."""
     return attrs.field(
         default="", converter=converter, metadata={_SIZE_LIMIT_KEY: FieldSizeLimit(max_bytes, max_elements)}
+    )
+
+
+def key_file_field() -> Any:
+    """Declare a request field for an uploaded file. All other fields refuse private keys."""
+    return attrs.field(
+        default="", repr=False, metadata={_SIZE_LIMIT_KEY: FieldSizeLimit(MAX_BODY_BYTES), KEY_FILE_KEY: True}
     )
 
 

@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import hashlib
 from collections.abc import Mapping
+from contextlib import suppress
 from datetime import datetime, timedelta
 from sys import intern
 from typing import Any
@@ -225,6 +226,8 @@ _ABSOLUTE_MIN_RENEWAL_INTERVAL = timedelta(seconds=5)  # even if the CA's own ex
 _PLAUSIBLE_EXPIRY_YEARS = range(1971, 9000)  # Go's unset time is in year 1, and 9999 means no expiry (RFC 5280 4.1.2.5)
 MAX_LIFETIME_DAYS = 36500  # longer requests count as this, since dates and CAs overflow
 _DEFAULT_LIFETIME = 90 * _DAY  # assumed for records without `days`
+DEFAULT_REMINDER_DAYS = 45  # before an imported certificate expires
+_URGENT_REMINDER_DAYS = 14
 
 
 class RenewalPolicy(msgspec.Struct, frozen=True, kw_only=True):
@@ -239,7 +242,7 @@ class RenewalPlan(msgspec.Struct, frozen=True, kw_only=True, gc=False):
 
     `code` is one of: `window`, `share` (of the lifetime), `stored` (another program's date), `ari`, `ari_late`,
     `latest_first_attempt`, `retry`, `calendar` (moved to an allowed time), `overridden` (no allowed time before it is
-    too late), `forced`.
+    too late), `forced`, `manual` (a person has to renew, and is reminded from `due`).
     """
 
     due: datetime
@@ -340,6 +343,23 @@ def plan_renewal(
     return _apply_renewal_calendar(planned, state, policy.calendar, validity, key, now)
 
 
+def plan_manual_renewal(certificate: Certificate, force_reason: str = "") -> RenewalPlan | None:
+    """Return when the reminders about an imported certificate start (`due`), and when they become urgent (`end`)."""
+    validity = get_validity_period(certificate)
+    if validity is None:
+        return None
+    days = DEFAULT_REMINDER_DAYS
+    with suppress(InvalidRequest):  # not set
+        days = parse_renewal_window(certificate.renewal_days).earliest
+    end = validity.end - min(_URGENT_REMINDER_DAYS, days / 2) * _DAY
+    if force_reason:
+        start = min(validity.start, end)
+        return RenewalPlan(due=start, code="forced", reason=force_reason, start=start, end=end)
+    start = validity.end - days * _DAY
+    reason = f"renewed manually; reminders start {days} days before expiry"
+    return RenewalPlan(due=start, code="manual", reason=intern(reason), start=start, end=end)
+
+
 def compute_acme_client_due_time(validity: ValidityPeriod, plan: RenewalPlan) -> datetime:
     """Return when an ACME client should renew. Most renew in the last third, or in the suggested ARI window."""
     return max(plan.end, validity.end - validity.length / 3)
@@ -356,6 +376,9 @@ def compute_renewal_date(certificate: Certificate, default_window: str) -> str:
     `default_window` is used if the record has no `renewal_days`. The date is based on the same lifetime as
     `plan_renewal`, so that both agree.
     """
+    if certificate.imported:
+        plan = plan_manual_renewal(certificate)
+        return format_go_time(plan.due) if plan else ""
     validity = get_validity_period(certificate)
     return (
         ""

@@ -21,7 +21,7 @@ from typing import Any, TypeVar
 import attrs
 
 from acme_manager.domain.access.token import NEVER_EXPIRES
-from acme_manager.domain.limits.sizes import MAX_BODY_OBJECTS
+from acme_manager.domain.limits.sizes import KEY_FILE_KEY, MAX_BODY_OBJECTS
 from acme_manager.domain.request_bodies import MISTAKEN_NAMES_KEY
 from acme_manager.domain.text.sanitize import refuse_private_keys
 from acme_manager.errors import InvalidRequest, ValidationError, raise_validation_errors
@@ -147,7 +147,8 @@ def _convert_object_to_params(
         path = path_prefix + field
         try:
             values[field] = parsers[field](value, path)
-            refuse_private_keys(values[field], path)
+            if KEY_FILE_KEY not in getattr(attrs.fields(params_class), field).metadata:
+                refuse_private_keys(values[field], path)
         except TypeError as error:
             errors.append(ValidationError(path, f"'{path}' must be {error}, not {_describe_json_value(value)}"))
         except InvalidRequest as error:

@@ -69,6 +69,13 @@ class CertificateAuthorizer:
             ordered = replace(requested, issuer=issuer)  # approvers have to see the issuer that it was moved to
             self.approvals.require_approval(ordered, requester=caller if request_approval else None)
 
+    def authorize_new_issuer(self, caller: Token, ordered: Certificate) -> None:
+        """Like `authorize_certificate`, for an existing certificate that gets all of its names from another issuer."""
+        check_token_restrictions(caller, ordered.issuer, ordered.identifiers)
+        self._check_issuer_allowed(caller, ordered.owner, ordered.issuer)
+        self._check_team_names(ordered.owner, ordered.issuer, ordered.identifiers)
+        self.approvals.require_approval(ordered, requester=caller)
+
     def check_limits(self, caller: Token, requested: Certificate, *, move_to: str = "") -> str:
         """Check all rules of `authorize_certificate` except protected names. Raises NameNotAllowed.
 

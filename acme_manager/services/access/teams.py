@@ -17,7 +17,7 @@ from acme_manager.domain.access.patterns import (
 )
 from acme_manager.domain.access.session import LoginPermissions, OidcIdentity
 from acme_manager.domain.access.team import Team
-from acme_manager.domain.certificates.certificate import RESERVED_OWNER_MESSAGE, SERVER_OWNER
+from acme_manager.domain.certificates.certificate import IMPORTED_ISSUER, RESERVED_OWNER_MESSAGE, SERVER_OWNER
 from acme_manager.domain.cluster import formats
 from acme_manager.domain.limits.sizes import validate_field_sizes
 from acme_manager.domain.text.name_lists import format_truncated_name_list
@@ -135,7 +135,7 @@ class TeamStore:
             self.owners.check_new_owner_name(owner, "owner")
 
     def _check_issuers_exist(self, patterns: Sequence[str]) -> None:
-        configured = list(self.deps.context.settings.issuers)
+        configured = [*self.deps.context.settings.issuers, IMPORTED_ISSUER]
         for pattern in patterns:
             if not any(matches_any_pattern(issuer, (pattern,)) for issuer in configured):
                 raise InvalidRequest(

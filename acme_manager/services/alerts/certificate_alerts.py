@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Sequence
+from datetime import datetime, timedelta
 
 from msgspec.structs import replace
 
@@ -29,6 +30,7 @@ from acme_manager.util.concurrency import CooperativeIterator
 _MAX_NAMES_PER_CAUSE = 10
 _MAX_CAUSES_PER_ALERT = 5
 _TRANSIENT_FAILURE_THRESHOLD = 3  # consecutive failures before an alert; that takes two hours
+_REPEATED_REMINDER_DAYS = (30, 14, 7, 3, 1)  # before an imported certificate expires
 _ISSUER_ALERT_CAUSES = frozenset({"ca_unavailable", "private_ca", "account"})  # covered by the issuer's alert
 _RENEWAL_CODES = frozenset({ConditionCode.EXPIRED, ConditionCode.FAILING, ConditionCode.LATE, ConditionCode.WAITING})
 # The user who caused these conditions already knows about them.
@@ -60,14 +62,26 @@ async def build_certificate_alerts(
             continue
         kind = "renewal" if condition.code in _RENEWAL_CODES else condition.code
         group_key = issuer_wide_cause(condition, issuer) or (kind, issuer, guess_dns_zone(entry.certificate.domain))
+        if entry.certificate.imported:  # each purchase needs its own reminder, with its own note
+            group_key = ("renewal", issuer, entry.certificate.key)
         groups[group_key].append(problem_from_catalogue_entry(entry))
     alerts = []
     async for (kind, issuer, *zones), cases in CooperativeIterator(groups.items()):
         alert = _make_certificate_group_alert(
             " ".join(("certificates", kind, issuer, *zones)), issuer, "".join(zones), cases
         )
+        if cases[0].condition.code is ConditionCode.MANUAL_RENEWAL:
+            alert = replace(alert, worse=_find_latest_reminder(cases[0].condition.outage_at, forecast.at))
         alerts.append(replace(alert, by=forecast.find_first_outage_time((), (case.id.key for case in cases))))
     return alerts
+
+
+def _find_latest_reminder(expires_at: datetime | None, unix_now: float) -> datetime | None:
+    """Return when the reminder about a manual renewal was last due to be repeated; None before the first time."""
+    if expires_at is None:
+        return None
+    times = (expires_at - timedelta(days=days) for days in _REPEATED_REMINDER_DAYS)
+    return max((time for time in times if time.timestamp() <= unix_now), default=None)
 
 
 def _make_certificate_group_alert(key: str, issuer: str, zone: str, cases: Sequence[CertificateProblem]) -> Alert:
@@ -117,6 +131,7 @@ _TITLES = {
     ConditionCode.FAILING: "the renewal is failing",
     ConditionCode.LATE: "not renewed in time",
     ConditionCode.KEY_DISCLOSED: "the private key was exposed",
+    ConditionCode.MANUAL_RENEWAL: "a manual renewal is due",
     ConditionCode.NO_ISSUER: "the issuer is not configured",
     ConditionCode.WAITING: "the renewal is delayed",
     ConditionCode.UNKNOWN: "no expiry date",

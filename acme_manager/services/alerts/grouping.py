@@ -71,6 +71,8 @@ class CertificateProblem(msgspec.Struct, frozen=True, kw_only=True):
         """The grouping key of the cause. An issuer's refusals are distinguished by their error messages."""
         condition = self.condition
         issuer = self.issuer
+        if self.about.imported:  # the advice has the certificate's own renewal note
+            return condition.code, self.id.key
         if condition.cause in _ZONE_CAUSES:
             return condition.cause, guess_dns_zone(self.domain)
         names = (self.id.domain, self.about.domain, self.id.name, *split_comma_list(self.about.san))

@@ -170,7 +170,7 @@ class CertificateAudit:
         }
         names = f"{certificate.domain},{certificate.san}".replace(",", " ").split()
         return self.log.build_entry(
-            id=derive_entry_id(action, certificate.actual_issuer, certificate.serial),
+            id=derive_entry_id(action, *_identify_version(certificate)),
             action=action,
             owner=certificate.owner,
             object=certificate.key,
@@ -179,3 +179,10 @@ class CertificateAudit:
             detail=describe_field_changes(None, detail_fields),
             **origin.to_entry_fields(),
         )
+
+
+def _identify_version(certificate: Certificate) -> tuple[str, ...]:
+    """Return what tells a version from all others. Imported certificates come from many CAs, so serials can repeat."""
+    if certificate.imported:
+        return certificate.key, certificate.fingerprint, certificate.version
+    return certificate.actual_issuer, certificate.serial

@@ -42,6 +42,7 @@ from acme_manager.errors import (
     StorageUnavailable,
 )
 from acme_manager.services.bulk_operations.drills import ReplacementDrills
+from acme_manager.services.bulk_operations.imported import build_manual_step_warnings, list_manual_steps
 from acme_manager.services.bulk_operations.preview import (
     BulkOperationPreview,
     BulkOperationPreviewer,
@@ -239,7 +240,8 @@ class BulkOperations:
                     format_did_you_mean(owner, self.deps.state.certificates.owners())
                     for owner in draft.selector.owners[:1]
                 )
-                reasons = "; ".join(await tracker.describe_unmatched_serials())
+                skipped = build_manual_step_warnings(await list_manual_steps(self.deps.state, draft))
+                reasons = "; ".join([*skipped, *await tracker.describe_unmatched_serials()])
                 raise InvalidRequest(
                     f"there is nothing to do for this selection{reasons and f': {reasons}'}{suggestion}"
                 )

@@ -44,6 +44,7 @@ from acme_manager.domain.text.name_lists import format_truncated_name_list
 from acme_manager.domain.times import SECONDS_PER_DAY, to_unix_milliseconds
 from acme_manager.errors import IN_CONFIG_FILE_HINT, AcmeManagerError, InvalidRequest
 from acme_manager.services.access.issuance_policy import CertificateAuthorizer
+from acme_manager.services.bulk_operations.imported import build_manual_step_warnings, list_manual_steps
 from acme_manager.services.bulk_operations.progress import BulkProgressTracker
 from acme_manager.services.bulk_operations.selection import build_selection_warnings, compute_selection_digest
 from acme_manager.services.impact.analysis import ImpactAnalyzer
@@ -83,8 +84,8 @@ class BulkOperationPreview(msgspec.Struct, frozen=True, kw_only=True):
 
     `owners` has the owners with the most certificates. `host_keys` is the number of certificates that use a caller's
     CSR. `readers` can read the new keys, if these replace compromised keys. `untold` is True if the selection is by
-    ARI, and no CA announces upcoming revocations. `unable` lists the certificates that can't get the new key type, with
-    the reason. `per_day` is the number of replacements per day, if they are spread over days. `certificates` has the
+    ARI, and no CA announces upcoming revocations. `unable` lists the certificates that are imported or can't get the
+    new key type. `per_day` is the number of replacements per day, if they are spread over days. `certificates` has the
     keys of the selection, and `selection` is their digest; empty if the selection is random or may still grow.
     `impact` is None unless the operation revokes certificates.
     """
@@ -155,6 +156,7 @@ class BulkOperationPreviewer:
             async for certificate in deps.state.certificates.iter_records_cooperatively()
             if self._is_key_type_change_impossible(operation, certificate)
         ]
+        manual_steps = await list_manual_steps(deps.state, operation)
         lookup = deps.solvers.lookup
         move_warnings = await build_issuer_move_warnings(deps.issuers, lookup, operation.to, moved) if moved else ()
         issuer_previews = {
@@ -168,7 +170,7 @@ class BulkOperationPreviewer:
             certificates=selected_keys,
             selection=await compute_selection_digest(selected) if is_selection_fixed else "",
             impact=await self._analyze_impact(operation, selected_keys, tracker.beside) if operation.revokes else None,
-            unable=tuple(unable[:MAX_RECORDED_FAILURES]),
+            unable=(*manual_steps, *unable)[:MAX_RECORDED_FAILURES],
             per_day=math.ceil(issuers.total() / max(spread_seconds, seconds) * SECONDS_PER_DAY)
             if spread_seconds
             else 0,
@@ -178,6 +180,7 @@ class BulkOperationPreviewer:
             readers=tuple(map(KeyReaderToken.from_token, await tracker.list_tokens_reading_new_keys())),
             seconds=max(seconds, spread_seconds),
             warnings=(
+                *build_manual_step_warnings(manual_steps),
                 *_build_key_type_warnings(operation, len(unable), keys_in_agent_config),
                 *self._build_schedule_warnings(operation, seconds > spread_seconds),
                 *(await tracker.describe_unmatched_serials()),
@@ -334,7 +337,7 @@ class BulkOperationPreviewer:
         clients: int,
     ) -> Iterator[str]:
         for name, number in issuers.items():
-            if name not in self.deps.context.settings.issuers:
+            if name not in self.deps.context.settings.issuers and not self.deps.issuers.is_manual(name):
                 yield f"certificates that can't be processed until issuer '{name}' is configured: {number}"
         if operation.kind is BulkOperationKind.MOVE and issuers:
             yield (

@@ -30,6 +30,7 @@ from acme_manager.domain.times import from_unix_milliseconds, to_unix_millisecon
 from acme_manager.errors import InvalidRequest, NameNotAllowed
 from acme_manager.ports.clock import Clock
 from acme_manager.services.access.issuance_policy import CertificateAuthorizer
+from acme_manager.services.bulk_operations.imported import describe_manual_step
 from acme_manager.services.runtime.queues import KeyBacklog
 from acme_manager.services.state.state import ClusterState
 from acme_manager.util.concurrency import CooperativeIterator
@@ -136,6 +137,7 @@ class BulkProgressTracker:
         self.candidates: set[str] = set()  # with `ari`: what would remain if the CAs wanted all of it renewed early
         self._failed: set[str] = set()
         self._waiting_for_host: set[str] = set()
+        self._waiting_for_person: set[str] = set()
         self.to_revoke: set[str] = set()  # have something to revoke now
         self.beside: set[str] = set()  # remaining only for an earlier version, until that version expires
         self._ari_failed: set[str] = set()  # candidates whose CA could not be asked
@@ -170,14 +172,7 @@ class BulkProgressTracker:
         if operation.selector.ari:
             self._classify_ari_candidate(key, certificate, renewal)
         if operation.is_pending_for(certificate, renewal):
-            self.left.add(key)
-            if renewal.error:
-                self._failed.add(key)
-            needs_host = certificate.acme_account or (operation.requires_new_keys and certificate.csr)
-            if needs_host and operation.kind is not BulkOperationKind.REVOKE:
-                self._waiting_for_host.add(key)
-            if operation.kind is BulkOperationKind.REVOKE:
-                self.to_revoke.add(key)
+            self._classify_pending(key, certificate, renewal)
         else:
             if operation.selector.serials and certificate.others:
                 self._classify_earlier_versions(key, certificate)
@@ -185,6 +180,20 @@ class BulkProgressTracker:
                 was_tracked or self._is_still_selected(certificate, renewal)
             ):
                 self._undeployed.add(key)
+
+    def _classify_pending(self, key: str, certificate: Certificate, renewal: RenewalState) -> None:
+        operation = self.operation
+        self.left.add(key)
+        if certificate.imported and operation.kind is not BulkOperationKind.MOVE:
+            self._waiting_for_person.add(key)
+            return
+        if renewal.error:
+            self._failed.add(key)
+        needs_host = certificate.acme_account or (operation.requires_new_keys and certificate.csr)
+        if needs_host and operation.kind is not BulkOperationKind.REVOKE:
+            self._waiting_for_host.add(key)
+        if operation.kind is BulkOperationKind.REVOKE:
+            self.to_revoke.add(key)
 
     def _is_still_selected(self, certificate: Certificate, renewal: RenewalState) -> bool:
         """Return True if the selector also matches the replacement certificate.
@@ -241,6 +250,9 @@ class BulkProgressTracker:
             for key, renewal in renewals
             if renewal
         ]
+        imported_keys = sorted(self._waiting_for_person)[: MAX_RECORDED_FAILURES - len(failures)]
+        imported = filter(None, map(self._state.certificates.get, imported_keys))
+        failures += [describe_manual_step(self.operation, certificate) for certificate in imported]
         not_revoked = self._state.keys_with_revocation_skipped(self.operation)
         failures += [
             BulkOperationFailure(key=key, cause=NOT_REVOKED_CAUSE, error=_NOT_REVOKED_MESSAGE)
@@ -249,7 +261,7 @@ class BulkProgressTracker:
         return BulkOperationProgress(
             total=max(self.operation.total, len(self.left) + len(self._renewed) + removed),
             left=len(self.left),
-            failed=len(self._failed),
+            failed=len(self._failed) + len(self._waiting_for_person),
             waiting_for_host=len(self._waiting_for_host),
             unasked=len(self._ari_failed) + sum(1 for _ in pending_keys),
             removed=removed,

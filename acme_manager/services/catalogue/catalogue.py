@@ -259,6 +259,8 @@ class CatalogueRowCache:
             issuer=certificate.next_issuer,
             is_issuer_configured=self.plans.has_issuer(certificate, requirements),
             has_acme_client=bool(certificate.acme_account),
+            is_renewed_manually=certificate.imported and not requirements.move_to,
+            renewal_note=certificate.renewal_note,
             hold_reason=requirements.hold_reason,
             revoked=bool(certificate.revoked_at),
             revoked_at=parse_timestamp(certificate.revoked_at),

@@ -245,6 +245,7 @@ AUTOMATION_LEVELS: Mapping[str, str] = {
     "served": "Auto-renewed and verified",
     "installed": "Auto-renewed and installed",
     "renewed": "Auto-renewed",
+    "manual": "Renewed manually",
     "wrong": "Needs attention",
 }
 """The label of each automation level. The codes are part of the compliance report's exports."""
@@ -254,6 +255,8 @@ def classify_automation(row: CatalogueRow) -> str:
     """Return the last stage that a certificate reaches automatically, a key of AUTOMATION_LEVELS."""
     if row.has_problem:
         return "wrong"
+    if row.certificate.imported:
+        return "manual"
     if row.is_verified:
         return "served"
     return "renewed" if row.deployment is DeploymentState.NOT_REPORTED else "installed"

@@ -49,12 +49,14 @@ from acme_manager.errors import (
     InvalidRequest,
     StaleVersion,
 )
+from acme_manager.issuance.manual import MANUAL_ORDER_MESSAGE
 from acme_manager.services.access.issuance_policy import CertificateAuthorizer
 from acme_manager.services.access.restore_review import RestoreReviews
 from acme_manager.services.certificates.reading import CertificateReader
 from acme_manager.services.limits.order_limits import OrderRateLimiter
 from acme_manager.services.orders import changes
 from acme_manager.services.orders.issuing import IssuanceService
+from acme_manager.services.orders.manual import ManualOrders
 from acme_manager.services.orders.records import OrderRecord
 from acme_manager.services.preflight.validation import (
     check_certificate_params,
@@ -93,6 +95,7 @@ class CertificateService(CertificateReader):
         self._restore_reviews = restore_reviews
         self.authorization = authorization
         self.take_over = issuing.take_over
+        self.manual_orders = ManualOrders(issuing)
 
     async def validate_and_run(self, id: CertificateId, build_work: Callable[[], CertificateJobSpec[T]]) -> T:
         """Validate a request and run its work as a job, or join an identical running job."""
@@ -413,6 +416,8 @@ class CertificateService(CertificateReader):
         requested = changes.apply_required_key_type(changes.build_reissue_request(current), current, requirements)
         requested = changes.apply_issuer_move(requested, current, requirements)
         _reject_acme_client_certificate(current)
+        if self._deps.issuers.is_manual(requested.next_issuer):
+            raise InvalidRequest(MANUAL_ORDER_MESSAGE, "issuer")
         if requirements.new_key:
             message = (
                 f"the certificate can't be renewed with its current key, which bulk operation {requirements.new_key} "
@@ -484,6 +489,8 @@ class CertificateService(CertificateReader):
         self.reject_order_on_hold(caller, requested)
         if caller is not None:
             self.authorization.check_deleted_certificate_limit(requested)
+        if self._deps.issuers.is_manual(requested.next_issuer):
+            return self.manual_orders.build_work(requested, revoke)
         signature = (changes.normalize_for_comparison(requested), revoke)
 
         def find_matching_open_order() -> OrderRecord | None:

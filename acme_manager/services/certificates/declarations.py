@@ -209,6 +209,11 @@ class DeclarationChecker:
             result.id = requested.key
             return requested
         result.exists = True
+        if current.imported:
+            raise Conflict(
+                f"the certificate {current.key} is imported, and a file can declare only certificates that renew "
+                "automatically. Give the declared certificate a different 'name', or switch to automatic renewal first"
+            )
         if current.csr or current.acme_account:
             raise Conflict(
                 f"the certificate {current.key} exists, and an agent, an ACME client or a script has its key. Give "

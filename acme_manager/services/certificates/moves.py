@@ -149,6 +149,14 @@ class CertificateMoves:
                     "delete the old certificates"
                 )
 
+    async def _reject_pending_csr(self, certificate: Certificate) -> None:
+        """Raise Conflict if an import under the new ID would not find the key of a pending CSR."""
+        if not certificate.imported:
+            return
+        pending, _ = await self.certificates.manual_orders.csrs.get(certificate.id)
+        if pending is not None:
+            raise Conflict(f"{certificate.key} has a pending CSR: first import its certificate, or cancel the CSR")
+
     async def _move_record(
         self, old_id: CertificateId, new_id: CertificateId, versions: Container[str] | None, _job: Job[Certificate]
     ) -> Certificate:
@@ -169,6 +177,7 @@ class CertificateMoves:
             current = stored.certificate
             _check_version(current, versions)
             existing, version = await store.read_version(new_id)
+            await self._reject_pending_csr(current)
             if existing is not None:
                 _check_is_same_certificate(current, existing.certificate)
             await self.archive.discard(current)  # from an interrupted deletion

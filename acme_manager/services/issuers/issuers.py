@@ -13,7 +13,7 @@ import trio
 from acme_manager.config.http_stores import HttpStoreConfig
 from acme_manager.config.model import VAULT_PKI, Config, IssuerConfig
 from acme_manager.dns.challenge import build_txt_record_name
-from acme_manager.domain.certificates.certificate import Certificate
+from acme_manager.domain.certificates.certificate import IMPORTED_ISSUER, Certificate
 from acme_manager.domain.certificates.confusables import format_did_you_mean
 from acme_manager.domain.certificates.names import validate_names_share_challenge_type
 from acme_manager.errors import (
@@ -26,6 +26,7 @@ from acme_manager.errors import (
     ValidationError,
 )
 from acme_manager.issuance.issuer import collect_issuer_settings
+from acme_manager.issuance.manual import ManualIssuer
 from acme_manager.ports.challenges import ChallengeSolver
 from acme_manager.ports.issuance import Issuer, IssuerMetadata
 from acme_manager.services.issuers.solvers import NullSolver
@@ -66,7 +67,11 @@ class IssuerRegistry:
 
     def get(self, name: str) -> Issuer:
         """Return the CA of that name. Raises InvalidRequest."""
-        return self._get_configured(name).issuer
+        return ManualIssuer() if self.is_manual(name) else self._get_configured(name).issuer
+
+    def is_manual(self, name: str) -> bool:
+        """Return True for the built-in issuer of imported certificates. A configured issuer can have its name."""
+        return name == IMPORTED_ISSUER and name not in self._issuers
 
     def is_private_ca(self, name: str) -> bool:
         """Return True if the issuer is a private CA, which signs without validating names."""
@@ -109,9 +114,9 @@ class IssuerRegistry:
     def resolve_challenges(self, certificate: Certificate) -> tuple[str, str]:
         """Return the effective `dns_challenge` and `http_challenge`, one of which is empty. Raises InvalidRequest.
 
-        Both are empty for a private CA, which needs no challenge.
+        Both are empty for a private CA and for imported certificates, which need no challenge.
         """
-        if self.is_private_ca(certificate.issuer):
+        if self.is_private_ca(certificate.issuer) or self.is_manual(certificate.issuer):
             return "", ""
         if certificate.dns_challenge or certificate.http_challenge:
             return certificate.dns_challenge, certificate.http_challenge

@@ -149,6 +149,7 @@ def build_reissue_request(current: Certificate) -> Certificate:
         updated_at=0,
         revoked_at=0,
         others="",
+        imported=False,
         renewal_count=current.renewal_count + 1,
     )
 

@@ -11,6 +11,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
 from contextlib import AsyncExitStack, contextmanager
+from datetime import datetime
 
 import attrs
 import structlog
@@ -398,12 +399,15 @@ class IssuanceService:
                 return issuer
             await slot.aclose()  # a configuration reload replaced the issuer
 
-    def _build_stored_certificate(self, record: OrderRecord, issued: IssuedChain) -> StoredCertificate:
+    def build_stored_certificate(
+        self, record: OrderRecord, issued: IssuedChain, issued_at: datetime | None = None
+    ) -> StoredCertificate:
+        """Return the record to store for a completed order. By default, the certificate has just been issued."""
         requested = record.certificate
         leaf, issuer_chain = split_chain(issued.chain)
         cert = issued.chain if requested.bundle else leaf
         cert_info = parse_leaf_certificate(leaf)
-        issued_at = cert_info.estimate_issue_time(self.deps.clock.now())
+        issued_at = issued_at or cert_info.estimate_issue_time(self.deps.clock.now())
         certificate = replace(
             requested,
             encryption=cert_info.encryption,
@@ -436,7 +440,7 @@ class IssuanceService:
         record = order.record
         url = order.record.order.url
         id = record.certificate.id
-        stored = self._build_stored_certificate(record, issued)
+        stored = self.build_stored_certificate(record, issued)
         with acting_for(change or record.origin):
             self.audit.record_issuance(stored, record.origin, record.reason)
         chain = stored.cert if stored.certificate.bundle else stored.cert + stored.ca_issuer
@@ -447,7 +451,7 @@ class IssuanceService:
             await self.deps.ring.confirm_leadership()
             current, version = await self.store.read_version(id)
             edited = await self._merge_metadata_edits(record, current, version) if current is not None else None
-            return self._build_stored_certificate(edited or record, issued), version
+            return self.build_stored_certificate(edited or record, issued), version
 
         def spool_and_notify_callers(error: Exception) -> None:
             self.spool.save(id, url, chain)

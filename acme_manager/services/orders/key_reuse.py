@@ -78,7 +78,7 @@ class KeyReusePolicy:
 
     def predict_for_renewal(self, current: Certificate) -> KeyDecision:
         """Return whether the next renewal keeps a certificate's key, whoever generated the key."""
-        reason = self._reason_to_replace_key(current)
+        reason = self.find_reason_to_replace_key(current)
         if reason:
             return KeyDecision(keep=False, reason=reason)
         if current.acme_account:
@@ -95,7 +95,7 @@ class KeyReusePolicy:
             return KeyDecision(keep=False, reason="key reuse is off")
         if current.csr:
             return KeyDecision(keep=False, reason="the server doesn't have the current key")
-        reason = self._reason_to_replace_key(current)
+        reason = self.find_reason_to_replace_key(current)
         if reason:
             return KeyDecision(keep=False, reason=reason)
         if (requested.key_type or DEFAULT_KEY_TYPE).lower() != encryption_to_key_type(current.encryption):
@@ -112,7 +112,7 @@ class KeyReusePolicy:
             if installed.keep_key and any(self._state.tokens.get(sender) for sender in host.senders)
         ]
 
-    def _reason_to_replace_key(self, current: Certificate) -> str:
+    def find_reason_to_replace_key(self, current: Certificate) -> str:
         """Return why a key must be replaced whatever the settings say, or an empty string."""
         renewal = self._state.get_renewal_state(current)
         if current.revoked_at or renewal.is_revoked:

@@ -45,6 +45,7 @@ from acme_manager.domain.limits.sizes import (
     MAX_CERTIFICATE_KEY_BYTES,
     MAX_CSR_BYTES,
     MAX_NAMES_BYTES,
+    MAX_TEXT_BYTES,
     count_utf8_bytes,
     validate_field_sizes,
 )
@@ -112,6 +113,7 @@ def check_certificate_params(
     assert domain is not None
     fields = {name: getattr(params, name) for name in REQUEST_FIELDS} | {"domain": domain.value}
     fields["reuse_key"] = _resolve_reuse_key(params, stored)
+    fields["renewal_note"] = _resolve_renewal_note(params, stored)
     requested = Certificate(owner=caller.username, quoted_csr=encode_quoted_text(params.csr), **fields)
     if stored is None:
         check_new_certificate_id(requested.id)
@@ -134,6 +136,16 @@ def _resolve_reuse_key(params: CertificateParams, stored: Certificate | None) ->
     if params.reuse_key is None:
         return stored is not None and stored.reuse_key
     return params.reuse_key
+
+
+def _resolve_renewal_note(params: CertificateParams, stored: Certificate | None) -> str:
+    """Return the note to store, as one line. Raises InvalidRequest."""
+    if params.renewal_note is None:
+        return stored.renewal_note if stored else ""
+    note = " ".join(params.renewal_note.split())
+    if count_utf8_bytes(note) > MAX_TEXT_BYTES or not note.isprintable():
+        raise InvalidRequest(f"'renewal_note' must be printable text of at most {MAX_TEXT_BYTES} bytes", "renewal_note")
+    return note
 
 
 def check_certificate_name(name: str) -> None:

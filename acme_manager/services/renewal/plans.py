@@ -15,7 +15,14 @@ from acme_manager.domain.bulk_operations.operation import BulkOperation, BulkOpe
 from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.orders.causes import REFUSED_KEY
 from acme_manager.domain.renewal.calendar import parse_renewal_calendar
-from acme_manager.domain.renewal.plan import EMPTY_RENEWAL_STATE, RenewalPlan, RenewalPolicy, RenewalState, plan_renewal
+from acme_manager.domain.renewal.plan import (
+    EMPTY_RENEWAL_STATE,
+    RenewalPlan,
+    RenewalPolicy,
+    RenewalState,
+    plan_manual_renewal,
+    plan_renewal,
+)
 from acme_manager.domain.text.go_json import JsonFragments, encode_go_json
 from acme_manager.domain.times import format_rfc3339, from_unix_milliseconds
 from acme_manager.ports.clock import Clock
@@ -101,6 +108,8 @@ class RenewalPlanner:
             forced_at = from_unix_milliseconds(requirements.scheduled_at) if requirements.scheduled_at else None
             state = replace(state, forced=requirements.force_reason, forced_at=forced_at)
             policy = policy if requirements.respect_calendar else RenewalPolicy(window=policy.window)
+        if certificate.imported and not requirements.move_to:
+            return plan_manual_renewal(certificate, requirements.force_reason or requirements.hold_reason)
         return None if requirements.hold_reason else plan_renewal(certificate, state, policy, now)
 
     def plan_renewal_or_none(self, certificate: Certificate, now: datetime) -> RenewalPlan | None:
@@ -189,9 +198,9 @@ class RenewalPlanner:
         return entry
 
     def has_issuer(self, certificate: Certificate, requirements: BulkOperationRequirements) -> bool:
-        """Return whether a renewal has an issuer: an ACME client chooses one each time."""
+        """Return whether a renewal has an issuer: an ACME client, or a person, chooses one each time."""
         issuer = requirements.move_to or certificate.next_issuer
-        return bool(certificate.acme_account) or issuer in self._settings.config.issuers
+        return bool(certificate.acme_account) or certificate.imported or issuer in self._settings.config.issuers
 
 
 def _build_renewal_json(

@@ -327,6 +327,15 @@ class RevocationService:
         for version in {candidate.info.serial: candidate for candidate in versions if candidate.info.valid}.values():
             assert version.stored is not None, "it has facts"
             issuer = version.info.issuer
+            if self.deps.issuers.is_manual(issuer):  # no retry could succeed
+                await self._save_copy_if_needed(version)
+                _log.error(
+                    "an imported version of the certificate is still valid; revoke that version at the CA that "
+                    "issued it",
+                    key=id.key,
+                    serial=version.info.serial,
+                )
+                continue
             error = unavailable_issuers.get(issuer) or await self._try_revoke(version.stored, reason)
             if isinstance(error, IssuerUnavailable):
                 unavailable_issuers[issuer] = error

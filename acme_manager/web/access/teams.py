@@ -12,6 +12,7 @@ from acme_manager.actions.access.permissions import Viewer
 from acme_manager.actions.access.teams import build_team_response, change_team_with_audit, delete_team_with_audit
 from acme_manager.domain.access.approval import ApprovalStatus
 from acme_manager.domain.access.team import Team
+from acme_manager.domain.certificates.certificate import IMPORTED_ISSUER
 from acme_manager.domain.certificates.names import normalize_for_search
 from acme_manager.domain.text.search import matches_search_terms, parse_search_terms
 from acme_manager.errors import AccessDenied, InvalidRequest, NotFound
@@ -181,13 +182,13 @@ def _resolve_form_owner(form: Form) -> str:
 
 def _list_issuer_choices(patterns: Sequence[str]) -> Sequence[str]:
     """Return the configured issuers, followed by the team's other patterns, which saving the form must not drop."""
-    return list(dict.fromkeys([*current_services().settings.issuers, *patterns]))
+    return list(dict.fromkeys([*current_services().settings.issuers, IMPORTED_ISSUER, *patterns]))
 
 
 def _describe_issuer_choice(name: str) -> str:
     config = current_services().settings.issuers.get(name)
     if config is None:
-        return "A pattern, or no longer configured"
+        return "Certificates from other CAs" if name == IMPORTED_ISSUER else "A pattern, or no longer configured"
     return "Restricted" if config.restricted else ""
 
 

@@ -31,7 +31,7 @@ from acme_manager.domain.access.token import (
     parse_token_lifetime,
     remove_issuer_grants,
 )
-from acme_manager.domain.certificates.certificate import Certificate, CertificateId
+from acme_manager.domain.certificates.certificate import IMPORTED_ISSUER, Certificate, CertificateId
 from acme_manager.domain.certificates.titles import format_certificate_title
 from acme_manager.domain.cluster import formats
 from acme_manager.domain.request_bodies import TokenParams
@@ -338,7 +338,7 @@ async def _render_token_form(
         supports_descriptions=tokens.cluster_supports_format(formats.PURPOSES),
         supports_renewal=tokens.cluster_supports_format(formats.RENEWED_TOKENS),
         max_requests=typed_max_requests or params.rate_limit_max_requests or "",
-        issuers=sorted(current_services().settings.issuers),
+        issuers=sorted({*current_services().settings.issuers, IMPORTED_ISSUER}),
         restricted_issuers=sorted(
             name for name, issuer in current_services().settings.issuers.items() if issuer.restricted
         ),

@@ -71,7 +71,8 @@ async def submit_replace_key(viewer: Viewer, form: Form) -> Response:
     await start_key_replacement(
         certificate, parse_permanent_revocation_reason(form["reason"]), end_tokens, is_rate_limited=not viewer.admin
     )
-    return redirect_to(build_certificate_page_url(certificate, flash="replacing-key"))
+    flash = "new-key-required" if certificate.imported else "replacing-key"
+    return redirect_to(build_certificate_page_url(certificate, flash=flash))
 
 
 @form_page(routes, "host-lock-out")

@@ -13,6 +13,8 @@ from acme_manager.domain.health.certificate_status import DeploymentState
 from acme_manager.domain.health.condition import ConditionCode, ConditionRemedy
 from acme_manager.services.catalogue.views import CatalogueEntry
 
+_IMPORT_CODES = frozenset({ConditionCode.MANUAL_RENEWAL, ConditionCode.EXPIRED})
+
 
 class PrimaryAction(enum.StrEnum):
     """The highlighted button of a certificate's page."""
@@ -20,6 +22,7 @@ class PrimaryAction(enum.StrEnum):
     NONE = ""
     REPLACE_KEY = "replace_key"
     RENEW = "renew"
+    IMPORT = "import"
     EDIT = "edit"
     VIEW_HOSTS = "view_hosts"
     INSTALL = "install"
@@ -44,7 +47,7 @@ def list_permitted_certificate_actions(viewer: Viewer, entry: CatalogueEntry, *,
         download=not viewer.public and viewer.has_scope(Scope.READ, certificate.owner),
         download_key=has_session and not certificate.csr and can_download_private_key(viewer, certificate.owner),
         update=may_update,
-        renew=may_update and not is_ordering and not certificate.acme_account,
+        renew=may_update and not is_ordering and not (certificate.acme_account or certificate.imported),
         delete=has_session and viewer.can_change_certificate(Scope.DELETE, entry.id),
     )
 
@@ -54,6 +57,8 @@ def choose_primary_action(entry: CatalogueEntry, permitted: PermittedActions, *,
     condition = entry.condition
     if condition.code is ConditionCode.KEY_DISCLOSED and permitted.update:
         return PrimaryAction.REPLACE_KEY
+    if entry.certificate.imported and condition.code in _IMPORT_CODES and permitted.update:
+        return PrimaryAction.IMPORT
     if condition.remedy in {ConditionRemedy.RENEW, ConditionRemedy.DNS} and permitted.renew:
         return PrimaryAction.RENEW
     if condition.remedy is ConditionRemedy.CHANGE and permitted.update:

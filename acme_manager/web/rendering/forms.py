@@ -8,8 +8,9 @@ from __future__ import annotations
 
 import functools
 import hmac
+import io
 import json
-from collections.abc import Awaitable, Callable, Iterator, Mapping
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
 from functools import partial
 from typing import Any
 from urllib.parse import parse_qsl
@@ -17,6 +18,8 @@ from urllib.parse import parse_qsl
 import attrs
 import trio
 from quart import Blueprint, Response, g
+from werkzeug.exceptions import RequestEntityTooLarge
+from werkzeug.formparser import MultiPartParser
 
 from acme_manager.actions.access.permissions import Viewer
 from acme_manager.domain.certificates.titles import FLASH_PARAMETER, build_page_url
@@ -68,6 +71,7 @@ class Form(Mapping[str, str]):
 
     fields: Mapping[str, tuple[str, ...]]
     validation_errors: tuple[ValidationError, ...] = ()
+    files: tuple[tuple[str, bytes], ...] = attrs.field(default=(), repr=False)  # names and contents, with their keys
 
     @classmethod
     def from_urlencoded(cls, body: bytes) -> Form:
@@ -80,6 +84,21 @@ class Form(Mapping[str, str]):
             raise FormRejected(
                 f"the submitted form has more than {_MAX_FIELDS} fields: select fewer items and try again"
             ) from error
+        return cls._from_pairs(pairs)
+
+    @classmethod
+    def from_multipart(cls, body: bytes, boundary: str) -> Form:
+        """Parse `multipart/form-data`. The files stay in memory, because they may contain keys. Raises FormRejected."""
+        parser = MultiPartParser(stream_factory=lambda *_, **__: io.BytesIO(), max_form_parts=_MAX_FIELDS)
+        try:
+            fields, uploads = parser.parse(io.BytesIO(body), boundary.encode(), len(body))
+        except (ValueError, RequestEntityTooLarge) as error:
+            raise FormRejected("the upload is damaged or has too many files: reload the page and try again") from error
+        files = tuple((upload.filename, upload.read()) for _, upload in uploads.items(multi=True) if upload.filename)
+        return attrs.evolve(cls._from_pairs(fields.items(multi=True)), files=files)
+
+    @classmethod
+    def _from_pairs(cls, pairs: Iterable[tuple[str, str]]) -> Form:
         fields: dict[str, tuple[str, ...]] = {}
         errors: dict[str, ValidationError] = {}
         for name, value in pairs:
@@ -282,7 +301,10 @@ async def read_same_origin_form() -> Form:
             " this server, and submit the form there"
         )
     body = await request.read_body_bytes()
-    return await run_in_thread_if(len(body) > _MAX_INLINE_PARSE_BYTES, Form.from_urlencoded, body)
+    is_large = len(body) > _MAX_INLINE_PARSE_BYTES
+    if request.mimetype == "multipart/form-data":
+        return await run_in_thread_if(is_large, Form.from_multipart, body, request.mimetype_params.get("boundary", ""))
+    return await run_in_thread_if(is_large, Form.from_urlencoded, body)
 
 
 def check_csrf_token(form: Form, expected: str) -> None:

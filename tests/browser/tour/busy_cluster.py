@@ -93,6 +93,12 @@ def _certificate_form_scenes(owner: Person) -> Iterator[Scene]:
     yield Scene("form-request-error", owner, "certificate-request?issuer=public", *invalid_name, status=400)
     for action in ("update", "revoke", "revoke-earlier", "replace-key", "delete", "pkcs12"):
         yield Scene(f"form-{action}", owner, f"certificate-{action}?{_SHOP}")
+    yield Scene("form-import", owner, "certificate-import")
+    yield Scene("form-import-error", owner, "certificate-import", submit("Import"), status=400)
+    yield Scene("form-csr", owner, "csr-create")
+    yield Scene("csr", owner, "csr-create?domain=bought.example.test", submit("Get the CSR"), expand)
+    yield Scene("csrs", owner, "csrs")
+    yield Scene("form-automate", owner, f"certificate-automate?{_SHOP}")
     yield Scene("form-revoke-error", owner, f"certificate-revoke?{_SHOP}", submit("Revoke"), status=400)
     yield Scene("form-pkcs12-error", owner, f"certificate-pkcs12?{_SHOP}", submit("Download"), status=400)
 

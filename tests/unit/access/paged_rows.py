@@ -10,6 +10,7 @@ from acme_manager.domain.bulk_operations.operation import BulkOperationKind
 from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.discovery.discovered import DiscoveryReport, DiscoveryReportItem
 from acme_manager.domain.hosts.host_report import AgentHostReport, InstalledCertificate
+from acme_manager.domain.imports.requests import CsrParams
 from acme_manager.domain.request_bodies import OperationParams
 from acme_manager.errors import ApprovalPending
 from acme_manager.services.access.install_commands import InstallCommandCreator
@@ -80,6 +81,11 @@ async def add_order(scene: Scene, name: str) -> str:
 async def add_deleted(scene: Scene, name: str) -> str:
     await add_order(scene, name)
     await send(scene, "DELETE", f"certificate/test/{name}.shop.example?owner=shop")
+    return name
+
+
+async def add_csr(scene: Scene, name: str) -> str:
+    await scene.services.imports.csrs.get_or_create(scene.plain_token, CsrParams(name=name, domain=DOMAIN))
     return name
 
 

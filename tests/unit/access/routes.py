@@ -71,6 +71,8 @@ OF_SHOP = {"owner": "shop", **CERTIFICATE}
 NEW_OF_SHOP = {"owner": "shop", **NEW_CERTIFICATE}
 FAILED_REQUEST = {"issuer": "test", "domain": "failed.shop.example"}
 FAILED_OF_SHOP = {"owner": "shop", **FAILED_REQUEST}
+BOUGHT = {"name": "bought"}
+BOUGHT_OF_SHOP = {"owner": "shop", **BOUGHT}
 HOST_OF_SHOP = {"owner": "shop", "host": HOST}
 RECEIVER = {"url": "json://127.0.0.1:1", "min_severity": "critical"}
 COMPROMISED = {"reason": "keyCompromise"}
@@ -109,6 +111,24 @@ CERTIFICATE_API = (
     ),
     # A token names another owner.
     Route("POST /api/v1/certificate/replace-key", WRITERS, json=OF_SHOP, refused_with=400),
+    Route(
+        "POST /api/v1/certificate/import",
+        WRITERS,
+        query=SHOP,
+        json=BOUGHT | {"files": [{"base64": "{encoded_chain}"}]},
+        given=scene.given_signed_csr,
+        refused_with=409,
+    ),
+    Route(
+        "POST /api/v1/certificate/automate",
+        WRITERS,
+        query=SHOP,
+        json=BOUGHT | {"issuer": "test"},
+        given=scene.given_imported_certificate,
+    ),
+    Route("POST /api/v1/csrs", WRITERS, query=SHOP, json=BOUGHT | {"domain": "new.shop.example"}),
+    Route("GET /api/v1/csrs", OVERSEERS | PLAIN | Principal.READ_TOKEN, given=scene.given_pending_csr, shows="bought"),
+    Route("POST /api/v1/csrs/cancel", WRITERS, query=SHOP, json=BOUGHT, given=scene.given_pending_csr),
     Route("GET /api/v1/certificate/metadata", READERS, shows=DOMAIN),
     Route("GET /api/v1/certificate/attempts", READERS, query=OF_SHOP),
     Route("GET /api/v1/certificate/<issuer>/<domain>", READERS, path=f"/api/v1/certificate/test/{DOMAIN}", query=SHOP),
@@ -528,6 +548,26 @@ CERTIFICATE_PAGES = (
     Route("POST /ui/certificate-renew", EDITORS, form=OF_SHOP),
     Route("GET /ui/certificate-revoke-earlier", EDITORS, query=OF_SHOP, given=scene.given_renewal),
     Route("POST /ui/certificate-revoke-earlier", EDITORS, form=OF_SHOP, given=scene.given_renewal),
+    Route("GET /ui/certificate-import", EDITORS, query=SHOP),
+    Route(
+        "POST /ui/certificate-import",
+        EDITORS,
+        form=BOUGHT_OF_SHOP | {"text": "{chain}"},
+        given=scene.given_signed_csr,
+        refused_with=409,
+    ),
+    Route("GET /ui/certificate-automate", EDITORS, query=BOUGHT_OF_SHOP, given=scene.given_imported_certificate),
+    Route(
+        "POST /ui/certificate-automate",
+        EDITORS,
+        form=BOUGHT_OF_SHOP | {"new_issuer": "test"},
+        given=scene.given_imported_certificate,
+    ),
+    Route("GET /ui/csr-create", EDITORS, query=SHOP),
+    Route("POST /ui/csr-create", EDITORS, form=BOUGHT_OF_SHOP | {"domain": "new.shop.example"}),
+    Route("GET /ui/csrs", VIEWERS & ~Principal.HOST_TOKEN, given=scene.given_pending_csr, shows="bought"),
+    Route("GET /ui/csr", VIEWERS & ~Principal.HOST_TOKEN, query=BOUGHT_OF_SHOP, given=scene.given_pending_csr),
+    Route("POST /ui/csr-cancel", EDITORS, form=BOUGHT_OF_SHOP | {"typed": "bought"}, given=scene.given_pending_csr),
     Route("GET /ui/certificate-replace-key", EDITORS, query=OF_SHOP),
     Route("POST /ui/certificate-replace-key", EDITORS, form=OF_SHOP | COMPROMISED),
     Route("GET /ui/certificate-revoke", EDITORS, query=OF_SHOP),

@@ -6,6 +6,7 @@ The `given_*` functions add what only some routes need, and put the values for a
 
 from __future__ import annotations
 
+import base64
 import html
 import json
 import re
@@ -30,6 +31,7 @@ from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.certificates.keys import compute_ari_certificate_id
 from acme_manager.domain.discovery.discovered import DiscoveryReport, DiscoveryReportItem, extract_discovery_fields
 from acme_manager.domain.hosts.host_report import AgentHostReport, InstalledCertificate
+from acme_manager.domain.imports.requests import CsrParams, ImportOptions
 from acme_manager.domain.private_ca.crl_bundle import parse_crl_bundle
 from acme_manager.domain.renewal.plan import RenewalState
 from acme_manager.domain.request_bodies import OperationParams, RenewParams, TokenParams
@@ -38,11 +40,13 @@ from acme_manager.ports.issuance import TrustBundle
 from acme_manager.services.access.install_commands import InstallCommandCreator
 from acme_manager.services.access.tokens import compute_secret_version
 from acme_manager.services.activity.host_reports import HOSTS_WORKER
+from acme_manager.services.imports.uploads import UploadedFile
 from acme_manager.services.notifications.stored_receiver import StoredReceiver
 from acme_manager.web.access.viewer import SESSION_COOKIE
 from tests.fakes.ca import MemoryCa
 from tests.fakes.crl_ca import CrlCa
 from tests.fakes.dns import MemoryLookup
+from tests.fakes.offline_ca import CA_BUNDLE, sign_csr
 from tests.fakes.single_node import SingleNode
 from tests.unit.access.principals import ACME_ACCOUNTS, MEMBERS, OVERSEERS, Principal
 from tests.unit.access.private_cas import RecordingPrivateCas
@@ -298,6 +302,24 @@ def _report(scene: Scene, sender: str) -> None:
 async def given_named_certificate(scene: Scene) -> None:
     """A certificate with the name `web`, to which the host is not enrolled."""
     await scene.services.certificates.actions.request(scene.plain_token, certificate_params(domain=DOMAIN, name="web"))
+
+
+async def given_pending_csr(scene: Scene) -> None:
+    await scene.services.imports.csrs.get_or_create(scene.plain_token, CsrParams(name="bought", domain=DOMAIN))
+
+
+async def given_signed_csr(scene: Scene) -> None:
+    pending = await scene.services.imports.csrs.get_or_create(
+        scene.plain_token, CsrParams(name="bought", domain=DOMAIN)
+    )
+    chain = sign_csr(pending.csr) + CA_BUNDLE
+    scene.values |= {"chain": chain.decode(), "encoded_chain": base64.b64encode(chain).decode()}
+
+
+async def given_imported_certificate(scene: Scene) -> None:
+    await given_signed_csr(scene)
+    files = [UploadedFile("chain.pem", scene.values["chain"].encode())]
+    await scene.services.imports.importer.import_files(scene.plain_token, files, "", ImportOptions(name="bought"))
 
 
 async def given_renewal(scene: Scene) -> None:

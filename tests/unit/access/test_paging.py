@@ -50,6 +50,7 @@ ROW_KINDS = {
     "deleted": RowKind(
         rows.add_deleted, None, ["certificates/deleted", "certificates/deleted?q=row"], ["certificates-deleted"]
     ),
+    "CSRs": RowKind(rows.add_csr, None, ["csrs"], ["csrs"]),
     "orders": RowKind(rows.add_order, None, ["rate-limits"], ["ratelimits"]),
     "hosts": RowKind(
         rows.add_host,

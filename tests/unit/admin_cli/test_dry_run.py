@@ -29,6 +29,7 @@ DESTRUCTIVE_NAME = re.compile(
 )
 CERTIFICATE_ID = f"shop/test/{DOMAIN}"
 TESTED_ELSEWHERE = {"apply", "certificate request", "context delete"}
+TESTED_ELSEWHERE |= {"certificate import", "certificate cancel-csr", "certificate automate"}  # in test_import.py
 
 
 async def given_transferable_certificate(scene):

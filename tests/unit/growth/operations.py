@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import base64
 import json
 from collections.abc import Iterator, Mapping, Sequence
 from functools import partial
@@ -39,6 +40,7 @@ _VALID_VALUES: Mapping[str, Mapping[str, Any]] = {
     "/certificate/metadata": {},
     "/certificate/rename": {"id": f"{OWNER}/test/host0.example", "new_id": f"{OWNER}/renamed", "preview": True},
     "POST /api/v1/certificate/report": {"host": "new.example"},
+    "/csrs": {"owner": OWNER, "name": "bought", "domain": "new.example"},
     "/certificate/": _EXISTING | {"owner": OWNER},
     "/certificates/": _EXISTING | {"owner": OWNER, "password": "a long password"},
     "POST /api/v1/certificate": _NEW | {"owner": OWNER},
@@ -73,6 +75,7 @@ _OBJECT_TEMPLATES: Mapping[str, Mapping[str, Any]] = {
     "found": {"certificate": pem(ALICE.stranger), "place": "host{}.example:443"},
     "certificates": {"owner": OWNER, "issuer": "test", "domain": "host{}.example", "fingerprint": "a"},
     "foreign": {"names": "host{}.example", "serial": "a{}", "not_after": "2030-01-01T00:00:00Z"},
+    "files": {"name": "{}.pem", "base64": base64.b64encode(pem(ALICE.stranger).encode()).decode()},
     "crls": {"issuer": "issuer{}"},
     "teams": {"owner": "new{}"},
     "tokens": _TOKEN | {"token_name": "name{}"},

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import io
 import json
 from collections.abc import Iterator, Mapping
 from functools import cached_property
@@ -11,7 +12,8 @@ from urllib.parse import urlencode
 
 import attrs
 from quart import Response
-from werkzeug.datastructures import Headers
+from werkzeug.datastructures import FileStorage, Headers
+from werkzeug.test import encode_multipart
 
 from acme_manager.domain.access.token import Scope
 from tests.unit.api.world import Api
@@ -183,6 +185,13 @@ class Browser:
         if form.method == "get":
             return await self.get(f"{form.action}?{urlencode(values, doseq=True)}")
         return await self.post(form.action, values)
+
+    async def upload(self, form: Form, files: Mapping[str, bytes], **changed: str) -> Page:
+        """Submit a multipart form, with these files in its field `files`."""
+        uploads = [FileStorage(io.BytesIO(content), name) for name, content in files.items()]
+        boundary, body = encode_multipart({**form.with_(changed), "files": uploads})
+        headers = {"Content-Type": f'multipart/form-data; boundary="{boundary}"'}
+        return await self._answer(await self._client.post(f"/ui/{form.action}", data=body, headers=headers))
 
     async def post(self, address: str, values: Values) -> Page:
         """Post arbitrary values, regardless of the forms that the UI offers."""

@@ -18,12 +18,15 @@ from acme_manager.config.model import CommonConfig, DnsCredentials, Plugin
 from acme_manager.domain.access.token import Scope, Token, hash_secret
 from acme_manager.domain.bulk_operations.operation import BulkOperationKind
 from acme_manager.domain.certificates.certificate import Certificate, CertificateId
+from acme_manager.domain.certificates.keys import create_csr, csr_to_pem, key_to_pem
 from acme_manager.domain.discovery.discovered import DiscoveryReport, DiscoveryReportItem, extract_discovery_fields
 from acme_manager.domain.hosts.host_report import AgentHostReport, InstalledCertificate, ServedCertificateProbe
 from acme_manager.domain.renewal.plan import AriRenewalWindow, RenewalState
 from acme_manager.domain.request_bodies import OperationParams
 from acme_manager.domain.times import format_rfc3339
 from acme_manager.services.notifications.stored_receiver import StoredReceiver
+from acme_manager.services.orders.pending_csrs import PendingCsr
+from tests.fakes.hierarchy import LEAF_KEY
 from tests.fakes.pki_engine import RootOnlyEngine, add_private_ca
 from tests.unit.api.audit.helpers import audited
 from tests.unit.api.world import Api, open_api
@@ -151,6 +154,12 @@ async def _plant(api: Api, things: OwnerData) -> None:
     issued = await world.certificates.request(token, certificate_params(domain=things.domain("issued")))
     failing = _certificate(things)
     world.state.publish_certificate(failing)
+    to_buy = replace(issued.certificate, name=things.name, renewal_note=mark("label"))
+    csr = csr_to_pem(create_csr(LEAF_KEY, to_buy.identifiers))
+    await services.imports.csrs.store.put(
+        PendingCsr(certificate=to_buy, csr=csr, private_key=key_to_pem(LEAF_KEY), created_at=to_buy.issued_at),
+        expected=0,
+    )
     world.state.publish_certificate(
         certificate(things.domain("lost"), owner, issuer=mark("issuer"), serial=mark("number"))
     )

@@ -70,6 +70,11 @@ GETS: Mapping[str, Get] = {
     "ui_hosts.show_install_commands_page": Get(who=Role.ADMIN),
     "ui_hosts.show_remove_host_form": Get(who=Role.ADMIN, query={"id": "{machine}"}),
     "ui_emergencies.show_lock_out_host_form": Get(who=Role.ADMIN, query={"owner": "{owner}", "host": "{host}"}),
+    "ui_imported_certificates.show_import_form": Get(who=Role.SCOPED, query=_NAMED, about_one=True),
+    "ui_imported_certificates.show_automation_form": Get(who=Role.SCOPED, query=_NAMED, about_one=True),
+    "ui_imported_certificates.show_csr_form": Get(who=Role.SCOPED, query=_NAMED, about_one=True),
+    "ui_imported_certificates.show_csr": Get(who=Role.OWNER, query=_NAMED, about_one=True),
+    "ui_imported_certificates.show_csr_list": Get(who=Role.OWNER),
     "ui_emergencies.show_replace_key_form": Get(who=Role.SCOPED, query=_NAMED, about_one=True),
     "ui_health.show_health_page": Get(who=Role.PUBLIC),
     "ui_inventory.show_inventory_page": Get(who=Role.PUBLIC),
@@ -134,6 +139,10 @@ POSTS: Mapping[str, Post] = {
     "ui_login.submit_logout": Post(who=Role.OWNER),
     "ui_login.submit_switch_owner": Post(who=Role.OWNER),
     "ui_cluster.submit_remove_node": Post(who=Role.ADMIN, fields={"name": "node-9", "typed": "node-9"}),
+    "ui_imported_certificates.submit_import": Post(who=Role.SCOPED, fields=_NAMED),
+    "ui_imported_certificates.submit_automation": Post(who=Role.SCOPED, fields=_NAMED | {"new_issuer": "test"}),
+    "ui_imported_certificates.submit_csr": Post(who=Role.SCOPED, fields=_NAMED),
+    "ui_imported_certificates.submit_cancel_csr": Post(who=Role.SCOPED, fields=_NAMED | {"typed": "{name}"}),
     "ui_cluster.submit_storage_resync": Post(who=Role.ADMIN),
     "ui_private_ca.submit_revoke_private_certificate": Post(
         who=Role.ADMIN, fields={"issuer": "private", "serial": "abc"}

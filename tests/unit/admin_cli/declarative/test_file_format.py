@@ -38,7 +38,8 @@ def find_mistakes(text):
 def test_format_has_every_setting_of_the_api():
     assert {field.api_key for field in TEAM.fields} == set(attrs.fields_dict(TeamDeclaration))
     assert {field.api_key for field in TOKEN.fields} == set(attrs.fields_dict(TokenParams)) - {"id", "keep_secret"}
-    assert {field.api_key for field in CERTIFICATE.fields} == {"owner", *REQUEST_FIELDS}
+    # Imported certificates can't be declared.
+    assert {field.api_key for field in CERTIFICATE.fields} == {"owner", *REQUEST_FIELDS} - {"renewal_note"}
 
 
 @pytest.mark.parametrize("word", TRAPS)

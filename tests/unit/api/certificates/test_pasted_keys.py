@@ -27,6 +27,8 @@ KEY = key_to_pem(generate_private_key(KeyType.EC256))
 def bodies(shape: Any, value: str) -> Iterator[tuple[str, dict[str, Any]]]:
     """Yield each text field's error path, with a body in which only that field is set."""
     for name, hint in typing.get_type_hints(shape).items():
+        if (shape.__name__, name) == ("ImportedFile", "base64"):  # the only field that is meant for keys
+            continue
         inner = [argument for argument in typing.get_args(hint) if attrs.has(argument)]
         if hint is str:
             yield name, {name: value}

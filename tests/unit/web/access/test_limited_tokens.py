@@ -69,7 +69,7 @@ async def test_restricted_token_sees_no_other_certificates_of_its_owner(by: str)
                 address = address_of(path, route, OTHER.place)
                 page = await ask(address)
                 assert not find_marker_words(dump_response(page)) - find_marker_words(address), (address, page.status)
-                if route.about_one and path != "certificate-request":
+                if route.about_one and path not in {"certificate-request", "certificate-import", "csr-create"}:
                     assert page.status == 404, address
         for path in API:
             address = path.format(**OTHER.place)

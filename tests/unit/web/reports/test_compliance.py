@@ -109,7 +109,7 @@ async def test_page_csv_and_cyclonedx_match_an_independent_count() -> None:
         assert ends == {"2027-02-22"}
 
         automatic = {name: number for (what, name), number in lines.items() if what == "automation"}
-        assert automatic == {"served": "2", "installed": "1", "renewed": "2", "wrong": "0"}
+        assert automatic == {"served": "2", "installed": "1", "renewed": "2", "manual": "0", "wrong": "0"}
         assert list(read_counts(page, "automation").values()) == list(automatic.values())
 
         links = [link for table in page.root.all("tbody") for link in table.all("a")]

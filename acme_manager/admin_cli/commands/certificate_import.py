@@ -1,0 +1,228 @@
+"""The commands for imported certificates: `import`, `csr`, `list-csrs`, `cancel-csr` and `automate`."""
+
+from __future__ import annotations
+
+import base64
+from typing import Any
+
+import click
+
+from acme_manager.admin_cli.client import ORDER_TIMEOUT_SECONDS, ApiClient, JsonObject
+from acme_manager.admin_cli.command import command
+from acme_manager.admin_cli.commands.certificate_lookup import CertificateRef, find_certificate
+from acme_manager.admin_cli.confirmation import IRREVERSIBLE, confirm_action, confirmation_options, end_if_dry_run
+from acme_manager.admin_cli.errors import ApiError, InvalidInput
+from acme_manager.admin_cli.files import read_input_file, read_secret_file
+from acme_manager.admin_cli.options import KEY_TYPES, limit_option, list_option, normalize_key_type, omit_unset
+from acme_manager.admin_cli.output import Columns, can_prompt, print_note, read_secret, show_progress
+from acme_manager.admin_cli.session import Session
+from acme_manager.admin_cli.text import format_command, format_relative_time, format_time
+
+_IMPORTED_ISSUER = "imported"
+_CSR_COLUMNS: Columns = {
+    "ID": "id",
+    "Names": "names",
+    "Key on": "key_source",
+    "Created": lambda csr: format_relative_time(csr["created_at"]),
+}
+
+_owner_option = click.option("--owner", metavar="OWNER", help="The owner, if several certificates match.")
+
+
+def _require_text(value: str) -> str:
+    """Refuse an empty shell variable, with which the files would replace another certificate."""
+    if not value.strip():
+        raise ValueError("a value is empty. Give a value, or omit the option")
+    return value
+
+
+@command(
+    "import",
+    examples="""
+    acme-manager certificate import shop.pfx --owner web --name shop
+    acme-manager certificate import shop.key chain.p7b shop.cer --name shop --renewal-note 'Order in the CA portal'
+    # The CA's answer to 'certificate csr' needs no key
+    acme-manager certificate import download.zip --owner web --name shop
+    """,
+)
+@click.argument("file_names", nargs=-1, required=True, type=click.Path(readable=False), metavar="FILE...")
+@click.option("--owner", metavar="OWNER", help="The team or service that owns the certificate. For administrators.")
+@click.option(
+    "--name",
+    type=_require_text,
+    metavar="NAME",
+    help="The certificate to create or renew. The default ID uses the domain.",
+)
+@click.option(
+    "--domain",
+    type=_require_text,
+    metavar="DOMAIN",
+    help="The primary name, if it is not the certificate's common name.",
+)
+@click.option(
+    "--password-file",
+    type=click.Path(readable=False),
+    metavar="FILE",
+    help="Read the password of a PKCS#12 file or a key from this file, or from standard input with '-'.",
+)
+@click.option("--renewal-days", metavar="N", help="Start reminders this many days before expiry. The default is 45.")
+@click.option("--renewal-note", metavar="TEXT", help="How to obtain the next certificate. Reminders include the note.")
+@click.option("--bundle/--no-bundle", default=None, help="Include the chain in the file that agents install.")
+@list_option("--label", "labels", metavar="KEY=VALUE", help="Labels for searches and bulk operations.")
+@confirmation_options
+@click.pass_obj
+def import_certificate(
+    session: Session,
+    /,
+    file_names: tuple[str, ...],
+    owner: str | None,
+    password_file: str | None,
+    yes: bool,
+    **settings: Any,
+) -> None:
+    """Import a purchased certificate, or its next version.
+
+    Give the certificate, its chain and its private key in any order, as PEM, DER, PKCS#7, PKCS#12 or ZIP files. The
+    files are sent to the server. The command asks for confirmation if, for example, names would be dropped.
+    """
+    client = session.client if owner else session.token_client
+    if client.is_admin and not owner:
+        raise InvalidInput(
+            "an admin API key owns no certificates", "Add --owner OWNER, with the name of a team or service."
+        )
+    body = {
+        **omit_unset(settings),
+        "labels": ",".join(settings["labels"] or ()),
+        "files": [{"name": name, "base64": base64.b64encode(read_input_file(name)).decode()} for name in file_names],
+        "password": read_secret_file(password_file) if password_file else "",
+    }
+    try:
+        preview = _post(client, "/certificate/import", owner, {**body, "preview": True})
+    except ApiError as error:
+        if password_file or not _is_about_password(error):
+            raise
+        if not can_prompt():
+            raise InvalidInput(error.message, "Add --password-file FILE.") from None
+        body["password"] = read_secret("Password of the file", None, "--password-file")
+        preview = _post(client, "/certificate/import", owner, {**body, "preview": True})
+
+    action = f"Import {preview['id']}, valid until {format_time(preview['settings']['expires'])}"
+    warnings = [f"Warning: {warning}" for warning in preview["warnings"]]
+    for notice in preview["notices"]:
+        print_note(f"Note: {notice}.")
+    end_if_dry_run(session, action, objects=[f"Names: {', '.join(preview['names'])}", *warnings])
+    if warnings:
+        confirm_action(session, action, yes=yes, objects=warnings)
+    result = _post(client, "/certificate/import", owner, {**body, "accept_warnings": bool(warnings)})
+    session.print_result(result, f"Imported {result['id']}, valid until {format_time(result['settings']['expires'])}.")
+    if result["previous_needs_revocation"]:
+        print_note("The previous certificate is still valid: revoke it at its CA now.", "yellow")
+
+
+@command(
+    "csr",
+    examples="""
+    # For the next purchase
+    acme-manager certificate csr web/shop > shop.csr
+    # For a new certificate
+    acme-manager certificate csr web/shop --domain shop.example.com --key-type rsa3072 --subject 'O=Example Inc,C=US'
+    """,
+)
+@click.argument("certificate")
+@_owner_option
+@list_option("--domain", "domains", metavar="DOMAIN", help="The complete list of names, the primary name first.")
+@click.option("--key-type", type=normalize_key_type, metavar="TYPE", help=f"One of {', '.join(KEY_TYPES)}.")
+@click.option("--subject", metavar="DN", help="Further subject attributes, such as 'O=Example Inc,C=US'.")
+@click.pass_obj
+def print_csr(
+    session: Session, /, certificate: str, owner: str | None, domains: tuple[str, ...], **settings: Any
+) -> None:
+    """Print the certificate signing request (CSR) for a certificate that you will import.
+
+    For a new certificate, CERTIFICATE is OWNER/NAME. The server generates and keeps the key, unless a host's agent has
+    the key. The command prints the same CSR until you import its certificate, or cancel the CSR.
+    """
+    reference = find_certificate(session.client, certificate, owner, None)
+    body = {**_identify(reference), **omit_unset(settings)}
+    if domains:
+        if reference.domain not in {"", domains[0]}:
+            raise InvalidInput(f"{reference.id} has no name, so the first domain must be {reference.domain}")
+        body |= {"domain": domains[0], "san": ",".join(domains[1:] or domains)}
+    result = _post(session.client, "/csrs", reference.owner, body)
+    session.print_result(result, result["csr"].rstrip())
+    identity = ("--name", reference.name) if reference.name else ("--domain", reference.domain)
+    import_command = format_command("certificate", "import", "FILE", "--owner", reference.owner, *identity)
+    print_note(f"Send the CSR to the CA. Then run: {import_command}")
+
+
+@command("list-csrs", examples="acme-manager certificate list-csrs")
+@limit_option
+@click.pass_obj
+def list_csrs(session: Session, limit: int | None) -> None:
+    """List the CSRs that wait for their certificates to be imported."""
+    session.print_list(session.client.get_all("/csrs", limit=limit), _CSR_COLUMNS, empty="No pending CSRs.")
+
+
+@command("cancel-csr", examples="acme-manager certificate cancel-csr web/shop")
+@click.argument("certificate")
+@_owner_option
+@confirmation_options
+@click.pass_obj
+def cancel_csr(session: Session, certificate: str, owner: str | None, yes: bool) -> None:
+    """Cancel a pending CSR, and destroy the key that the server has generated for it."""
+    client = session.client
+    reference = find_certificate(client, certificate, owner, None)
+    query = {"owner": reference.owner}
+    client.request("POST", "/csrs/cancel", query=query, body={**_identify(reference), "preview": True})
+    warning = f"A certificate for this CSR can no longer be imported. {IRREVERSIBLE}"
+    confirm_action(session, f"Cancel the CSR of {reference.id}", yes=yes, warning=warning)
+    client.request("POST", "/csrs/cancel", query=query, body=_identify(reference))
+    session.print_result({"id": reference.id}, f"Canceled the CSR of {reference.id}.")
+
+
+@command("automate", examples="acme-manager certificate automate web/shop --to letsencrypt")
+@click.argument("certificate")
+@_owner_option
+@click.option("--to", "issuer", required=True, metavar="ISSUER", help="The ACME issuer or private CA.")
+@click.option("--dns-challenge", metavar="PROVIDER", help="Validate with DNS-01 at this provider; see 'dns show'.")
+@click.option("--http-challenge", metavar="SOLVER", help="Validate with HTTP-01, such as with 'builtin'.")
+@confirmation_options
+@click.pass_obj
+def automate_renewal(session: Session, /, certificate: str, owner: str | None, yes: bool, **settings: Any) -> None:
+    """Switch an imported certificate to automatic renewal.
+
+    The server orders a certificate for the same names now. Its hosts need no change. If the order fails, the imported
+    certificate stays.
+    """
+    reference = find_certificate(session.client, certificate, owner, None)
+    body = {**_identify(reference), **omit_unset(settings)}
+    issuer = settings["issuer"]
+    if session.is_dry_run and not session.client.get("/certificates/details", reference.query)["settings"].get(
+        "imported"
+    ):
+        raise InvalidInput(f"{reference.id} is not an imported certificate")
+    warning = "Its clients must trust that CA."
+    confirm_action(session, f"Replace {reference.id} with a certificate from {issuer}", yes=yes, warning=warning)
+    with show_progress(f"Ordering from {issuer}"):
+        record = _post(session.client, "/certificate/automate", reference.owner, body)
+    session.print_result(
+        {"id": reference.id, **record},
+        f"{reference.id} is now renewed automatically by {issuer}, and valid until {format_time(record['expires'])}.",
+    )
+
+
+def _identify(reference: CertificateRef) -> JsonObject:
+    """Return the fields that name an imported certificate. Raises InvalidInput."""
+    if reference.name:
+        return {"name": reference.name}
+    if reference.issuer != _IMPORTED_ISSUER:
+        raise InvalidInput(f"{reference.id} is not an imported certificate", "For a new certificate, give OWNER/NAME.")
+    return {"domain": reference.domain}
+
+
+def _post(client: ApiClient, path: str, owner: str | None, body: JsonObject) -> Any:
+    return client.request("POST", path, query={"owner": owner}, body=body, timeout_seconds=ORDER_TIMEOUT_SECONDS).json()
+
+
+def _is_about_password(error: ApiError) -> bool:
+    return any(complaint.get("pointer") == "#/password" for complaint in error.problem.get("complaints", ()))

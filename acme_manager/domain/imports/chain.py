@@ -1,0 +1,165 @@
+"""Finds the leaf among uploaded certificates, and builds and validates its chain."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Container, Iterator, Sequence
+from contextlib import contextmanager, suppress
+from datetime import datetime
+
+import msgspec
+from cryptography import x509
+
+from acme_manager.domain.certificates.client_validation import TrustStore, is_issued_by, validate_as_client
+from acme_manager.domain.certificates.keys import (
+    UNREADABLE_X509,
+    describe_key_weakness,
+    encode_public_key_info,
+    list_common_names,
+    parse_leaf_certificate,
+)
+from acme_manager.domain.certificates.names import Identifier, parse_identifier
+from acme_manager.domain.discovery.pem_files import is_ca_certificate
+from acme_manager.domain.limits.sizes import KIB, MAX_IMPORTED_CHAIN_BYTES, truncate_text
+from acme_manager.domain.text.name_lists import format_truncated_name_list
+from acme_manager.errors import InvalidRequest
+from acme_manager.util.pki_files import to_pem
+
+_MAX_LABEL_CHARACTERS = 63  # RFC 1035 section 2.3.4
+_MAX_QUOTED_NAME_CHARACTERS = 150
+
+
+class ImportedLeaf(msgspec.Struct, frozen=True, kw_only=True):
+    """The certificate to import. `names` is never empty, and starts with the primary name."""
+
+    certificate: x509.Certificate
+    public_key: bytes  # as from `encode_public_key_info`
+    names: tuple[Identifier, ...]
+    has_alternative_names: bool
+
+
+class ImportedChain(msgspec.Struct, frozen=True, kw_only=True):
+    """The chain that services send, leaf first. `warning` says why clients may not trust the chain."""
+
+    pem: str
+    warning: str
+    unused_subjects: Sequence[str]  # of the uploaded certificates that are neither in the chain nor roots
+
+
+@contextmanager
+def _reject_malformed_certificates() -> Iterator[None]:
+    """Turn the errors of the library, which parses a field only when the field is used, into InvalidRequest."""
+    try:
+        yield
+    except (*UNREADABLE_X509, KeyError) as error:
+        raise InvalidRequest(
+            f"a certificate in the files can't be read: {error}. Download the files from the CA again", "files"
+        ) from error
+
+
+@_reject_malformed_certificates()
+def find_leaf(certificates: Sequence[x509.Certificate], uploaded_keys: Container[bytes]) -> ImportedLeaf:
+    """Return the only certificate that is not a CA's, or the only one with an uploaded key. Raises InvalidRequest."""
+    signers = {certificate.issuer for certificate in certificates if not _is_self_issued(certificate)}
+    leaves = [leaf for leaf in certificates if leaf.subject not in signers and not is_ca_certificate(leaf)]
+    leaves = [leaf for leaf in leaves if encode_public_key_info(leaf) in uploaded_keys] or leaves
+    if not leaves:
+        raise InvalidRequest("the files contain only CA certificates: add the server or client certificate", "files")
+    if len(leaves) > 1:
+        listed = format_truncated_name_list(
+            f"{_quote(leaf.subject)} (serial {leaf.serial_number:x})" for leaf in leaves
+        )
+        raise InvalidRequest(f"the files contain several certificates: {listed}. Import one at a time", "files")
+    (leaf,) = leaves
+    weakness = describe_key_weakness(leaf.public_key())
+    if weakness:
+        raise InvalidRequest(f"the certificate can't be used: {weakness}. Get a certificate for a new key", "files")
+    alternative_names = parse_leaf_certificate(to_pem([leaf])).names
+    return ImportedLeaf(
+        certificate=leaf,
+        public_key=encode_public_key_info(leaf),
+        names=_list_names(leaf, alternative_names),
+        has_alternative_names=bool(alternative_names),
+    )
+
+
+def _list_names(leaf: x509.Certificate, alternative_names: Sequence[Identifier]) -> tuple[Identifier, ...]:
+    """Return the names for the record. A client certificate for `Example Corp` is listed as `example-corp`."""
+    common_name = next(iter(list_common_names(leaf)), "")
+    with suppress(InvalidRequest):
+        primary_name = parse_identifier(common_name)
+        if primary_name in alternative_names or not alternative_names:
+            return tuple(dict.fromkeys((primary_name, *alternative_names)))
+    if alternative_names:
+        return tuple(dict.fromkeys(alternative_names))
+    label = re.sub(r"[^a-z0-9]+", "-", common_name.lower())[:_MAX_LABEL_CHARACTERS].strip("-")
+    with suppress(InvalidRequest):
+        return (parse_identifier(label),)
+    return (parse_identifier("unnamed"),)
+
+
+@_reject_malformed_certificates()
+def build_chain(
+    leaf: x509.Certificate,
+    uploaded: Sequence[x509.Certificate],
+    *,
+    current_chain: str,
+    system_roots: Sequence[x509.Certificate],
+    now: datetime,
+) -> ImportedChain:
+    """Sort the chain, and complete it from the CAs of the current version. Raises InvalidRequest for any defect."""
+    current_cas = x509.load_pem_x509_certificates(current_chain.encode()) if current_chain.strip() else []
+    available = [*uploaded, *current_cas]
+    roots = [*filter(_is_self_issued, available), *system_roots]
+    path = validate_as_client([leaf, *available], now, trust=TrustStore(roots)).path
+    anchor = path[-1]
+    warning = ""
+    if _is_self_issued(leaf):
+        warning = "the certificate is self-signed, so only clients that trust this exact certificate accept it"
+    elif anchor == leaf:
+        raise InvalidRequest(
+            f"the chain is incomplete: add the CA certificate {_quote(leaf.issuer)} that has signed the certificate. "
+            "CAs offer that file as the intermediate certificate, the chain or the CA bundle",
+            "files",
+        )
+    elif anchor not in roots and anchor not in current_cas:
+        warning = (
+            f"the chain is incomplete unless {_quote(anchor.issuer)} is a root that your clients trust. To have the "
+            "chain checked, add that CA's certificate to the files"
+        )
+    defects = validate_as_client(path, now, trust=TrustStore([anchor])).describe_defects()
+    if defects:
+        raise InvalidRequest(
+            f"clients would reject the certificate: {defects}. Check that the files are right", "files"
+        )
+    served = _select_served_certificates(path, available, now)
+    pem = to_pem(served)
+    if len(pem) > MAX_IMPORTED_CHAIN_BYTES:
+        raise InvalidRequest(
+            f"the chain is larger than {MAX_IMPORTED_CHAIN_BYTES // KIB} KiB: get a certificate with fewer names",
+            "files",
+        )
+    unused = [certificate for certificate in uploaded if certificate not in served and certificate not in roots]
+    return ImportedChain(pem=pem, warning=warning, unused_subjects=[_quote(other.subject) for other in unused])
+
+
+def _select_served_certificates(
+    path: Sequence[x509.Certificate], available: Sequence[x509.Certificate], now: datetime
+) -> Sequence[x509.Certificate]:
+    """Drop the root, unless the chain file would be empty. Add a cross-signed root, which older clients need."""
+    if len(path) <= 2 or not _is_self_issued(path[-1]):
+        return path
+    served = path[:-1]
+    for ca in available:
+        is_valid = ca.not_valid_before_utc <= now < ca.not_valid_after_utc
+        if is_valid and not _is_self_issued(ca) and is_issued_by(served[-1], ca):
+            return [*served, ca]
+    return served
+
+
+def _is_self_issued(certificate: x509.Certificate) -> bool:
+    return certificate.subject == certificate.issuer
+
+
+def _quote(name: x509.Name) -> str:
+    return repr(truncate_text(name.rfc4514_string(), _MAX_QUOTED_NAME_CHARACTERS))

@@ -1,0 +1,265 @@
+"""Imports uploaded files as a new certificate, or as the next version of a certificate."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
+from functools import partial
+from typing import Any
+
+import attrs
+import structlog
+from msgspec.structs import replace
+
+from acme_manager.domain.access.token import Token
+from acme_manager.domain.certificates.certificate import Certificate, StoredCertificate, encode_quoted_text
+from acme_manager.domain.certificates.keys import (
+    KeyType,
+    compute_effective_expiry,
+    describe_public_key,
+    encryption_to_key_type,
+    extract_leaf_public_key,
+    split_chain,
+)
+from acme_manager.domain.certificates.names import normalize_name
+from acme_manager.domain.imports.chain import ImportedChain, ImportedLeaf, build_chain, find_leaf
+from acme_manager.domain.imports.replacement import iter_leaf_warnings, iter_replacement_warnings, list_missing_names
+from acme_manager.domain.imports.requests import ImportOptions
+from acme_manager.domain.request_bodies import RevocationReason
+from acme_manager.domain.text.name_lists import format_truncated_name_list
+from acme_manager.errors import InvalidRequest, Unavailable, ValidationError
+from acme_manager.net.system_roots import read_system_roots
+from acme_manager.services.certificate_store.versions import RevokedSerials
+from acme_manager.services.imports.targets import ImportTarget, ImportTargets
+from acme_manager.services.imports.uploads import Upload, UploadedFile, UploadReader
+from acme_manager.services.orders.issuing import IssuanceService
+from acme_manager.services.orders.manual import ManualOrders
+from acme_manager.services.runtime.dependencies import NodeDeps
+from acme_manager.util.concurrency import compute_in_thread
+
+_log = structlog.get_logger(__name__)
+
+
+class UnacceptedWarnings(InvalidRequest):
+    """An import has warnings that the caller has not accepted."""
+
+    def __init__(self, warnings: Sequence[str]) -> None:
+        super().__init__(
+            f"nothing was imported: {'; '.join(warnings)}. To import the certificate anyway, set 'accept_warnings'",
+            "accept_warnings",
+            [ValidationError("accept_warnings", warning) for warning in warnings],
+        )
+        self.warnings = warnings
+
+
+@attrs.frozen(kw_only=True)
+class ImportResult:
+    """The imported certificate. `warnings` need the caller's consent, and `notices` don't."""
+
+    certificate: Certificate
+    warnings: Sequence[str]
+    notices: Sequence[str]
+    previous_needs_revocation: bool
+
+
+@attrs.frozen(kw_only=True)
+class _KeySource:
+    """The key of an imported certificate, and the settings that come with that key."""
+
+    settings: Certificate  # has a CSR if a host has the key
+    private_key: str = attrs.field(repr=False)
+    is_pending_csr: bool = False
+
+
+@attrs.frozen(kw_only=True, eq=False, repr=False)
+class CertificateImporter:
+    """Validates an import completely, and then stores the certificate with a single write. Runs on the leader."""
+
+    deps: NodeDeps
+    targets: ImportTargets
+    issuing: IssuanceService
+    orders: ManualOrders
+    revoked: RevokedSerials
+    _reader: UploadReader = attrs.field(factory=UploadReader, init=False)
+
+    async def import_files(
+        self, caller: Token, files: Sequence[UploadedFile], password: str, options: ImportOptions
+    ) -> ImportResult:
+        """Import a certificate. Raises UnacceptedWarnings, and the errors of `ImportTargets.run_as_job`."""
+        upload = await self._reader.read(files, password)
+        leaf = await compute_in_thread(find_leaf, upload.certificates, upload.private_keys)
+        id = options.to_certificate_id(caller.username, leaf.names[0].value)
+        return await self.targets.run_as_job(caller, id, partial(self._import, caller, upload, leaf, options))
+
+    async def _import(
+        self, caller: Token, upload: Upload, leaf: ImportedLeaf, options: ImportOptions, target: ImportTarget
+    ) -> ImportResult:
+        key = _find_key(leaf, upload, target)
+        chain = await compute_in_thread(self._build_chain, leaf, upload, target)
+        settings = _choose_settings(leaf, key, options, target)
+        requested = await self.targets.validate_settings(caller, target, key.settings, **settings)
+        self._reject_compromised_key(leaf, chain, target)
+        # The record of a host's key has the names of its CSR, to which the CA may have added names.
+        all_names = ",".join(name.value for name in (*requested.identifiers, *leaf.names))
+        self.targets.authorize_names(caller, replace(requested, san=all_names), request_approval=not options.preview)
+
+        current = target.current
+        if current is not None and current.certificate.imported and _has_same_leaf(current, chain):
+            revocation_reason = None
+            stored = self.orders.build_edited_version(requested, chain.pem, current, target.version)
+        else:
+            requested = replace(requested, renewal_count=current.certificate.renewal_count + 1 if current else 0)
+            stored = self.orders.build_new_version(requested, chain.pem, key.private_key, target.version)
+            revocation_reason = self.deps.state.bulk_revocation_reason_for(current.certificate) if current else None
+        result = ImportResult(
+            certificate=stored.certificate,
+            warnings=list(self._iter_warnings(leaf, chain, key, target)),
+            notices=list(_iter_notices(upload, chain, key, target)),
+            previous_needs_revocation=revocation_reason is not None,
+        )
+        if options.preview:
+            return result
+        if result.warnings and not options.accept_warnings:
+            raise UnacceptedWarnings(result.warnings)
+        await self._store(stored, target)
+        with suppress(Unavailable):  # the import has succeeded, and a leftover CSR can be cancelled
+            if current is not None and revocation_reason is RevocationReason.keyCompromise:
+                self.revoked.record_leaked_key(current)
+            if key.is_pending_csr:
+                await self.orders.csrs.delete(target.id)
+        return result
+
+    def _build_chain(self, leaf: ImportedLeaf, upload: Upload, target: ImportTarget) -> ImportedChain:
+        return build_chain(
+            leaf.certificate,
+            upload.certificates,
+            current_chain=target.current.ca_issuer if target.current else "",
+            system_roots=read_system_roots(),
+            now=self.deps.clock.now(),
+        )
+
+    def _reject_compromised_key(self, leaf: ImportedLeaf, chain: ImportedChain, target: ImportTarget) -> None:
+        reason = ""
+        if self.revoked.has_leaked_key(StoredCertificate(certificate=Certificate(), cert=chain.pem)):
+            reason = "the key was reported as compromised"
+        elif target.current is not None and extract_leaf_public_key(target.current.cert) == leaf.public_key:
+            reason = self.issuing.key_reuse.find_reason_to_replace_key(target.current.certificate)
+        if reason:
+            raise InvalidRequest(
+                f"the certificate's key can't be used again, because {reason}: get a certificate for a new CSR", "files"
+            )
+
+    def _iter_warnings(
+        self, leaf: ImportedLeaf, chain: ImportedChain, key: _KeySource, target: ImportTarget
+    ) -> Iterator[str]:
+        current = target.current
+        if chain.warning:
+            yield chain.warning
+        expected_names = key.settings.identifiers if key.is_pending_csr else ()
+        if current is None:
+            yield from iter_leaf_warnings(leaf, expected_names)
+            return
+        yield from iter_leaf_warnings(leaf, (*expected_names, *current.certificate.identifiers))
+        yield from iter_replacement_warnings(leaf, compute_effective_expiry(chain.pem, self.deps.clock.now()), current)
+        if current.certificate.csr and key.private_key:
+            yield "the current key exists only on its host, but the server will store the new key"
+        has_new_key = extract_leaf_public_key(current.cert) != leaf.public_key
+        if has_new_key and self.issuing.key_reuse.is_pinned(current.certificate):
+            yield "the key changes although key reuse is on, so TLSA records and key pins stop matching"
+
+    async def _store(self, stored: StoredCertificate, target: ImportTarget) -> None:
+        certificate = stored.certificate
+        with self.targets.certificates.authorization.reserve_quota(certificate):
+            await self.deps.ring.confirm_leadership()
+            await self.issuing.open_orders.withdraw(certificate.id)  # of a failed switch to automatic renewal
+            await self.issuing.store.write(stored, expected=target.version)
+        self.issuing.audit.record_issuance(stored, self.issuing.audit.find_order_origin(certificate), "imported")
+        with suppress(Unavailable):
+            self.issuing.attempts.delete_attempts(certificate.id)
+        _log.info("certificate imported", key=certificate.key, serial=certificate.serial, expires=certificate.expires)
+
+
+def _has_same_leaf(current: StoredCertificate, chain: ImportedChain) -> bool:
+    return split_chain(current.cert)[0] == split_chain(chain.pem)[0]
+
+
+def _find_key(leaf: ImportedLeaf, upload: Upload, target: ImportTarget) -> _KeySource:
+    """Find the certificate's key in the pending CSR, the current version or the upload. Raises InvalidRequest."""
+    if upload.private_keys and leaf.public_key not in upload.private_keys:
+        raise InvalidRequest(
+            "the private key does not match the certificate: add the key with which the CSR was created", "files"
+        )
+    current = target.current
+    pending = target.pending
+    has_current_key = current is not None and extract_leaf_public_key(current.cert) == leaf.public_key
+    if pending is not None and pending.public_key == leaf.public_key:
+        answers_earlier_csr = has_current_key and list_missing_names(leaf, pending.certificate.identifiers)
+        if not answers_earlier_csr:
+            settings = _merge_settings(pending.certificate, current.certificate) if current else pending.certificate
+            return _KeySource(settings=settings, private_key=pending.private_key, is_pending_csr=True)
+    if current is not None and has_current_key:
+        return _KeySource(settings=current.certificate, private_key=current.private_key)
+    if not upload.private_keys:
+        raise InvalidRequest(
+            f"the private key is missing: the certificate matches neither a pending CSR nor a current key of "
+            f"{target.id.key}. Add the key file, or give the owner and the name for which the CSR was created",
+            "files",
+        )
+    settings = replace(current.certificate, quoted_csr=encode_quoted_text("")) if current else Certificate()
+    return _KeySource(settings=settings, private_key=upload.private_keys[leaf.public_key])
+
+
+def _merge_settings(pending: Certificate, current: Certificate) -> Certificate:
+    """Return the settings for the answer to a CSR: those of the host's request, or else the current settings."""
+    if pending.csr:
+        return replace(pending, renewal_note=current.renewal_note)
+    return replace(current, domain=pending.domain, san=pending.san, quoted_csr=pending.quoted_csr)
+
+
+def _choose_settings(
+    leaf: ImportedLeaf, key: _KeySource, options: ImportOptions, target: ImportTarget
+) -> dict[str, Any]:
+    """Return the settings that the certificate and the options determine. Raises InvalidRequest."""
+    given = {name: getattr(options, name) for name in ("labels", "renewal_days", "renewal_note", "bundle")}
+    settings = {name: value for name, value in given.items() if value not in {"", None}}
+    if key.settings.csr:  # an agent requests another certificate if the record differs from its configuration
+        missing = list_missing_names(leaf, key.settings.identifiers)
+        if missing:
+            raise InvalidRequest(
+                f"the certificate does not cover {format_truncated_name_list(missing)}, which its host has requested. "
+                "Ask the CA for a certificate with all names, or first remove these names from the agent's "
+                "configuration",
+                "files",
+            )
+        return settings
+    names = [name.value for name in leaf.names]
+    domain = target.id.domain or normalize_name(options.domain)
+    if domain and domain not in names:
+        raise InvalidRequest(
+            f"the certificate is for {format_truncated_name_list(names)}, not for {domain}: check the files, or import "
+            "them as a separate certificate",
+            "files",
+        )
+    if not domain:
+        domain = key.settings.domain if key.settings.domain in names else names[0]
+    key_type = encryption_to_key_type(describe_public_key(leaf.certificate.public_key()))
+    return settings | {
+        "domain": domain,
+        "san": ",".join(name for name in names if name != domain),
+        "key_type": key_type if key_type.upper() in KeyType.__members__ else "",
+    }
+
+
+def _iter_notices(upload: Upload, chain: ImportedChain, key: _KeySource, target: ImportTarget) -> Iterator[str]:
+    if upload.skipped_files:
+        yield f"files without a certificate or key were skipped: {format_truncated_name_list(upload.skipped_files)}"
+    if chain.unused_subjects:
+        yield f"certificates outside the chain were skipped: {format_truncated_name_list(chain.unused_subjects)}"
+    if len(upload.private_keys) > 1:
+        yield "private keys of other certificates were skipped"
+    if upload.private_keys and not key.private_key:
+        yield "the private key was not stored, because the host that generated the key keeps it"
+    if target.current is not None and _has_same_leaf(target.current, chain):
+        yield "this certificate is already the current version, so the import does not renew it"
+    if target.pending is not None and not key.is_pending_csr:
+        yield "the certificate does not answer the pending CSR, which stays pending"

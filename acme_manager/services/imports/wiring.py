@@ -1,0 +1,34 @@
+"""Creates the services for imported certificates."""
+
+from __future__ import annotations
+
+import attrs
+
+from acme_manager.services.certificates.actions import CertificateService
+from acme_manager.services.imports.automation import RenewalAutomation
+from acme_manager.services.imports.csrs import CsrService
+from acme_manager.services.imports.importer import CertificateImporter
+from acme_manager.services.imports.targets import ImportTargets
+from acme_manager.services.orders.issuing import IssuanceService
+from acme_manager.services.runtime.dependencies import NodeDeps
+
+
+@attrs.frozen(kw_only=True, eq=False, repr=False)
+class ImportServices:
+    """The services for imported certificates."""
+
+    importer: CertificateImporter
+    csrs: CsrService
+    automation: RenewalAutomation
+
+
+def build_import_services(deps: NodeDeps, issuing: IssuanceService, certificates: CertificateService) -> ImportServices:
+    """Create the services on top of the certificate actions."""
+    targets = ImportTargets(deps=deps, certificates=certificates, store=issuing.store)
+    orders = certificates.manual_orders
+    revoked = issuing.open_orders.revocations.versions.revoked
+    return ImportServices(
+        importer=CertificateImporter(deps=deps, targets=targets, issuing=issuing, orders=orders, revoked=revoked),
+        csrs=CsrService(deps=deps, targets=targets, store=orders.csrs, key_reuse=issuing.key_reuse),
+        automation=RenewalAutomation(deps=deps, certificates=certificates),
+    )

@@ -1,0 +1,99 @@
+"""A certificate from an offline OpenSSL CA: from the CSR to a verified nginx, through a renewal, and on to ACME."""
+
+from __future__ import annotations
+
+import os
+import shlex
+from pathlib import Path
+
+import pytest
+import trio
+from cryptography import x509
+
+from acme_manager.agent.config.model import CommonSection
+from acme_manager.agent.files.layout import get_certificate_paths
+from tests.integration.agent.web_host import ADDRESS, served_certificate, web_host
+from tests.integration.site import case, eventually, open_site
+from tests.parts.admin_cli import run_cli
+from tests.parts.agent import agent_of
+
+DOMAIN = "www.example.test"
+CREATE_CA = (
+    "req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -days 900 -addext keyUsage=keyCertSign "
+    "-subj /CN={0} -keyout {0}.key -out {0}.crt"
+)
+SIGN_CSR = "x509 -req -CA issuing.crt -CAkey issuing.key -copy_extensions copy -outform DER -out shop.cer"
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="only root can serve port 443")
+@pytest.mark.parametrize("key_holder", ["host", "server"])
+async def test_certificate_of_an_offline_ca_is_deployed_renewed_and_automated(tmp_path: Path, key_holder: str) -> None:
+    async def openssl(line: str, stdin: str = "") -> None:
+        await trio.run_process(["openssl", *line.split()], cwd=tmp_path, stdin=stdin.encode())
+
+    await openssl(CREATE_CA.format("root"))
+    await openssl(CREATE_CA.format("issuing") + " -CA root.crt -CAkey root.key")
+    await openssl("crl2pkcs7 -nocrl -certfile root.crt -certfile issuing.crt -out chain.p7b")
+
+    async with open_site(tmp_path) as site, web_host(tmp_path) as host, site.node.client() as client:
+        agent = agent_of(tmp_path, site.node.url, site.node.token)
+        agent.configure(
+            {"name": "shop", "issuer": "imported", "domain": DOMAIN, "bundle": True, "check": f"{ADDRESS}:443"},
+            cmd_enabled=True,
+            post_cmd_run=f"{host.folder}/bin/nginx -s reload",
+        )
+        flags = ["-client.pull-only"] if key_holder == "server" else []
+        paths = get_certificate_paths(CommonSection(certificate_dir=agent.certificates), "shop")
+        host.site.write_text(
+            f"server {{ listen {ADDRESS}:443 ssl; ssl_certificate {paths.certificate}; "
+            f"ssl_certificate_key {paths.key}; }}"
+        )
+
+        async def run_command(line: str) -> str:
+            environ = {"ACME_MANAGER_URL": site.node.url, "ACME_MANAGER_TOKEN": site.node.token}
+            result = await run_cli("certificate", *shlex.split(line), environ=environ)
+            assert result.exit_code == 0, result
+            return result.stdout
+
+        async def buy(days: int, options: str = "") -> None:
+            await openssl(f"{SIGN_CSR} -days {days}", await run_command("csr alice/shop"))
+            await run_command(f"import {tmp_path}/shop.cer --name shop {options}")
+
+        async def get_details() -> dict:
+            return (await client.get("/api/v1/certificates/details?name=shop")).raise_for_status().json()
+
+        async def is_verified() -> bool:
+            await agent.once(*flags, forced=True)
+            details = await get_details()
+            if [deployment["status_label"] for deployment in details["deployments"]] != ["Deployed"]:
+                return False
+            try:
+                served = x509.load_der_x509_certificate(served_certificate(DOMAIN))
+            except OSError:  # nginx is reloading
+                return False
+            return served.serial_number == int(details["serial"], 16)
+
+        with case("first purchase"):
+            if key_holder == "host":
+                for _ in range(2):
+                    assert [result.order_pending for result in (await agent.once()).step_results] == [True]
+            else:
+                await run_command(f"csr alice/shop --domain {DOMAIN}")
+            await buy(40, f"{tmp_path}/chain.p7b --bundle --renewal-note 'Ask Pat for the CA laptop'")
+            await eventually(is_verified)
+
+        with case("reminder"):
+            assert (await get_details())["status"] == "manual_renewal"
+            assert "Ask Pat for the CA laptop" in (await client.get("/api/v1/alerts")).text
+
+        with case("renewal"):
+            await buy(200)
+            await eventually(is_verified)
+            assert "Ask Pat" not in (await client.get("/api/v1/alerts")).text
+
+        with case("switch to ACME"):
+            await run_command("automate alice/shop --to pebble --yes")
+            await eventually(is_verified)
+            details = await get_details()
+            assert (details["issued_by"], details["key_source"]) == ("pebble", key_holder)
+            assert details["settings"]["renewal_count"] == 2

@@ -1,0 +1,34 @@
+"""The commands for imported certificates."""
+
+from acme_manager.domain.certificates.chain import PemBundle, build_pkcs12
+from tests.fakes.offline_ca import CA_BUNDLE, sign_csr
+from tests.unit.admin_cli.cli import open_cli, work_in_empty_folder  # noqa: F401 a fixture
+from tests.unit.services.imports.buyer import OWN_CSR, OWN_KEY
+
+
+async def test_purchase_from_a_pkcs12_file_to_automatic_renewal(tmp_path):
+    bundle = PemBundle(certificate=sign_csr(OWN_CSR).decode(), chain=CA_BUNDLE.decode(), key=OWN_KEY.decode())
+    (tmp_path / "shop.pfx").write_bytes(build_pkcs12(bundle, "shop", "secret"))
+    async with open_cli() as cli:
+        command = "certificate import --owner web --name shop"
+        assert "Add --password-file" in await cli.text(f"{command} shop.pfx", expect=2)
+        assert "Imported web/shop" in await cli.text(f"{command} shop.pfx --password-file -", stdin="secret\n")
+        await cli.run("certificate update web/shop --renewal-note 'Ask Pat'")
+        assert "Ask Pat" in await cli.text("certificate show web/shop")
+
+        await cli.run("certificate csr web/shop")
+        await cli.confirm("certificate cancel-csr web/shop")
+        csr = (await cli.run("certificate csr web/shop --domain shop.example.com")).stdout
+        assert "web/shop" in await cli.text("certificate list-csrs")
+        (tmp_path / "new.crt").write_bytes(sign_csr(csr))
+        before = cli.scene.snapshot()
+        for line in (
+            f"{command} new.crt",
+            "certificate cancel-csr web/shop",
+            "certificate automate web/shop --to test",
+        ):
+            assert "Nothing was changed" in await cli.text(f"{line} --dry-run")
+        assert cli.scene.snapshot() == before
+        assert "does not cover www.example.com" in await cli.confirm(f"{command} new.crt")
+        assert "not replaced yet" in await cli.confirm("certificate replace-key web/shop", expect=4)
+        assert "renewed automatically" in await cli.confirm("certificate automate web/shop --to test")

@@ -1,0 +1,40 @@
+"""Reminders reach the owner of an imported certificate, and end with the next import."""
+
+from datetime import timedelta
+
+from acme_manager.domain.imports.requests import CsrParams, ImportOptions
+from acme_manager.services.imports.uploads import UploadedFile
+from tests.fakes.offline_ca import CA_BUNDLE, sign_csr
+from tests.unit.services.notifications.scene import make_dispatcher, scene
+from tests.unit.services.world import ALICE, NOW
+
+
+async def buy(world, name, days, **options):
+    imports = world.services.imports
+    pending = await imports.csrs.get_or_create(ALICE, CsrParams(name=name, domain=f"{name}.example.com"))
+    chain = sign_csr(pending.csr, end=NOW + timedelta(days=days)) + CA_BUNDLE
+    await imports.importer.import_files(ALICE, [UploadedFile("chain", chain)], "", ImportOptions(name=name, **options))
+
+
+async def test_each_certificate_has_its_own_reminders_with_its_note():
+    async with scene(owners=("alice",)) as site:
+        dispatcher = make_dispatcher(site.world)
+
+        async def list_reminders(days_left):
+            site.box.post_bodies.clear()
+            site.clock.at = NOW + timedelta(days=100 - days_left)
+            await site.after(dispatcher, minutes=1)
+            await site.after(dispatcher, hours=2)
+            return [body for body in site.box.post_bodies if "manual renewal is due" in body]
+
+        await buy(site.world, "shop", 100, renewal_note="Order 4711 in the portal")
+        await buy(site.world, "mail", 100, renewal_note="Ask Pat", renewal_days="10")
+        assert await list_reminders(46) == []
+        (first,) = await list_reminders(45)
+        assert "Order 4711 in the portal" in first
+        (urgent,) = await list_reminders(14)
+        assert "Order 4711 in the portal" in urgent
+        assert any("Ask Pat" in reminder for reminder in await list_reminders(10))
+
+        await buy(site.world, "shop", 300)
+        assert any("resolved" in reminder.lower() and "shop" in reminder for reminder in await list_reminders(9))
