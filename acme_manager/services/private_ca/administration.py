@@ -149,10 +149,13 @@ class PrivateCaService:
         cas = self._cas_by_issuer()
         if not cas:
             return {}
-        await self._take_over.wait_until_loaded()
-        if self._maintainer:
-            await self._maintainer.apply_changes()
-        return await self._revalidator.run_once(cas)
+        try:
+            await self._take_over.wait_until_loaded()
+            if self._maintainer:
+                await self._maintainer.apply_changes()
+            return await self._revalidator.run_once(cas)
+        except Unavailable:  # storage and the cluster have their own alerts, and the next run continues
+            return {}
 
     async def check_crl_readiness(self) -> HealthResults:
         """Return the parts `crl ENGINE` of `/ready`, for the engines that have a problem."""
