@@ -27,6 +27,8 @@ common:
 
   # Discovery: find certificates on this host that ACME Manager doesn't manage. The web UI lists them under Discovery.
   # discover: true
+  # Networks in which this agent checks the monitored endpoints that are assigned to its host. Default: none.
+  # endpoint_networks: [10.0.4.0/24]
 
   # Hooks: pre_cmd_run runs before a change on the server, and post_cmd_run after certificate files have changed.
   # Hook commands run without a shell, unless cmd_shell is true. Timeouts are in seconds.

@@ -51,6 +51,16 @@ common:
   # Compare TLSA records (DANE) in DNS with certificates, and raise an alert if they differ (docs/certificates/dane.md). Default: true.
   # tlsa_check: true
 
+  # Internal networks in which the server may check monitored endpoints (docs/certificates/endpoints.md). Every team can
+  # make the server connect to any port in these networks. Default: none.
+  # endpoint_networks: [10.0.4.0/24]
+
+  # Also check endpoints that have public addresses. Default: true.
+  # endpoint_allow_public: true
+
+  # Root certificates that are trusted at endpoints, beside the system's roots and those of the private CAs.
+  # endpoint_ca_bundle: /etc/ssl/certs/ca-certificates.crt
+
   # Base URL at which clients download the CRLs of the private CA (docs/certificates/private-ca.md), such as
   # http://acme.example.com:8989. Default: ui.external_url.
   # crl_base_url: ""

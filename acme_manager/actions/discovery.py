@@ -11,6 +11,7 @@ from acme_manager.actions.access.permissions import Viewer
 from acme_manager.domain.access.filter import CertificateAccessFilter
 from acme_manager.domain.access.token import Scope
 from acme_manager.domain.alerts.severity import Severity
+from acme_manager.domain.audit.entries import describe_field_changes
 from acme_manager.domain.bulk_operations.operation import normalize_serial
 from acme_manager.domain.certificates.key_labels import build_key_search_text
 from acme_manager.domain.certificates.keys import format_exported_fingerprint
@@ -18,7 +19,8 @@ from acme_manager.domain.certificates.names import normalize_for_search
 from acme_manager.domain.discovery.discovered import DiscoveredCertificateStatus, build_discovery_report_from_file
 from acme_manager.domain.hosts.verification import get_covering_wildcard
 from acme_manager.domain.text.search import GlobalQuery, matches_search_terms, parse_global_query
-from acme_manager.domain.times import format_rfc3339, parse_timestamp
+from acme_manager.domain.times import SECONDS_PER_DAY, format_rfc3339, parse_timestamp
+from acme_manager.errors import AccessDenied
 from acme_manager.http_server.requests.request import current_request, current_services
 from acme_manager.http_server.responses.downloads import make_csv_download
 from acme_manager.services.catalogue.weaknesses import list_weakness_codes
@@ -38,6 +40,7 @@ _CSV_COLUMNS = (
     "not_after",
     "seen_at",
     "sha256",
+    "owner",
 )
 VERDICT_BADGES = {
     DiscoveredCertificateStatus.UNMANAGED: (Severity.WARN, "Unmanaged"),
@@ -54,8 +57,10 @@ def get_discovery_badge(certificate: DiscoveryEntry) -> tuple[Severity, str]:
     return (Severity.QUIET, "Replaced") if certificate.replaced else (Severity.GOOD, "Managed")
 
 
-async def search_discovered_certificates(viewer: Viewer, text: str, weakness: str) -> Sequence[DiscoveryEntry]:
-    """Return the visible certificates that match a search text, and have the `weakness` if one is given."""
+async def search_discovered_certificates(
+    viewer: Viewer, text: str, weakness: str, *, owner: str = "", expires_within_days: int | None = None
+) -> Sequence[DiscoveryEntry]:
+    """Return the visible certificates that match a search text, and the filters that are given."""
     viewer.require_login()
     query = parse_global_query(text)
     certificates = await current_services().activity.discovery.list_visible_certificates(viewer.read_access)
@@ -71,6 +76,11 @@ async def search_discovered_certificates(viewer: Viewer, text: str, weakness: st
             async for certificate in CooperativeIterator(certificates)
             if weakness in list_weakness_codes(certificate)
         ]
+    if owner:
+        certificates = [entry async for entry in CooperativeIterator(certificates) if entry.owner == owner]
+    if expires_within_days is not None:
+        latest_expiry = current_services().clock.now().timestamp() + expires_within_days * SECONDS_PER_DAY
+        certificates = [entry async for entry in CooperativeIterator(certificates) if entry.about.ends <= latest_expiry]
     return certificates
 
 
@@ -105,6 +115,7 @@ def _build_discovery_csv_row(certificate: DiscoveryEntry) -> tuple[str, ...]:
         format_rfc3339(datetime.fromtimestamp(facts.ends, UTC)),
         " ".join(location.place or location.file for location in certificate.seen),
         format_exported_fingerprint(certificate.sha256),
+        certificate.owner,
     )
 
 
@@ -119,15 +130,51 @@ async def make_discovery_csv(viewer: Viewer, certificates: Iterable[DiscoveryEnt
     return make_csv_download("discovered-certificates", _CSV_COLUMNS, rows)
 
 
-async def ignore_discovered_certificate(viewer: Viewer, certificate_id: str, reason: str, until: str) -> None:
-    """Ignore a discovered certificate until a date or time. Raises NotFound, MissingScope, InvalidRequest."""
+async def _find_certificate_to_change(viewer: Viewer, scope: Scope, certificate_id: str) -> DiscoveryEntry:
     is_member = viewer.auditor and viewer.owner  # sees everything, but acts only for the owner
     access = CertificateAccessFilter(viewer.owner, viewer.names) if is_member else viewer.read_access
     discovered = await current_services().activity.discovery.get_discovered_certificate(access, certificate_id)
+    current_request().audit_object = discovered.about.names
+    viewer.require_scope(scope, viewer.owner, discovered.about.names)
+    return discovered
+
+
+async def assign_discovered_certificate(viewer: Viewer, certificate_id: str, owner: str) -> None:
+    """Set or (with an empty name) remove a discovered certificate's owner. Raises NotFound, InvalidRequest."""
+    viewer.require_admin()
+    discovered = await _find_certificate_to_change(viewer, Scope.UPDATE, certificate_id)
+    if owner:
+        current_services().certificate_moves.check_new_owner(owner, "owner")
+    current_request().set_audit_detail(describe_field_changes({"owner": discovered.assigned_owner}, {"owner": owner}))
+    await current_services().activity.discovery.assign_owner(certificate_id, owner)
+
+
+def can_delete_discovered_certificate(viewer: Viewer, entry: DiscoveryEntry) -> bool:
+    """Return True for an administrator, and for an owner whose own source has found the certificate."""
+    is_reporter = viewer.admin or any(observation.owner == viewer.owner for observation in entry.seen)
+    return is_reporter and viewer.has_scope(Scope.DELETE)
+
+
+async def delete_discovered_certificate(viewer: Viewer, certificate_id: str) -> None:
+    """Delete a discovered certificate. An owner deletes only its own reports. Raises NotFound, AccessDenied."""
+    discovered = await _find_certificate_to_change(viewer, Scope.DELETE, certificate_id)
+    if not can_delete_discovered_certificate(viewer, discovered):
+        raise AccessDenied(
+            "only other owners or administrators have reported this certificate: ignore the certificate, or ask an "
+            "administrator to delete it"
+        )
+    fields = {"serial": discovered.about.serial, "issuer": discovered.about.issuer}
+    current_request().set_audit_detail(describe_field_changes(None, fields))
+    await current_services().activity.discovery.delete_certificate(
+        certificate_id, None if viewer.admin else viewer.owner
+    )
+
+
+async def ignore_discovered_certificate(viewer: Viewer, certificate_id: str, reason: str, until: str) -> None:
+    """Ignore a discovered certificate until a date or time. Raises NotFound, MissingScope, InvalidRequest."""
+    discovered = await _find_certificate_to_change(viewer, Scope.UPDATE, certificate_id)
     request = current_request()
     end = parse_timestamp(until, UTC)
-    request.audit_object = discovered.about.names
-    viewer.require_scope(Scope.UPDATE, viewer.owner, discovered.about.names)
     request.set_audit_detail(f"{reason}, until {until}")
     await current_services().activity.discovery.ignore_certificate(
         discovered, reason, request.actor_display_name, int(end.timestamp()) if end else 0

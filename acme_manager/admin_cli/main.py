@@ -29,6 +29,7 @@ _COMMAND_LOCATIONS = {
     "operation": "commands.operation:group",
     "host": "commands.host:group",
     "discovery": "commands.discovery:group",
+    "endpoint": "commands.endpoint:group",
     "issuer": "commands.issuer:group",
     "dns": "commands.dns:group",
     "token": "commands.token:group",

@@ -21,6 +21,7 @@ import trio
 from prometheus_client import CollectorRegistry
 
 from acme_manager.agent.config.load import compute_file_sha256
+from acme_manager.agent.endpoint_checks import AgentEndpointChecker
 from acme_manager.agent.metrics import serve_metrics
 from acme_manager.agent.optional_work import REPORT_TIMEOUT_SECONDS, OptionalTask, isolate_optional_task
 from acme_manager.agent.run import INVALID, UNREACHABLE, AgentRunner, AgentRunResult
@@ -59,6 +60,7 @@ async def run_agent_service(runner: AgentRunner, registry: CollectorRegistry) ->
                 watch_server_for_changes, runner.wait_for_server_change, runner.list_tracker, agent.request_run
             )
             nursery.start_soon(runner.verifier.monitor_file_reads, agent.request_run)
+            nursery.start_soon(AgentEndpointChecker(runner).check_periodically)
             if flags.cleanup_enabled:
                 nursery.start_soon(agent.request_cleanup_periodically)
             nursery.start_soon(agent.handle_signals, signals)
@@ -80,6 +82,7 @@ async def run_agent_once(runner: AgentRunner) -> int:
             what=unverified,
             alerted_as="unseen",
         )
+    await AgentEndpointChecker(runner).check_due_endpoints()
     return result.exit_code
 
 

@@ -24,6 +24,7 @@ class OptionalTask(enum.StrEnum):
     DISCOVERY = "discovery"
     VERIFICATION = "verification"
     REPORTING = "reporting"
+    MONITORING = "monitoring"  # of endpoints
 
 
 @attrs.define

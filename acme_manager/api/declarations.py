@@ -12,6 +12,7 @@ from quart import Blueprint, Response
 from acme_manager.actions.access.teams import API_FIELD_NAMES
 from acme_manager.domain.access.team import Team
 from acme_manager.domain.certificates.certificate import CertificateParams
+from acme_manager.domain.endpoints.endpoint import EndpointParams
 from acme_manager.domain.request_bodies import TokenParams
 from acme_manager.errors import InvalidRequest
 from acme_manager.http_server.openapi import API_KEY_SCHEME, describe_route
@@ -20,6 +21,7 @@ from acme_manager.http_server.requests.bodies import read_json_body
 from acme_manager.http_server.requests.request import current_services
 from acme_manager.http_server.responses.json import json_response
 from acme_manager.services.certificates.declarations import DeclarationChecker, DeclarationResult
+from acme_manager.services.endpoints.declarations import check_endpoint_declarations
 from acme_manager.util.concurrency import PeriodicYielder
 
 routes = Blueprint("declarations", __name__, url_prefix="/api/v1/declarations")
@@ -73,6 +75,7 @@ class DeclarationsParams:
     teams: tuple[TeamDeclaration, ...] = ()
     tokens: tuple[TokenDeclaration, ...] = ()
     certificates: tuple[CertificateDeclaration, ...] = ()
+    endpoints: tuple[EndpointParams, ...] = ()
 
 
 class DeclarationErrorResponse(msgspec.Struct, frozen=True, kw_only=True):
@@ -85,7 +88,7 @@ class DeclarationErrorResponse(msgspec.Struct, frozen=True, kw_only=True):
 class DeclarationResultResponse(msgspec.Struct, frozen=True, kw_only=True):
     """What applying a declaration would do.
 
-    - `id`: the owner of a team, the ID of an existing token, or the ID of a certificate.
+    - `id`: the owner of a team, the ID of an existing token, the ID of a certificate, or `OWNER/TITLE` of an endpoint.
     - `changed_fields`: the fields that differ from the existing object. Another spelling of a value is no difference.
     - `replaces`: the existing certificate would be reissued, or the existing token would need a new secret.
     - `moved_from`: the ID from which the object has yet to be renamed. The other fields then describe that object.
@@ -111,6 +114,7 @@ class DeclarationsCheckResponse(msgspec.Struct, frozen=True, kw_only=True):
     teams: list[DeclarationResultResponse]
     tokens: list[DeclarationResultResponse]
     certificates: list[DeclarationResultResponse]
+    endpoints: list[DeclarationResultResponse]
 
 
 @routes.post("/check")
@@ -122,7 +126,7 @@ class DeclarationsCheckResponse(msgspec.Struct, frozen=True, kw_only=True):
     is_dry_run=True,
 )
 async def check_declarations() -> Response:
-    """Compare teams, named tokens and certificates with the server's state (dry run).
+    """Compare teams, named tokens, certificates and endpoints with the server's state (dry run).
 
     Returns what would change, and why the server would refuse a change. Tokens and certificates are checked against the
     limits of the teams in the request. Approvals and domain validation are not checked. Nothing is changed, so a
@@ -144,6 +148,7 @@ async def check_declarations() -> Response:
     certificates = await checker.check_certificates(
         (declared.owner, declared, declared.moved_from) for declared in params.certificates
     )
+    endpoints = await check_endpoint_declarations(services.endpoints, checker, params.endpoints)
     return json_response(
         DeclarationsCheckResponse(
             cluster_id=await checker.read_cluster_id(),
@@ -152,6 +157,7 @@ async def check_declarations() -> Response:
             certificates=await _check_secrets_and_build_results(
                 params.certificates, certificates, {"username": "owner"}
             ),
+            endpoints=await _check_secrets_and_build_results(params.endpoints, endpoints, {"username": "owner"}),
         )
     )
 

@@ -1,4 +1,4 @@
-"""`/api/v1/discovery`: list, import and ignore discovered certificates.
+"""`/api/v1/discovery`: list, import, assign, ignore and delete discovered certificates.
 
 Scanners submit certificates through the routes in hosts/agents.py.
 """
@@ -20,6 +20,8 @@ from quart import Blueprint, Response
 from acme_manager.actions.access.permissions import Viewer, authenticate_api_caller, require_viewer
 from acme_manager.actions.discovery import (
     DEFAULT_IGNORE_PERIOD,
+    assign_discovered_certificate,
+    delete_discovered_certificate,
     get_discovery_badge,
     ignore_discovered_certificate,
     import_discovered_certificates,
@@ -40,9 +42,15 @@ from acme_manager.domain.text.go_json import stream_object_with_list
 from acme_manager.domain.times import format_rfc3339, format_unix_seconds, parse_timestamp
 from acme_manager.errors import InvalidRequest
 from acme_manager.http_server.forwarding.forward import runs_on_leader
-from acme_manager.http_server.openapi import ANY_CALLER, WRITE_PROBLEMS, Csv, describe_route
+from acme_manager.http_server.openapi import ANY_CALLER, API_KEY_SCHEME, WRITE_PROBLEMS, Csv, Nothing, describe_route
+from acme_manager.http_server.requests.auth import require_api_key
 from acme_manager.http_server.requests.bodies import read_json_body
-from acme_manager.http_server.requests.query import SearchParameter, describe_choices, parse_query
+from acme_manager.http_server.requests.query import (
+    MAX_INTEGER_PARAMETER,
+    SearchParameter,
+    describe_choices,
+    parse_query,
+)
 from acme_manager.http_server.requests.request import current_services
 from acme_manager.http_server.responses.json import json_response, stream_encoded_json, stream_encoded_json_list
 from acme_manager.http_server.responses.paging import NestedPageQuery, Pager
@@ -102,10 +110,12 @@ class DiscoveredCertificateResponse(msgspec.Struct, frozen=True, kw_only=True):
     """A discovered certificate. `issuer` is the name of the CA in the certificate. Times are in RFC 3339.
 
     `location_count` is the number of all locations, even if `nested_limit` has shortened the list.
+    `owner` is the assigned owner, or else an owner whose source has found the certificate; it can be empty.
     """
 
     id: str
     names: list[str]
+    owner: str
     status: DiscoveredStatus
     severity: SeverityLevel
     issuer: str
@@ -127,6 +137,13 @@ class DiscoveryQuery(NestedPageQuery, frozen=True, kw_only=True):
     status: Annotated[str, describe_choices("Only certificates with this status", DiscoveredStatus)] = ""
     weakness: Annotated[str, describe_choices("Only certificates with this weakness", _WEAKNESSES)] = ""
     key_type: Annotated[str, Meta(description="Only this key type, such as `ec256` or `rsa2048`")] = ""
+    owner: Annotated[str, Meta(description="Only certificates with this owner")] = ""
+    expires_within: (
+        Annotated[
+            int, Meta(ge=0, le=MAX_INTEGER_PARAMETER, description="Only certificates that expire within this many days")
+        ]
+        | msgspec.UnsetType
+    ) = msgspec.UNSET
     format: Annotated[str, describe_choices("The format of the response; JSON by default", _FORMATS)] = ""
 
 
@@ -139,6 +156,13 @@ class IgnoreCertificateParams:
 
     reason: str = ""
     until: str = ""
+
+
+@attrs.frozen(kw_only=True)
+class AssignCertificateParams:
+    """The body of PUT `/api/v1/discovery/{id}/owner`. An empty `owner` removes the assignment."""
+
+    owner: str = ""
 
 
 @attrs.frozen(kw_only=True)
@@ -168,12 +192,15 @@ async def list_discovered_certificates() -> Response:
     viewer = await require_viewer()
     query = parse_query(DiscoveryQuery)
     key_type = query.key_type.lower()
+    days = None if query.expires_within is msgspec.UNSET else query.expires_within
 
     async def list_matches() -> list[DiscoveryEntry]:
         return [
             entry
             async for entry in CooperativeIterator(
-                await search_discovered_certificates(viewer, query.q, query.weakness)
+                await search_discovered_certificates(
+                    viewer, query.q, query.weakness, owner=query.owner, expires_within_days=days
+                )
             )
             if query.status in {"", _get_status(entry)}
             and key_type in {"", encryption_to_key_type(entry.about.encryption)}
@@ -220,6 +247,37 @@ async def ignore_certificate(id: str) -> Response:
         raise InvalidRequest(f"'until' must be a date such as 2030-01-31, not '{until[:40]}'", "until")
     await ignore_discovered_certificate(viewer, id, params.reason.strip(), until)
     return await _build_certificate_response(viewer, id)
+
+
+@routes.put("/<id>/owner")
+@describe_route(
+    {200: DiscoveredCertificateResponse},
+    body=AssignCertificateParams,
+    security=API_KEY_SCHEME,
+    problems=(*WRITE_PROBLEMS, 403, 404, 409),
+)
+@runs_on_leader("finding.assign")
+async def assign_discovered_owner(id: str) -> Response:
+    """Assign a discovered certificate to an owner, who then sees the certificate and gets its alerts."""
+    viewer = Viewer.from_api_key(require_api_key())
+    params = await read_json_body(AssignCertificateParams, strict=True)
+    validate_field_sizes(params)
+    await assign_discovered_certificate(viewer, id, params.owner)
+    return await _build_certificate_response(viewer, id)
+
+
+@routes.delete("/<id>")
+@describe_route(
+    {204: Nothing}, security=ANY_CALLER, problems=(401, 403, 404, 503), preview="GET /api/v1/discovery/{id}"
+)
+@runs_on_leader("finding.delete")
+async def delete_discovered(id: str) -> Response:
+    """Delete a discovered certificate from the list, until a source reports the certificate again.
+
+    A token needs the scope `delete`, and removes only the locations that its owner's sources have reported.
+    """
+    await delete_discovered_certificate(await require_viewer(), id)
+    return Response(b"", 204)
 
 
 @routes.post("/import")
@@ -285,6 +343,7 @@ def _encode_entry(entry: DiscoveryEntry, max_locations: int | None = None) -> It
     response = DiscoveredCertificateResponse(
         id=details.certificate,
         names=list(entry.names),
+        owner=entry.owner,
         status=_get_status(entry),
         severity=SEVERITY_LEVELS[severity],
         issuer=details.issuer,

@@ -25,6 +25,8 @@ from acme_manager.api.access import approvals, offboarding, queued_requests, res
 from acme_manager.api.certificates import deleted, imports, key_compromise, lifecycle, rename, search_and_download
 from acme_manager.api.cluster import ring, system, workers
 from acme_manager.api.cluster import status as cluster_status
+from acme_manager.api.endpoints import agent_checks
+from acme_manager.api.endpoints import management as endpoint_management
 from acme_manager.api.hosts import agents, management
 from acme_manager.api.private_ca import administration, crls
 
@@ -47,6 +49,8 @@ API_BLUEPRINTS = (
     management.routes,
     management.enrollment_routes,
     discovery.routes,
+    endpoint_management.routes,
+    agent_checks.routes,
     reports.routes,
     bulk_operations.routes,
     bulk_operations.cleanup_routes,

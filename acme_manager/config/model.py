@@ -201,6 +201,9 @@ class CommonConfig:
     experimental: bool = False  # draft challenges: dns-account-01, dns-persist-01
     server_managed_keys: bool = True  # false: requests without a CSR are rejected
     tlsa_check: bool = True  # compare TLSA records in DNS with certificates
+    endpoint_networks: readers.EndpointNetworks = ()  # internal networks in which the server may check endpoints
+    endpoint_allow_public: bool = True  # false: only `endpoint_networks`
+    endpoint_ca_bundle: CertificateFile = None  # PEM; trusted at endpoints beside the system's roots and private CAs
     # None: record the first download of each key by each credential. True: also count the other downloads.
     audit_key_reads: Annotated[bool | None, readers.read_boolean] = None
     crl_base_url: Annotated[str, readers.read_crl_base_url] = ""  # of the private CA's CRLs; empty: ui.external_url

@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Annotated, Any
 from urllib.parse import urlsplit
 
+from acme_manager.domain.endpoints.address_policy import IpNetwork, is_forbidden_network
 from acme_manager.domain.limits.ca_rate_limits import TokenBucketLimit
 from acme_manager.domain.renewal.calendar import parse_time_span, parse_time_zone
 from acme_manager.domain.renewal.plan import parse_renewal_window
@@ -180,6 +181,24 @@ def read_string_list(value: Any) -> tuple[str, ...]:
     return tuple(map(read_nonempty_string, read_list(value)))
 
 
+def read_endpoint_networks(value: Any) -> tuple[IpNetwork, ...]:
+    """Read the networks in which monitored endpoints may be checked."""
+    networks = []
+    for number, text in enumerate(read_string_list(value), 1):
+        try:
+            network = ipaddress.ip_network(text)
+        except ValueError:
+            raise ValueError(
+                f"entry {number} must be an IP address, or a network without host bits, like 10.0.4.0/24"
+            ) from None
+        if is_forbidden_network(network):
+            raise ValueError(
+                f"entry {number} is link-local, multicast, unspecified or a metadata address, and is never checked"
+            )
+        networks.append(network)
+    return tuple(networks)
+
+
 def read_calendar_spans(value: Any) -> tuple[str, ...]:
     """Read recurring times (domain/renewal/calendar.py)."""
     for number, span in enumerate(read_string_list(value), 1):
@@ -326,6 +345,7 @@ CertificateFile = Annotated[Path | None, read_path]  # the file may be missing w
 Checksum = Annotated[str, read_sha256_checksum]
 Count = Annotated[int, make_integer_reader(1, 1000)]
 Duration = Annotated[float, read_go_duration]
+EndpointNetworks = Annotated[tuple[IpNetwork, ...], read_endpoint_networks]
 NonEmptyString = Annotated[str, read_nonempty_string]
 Folder = Annotated[Path | None, read_folder_path]
 KeyHash = Annotated[str, read_api_key_hash]

@@ -42,6 +42,8 @@ from acme_manager.services.certificates.wiring import (
 )
 from acme_manager.services.dane.tlsa_monitor import TlsaMonitor
 from acme_manager.services.dane.wiring import make_tlsa_monitor
+from acme_manager.services.endpoints.registry import EndpointRegistry
+from acme_manager.services.endpoints.wiring import EndpointServices, build_endpoint_services
 from acme_manager.services.health.wiring import HealthServices, make_health_services
 from acme_manager.services.impact.analysis import ImpactAnalyzer
 from acme_manager.services.impact.side_effects import SideEffectFinder
@@ -92,6 +94,7 @@ class Services:
     alerts: AlertServices
     catalogue: CatalogueServices
     certificates: CertificateServices
+    endpoints: EndpointServices
     search: SearchServices
     health: HealthServices
     limits: LimitServices
@@ -241,6 +244,7 @@ def make_services(
         deps, issuing.store, activity, storage_health, storage_denial, leader.rollbacks.health_results
     )
     tlsa = make_tlsa_monitor(deps, activity.reports, issuing.store, issuing.key_reuse)
+    endpoints = EndpointRegistry(deps)
     alerting = make_alert_services(
         deps,
         health,
@@ -250,6 +254,7 @@ def make_services(
         limits.budgets,
         lifecycle.shared_names,
         tlsa,
+        endpoints,
         acme_clients,
     )
     receivers = ReceiverStore(deps)
@@ -262,6 +267,22 @@ def make_services(
         reports=activity.reports,
         restore_reviews=access.restore_reviews,
     )
+    private_cas = PrivateCaService(
+        deps=deps,
+        store=issuing.store,
+        take_over=issuing.take_over,
+        revocations=revocations,
+        impact=impact,
+        recovered_revocations=RecoveredRevocationHandler(
+            deps=deps,
+            take_over=issuing.take_over,
+            revocations=revocations,
+            revoked_serials=revocations.revoker.revoked,
+            archive=revocations.archiver.archive,
+            restore_reviews=access.restore_reviews,
+        ),
+        revalidator=CertificateRevalidator(deps=deps, store=issuing.store, reports=activity.reports, crls=renewal.crls),
+    )
     services = Services(
         access=access,
         activity=activity,
@@ -269,6 +290,7 @@ def make_services(
         catalogue=catalogue,
         certificates=lifecycle,
         search=build_search_services(deps, lifecycle, audit),
+        endpoints=build_endpoint_services(deps, endpoints, activity.discovery, private_cas),
         health=health,
         limits=limits,
         renewal=renewal,
@@ -294,24 +316,7 @@ def make_services(
         metadata_changes=BulkMetadataChanges(operations=operations, certificates=lifecycle.actions, moves=moves),
         cleanup=build_storage_cleanup(deps, revocations.revoker, activity.reports, audit),
         preflight=build_preflight_checker(deps, activity.attempts, limits, lifecycle.authorization),
-        private_cas=PrivateCaService(
-            deps=deps,
-            store=issuing.store,
-            take_over=issuing.take_over,
-            revocations=revocations,
-            impact=impact,
-            recovered_revocations=RecoveredRevocationHandler(
-                deps=deps,
-                take_over=issuing.take_over,
-                revocations=revocations,
-                revoked_serials=revocations.revoker.revoked,
-                archive=revocations.archiver.archive,
-                restore_reviews=access.restore_reviews,
-            ),
-            revalidator=CertificateRevalidator(
-                deps=deps, store=issuing.store, reports=activity.reports, crls=renewal.crls
-            ),
-        ),
+        private_cas=private_cas,
         notifier=make_notifier_and_dispatcher(deps, alerting.collector, renewal.plans, audit, receivers),
         receivers=receivers,
         challenges=challenges,

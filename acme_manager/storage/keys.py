@@ -107,6 +107,7 @@ DELETED_CERTIFICATE = RecordKind("deleted/{owner}/{shard}/{entry}")  # a restora
 DELETION = RecordKind("deletions/{certificate}")  # a deletion in progress, with revocation
 DISCLOSURE = RecordKind("disclosed/{certificate}")  # marks a private key as disclosed
 ENDED_SESSION = RecordKind("ended-sessions/{until-digest}")  # a web UI session that has logged out
+ENDPOINTS = RecordKind("endpoints/{owner}")  # all monitored endpoints of an owner
 FENCE = RecordKind("fence")  # the leader, its term, and the voters
 HOST = RecordKind("hosts/{owner}/{host}")  # a host's last report
 PENDING_CSR = RecordKind("csrs/{certificate}")  # the CSR for an imported certificate, with its private key

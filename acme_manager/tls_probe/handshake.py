@@ -75,6 +75,7 @@ async def fetch_leaf_by_handshake(
     return replace(
         LeafCertificate.from_certificate(leaf),
         lacks_intermediate=not any(leaf.issuer.public_bytes() in chain_der for chain_der in chain),
+        chain_pem="".join(map(ssl.DER_cert_to_PEM_cert, chain)),
     )
 
 

@@ -27,6 +27,7 @@ class LeafCertificate(CertificateProperties, frozen=True):
     """A certificate that is installed or served. `key_type` is RSA or ECDSA, or empty for other keys."""
 
     pem: str = ""
+    chain_pem: str = ""  # the certificates that a server has sent after the leaf
     lacks_intermediate: bool = False  # served without its issuer's certificate; if installed: needs none
     client_only: bool = False  # its extended key usage excludes servers
 

@@ -25,6 +25,7 @@ _BENCHES = {
     "agent": "the agent, next to the libraries that it is built on",
     "agents": "time until hosts serve renewed certificates",
     "hosts": "pages, alerts and metrics with 10,000 hosts, next to 100 hosts",
+    "endpoints": "orders and pages while 5,000 endpoints are checked, half of them hanging",
     "connections": "memory, idle CPU time and a restart of three nodes with 10,000 connected agents",
     "ui": "pages of the web UI in a browser",
     "journeys": "how much code, and how many requests, a certificate takes",
@@ -36,7 +37,7 @@ _BENCHES = {
 _CONTENDERS = ("acme-manager", "bare loop", "lego", "certbot")
 _COMPARING_BENCHES = ("issue", "agent", "agents", "connections")  # these can measure another commit too
 _CERTBOT_PLUGIN = "/usr/lib/python3/dist-packages/certbot_dns_rfc2136"
-_CA = ("issue", "api", "failover", "busy", "fleet", "agent", "agents", "connections", "acme-server", "cli")
+_CA = ("issue", "api", "failover", "busy", "fleet", "agent", "agents", "connections", "acme-server", "cli", "endpoints")
 _PROGRAMS = {  # the package of each program, and the benchmarks and contenders that run it
     "setpriv": ("util-linux", tuple(_BENCHES)),
     "pebble": ("pebble", _CA),

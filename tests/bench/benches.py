@@ -23,6 +23,7 @@ from tests.bench.busy import bench_busy
 from tests.bench.catalogue import bench_catalogue
 from tests.bench.connections import bench_connections
 from tests.bench.contenders import select_contenders
+from tests.bench.endpoints import bench_endpoints
 from tests.bench.event_loop import bench_event_loop
 from tests.bench.failover import bench_failover
 from tests.bench.figures import say
@@ -81,6 +82,7 @@ def _run_benches(given: Namespace, sources: Sequence[SourceTree]) -> None:
         "agent": partial(bench_agent, rounds, given.idle, sources),
         "agents": partial(bench_agents, given.agents, 10, given.followers, sources),
         "hosts": partial(bench_hosts, given.rounds or 9),
+        "endpoints": partial(bench_endpoints, 5000, max(given.seconds, 30)),
         "connections": partial(bench_connections, given.connections, sources),
         "ui": partial(bench_ui, rounds),
         "journeys": bench_journeys,

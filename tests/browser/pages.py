@@ -13,6 +13,7 @@ from quart import Quart
 
 from acme_manager.domain.discovery.discovered import extract_discovery_fields
 from acme_manager.web.routes import UI_BLUEPRINTS
+from tests.browser.endpoints import add_checked_endpoint, build_endpoint_id
 from tests.browser.person import PHONE, Person
 from tests.browser.stage import Stage
 from tests.parts.node import AS_ADMINISTRATOR
@@ -88,6 +89,7 @@ async def create_sample_data(stage: Stage) -> SampleData:
             }
         ]
         (await client.post("/api/v1/findings", json={"by": "agent", "found": seen})).raise_for_status()
+        await add_checked_endpoint(client)
         refused = await client.post(CERTIFICATES, json={"issuer": "pebble", "domain": NOWHERE["domain"]})
         assert refused.is_error
     async with stage.node.anonymous(**AS_ADMINISTRATOR) as client:
@@ -184,6 +186,12 @@ def owner_page_urls() -> dict[str, str]:
         "no finding": "findings?q=nothing",
         "finding": f"finding?id={extract_discovery_fields(STRANGER)['certificate']}",
         "findings-add": "findings-add",
+        "finding-delete": f"finding-delete?id={extract_discovery_fields(STRANGER)['certificate']}",
+        "endpoints": "endpoints",
+        "endpoint": f"endpoint?id={build_endpoint_id('alice')}",
+        "endpoint-form": "endpoint-form",
+        "endpoint-remove": f"endpoint-remove?id={build_endpoint_id('alice')}",
+        "endpoints-of-certificate": f"endpoints-of-certificate?certificate=alice/pebble/{SHOP['domain']}",
         "hosts": "hosts",
         "host": "host?owner=alice&host=web-1.example.test",
         "no host": "hosts?q=nothing",

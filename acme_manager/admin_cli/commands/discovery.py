@@ -9,6 +9,7 @@ import click
 
 from acme_manager.admin_cli.client import build_path
 from acme_manager.admin_cli.command import Base64IdArgument, Group
+from acme_manager.admin_cli.confirmation import confirm_action, confirmation_options
 from acme_manager.admin_cli.errors import InvalidInput
 from acme_manager.admin_cli.files import STANDARD_STREAM, read_input_file
 from acme_manager.admin_cli.options import csv_option, limit_option, normalize_key_type, search_argument
@@ -29,6 +30,7 @@ _COLUMNS: Columns = {
     "Key": "key_type",
     "Expires": lambda entry: format_relative_time(entry["not_after"]),
     "Status": lambda entry: color_by_severity(entry["status"], entry["severity"]),
+    "Owner": lambda entry: entry.get("owner"),
 }
 _LOCATION_COLUMNS: Columns = {
     "Location": lambda location: location["endpoint"] or location["file"],
@@ -68,6 +70,8 @@ _id_argument = click.argument("entry_id", cls=Base64IdArgument, length=12, metav
 )
 @click.option("--key-type", type=normalize_key_type, metavar="TYPE", help="Only this key type, such as rsa2048.")
 @click.option("--weakness", type=click.Choice(["short_rsa", "long_life"]), help="Only weak keys, or long lifetimes.")
+@click.option("--expires-within", type=click.IntRange(min=0), metavar="DAYS", help="Only those that expire this soon.")
+@click.option("--owner", metavar="OWNER", help="Only certificates with this owner.")
 @limit_option
 @csv_option
 @click.pass_obj
@@ -95,6 +99,7 @@ def show_entry(session: Session, entry_id: str) -> None:
     print_fields(
         [
             ("Names", entry["names"]),
+            ("Owner", entry.get("owner")),
             ("Status", color_by_severity(entry["status"], entry["severity"])),
             ("Managed as", entry["managed_certificate"] and entry["managed_certificate"]["id"]),
             ("Ignored", ignored and f"by {ignored['by']} until {format_time(ignored['until'])}: {ignored['reason']}"),
@@ -118,6 +123,37 @@ def ignore_entry(session: Session, entry_id: str, reason: str, until: str | None
     """Stop alerts about a discovered certificate."""
     entry = session.client.post(build_path("discovery", entry_id, "ignore"), {"reason": reason, "until": until or ""})
     session.print_result(entry, f"Ignoring {', '.join(entry['names'])} until {format_time(entry['ignored']['until'])}.")
+
+
+@group.command("assign", examples="acme-manager discovery assign kX3v9QpL2mZa --owner web")
+@_id_argument
+@click.option("--owner", metavar="OWNER", help="The owner, who then sees the certificate and gets its alerts.")
+@click.option("--no-owner", is_flag=True, help="Remove the assignment.")
+@click.pass_obj
+def assign_entry(session: Session, entry_id: str, owner: str | None, no_owner: bool) -> None:
+    """Assign a discovered certificate to an owner."""
+    if bool(owner) == no_owner:
+        raise click.UsageError("give either --owner or --no-owner")
+    entry = session.admin_client.put(build_path("discovery", entry_id, "owner"), {"owner": owner or ""})
+    names = ", ".join(entry["names"])
+    session.print_result(entry, f"Assigned {names} to '{owner}'." if owner else f"Removed the assignment of {names}.")
+
+
+@group.command("delete", examples="acme-manager discovery delete kX3v9QpL2mZa")
+@_id_argument
+@confirmation_options
+@click.pass_obj
+def delete_entry(session: Session, entry_id: str, yes: bool) -> None:
+    """Delete a discovered certificate from the list.
+
+    The certificate is not revoked, and returns if it is found again. An API token deletes only its owner's reports.
+    """
+    path = build_path("discovery", entry_id)
+    entry = session.client.get(path)
+    description = f"the discovered certificate for {', '.join(entry['names'])} (serial {entry['serial']})"
+    confirm_action(session, f"Delete {description}", yes=yes)
+    session.client.delete(path)
+    session.print_result(entry, f"Deleted {description}.")
 
 
 @group.command(

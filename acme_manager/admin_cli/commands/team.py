@@ -184,6 +184,7 @@ def delete_team(session: Session, name: str, keep_tokens: bool, yes: bool) -> No
     """Delete a team, and revoke its tokens.
 
     The members lose access, and the team's names lose their protection. Its certificates stay, and are still renewed.
+    Its monitored endpoints are still checked.
     """
     client = session.admin_client
     path = build_path("team", name)

@@ -51,8 +51,8 @@ _plan_options = combine_options(
     click.option(
         "--prune",
         is_flag=True,
-        help="Also delete the teams, named tokens and certificates with server-generated keys that no file has. A "
-        "section that all files omit is not pruned. Deleting a team revokes all its tokens.",
+        help="Also delete the teams, named tokens, endpoints and certificates with server-generated keys that no "
+        "file has. A section that all files omit is not pruned. Deleting a team revokes all its tokens.",
     ),
     _owner_option("Change and prune only this owner's resources, and refuse declarations for other owners."),
     click.option("--out", metavar="PLAN", help="Save the plan in this file, for 'apply --plan'."),
@@ -75,7 +75,7 @@ _plan_options = combine_options(
 @_owner_option("Export only this owner's resources.")
 @click.pass_obj
 def export(session: Session, output: str | None, owners: Sequence[str]) -> None:
-    """Print the teams, named tokens and certificates as a file for 'apply'.
+    """Print the teams, named tokens, certificates and endpoints as a file for 'apply'.
 
     The file has no secrets. It leaves out tokens without a name, and the certificates of agents, ACME clients and
     others that hold their own keys. A read-only API key is enough.
@@ -218,7 +218,7 @@ def apply(
     yes: bool,
     **plan_options: Any,
 ) -> int:
-    """Create, rename and update teams, named tokens and certificates as resource files describe them.
+    """Create, rename and update teams, named tokens, certificates and endpoints as resource files describe them.
 
     The command shows its plan and asks for confirmation. If a file has a mistake, nothing is changed. The secret of a
     new token is shown only once. 'acme-manager export' prints a file to start from, and 'acme-manager schema' describes

@@ -10,7 +10,7 @@ from typing import Literal, NamedTuple
 
 from acme_manager.admin_cli.client import ORDER_TIMEOUT_SECONDS, ApiClient, build_path
 from acme_manager.admin_cli.declarative.changes import Change
-from acme_manager.admin_cli.declarative.model import CERTIFICATE, TEAM, TOKEN, Kind
+from acme_manager.admin_cli.declarative.model import CERTIFICATE, ENDPOINT, TEAM, TOKEN, Kind
 from acme_manager.admin_cli.declarative.server_state import ExistingResource, build_request_body
 from acme_manager.admin_cli.declarative.token_secrets import TokenDirectory
 from acme_manager.admin_cli.errors import ApiError, CliError, ExitCode, NoAccess
@@ -38,7 +38,7 @@ class PlanExecutor:
     """Applies changes, and passes each outcome to `report` as soon as it is known.
 
     A failed change doesn't stop the changes that don't depend on it. The order is: teams, whose limits must apply
-    first; renames; certificates; tokens, whose secrets must not wait in memory for slow orders; deletions.
+    first; renames; certificates; tokens, whose secrets must not wait in memory for slow orders; endpoints; deletions.
     """
 
     def __init__(self, session: Session, token_directory: TokenDirectory, report: Callable[[Outcome], None]) -> None:
@@ -61,6 +61,7 @@ class PlanExecutor:
         self._apply_in_order([change for change in changes if change.action == "rename"])
         self._apply_concurrently(select(CERTIFICATE))
         self._apply_in_order(select(TOKEN))
+        self._apply_in_order(select(ENDPOINT))
         self._apply_in_order([change for change in changes if change.action == "delete"])
 
     def _apply_in_order(self, changes: Sequence[Change]) -> None:
@@ -136,6 +137,8 @@ class PlanExecutor:
             _change_team(client, change)
         elif change.kind is TOKEN:
             _change_token(client, change)
+        elif change.kind is ENDPOINT:
+            _change_endpoint(client, change)
         elif change.action == "rename":
             self._version_after_rename[change.name] = _rename_certificate(client, change)
         else:
@@ -164,6 +167,14 @@ def _change_team(client: ApiClient, change: Change) -> None:
     body = build_request_body(TEAM, change.settings)
     del body["owner"]
     client.put(path, body)
+
+
+def _change_endpoint(client: ApiClient, change: Change) -> None:
+    if change.action == "delete":
+        assert change.existing is not None
+        client.delete(build_path("endpoints", change.existing.record["id"]))
+    else:
+        client.post("/endpoints", build_request_body(ENDPOINT, change.settings))
 
 
 def _issue_token_secret(client: ApiClient, change: Change) -> str:

@@ -8,7 +8,7 @@ from http import HTTPStatus
 
 from acme_manager.admin_cli.client import ApiClient, JsonObject
 from acme_manager.admin_cli.declarative.changes import Change
-from acme_manager.admin_cli.declarative.model import CERTIFICATE, TOKEN
+from acme_manager.admin_cli.declarative.model import CERTIFICATE, ENDPOINT, TOKEN
 from acme_manager.admin_cli.errors import ApiError, CliError
 from acme_manager.admin_cli.impact import DEFAULT_KEY_TYPE, fetch_impacts
 from acme_manager.admin_cli.output import print_note
@@ -77,6 +77,8 @@ def _get_analyzed_action(change: Change) -> str:
 
     For those who fetch a certificate by its old name, a rename is a deletion. A renamed token keeps its secret.
     """
+    if change.kind is ENDPOINT:
+        return ""
     if change.action == "delete" or (change.action == "rename" and change.kind is CERTIFICATE):
         return "delete"
     if change.action == "replace" and change.kind is TOKEN:

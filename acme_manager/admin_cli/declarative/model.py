@@ -69,8 +69,8 @@ class Kind(NamedTuple):
         return next((field.key for field in self.file_fields if field.api_key == api_key), "")
 
     def format_name(self, settings: Settings) -> str:
-        """Return the name that identifies a resource: `OWNER`, `OWNER/NAME` or `OWNER/ISSUER/DOMAIN`."""
-        keys = ("owner", "name") if settings.get("name") else ("owner", "issuer", "domain")
+        """Return the name of a resource: `OWNER`, `OWNER/NAME`, `OWNER/ISSUER/DOMAIN` or `OWNER/ADDRESS`."""
+        keys = ("owner", "name") if settings.get("name") else ("owner", "issuer", "domain", "address")
         return "/".join(settings[key] for key in keys if key in settings)
 
 
@@ -175,4 +175,23 @@ CERTIFICATE = Kind(
     can_move=True,
 )
 
-KINDS = (TEAM, TOKEN, CERTIFICATE)
+ENDPOINT = Kind(
+    "endpoint",
+    "endpoints",
+    "Monitored endpoints. The owner, address, server name and agent identify an endpoint.",
+    (
+        Field("owner", ValueType.TEXT, "The owner, who gets the alerts.", required=True),
+        Field("address", ValueType.TEXT, "HOST:PORT, or a host for port 443.", required=True),
+        Field("server_name", ValueType.TEXT, "The name to request (SNI) and to validate. Empty: the host."),
+        Field("agent", ValueType.TEXT, "The owner's host whose agent checks the endpoint. Empty: the server checks."),
+        Field("starttls", ValueType.TEXT, "smtp, imap, pop3, ldap, postgres, mysql, ftp or xmpp. Empty: direct TLS."),
+        Field("certificate", ValueType.TEXT, "The ID of the owner's managed certificate that the endpoint must serve."),
+        Field(
+            "allow_untrusted",
+            ValueType.BOOLEAN,
+            "Accept a certificate that is self-signed, from an unknown CA, or for other names.",
+        ),
+    ),
+)
+
+KINDS = (TEAM, TOKEN, CERTIFICATE, ENDPOINT)

@@ -11,7 +11,7 @@ from acme_manager.admin_cli.client import ApiClient
 from acme_manager.admin_cli.declarative.changes import Change, Plan, PlanRequest
 from acme_manager.admin_cli.declarative.impacts import add_impacts
 from acme_manager.admin_cli.declarative.mistakes import InvalidFile, Mistake
-from acme_manager.admin_cli.declarative.model import CERTIFICATE, KINDS, MOVED_FROM, TOKEN, Kind
+from acme_manager.admin_cli.declarative.model import CERTIFICATE, ENDPOINT, KINDS, MOVED_FROM, TOKEN, Kind
 from acme_manager.admin_cli.declarative.parser import Declaration
 from acme_manager.admin_cli.declarative.pruning import plan_deletions
 from acme_manager.admin_cli.declarative.restorable import add_restore_notes
@@ -64,9 +64,11 @@ def compute_plan(client: ApiClient, request: PlanRequest) -> Plan:
 
 
 def _get_name(checked: CheckedDeclaration) -> str:
-    """Return the name of a declared resource. The server normalizes the domain in the name of a certificate."""
+    """Return the name of a declared resource. The server normalizes the names of certificates and endpoints."""
     kind = checked.declaration.kind
-    return (checked.result["id"] if kind is CERTIFICATE else "") or kind.format_name(checked.declaration.settings)
+    return (checked.result["id"] if kind in (CERTIFICATE, ENDPOINT) else "") or kind.format_name(
+        checked.declaration.settings
+    )
 
 
 def _get_pending_source(checked: CheckedDeclaration) -> str:

@@ -48,6 +48,7 @@ def check_declarations(client: ApiClient, declarations: Sequence[Declaration]) -
     cluster_id = ""
     for batch in _split_into_batches(declarations):
         sent = {kind.section: [declaration for declaration in batch if declaration.kind is kind] for kind in KINDS}
+        sent = {section: members for section, members in sent.items() if members}  # older servers know fewer sections
         response = _send_check_request(client, sent)
         cluster_id = response.get("cluster_id", "")
         for section, sent_declarations in sent.items():

@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import difflib
 from collections.abc import Collection, Iterable, Mapping, Sequence
+from http import HTTPStatus
 from typing import Any, NamedTuple
 
 from acme_manager.admin_cli.client import ApiClient, JsonObject
 from acme_manager.admin_cli.declarative.model import (
     CERTIFICATE,
+    ENDPOINT,
     FORMAT_VERSION,
     KINDS,
     TEAM,
@@ -18,9 +20,14 @@ from acme_manager.admin_cli.declarative.model import (
     Settings,
     ValueType,
 )
-from acme_manager.admin_cli.errors import InvalidInput
+from acme_manager.admin_cli.errors import ApiError, InvalidInput
 
-_LIST_PATH_BY_SECTION = {TEAM.section: "/team", TOKEN.section: "/token", CERTIFICATE.section: "/certificate/metadata"}
+_LIST_PATH_BY_SECTION = {
+    TEAM.section: "/team",
+    TOKEN.section: "/token",
+    CERTIFICATE.section: "/certificate/metadata",
+    ENDPOINT.section: "/endpoints",
+}
 _SERVER_OWNER = "acme-server"  # of the server's own certificates, which config.yml describes
 _DISPLAY_NAME_BY_HTTP_CHALLENGE = {"kvring": "builtin"}
 
@@ -75,13 +82,23 @@ def fetch_resources(client: ApiClient, kind: Kind) -> ExistingResources:
     """Return the server's resources of a kind, sorted by name."""
     described = []
     others = []
-    for record in client.get_all(_LIST_PATH_BY_SECTION[kind.section]):
+    for record in _fetch_records(client, kind):
         if _can_describe(kind, record):
             settings = {field.key: _read_api_value(field, record) for field in kind.fields}
-            described.append(ExistingResource(kind.format_name(settings), settings, record))
+            name = f"{record['owner']}/{record['title']}" if kind is ENDPOINT else kind.format_name(settings)
+            described.append(ExistingResource(name, settings, record))
         else:
             others.append(record)
     return ExistingResources(sorted(described, key=lambda resource: resource.name), others)
+
+
+def _fetch_records(client: ApiClient, kind: Kind) -> list[JsonObject]:
+    try:
+        return client.get_all(_LIST_PATH_BY_SECTION[kind.section])
+    except ApiError as error:
+        if kind is ENDPOINT and error.status == HTTPStatus.NOT_FOUND:  # an older server
+            return []
+        raise
 
 
 def _can_describe(kind: Kind, record: JsonObject) -> bool:
@@ -133,4 +150,6 @@ def build_export_document(resources_by_section: Mapping[str, Iterable[ExistingRe
         kind.section: [omit_defaults(resource.settings) for resource in resources_by_section[kind.section]]
         for kind in KINDS
     }
+    if not sections[ENDPOINT.section]:  # older releases refuse the section
+        del sections[ENDPOINT.section]
     return {"version": FORMAT_VERSION, **sections}

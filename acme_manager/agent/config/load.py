@@ -183,6 +183,11 @@ class LastValidConfigCache:
     _loaded: LoadedAgentConfig | None = None
 
     @property
+    def common(self) -> CommonSection:
+        """The section `common` as it was last loaded."""
+        return CommonSection() if self._loaded is None else self._loaded.config.common
+
+    @property
     def destination_secret_files(self) -> Sequence[Path]:
         """The files from which the configured destinations read environment values."""
         destinations = () if self._loaded is None else self._loaded.config.destinations.values()

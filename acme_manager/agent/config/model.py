@@ -175,6 +175,7 @@ class CommonSection:
     look: bool = True  # the earlier name of the next two settings, and their default
     verify: bool = attrs.Factory(attrgetter("look"), takes_self=True)  # check what the services of this host serve
     discover: bool = attrs.Factory(attrgetter("look"), takes_self=True)  # report unmanaged certificates
+    endpoint_networks: readers.EndpointNetworks = ()  # in which the agent checks the endpoints that are assigned to it
     reload: bool = False  # reload services that still serve an old certificate, if systemd can
     cmd_enabled: bool = False
     cmd_shell: bool = False  # run commands with /bin/sh instead of as an argument list

@@ -54,6 +54,8 @@ from acme_manager.domain.certificates.certificate import (
     stored_certificate_from_json,
 )
 from acme_manager.domain.certificates.names import quote_domain_for_api_path
+from acme_manager.domain.endpoints.endpoint import MonitoredEndpoint
+from acme_manager.domain.endpoints.probe_report import EndpointProbeReport
 from acme_manager.domain.hosts.event_stream import EVENT_STREAM_MEDIA_TYPE, LIST_VERSION_HEADER
 from acme_manager.domain.hosts.host_report import HostDeploymentStatus
 from acme_manager.domain.hosts.service_snippets import UPGRADE_SCRIPT_PATH
@@ -380,6 +382,18 @@ class ServerClient:
         for start in range(0, len(discovered) or 1, _DISCOVERY_BATCH_SIZE):
             batch = {**document, "found": discovered[start : start + _DISCOVERY_BATCH_SIZE]}
             await self._send_write_request("POST", "/findings", batch, timeout=READ_TIMEOUT_SECONDS)
+
+    async def list_due_endpoints(self, host: str) -> Mapping[str, MonitoredEndpoint]:
+        """Return the monitored endpoints that this host should check now, by ID."""
+        return self._parse_response_document(
+            lambda document: msgspec.convert(document["endpoints"], dict[str, MonitoredEndpoint]),
+            await self._send_read_request("GET", f"/endpoint-checks?{urlencode({'host': host})}"),
+        )
+
+    async def report_endpoint_check(self, endpoint_id: str, report: EndpointProbeReport) -> None:
+        """Report what this host has seen at a monitored endpoint."""
+        path = f"/endpoint-checks/{quote(endpoint_id, safe='')}"
+        await self._send_write_request("POST", path, attrs.asdict(report), timeout=READ_TIMEOUT_SECONDS)
 
     async def _send_read_request(
         self, method: str, path: str, *, long_poll_timeout: float = 0.0, stream: StreamOptions | None = None

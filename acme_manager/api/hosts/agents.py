@@ -203,7 +203,9 @@ async def submit_discovered_certificates() -> Response:
     scope is sufficient, including `report`.
 
     A certificate is removed from that page when no source (such as a scanner) has reported it for 30 days. A
-    certificate from a Certificate Transparency log is removed when it expires. At most 50,000 are kept for each owner.
+    certificate from a Certificate Transparency log or from the source `files` is removed when it expires. At most
+    50,000 are kept for each owner.
+
     With `complete: true`, this request replaces the source's earlier results. Results that were submitted with a
     different token are kept while that token is valid.
     """

@@ -568,6 +568,20 @@ AUDIT_ACTIONS: Mapping[str, AuditActionDescription] = {
     "finding.leave": AuditActionDescription(
         "Ignored a discovered certificate", "the certificate's names", "the reason and the end date"
     ),
+    "finding.assign": AuditActionDescription(
+        "Changed the owner of a discovered certificate", "the certificate's names", "the previous and the new owner"
+    ),
+    "finding.delete": AuditActionDescription(
+        "Deleted a discovered certificate", "the certificate's names", "the serial number and the issuer"
+    ),
+    "endpoint.change": AuditActionDescription(
+        "Added or edited an endpoint", "owner and endpoint", "`created` or `edited`, and the changed fields"
+    ),
+    "endpoint.monitor_certificate": AuditActionDescription(
+        "Added endpoints for a certificate", _CERTIFICATE, "the port, the agent and the hosts"
+    ),
+    "endpoint.check": AuditActionDescription("Requested an endpoint check", "owner and endpoint"),
+    "endpoint.remove": AuditActionDescription("Removed an endpoint", "owner and endpoint", "the endpoint's settings"),
     "host.redeliver": AuditActionDescription("Requested redeployment to a destination", "owner and name of the host"),
     "host.lock_out": AuditActionDescription(
         "Locked a host out", "owner and name of the host", "the reason, and what is revoked"

@@ -84,6 +84,7 @@ _INFINITIVES: Mapping[str, str] = {
 _LEADING_VERB = re.compile(rf"^({'|'.join(sorted(_INFINITIVES, key=len, reverse=True))})\b")
 _ACTIONS_WITH_API_FIELDS = frozenset({"receiver.change", "receiver.delete", "team.change", "team.remove"})
 _LABELS_BY_DETAIL_PREFIX: Mapping[str, Mapping[str, str]] = {
+    "endpoint.change": {CREATED_DETAIL_PREFIX: "Added an endpoint", EDITED_DETAIL_PREFIX: "Edited an endpoint"},
     "receiver.change": {CREATED_DETAIL_PREFIX: "Added a receiver", EDITED_DETAIL_PREFIX: "Edited a receiver"},
     "team.change": {CREATED_DETAIL_PREFIX: "Created a team", EDITED_DETAIL_PREFIX: "Edited a team"},
 }

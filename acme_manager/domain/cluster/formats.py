@@ -62,6 +62,8 @@ written; `Cluster.get_data_format` returns it. Older versions stay readable fore
 | 22 | the shared map has the last known profiles of each CA, for the ACME directory; older nodes ignore them |
 | 22 | stored receivers can have more of the URLs that services hand out; older nodes would not notify them |
 | 22 | certificates can be `imported`, with a `renewal_note` and a pending CSR; older leaders would drop the fields |
+| 22 | discovered certificates can be assigned to an owner; older leaders would drop the owner |
+| 22 | endpoints can be monitored; older leaders would not check them |
 | 22 | deleted certificates are archived; older leaders would leave restored and revoked certificates in the archive |
 | 22 | leaders index the recorded key downloads; older leaders ignore the index, and record no first downloads |
 | 22 | bulk operations record the certificates that were confirmed; older leaders would apply the filters again |
@@ -109,6 +111,8 @@ DISCONNECTED_HOSTS = 22
 CA_METADATA = 22
 NATIVE_RECEIVER_URLS = 22
 IMPORTED_CERTIFICATES = 22
+DISCOVERY_OWNERS = 22
+MONITORED_ENDPOINTS = 22
 CERTIFICATE_ARCHIVE = 22
 KEY_READ_INDEX = 22
 CONFIRMED_SELECTIONS = 22

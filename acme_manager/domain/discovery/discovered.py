@@ -34,9 +34,12 @@ from acme_manager.errors import InvalidRequest
 from acme_manager.util.pki_files import PkiFile, PkiFileError
 
 AGENT_SOURCE_TEMPLATE = "agent on {}"  # the source name of a host's agent
+ENDPOINT_SOURCE_TEMPLATE = "endpoint {}"  # the source name of a monitored endpoint, with its ID
+_FILES_SOURCE = "files"
 _LATEST_TIMESTAMP = 253402214400  # 9999-12-31
 _UNSEEN_RETENTION_SECONDS = 30 * SECONDS_PER_DAY
 WEB_UI_REPORTER = "web UI"  # the reporter of uploaded files
+ENDPOINT_REPORTER = "endpoint check"
 _INTERNED_FIELDS = frozenset({"owner", "by", "reporter", "issuer", "encryption", "program", "place"})
 
 
@@ -84,9 +87,10 @@ class DiscoveredCertificate(msgspec.Struct, frozen=True, kw_only=True, omit_defa
     place: str = ""
     file: str = ""
     program: str = ""
-    reporter: str = ""  # the ID of the reporting token, or WEB_UI_REPORTER; empty: stored by an earlier release
+    reporter: str = ""  # a token ID, WEB_UI_REPORTER or ENDPOINT_REPORTER; empty: stored by an earlier release
     sha256: str = ""  # the fingerprints, in lower-case hex; empty: stored by an earlier release
     sha1: str = ""
+    assigned_owner: str = ""  # chosen by an administrator
 
     @property
     def location(self) -> str:
@@ -114,8 +118,12 @@ class DiscoveredCertificate(msgspec.Struct, frozen=True, kw_only=True, omit_defa
         return compute_short_hash(f"{self.issuer} {self.names}")
 
     def is_obsolete(self, now: int) -> bool:
-        """Return True if the certificate has not been seen for long, or has expired and is not served."""
-        unseen = not self.is_from_ct_log and now - self.seen > _UNSEEN_RETENTION_SECONDS
+        """Return True if the certificate has not been seen for long, or has expired and is not served.
+
+        Uploaded files and CT log entries are reported only once, so they stay until they expire.
+        """
+        is_reported_once = self.is_from_ct_log or (self.by == _FILES_SOURCE and not self.served)
+        unseen = not is_reported_once and now - self.seen > _UNSEEN_RETENTION_SECONDS
         return unseen or (self.ends < now and not self.served)
 
 
@@ -163,7 +171,7 @@ def build_discovery_report_from_file(
         )
         for leaf in leaves
     )
-    return DiscoveryReport(by="nmap" if is_nmap_scan else "files", found=tuple(items))
+    return DiscoveryReport(by="nmap" if is_nmap_scan else _FILES_SOURCE, found=tuple(items))
 
 
 def parse_discovery_report(

@@ -191,6 +191,7 @@ class ConditionInputs(msgspec.Struct, frozen=True, kw_only=True):
     predecessor_end: datetime | None = None  # the earliest expiry of the predecessors that hosts serve
     hosts_with_revoked: Sequence[str] = ()  # the outdated hosts whose version is revoked
     never_delivered: Collection[str] = ()  # destinations whose first delivery failed: they have no predecessor
+    is_verified_by_endpoints: bool = False  # it has monitored endpoints, and all serve its current version
     attempt: IssuanceAttempt | None = None  # the latest attempt, unless it succeeded
 
     @property
@@ -239,9 +240,8 @@ class ConditionInputs(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def is_deployment_verified(self) -> bool:
         """Whether the certificate was recently verified wherever it should be served."""
-        return HostDeploymentStatus.CURRENT in self.hosts and not any(
-            use.needs_attention or use is HostDeploymentStatus.UNSEEN for use in self.hosts
-        )
+        has_evidence = self.is_verified_by_endpoints or HostDeploymentStatus.CURRENT in self.hosts
+        return has_evidence and not any(use.needs_attention or use is HostDeploymentStatus.UNSEEN for use in self.hosts)
 
     def is_past_deployment_deadline(self, now: datetime) -> bool:
         """Return True if the hosts have had enough time to install the certificate. A revocation leaves no time."""

@@ -122,6 +122,7 @@ class SubjectKind(enum.StrEnum):
 
     MANAGED = "managed"
     DISCOVERED = "discovered"
+    ENDPOINT = "endpoint"
     HOST = "host"  # for a CRL or a deleted certificate on the host
 
     @property

@@ -10,6 +10,7 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from acme_manager.domain.alerts.forecast import FORECAST_HORIZON_SECONDS, NEVER, CertificateRenewalCycle
+from acme_manager.domain.endpoints.state import EndpointProblemCode
 from acme_manager.domain.health.condition import CertificateCondition, ConditionCode, ConditionInputs
 from acme_manager.domain.health.condition_rules import EXPIRED_SENTENCE
 from acme_manager.domain.health.health import HealthReason
@@ -28,7 +29,7 @@ FAILED_RENEWAL_CODES = (ConditionCode.FAILING, ConditionCode.LATE)
 
 
 class ReasonCode(enum.StrEnum):
-    """The codes of the reasons that are not a condition. All other reasons have a ConditionCode."""
+    """The codes of the reasons that have neither a ConditionCode nor an EndpointProblemCode."""
 
     RENEWAL_BLOCKED = "renewal_blocked"
     HOST_NOT_UPDATED = "host_not_updated"
@@ -46,6 +47,12 @@ REASON_LABELS: Mapping[str, str] = {
     ReasonCode.EXPIRING.value: "Expires soon",
     ReasonCode.CRL_NOT_UPDATED.value: "CRL not updated",
     ReasonCode.DELETED_IN_USE.value: "Deleted, still in use",
+    EndpointProblemCode.EXPIRING.value: "Expiry at endpoint",
+    EndpointProblemCode.REJECTED.value: "Invalid at endpoint",
+    EndpointProblemCode.UNTRUSTED.value: "Untrusted at endpoint",
+    EndpointProblemCode.OUTDATED.value: "Outdated at endpoint",
+    EndpointProblemCode.UNREACHABLE.value: "Endpoint unreachable",
+    EndpointProblemCode.NOT_CHECKED.value: "Endpoint not checked",
 }
 
 

@@ -62,6 +62,11 @@ MAX_SELECTION_BYTES = 400 * KIB
 MAX_TOKENS_PER_OWNER = 25_000
 MAX_TOKEN_PATTERNS_PER_OWNER = 250_000
 
+# Monitored endpoints. Those of one owner are one JSON string in a secret, where escapes take further space.
+MAX_ENDPOINTS = 10_000
+MAX_ENDPOINTS_PER_OWNER = 1000
+MAX_ENDPOINT_BYTES_PER_OWNER = 400 * KIB
+
 # Records that an owner leaves in storage.
 MAX_MEMBER_INSTALL_COMMANDS_PER_HOUR = 1000  # for each team; members create every command manually in the web UI
 MAX_DELETED_CERTIFICATES_PER_TEAM = 10_000  # of a team with a certificate quota, or the following multiple if larger

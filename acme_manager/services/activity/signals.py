@@ -21,8 +21,9 @@ from acme_manager.services.issuers.health import IssuerHealthRegistry
 from acme_manager.services.state.state import ClusterState
 from acme_manager.util.concurrency import ChangeWaiters
 
-CERTIFICATES, ATTEMPTS, OPERATIONS, TOKENS, CLUSTER, ISSUERS, REPORTS, AUDIT, APPROVALS = TOPICS = (
+CERTIFICATES, ATTEMPTS, OPERATIONS, TOKENS, CLUSTER, ISSUERS, REPORTS, AUDIT, APPROVALS, ENDPOINTS = TOPICS = (
     "certificates", "attempts", "operations", "tokens", "cluster", "issuers", "reports", "audit", "approvals",
+    "endpoints",
 )  # fmt: skip
 
 _POLL_INTERVAL_SECONDS = 1.0  # for state that does not announce its changes
@@ -73,6 +74,10 @@ class UiChangeNotifier:
             for prefix in ("approval/", "asked/", "queued-request/"):
                 stack.enter_context(watch(prefix, lambda _key, _value: self._record_change(APPROVALS, _ALL_OWNERS)))
             stack.enter_context(watch("audit/", lambda _key, _value: self._record_change(AUDIT, _ALL_OWNERS)))
+            for prefix in ("endpoint/", "endpoint-state/"):
+                stack.enter_context(
+                    watch(prefix, lambda key, _value: self._record_change(ENDPOINTS, key.split("/")[1]))
+                )
             stack.enter_context(watch("member/", self._on_node_attribute_changed))
             yield
 

@@ -55,6 +55,7 @@ from acme_manager.services.certificate_store.shared_names import SharedNameMonit
 from acme_manager.services.dane.tlsa_monitor import TlsaMonitor
 from acme_manager.services.discovery.expiry import DiscoveredExpiryMonitor
 from acme_manager.services.discovery.inventory import DiscoveryInventory
+from acme_manager.services.endpoints.registry import EndpointRegistry
 from acme_manager.services.limits.ca_budgets import CaRateLimitBudgets, report_issuer_budgets
 from acme_manager.services.runtime.dependencies import NodeDeps
 from acme_manager.util.concurrency import CooperativeIterator
@@ -103,6 +104,7 @@ class AlertCollector:
     forecasts: OutageForecaster
     shared_names: SharedNameMonitor
     tlsa: TlsaMonitor
+    endpoints: EndpointRegistry
     discovery: DiscoveryInventory
     discovered_expiry: DiscoveredExpiryMonitor
     node_alerts: NodeAlertExchange
@@ -207,6 +209,20 @@ async def _list_dane_alerts(
     return collector.tlsa.build_mismatch_alerts(audience.covers)
 
 
+async def _list_endpoint_alerts(
+    collector: AlertCollector, snapshot: AlertSnapshot, audience: AlertAudience
+) -> Iterable[Alert]:
+    if audience.is_public:
+        return ()
+    if audience.is_receiver:
+        return audience.select_by_owner(await snapshot.compute_once(_build_all_endpoint_alerts, collector))
+    return audience.select_by_owner(await collector.endpoints.build_alerts(audience.access))
+
+
+async def _build_all_endpoint_alerts(collector: AlertCollector, _snapshot: AlertSnapshot) -> _AlertsByOwner:
+    return await collector.endpoints.build_alerts(ALL_CERTIFICATES)
+
+
 async def _list_discovery_alerts(
     collector: AlertCollector, snapshot: AlertSnapshot, audience: AlertAudience
 ) -> Iterable[Alert]:
@@ -228,13 +244,14 @@ async def _list_discovery_alerts(
 
 
 async def _list_possible_discovery_owners(collector: AlertCollector, _snapshot: AlertSnapshot) -> Sequence[str]:
-    """Return the owners that may see an expiring discovered certificate: by its names, or as its reporter."""
+    """Return the owners that may see an expiring discovered certificate: by name, as reporter or by assignment."""
     entries, _ = await collector.discovered_expiry.find_expiring(ALL_CERTIFICATES)
     if not entries:
         return ()
     reporters = {seen.owner async for entry in CooperativeIterator(entries) for seen in entry.seen if seen.owner}
+    assigned = {entry.assigned_owner async for entry in CooperativeIterator(entries)} - {""}
     state = collector.deps.state
-    return sorted({*state.certificates.owners(), *state.teams.keys(), *reporters})
+    return sorted({*state.certificates.owners(), *state.teams.keys(), *reporters, *assigned})
 
 
 async def _list_approval_alerts(
@@ -344,6 +361,7 @@ _SOURCES: Sequence[Callable[[AlertCollector, AlertSnapshot, AlertAudience], Awai
     _list_rate_limit_alerts,
     _list_shared_name_alerts,
     _list_dane_alerts,
+    _list_endpoint_alerts,
     _list_discovery_alerts,
     _list_approval_alerts,
     _list_unrestricted_ca_alerts,

@@ -19,6 +19,7 @@ from acme_manager.services.certificate_store.shared_names import SharedNameMonit
 from acme_manager.services.certificates.identity_scan import IdentityReports
 from acme_manager.services.dane.tlsa_monitor import TlsaMonitor
 from acme_manager.services.discovery.expiry import DiscoveredExpiryMonitor
+from acme_manager.services.endpoints.registry import EndpointRegistry
 from acme_manager.services.health.wiring import HealthServices
 from acme_manager.services.limits.ca_budgets import CaRateLimitBudgets
 from acme_manager.services.renewal.ari import moved_window_entries
@@ -44,6 +45,7 @@ def make_alert_services(  # noqa: PLR0913, PLR0917 one parameter for each source
     budgets: CaRateLimitBudgets,
     shared_names: SharedNameMonitor,
     tlsa: TlsaMonitor,
+    endpoints: EndpointRegistry,
     acme_clients: AcmeClientQueries,
 ) -> AlertServices:
     """Create the alert services from all sources of alerts."""
@@ -66,6 +68,8 @@ def make_alert_services(  # noqa: PLR0913, PLR0917 one parameter for each source
         restore_reviews=access.restore_reviews,
     )
     catalogue.certificates.add_reason_source(tlsa)
+    catalogue.certificates.add_reason_source(endpoints)
+    catalogue.certificates.add_endpoint_verifier(endpoints.is_certificate_verified)
     catalogue.certificates.add_obstacle_source(
         RenewalObstacleTracker(context=alert_context, state=deps.state, fetches=activity.fetches, budgets=budgets)
     )
@@ -74,7 +78,7 @@ def make_alert_services(  # noqa: PLR0913, PLR0917 one parameter for each source
         context=alert_context,
         catalogue=catalogue.certificates,
         hosts=catalogue.hosts,
-        problem_sources=[discovered_expiry],
+        problem_sources=[discovered_expiry, endpoints],
     )
     forecasts = OutageForecaster(state=deps.state, clock=deps.clock, catalogue=catalogue.certificates, health=reporter)
     alerts = AlertCollector(
@@ -86,6 +90,7 @@ def make_alert_services(  # noqa: PLR0913, PLR0917 one parameter for each source
         forecasts=forecasts,
         shared_names=shared_names,
         tlsa=tlsa,
+        endpoints=endpoints,
         acme_clients=acme_clients,
         discovery=activity.discovery,
         discovered_expiry=discovered_expiry,

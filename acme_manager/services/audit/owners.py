@@ -31,6 +31,7 @@ class AuditObjectOwnerResolver:
             "token": self._owner_of_token,
             "operation": self._owner_of_bulk_operation,
             "host": _owner_prefix_of_key,
+            "endpoint": _owner_prefix_of_key,
             "problem": _owner_prefix_of_key,
             "team": lambda key: key.partition("/")[0],
         }

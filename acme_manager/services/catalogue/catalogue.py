@@ -270,6 +270,7 @@ class CatalogueRowCache:
             predecessor_end=deployments.earliest_predecessor_expiry if has_outdated_hosts else None,
             hosts_with_revoked=deployments.hosts_with_revoked if has_outdated_hosts else (),
             never_delivered=deployments.never_delivered if has_outdated_hosts else (),
+            is_verified_by_endpoints=any(verify(certificate) for verify in self.health.endpoint_verifiers),
             attempt=self.attempts.get(certificate.id.key),
         )
 
@@ -390,6 +391,10 @@ class CertificateCatalogue:
     def add_reason_source(self, source: ReasonSource) -> None:
         """Include a service's findings in the health of certificates. Call this before `watch_state`."""
         self._rows.health.reason_sources.append(source)
+
+    def add_endpoint_verifier(self, verify: Callable[[Certificate], bool]) -> None:
+        """Count the certificates that a reason source has verified with handshakes as deployed."""
+        self._rows.health.endpoint_verifiers.append(verify)
 
     def add_obstacle_source(self, source: ObstacleSource) -> None:
         """Include obstacles to renewals in the health of certificates. Call this before `watch_state`."""

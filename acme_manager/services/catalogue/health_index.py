@@ -58,6 +58,7 @@ class CertificateHealthIndex:
     ) -> None:
         self.reason_sources: list[ReasonSource] = []
         self.obstacle_sources: list[ObstacleSource] = []
+        self.endpoint_verifiers: list[Callable[[Certificate], bool]] = []
         self._rows = rows
         self._hosts = hosts
         self._host_index: HostIndex | None = None

@@ -257,9 +257,9 @@ def classify_automation(row: CatalogueRow) -> str:
         return "wrong"
     if row.certificate.imported:
         return "manual"
-    if row.is_verified:
-        return "served"
-    return "renewed" if row.deployment is DeploymentState.NOT_REPORTED else "installed"
+    if row.deployment is DeploymentState.NOT_REPORTED:  # an endpoint check does not show who has installed it
+        return "renewed"
+    return "served" if row.is_verified else "installed"
 
 
 FILTER_PROPERTIES: Mapping[str, Callable[[CatalogueRow], str]] = {

@@ -108,7 +108,7 @@ class DeclarationChecker:
                 result.changed_fields = _list_changed_team_fields(existing_teams[owner], team)
             if result.changed_fields or not result.exists:
                 with result.collect_errors():
-                    self._check_owner(owner)
+                    self.check_owner(owner)
                     self._teams.validate_team(owner, team)
             if not result.errors:
                 self._declared_teams[owner] = team
@@ -138,7 +138,7 @@ class DeclarationChecker:
                     _check_token_rename(source, params, is_name_taken=old is not None)
                     result.moved_from = moved_from
                 await self._check_token(params, source or old, result)
-                self._warn_about_new_owner(params.username, result)
+                self.warn_about_new_owner(params.username, result)
             results.append(result)
         return results
 
@@ -152,7 +152,7 @@ class DeclarationChecker:
             result.replaces = "duration" in result.changed_fields or has_token_expired(old, now)
             if not (result.changed_fields or result.replaces or result.moved_from):
                 return
-        self._check_owner(params.username)
+        self.check_owner(params.username)
         validity = await self._tokens.validate_params(params, old)
         if old is None or result.replaces:
             expires = format_token_expiry(None if validity.lifetime is None else now + validity.lifetime)
@@ -177,7 +177,7 @@ class DeclarationChecker:
                 result = DeclarationResult()
                 with result.collect_errors():
                     ordered = self._compare_certificate(owner, params, moved_from, result)
-                    self._warn_about_new_owner(owner, result)
+                    self.warn_about_new_owner(owner, result)
                     if ordered is not None:
                         authorizer.check_limits(build_administrator_token(owner), ordered)
                         reservations.enter_context(authorizer.reserve_quota(ordered))
@@ -191,7 +191,7 @@ class DeclarationChecker:
         """Validate a certificate and fill in the result. Return the certificate if team limits apply to the change."""
         if owner == SERVER_OWNER:
             raise InvalidRequest(f"the owner '{SERVER_OWNER}' {RESERVED_OWNER_MESSAGE}", "owner")
-        self._check_owner(owner)
+        self.check_owner(owner)
         if params.csr:
             raise InvalidRequest("a declared certificate can't have a CSR: the server generates its key", "csr")
         caller = build_administrator_token(owner)
@@ -257,7 +257,7 @@ class DeclarationChecker:
         except Conflict as error:
             raise InvalidRequest(f"{error}, or remove 'moved_from'", "moved_from") from None
 
-    def _warn_about_new_owner(self, owner: str, result: DeclarationResult) -> None:
+    def warn_about_new_owner(self, owner: str, result: DeclarationResult) -> None:
         """Add a warning for an owner that the declaration would create, because its name may be a typo."""
         if owner in self._existing_owners or owner in self._declared_teams:
             return
@@ -277,7 +277,7 @@ class DeclarationChecker:
                 if finding.ok is False:
                     raise InvalidRequest(f"{finding.detail}: {finding.remedy}", "profile")
 
-    def _check_owner(self, owner: str) -> None:
+    def check_owner(self, owner: str) -> None:
         """Raise InvalidRequest if a new owner's name is invalid, or resembles an existing or another declared name."""
         if owner in self._existing_owners:
             return

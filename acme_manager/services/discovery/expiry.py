@@ -12,7 +12,7 @@ import trio
 
 from acme_manager.domain.access.filter import ALL_CERTIFICATES, CertificateAccessFilter
 from acme_manager.domain.certificates.titles import build_page_url
-from acme_manager.domain.discovery.discovered import DiscoveredCertificateStatus
+from acme_manager.domain.discovery.discovered import ENDPOINT_REPORTER, DiscoveredCertificateStatus
 from acme_manager.domain.health.health import IMMINENT_OUTAGE_PERIOD, HealthProblem, SubjectKind, evaluate_health
 from acme_manager.domain.health.reasons import build_expiry_reason, compute_expiry_warning_time
 from acme_manager.domain.text.name_lists import format_truncated_name_list
@@ -82,7 +82,7 @@ class DiscoveredExpiryMonitor:
         async for entry in CooperativeIterator(all_entries):
             details = entry.about
             latest_expiry[details.names] = max(details.ends, latest_expiry[details.names])
-            if entry.verdict not in _WATCHED_VERDICTS:
+            if entry.verdict not in _WATCHED_VERDICTS or _is_reported_by_endpoints(entry):
                 continue
             warning_at = compute_expiry_warning_time(details.begins, details.ends)
             if unix_now < warning_at:
@@ -101,6 +101,11 @@ class DiscoveredExpiryMonitor:
         self._expiring = expiring
         self._all_entries = all_entries
         self._period = StablePeriod(unix_now, next_change)
+
+
+def _is_reported_by_endpoints(entry: DiscoveryEntry) -> bool:
+    """Return True if only monitored endpoints have the certificate, and their alerts reach its owner."""
+    return all(seen.reporter == ENDPOINT_REPORTER and seen.assigned_owner in {"", seen.owner} for seen in entry.seen)
 
 
 def _is_in_use(entry: DiscoveryEntry, latest_expiry: int, unix_now: float) -> bool:

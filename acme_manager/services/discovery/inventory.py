@@ -23,6 +23,7 @@ from acme_manager.domain.certificates.names import collect_certificate_names, gu
 from acme_manager.domain.cluster import formats
 from acme_manager.domain.discovery.discovered import (
     AGENT_SOURCE_TEMPLATE,
+    ENDPOINT_REPORTER,
     WEB_UI_REPORTER,
     DiscoveredCertificate,
     DiscoveredCertificateStatus,
@@ -97,6 +98,16 @@ class DiscoveryEntry(msgspec.Struct, frozen=True, kw_only=True, gc=False):
         return [observation.place for observation in self.seen if observation.served]
 
     @property
+    def assigned_owner(self) -> str:
+        """The owner that an administrator has chosen; empty if there is none."""
+        return max(observation.assigned_owner for observation in self.seen)
+
+    @property
+    def owner(self) -> str:
+        """The assigned owner, or else the first owner, by name, whose source has found the certificate."""
+        return self.assigned_owner or min(filter(None, (observation.owner for observation in self.seen)), default="")
+
+    @property
     def sort_key(self) -> SortKey:
         """The place in a list: unmanaged certificates first, then by expiry."""
         return _rank_entry(self), self.about.certificate
@@ -125,6 +136,7 @@ class DiscoveryInventory:
     _changes_day: int = attrs.field(default=0, init=False)  # the day that `_changes` counts
     _changes: Counter[str] = attrs.field(factory=Counter, init=False)  # by owner
     _classification_lock: trio.Lock = attrs.field(factory=trio.Lock, init=False)
+    _save_lock: trio.Lock = attrs.field(factory=trio.Lock, init=False)
 
     def __attrs_post_init__(self) -> None:
         ring = self.deps.ring
@@ -191,10 +203,9 @@ class DiscoveryInventory:
         async for key, observation in CooperativeIterator(submitted.items()):
             existing = previous.get(key)
             if existing is not None and existing.names == observation.names:
-                since = existing.since
+                updated = replace(observation, since=existing.since, assigned_owner=existing.assigned_owner)
             else:
-                since = self._removed_first_seen.get(observation.subject, now)
-            updated = replace(observation, since=since)
+                updated = replace(observation, since=self._removed_first_seen.get(observation.subject, now))
             if existing is not None:
                 is_unchanged = replace(updated, seen=existing.seen) == existing
                 if is_unchanged and updated.seen - existing.seen < SECONDS_PER_DAY:
@@ -205,7 +216,8 @@ class DiscoveryInventory:
     def _may_replace_observation(self, reporter: str, observation: DiscoveredCertificate) -> bool:
         if observation.reporter == reporter:
             return True
-        return observation.reporter != WEB_UI_REPORTER and self.deps.state.tokens.get(observation.reporter) is None
+        is_from_token = observation.reporter not in {WEB_UI_REPORTER, ENDPOINT_REPORTER}
+        return is_from_token and self.deps.state.tokens.get(observation.reporter) is None
 
     def _check_capacity(self, owner: str, added: Collection[DiscoveredCertificate]) -> None:
         """Raise InvalidRequest if the owner's limit or the global limit would be exceeded.
@@ -269,6 +281,36 @@ class DiscoveryInventory:
         )
         self._dirty_certificates.add(certificate.about.certificate)
 
+    async def assign_owner(self, certificate_id: str, owner: str) -> None:
+        """As the leader, set or (with an empty name) remove a certificate's owner. Raises Conflict, storage errors."""
+        if self.deps.ring.get_data_format() < formats.DISCOVERY_OWNERS:
+            raise Conflict("an owner can't be assigned while some nodes run an older release: upgrade all nodes first")
+        await self._change_observations(certificate_id, lambda observation: replace(observation, assigned_owner=owner))
+
+    async def delete_certificate(self, certificate_id: str, source_owner: str | None) -> None:
+        """As the leader, remove the observations from one owner's sources, or (None) all. Raises storage errors."""
+        await self._change_observations(
+            certificate_id, lambda observation: None if source_owner in {None, observation.owner} else observation
+        )
+
+    async def _change_observations(
+        self, certificate_id: str, change: Callable[[DiscoveredCertificate], DiscoveredCertificate | None]
+    ) -> None:
+        """Replace or (None) remove each observation of a certificate, and store the result."""
+        if self._dirty_shards is None:  # the first save of a term would bring removed observations back
+            await self.save_dirty_shards()
+        async for key in CooperativeIterator(tuple(self._observation_keys.get(certificate_id, ()))):
+            observation = self._observations.get(key)
+            if observation is None or observation.certificate != certificate_id:
+                continue
+            changed = change(observation)
+            if changed is None:
+                self._remove_observation(key)
+            elif changed != observation:
+                self._observations.entries.put(key, changed)
+                self._mark_shard_dirty(key)
+        await self.save_dirty_shards()
+
     async def remove_expired_entries(self) -> None:
         """As the leader, remove outdated observations and expired ignore rules. Raises NotLeader, NoQuorum."""
         now = int(self.deps.clock.certainly_passed_time().timestamp())
@@ -279,9 +321,11 @@ class DiscoveryInventory:
 
     def remove_host_observations(self, owner: str, host: str) -> None:
         """As the leader, remove all observations that a host's agent has submitted."""
-        for key in self._observations.records_of_owner_by_key(
-            build_source_key_prefix(owner, AGENT_SOURCE_TEMPLATE.format(host))
-        ):
+        self.remove_source_observations(owner, AGENT_SOURCE_TEMPLATE.format(host))
+
+    def remove_source_observations(self, owner: str, source_name: str) -> None:
+        """As the leader, remove all observations of one of an owner's sources."""
+        for key in self._observations.records_of_owner_by_key(build_source_key_prefix(owner, source_name)):
             self._remove_observation(key)
 
     def _remove_observation(self, key: str) -> None:
@@ -403,7 +447,8 @@ class DiscoveryInventory:
             main, *others = row.names
             if access.is_restricted and not access.covers(Certificate(owner=owner, domain=main, san=",".join(others))):
                 continue
-            is_owned = [name in owned for name in row.names]
+            is_assigned = row.assigned_owner == owner
+            is_owned = [is_assigned or name in owned for name in row.names]
             observations = (
                 row.seen if any(is_owned) else [observation for observation in row.seen if observation.owner == owner]
             )
@@ -493,6 +538,10 @@ class DiscoveryInventory:
 
     async def save_dirty_shards(self) -> dict[str, int]:
         """As the leader, write the changed shards, and publish entries that only storage has. Raises storage errors."""
+        async with self._save_lock:
+            return await self._save_shards()
+
+    async def _save_shards(self) -> dict[str, int]:
         if self._dirty_shards is None:
             stored = {
                 key: observation

@@ -68,6 +68,7 @@ _EVENT_FILTER_OPTIONS = (
     ("key", "Private keys"),
     ("approval", "Approvals"),
     ("host", "Hosts"),
+    ("endpoint", "Endpoints"),
     ("issuer", "Issuers"),
     ("problem", "Alerts"),
     ("team", "Teams"),

@@ -30,6 +30,7 @@ from acme_manager.actions.certificates.details import (
     require_private_key_access,
 )
 from acme_manager.actions.certificates.listing import CertificateLookupQuery
+from acme_manager.actions.endpoints import list_certificate_endpoints
 from acme_manager.domain.access.token import Scope
 from acme_manager.domain.certificates.certificate import (
     ADDITIONAL_FIELDS,
@@ -228,6 +229,7 @@ def _build_properties_context(viewer: Viewer, entry: CatalogueEntry, stored: Sto
         "lookalike_names": services.certificates.actions.find_confusable_names(record, viewer.read_access),
         "shared_names": services.certificates.shared_names.names_shared_by_new_certificate(record.key),
         "fetches": services.activity.fetches.latest_fetches(record.id),
+        "endpoints": list_certificate_endpoints(viewer, record.key),
         "get_actor_purpose": services.access.tokens.get_actor_purpose,
         "dane": services.tlsa.build_dane_summary(record),
         "earlier_versions": [

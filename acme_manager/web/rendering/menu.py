@@ -24,6 +24,7 @@ HELP_PAGES: Mapping[str, str] = {
     "certificates-deleted": "manual/certificates/deleted-certificates.html",
     "certificate-request": "manual/certificates/request.html",
     "findings": "manual/certificates/discovery.html",
+    "endpoints": "manual/certificates/endpoints.html",
     "hosts": "manual/deployment/agent.html",
     "inventory": "manual/operations/web-ui.html#navigation",
     "issuers": "manual/certificates/certificate-authorities.html",
@@ -98,6 +99,7 @@ _SECTIONS = (
                 "discovery unmanaged unknown findings found elsewhere scan nmap import",
                 tab="Discovered",
             ),
+            MenuEntry("endpoints", "Monitored endpoints", "monitoring external sites cdn handshake", tab="Endpoints"),
             MenuEntry("operations", "Bulk operations", "actions replace renew revoke many"),
         ],
     ),
@@ -175,6 +177,7 @@ def list_navigation_sections(viewer: Viewer) -> Sequence[NavigationSection]:
     services = current_services()
     is_available = {
         "findings": not viewer.public,
+        "endpoints": not viewer.public,
         "operations": viewer.is_admin_or_auditor,
         "approvals": viewer.is_admin_or_auditor
         or (viewer.has_scope(Scope.READ) and services.access.approvals.is_in_use()),

@@ -38,6 +38,12 @@ FLASH_MESSAGES: Mapping[str, str] = {
     "dismissed": "The alert has been dismissed. You can request the certificate again at any time.",
     "queued-request-removed": "The certificate request has been removed. Its approval requests are unchanged.",
     "install-command-cancelled": "The install command was cancelled.",
+    "endpoint-saved": "Saved. The result of the first check appears on this page.",
+    "endpoint-checked": "The endpoint has been checked.",
+    "endpoint-due": "The check has been requested. A running agent reports the result in about a minute.",
+    "endpoint-removed": "The endpoint is no longer monitored.",
+    "finding-assigned": "The owner has been saved.",
+    "finding-deleted": "The certificate has been deleted from the list.",
     "dismissed-host": "Removed from the list. A host is listed again as soon as its agent sends another report.",
     "redelivering": "The agent will redeploy the certificates within a minute, and then report the result.",
     "host-removed": (

@@ -7,6 +7,7 @@ from urllib.parse import urlencode
 
 from tests.browser.backstage import Backstage
 from tests.browser.demo import SHOP
+from tests.browser.endpoints import build_endpoint_id
 from tests.browser.pages import at_provider
 from tests.browser.person import Person
 from tests.browser.stage import Stage
@@ -30,6 +31,7 @@ def scenes(site: Backstage[Stage], visitors: Visitors) -> Iterator[Scene]:
     yield from _certificate_scenes(admin)
     yield from _certificate_form_scenes(owner)
     yield from _discovery_scenes(admin, owner, data)
+    yield from _endpoint_scenes(admin, owner)
     yield from _host_scenes(admin, data)
     yield from _approval_scenes(admin, owner)
     yield from _issuer_and_report_scenes(admin)
@@ -108,6 +110,16 @@ def _discovery_scenes(admin: Person, owner: Person, data: SampleData) -> Iterato
     yield Scene("discovery-certificate", admin, f"finding?id={data.discovered_id}", expand)
     yield Scene("discovery-import", owner, "findings-add")
     yield Scene("discovery-import-error", owner, "findings-add", fill("text", "hello"), submit("Import"), status=400)
+    yield Scene("discovery-delete", admin, f"finding-delete?id={data.discovered_id}")
+
+
+def _endpoint_scenes(admin: Person, owner: Person) -> Iterator[Scene]:
+    endpoint_id = build_endpoint_id("web")
+    yield Scene("endpoints", admin, "endpoints")
+    yield Scene("endpoint", owner, f"endpoint?id={endpoint_id}")
+    yield Scene("endpoint-add", admin, "endpoint-form")
+    yield Scene("endpoint-remove", owner, f"endpoint-remove?id={endpoint_id}")
+    yield Scene("endpoints-of-certificate", owner, "endpoints-of-certificate?certificate=web/public/www.example.test")
 
 
 def _host_scenes(admin: Person, data: SampleData) -> Iterator[Scene]:

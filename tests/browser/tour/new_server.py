@@ -19,6 +19,7 @@ from tests.parts.node import API_KEY, AS_ADMINISTRATOR, Node
 _EMPTY_PAGES = (
     "certificates",
     "findings",
+    "endpoints",
     "hosts",
     "host-add",
     "approvals",

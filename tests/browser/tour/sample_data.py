@@ -11,6 +11,7 @@ import yaml
 
 from acme_manager.domain.discovery.discovered import extract_discovery_fields
 from tests.bench.acme_client import AcmeClient
+from tests.browser.endpoints import add_checked_endpoint
 from tests.browser.stage import EVERYTHING, Stage
 from tests.integration.site import eventually
 from tests.parts.node import AS_ADMINISTRATOR
@@ -41,6 +42,7 @@ async def add_sample_data(stage: Stage) -> SampleData:
             await _request_protected_names(client, admin)
             (await client.delete(f"{_CERTIFICATES}/public/staging.example.test?revoke=false")).raise_for_status()
             discovered_id = await _report_discovered_certificates(client)
+            await add_checked_endpoint(client)
     await eventually(lambda: _register_acme_client(stage), within=120)
     return SampleData(
         web_token=web["token"],

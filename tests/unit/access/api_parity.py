@@ -62,6 +62,15 @@ API_EQUIVALENTS = {  # pages are below /ui, and operations below /api/v1
     "GET /finding": ["GET /discovery/{id}"],
     "POST /finding": ["POST /discovery/{id}/ignore"],
     "POST /findings-add": ["POST /discovery/import"],
+    "POST /finding-owner": ["PUT /discovery/{id}/owner"],
+    "POST /finding-delete": ["DELETE /discovery/{id}"],
+    # Endpoints
+    "GET /endpoints": ["GET /endpoints"],
+    "GET /endpoint": ["GET /endpoints/{id}"],
+    "POST /endpoint": ["POST /endpoints/{id}/check"],
+    "POST /endpoint-form": ["POST /endpoints"],
+    "POST /endpoints-of-certificate": ["POST /endpoints/from-certificate"],
+    "POST /endpoint-remove": ["DELETE /endpoints/{id}"],
     # Approvals
     "GET /approvals": ["GET /approvals", "GET /approvals/queued"],
     "POST /approval-approve": ["POST /approvals/{id}/approve"],

@@ -9,6 +9,7 @@ from acme_manager.domain.access.token import Scope, Token, hash_secret
 from acme_manager.domain.bulk_operations.operation import BulkOperationKind
 from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.discovery.discovered import DiscoveryReport, DiscoveryReportItem
+from acme_manager.domain.endpoints.endpoint import MonitoredEndpoint
 from acme_manager.domain.hosts.host_report import AgentHostReport, InstalledCertificate
 from acme_manager.domain.imports.requests import CsrParams
 from acme_manager.domain.request_bodies import OperationParams
@@ -157,6 +158,13 @@ async def add_queued_request(scene: Scene, name: str) -> str:
     await _protect_names(scene)
     body = {"issuer": "test", "domain": f"{name}.bank.example"}
     await send(scene, "POST", "certificate?queue=true", body, Principal.PLAIN_TOKEN)
+    return name
+
+
+async def add_endpoint(scene: Scene, name: str) -> str:
+    await scene.services.endpoints.store.save(
+        "shop", [MonitoredEndpoint(owner="shop", host=name, port=443, agent=HOST)]
+    )
     return name
 
 

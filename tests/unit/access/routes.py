@@ -192,6 +192,13 @@ DISCOVERY_API = (
         for route in (
             Route("GET /api/v1/discovery", DISCOVERY_READERS, shows="Another CA"),
             Route("GET /api/v1/discovery/<id>", DISCOVERY_READERS, path="/api/v1/discovery/{discovered}"),
+            Route("DELETE /api/v1/discovery/<id>", WRITERS, path="/api/v1/discovery/{discovered}"),
+            Route(
+                "PUT /api/v1/discovery/<id>/owner",
+                ADMINISTRATOR,
+                path="/api/v1/discovery/{discovered}/owner",
+                json={"owner": "blog"},
+            ),
             Route(
                 "POST /api/v1/discovery/<id>/ignore",
                 WRITERS,
@@ -620,8 +627,55 @@ HOST_PAGES = (
         given=scene.given_discovered_certificate,
     ),
     Route("GET /ui/findings-csv", DISCOVERY_VIEWERS, given=scene.given_discovered_certificate, shows="Another CA"),
+    Route("GET /ui/finding-delete", EDITORS, query={"id": "{discovered}"}, given=scene.given_discovered_certificate),
+    Route("POST /ui/finding-delete", EDITORS, form={"id": "{discovered}"}, given=scene.given_discovered_certificate),
+    Route(
+        "POST /ui/finding-owner",
+        ADMINISTRATOR,
+        form={"id": "{discovered}", "owner": "blog"},
+        given=scene.given_discovered_certificate,
+    ),
     Route("GET /ui/findings-add", LOGGED_IN),
     Route("POST /ui/findings-add", LOGGED_IN & ~Principal.AUDITOR, form={"text": FOREIGN_PEM}),
+)
+
+ENDPOINT = {"id": "{endpoint}"}
+NEW_ENDPOINT = {"owner": "shop", "address": "new.shop.example", "agent": HOST}
+MONITORED_CERTIFICATE = {"certificate": f"shop/test/{DOMAIN}", "agent": HOST}
+ENDPOINT_ROUTES = (
+    Route("POST /api/v1/endpoints", WRITERS, json=NEW_ENDPOINT),
+    Route("POST /api/v1/endpoints/from-certificate", WRITERS, json=MONITORED_CERTIFICATE),
+    Route(
+        "GET /api/v1/endpoint-checks",
+        READING_TOKENS,
+        query={"host": HOST},
+        given=scene.given_due_endpoint,
+        shows=DOMAIN,
+    ),
+    Route("POST /ui/endpoint-form", EDITORS, form=NEW_ENDPOINT),
+    Route("GET /ui/endpoints-of-certificate", EDITORS, query=MONITORED_CERTIFICATE),
+    Route("POST /ui/endpoints-of-certificate", EDITORS, form=MONITORED_CERTIFICATE | {"port": "443"}),
+    *(
+        attrs.evolve(route, given=scene.given_endpoint)
+        for route in (
+            Route("GET /api/v1/endpoints", DISCOVERY_READERS, shows=DOMAIN),
+            Route("GET /api/v1/endpoints/<id>", DISCOVERY_READERS, path="/api/v1/endpoints/{endpoint}"),
+            Route("POST /api/v1/endpoints/<id>/check", WRITERS, path="/api/v1/endpoints/{endpoint}/check"),
+            Route("DELETE /api/v1/endpoints/<id>", WRITERS, path="/api/v1/endpoints/{endpoint}"),
+            Route(
+                "POST /api/v1/endpoint-checks/<id>",
+                READING_TOKENS,
+                path="/api/v1/endpoint-checks/{endpoint}",
+                json={"error": "no answer"},
+            ),
+            Route("GET /ui/endpoints", DISCOVERY_VIEWERS, shows="DNS is down"),
+            Route("GET /ui/endpoint", DISCOVERY_VIEWERS, query=ENDPOINT),
+            Route("POST /ui/endpoint", EDITORS, form=ENDPOINT),
+            Route("GET /ui/endpoint-form", EDITORS, query=ENDPOINT),
+            Route("GET /ui/endpoint-remove", EDITORS, query=ENDPOINT),
+            Route("POST /ui/endpoint-remove", EDITORS, form=ENDPOINT),
+        )
+    ),
 )
 
 ACCESS_PAGES = (
@@ -790,6 +844,7 @@ ROUTES = (
     *CERTIFICATE_API,
     *STATUS_API,
     *DISCOVERY_API,
+    *ENDPOINT_ROUTES,
     *HOST_API,
     *ACCESS_API,
     *ADMINISTRATION_API,

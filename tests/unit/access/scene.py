@@ -30,6 +30,8 @@ from acme_manager.domain.bulk_operations.operation import BulkOperationKind
 from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.certificates.keys import compute_ari_certificate_id
 from acme_manager.domain.discovery.discovered import DiscoveryReport, DiscoveryReportItem, extract_discovery_fields
+from acme_manager.domain.endpoints.endpoint import MonitoredEndpoint
+from acme_manager.domain.endpoints.probe_report import EndpointProbeReport
 from acme_manager.domain.hosts.host_report import AgentHostReport, InstalledCertificate
 from acme_manager.domain.imports.requests import CsrParams, ImportOptions
 from acme_manager.domain.private_ca.crl_bundle import parse_crl_bundle
@@ -430,6 +432,19 @@ async def given_discovered_certificate(scene: Scene) -> None:
     )
     await scene.services.activity.discovery.record_submission("shop", report, reporter=scene.plain_token.id)
     scene.values["discovered"] = str(extract_discovery_fields(discovered)["certificate"])
+
+
+async def given_due_endpoint(scene: Scene) -> None:
+    """Add an endpoint of an agent, so that no request makes the server connect."""
+    endpoint = MonitoredEndpoint(owner="shop", host=DOMAIN, port=8443, agent=HOST)
+    await scene.services.endpoints.store.save("shop", [endpoint])
+    scene.values["endpoint"] = endpoint.id
+
+
+async def given_endpoint(scene: Scene) -> None:
+    await given_due_endpoint(scene)
+    (endpoint,) = scene.services.endpoints.registry.endpoints.records()
+    await scene.services.endpoints.recorder.record(endpoint, EndpointProbeReport(error="DNS is down"))
 
 
 async def given_audit_entry(scene: Scene) -> None:

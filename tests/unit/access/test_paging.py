@@ -67,6 +67,7 @@ ROW_KINDS = {
     "queued requests": RowKind(rows.add_queued_request, None, ["approvals/queued"]),
     "approvals": RowKind(rows.add_approval_request, None, ["approvals", "alerts"], ["approvals"]),
     "discovery": RowKind(rows.add_discovered_certificate, None, ["discovery"], ["findings"]),
+    "endpoints": RowKind(rows.add_endpoint, None, ["endpoints"], ["endpoints"]),
     "accounts": RowKind(
         rows.add_acme_account, None, ["token/{token_id}/acme-accounts", "token/{token_id}/acme-accounts/active"]
     ),

@@ -55,6 +55,8 @@ DRY_RUNS = {
     "host remove": (f"{HOST} --revoke-tokens", [HOST, CERTIFICATE_ID], None),
     "host prune": ("", [HOST], scenes.given_offline_host),
     "host lock-out": (HOST, ["{host_token}", CERTIFICATE_ID], None),
+    "discovery delete": ("{discovered}", [DOMAIN], scenes.given_discovered_certificate),
+    "endpoint remove": ("{endpoint}", [f"{DOMAIN}:8443"], scenes.given_endpoint),
     "issuer revoke": ("test --serial 1f", ["1f"], scenes.given_private_ca),
     "issuer add-root": ("test", ["root for test"], scenes.given_private_ca),
     "issuer retire-root": (f"test {ROOT.fingerprint}", [ROOT.fingerprint], scenes.given_private_ca),

@@ -2,12 +2,17 @@
 
 from __future__ import annotations
 
+from datetime import timedelta
+
 import pytest
 
 from acme_manager.domain.access.filter import ALL_CERTIFICATES
 from acme_manager.domain.access.token import Scope
 from tests.unit.api.world import open_api
 from tests.unit.domain.discovery.samples import make_certificate, pem
+from tests.unit.services.endpoints.monitoring import issue_chain, open_monitor
+from tests.unit.services.world import NOW
+from tests.unit.web.browser import administrator
 
 SHOP = make_certificate("shop.example.com", "shop.example.com", by="Other CA")
 SCAN = {"by": "nmap", "found": [{"certificate": pem(SHOP), "place": "shop.example.com:443"}]}
@@ -39,3 +44,43 @@ async def test_openapi_marks_only_the_old_path_as_deprecated():
     assert "deprecated" not in new_operation
     assert old_operation["deprecated"] is True
     assert new_operation["requestBody"] == old_operation["requestBody"]
+
+
+async def test_uploaded_file_stays_until_it_expires_and_is_found_by_its_expiry():
+    async with open_monitor() as node:
+        await node.send("POST", "discovery/import", {"text": issue_chain(end=NOW + timedelta(days=190))})
+        node.api.services.clock.at += timedelta(days=180)
+        await node.api.services.activity.discovery.remove_expired_entries()
+        admin = await administrator(node.api)
+        for days, count in ((7, 0), (14, 1)):
+            assert len(await node.send("GET", f"discovery?expires_within={days}")) == count
+            assert ("shop.example.test" in (await admin.get(f"findings?expires_within={days}")).text) == bool(count)
+        assert "shop.example.test" in (await admin.get("findings?expires_within=&owner=")).text
+        node.api.services.clock.at += timedelta(days=11)
+        await node.api.services.activity.discovery.remove_expired_entries()
+        assert not await node.send("GET", "discovery")
+
+
+async def test_assigned_owner_gets_the_alerts_of_a_renewal_but_cannot_delete_the_reports_of_others():
+    async with open_monitor() as node:
+        scanner = node.api.token(username="security")
+        bob = node.api.token(username="bob")
+
+        async def scan(chain):
+            report = {"by": "nmap", "found": [{"certificate": chain, "place": "shop.example.test:443"}]}
+            await node.send("POST", "discovery", report, headers=scanner, status=204)
+            (entry,) = await node.send("GET", "discovery")
+            return f"discovery/{entry['id']}"
+
+        path = await scan(issue_chain())
+        await node.send("GET", path, headers=bob, status=404)
+        await node.send("PUT", f"{path}/owner", {"owner": "bbo"}, status=400)
+        await node.send("PUT", f"{path}/owner", {"owner": "bob"})
+        path = await scan(issue_chain(end=NOW + timedelta(days=5)))
+        assert len(await node.send("GET", "discovery?owner=bob", headers=bob)) == 1
+        assert await node.list_notified_alerts("bob")
+        await node.send("DELETE", path, headers=bob, status=403)
+        await node.send("DELETE", path, headers=scanner, status=204)
+    async with open_monitor(storage=node.api.world.storage) as restarted:
+        await restarted.api.services.activity.discovery.save_dirty_shards()
+        assert not await restarted.send("GET", "discovery")

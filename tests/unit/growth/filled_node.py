@@ -23,6 +23,8 @@ from acme_manager.domain.access.token import (
 )
 from acme_manager.domain.certificates.certificate import StoredCertificate, stored_certificate_to_json
 from acme_manager.domain.discovery.discovered import DiscoveryReport, DiscoveryReportItem
+from acme_manager.domain.endpoints.endpoint import MonitoredEndpoint
+from acme_manager.domain.endpoints.state import EndpointProblem, EndpointProblemCode, EndpointState
 from acme_manager.domain.hosts.host_report import AgentHostReport, InstalledCertificate, ServedCertificateProbe
 from acme_manager.domain.renewal.plan import RenewalState
 from acme_manager.errors import ApprovalPending
@@ -124,6 +126,20 @@ async def _fill(api: Api, size: int) -> None:
         for name in map("found{}.example".format, range(size))
     )
     await api.services.activity.discovery.record_submission(OWNER, DiscoveryReport(by="scan", found=found))
+    await _add_endpoints(api, size)
+
+
+async def _add_endpoints(api: Api, size: int) -> None:
+    """Add endpoints of an agent, so that no worker connects. Every second endpoint has a problem."""
+    endpoints = [
+        MonitoredEndpoint(owner=OWNER, host=f"host{number}.example", port=443, agent="gateway")
+        for number in range(size)
+    ]
+    await api.services.endpoints.store.save(OWNER, endpoints)
+    problem = EndpointProblem(code=EndpointProblemCode.UNREACHABLE, reason="no answer")
+    for endpoint in endpoints[::2]:
+        state = EndpointState(due_at=int(NOW.timestamp()), problems=(problem,))
+        api.services.endpoints.registry.states.publish(endpoint.key, state)
 
 
 def _add_token(

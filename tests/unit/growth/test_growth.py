@@ -44,7 +44,7 @@ _SUMMARIZING_REQUESTS = (
     Operation(method="GET", path="/api/v1/search", query={"q": "ab" * 32}),
     *(
         Operation(method="GET", path=f"/api/v1/{collection}", query={"q": "e", "limit": 1})
-        for collection in ("alerts", "certificates", "discovery", "hosts", "token")
+        for collection in ("alerts", "certificates", "discovery", "endpoints", "hosts", "token")
     ),
 )
 

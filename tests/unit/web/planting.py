@@ -20,6 +20,8 @@ from acme_manager.domain.bulk_operations.operation import BulkOperationKind
 from acme_manager.domain.certificates.certificate import Certificate, CertificateId
 from acme_manager.domain.certificates.keys import create_csr, csr_to_pem, key_to_pem
 from acme_manager.domain.discovery.discovered import DiscoveryReport, DiscoveryReportItem, extract_discovery_fields
+from acme_manager.domain.endpoints.endpoint import MonitoredEndpoint
+from acme_manager.domain.endpoints.probe_report import AddressProbeReport, EndpointProbeReport
 from acme_manager.domain.hosts.host_report import AgentHostReport, InstalledCertificate, ServedCertificateProbe
 from acme_manager.domain.renewal.plan import AriRenewalWindow, RenewalState
 from acme_manager.domain.request_bodies import OperationParams
@@ -81,7 +83,13 @@ class OwnerData:
             "machine": self.mark("machine"),
             "operation": "1",
             "seen": str(extract_discovery_fields(self.stranger)["certificate"]),
+            "endpoint": self.endpoint.id,
         }
+
+    @property
+    def endpoint(self) -> MonitoredEndpoint:
+        """An endpoint of an agent, so that no request makes the server connect."""
+        return MonitoredEndpoint(owner=self.owner, host="partner.example", port=443, agent="gateway")
 
     @property
     def stranger(self) -> x509.Certificate:
@@ -171,6 +179,9 @@ async def _plant(api: Api, things: OwnerData) -> None:
         certificate=pem(things.stranger), place=mark("place"), program=mark("server"), file=mark("file")
     )
     await services.activity.discovery.record_submission(owner, DiscoveryReport(by=mark("source"), found=(stranger,)))
+    await services.endpoints.store.save(owner, [things.endpoint])
+    probed = AddressProbeReport(address=mark("address"), error=mark("greeting"))
+    await services.endpoints.recorder.record(things.endpoint, EndpointProbeReport(addresses=(probed,)))
     for one in (failing.id, issued.certificate.id):
         services.activity.fetches.record_fetch(
             one, by=f"token {mark('fetcher')}", address="192.0.2.9", user_agent=f"{mark('program')}/1 x"

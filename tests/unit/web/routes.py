@@ -47,6 +47,8 @@ class Post:
 _NAMED = {"owner": "{owner}", "name": "{name}"}
 _ROOT = {"issuer": "private", "fingerprint": ROOT_FINGERPRINT}
 _PLAIN = {"owner": "{owner}", "issuer": "test", "domain": "{domain}"}
+_ENDPOINT = {"id": "{endpoint}"}
+_MONITORED = {"certificate": "{owner}/test/{domain}", "port": "443", "agent": "gateway"}
 
 GETS: Mapping[str, Get] = {
     "ui_home.show_overview_page": Get(who=Role.PUBLIC),
@@ -83,6 +85,12 @@ GETS: Mapping[str, Get] = {
     "ui_findings.export_discovery_csv": Get(who=Role.OWNER, html=False),
     "ui_findings.show_discovered_certificate_page": Get(who=Role.OWNER, query={"id": "{seen}"}, about_one=True),
     "ui_findings.show_discovery_import_form": Get(who=Role.OWNER),
+    "ui_findings.show_delete_discovered_form": Get(who=Role.SCOPED, query={"id": "{seen}"}, about_one=True),
+    "ui_endpoints.show_endpoints_page": Get(who=Role.OWNER),
+    "ui_endpoints.show_endpoint_page": Get(who=Role.OWNER, query=_ENDPOINT, about_one=True),
+    "ui_endpoints.show_endpoint_form": Get(who=Role.SCOPED),
+    "ui_endpoints.show_monitor_certificate_form": Get(who=Role.SCOPED, query=_MONITORED, about_one=True),
+    "ui_endpoints.show_remove_endpoint_form": Get(who=Role.SCOPED, query=_ENDPOINT, about_one=True),
     "ui_issuers.show_issuers_page": Get(who=Role.PUBLIC),
     "ui_issuers.show_issuer_page": Get(who=Role.PUBLIC, query={"name": "test"}),
     "ui_private_ca.show_revoke_private_certificate_form": Get(who=Role.ADMIN, query={"issuer": "private"}),
@@ -205,6 +213,16 @@ POSTS: Mapping[str, Post] = {
         who=Role.SCOPED, fields={"id": "{seen}", "why": "x", "until": "2027-11-24"}
     ),
     "ui_findings.submit_discovery_import": Post(who=Role.OWNER, fields={"text": "nothing"}),
+    "ui_findings.submit_assign_discovered_certificate": Post(
+        who=Role.ADMIN, fields={"id": "{seen}", "owner": "{owner}"}
+    ),
+    "ui_findings.submit_delete_discovered_certificate": Post(who=Role.SCOPED, fields={"id": "{seen}"}),
+    "ui_endpoints.submit_check_endpoint": Post(who=Role.SCOPED, fields=_ENDPOINT),
+    "ui_endpoints.submit_save_endpoint": Post(
+        who=Role.SCOPED, fields={"owner": "{owner}", "address": "{domain}", "agent": "gateway"}
+    ),
+    "ui_endpoints.submit_monitor_certificate": Post(who=Role.SCOPED, fields=_MONITORED),
+    "ui_endpoints.submit_remove_endpoint": Post(who=Role.SCOPED, fields=_ENDPOINT),
     "ui_notifications.submit_save_receiver": Post(who=Role.ADMIN, fields={"name": "{name}", "url": "{domain}"}),
     "ui_notifications.submit_delete_receiver": Post(who=Role.ADMIN, fields={"name": "planted"}),
     "ui_notifications.submit_test_notification": Post(who=Role.ADMIN, fields={"name": "operations"}),

@@ -24,6 +24,7 @@ EXEMPT = {
     "reports.take_report",
     "discovery.submit_discovered_certificates",
     "findings.take_findings",
+    "endpoint_checks.submit_check_result",
     "acme.get_order",
     "acme.list_account_orders",
     "acme.get_authorization",

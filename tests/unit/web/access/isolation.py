@@ -18,6 +18,7 @@ NONEXISTENT_NAMES = {
     "host": "nobodys-host",
     "machine": "zqnomachine",
     "seen": "zqnothing",
+    "endpoint": "zqnoendpoint",
 }
 
 

@@ -48,8 +48,8 @@ async def test_section_tabs_are_shown_on_lists_and_depend_on_the_role() -> None:
     async with open_api() as api:
         admin = await administrator(api)
         alice = await owner(api)
-        assert section_tabs(await admin.get("findings")) == ["Managed", "Discovered", "Bulk operations"]
-        assert section_tabs(await alice.get("findings")) == ["Managed", "Discovered"]
+        assert section_tabs(await admin.get("findings")) == ["Managed", "Discovered", "Endpoints", "Bulk operations"]
+        assert section_tabs(await alice.get("findings")) == ["Managed", "Discovered", "Endpoints"]
         assert section_tabs(await alice.get("inventory")) == []
         form = await admin.get("token-create")
         assert section_tabs(form) == []

@@ -1,0 +1,217 @@
+"""`acme-manager endpoint`: addresses whose certificates are checked with a TLS handshake every hour."""
+
+from __future__ import annotations
+
+import re
+from typing import Any
+
+import click
+
+from acme_manager.admin_cli.client import ApiClient, JsonObject, build_path
+from acme_manager.admin_cli.command import Group
+from acme_manager.admin_cli.commands.certificate_lookup import certificate_argument, find_certificate
+from acme_manager.admin_cli.confirmation import confirm_action, confirmation_options
+from acme_manager.admin_cli.errors import CliError, ExitCode, InvalidInput
+from acme_manager.admin_cli.options import combine_options, limit_option, omit_unset, search_argument
+from acme_manager.admin_cli.output import (
+    Columns,
+    color_by_severity,
+    print_fields,
+    print_note,
+    print_section,
+    show_progress,
+)
+from acme_manager.admin_cli.session import Session
+from acme_manager.admin_cli.text import format_count, format_relative_time, format_time_with_distance
+
+_ID_PATTERN = re.compile("[0-9a-f]{20}")
+_CHECK_TIMEOUT_SECONDS = 90.0
+_COLUMNS: Columns = {
+    "ID": "id",
+    "Endpoint": "title",
+    "Owner": "owner",
+    "Expires": lambda endpoint: format_relative_time(endpoint["expires_at"]),
+    "Health": lambda endpoint: color_by_severity(endpoint["health"]["label"], endpoint["health"]["severity"]),
+}
+_ADDRESS_COLUMNS: Columns = {
+    "Address": "address",
+    "Names": lambda result: result["certificate"] and result["certificate"]["names"],
+    "Issuer": lambda result: result["certificate"] and result["certificate"]["issuer"],
+    "Expires": lambda result: result["certificate"] and format_relative_time(result["certificate"]["not_after"]),
+    "Error": "error",
+}
+
+group = Group(
+    "endpoint",
+    help="""Monitor the certificates of sites and services on which no agent runs.
+
+    ENDPOINT is an ID, or HOST:PORT if only one endpoint has that address.
+    """,
+    examples="""
+    acme-manager endpoint add shop.example.com:443 --owner web
+    acme-manager endpoint list --health outage
+    """,
+)
+_endpoint_argument = combine_options(
+    click.argument("name", metavar="ENDPOINT"),
+    click.option("--owner", metavar="OWNER", help="The owner, if several endpoints match."),
+)
+_check_options = combine_options(
+    click.option(
+        "--starttls", metavar="PROTOCOL", help="Use STARTTLS: smtp, imap, pop3, ldap, postgres, mysql, ftp or xmpp."
+    ),
+    click.option("--agent", metavar="HOST", help="Let the agent on this host of the owner connect, not the server."),
+    click.option(
+        "--allow-untrusted",
+        is_flag=True,
+        help="Accept a certificate that is self-signed, from an unknown CA, or for other names.",
+    ),
+)
+
+
+@group.command(
+    "add",
+    examples="""
+    acme-manager endpoint add shop.example.com:443 --owner web
+    acme-manager endpoint add mail.example.com:25 --starttls smtp --owner mail
+
+    # One backend in an internal network
+    acme-manager endpoint add 10.0.4.7:8443 --server-name shop.example.com --agent gateway --owner web
+    """,
+)
+@click.argument("address", metavar="HOST:PORT")
+@click.option("--owner", metavar="OWNER", help="The owner, who gets the alerts. Required with an admin API key.")
+@click.option("--server-name", metavar="NAME", help="The name to request (SNI) and to validate. The default is HOST.")
+@click.option("--certificate", metavar="ID", help="The managed certificate that the endpoint must serve.")
+@_check_options
+@click.pass_obj
+def add_endpoint(session: Session, /, **settings: Any) -> None:
+    """Monitor an endpoint, or replace its settings."""
+    endpoint = session.client.post("/endpoints", omit_unset(settings))
+    session.print_result(
+        endpoint, f"Monitoring {endpoint['title']}. For the result: acme-manager endpoint show {endpoint['id']}"
+    )
+
+
+@group.command("add-certificate", examples="acme-manager endpoint add-certificate web/shop")
+@certificate_argument
+@click.option("--port", type=click.IntRange(1, 65535), metavar="PORT", help="The port. The default is 443.")
+@_check_options
+@click.pass_obj
+def add_certificate_endpoints(
+    session: Session, /, certificate: str, owner: str | None, issuer: str | None, **settings: Any
+) -> None:
+    """Monitor all names of a managed certificate.
+
+    Each name must serve the certificate's current version.
+    """
+    certificate_id = find_certificate(session.client, certificate, owner, issuer).id
+    result = session.client.post("/endpoints/from-certificate", {"certificate": certificate_id, **omit_unset(settings)})
+    lines = [f"Monitoring {format_count(len(result['endpoints']), 'endpoint')} of {certificate_id}:"]
+    lines += (f"  {endpoint['title']}" for endpoint in result["endpoints"])
+    session.print_result(result, "\n".join(lines))
+    if result["skipped_names"]:
+        print_note(
+            f"Skipped {', '.join(result['skipped_names'])}. Add each host that uses such a name with 'endpoint add'.",
+            "yellow",
+        )
+
+
+@group.command("list", examples="acme-manager endpoint list --owner web --health at_risk")
+@search_argument
+@click.option("--owner", metavar="OWNER", help="Only this owner's endpoints.")
+@click.option("--certificate", metavar="ID", help="Only the endpoints of this managed certificate.")
+@click.option(
+    "--health",
+    type=click.Choice(["outage", "at_risk", "not_verified", "healthy"]),
+    help="Only endpoints with this health.",
+)
+@limit_option
+@click.pass_obj
+def list_endpoints(session: Session, /, words: tuple[str, ...], limit: int | None, **filters: Any) -> None:
+    """List the monitored endpoints."""
+    endpoints = session.client.get_all("/endpoints", {**filters, "q": " ".join(words)}, limit=limit)
+    session.print_list(endpoints, _COLUMNS, empty="No endpoints.")
+
+
+@group.command("show", examples="acme-manager endpoint show shop.example.com:443")
+@_endpoint_argument
+@click.pass_obj
+def show_endpoint(session: Session, name: str, owner: str | None) -> None:
+    """Show an endpoint, and the result of its last check."""
+    session.print_details(_find_endpoint(session.client, name, owner), _print_endpoint)
+
+
+@group.command("check", examples="acme-manager endpoint check shop.example.com:443")
+@_endpoint_argument
+@click.pass_obj
+def check_endpoint(session: Session, name: str, owner: str | None) -> int:
+    """Check an endpoint now.
+
+    The exit code is 4 unless the endpoint is healthy. If an agent checks the endpoint, the command only requests the
+    check.
+    """
+    endpoint = _find_endpoint(session.client, name, owner)
+    path = build_path("endpoints", endpoint["id"], "check")
+    with show_progress(f"Checking {endpoint['title']}"):
+        endpoint = session.client.post(path, timeout_seconds=_CHECK_TIMEOUT_SECONDS)
+    if endpoint["agent"]:
+        session.print_result(
+            endpoint,
+            f"Requested a check by the agent on {endpoint['agent']}. For the result, run in a minute: "
+            f"acme-manager endpoint show {endpoint['id']}",
+        )
+        return ExitCode.SUCCESS
+    session.print_details(endpoint, _print_endpoint)
+    return ExitCode.SUCCESS if endpoint["health"]["level"] == "healthy" else ExitCode.NEEDS_ATTENTION
+
+
+@group.command("remove", examples="acme-manager endpoint remove shop.example.com:443")
+@_endpoint_argument
+@confirmation_options
+@click.pass_obj
+def remove_endpoint(session: Session, name: str, owner: str | None, yes: bool) -> None:
+    """Stop monitoring an endpoint."""
+    endpoint = _find_endpoint(session.client, name, owner)
+    confirm_action(session, f"Stop monitoring {endpoint['title']} for '{endpoint['owner']}'", yes=yes)
+    session.client.delete(build_path("endpoints", endpoint["id"]))
+    session.print_result(endpoint, f"Removed the endpoint {endpoint['title']}.")
+
+
+def _find_endpoint(client: ApiClient, name: str, owner: str | None) -> JsonObject:
+    """Return the endpoint with an ID or an address. Raises CliError unless exactly one endpoint matches."""
+    matches: list[JsonObject]
+    if _ID_PATTERN.fullmatch(name):
+        endpoint = client.get(build_path("endpoints", name))
+        matches = [endpoint] if owner in {None, endpoint["owner"]} else []
+    else:
+        addresses = {name.lower(), f"{name.lower()}:443"}
+        candidates = client.get_all("/endpoints", {"owner": owner, "q": name})
+        matches = [endpoint for endpoint in candidates if endpoint["address"] in addresses or endpoint["title"] == name]
+    if not matches:
+        raise CliError(f"no endpoint matches '{name}'", "Run 'acme-manager endpoint list'.")
+    if len(matches) > 1:
+        lines = (f"{endpoint['id']}  {endpoint['owner']}/{endpoint['title']}" for endpoint in matches)
+        raise InvalidInput(f"several endpoints match '{name}'", "\n  ".join(["Use one of these IDs:", *lines]))
+    return matches[0]
+
+
+def _print_endpoint(endpoint: JsonObject) -> None:
+    health = endpoint["health"]
+    print_fields(
+        [
+            ("Endpoint", endpoint["title"]),
+            ("Owner", endpoint["owner"]),
+            ("Health", color_by_severity(health["label"], health["severity"])),
+            *(("Problem", f"{reason['message']} {reason['remedy']}") for reason in health["reasons"]),
+            ("Error", endpoint["error"]),
+            ("STARTTLS", endpoint["starttls"]),
+            ("Must serve", endpoint["certificate"]),
+            ("Untrusted", "accepted" if endpoint["allow_untrusted"] else ""),
+            ("Last check", format_time_with_distance(endpoint["checked_at"])),
+            ("Next check", format_time_with_distance(endpoint["next_check_at"])),
+        ]
+    )
+    print_section("Addresses", endpoint["addresses"], _ADDRESS_COLUMNS)
+    if endpoint["omitted_addresses"]:
+        print_note(f"Further addresses that are not checked: {endpoint['omitted_addresses']}", "yellow")

@@ -1,0 +1,1 @@
+"""Monitored endpoints: their settings, the addresses that checks may reach, and the evaluation of checks."""

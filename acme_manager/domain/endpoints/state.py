@@ -1,0 +1,150 @@
+"""The state of a monitored endpoint, and how each check changes that state. Times are in Unix seconds."""
+
+from __future__ import annotations
+
+import enum
+from collections.abc import Iterable, Sequence
+
+import msgspec
+from msgspec.structs import replace
+
+from acme_manager.domain.clock_skew import should_wait_until
+
+CHECK_INTERVAL_SECONDS = 3600
+RETRY_INTERVAL_SECONDS = 120
+FAILURES_BEFORE_ALERT = 3
+OVERDUE_AFTER_SECONDS = 3 * CHECK_INTERVAL_SECONDS
+
+
+class EndpointProblemCode(enum.StrEnum):
+    """The kinds of problems that an endpoint can have."""
+
+    EXPIRING = "endpoint_expiring"  # also after the expiry
+    REJECTED = "endpoint_rejected"
+    UNTRUSTED = "endpoint_untrusted"
+    OUTDATED = "endpoint_outdated"
+    UNREACHABLE = "endpoint_unreachable"
+    NOT_CHECKED = "endpoint_not_checked"
+
+
+class EndpointProblem(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
+    """A problem of an endpoint. `reason` is a clause. `outage_at` and `is_outage` are as in HealthReason."""
+
+    code: EndpointProblemCode
+    reason: str
+    outage_at: int | None = None
+    is_outage: bool = False
+    certificate: str = ""  # the key of the managed certificate whose health the problem affects
+    since: int = 0
+
+
+class ServedCertificate(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
+    """The certificate at one address. `managed` is the key of the owner's certificate of which it is a version."""
+
+    names: str
+    issuer: str
+    serial: str
+    sha256: str
+    not_after: int
+    managed: str = ""
+
+
+class AddressResult(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
+    """The outcome of the last check at one address. See AddressProbeReport."""
+
+    address: str
+    certificate: ServedCertificate | None = None
+    error: str = ""
+    skipped: bool = False
+
+
+class EndpointState(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
+    """The result of an endpoint's last check, and the time of the next check."""
+
+    due_at: int = 0
+    checked_at: int = 0
+    addresses: tuple[AddressResult, ...] = ()
+    omitted_addresses: int = 0
+    error: str = ""  # why the last check has failed, for at least one address
+    failures: int = 0  # in a row
+    problems: tuple[EndpointProblem, ...] = ()
+
+    @property
+    def certificates(self) -> list[ServedCertificate]:
+        """The certificates of all addresses."""
+        return [result.certificate for result in self.addresses if result.certificate is not None]
+
+    @property
+    def expires_at(self) -> int | None:
+        """When the first of the served certificates expires."""
+        return min((certificate.not_after for certificate in self.certificates), default=None)
+
+    @property
+    def is_verified(self) -> bool:
+        """Whether the last check has succeeded, and has found no problem."""
+        return bool(self.checked_at) and not self.failures and not self.problems
+
+    def is_due(self, now: int) -> bool:
+        """Return True if the endpoint should be checked now."""
+        return not should_wait_until(self.due_at, now, CHECK_INTERVAL_SECONDS)
+
+
+def record_check(
+    previous: EndpointState,
+    addresses: Sequence[AddressResult],
+    certificate_problems: Iterable[EndpointProblem],
+    now: int,
+    *,
+    resolution_error: str = "",
+) -> EndpointState:
+    """Return the state after a check. A failed connection neither raises nor resolves an alert until it repeats."""
+    error = resolution_error or _describe_failure(addresses)
+    problems = list(certificate_problems)
+    failures = previous.failures + 1 if error else 0
+    interval = CHECK_INTERVAL_SECONDS
+    if failures >= FAILURES_BEFORE_ALERT:
+        problems.append(EndpointProblem(code=EndpointProblemCode.UNREACHABLE, reason=error))
+    elif failures:
+        problems += (problem for problem in previous.problems if problem.code is not EndpointProblemCode.NOT_CHECKED)
+        interval = RETRY_INTERVAL_SECONDS
+    return EndpointState(
+        due_at=now + interval,
+        checked_at=now,
+        addresses=tuple(addresses),
+        error=error,
+        failures=failures,
+        problems=_select_worst_problems(problems, previous, now),
+    )
+
+
+def mark_if_overdue(state: EndpointState, agent: str, now: int) -> EndpointState:
+    """Return the state with a problem if its check has been due for hours; otherwise the same object."""
+    code = EndpointProblemCode.NOT_CHECKED
+    if now - state.due_at < OVERDUE_AFTER_SECONDS or any(problem.code is code for problem in state.problems):
+        return state
+    checker = f"the agent on {agent}" if agent else "the server"
+    problem = EndpointProblem(code=code, reason=f"the check by {checker} is overdue", since=now)
+    return replace(state, problems=(*state.problems, problem))
+
+
+def _describe_failure(addresses: Sequence[AddressResult]) -> str:
+    """Return the first error. Skipped addresses are a failure only if the endpoint has no other address."""
+    if not addresses:
+        return "the name has no address"
+    attempted = [result for result in addresses if not result.skipped]
+    for result in attempted or addresses:
+        if result.certificate is None:
+            return f"{result.error} (at {result.address})" if len(attempted) > 1 else result.error
+    return ""
+
+
+def _select_worst_problems(
+    problems: Iterable[EndpointProblem], previous: EndpointState, now: int
+) -> tuple[EndpointProblem, ...]:
+    """Return the most urgent problem of each kind and certificate, with the time since which the kind has lasted."""
+    since_by_code = {problem.code: problem.since for problem in previous.problems}
+    worst: dict[tuple[str, str], EndpointProblem] = {}
+    for problem in sorted(problems, key=lambda problem: (not problem.is_outage, problem.outage_at or 0)):
+        dated = replace(problem, since=since_by_code.get(problem.code, now))
+        worst.setdefault((problem.code, problem.certificate), dated)
+    return tuple(worst.values())

@@ -1,0 +1,86 @@
+"""Turns the problems of monitored endpoints into health results and alerts."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from datetime import UTC, datetime
+
+import msgspec
+
+from acme_manager.domain.alerts.alert import Alert
+from acme_manager.domain.alerts.runbook import get_runbook_entry
+from acme_manager.domain.alerts.runbook_alerts import build_runbook_alert
+from acme_manager.domain.certificates.titles import build_page_url
+from acme_manager.domain.endpoints.endpoint import MonitoredEndpoint
+from acme_manager.domain.endpoints.state import EndpointProblem, EndpointState
+from acme_manager.domain.health.health import Health, HealthLevel, HealthReason, evaluate_health
+from acme_manager.util.paging import SortKey
+
+_MAX_ENDPOINTS_PER_ALERT = 5
+_RANK_BY_LEVEL = {level: rank for rank, level in enumerate(HealthLevel)}
+
+
+class EndpointStatus(msgspec.Struct, frozen=True, kw_only=True, gc=False):
+    """An endpoint with its state, and its health at one moment."""
+
+    endpoint: MonitoredEndpoint
+    state: EndpointState
+    health: Health
+
+    @property
+    def sort_key(self) -> SortKey:
+        """The place in a list: the worst health first, then by title."""
+        return _RANK_BY_LEVEL[self.health.level], self.endpoint.title, self.endpoint.owner
+
+    @property
+    def certificate_keys(self) -> set[str]:
+        """The keys of the managed certificates that the endpoint serves, or should serve."""
+        served = (certificate.managed for certificate in self.state.certificates)
+        affected = (problem.certificate for problem in self.state.problems)
+        return {self.endpoint.certificate, *served, *affected} - {""}
+
+
+def evaluate_endpoint(endpoint: MonitoredEndpoint, state: EndpointState, now: datetime) -> EndpointStatus:
+    """Return the status of an endpoint."""
+    reasons = (build_endpoint_reason(endpoint, problem) for problem in state.problems)
+    health = evaluate_health(reasons, now, is_verified=state.is_verified)
+    return EndpointStatus(endpoint=endpoint, state=state, health=health)
+
+
+def build_endpoint_reason(endpoint: MonitoredEndpoint, problem: EndpointProblem) -> HealthReason:
+    """Return a problem as an input of the health evaluation."""
+    code = problem.code.value
+    return HealthReason(
+        code=code,
+        message=f"Endpoint {endpoint.title}: {problem.reason}.",
+        advice=get_runbook_entry(code).advice,
+        runbook_key=code,
+        outage_at=None if problem.outage_at is None else datetime.fromtimestamp(problem.outage_at, UTC),
+        is_outage=problem.is_outage,
+        host=endpoint.address,
+        alert_key=f"{code} {endpoint.owner}",
+    )
+
+
+def build_endpoint_alert(code: str, statuses: Sequence[EndpointStatus], now: datetime) -> Alert:
+    """Return one alert for an owner's endpoints with one kind of problem. Each further endpoint notifies again."""
+    reasons = (reason for status in statuses for reason in status.health.reasons if reason.code == code)
+    health = evaluate_health(reasons, now)
+    starts = [problem.since for status in statuses for problem in status.state.problems if problem.code == code]
+    first = statuses[0].endpoint
+    subject = first.title
+    page = first.page
+    if len(statuses) > 1:
+        subject = f"{len(statuses):,} endpoints of {first.owner}"
+        page = build_page_url("endpoints", owner=first.owner)
+    return build_runbook_alert(
+        health.reasons[0].alert_key,
+        code,
+        subject,
+        reason=" ".join(reason.message for reason in health.reasons[:_MAX_ENDPOINTS_PER_ALERT]),
+        severity=health.severity,
+        since=datetime.fromtimestamp(min(starts), UTC),
+        worse=datetime.fromtimestamp(max(starts), UTC),
+        by=health.outage_at,
+        page=page,
+    )

@@ -1,0 +1,1 @@
+"""Monitored endpoints: addresses whose certificates the leader or an agent checks with a handshake every hour."""

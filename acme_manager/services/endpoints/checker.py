@@ -1,0 +1,101 @@
+"""Runs the endpoint checks that are due or requested. The schedule is replicated, so a new leader continues it."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterable
+from itertools import chain, islice, zip_longest
+
+from msgspec.structs import replace
+
+from acme_manager.domain.endpoints.address_policy import AddressPolicy
+from acme_manager.domain.endpoints.endpoint import MonitoredEndpoint
+from acme_manager.domain.endpoints.state import EndpointState, mark_if_overdue
+from acme_manager.domain.endpoints.status import EndpointStatus
+from acme_manager.services.endpoints.budget import CheckBudget
+from acme_manager.services.endpoints.recorder import EndpointCheckRecorder
+from acme_manager.services.endpoints.registry import EndpointRegistry
+from acme_manager.services.endpoints.validation import get_server_address_policy
+from acme_manager.services.runtime.dependencies import NodeDeps
+from acme_manager.tls_probe.endpoint import MAX_CONCURRENT_PROBES, EndpointProber
+from acme_manager.util.concurrency import CooperativeIterator, WakeupEvent, map_concurrently
+
+_MAX_CHECKS_PER_RUN = 8 * MAX_CONCURRENT_PROBES
+
+
+class EndpointChecker:
+    """Checks endpoints on the leader. Methods that wait raise NotLeader and NoQuorum."""
+
+    def __init__(
+        self, deps: NodeDeps, registry: EndpointRegistry, recorder: EndpointCheckRecorder, budget: CheckBudget
+    ) -> None:
+        self._deps = deps
+        self._registry = registry
+        self._recorder = recorder
+        self._budget = budget
+        self._prober = EndpointProber()
+        self.wakeup = WakeupEvent()
+
+    @property
+    def address_policy(self) -> AddressPolicy:
+        """The addresses that the server may check under the current configuration."""
+        return get_server_address_policy(self._deps.context)
+
+    async def check_due_endpoints(self) -> dict[str, int]:
+        """Check a batch of the server's due endpoints, and mark overdue endpoints, including those of agents."""
+        now = self._get_unix_seconds()
+        due = []
+        async for status in CooperativeIterator(self._registry.iter_all_statuses()):
+            if not status.state.due_at or not status.state.is_due(now):  # the store has yet to publish a first state
+                continue
+            marked = mark_if_overdue(status.state, status.endpoint.agent, now)
+            if marked is not status.state:
+                self._registry.states.entries.put(status.endpoint.key, marked)
+            if not status.endpoint.agent:
+                due.append(status)
+        batch = _select_batch(due)
+        await map_concurrently(self._check_if_still_due, batch, max_concurrency=MAX_CONCURRENT_PROBES)
+        if len(due) > len(batch):
+            self.wakeup.notify()
+        return {"checked": len(batch), "waiting": len(due) - len(batch)}
+
+    async def check_now(self, endpoint: MonitoredEndpoint) -> None:
+        """Check an endpoint, or make the endpoint due if an agent checks it. Also raises RateLimited."""
+        with self._budget.admit_manual_check(endpoint.owner):
+            if endpoint.agent:
+                state = self._get_state(endpoint)
+                due_at = min(state.due_at, self._get_unix_seconds())
+                self._registry.states.entries.put(endpoint.key, replace(state, due_at=due_at))
+            else:
+                await self._check(endpoint)
+
+    def list_due_for_agent(self, owner: str, host: str) -> list[MonitoredEndpoint]:
+        """On any node, return the endpoints that a host's agent should check now, the longest due first."""
+        now = self._get_unix_seconds()
+        endpoints = self._registry.endpoints.records_of_owner(owner)
+        states = {endpoint: self._get_state(endpoint) for endpoint in endpoints if endpoint.agent == host}
+        due = (endpoint for endpoint, state in states.items() if state.is_due(now))
+        return sorted(due, key=lambda endpoint: states[endpoint].due_at)
+
+    async def _check_if_still_due(self, endpoint: MonitoredEndpoint) -> None:
+        is_unchanged = self._registry.endpoints.get(endpoint.key) == endpoint
+        if is_unchanged and self._get_state(endpoint).is_due(self._get_unix_seconds()):
+            await self._check(endpoint)
+
+    async def _check(self, endpoint: MonitoredEndpoint) -> None:
+        await self._recorder.record(endpoint, await self._prober.probe(endpoint, self.address_policy))
+
+    def _get_state(self, endpoint: MonitoredEndpoint) -> EndpointState:
+        return self._registry.states.get(endpoint.key) or EndpointState()
+
+    def _get_unix_seconds(self) -> int:
+        return int(self._deps.clock.now().timestamp())
+
+
+def _select_batch(due: Iterable[EndpointStatus]) -> list[MonitoredEndpoint]:
+    """Take each owner's longest due endpoint in turn, so that one owner's hanging endpoints don't starve the others."""
+    queues = defaultdict[str, list[MonitoredEndpoint]](list)
+    for status in sorted(due, key=lambda status: status.state.due_at):
+        queues[status.endpoint.owner].append(status.endpoint)
+    turns = chain.from_iterable(zip_longest(*queues.values()))
+    return list(islice(filter(None, turns), _MAX_CHECKS_PER_RUN))

@@ -1,0 +1,47 @@
+"""Compares declared endpoints with the monitored endpoints, and validates the differences. Nothing is written."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterable
+
+from acme_manager.domain.endpoints.endpoint import CHANGEABLE_FIELDS, EndpointParams
+from acme_manager.services.certificates.declarations import DeclarationChecker, DeclarationResult
+from acme_manager.services.endpoints.validation import parse_endpoint, require_allowed_address
+from acme_manager.services.endpoints.wiring import EndpointServices
+from acme_manager.util.concurrency import CooperativeIterator
+
+
+async def check_endpoint_declarations(
+    services: EndpointServices, checker: DeclarationChecker, declarations: Iterable[EndpointParams]
+) -> list[DeclarationResult]:
+    """Return a result for each endpoint. An expected certificate is not looked up, because the plan may create it."""
+    table = services.registry.endpoints
+    added_by_owner = Counter[str]()
+    added = 0
+    results = []
+    async for params in CooperativeIterator(declarations):
+        result = DeclarationResult()
+        results.append(result)
+        with result.collect_errors():
+            endpoint = parse_endpoint(params)
+            owner = endpoint.owner
+            current = table.get(endpoint.key)
+            result.id = endpoint.qualified_title
+            result.exists = current is not None
+            if current == endpoint:
+                continue
+            require_allowed_address(endpoint, services.checker.address_policy)
+            if current is not None:
+                result.changed_fields = [
+                    field for field in CHANGEABLE_FIELDS if getattr(current, field) != getattr(endpoint, field)
+                ]
+                continue
+            checker.check_owner(owner)
+            checker.warn_about_new_owner(owner, result)
+            added_by_owner[owner] += 1
+            added += 1
+            services.store.require_capacity(
+                owner, services.registry.count_of_owner(owner) + added_by_owner[owner], added
+            )
+    return results

@@ -1,0 +1,154 @@
+"""Evaluates what the server or an agent has seen at an endpoint, and publishes the result."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+
+import structlog
+from cryptography import x509
+from cryptography.hazmat.primitives.hashes import SHA256
+from msgspec.structs import replace
+from prometheus_client import Counter
+
+from acme_manager.domain.audit.entries import sanitize_audit_text
+from acme_manager.domain.certificates.certificate import Certificate
+from acme_manager.domain.certificates.keys import UNREADABLE_X509
+from acme_manager.domain.certificates.names import collect_certificate_names, parse_identifier
+from acme_manager.domain.discovery.discovered import (
+    ENDPOINT_REPORTER,
+    ENDPOINT_SOURCE_TEMPLATE,
+    DiscoveryReport,
+    DiscoveryReportItem,
+    extract_discovery_fields,
+    extract_display_names,
+)
+from acme_manager.domain.endpoints.certificate_rules import ServedChain, find_certificate_problems, has_current_serial
+from acme_manager.domain.endpoints.endpoint import MonitoredEndpoint
+from acme_manager.domain.endpoints.probe_report import AddressProbeReport, EndpointProbeReport
+from acme_manager.domain.endpoints.state import (
+    AddressResult,
+    EndpointProblem,
+    EndpointState,
+    ServedCertificate,
+    record_check,
+)
+from acme_manager.domain.text.name_lists import format_truncated_name_list
+from acme_manager.errors import InvalidRequest, RateLimited
+from acme_manager.services.certificate_store.versions import RevokedSerials
+from acme_manager.services.discovery.inventory import DiscoveryInventory
+from acme_manager.services.endpoints.registry import EndpointRegistry
+from acme_manager.services.endpoints.trust import EndpointTrust, EndpointTrustLoader
+from acme_manager.services.runtime.dependencies import NodeDeps
+from acme_manager.util.concurrency import compute_in_thread
+
+_log = structlog.get_logger(__name__)
+
+_MAX_SERIAL_BITS = 512  # RFC 5280 allows 160
+
+
+class EndpointCheckRecorder:
+    """Turns probe reports into endpoint states and discovered certificates. Runs on the leader."""
+
+    def __init__(
+        self, deps: NodeDeps, registry: EndpointRegistry, trust: EndpointTrustLoader, discovery: DiscoveryInventory
+    ) -> None:
+        self._deps = deps
+        self._registry = registry
+        self._trust = trust
+        self._discovery = discovery
+        self._revoked = RevokedSerials(deps.ring, deps.clock)
+        self._checks = Counter(
+            "acme_manager_endpoint_checks",
+            "Number of endpoint checks by the server and by agents. The result is failure if an address has sent no "
+            "certificate",
+            ["result"],
+            registry=deps.context.registry,
+        )
+
+    async def record(self, endpoint: MonitoredEndpoint, report: EndpointProbeReport) -> None:
+        """Publish the result of a check, unless the endpoint has changed meanwhile. Raises NotLeader, NoQuorum."""
+        address_by_chain = {probed.chain: probed.address for probed in reversed(report.addresses) if probed.chain}
+        certificates: dict[str, ServedCertificate] = {}  # by chain
+        problems: list[EndpointProblem] = []
+        for pem, address in address_by_chain.items():
+            trust = await self._trust.load()
+            try:
+                certificates[pem], chain_problems = await self._evaluate_chain(endpoint, pem, trust)
+            except UNREADABLE_X509:
+                continue
+            location = f" (at {address})" if len(address_by_chain) > 1 else ""
+            problems += (replace(problem, reason=problem.reason + location) for problem in chain_problems)
+        if self._registry.endpoints.get(endpoint.key) != endpoint:
+            return
+        state = record_check(
+            self._registry.states.get(endpoint.key) or EndpointState(),
+            [_build_address_result(probed, certificates.get(probed.chain)) for probed in report.addresses],
+            problems,
+            int(self._deps.clock.now().timestamp()),
+            resolution_error=report.error,
+        )
+        self._registry.states.entries.put(endpoint.key, replace(state, omitted_addresses=report.omitted_addresses))
+        self._checks.labels("failure" if state.failures else "success").inc()
+        if certificates:
+            await self._submit_to_discovery(endpoint, {pem: address_by_chain[pem] for pem in certificates})
+
+    async def _evaluate_chain(
+        self, endpoint: MonitoredEndpoint, pem: str, trust: EndpointTrust
+    ) -> tuple[ServedCertificate, Sequence[EndpointProblem]]:
+        """Return a chain's leaf and problems. Raises one of UNREADABLE_X509."""
+        now = self._deps.clock.now()
+        chain = x509.load_pem_x509_certificates(pem.encode())
+        if chain[0].serial_number.bit_length() > _MAX_SERIAL_BITS:
+            raise ValueError("the serial number is too long")
+        fields = extract_discovery_fields(chain[0])
+        names = () if endpoint.allow_untrusted else (parse_identifier(endpoint.requested_name),)
+        verdict = await compute_in_thread(trust.validate, chain, names, now)  # the peer chooses the keys and their cost
+        managed = await self._find_managed_certificate(endpoint.owner, chain[0])
+        issuers = {managed.issuer, managed.actual_issuer, managed.next_issuer} if managed else set()
+        served = ServedChain(
+            verdict=verdict,
+            managed=managed,
+            expected=self._deps.state.certificates.get(endpoint.certificate),
+            is_revoked=managed is not None and self._revoked.is_revoked(fields["serial"], issuers),
+        )
+        certificate = ServedCertificate(
+            names=sanitize_audit_text(format_truncated_name_list(fields["names"].split(","))),
+            issuer=fields["issuer"],
+            serial=fields["serial"],
+            sha256=fields["sha256"],
+            not_after=fields["ends"],
+            managed=managed.key if managed else "",
+        )
+        allow_untrusted = endpoint.allow_untrusted or not issuers.isdisjoint(trust.unreadable_issuers)
+        return certificate, find_certificate_problems(served, now, allow_untrusted=allow_untrusted)
+
+    async def _find_managed_certificate(self, owner: str, leaf: x509.Certificate) -> Certificate | None:
+        """Return the owner's record of a certificate. An endpoint never affects or reveals another owner's record."""
+        serial = f"{leaf.serial_number:x}"
+        for record in await self._deps.state.serials.get_all(serial):
+            if has_current_serial(record, serial) and record.leaf_sha256:
+                is_match = record.leaf_sha256 == leaf.fingerprint(SHA256()).hex()
+            else:
+                record_names = collect_certificate_names(record.domain, record.san)
+                is_match = not record_names.isdisjoint(extract_display_names(leaf))
+            if is_match and record.owner == owner:
+                return record
+        return None
+
+    async def _submit_to_discovery(self, endpoint: MonitoredEndpoint, address_by_chain: Mapping[str, str]) -> None:
+        items = []
+        for pem, address in address_by_chain.items():
+            place = f"{endpoint.address} at {address}" if len(address_by_chain) > 1 else endpoint.address
+            items.append(DiscoveryReportItem(certificate=pem, place=place))
+        report = DiscoveryReport(by=ENDPOINT_SOURCE_TEMPLATE.format(endpoint.id), complete=True, found=tuple(items))
+        try:
+            await self._discovery.record_submission(endpoint.owner, report, reporter=ENDPOINT_REPORTER)
+        except (InvalidRequest, RateLimited) as error:
+            _log.info("certificate of an endpoint not added to discovery", owner=endpoint.owner, error=str(error))
+
+
+def _build_address_result(probed: AddressProbeReport, certificate: ServedCertificate | None) -> AddressResult:
+    if certificate is not None:
+        return AddressResult(address=probed.address, certificate=certificate)
+    error = probed.error or "the certificate can't be parsed"
+    return AddressResult(address=probed.address, error=error, skipped=probed.skipped)

@@ -1,0 +1,173 @@
+"""Every node's view of the monitored endpoints: their statuses, their alerts, and their effect on certificates."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, contextmanager
+from datetime import datetime
+
+from acme_manager.domain.access.filter import CertificateAccessFilter
+from acme_manager.domain.alerts.alert import Alert
+from acme_manager.domain.certificates.certificate import Certificate
+from acme_manager.domain.endpoints.certificate_rules import has_current_serial
+from acme_manager.domain.endpoints.endpoint import MonitoredEndpoint
+from acme_manager.domain.endpoints.state import EndpointState
+from acme_manager.domain.endpoints.status import (
+    EndpointStatus,
+    build_endpoint_alert,
+    build_endpoint_reason,
+    evaluate_endpoint,
+)
+from acme_manager.domain.health.health import HealthProblem, HealthReason, SubjectKind
+from acme_manager.errors import NotFound
+from acme_manager.services.runtime.dependencies import NodeDeps
+from acme_manager.services.state.tables import ReplicatedTable, SharedMapRecords
+from acme_manager.util.concurrency import CooperativeIterator, temporarily_append
+
+_ENDPOINT_PREFIX = "endpoint/"
+_STATE_PREFIX = "endpoint-state/"
+
+
+class EndpointRegistry:
+    """Holds the replicated endpoints and their states, both by the key `OWNER/ID`. Enter `subscribed` before use.
+
+    States are not stored: after a restart of all nodes, every endpoint is checked again.
+    """
+
+    def __init__(self, deps: NodeDeps) -> None:
+        self._deps = deps
+        self.endpoints = ReplicatedTable(SharedMapRecords(deps.ring, _ENDPOINT_PREFIX, MonitoredEndpoint))
+        self.states = ReplicatedTable(SharedMapRecords(deps.ring, _STATE_PREFIX, EndpointState))
+        self._statuses: dict[str, EndpointStatus] = {}  # by ID
+        self._problems: dict[str, HealthProblem] = {}  # by ID
+        self._ids_by_certificate: dict[str, set[str]] = {}
+        self._certificate_listeners: list[Callable[[str], None]] = []
+        self.endpoints.add_listener(self._update_status)
+        self.states.add_listener(self._update_status)
+
+    @contextmanager
+    def subscribed(self) -> Iterator[None]:
+        """Follow the shared map while the block runs."""
+        with self.endpoints.subscribed(), self.states.subscribed():
+            yield
+
+    def watch_changes(self, listener: Callable[[str], None]) -> AbstractContextManager[None]:
+        """Call `listener` with the key of each managed certificate whose endpoints change, while the block runs."""
+        return temporarily_append(listener, self._certificate_listeners)
+
+    def get_status(self, access: CertificateAccessFilter, endpoint_id: str) -> EndpointStatus:
+        """Return an endpoint's status. Raises StillStarting, and NotFound also for a hidden endpoint."""
+        self._deps.state.require_loaded()
+        for status in self._iter_statuses([endpoint_id], self._deps.clock.now()):
+            if status.endpoint.is_covered_by(access):
+                return status
+        raise NotFound("the endpoint is not monitored, or you lack permission to view it: check the list of endpoints")
+
+    def count_of_owner(self, owner: str) -> int:
+        """Return the number of an owner's endpoints."""
+        return self.endpoints.page_of_owner(owner, slice(0))[1]
+
+    def iter_all_statuses(self) -> Iterator[EndpointStatus]:
+        """Yield the statuses of all owners, in no particular order. The caller may wait between items."""
+        return self._iter_statuses(self._statuses, self._deps.clock.now())
+
+    async def list_statuses(self, access: CertificateAccessFilter) -> list[EndpointStatus]:
+        """Return the visible statuses, in no particular order. Raises StillStarting."""
+        self._deps.state.require_loaded()
+        statuses = CooperativeIterator(self.iter_all_statuses())
+        return [status async for status in statuses if status.endpoint.is_covered_by(access)]
+
+    def list_statuses_of_certificate(self, certificate_key: str) -> list[EndpointStatus]:
+        """Return the endpoints that serve a managed certificate, or should serve it. Health results may be old."""
+        endpoint_ids = sorted(self._ids_by_certificate.get(certificate_key, ()))
+        return [self._statuses[endpoint_id] for endpoint_id in endpoint_ids]
+
+    def list_health_reasons(self, certificate: Certificate) -> list[HealthReason]:
+        """Return the problems that a managed certificate has at its endpoints."""
+        return [
+            build_endpoint_reason(status.endpoint, problem)
+            for status in self.list_statuses_of_certificate(certificate.key)
+            for problem in status.state.problems
+            if problem.certificate == certificate.key
+        ]
+
+    def is_certificate_verified(self, certificate: Certificate) -> bool:
+        """Return True if a certificate has endpoints, and all of them serve its current version without a problem."""
+        states = [status.state for status in self.list_statuses_of_certificate(certificate.key)]
+        return bool(states) and all(
+            state.is_verified and all(has_current_serial(certificate, served.serial) for served in state.certificates)
+            for state in states
+        )
+
+    async def list_health_problems(self, access: CertificateAccessFilter) -> Sequence[HealthProblem]:
+        """Return the visible endpoints that have an outage or are at risk."""
+        now = self._deps.clock.now()
+        problems = []
+        async for endpoint_id in CooperativeIterator(tuple(self._problems)):
+            status = self._get_current_status(endpoint_id, now)
+            if status is not None and status.health.reasons and status.endpoint.is_covered_by(access):
+                problems.append(self._problems[endpoint_id])
+        return problems
+
+    async def build_alerts(self, access: CertificateAccessFilter) -> Mapping[str, Sequence[Alert]]:
+        """Return the alerts of the visible endpoints by owner: one alert for each kind of problem."""
+        now = self._deps.clock.now()
+        groups = defaultdict[tuple[str, str], list[EndpointStatus]](list)
+        async for status in CooperativeIterator(self._iter_statuses(sorted(self._problems), now)):
+            if status.endpoint.is_covered_by(access):
+                for code in {reason.code for reason in status.health.reasons}:
+                    groups[status.endpoint.owner, code].append(status)
+        alerts_by_owner = defaultdict[str, list[Alert]](list)
+        async for owner, code in CooperativeIterator(sorted(groups)):
+            alerts_by_owner[owner].append(build_endpoint_alert(code, groups[owner, code], now))
+        return alerts_by_owner
+
+    def _iter_statuses(self, endpoint_ids: Iterable[str], now: datetime) -> Iterator[EndpointStatus]:
+        for endpoint_id in tuple(endpoint_ids):
+            status = self._get_current_status(endpoint_id, now)
+            if status is not None:
+                yield status
+
+    def _get_current_status(self, endpoint_id: str, now: datetime) -> EndpointStatus | None:
+        status = self._statuses.get(endpoint_id)
+        if status is not None and status.health.until is not None and status.health.until <= now:
+            self._update_status(status.endpoint.key)
+        return self._statuses.get(endpoint_id)
+
+    def _update_status(self, key: str) -> None:
+        endpoint_id = key.rpartition("/")[2]
+        certificate_keys = self._remove_status(endpoint_id)
+        endpoint = self.endpoints.get(key)
+        if endpoint is not None:
+            status = evaluate_endpoint(endpoint, self.states.get(key) or EndpointState(), self._deps.clock.now())
+            self._add_status(endpoint_id, status)
+            certificate_keys |= status.certificate_keys
+        for certificate_key in certificate_keys:
+            for listener in self._certificate_listeners:
+                listener(certificate_key)
+
+    def _remove_status(self, endpoint_id: str) -> set[str]:
+        """Remove a status from all indexes, and return the keys of its certificates."""
+        self._problems.pop(endpoint_id, None)
+        status = self._statuses.pop(endpoint_id, None)
+        certificate_keys = status.certificate_keys if status else set()
+        for certificate_key in certificate_keys:
+            self._ids_by_certificate[certificate_key].discard(endpoint_id)
+            if not self._ids_by_certificate[certificate_key]:
+                del self._ids_by_certificate[certificate_key]
+        return certificate_keys
+
+    def _add_status(self, endpoint_id: str, status: EndpointStatus) -> None:
+        self._statuses[endpoint_id] = status
+        for certificate_key in status.certificate_keys:
+            self._ids_by_certificate.setdefault(certificate_key, set()).add(endpoint_id)
+        if status.health.reasons:
+            self._problems[endpoint_id] = HealthProblem(
+                kind=SubjectKind.ENDPOINT,
+                id=endpoint_id,
+                title=status.endpoint.title,
+                owner=status.endpoint.owner,
+                page=status.endpoint.page,
+                health=status.health,
+            )

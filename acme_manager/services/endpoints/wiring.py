@@ -1,0 +1,49 @@
+"""Creates the services for monitored endpoints, and registers the background tasks."""
+
+from __future__ import annotations
+
+import attrs
+
+from acme_manager.services.discovery.inventory import DiscoveryInventory
+from acme_manager.services.endpoints.budget import CheckBudget
+from acme_manager.services.endpoints.checker import EndpointChecker
+from acme_manager.services.endpoints.metrics import EndpointMetrics
+from acme_manager.services.endpoints.recorder import EndpointCheckRecorder
+from acme_manager.services.endpoints.registry import EndpointRegistry
+from acme_manager.services.endpoints.store import EndpointStore
+from acme_manager.services.endpoints.trust import EndpointTrustLoader
+from acme_manager.services.private_ca.administration import PrivateCaService
+from acme_manager.services.runtime.dependencies import NodeDeps
+
+_SCHEDULE_INTERVAL_SECONDS = 60.0
+_SYNC_INTERVAL_SECONDS = 3600.0  # finds writes whose outcome was unknown
+
+
+@attrs.frozen(kw_only=True, eq=False, repr=False)
+class EndpointServices:
+    """The services that store, check and present monitored endpoints."""
+
+    registry: EndpointRegistry
+    store: EndpointStore
+    checker: EndpointChecker
+    recorder: EndpointCheckRecorder
+
+
+def build_endpoint_services(
+    deps: NodeDeps, registry: EndpointRegistry, discovery: DiscoveryInventory, private_cas: PrivateCaService
+) -> EndpointServices:
+    """Build the services, and register their background tasks."""
+    tasks = deps.tasks
+    budget = CheckBudget()
+    store = EndpointStore(deps, registry, discovery, budget)
+    recorder = EndpointCheckRecorder(deps, registry, EndpointTrustLoader(deps, private_cas), discovery)
+    checker = EndpointChecker(deps, registry, recorder, budget)
+    registry.endpoints.add_listener(lambda _key: checker.wakeup.notify())
+    deps.context.registry.register(EndpointMetrics(registry))
+    tasks.add_subscriptions(registry.subscribed)
+    tasks.loaders.append(store.load_if_needed)
+    tasks.on_leader.add_periodic_worker(_SYNC_INTERVAL_SECONDS, "endpoint list", store.sync_with_storage)
+    tasks.on_leader.add_periodic_worker(
+        _SCHEDULE_INTERVAL_SECONDS, "endpoint checks", checker.check_due_endpoints, checker.wakeup
+    )
+    return EndpointServices(registry=registry, store=store, checker=checker, recorder=recorder)

@@ -1,0 +1,209 @@
+"""What the checks of endpoints find, and how the results reach health, alerts, discovery and metrics."""
+
+from __future__ import annotations
+
+import errno
+from datetime import timedelta
+from types import SimpleNamespace
+
+import pytest
+import trio
+
+from acme_manager.config.model import Flags
+from acme_manager.domain.access.token import Scope
+from acme_manager.domain.certificates.client_validation import TrustStore
+from acme_manager.domain.endpoints.address_policy import LOOPBACK_ONLY
+from acme_manager.domain.endpoints.endpoint import MonitoredEndpoint
+from acme_manager.tls_probe.starttls import TlsUnavailable
+from tests.fakes.hierarchy import make_ca, to_pem
+from tests.unit.services.endpoints.monitoring import HANGS, INTERMEDIATE, SHOP, Monitor, issue_chain, open_monitor
+from tests.unit.services.world import NOW
+
+HEALTHY = ("healthy", [])
+NOT_VERIFIED = ("not_verified", [])
+REFUSED = TlsUnavailable("no answer: Connection refused")
+EXPIRED = issue_chain(end=NOW - timedelta(days=1))
+OTHER_CA = make_ca("Other root")
+
+
+async def test_a_fault_at_one_address_is_reported_everywhere_until_it_is_fixed() -> None:
+    faults = [
+        (issue_chain(end=NOW + timedelta(days=10)), "at_risk", "endpoint_expiring"),
+        (EXPIRED, "outage", "endpoint_expiring"),
+        (issue_chain("other.example.test"), "outage", "endpoint_rejected"),
+        (to_pem(INTERMEDIATE.issue(SHOP)), "outage", "endpoint_untrusted"),
+        (to_pem(OTHER_CA.issue(SHOP), OTHER_CA.certificate), "at_risk", "endpoint_untrusted"),
+    ]
+    async with open_monitor() as monitor:
+        await monitor.add()
+        for chain, level, code in faults:
+            monitor.network.servers["::1"] = chain
+            assert await monitor.run_checks(hours=1) == (level, [code])
+            (alert,) = await monitor.list_notified_alerts()
+            assert alert.runbook_key == code
+            assert "(at ::1)" in alert.detail
+            assert not await monitor.list_notified_alerts("bob")
+            assert (await monitor.send("GET", "status"))["health"][level] == 1
+            assert monitor.api.served("acme_manager_endpoints", level=level) == 1
+            assert len(await monitor.send("GET", "discovery?owner=alice")) == 2
+
+            monitor.network.servers["::1"] = monitor.network.servers["127.0.0.1"]
+            assert await monitor.run_checks(hours=1) == HEALTHY
+            assert not await monitor.list_notified_alerts()
+
+
+async def test_accepting_untrusted_certificates_still_reports_their_expiry() -> None:
+    async with open_monitor() as monitor:
+        monitor.network.servers["127.0.0.1"] = to_pem(OTHER_CA.issue("printer", end=NOW + timedelta(days=20)))
+        await monitor.add(allow_untrusted=True)
+        assert await monitor.run_checks() == HEALTHY
+        assert await monitor.run_checks(days=7) == ("at_risk", ["endpoint_expiring"])
+        monitor.api.services.clock.at += timedelta(days=13)
+        assert await monitor.send("GET", "endpoints?health=outage"), "the expiry needs no further check"
+
+
+async def test_private_ca_is_trusted_with_its_revocations(monkeypatch: pytest.MonkeyPatch) -> None:
+    leaf = OTHER_CA.issue(SHOP)
+    revoked: set[int] = set()
+
+    async def read_published() -> SimpleNamespace:
+        return SimpleNamespace(
+            trust_store=TrustStore([OTHER_CA.certificate], revoked_serials={OTHER_CA.certificate: revoked})
+        )
+
+    async with open_monitor() as monitor:
+        services = monitor.api.services
+        monkeypatch.setattr(type(services.issuers), "is_private_ca", lambda _self, name: name == "bare")
+        monkeypatch.setattr(
+            type(services.private_cas), "get", lambda *_: SimpleNamespace(read_published=read_published)
+        )
+        monitor.network.servers["127.0.0.1"] = to_pem(leaf)
+        await monitor.add()
+        assert await monitor.run_checks() == HEALTHY
+        revoked.add(leaf.serial_number)
+        assert await monitor.run_checks(hours=1) == ("outage", ["endpoint_rejected"])
+
+
+async def test_failed_connections_raise_an_alert_only_when_they_repeat() -> None:
+    async with open_monitor() as monitor:
+        await monitor.add()
+        monitor.network.servers["127.0.0.2"] = REFUSED
+        for _ in range(2):
+            assert await monitor.run_checks(minutes=2) == NOT_VERIFIED
+            assert not await monitor.list_notified_alerts()
+        assert await monitor.run_checks(minutes=2) == ("at_risk", ["endpoint_unreachable"])
+        monitor.network.connections.clear()
+        await monitor.run_checks(minutes=59)
+        assert not monitor.network.connections
+        del monitor.network.servers["127.0.0.2"]
+        assert await monitor.run_checks(minutes=1) == HEALTHY
+
+
+async def test_one_failed_connection_does_not_resolve_an_outage() -> None:
+    async with open_monitor() as monitor:
+        await monitor.add()
+        for server in (EXPIRED, REFUSED):
+            monitor.network.servers["127.0.0.1"] = server
+            assert await monitor.run_checks(hours=1) == ("outage", ["endpoint_expiring"])
+
+
+async def test_missing_ipv6_route_of_the_server_is_no_fault_of_the_endpoint() -> None:
+    no_route = TlsUnavailable("no answer")
+    no_route.__cause__ = OSError("all attempts failed")
+    no_route.__cause__.__cause__ = ExceptionGroup("", [OSError(errno.ENETUNREACH, "Network is unreachable")])
+    async with open_monitor() as monitor:
+        monitor.network.servers["::1"] = no_route
+        await monitor.add()
+        assert await monitor.run_checks() == HEALTHY
+
+
+async def test_name_that_moves_outside_the_allowed_networks_is_neither_contacted_nor_revealed() -> None:
+    async with open_monitor() as monitor:
+        await monitor.add("127.0.1.1:443", status=400)
+        endpoint = await monitor.add()
+        assert await monitor.run_checks() == HEALTHY
+        monitor.network.servers = {"127.0.1.1": issue_chain()}
+        assert await monitor.run_checks(hours=1) == NOT_VERIFIED
+        result = await monitor.send("POST", f"endpoints/{endpoint['id']}/check")
+        assert "outside the allowed networks" in result["error"]
+        assert "127.0.1.1" not in str(result)
+        assert [target.host for target in monitor.network.connections] == ["127.0.0.1"]
+
+
+async def test_development_server_allows_only_loopback() -> None:
+    async with open_monitor(flags=Flags(dev=True)) as monitor:
+        assert monitor.api.services.endpoints.checker.address_policy is LOOPBACK_ONLY
+
+
+async def get_certificate_level(monitor: Monitor) -> str:
+    return (await monitor.send("GET", "certificates"))[0]["health"]["level"]
+
+
+async def test_endpoints_verify_a_managed_certificate_and_find_an_old_version() -> None:
+    async with open_monitor() as monitor:
+        monitor.api.world.ca.now = monitor.api.services.clock.now
+        token = monitor.api.token()
+        request = {
+            "name": "shop",
+            "issuer": "test",
+            "domain": SHOP,
+            "san": f"www.{SHOP},*.{SHOP}",
+            "dns_challenge": "x",
+        }
+        first = await monitor.send("POST", "certificate", request, headers=token, status=201)
+        monitor.network.servers["127.0.0.1"] = first["cert"]
+        body = {"certificate": "alice/shop", "allow_untrusted": True}
+        added = await monitor.send("POST", "endpoints/from-certificate", body, headers=token)
+        assert [endpoint["address"] for endpoint in added["endpoints"]] == [f"{SHOP}:443", f"www.{SHOP}:443"]
+        assert added["skipped_names"] == [f"*.{SHOP}"]
+        await monitor.add("wrong.example.test", owner="bob")
+        assert await get_certificate_level(monitor) == "not_verified"
+        assert await monitor.run_checks() == HEALTHY
+        assert await get_certificate_level(monitor) == "healthy", "another owner's failing endpoint has no effect"
+
+        renewed = await monitor.send("POST", "certificate/renew", {"name": "shop"}, headers=token)
+        assert await get_certificate_level(monitor) == "not_verified"
+        assert await monitor.run_checks(hours=23) == HEALTHY
+        for chain in (first["cert"], issue_chain()):
+            monitor.network.servers["127.0.0.1"] = chain
+            assert await monitor.run_checks(hours=2) == ("at_risk", ["endpoint_outdated"])
+            assert await get_certificate_level(monitor) == "at_risk"
+        monitor.network.servers["127.0.0.1"] = renewed["cert"]
+        assert await monitor.run_checks(hours=1) == HEALTHY
+        assert await get_certificate_level(monitor) == "healthy"
+
+
+async def test_only_the_assigned_agent_reports_and_its_silence_is_noticed() -> None:
+    report = {"addresses": [{"address": "127.0.0.1", "chain": issue_chain()}]}
+    async with open_monitor() as monitor:
+        path = f"endpoint-checks/{(await monitor.add(agent='gateway'))['id']}"
+        assert await monitor.run_checks(hours=2) == NOT_VERIFIED
+        assert await monitor.run_checks(hours=1) == ("at_risk", ["endpoint_not_checked"])
+        assert not monitor.network.connections
+        other_host = monitor.api.token(Scope.READ, purpose="host web", certificates=("alice/shop",))
+        await monitor.send("POST", path, report, headers=other_host, status=404)
+        gateway = monitor.api.token(Scope.READ, purpose="host gateway", certificates=("alice/shop",))
+        await monitor.send("POST", path, {"addresses": [{"chain": "damaged"}]}, headers=gateway, status=204)
+        assert await monitor.run_checks() == NOT_VERIFIED
+        await monitor.send("POST", path, report, headers=gateway, status=204)
+        assert await monitor.run_checks() == HEALTHY
+
+        path = f"endpoint-checks/{(await monitor.add())['id']}"
+        await monitor.send("POST", path, report, headers=monitor.api.token(), status=404)
+
+
+async def test_hanging_endpoints_keep_the_hourly_pace_and_do_not_starve_another_owner(
+    autojump_clock: trio.abc.Clock,
+) -> None:
+    async with open_monitor() as monitor:
+        services = monitor.api.services.endpoints
+        monitor.network.servers["127.0.0.1"] = HANGS
+        await services.store.save(
+            "bob", [MonitoredEndpoint(owner="bob", host=SHOP, port=port) for port in range(1, 301)]
+        )
+        await monitor.add()
+        started_at = trio.current_time()
+        totals = await services.checker.check_due_endpoints()
+        assert totals["checked"] / (trio.current_time() - started_at) * 3600 > 5000
+        assert totals["waiting"]
+        assert 443 in [target.port for target in monitor.network.connections]
