@@ -17,6 +17,7 @@ _CLUSTER_TESTS = "tests/integration/cluster/"
 # These tests take minutes. They start first, so that no process works on alone after the others have finished.
 _SLOWEST_FIRST = (
     "tests/integration/agent/test_services.py",
+    "tests/integration/health/",
     "tests/integration/cluster/test_renewal.py",
     "tests/integration/cluster/test_stateful_set.py",
     _CLUSTER_TESTS,

@@ -80,13 +80,15 @@ class Agent:
                 return {step.identity: str(step.action) for step in view.steps}
 
     @contextmanager
-    def serving(self, *flags: str, command: tuple[str, ...] = ()) -> Iterator[Program]:
+    def serving(
+        self, *flags: str, command: tuple[str, ...] = (), environ: Mapping[str, str] | None = None
+    ) -> Iterator[Program]:
         """Run the agent as a service for the duration of a block. Without a `command`, the agent is forked."""
         make_program = Program if command else partial(OurProgram, kind="client")
         program = make_program(
             argv=(*(command or _ARGV), *self._flags, *flags),
             folder=new_folder(self.folder, "service"),
-            env=self._environment,
+            env={**self._environment, **(environ or {})},
         )
         program.start()
         try:

@@ -20,6 +20,7 @@ import tempfile
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
+from functools import partial
 from importlib import import_module
 from pathlib import Path
 from typing import IO, Any
@@ -35,6 +36,8 @@ from tests.parts.program import GO_VARIABLES, Process, Program, find_program
 _ROOT = Path(__file__).parents[2]
 A_DAY_LATER = "TESTS_A_DAY_LATER"
 """In the environment of a forked server: it trusts its clock as one does that has run for a day."""
+QUICK_PRESENCE = "TESTS_QUICK_PRESENCE"
+"""In the environment of a forked program: agents reconnect, and hosts become disconnected, within seconds."""
 HOSTS_FILE = "TESTS_HOSTS_FILE"
 """In the environment of a forked program: a file that replaces /etc/hosts for that program, which must run as root."""
 NO_SERVICE_CONFIGS = Path("/none")
@@ -270,6 +273,8 @@ def main(control: socket.socket, template_cache: str) -> int:
             launch = json.loads(request)
             if launch["env"].pop(A_DAY_LATER, ""):
                 SystemClock.certainly_passed_time = SystemClock.now
+            if launch["env"].pop(QUICK_PRESENCE, ""):
+                _shorten_presence_delays()
             _settle(test_run, *files, folder=launch["folder"], env=launch["env"])
             control.send(str(os.getpid()).encode())
             control.close()
@@ -299,6 +304,16 @@ def _settle(
     os.environ.clear()
     os.environ.update(env)
     tempfile.tempdir = None  # the environment says where it is
+
+
+def _shorten_presence_delays() -> None:
+    from acme_manager.agent import daemon  # noqa: PLC0415 the test run itself needs none of these modules
+    from acme_manager.services.agent_streams import disconnects, presence  # noqa: PLC0415
+
+    daemon.LongPollTimings = partial(daemon.LongPollTimings, min_wake_interval=1, max_retry_delay=2)
+    presence._PUBLISH_INTERVAL_SECONDS = 1
+    presence._GRACE_SECONDS = 5
+    disconnects._CHECK_INTERVAL_SECONDS = 0.5
 
 
 def _replace_hosts_file(path: str) -> None:

@@ -1,0 +1,300 @@
+"""Random incidents on real hosts: the server's health status has to match what an independent TLS client gets.
+
+The seed selects the order of the faults, the host and the service of each fault, and the restarts in between. The
+agent's interval and the time until a host is disconnected are shortened to seconds. Unit tests cover the real delays.
+"""
+
+from __future__ import annotations
+
+import random
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import ExitStack, asynccontextmanager
+from functools import partial
+from itertools import count
+from pathlib import Path
+from typing import Any
+
+import attrs
+import httpx
+import pytest
+import trio
+
+from acme_manager.agent.files.layout import STATE_FILE_NAME
+from acme_manager.agent.run import INCOMPLETE, OK
+from acme_manager.agent.server.report import get_reported_host_name
+from acme_manager.agent.state.model import parse_state_file
+from tests.integration.health.fleet import ISSUER, PORTS, Host
+from tests.integration.health.interfaces import PROBLEM_LEVELS, Interfaces
+from tests.integration.health.observer import Answer, observe
+from tests.integration.issuance.pki_site import OPEN_ROLE, POLICY, READ_ROLES, ROOT, create_engine
+from tests.integration.site import case
+from tests.integration.storage.roles import make_role, set_policy
+from tests.parts.agent import agent_of
+from tests.parts.hosts import why_no_hosts
+from tests.parts.node import AS_ADMINISTRATOR, Node, new_node
+from tests.parts.openbao import OpenBao, openbao
+from tests.parts.program import PATIENCE
+from tests.parts.zygote import QUICK_PRESENCE
+
+pytestmark = pytest.mark.skipif(bool(why_no_hosts()), reason="agents search for services only in an isolated network")
+
+TIMEOUT_SECONDS = 3 * PATIENCE
+
+
+async def retry(check: Callable[[], Awaitable[Any]]) -> Any:
+    """Repeat a step until its assertions hold and its requests succeed. After the timeout, raise its last error."""
+    deadline = trio.current_time() + TIMEOUT_SECONDS
+    pause = 0.3
+    while True:
+        try:
+            return await check()
+        except (AssertionError, httpx.HTTPError):
+            if trio.current_time() > deadline:
+                raise
+        await trio.sleep(pause)
+        pause = min(1.3 * pause, 3)
+
+
+@attrs.frozen(kw_only=True)
+class Site:
+    bao: OpenBao
+    node: Node
+    interfaces: Interfaces
+    hosts: list[Host]
+
+    async def post(self, path: str, **body: Any) -> None:
+        attempts = count()
+
+        async def send() -> None:
+            is_repeated = next(attempts) > 0  # an earlier attempt may have taken effect
+            response = await self.interfaces.client.post(f"/api/v1/{path}", json=body)
+            assert response.is_success or (is_repeated and response.status_code == httpx.codes.CONFLICT), response.text
+
+        await retry(send)
+
+    async def renew(self, host: Host) -> None:
+        await self.post(f"certificate/renew?owner={host.name}", name=host.name)
+
+    async def read_serial(self, host: Host) -> str:
+        (certificate,) = await retry(partial(self.interfaces.get, "certificates", owner=host.name))
+        return certificate["serial"]
+
+    async def revoke(self, host: Host) -> None:
+        await self.post(f"issuers/{ISSUER}/revocations", serial=await self.read_serial(host))
+
+    async def observe(self, host: Host) -> set[Answer]:
+        return await observe(self.bao, host, await self.read_serial(host))
+
+    async def reload_until(self, host: Host, expected: set[Answer]) -> None:
+        """Reload until clients get these answers. HAProxy ignores the signal during another reload."""
+
+        async def check() -> None:
+            answers = await self.observe(host)
+            if answers != expected:
+                host.reload_services()
+                await trio.sleep(1)
+            assert answers == expected
+
+        await retry(check)
+
+    async def assert_healthy(self) -> None:
+        for host in self.hosts:
+            assert (await self.interfaces.read_host(host))["status"] == "ok"
+        levels = await self.interfaces.read_levels()
+        assert levels == {host.name: "healthy" for host in self.hosts}
+        assert await self.interfaces.read_alerts() == []
+        await self.interfaces.assert_all_agree(levels)
+        for host in self.hosts:
+            assert await self.observe(host) == {Answer.CURRENT}
+
+    async def assert_fault_is_shown(self, host: Host, symptom: Symptom) -> None:
+        assert symptom.answer in await self.observe(host)
+        shown = await self.interfaces.read_host(host)
+        if symptom.agent_notices:
+            status = shown["deployments"][0]["status"]
+            assert status == "old_served", f"clients get {symptom.answer}, but the host is {shown['status']}: {status}"
+        if not host.agent_process.alive:
+            assert shown["disconnected_at"]
+        levels = await self.interfaces.read_levels()
+        assert levels.get(host.name) in symptom.levels
+        assert await self.interfaces.read_alerts()
+        await self.interfaces.assert_all_agree(levels)
+
+    async def fail_if_healthy(self, host: Host) -> None:
+        """Fail without a retry: once a fault has been shown, not even a moment of health is allowed."""
+        if (await retry(self.interfaces.read_levels)).get(host.name) == "healthy":
+            pytest.fail(f"{host.name} is healthy again, but clients get {await self.observe(host)}")
+
+
+@attrs.frozen
+class Symptom:
+    """What some clients get during a fault, and what the product has to show."""
+
+    answer: Answer
+    levels: set[str] = PROBLEM_LEVELS
+    agent_notices: bool = True
+
+
+async def reload_without_effect(site: Site, host: Host, service: str) -> Symptom:
+    host.write_hook(skipped_service=service)
+    await site.renew(host)
+    return Symptom(Answer.OUTDATED, {"at_risk"})
+
+
+async def switch_to_stale_copy(site: Site, host: Host, service: str) -> Symptom:
+    copy = host.copy_certificate()
+    await site.renew(host)
+    await site.reload_until(host, {Answer.CURRENT})
+    await retry(site.assert_healthy)
+    host.configure_service(service, copy)
+    await site.reload_until(host, {Answer.CURRENT, Answer.OUTDATED})
+    return Symptom(Answer.OUTDATED, {"at_risk"})
+
+
+async def leave_second_haproxy(site: Site, host: Host, _service: str) -> Symptom:
+    await host.start_leftover_haproxy()
+    await site.renew(host)
+    return Symptom(Answer.OUTDATED, {"at_risk"})
+
+
+async def revoke_served_certificate(site: Site, host: Host, service: str) -> Symptom:
+    host.write_hook(skipped_service=service)
+    await site.revoke(host)
+    return Symptom(Answer.REJECTED, {"outage"})
+
+
+async def revoke_during_ca_outage(site: Site, host: Host, _service: str) -> Symptom:
+    await site.bao.api("DELETE", "pki/roles/open")
+    await site.revoke(host)
+    return Symptom(Answer.REJECTED, {"outage"}, agent_notices=False)
+
+
+async def change_root(site: Site, host: Host, service: str) -> Symptom:
+    host.write_hook(skipped_service=service)
+    (old_root,) = await retry(partial(site.interfaces.get, f"issuers/{ISSUER}/roots"))
+    new_root = await site.bao.api("POST", "pki/root/generate/internal", {**ROOT, "common_name": "Second Root"})
+    await site.bao.api("POST", "pki/config/issuers", {"default": new_root["data"]["issuer_id"]})
+    await site.post(f"issuers/{ISSUER}/roots/retire", fingerprint=old_root["fingerprint"], force=True)
+    for renewed_host in site.hosts:
+        await site.renew(renewed_host)
+    return Symptom(Answer.REJECTED)
+
+
+async def stop_agent(site: Site, host: Host, _service: str) -> Symptom:
+    async def assert_stays_connected() -> None:  # for long enough that the leader knows the agent as a service
+        for _ in range(3):
+            (report,) = await site.interfaces.get("certificate/reports", owner=host.name, name=host.name)
+            assert report.get("connected")
+            await trio.sleep(0.5)
+
+    await retry(assert_stays_connected)
+    host.agent_process.kill()
+    await site.renew(host)
+    return Symptom(Answer.OUTDATED, {"at_risk"}, agent_notices=False)
+
+
+FAULTS = (
+    reload_without_effect,
+    switch_to_stale_copy,
+    leave_second_haproxy,
+    revoke_served_certificate,
+    revoke_during_ca_outage,
+    change_root,
+    stop_agent,
+)
+
+
+async def restart_agent(site: Site, host: Host) -> None:
+    """Restart the agent, and watch the health status until the new process has finished a run."""
+
+    def read_run_time() -> float:
+        return parse_state_file(
+            (host.agent.certificates / STATE_FILE_NAME).read_text(), get_reported_host_name()
+        ).ran_at
+
+    async def assert_second_run_has_started() -> None:
+        run_times.add(read_run_time())
+        await site.fail_if_healthy(host)
+        assert len(run_times) > 2
+
+    await host.agent_process.stop()
+    run_times = {read_run_time()}
+    host.agent_process.start()
+    await retry(assert_second_run_has_started)
+
+
+async def assert_agent_status(host: Host, exit_code: int) -> None:
+    status = await host.agent.run("status", "-client.pull-only", host.name)
+    assert status.returncode == exit_code, status
+
+
+@asynccontextmanager
+async def open_incident_site(folder: Path) -> AsyncIterator[Site]:
+    async with openbao(folder) as bao:
+        await create_engine(bao)
+        await set_policy(bao, "pki", POLICY + READ_ROLES)
+        role = await make_role(bao, token_policies=["shipped", "pki"])
+        node = new_node(
+            folder,
+            bao=bao,
+            vault={"role_id": role.role_id, "secret_id": role.secret_id},
+            issuers={ISSUER: {"type": "vault-pki", "role": "open", "restricted": True}},
+            flags=("-check-issuer-interval=10s",),
+        )
+        node.program.env = {**node.program.env, QUICK_PRESENCE: "1"}
+        with ExitStack() as stack:
+            stack.callback(node.program.kill)
+            await node.start()
+            async with node.anonymous(**AS_ADMINISTRATOR) as client:
+                site = Site(bao=bao, node=node, interfaces=Interfaces(client), hosts=[])
+                for number, name in enumerate(("shop", "blog"), 1):
+                    agent = agent_of(
+                        folder,
+                        node.url,
+                        await retry(partial(node.new_token, name, issuers=[ISSUER], domains=[f"{name}.example.test"])),
+                    )
+                    host = Host(name=name, address=f"127.0.7.{number}", agent=agent, stack=stack)
+                    await site.post(
+                        f"certificate?owner={name}",
+                        name=name,
+                        domain=host.domain,
+                        issuer=ISSUER,
+                        key_type="ec256",
+                        bundle=True,
+                    )
+                    await host.start()
+                    site.hosts.append(host)
+                yield site
+
+
+@pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(1, 4))])
+async def test_health_status_matches_what_clients_get(tmp_path: Path, seed: int) -> None:
+    rng = random.Random(seed)
+    with_server_crash = rng.sample(FAULTS, 2)
+    async with open_incident_site(tmp_path) as site:
+        await retry(site.assert_healthy)
+        for inject_fault in rng.sample(FAULTS, len(FAULTS)):
+            host = rng.choice(site.hosts)
+            service = rng.choice(list(PORTS))
+            with case(f"{inject_fault.__name__} on {host.name}, {service}"):
+                symptom = await inject_fault(site, host, service)
+                assert_fault_is_shown = partial(site.assert_fault_is_shown, host, symptom)
+                await retry(assert_fault_is_shown)
+                if symptom.agent_notices:
+                    await restart_agent(site, host)
+                    await retry(partial(assert_agent_status, host, INCOMPLETE))
+                if inject_fault in with_server_crash:
+                    site.node.program.kill()
+                    await site.node.start(ready=False)
+                    await site.fail_if_healthy(host)
+                await retry(assert_fault_is_shown)
+
+                host.remove_faults()
+                if inject_fault is revoke_during_ca_outage:
+                    await site.bao.api("POST", "pki/roles/open", OPEN_ROLE)
+                    await site.renew(host)
+                for repaired_host in site.hosts:
+                    await site.reload_until(repaired_host, {Answer.CURRENT})
+                await retry(site.assert_healthy)
+        for host in site.hosts:
+            await retry(partial(assert_agent_status, host, OK))
