@@ -17,9 +17,17 @@ from acme_manager.domain.bulk_operations.operation import (
     BulkOperationState,
     DrillResult,
 )
+from acme_manager.domain.certificates.certificate import Certificate
+from acme_manager.domain.certificates.labels import split_labels
 from acme_manager.domain.request_bodies import LabelParams, OperationParams
 from acme_manager.domain.times import from_unix_milliseconds
-from acme_manager.http_server.requests.request import build_audit_sender_fields, current_request, current_services
+from acme_manager.http_server.requests.request import (
+    build_audit_origin,
+    build_audit_sender_fields,
+    current_request,
+    current_services,
+    redact_request_credentials,
+)
 from acme_manager.http_server.responses.json import build_struct_from_attributes
 from acme_manager.services.bulk_operations.metadata_changes import BulkChangeResult
 from acme_manager.services.bulk_operations.preview import KeyReaderToken
@@ -100,15 +108,33 @@ class BulkOperationResponse(msgspec.Struct, frozen=True, kw_only=True, omit_defa
 
 
 async def change_labels_with_audit(params: LabelParams) -> BulkChangeResult:
-    """Change labels in bulk, and record the change in the audit log."""
+    """Change labels in bulk, and record an audit entry for each changed certificate, and a summary."""
     request = current_request()
+    services = current_services()
+    sender = build_audit_origin(request, services).to_entry_fields()
+
+    def audit_change(certificate: Certificate, new_labels: str) -> None:
+        detail = describe_field_changes(_build_label_field(certificate.labels), _build_label_field(new_labels))
+        services.audit.record_action(
+            action="certificate.label",
+            owner=certificate.owner,
+            object=certificate.key,
+            detail=redact_request_credentials(detail, request, services.access.tokens),
+            status=200,
+            **sender,
+        )
+
     request.audit_detail = describe_list_change(params.add, params.remove)
     if params.preview:
         request.audit_action = None
-    result = await current_services().metadata_changes.change_labels(params)
+    result = await services.metadata_changes.change_labels(params, audit_change)
     request.audit_detail += f"; changed: {result.changed} of {result.selected} selected; {_describe_filters(params)}"
     request.failure = result.error_summary
     return result
+
+
+def _build_label_field(labels: str) -> dict[str, list[str]]:
+    return {"labels": [f"{name}={value}" for name, value in split_labels(labels).items()]}
 
 
 def _describe_filters(params: OperationParams) -> str:

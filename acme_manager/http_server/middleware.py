@@ -30,6 +30,7 @@ from acme_manager.http_server.requests.request import (
 )
 from acme_manager.observability.metrics import METRIC_PREFIX
 from acme_manager.services.access.tokens import Tokens
+from acme_manager.services.audit.certificates import build_version_fields
 from acme_manager.services.audit.change import AuditedChange
 from acme_manager.services.wiring import Services
 
@@ -222,6 +223,8 @@ def _build_audit_entry(services: Services, request: ApiRequest, view: object, st
         "error": "the client disconnected before the response" if is_disconnected else request.failure,
         "detail": request.audit_detail,
     }
+    if request.audit_certificate is not None:
+        texts.update(build_version_fields(request.audit_certificate))
     if refused_token_id:
         texts["actor"] = INVALID_TOKEN_ACTOR_PREFIX + refused_token_id
         texts["owner"] = services.audit.owners.owner_of(REFUSED_TOKEN_ACTION, refused_token_id)

@@ -39,6 +39,7 @@ async def restore_deleted_certificate(
     stored = await current_services().certificates.restoration.restore(
         certificate_id, viewer.get_acting_token(certificate_id.owner), deletion_id=deletion_id, new_name=new_name
     )
+    current_request().audit_certificate = stored.certificate
     if new_name:
         current_request().set_audit_detail(TRANSFER_TARGET_PREFIX + stored.certificate.key)
     return stored

@@ -146,6 +146,7 @@ async def fetch_certificate_with_private_key(viewer: Viewer, certificate_id: Cer
     require_private_key_access(viewer, certificate_id.owner)
     stored = await fetch_certificate_for_download(viewer, certificate_id)
     await confirm_private_key_access(viewer, stored.certificate)
+    current_request().audit_certificate = stored.certificate
     return stored
 
 

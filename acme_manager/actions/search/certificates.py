@@ -48,6 +48,8 @@ class CertificateSearch:
         """Return the results by kind. Some groups may be empty."""
         groups = await self._find_managed()
         has_current_match = any(group.kind is SearchKind.CURRENT and group.total for group in groups)
+        if self.query.dns_name and not (has_current_match or self.query.identifiers):
+            groups.append(await self._find_by_removed_name())
         if self._may_read and not (has_current_match or self._is_identified(groups)):
             groups.append(await self._find_revoked())
         if not self.viewer.public:
@@ -93,6 +95,13 @@ class CertificateSearch:
         ]
         records.sort(key=lambda record: record.key)
         return SearchHitGroup(SearchKind.WILDCARD, await self._build_current_hits(records[: self.limit]), len(records))
+
+    async def _find_by_removed_name(self) -> SearchHitGroup:
+        names = {self.query.dns_name, get_covering_wildcard(self.query.dns_name)}
+        search = current_services().search.versions
+        matches = await search.find_by_removed_name(self.viewer.read_access, names, self.coverage)
+        hits = [await build_version_hit(self.viewer, match) for match in matches[: self.limit]]
+        return SearchHitGroup(SearchKind.EARLIER, hits, len(matches))
 
     async def _find_deleted(self) -> SearchHitGroup:
         if not self._may_read:

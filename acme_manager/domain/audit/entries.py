@@ -17,6 +17,7 @@ from acme_manager.domain.certificates.names import normalize_for_search
 from acme_manager.domain.limits.sizes import truncate_text
 from acme_manager.domain.text.sanitize import remove_private_keys
 from acme_manager.domain.times import format_rfc3339, from_unix_milliseconds
+from acme_manager.errors import OUTCOME_UNKNOWN_ADVICE
 
 SYSTEM_ACTOR = "system"  # the actor of actions that no user requested
 ENROLLMENT_ACTOR = "enrollment token"  # a host that has no API token yet
@@ -112,11 +113,13 @@ class AuditRecord:
     forwarded_for: str = _sanitized_text_field()  # the origin that the request claims, which can be forged
     request_id: str = _sanitized_text_field()
     node: str = _sanitized_text_field()
-    serial: str = _sanitized_text_field()  # of the certificate that was issued or revoked, or whose key was read
+    serial: str = (
+        _sanitized_text_field()
+    )  # of the certificate that was issued, revoked or restored, or whose key was read
     names: str = attrs.field(default="", converter=_sanitize_names)  # of that certificate, separated by spaces
     id: str = _sanitized_text_field()  # the same in all copies of an entry; earlier releases drop it
-    sha256: str = _sanitized_text_field()  # the fingerprints of the certificate that was issued or revoked
-    sha1: str = _sanitized_text_field()
+    sha256: str = _sanitized_text_field()  # the fingerprint of that certificate
+    sha1: str = _sanitized_text_field()  # only for an issuance or a revocation
     actor_token_name: str = _sanitized_text_field()  # `owner/name` at that time, if the actor is a named token
     object_token_name: str = _sanitized_text_field()  # the same for the object
     on_behalf_of: str = _sanitized_text_field()  # who started the bulk operation that the server carries out
@@ -126,6 +129,11 @@ class AuditRecord:
     def has_invalid_token(self) -> bool:
         """Whether the caller sent a token that is revoked or expired, or has another secret."""
         return self.actor.startswith(INVALID_TOKEN_ACTOR_PREFIX)
+
+    @property
+    def has_unknown_outcome(self) -> bool:
+        """Whether the action was interrupted, and may or may not have taken effect."""
+        return self.error.startswith("outcome unknown") or self.error.endswith(OUTCOME_UNKNOWN_ADVICE)
 
     @property
     def refused(self) -> bool:
@@ -460,7 +468,9 @@ AUDIT_ACTIONS: Mapping[str, AuditActionDescription] = {
     "certificate.revoke": AuditActionDescription("Revoked a certificate", _CERTIFICATE, _SERIAL_DETAIL),
     "certificate.delete": AuditActionDescription("Deleted a certificate", _CERTIFICATE),
     "certificate.label": AuditActionDescription(
-        "Changed labels in bulk", "", "the added and removed labels, the number of certificates and the filters"
+        "Changed labels in bulk",
+        "certificate; none in the summary",
+        "the added and removed labels; in the summary, also the number of certificates and the filters",
     ),
     "certificate.transfer": AuditActionDescription(
         "Transferred a certificate to another owner", "certificate", "the new and the previous owner and name"

@@ -11,7 +11,9 @@ from acme_manager.domain.audit.entries import (
     AUDIT_ACTIONS,
     CREATED_DETAIL_PREFIX,
     EDITED_DETAIL_PREFIX,
+    RESTORE_ACTION,
     SYSTEM_ACTOR,
+    TRANSFER_TARGET_PREFIX,
     AuditRecord,
     AuditSearchCriteria,
     format_actor_name,
@@ -19,7 +21,6 @@ from acme_manager.domain.audit.entries import (
 from acme_manager.domain.bulk_operations.operation import normalize_serial
 from acme_manager.domain.certificates.names import normalize_for_search
 from acme_manager.domain.text.search import parse_pasted_identifiers
-from acme_manager.errors import OUTCOME_UNKNOWN_ADVICE
 
 _INFINITIVES: Mapping[str, str] = {
     "Aborted": "abort",
@@ -119,7 +120,7 @@ def get_audit_result(entry: AuditRecord) -> tuple[Severity, str]:
     """Return the severity and the label of an entry's result."""
     if entry.status in {HTTPStatus.UNAUTHORIZED, HTTPStatus.FORBIDDEN}:
         return Severity.BAD, "Denied"
-    if entry.error.startswith("outcome unknown") or entry.error.endswith(OUTCOME_UNKNOWN_ADVICE):
+    if entry.has_unknown_outcome:
         return Severity.WARN, "Unknown"
     if entry.refused:
         return Severity.BAD, "Rejected" if entry.status < HTTPStatus.INTERNAL_SERVER_ERROR else "Failed"
@@ -174,7 +175,10 @@ class AuditTextFilter:
         )
 
     def _matches_object(self, entry: AuditRecord, text: str) -> bool:
-        return text in normalize_for_search(f"{entry.object}\n{format_audit_object(entry, self._token_names)}")
+        names = [entry.object, format_audit_object(entry, self._token_names)]
+        if entry.action == RESTORE_ACTION:  # a restore under a new name has no second entry for that name
+            names.append(entry.detail.removeprefix(TRANSFER_TARGET_PREFIX))
+        return text in normalize_for_search("\n".join(names))
 
     def _names_identifier(self, entry: AuditRecord) -> bool:
         """Return True if the text is a serial number or fingerprint that the entry has in any notation."""

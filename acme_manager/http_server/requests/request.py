@@ -16,7 +16,7 @@ from acme_manager.domain.access.origin import CredentialOrigin
 from acme_manager.domain.access.throttle import normalize_client_address
 from acme_manager.domain.access.token import Token, decode_bearer_token
 from acme_manager.domain.audit.entries import AuditOrigin, format_actor_name, sanitize_audit_text
-from acme_manager.domain.certificates.certificate import CertificateId
+from acme_manager.domain.certificates.certificate import Certificate, CertificateId
 from acme_manager.domain.private_ca.crl_location import CRL_PATH
 from acme_manager.errors import ApprovalPending, NotAuthenticated, Unavailable
 from acme_manager.ports.cluster import Cluster
@@ -66,6 +66,7 @@ class ApiRequest(TrioRequest):
     audit_action: str | None = ""  # overrides the route's action; None: the request is not audited
     audit_object: str = ""  # overrides `certificate_names`: the ID of a token or operation, or a node's name
     audit_detail: str = ""  # a description of the changes
+    audit_certificate: Certificate | None = None  # the version that the request has downloaded or restored
     continues_after_response: bool = False  # if True, the audit entry has status 202
     # If True, the response waits for a durable audit entry only if the request has written to storage. A request that
     # only starts an order sets this, because the order's record names the requester.

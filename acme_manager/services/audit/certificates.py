@@ -51,6 +51,12 @@ def describe_operation_origin(operation: BulkOperation) -> AuditOrigin:
     )
 
 
+def build_version_fields(certificate: Certificate) -> dict[str, str]:
+    """Return the fields with which an entry identifies a version of a certificate."""
+    names = f"{certificate.domain},{certificate.san}".replace(",", " ").split()
+    return {"serial": certificate.serial, "names": " ".join(dict.fromkeys(names)), "sha256": certificate.leaf_sha256}
+
+
 class CertificateAudit:
     """Writes the audit entries about individual certificates."""
 
@@ -168,15 +174,13 @@ class CertificateAudit:
             "issuer": certificate.actual_issuer,
             "reason": reason,
         }
-        names = f"{certificate.domain},{certificate.san}".replace(",", " ").split()
         return self.log.build_entry(
             id=derive_entry_id(action, *_identify_version(certificate)),
             action=action,
             owner=certificate.owner,
             object=certificate.key,
-            serial=certificate.serial,
-            names=" ".join(dict.fromkeys(names)),
             detail=describe_field_changes(None, detail_fields),
+            **build_version_fields(certificate),
             **origin.to_entry_fields(),
         )
 

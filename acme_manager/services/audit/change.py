@@ -144,6 +144,8 @@ class AuditedChange:
                 self._log.record_entry(entry)
         elif entry is not None and self.may_have_had_effect and not is_unauthenticated:
             self._log.record_once(self._add_decisive_write(attrs.evolve(entry, id=self._id)))
+        elif entry is not None and entry.has_unknown_outcome and not is_unauthenticated:
+            self._log.record_once(attrs.evolve(entry, id=self._id))  # a former leader drops ordinary failures
         elif entry is not None:
             self._log.record_entry(attrs.evolve(entry, id=self._id), is_unauthenticated=is_unauthenticated)
 

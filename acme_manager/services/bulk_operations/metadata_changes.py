@@ -102,8 +102,14 @@ class BulkMetadataChanges:
     certificates: CertificateService
     moves: CertificateMoves
 
-    async def change_labels(self, params: LabelParams) -> BulkChangeResult:
-        """Add and remove labels. Raises InvalidRequest, NotLeader, StorageUnavailable."""
+    async def change_labels(
+        self, params: LabelParams, on_changed: Callable[[Certificate, str], None]
+    ) -> BulkChangeResult:
+        """Add and remove labels.
+
+        `on_changed` receives each certificate as it was selected, and its new labels. Raises InvalidRequest, NotLeader,
+        StorageUnavailable.
+        """
         if not params.add and not params.remove:
             raise InvalidRequest("specify the labels to 'add' or to 'remove'", "add")
         added = ",".join(params.add)
@@ -125,6 +131,7 @@ class BulkMetadataChanges:
         async def relabel_certificate(certificate: Certificate) -> None:
             if not params.preview:
                 await self.certificates.change_labels(certificate.id, params.add, removed)
+                on_changed(certificate, apply_label_changes(certificate.labels, params.add, removed))
 
         return await apply_bulk_change(relabel_certificate, to_change, selected=selected, is_preview=params.preview)
 

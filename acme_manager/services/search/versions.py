@@ -1,4 +1,4 @@
-"""Finds any version of a certificate by its serial number or by a fingerprint."""
+"""Finds any version of a certificate by its serial number, by a fingerprint, or by a name that an edit has removed."""
 
 from __future__ import annotations
 
@@ -13,6 +13,7 @@ from msgspec.structs import replace
 from acme_manager.domain.access.filter import CertificateAccessFilter
 from acme_manager.domain.certificates.certificate import Certificate, CertificateId, stored_certificate_from_json
 from acme_manager.domain.certificates.issued import get_metadata_for_serial
+from acme_manager.domain.certificates.names import collect_certificate_names
 from acme_manager.domain.text.search import is_unique_identifier
 from acme_manager.domain.times import parse_timestamp
 from acme_manager.errors import InvalidRequest, StorageDenied
@@ -48,7 +49,9 @@ class VersionSearch:
         self._deps = deps
         self._revocations = revocations
         self._deleted = deleted
-        self._records = StorageIndex("Fingerprints", self._list_current_keys, self._summarize_newest_record)
+        self._records = StorageIndex(
+            "Fingerprints and removed names", self._list_current_keys, self._summarize_newest_record
+        )
         self._histories = StorageIndex("Earlier versions", self._list_all_keys, self._summarize_history)
         for index in (self._records, self._histories):
             deps.state.certificates.add_listener(index.invalidate_source)
@@ -71,6 +74,27 @@ class VersionSearch:
             with coverage.limit_storage_step(index.subject):
                 for key in candidate_keys:
                     matches.update(await self._read_matches(key, access, identifiers))
+        return [matches[identity] for identity in sorted(matches)]
+
+    async def find_by_removed_name(
+        self, access: CertificateAccessFilter, names: AbstractSet[str], coverage: SearchCoverage
+    ) -> Sequence[VersionMatch]:
+        """Return the earlier versions that are still valid for one of the names, which the current version lacks."""
+        digests = list(map(digest_identifier, names))
+        candidate_keys = await self._records.find_sources(
+            lambda _key, packed: contains_any_digest(packed, digests), coverage
+        )
+        matches = {}
+        with coverage.limit_storage_step(self._records.subject):
+            for key in candidate_keys:
+                current = self._deps.state.certificates.get(key)
+                if current is None or not access.covers(current):
+                    continue
+                for version in await self._read_accessible_history(key):
+                    if version.info.valid and names & _collect_removed_names(version, current):
+                        matches[key, version.info.serial] = VersionMatch(
+                            record=current, serial=version.info.serial, expires_at=version.info.not_after
+                        )
         return [matches[identity] for identity in sorted(matches)]
 
     async def _find_listed_serials(
@@ -127,7 +151,12 @@ class VersionSearch:
 
     async def _summarize_newest_record(self, key: str) -> bytes:
         with suppress(InvalidRequest):  # no storage path can have this key
-            return pack_identifier_digests(version.stored for version in await self._read_newest_record(key))
+            versions = await self._read_newest_record(key)
+            current = self._deps.state.certificates.get(key)
+            if current is not None:
+                removed_names = {name for version in versions for name in _collect_removed_names(version, current)}
+                name_digests = b"".join(map(digest_identifier, removed_names))
+                return pack_identifier_digests(version.stored for version in versions) + name_digests
         return b""
 
     async def _summarize_history(self, key: str) -> bytes:
@@ -157,3 +186,11 @@ class VersionSearch:
             return [newest, *versions.list_other_valid_certificates(newest, current.id)]
         except ValueError:  # a damaged record must not stop the indexing of the other records
             return ()
+
+
+def _collect_removed_names(version: LoadedVersion, current: Certificate) -> AbstractSet[str]:
+    if version.stored is None:
+        return frozenset()
+    earlier = version.stored.certificate
+    current_names = collect_certificate_names(current.domain, current.san)
+    return collect_certificate_names(earlier.domain, earlier.san) - current_names

@@ -11,7 +11,8 @@ import pytest
 import trio
 from trio.testing import MockClock
 
-from acme_manager.errors import StorageUnavailable
+from acme_manager.errors import OUTCOME_UNKNOWN_ADVICE, StorageUnavailable
+from acme_manager.services.audit.change import AuditedChange
 from acme_manager.services.backup.restore_record import record_restore
 from acme_manager.storage import keys
 from tests.fakes.storage import MemoryStorage
@@ -196,3 +197,15 @@ async def test_restore_is_reported_as_a_gap() -> None:
         assert "unaltered, but with gaps" in (await browser.get("audit-csv")).body
         report = await (await restored.client.get("/api/v1/reports/compliance", headers=ADMIN)).get_json()
         assert report["audit_log"]["gap_count"] == 1
+
+
+async def test_request_interrupted_before_its_first_write_keeps_its_entry(autojump_clock: MockClock) -> None:
+    async with open_api() as api:
+        log = api.world.audit
+        interrupted = log.build_entry(actor="API key", action="team.change", status=503, error=OUTCOME_UNKNOWN_ADVICE)
+        api.world.cluster.leading = False
+        AuditedChange(log, lambda _status: interrupted).finish(interrupted)
+        with trio.move_on_after(60):
+            await log.run_outbox_and_throttle()
+    async with open_api(storage=api.world.storage) as successor, audited(successor):
+        assert [entry["result"] for entry in await entries(successor)] == ["Unknown"]

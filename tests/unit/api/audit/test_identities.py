@@ -77,3 +77,12 @@ async def test_actor_filter_finds_the_revocations_of_a_bulk_operation() -> None:
             ("certificate.revoke", "this server for API key"),
             ("operation.start", "API key"),
         ]
+
+
+async def test_restore_is_found_by_the_new_name_and_names_the_version() -> None:
+    async with open_audited() as api:
+        issued = await call(api, "POST", "certificate?owner=alice", json=BODY | {"name": "web"})
+        await call(api, "DELETE", "certificate/web?owner=alice")
+        await call(api, "POST", "certificate/restore?owner=alice", json={"name": "web", "new_name": "back"})
+        (entry,) = await entries(api, "?object=alice/back")
+        assert (entry["action"], entry["serial"]) == ("certificate.restore", issued["serial"])

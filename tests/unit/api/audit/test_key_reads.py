@@ -114,3 +114,15 @@ async def test_key_read_is_not_recorded_again_after_a_restart(
         await trio.sleep(60)
         actors = sorted(entry["actor"] for entry in await entries(restarted, "?action=key"))
         assert actors == ["token t-alice-", "token t-alice-read", "token t-alice-read-create"]
+
+
+async def test_serial_number_and_fingerprint_find_every_download() -> None:
+    async with open_api() as api, audited(api):
+        await api.client.post("/api/v1/certificate", json=BODY, headers=api.token())
+        reader = api.token(Scope.READ)
+        await api.client.get(PATH, headers=reader)
+        await api.client.post("/api/v1/certificates/pkcs12", json=BODY | {"password": "long enough"}, headers=reader)
+        (issued,) = await entries(api, "?action=certificate.issue")
+        for field in ("serial", "sha256"):
+            found = await entries(api, f"?action=key&q={issued[field]}")
+            assert [entry["action"] for entry in found] == ["key.download", "key.read", "certificate.request"]

@@ -106,9 +106,11 @@ async def test_all_matches_are_selected_without_script_and_forms_lead_back_to_th
         assert not (await admin.get("certificates?q=web&limit=1")).has_form("operation-new")
 
 
-async def test_audit_entry_names_the_count_and_the_selection() -> None:
+async def test_audit_log_has_a_summary_and_each_changed_certificate() -> None:
     async with open_api() as api, audited(api):
         await create_certificates(api, a="env=test", b="env=prod")
         await api.client.post(PATH, json={"names": ["*.example.com"], "add": ["env=prod"]}, headers=ADMIN)
-        (entry,) = await entries(api, "?action=certificate.label")
-        assert entry["detail"] == "+env=prod; changed: 1 of 2 selected; names: *.example.com"
+        summary, change = await entries(api, "?action=certificate.label")
+        assert (change["object"], change["detail"]) == ("alice/test/a.example.com", "labels: +env=prod -env=test")
+        assert await entries(api, "?action=certificate.label", api.token()) == [change]
+        assert summary["detail"] == "+env=prod; changed: 1 of 2 selected; names: *.example.com"

@@ -221,3 +221,19 @@ async def test_discovery_of_an_earlier_release_is_reported_until_it_is_submitted
         body = {"by": "scan", "found": [{"certificate": pem(leaf), "place": "printer.example:443"}]}
         await call(api, "POST", "findings", api.token(), json=body)
         assert await find_kinds(api, sha256(leaf)) == ["discovered"]
+
+
+async def test_removed_name_finds_the_earlier_version_until_its_revocation() -> None:
+    async with open_api() as api:
+        body = {"issuer": "test", "domain": "a.example", "dns_challenge": "rfc2136"}
+        earlier = await call(api, "POST", "certificate?owner=alice", json=body | {"san": "old.example,*.wild.example"})
+        assert await find_kinds(api, "x.wild.example") == ["wildcard"]
+        await call(api, "PUT", "certificate?owner=alice", json=body | {"san": "new.example"})
+        for name in ("old.example", "x.wild.example"):
+            (result,) = (await search(api, name))["results"]
+            assert (result["kind"], result["serial"]) == ("earlier", earlier["serial"])
+            assert (await search(api, name, api.token(username="bob")))["results"] == []
+        await call(
+            api, "POST", "certificate/revoke-earlier?owner=alice", json={"issuer": "test", "domain": "a.example"}
+        )
+        assert "earlier" not in await find_kinds(api, "old.example")

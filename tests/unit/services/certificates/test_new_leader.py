@@ -154,7 +154,9 @@ async def test_write_that_needs_all_certificates_fails_if_the_term_ends_first(au
 
 async def test_bulk_changes_select_a_certificate_that_was_not_replicated(autojump_clock: object) -> None:
     async with fail_over_after(create) as world:
-        result = await world.services.metadata_changes.change_labels(LabelParams(all=True, add=("a=b",)))
+        result = await world.services.metadata_changes.change_labels(
+            LabelParams(all=True, add=("a=b",)), lambda *_: None
+        )
         assert result.changed == 1
     async with fail_over_after(create) as world:
         operation = await world.operations.start_operation(BulkOperationKind.REVOKE, OperationParams(all=True), "test")
