@@ -14,7 +14,7 @@ from msgspec.structs import replace
 from acme_manager.config.model import CommonConfig
 from acme_manager.domain.access.filter import ALL_CERTIFICATES, CertificateAccessFilter
 from acme_manager.domain.access.token import Token
-from acme_manager.domain.alerts.forecast import FORECAST_HORIZON_SECONDS, OutageForecast
+from acme_manager.domain.alerts.forecast import EMPTY_FORECAST, FORECAST_HORIZON_SECONDS, OutageForecast
 from acme_manager.domain.hosts.host_report import (
     AgentHostReport,
     HostDeploymentStatus,
@@ -246,7 +246,7 @@ async def test_overview_lists_ten_alerts_of_a_kind_and_counts_all_hosts() -> Non
         deleted = attrs.evolve(outdated, domain="deleted.example", served=ServedCertificateProbe(ok=True))
         for number in range(25):
             setup.report("alice", f"web-{number:02}", outdated, deleted)
-        alerts = summarize_host_alerts(await setup.hosts.get_index(ALL_CERTIFICATES), OutageForecast(at=0))
+        alerts = summarize_host_alerts(await setup.hosts.get_index(ALL_CERTIFICATES), EMPTY_FORECAST)
     assert alerts[0].title.endswith("web-08, web-09 and 15 more serve an old certificate")
     assert [bool(alert.deleted) for alert in alerts[1:-1]] == [True] * 10
     assert (alerts[-1].title, alerts[-1].page) == ("15 more alerts about hosts", "hosts?status=attention")

@@ -83,7 +83,7 @@ class OutageForecast(msgspec.Struct, frozen=True, kw_only=True):
 
     at: float
     first: PredictedOutage | None = None
-    next_start: float = NEVER  # of the first outage that has not begun
+    next_start: float  # of the first outage that has not begun, or NEVER
     obstacles: Mapping[str, float] = {}
     certificates: Mapping[str, float] = {}
     unseen: int = 0
@@ -123,7 +123,7 @@ class OutageForecast(msgspec.Struct, frozen=True, kw_only=True):
         )
 
 
-EMPTY_FORECAST = OutageForecast(at=0.0)
+EMPTY_FORECAST = OutageForecast(at=0.0, next_start=NEVER)
 """A forecast without any outage."""
 
 

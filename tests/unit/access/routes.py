@@ -555,7 +555,7 @@ CERTIFICATE_PAGES = (
     Route("POST /ui/certificate-renew", EDITORS, form=OF_SHOP),
     Route("GET /ui/certificate-revoke-earlier", EDITORS, query=OF_SHOP, given=scene.given_renewal),
     Route("POST /ui/certificate-revoke-earlier", EDITORS, form=OF_SHOP, given=scene.given_renewal),
-    Route("GET /ui/certificate-import", EDITORS, query=SHOP),
+    Route("GET /ui/certificate-import", EDITORS | Principal.RESTRICTED_TOKEN, query=SHOP),
     Route(
         "POST /ui/certificate-import",
         EDITORS,
@@ -570,7 +570,7 @@ CERTIFICATE_PAGES = (
         form=BOUGHT_OF_SHOP | {"new_issuer": "test"},
         given=scene.given_imported_certificate,
     ),
-    Route("GET /ui/csr-create", EDITORS, query=SHOP),
+    Route("GET /ui/csr-create", EDITORS | Principal.RESTRICTED_TOKEN, query=SHOP),
     Route("POST /ui/csr-create", EDITORS, form=BOUGHT_OF_SHOP | {"domain": "new.shop.example"}),
     Route("GET /ui/csrs", VIEWERS & ~Principal.HOST_TOKEN, given=scene.given_pending_csr, shows="bought"),
     Route("GET /ui/csr", VIEWERS & ~Principal.HOST_TOKEN, query=BOUGHT_OF_SHOP, given=scene.given_pending_csr),

@@ -20,6 +20,7 @@ from urllib.parse import urlencode
 import attrs
 import trio.testing
 
+from acme_manager.acme_server.clients import CA_METADATA_PREFIX
 from acme_manager.acme_server.eab_key_id import EabKeyId
 from acme_manager.config.model import ApiKey, Flags, NotificationReceiver, SecretSource
 from acme_manager.config.ui import OidcConfig, UiConfig
@@ -126,8 +127,8 @@ class Scene:
         return self.tokens[Principal.PLAIN_TOKEN]
 
     def snapshot(self) -> dict[str, object]:
-        """Return all shared and stored records, except the audit log."""
-        shared = dict(self.world.cluster.items(""))
+        """Return all shared and stored records, except the audit log and the cache of the CAs' directories."""
+        shared = {key: value for key, value in self.world.cluster.items("") if not key.startswith(CA_METADATA_PREFIX)}
         stored = {key: [*map(copy, versions)] for key, versions in self.world.storage._histories.items()}
         return {key: value for key, value in (shared | stored).items() if "audit" not in key}
 
