@@ -79,6 +79,7 @@ def test_errors_do_not_echo_invalid_values() -> None:
 
 _VALUES = {
     "str": st.text(),
+    "str | None": st.none() | st.text(),
     "bool": st.booleans(),
     "bool | None": st.none() | st.booleans(),
     "int": st.integers(-(2**31), 2**31 - 1),
