@@ -13,6 +13,7 @@ from random import Random
 
 import attrs
 import pytest
+from msgspec.structs import replace
 from prometheus_client.parser import text_string_to_metric_families
 
 from acme_manager.domain.access.token import Scope
@@ -24,6 +25,7 @@ from acme_manager.domain.times import format_go_time, format_rfc3339, to_unix_mi
 from acme_manager.errors import IssuerUnavailable
 from acme_manager.services.catalogue import catalogue, health_index
 from tests.parts.admin_cli import run_cli
+from tests.unit.api.cluster.forecasts import issued
 from tests.unit.api.served import serving
 from tests.unit.api.world import ADMIN, Api, open_api
 from tests.unit.domain.discovery.samples import make_certificate
@@ -376,6 +378,18 @@ async def test_rate_limit_puts_every_late_certificate_at_risk_and_is_notified() 
         assert outage_times.count(format_rfc3339(fleet.sites[0].expires)) == len(fleet.sites) - 1
         (notified,) = await fleet.list_notified()
         assert [alert["title"] for alert in await fleet.read("/api/v1/alerts")] == [notified.title]
+
+
+async def test_disconnected_host_and_due_manual_renewal_are_risks() -> None:
+    async with open_fleet() as fleet:
+        reports = fleet.api.services.activity.reports
+        host = reports.all_reports()["alice/host.a.example"]
+        reports.publish_report(replace(host, disconnected_at=to_unix_milliseconds(fleet.clock.at)))
+        for domain, age in (("due.example", 80), ("new.example", 1)):
+            fleet.api.world.state.publish_certificate(issued(domain, age, issuer="imported", imported=True))
+        rows = await fleet.read("/api/v1/health?level=at_risk")
+        codes = {row["title"]: [reason["code"] for reason in row["health"]["reasons"]] for row in rows}
+        assert codes == {"a.example": ["host_not_updated"], "due.example": ["manual_renewal"]}
 
 
 async def test_deleted_certificate_on_a_host_counts_as_a_problem_of_the_host() -> None:
