@@ -23,7 +23,7 @@ from tests.unit.web.browser import administrator, owner
 @contextmanager
 def as_earlier_release():
     with without_csr_checks(), pytest.MonkeyPatch.context() as patch:
-        patch.setattr("acme_manager.issuance.pki_signing.validate_issued_certificate", lambda *_, **__: ())
+        patch.setattr("acme_manager.issuance.acceptance.validate_issued_certificate", lambda *_, **__: ())
         yield
 
 
