@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 import functools
+import ssl
 import warnings
 from collections.abc import Sequence
 from contextlib import suppress
+from pathlib import Path
 
 from cryptography import x509
 
-from acme_manager.net.tls import create_client_tls_context, get_trust_store_fingerprint
+from acme_manager.net.tls import get_trust_store_fingerprint
+from acme_manager.util.pki_files import PkiFile, PkiFileError
 
 
 def read_system_roots() -> Sequence[x509.Certificate]:
@@ -19,9 +22,16 @@ def read_system_roots() -> Sequence[x509.Certificate]:
 
 @functools.lru_cache(maxsize=1)
 def _parse_system_roots(_fingerprint: object) -> Sequence[x509.Certificate]:
-    roots = []
+    """Return the roots in OpenSSL's default file, or else in its default directory."""
+    paths = ssl.get_default_verify_paths()
+    files: list[Path] = []
+    if paths.cafile:
+        files.append(Path(paths.cafile))
+    elif paths.capath:
+        files += Path(paths.capath).glob("*.[0-9]")
+    roots: list[x509.Certificate] = []
     with warnings.catch_warnings(action="ignore"):  # some public roots have the serial number 0
-        for der in create_client_tls_context().get_ca_certs(binary_form=True):
-            with suppress(ValueError, x509.InvalidVersion):
-                roots.append(x509.load_der_x509_certificate(der))
+        for file in files:
+            with suppress(OSError, PkiFileError):
+                roots += PkiFile.read(file).certificates
     return tuple(roots)

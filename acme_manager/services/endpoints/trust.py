@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import math
-import ssl
-import warnings
 from collections.abc import Collection, Sequence
 from contextlib import suppress
 from datetime import datetime
@@ -18,6 +16,7 @@ from cryptography import x509
 from acme_manager.domain.certificates.client_validation import ClientVerdict, TrustStore, validate_as_client
 from acme_manager.domain.certificates.names import Identifier
 from acme_manager.errors import AcmeManagerError
+from acme_manager.net.system_roots import read_system_roots
 from acme_manager.net.tls import get_trust_store_fingerprint
 from acme_manager.services.private_ca.administration import PrivateCaService
 from acme_manager.services.runtime.dependencies import NodeDeps
@@ -86,24 +85,8 @@ class EndpointTrustLoader:
                 self._trust_by_issuer[issuer] = published.trust_store
 
 
-def _read_system_roots() -> list[x509.Certificate]:
-    """Return the roots in OpenSSL's default file, or else in its default directory."""
-    paths = ssl.get_default_verify_paths()
-    files: list[Path] = []
-    if paths.cafile:
-        files.append(Path(paths.cafile))
-    elif paths.capath:
-        files += Path(paths.capath).glob("*.[0-9]")
-    roots: list[x509.Certificate] = []
-    with warnings.catch_warnings(action="ignore"):  # some public roots have the serial number 0
-        for file in files:
-            with suppress(OSError, PkiFileError):
-                roots += PkiFile.read(file).certificates
-    return roots
-
-
 def _read_roots(ca_bundle: Path | None) -> TrustStore:
-    roots = _read_system_roots()
+    roots = list(read_system_roots())
     if ca_bundle is not None:
         try:
             roots += PkiFile.read(ca_bundle).require_certificates()

@@ -89,6 +89,6 @@ async def open_monitor(**world: Any) -> AsyncIterator[Monitor]:
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr("acme_manager.tls_probe.endpoint.EndpointProber.resolve", network.resolve)
         patch.setattr("acme_manager.tls_probe.endpoint.fetch_served_certificate", network.fetch)
-        patch.setattr("acme_manager.services.endpoints.trust._read_system_roots", lambda: [ROOT.certificate])
+        patch.setattr("acme_manager.services.endpoints.trust.read_system_roots", lambda: [ROOT.certificate])
         async with open_api(**{"common": LOOPBACK_CONFIG, "clock": MovableClock(), **world}) as api:
             yield Monitor(api, network)
