@@ -299,6 +299,8 @@ def _describe_lock_out(plan: JsonObject) -> str:
         action = "Replace the key of" if certificate["action"] == "replace" else "Revoke and delete"
         if certificate.get("deleted"):
             action = "Revoke the deleted certificate"
+        if certificate.get("imported"):
+            action = "Not revoked: ask the CA to revoke the imported certificate"
         steps.append((f"{action} {certificate['key']}", certificate["shared_with"]))
     lines = [f"{step}, which {', '.join(hosts)} also use" if hosts else step for step, hosts in steps]
     lines += [

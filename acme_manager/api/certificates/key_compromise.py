@@ -72,12 +72,14 @@ class LockedOutCertificate(msgspec.Struct, frozen=True, kw_only=True):
 
     With the `action` `revoke`, the certificate is also deleted. With `replace`, the other hosts first get a new
     certificate with a new key. `deleted` is true for a certificate that was deleted earlier, and is still valid.
+    If `imported` is true, the server can't perform the action: revoke the certificate at its CA.
     """
 
     key: str
     serial: str
     action: Literal["revoke", "replace"]
     deleted: bool
+    imported: bool
     shared_with: list[str]
 
 
@@ -192,6 +194,7 @@ async def _build_lock_out_response(plan: LockOutPlan, operations: Sequence[BulkO
             serial=used.certificate.serial,
             action="replace" if used.needs_key_replacement else "revoke",
             deleted=used.is_deleted,
+            imported=used.certificate.imported,
             shared_with=list(used.shared_with),
         )
         for used in plan.certificates

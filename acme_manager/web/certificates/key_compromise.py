@@ -108,7 +108,8 @@ async def submit_lock_out_host(viewer: Viewer, form: Form) -> Response:
         )
     form.require_typed_confirmation(plan.report.report.host)
     await execute_host_lock_out(plan, reason)
-    return redirect_to("hosts", flash="locked-out")
+    has_imported = any(usage.certificate.imported for usage in plan.certificates)
+    return redirect_to("hosts", flash="locked-out-with-imported" if has_imported else "locked-out")
 
 
 async def _plan_host_lock_out(viewer: Viewer, form: Form) -> LockOutPlan:

@@ -59,6 +59,7 @@ FLASH_MESSAGES: Mapping[str, str] = {
     "csr-canceled": "The CSR has been canceled.",
     "replacing-key": "The key replacement has started. The old certificate is revoked once the new one is issued.",
     "locked-out": "The host is locked out: its tokens are revoked, and the revocation of its certificates has started.",
+    "locked-out-with-imported": "The host's tokens are revoked. Revoke its imported certificates at their CAs now.",
     "revoked": "The certificate has been revoked and deleted.",
     "earlier-revoked": "Earlier versions are revoked. Any that their CA has not revoked yet are listed below.",
     "restored": "The certificate has been restored.",

@@ -1,7 +1,9 @@
 """The commands for imported certificates."""
 
 from acme_manager.domain.certificates.chain import PemBundle, build_pkcs12
+from acme_manager.domain.hosts.host_report import AgentHostReport, InstalledCertificate
 from tests.fakes.offline_ca import CA_BUNDLE, sign_csr
+from tests.unit.access.principals import Principal
 from tests.unit.admin_cli.cli import open_cli, work_in_empty_folder  # noqa: F401 a fixture
 from tests.unit.services.imports.buyer import OWN_CSR, OWN_KEY
 
@@ -32,3 +34,16 @@ async def test_purchase_from_a_pkcs12_file_to_automatic_renewal(tmp_path):
         assert "does not cover www.example.com" in await cli.confirm(f"{command} new.crt")
         assert "not replaced yet" in await cli.confirm("certificate replace-key web/shop", expect=4)
         assert "renewed automatically" in await cli.confirm("certificate automate web/shop --to test")
+
+
+async def test_lock_out_does_not_promise_to_revoke_an_imported_certificate(tmp_path):
+    (tmp_path / "shop.pem").write_bytes(sign_csr(OWN_CSR) + CA_BUNDLE + OWN_KEY)
+    async with open_cli() as cli:
+        await cli.run("certificate import --owner web --name shop shop.pem")
+        installed = InstalledCertificate(name="shop", issuer="imported", domain="shop.example.com", fingerprint="f")
+        report = AgentHostReport(host="web9", certificates=(installed,))
+        cli.scene.services.activity.reports.accept_report("web", report, sender="")
+
+        assert "revoke the imported certificate web/shop" in await cli.text("host lock-out web9 --dry-run")
+        page = await cli.scene.send(Principal.ADMINISTRATOR, "GET", "/ui/host-lock-out?owner=web&host=web9", "", None)
+        assert "Revoke the certificate at its CA yourself" in page.text
