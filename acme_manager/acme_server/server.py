@@ -60,6 +60,7 @@ from acme_manager.observability.deduplication import DeduplicatingErrorLogger
 from acme_manager.ports.clock import Clock
 from acme_manager.ports.storage import Storage
 from acme_manager.services.certificate_store.versions import (
+    REVOKED_PREFIX,
     CertificateVersion,
     LoadedVersion,
     RevokedSerials,
@@ -481,6 +482,7 @@ def create_acme_server(
     # The order matters: the last kind of entries may be too many for one record.
     tasks.persisted_prefixes.append(CA_METADATA_PREFIX)
     deps.persist_decisions(PENDING_ACCOUNT_PREFIX, *RevokedSerials.PERSISTED_PREFIXES)
+    tasks.persisted_prefixes.append(REVOKED_PREFIX)
     if not acme.config.url:
         return acme, None
     tasks.on_every_node.add_loops(tasks.delay_until_state_loaded(acme.master_secret.preload_with_retries))

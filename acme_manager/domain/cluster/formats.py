@@ -63,6 +63,7 @@ written; `Cluster.get_data_format` returns it. Older versions stay readable fore
 | 22 | stored receivers can have more of the URLs that services hand out; older nodes would not notify them |
 | 22 | certificates can be `imported`, with a `renewal_note` and a pending CSR; older leaders would drop the fields |
 | 22 | discovered certificates can be assigned to an owner; older leaders would drop the owner |
+| 22 | the persisted shared map entries include all revoked serial numbers; older leaders ignore these entries |
 | 22 | endpoints can be monitored; older leaders would not check them |
 | 22 | deleted certificates are archived; older leaders would leave restored and revoked certificates in the archive |
 | 22 | leaders index the recorded key downloads; older leaders ignore the index, and record no first downloads |

@@ -41,7 +41,7 @@ from acme_manager.util.concurrency import map_concurrently
 _log = structlog.get_logger(__name__)
 
 _MAX_CONCURRENT_READS = 4
-_REVOKED_PREFIX = "revoked/"  # + serial/issuer; the value is the expiry in Unix milliseconds
+REVOKED_PREFIX = "revoked/"  # + serial/issuer; the value is the expiry in Unix milliseconds
 _REVOKED_CLIENT_PREFIX = "revoked-client/"  # the same, for certificates of ACME clients
 _AUTHORITY_PREFIX = "revoked-authority/"  # + serial/issuer: the authority key ID; not kept in storage
 LEAKED_KEY_PREFIX = "leaked/"  # + hash of a compromised key; the value is when the entry expires
@@ -53,9 +53,9 @@ _LEAKED_KEY_RETENTION = timedelta(days=1000)  # longer than hosts keep a key
 class RevokedSerials:
     """The serial numbers of revoked certificates that have not expired. Writes raise NotLeader, NoQuorum.
 
-    They are in the shared map. ACME clients may ask about their certificates until they expire, so the leader also
-    persists those entries in storage (leader/reconciler.py). Other revoked certificates are destroyed in storage; if
-    Vault denies that, they are revoked again after a restart of the whole cluster, which CAs accept.
+    They are in the shared map. Until a certificate expires, an ACME client may ask about the certificate, and a host
+    may serve it. The leader therefore also persists the entries in storage (leader/persisted_entries.py). If an entry
+    is lost and Vault has denied destroying the certificate, the certificate is revoked again, which CAs accept.
     """
 
     # If storage is short of space, the last are dropped first.
@@ -72,7 +72,7 @@ class RevokedSerials:
     def is_revoked(self, serial: str, issuers: Iterable[str]) -> bool:
         """Return whether a certificate from one of these issuers was revoked."""
         now = to_unix_milliseconds(self._clock.now())
-        locations = product((_REVOKED_PREFIX, _REVOKED_CLIENT_PREFIX), issuers)
+        locations = product((REVOKED_PREFIX, _REVOKED_CLIENT_PREFIX), issuers)
         return any(int(self._shared.get(f"{prefix}{serial}/{issuer}") or 0) > now for prefix, issuer in locations)
 
     @contextmanager
@@ -84,7 +84,7 @@ class RevokedSerials:
             listener(serial, issuer)
 
         with (
-            self._shared.watch(_REVOKED_PREFIX, on_map_change),
+            self._shared.watch(REVOKED_PREFIX, on_map_change),
             self._shared.watch(_REVOKED_CLIENT_PREFIX, on_map_change),
         ):
             yield
@@ -92,7 +92,7 @@ class RevokedSerials:
     def record_revocation(self, stored: StoredCertificate) -> None:
         """Publish to all nodes that a certificate was revoked."""
         cert_info = parse_leaf_certificate(stored.cert)
-        prefix = _REVOKED_CLIENT_PREFIX if stored.certificate.acme_account else _REVOKED_PREFIX
+        prefix = _REVOKED_CLIENT_PREFIX if stored.certificate.acme_account else REVOKED_PREFIX
         entry_key = f"{prefix}{cert_info.serial}/{stored.certificate.actual_issuer}"
         self._shared.put(entry_key, str(to_unix_milliseconds(cert_info.not_after)).encode())
         authority = compute_ari_certificate_id(stored.cert).partition(".")[0]
@@ -102,7 +102,7 @@ class RevokedSerials:
 
     def record_serial(self, serial: str, issuer: str, until: datetime) -> None:
         """Publish to all nodes that a CA's CRL lists a serial number."""
-        self._shared.put(f"{_REVOKED_PREFIX}{serial}/{issuer}", str(to_unix_milliseconds(until)).encode())
+        self._shared.put(f"{REVOKED_PREFIX}{serial}/{issuer}", str(to_unix_milliseconds(until)).encode())
 
     def may_be_signed_by(self, serial: str, issuer: str, authority: str) -> bool:
         """Return False if a revoked certificate is known to have another authority key identifier (base64url)."""
@@ -160,7 +160,7 @@ class RevokedSerials:
         """Remove the entries that have expired, and those that only earlier releases used."""
         now = to_unix_milliseconds(self._clock.certainly_passed_time())
         entries = [
-            entry for prefix in (_REVOKED_PREFIX, *self.PERSISTED_PREFIXES) for entry in self._shared.items(prefix)
+            entry for prefix in (REVOKED_PREFIX, *self.PERSISTED_PREFIXES) for entry in self._shared.items(prefix)
         ]
         for key, until in entries:
             if int(until) <= now:
@@ -168,7 +168,7 @@ class RevokedSerials:
         for key, _ in list(self._shared.items(_AUTHORITY_PREFIX)):
             serial_and_issuer = key.removeprefix(_AUTHORITY_PREFIX)
             if not any(
-                self._shared.get(prefix + serial_and_issuer) for prefix in (_REVOKED_PREFIX, _REVOKED_CLIENT_PREFIX)
+                self._shared.get(prefix + serial_and_issuer) for prefix in (REVOKED_PREFIX, _REVOKED_CLIENT_PREFIX)
             ):
                 self._shared.remove(key)
         for key, _ in list(self._shared.items("cleanup/")):

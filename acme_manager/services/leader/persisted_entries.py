@@ -84,7 +84,7 @@ class SharedMapPersister:
         size = 0
         for prefix in self.prefixes:
             for key, value in sorted(self.deps.ring.items(prefix)):
-                size += len(json.dumps([key, value.decode()])) + 2
+                size += len(json.dumps([key, value.decode()])) + 4  # the four quotes are escaped in the record
                 if size > _MAX_RECORD_BYTES:
                     _log.warning(
                         "cluster state (such as the list of revoked keys) is too large to save completely. No restart "

@@ -2,24 +2,31 @@
 
 from __future__ import annotations
 
+from datetime import timedelta
+
 import pytest
 import structlog.testing
 import trio
 import trio.testing
 from trio.testing import MockClock
 
+from acme_manager.acme_server.clients import AcmeClientRegistry
+from acme_manager.acme_server.server import create_acme_server
 from acme_manager.config.model import CommonConfig
 from acme_manager.errors import (
     StorageUnavailable,
 )
+from acme_manager.services.certificate_store.versions import RevokedSerials
 from acme_manager.services.leader import persisted_entries
 from acme_manager.services.leader.persisted_entries import SharedMapPersister
 from acme_manager.util.concurrency import run_in_background
 from tests.fakes.single_node import SingleNode
 from tests.fakes.storage import MemoryStorage
 from tests.unit.services.world import (
+    NOW,
     FixedClock,
     make_partial_deps,
+    open_world,
     settings_with,
 )
 
@@ -96,3 +103,16 @@ async def test_entries_beyond_the_record_size_limit_are_skipped(
     later = node(storage)
     await later.restore_from_storage()
     assert [key for key, _ in later.deps.ring.items("")] == ["limit/a"]
+
+
+async def test_revocations_survive_a_restart_of_all_nodes() -> None:
+    async with open_world() as world:
+        deps = world.base
+        create_acme_server(deps, world.services, AcmeClientRegistry(deps))
+        RevokedSerials(deps.ring, deps.clock).record_serial("a1", "test", NOW + timedelta(days=30))
+        await SharedMapPersister(deps=deps, prefixes=deps.tasks.persisted_prefixes).save_if_changed()
+    async with open_world(world.storage) as restarted:
+        revoked = RevokedSerials(restarted.base.ring, restarted.base.clock)
+        assert not revoked.is_revoked("a1", ["test"])
+        await SharedMapPersister(deps=restarted.base, prefixes=deps.tasks.persisted_prefixes).restore_from_storage()
+        assert revoked.is_revoked("a1", ["test"])
