@@ -75,11 +75,14 @@ def _check_expiry(served: ServedChain, now: datetime) -> Iterator[EndpointProble
 def _check_rejection(served: ServedChain) -> Iterator[EndpointProblem]:
     reason = "the certificate is revoked" if served.is_revoked else served.verdict.describe_defects(_REJECTION_DEFECTS)
     if reason:
+        # A service sends its default certificate for an unknown name. The clients of that certificate are unaffected.
+        has_wrong_name = bool(served.verdict.describe_defects({DefectKind.NAME_MISMATCH}))
+        affected = served.expected if has_wrong_name and not served.is_revoked else served.record
         yield EndpointProblem(
             code=EndpointProblemCode.REJECTED,
             reason=sanitize_audit_text(reason),
             is_outage=True,
-            certificate=_get_record_key(served),
+            certificate=affected.key if affected else "",
         )
 
 

@@ -12,7 +12,7 @@ from prometheus_client import Counter
 
 from acme_manager.domain.audit.entries import sanitize_audit_text
 from acme_manager.domain.certificates.certificate import Certificate
-from acme_manager.domain.certificates.keys import UNREADABLE_X509
+from acme_manager.domain.certificates.keys import UNREADABLE_X509, compute_ari_certificate_id
 from acme_manager.domain.certificates.names import collect_certificate_names, parse_identifier
 from acme_manager.domain.discovery.discovered import (
     ENDPOINT_REPORTER,
@@ -109,7 +109,7 @@ class EndpointCheckRecorder:
             verdict=verdict,
             managed=managed,
             expected=self._deps.state.certificates.get(endpoint.certificate),
-            is_revoked=managed is not None and self._revoked.is_revoked(fields["serial"], issuers),
+            is_revoked=self._is_revoked(pem, fields["serial"], issuers),
         )
         certificate = ServedCertificate(
             names=sanitize_audit_text(format_truncated_name_list(fields["names"].split(","))),
@@ -121,6 +121,14 @@ class EndpointCheckRecorder:
         )
         allow_untrusted = endpoint.allow_untrusted or not issuers.isdisjoint(trust.unreadable_issuers)
         return certificate, find_certificate_problems(served, now, allow_untrusted=allow_untrusted)
+
+    def _is_revoked(self, pem: str, serial: str, record_issuers: set[str]) -> bool:
+        """Return True if this server has revoked a certificate, even if the certificate's record is deleted."""
+        authority = compute_ari_certificate_id(pem).partition(".")[0]
+        signers = {
+            name for name in self._deps.issuers.names() if self._revoked.may_be_signed_by(serial, name, authority)
+        }
+        return self._revoked.is_revoked(serial, record_issuers | signers)
 
     async def _find_managed_certificate(self, owner: str, leaf: x509.Certificate) -> Certificate | None:
         """Return the owner's record of a certificate. An endpoint never affects or reveals another owner's record."""

@@ -207,3 +207,29 @@ async def test_hanging_endpoints_keep_the_hourly_pace_and_do_not_starve_another_
         assert totals["checked"] / (trio.current_time() - started_at) * 3600 > 5000
         assert totals["waiting"]
         assert 443 in [target.port for target in monitor.network.connections]
+
+
+async def serve_managed_certificate(monitor: Monitor) -> None:
+    monitor.api.world.ca.now = monitor.api.services.clock.now
+    request = {"name": "shop", "issuer": "test", "domain": SHOP, "dns_challenge": "x"}
+    issued = await monitor.send("POST", "certificate", request, headers=monitor.api.token(), status=201)
+    monitor.network.servers["127.0.0.1"] = issued["cert"]
+
+
+async def test_revoked_certificate_is_an_outage_although_its_record_is_deleted() -> None:
+    async with open_monitor() as monitor:
+        await serve_managed_certificate(monitor)
+        await monitor.add(allow_untrusted=True)
+        assert await monitor.run_checks() == HEALTHY
+        path = f"certificate/test/{SHOP}?name=shop&revoke=true"
+        await monitor.send("DELETE", path, headers=monitor.api.token(), status=204)
+        assert await monitor.run_checks(hours=1) == ("outage", ["endpoint_rejected"])
+
+
+async def test_wrong_name_does_not_count_against_the_default_certificate_of_a_service() -> None:
+    async with open_monitor() as monitor:
+        await serve_managed_certificate(monitor)
+        await monitor.add("other.example.test")
+        assert "endpoint_rejected" in (await monitor.run_checks())[1]
+        reasons = (await monitor.send("GET", "certificates"))[0]["health"]["reasons"]
+        assert "endpoint_rejected" not in [reason["code"] for reason in reasons]
