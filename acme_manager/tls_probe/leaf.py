@@ -10,6 +10,7 @@ from cryptography.x509.oid import PublicKeyAlgorithmOID as Key
 from msgspec.structs import replace
 
 from acme_manager.domain.discovery.pem_files import EXTENSION_PARSE_ERRORS
+from acme_manager.domain.hosts.host_report import MISSING_CHAIN_WARNING
 from acme_manager.domain.hosts.verification import (
     CertificateProperties,
 )
@@ -18,7 +19,7 @@ RSA = "RSA"
 ECDSA = "ECDSA"
 _KEY_TYPE_BY_OID = {Key.RSAES_PKCS1_v1_5: RSA, Key.RSASSA_PSS: RSA, Key.EC_PUBLIC_KEY: ECDSA}
 _MISSING_CHAIN_MESSAGE = (
-    "sends the certificate without its intermediate CA certificate, so many clients reject the connection. Set "
+    f"{MISSING_CHAIN_WARNING}, so many clients reject the connection. Set "
     "`bundle: true` on the certificate to get both in one file"
 )
 

@@ -190,6 +190,7 @@ class ConditionInputs(msgspec.Struct, frozen=True, kw_only=True):
     hosts: Mapping[HostDeploymentStatus, Sequence[str]] = {}  # host names by deployment status
     predecessor_end: datetime | None = None  # the earliest expiry of the predecessors that hosts serve
     hosts_with_revoked: Sequence[str] = ()  # the outdated hosts whose version is revoked
+    hosts_without_chain: Sequence[str] = ()  # the hosts that don't send the intermediate
     never_delivered: Collection[str] = ()  # destinations whose first delivery failed: they have no predecessor
     is_verified_by_endpoints: bool = False  # it has monitored endpoints, and all serve its current version
     attempt: IssuanceAttempt | None = None  # the latest attempt, unless it succeeded

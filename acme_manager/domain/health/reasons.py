@@ -16,6 +16,7 @@ from acme_manager.domain.health.condition_rules import EXPIRED_SENTENCE
 from acme_manager.domain.health.health import HealthReason
 from acme_manager.domain.health.status_labels import get_condition_label
 from acme_manager.domain.text.comma_lists import split_comma_list
+from acme_manager.domain.text.name_lists import format_truncated_name_list
 from acme_manager.domain.times import SECONDS_PER_DAY
 from acme_manager.errors import InvalidRequest
 
@@ -33,6 +34,7 @@ class ReasonCode(enum.StrEnum):
 
     RENEWAL_BLOCKED = "renewal_blocked"
     HOST_NOT_UPDATED = "host_not_updated"
+    CHAIN_NOT_SERVED = "chain_not_served"
     DANE_MISMATCH = "dane_mismatch"
     EXPIRING = "expiring"
     CRL_NOT_UPDATED = "crl_not_updated"
@@ -43,6 +45,7 @@ REASON_LABELS: Mapping[str, str] = {
     **{code.value: get_condition_label(code) for code in ConditionCode},
     ReasonCode.RENEWAL_BLOCKED.value: "Renewal blocked",
     ReasonCode.HOST_NOT_UPDATED.value: "Host not updated",
+    ReasonCode.CHAIN_NOT_SERVED.value: "Chain not served",
     ReasonCode.DANE_MISMATCH.value: "DANE mismatch",
     ReasonCode.EXPIRING.value: "Expires soon",
     ReasonCode.CRL_NOT_UPDATED.value: "CRL not updated",
@@ -102,7 +105,20 @@ def list_certificate_reasons(
             )
             host_outage = None
         reasons.append(reason)
+    if inputs.hosts_without_chain:
+        reasons.append(_build_missing_chain_reason(inputs.hosts_without_chain))
     return reasons if host_outage is None else [*reasons, host_outage]
+
+
+def _build_missing_chain_reason(hosts: Sequence[str]) -> HealthReason:
+    names = format_truncated_name_list(hosts, len(hosts))
+    return HealthReason(
+        code=ReasonCode.CHAIN_NOT_SERVED,
+        message=f"The certificate is served without its intermediate CA certificate by {names}.",
+        advice="Set `bundle: true` on the certificate, or add the chain file to the service's configuration.",
+        is_outage=True,
+        host=hosts[0],
+    )
 
 
 def _affects_clients(condition: CertificateCondition, conditions: Iterable[CertificateCondition]) -> bool:

@@ -22,6 +22,8 @@ MAX_UNMANAGED_CERTIFICATES = 100
 MAX_NAMES_CHARACTERS = 1000
 MAX_UNDONE_ITEMS = 10
 MAX_CRLS = 100
+# Part of the protocol: released agents report a missing chain only with these words.
+MISSING_CHAIN_WARNING = "sends the certificate without its intermediate CA certificate"
 _HOST_NAME = re.compile(r"[A-Za-z0-9._:-]{1,253}")
 _MAX_FIELD_CHARACTERS = 253
 _TIME_FIELDS = frozenset({"installed_at", "at", "not_after", "this_update", "next_update"})
@@ -51,6 +53,11 @@ class ServedCertificateProbe:
     def shown(self) -> bool:
         """Whether the service presented a certificate that came from this server."""
         return self.ok or bool(self.serial or self.fingerprint)
+
+    @property
+    def lacks_chain(self) -> bool:
+        """Whether the service presented the installed certificate without its intermediate."""
+        return self.ok and MISSING_CHAIN_WARNING in self.why
 
     @property
     def end(self) -> datetime | None:

@@ -358,6 +358,7 @@ class HostReportRegistry:
             is_not_served=self.is_not_served(installed, certificate),
             is_never_delivered=status is HostDeploymentStatus.REFUSED and installed.never_delivered,
             has_revoked_version=status.is_outdated and self.has_revoked_version(installed, certificate),
+            lacks_chain=installed.served is not None and installed.served.lacks_chain,
             predecessor_expiry=installed.served.end if installed.served and status.is_outdated else None,
         )
 

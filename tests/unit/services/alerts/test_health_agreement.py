@@ -444,3 +444,17 @@ async def test_scrape_and_single_pages_do_not_wait_for_a_rebuild_of_all_rows(mon
         assert "At risk" in page.root.one("h1").text
         assert fleet.api.services.catalogue.certificates.is_rebuilding()
         await check_server_interfaces(fleet, Random(1))
+
+
+async def test_certificate_served_without_its_intermediate_is_an_outage_until_the_chain_is_sent() -> None:
+    warning = "nginx sends the certificate without its intermediate CA certificate, so many clients reject it"
+    async with open_fleet() as fleet:
+        site = fleet.sites[0]
+        for message, outages in ((warning, [site.domain]), ("the delivery has failed", []), ("", [])):
+            probe = ServedCertificateProbe(ok=True, why=message, serial=site.serial)
+            installed = InstalledCertificate(
+                issuer="test", domain=site.domain, serial=site.serial, fingerprint=site.serial, served=probe
+            )
+            report = AgentHostReport(host="web", certificates=(installed,))
+            fleet.api.services.activity.reports.accept_report(site.owner, report)
+            assert [row["domain"] for row in await fleet.read("/api/v1/certificates?health=outage")] == outages
