@@ -121,6 +121,8 @@ async def test_rolling_upgrade_keeps_data_and_clients_working(tmp_path, earlier_
     async with open_embedded_cluster(tmp_path, issuers=ISSUERS, command=COMMAND) as cluster:
         for node in cluster.nodes:
             node.program.env = {"PYTHONPATH": str(earlier_release)}
+            # An earlier release's first check can fail while the cluster forms, and the default interval is 10 minutes.
+            node.program.argv = (*node.program.argv, "-check-issuer-interval=10s")
             node.program.start()
         first = cluster.nodes[0]
         await cluster.until_whole()
