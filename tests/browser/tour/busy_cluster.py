@@ -123,6 +123,7 @@ def _endpoint_scenes(admin: Person, owner: Person) -> Iterator[Scene]:
 
 
 def _host_scenes(admin: Person, data: SampleData) -> Iterator[Scene]:
+    yield Scene("health", admin, "health")
     yield Scene("hosts", admin, "hosts")
     yield Scene("hosts-no-match", admin, "hosts?q=zzzz")
     yield Scene("host", admin, f"host?{_HOST}")

@@ -20,6 +20,7 @@ _EMPTY_PAGES = (
     "certificates",
     "findings",
     "endpoints",
+    "health",
     "hosts",
     "host-add",
     "approvals",
