@@ -56,6 +56,15 @@ def find_certificate_problems(served: ServedChain, now: datetime, *, allow_untru
     return problems
 
 
+def build_missing_certificate_problem(expected_key: str) -> EndpointProblem:
+    """Return the problem of an endpoint that must serve a certificate whose ID no longer exists."""
+    return EndpointProblem(
+        code=EndpointProblemCode.OUTDATED,
+        reason=f"the expected certificate {expected_key} was deleted, renamed or transferred. Restore the "
+        "certificate, or edit or remove the endpoint",
+    )
+
+
 def _check_expiry(served: ServedChain, now: datetime) -> Iterator[EndpointProblem]:
     first = served.verdict.first_to_expire
     expiry = first.not_valid_after_utc

@@ -22,7 +22,12 @@ from acme_manager.domain.discovery.discovered import (
     extract_discovery_fields,
     extract_display_names,
 )
-from acme_manager.domain.endpoints.certificate_rules import ServedChain, find_certificate_problems, has_current_serial
+from acme_manager.domain.endpoints.certificate_rules import (
+    ServedChain,
+    build_missing_certificate_problem,
+    find_certificate_problems,
+    has_current_serial,
+)
 from acme_manager.domain.endpoints.endpoint import MonitoredEndpoint
 from acme_manager.domain.endpoints.probe_report import AddressProbeReport, EndpointProbeReport
 from acme_manager.domain.endpoints.state import (
@@ -78,6 +83,8 @@ class EndpointCheckRecorder:
                 continue
             location = f" (at {address})" if len(address_by_chain) > 1 else ""
             problems += (replace(problem, reason=problem.reason + location) for problem in chain_problems)
+        if certificates and endpoint.certificate and self._deps.state.certificates.get(endpoint.certificate) is None:
+            problems.append(build_missing_certificate_problem(endpoint.certificate))
         if self._registry.endpoints.get(endpoint.key) != endpoint:
             return
         state = record_check(

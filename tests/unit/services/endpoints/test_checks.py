@@ -173,6 +173,18 @@ async def test_endpoints_verify_a_managed_certificate_and_find_an_old_version() 
         assert await get_certificate_level(monitor) == "healthy"
 
 
+async def test_endpoint_is_at_risk_without_its_expected_certificate() -> None:
+    async with open_monitor() as monitor:
+        token = monitor.api.token()
+        request = {"name": "shop", "domain": SHOP, "issuer": "test"}
+        await monitor.send("POST", "certificate", request, status=201, headers=token)
+        await monitor.add(certificate="alice/shop")
+        await monitor.send("DELETE", "certificate/shop", status=204, headers=token)
+        assert await monitor.run_checks() == ("at_risk", ["endpoint_outdated"])
+        await monitor.add(status=200)
+        assert await monitor.run_checks(hours=2) == HEALTHY
+
+
 async def test_only_the_assigned_agent_reports_and_its_silence_is_noticed() -> None:
     report = {"addresses": [{"address": "127.0.0.1", "chain": issue_chain()}]}
     async with open_monitor() as monitor:
