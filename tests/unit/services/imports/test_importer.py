@@ -233,6 +233,17 @@ async def test_key_replacement_waits_for_an_import_with_another_key():
         assert "compromised" in (await buyer.upload(sign_csr(leaked_csr), leaked_key, status=400))["detail"]
 
 
+@pytest.mark.parametrize(("reason", "status"), [("keyCompromise", 400), ("superseded", 200)])
+async def test_leaked_key_is_refused_before_its_replacement_is_imported(reason, status):
+    files = (sign_csr(OWN_CSR), CA_BUNDLE, OWN_KEY)
+    async with open_buyer() as buyer:
+        await buyer.upload(*files)
+        await buyer.send("POST", "certificate/replace-key", 202, name="shop", reason=reason)
+        await buyer.upload(*files, name="copy", status=status)
+        await buyer.send("DELETE", "certificate/shop", 204)
+        await buyer.upload(*files, status=status)
+
+
 async def test_nothing_is_stored_while_older_nodes_run(monkeypatch):
     async with open_buyer() as buyer:
         monkeypatch.setattr(buyer.api.world.cluster, "get_data_format", lambda: formats.IMPORTED_CERTIFICATES - 1)
