@@ -193,7 +193,7 @@ def revoke_certificate(
         if response.headers.get("still-valid"):
             raise CliError(
                 f"not all earlier versions of {reference.id} were revoked: {response.headers['still-valid']}",
-                f"To see the CA's reason, run: {format_command('certificate', 'show', reference.id)}",
+                f"To see the versions and any errors, run: {format_command('certificate', 'show', reference.id)}",
                 exit_code=ExitCode.NEEDS_ATTENTION,
             )
         session.print_result({"id": reference.id}, f"Revoked the earlier versions of {reference.id}.")

@@ -117,7 +117,7 @@ def export(session: Session, output: str | None, owners: Sequence[str]) -> None:
     if existing[CERTIFICATE.section].others:
         print_note(
             f"Not exported: {format_count(len(existing[CERTIFICATE.section].others), 'certificate')} of agents, ACME "
-            "clients, other key holders or the server itself."
+            "clients, other key holders or the server itself, or from imports."
         )
 
 

@@ -240,7 +240,7 @@ async def revoke_earlier_versions() -> Response:
     remaining_versions = await _list_valid_earlier_versions(
         current_services().certificates.actions.get_metadata(certificate_id)
     )
-    failed_versions = [version for version in remaining_versions if version.unrevoked]
+    failed_versions = [version for version in remaining_versions if version.unrevoked or _is_imported(version)]
     if failed_versions:
         notice = _format_still_valid_notice(failed_versions, "earlier version", "")
         response.headers["Still-Valid"] = notice
@@ -450,15 +450,24 @@ async def _list_valid_earlier_versions(certificate: Certificate) -> list[Certifi
     return [version for version in valid_versions if version.fingerprint != certificate.fingerprint]
 
 
+def _is_imported(version: CertificateVersion) -> bool:
+    return current_services().issuers.is_manual(version.issuer)
+
+
 def _format_still_valid_notice(versions: Sequence[CertificateVersion], noun: str, revoke_option: str) -> str:
     """Return a sentence about versions that are still valid, and how to revoke them; empty if there are none."""
     if not versions:
         return ""
     subject = f"1 {noun} is" if len(versions) == 1 else f"{len(versions)} {noun}s are"
-    advice = f"the same request with {revoke_option} revokes them"
-    if all(version.unrevoked for version in versions):
-        advice = "the server keeps retrying the revocation"
-    return f"{subject} still valid at the CA; {advice}"
+    clauses = [f"{subject} still valid at the CA"]
+    revocable = [version for version in versions if not _is_imported(version)]
+    if not all(version.unrevoked for version in revocable):
+        clauses.append(f"the same request with {revoke_option} revokes them")
+    elif revocable:
+        clauses.append("the server keeps retrying the revocation")
+    if len(revocable) < len(versions):
+        clauses.append("this server can't revoke imported versions, so revoke those versions at their CA")
+    return "; ".join(clauses)
 
 
 async def _authorize_and_read_params(params_class: type[P], scope: Scope) -> tuple[Viewer, Token, P]:

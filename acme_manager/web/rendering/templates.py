@@ -61,7 +61,9 @@ FLASH_MESSAGES: Mapping[str, str] = {
     "locked-out": "The host is locked out: its tokens are revoked, and the revocation of its certificates has started.",
     "locked-out-with-imported": "The host's tokens are revoked. Revoke its imported certificates at their CAs now.",
     "revoked": "The certificate has been revoked and deleted.",
-    "earlier-revoked": "Earlier versions are revoked. Any that their CA has not revoked yet are listed below.",
+    "earlier-revoked": (
+        "Earlier versions are revoked, except those listed below as valid. Revoke imported versions at their CA."
+    ),
     "restored": "The certificate has been restored.",
     "deleted": "The certificate has been deleted. It was not revoked, and stays valid until it expires.",
     "deleting": "The revocation has started. The certificate is deleted as soon as the CA confirms.",

@@ -34,6 +34,9 @@ async def test_purchase_from_a_pkcs12_file_to_automatic_renewal(tmp_path):
         assert "does not cover www.example.com" in await cli.confirm(f"{command} new.crt")
         assert "not replaced yet" in await cli.confirm("certificate replace-key web/shop", expect=4)
         assert "renewed automatically" in await cli.confirm("certificate automate web/shop --to test")
+        advice = "can't revoke imported versions"
+        assert advice in await cli.text("certificate revoke web/shop --earlier-versions --yes", expect=4)
+        assert advice in await cli.text("certificate revoke web/shop --yes")
 
 
 async def test_lock_out_does_not_promise_to_revoke_an_imported_certificate(tmp_path):
