@@ -22,7 +22,7 @@ from acme_manager.observability import logs
 from acme_manager.setup.files import InstallationFlags
 from acme_manager.setup.secret_files import list_referenced_secret_files
 from acme_manager.util.concurrency import flatten_exception_group
-from acme_manager.util.files import open_for_atomic_replace
+from acme_manager.util.files import describe_error_without_errno, describe_read_error, open_for_atomic_replace
 
 T = TypeVar("T")
 _SECRET_NAME_PATTERN = re.compile(r"TOKEN|SECRET|PASS|KEY|HMAC|CREDENTIAL|OTP")
@@ -79,8 +79,8 @@ def prompt_until_valid(name: str, question: str, parse: Callable[[str], T], defa
             if not text and default is None:
                 raise ValueError("an answer is required")
             return parse(text or default or "")
-        except (AcmeManagerError, ValueError) as error:
-            print(error)
+        except (AcmeManagerError, ValueError, OSError) as error:
+            print(describe_error_without_errno(error))
 
 
 def parse_yes_or_no(text: str) -> bool:
@@ -95,7 +95,7 @@ def parse_flag_value(name: str, parse: Callable[[str], T], value: str) -> T:
     try:
         return parse(value)
     except (ValueError, OSError, InputRejected) as error:
-        raise make_flag_error(name, str(error)) from None
+        raise make_flag_error(name, describe_error_without_errno(error)) from None
 
 
 def run_and_print_errors(command: Callable[[], int]) -> int:
@@ -114,8 +114,8 @@ def run_and_print_errors(command: Callable[[], int]) -> int:
             messages: Sequence[object] = leaf.validation_errors if isinstance(leaf, InvalidRequest) else [leaf]
             if isinstance(leaf, ConfigInvalid):
                 messages = [leaf.error_lines]
-            if isinstance(leaf, OSError) and leaf.filename:
-                messages = [f"{leaf.filename}: {leaf.strerror}"]
+            if isinstance(leaf, OSError):
+                messages = [describe_error_without_errno(leaf)]
             print(*map(str, messages), sep="\n", file=sys.stderr)
         return 1
 
@@ -130,7 +130,9 @@ def load_environment_with_file(file: str) -> dict[str, str]:
     try:
         file_variables = dotenv.parse_dotenv(sys.stdin.read()) if file == "-" else dotenv.read_dotenv(Path(file))
         return {**os.environ, **file_variables}
-    except (OSError, ValueError) as error:
+    except OSError as error:
+        raise make_flag_error("-variables", f"{file} {describe_read_error(error)}") from None
+    except ValueError as error:
         raise make_flag_error("-variables", f"{file}: {error}") from None
 
 

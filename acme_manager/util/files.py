@@ -195,6 +195,13 @@ def read_single_value_file(path: str | Path) -> str:
     raise ValueError(f"it is larger than {_MAX_VALUE_FILE_BYTES >> 10} KiB")
 
 
+def describe_error_without_errno(error: BaseException) -> str:
+    """Return an error's message. An OS error becomes `FILE: reason`, without Python's `[Errno 2]` prefix."""
+    if not isinstance(error, OSError) or not error.strerror:
+        return str(error)
+    return f"{error.filename}: {error.strerror}" if error.filename else error.strerror
+
+
 def describe_read_error(error: OSError) -> str:
     """Describe why a file can't be read.
 

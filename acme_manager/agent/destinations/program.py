@@ -41,7 +41,7 @@ from acme_manager.plugin_runner import (
 from acme_manager.sandbox.program import ProgramRefused
 from acme_manager.util.clock import SystemClock
 from acme_manager.util.concurrency import map_concurrently
-from acme_manager.util.files import read_single_value_file
+from acme_manager.util.files import describe_error_without_errno, read_single_value_file
 
 _PROTOCOL_VERSION = 1
 MAX_CONCURRENT_PROGRAMS = 4
@@ -86,7 +86,7 @@ class DestinationProgram:
                 await self._load_plugin_settings(), self._interpreter
             ) or describe_missing_variables(self.destination)
         except (OSError, ValueError) as error:
-            return str(error)
+            return _describe_start_error(error)
 
     async def deliver_certificate(self, payload: Mapping[str, object]) -> None:
         """Run the program's `deploy` action. Raises DestinationProgramFailed."""
@@ -145,12 +145,21 @@ def file_changed_at(path: Path) -> float:
     return 0.0
 
 
+def _describe_start_error(error: OSError | ValueError) -> str:
+    if not isinstance(error, OSError):
+        return str(error)
+    message = f"the destination's program can't be started: {describe_error_without_errno(error)}"
+    if error.filename:
+        return f"{message}; check that the file exists and that the agent's user can read it"
+    return message
+
+
 @contextmanager
 def _translating_plugin_errors() -> Iterator[None]:
     try:
         yield
     except (OSError, ValueError) as error:
-        raise DestinationProgramFailed(str(error), DeliveryFailureCause.CREDENTIALS) from None
+        raise DestinationProgramFailed(_describe_start_error(error), DeliveryFailureCause.CREDENTIALS) from None
     except PluginFailed as error:
         refused_to_start = isinstance(error.__cause__, ProgramRefused)
         raise DestinationProgramFailed(
