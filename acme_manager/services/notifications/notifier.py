@@ -240,7 +240,9 @@ class Notifier:
         with suppress(NotificationFailed):  # `send` reports the error
             await self._resolve_url_and_signing_secret(receiver)
         if self.is_incident_receiver(receiver):  # open an incident, then close it immediately
-            await self.send(receiver, replace(message, severity=Severity.WARN))
+            opening = await self.send(receiver, replace(message, severity=Severity.WARN))
+            if not opening.reached and not opening.uncertain:
+                return self.last[receiver_name]  # services also accept the resolution of an unknown incident
             message = replace(message, id=message.id + RESOLVED_ID_SUFFIX)
         if (await self.send(receiver, message)).reached:
             self.tested.add(receiver_name)

@@ -17,9 +17,9 @@ from acme_manager.domain.access.token import Token
 from acme_manager.domain.alerts.runbook_alerts import build_runbook_alert
 from acme_manager.domain.cluster import formats
 from acme_manager.domain.hosts.host_report import AgentHostReport, InstalledCertificate
-from acme_manager.domain.notifications.schedule import Notification
+from acme_manager.domain.notifications.schedule import RESOLVED_ID_SUFFIX, Notification
 from acme_manager.errors import NoQuorum
-from acme_manager.notifiers.send import NotificationDeliveryReport, RecipientDeliveryFailure
+from acme_manager.notifiers.send import NotificationDeliveryReport, NotificationFailed, RecipientDeliveryFailure
 from acme_manager.services.notifications import notifier
 from acme_manager.services.notifications.dispatcher import format_monthly_digest_lines
 from acme_manager.services.runtime.readiness import HealthResults
@@ -361,3 +361,15 @@ async def test_dates_use_the_receivers_time_zone() -> None:
 
 def day(at: datetime) -> str:
     return f"{at:%-d %b}"
+
+
+async def test_test_notification_fails_if_no_incident_is_opened(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def accept_only_resolutions(_url, message, *_arguments, **_options) -> NotificationDeliveryReport:
+        if not message.id.endswith(RESOLVED_ID_SUFFIX):
+            raise NotificationFailed("error=400", refused=True)
+        return NotificationDeliveryReport()
+
+    monkeypatch.setattr("acme_manager.services.notifications.notifier.send_via_apprise", accept_only_resolutions)
+    async with scene(to="pagerduty://key@token", signing_secret="") as now:
+        attempt = await now.world.services.notifier.send_test_message("hook", "Somebody")
+    assert attempt.error == "error=400"
