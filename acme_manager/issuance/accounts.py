@@ -50,6 +50,7 @@ _POSSIBLE_ACCOUNT_ERROR_CODES = frozenset({_ACCOUNT_DOES_NOT_EXIST, "unauthorize
 _ACCOUNT_REJECTED_CODES = frozenset({_ACCOUNT_DOES_NOT_EXIST, "unauthorized"})
 # These codes mean that the CA requires a full registration.
 _INCOMPLETE_LOOKUP_CODES = frozenset({_EAB_REQUIRED, "malformed", "userActionRequired"})
+_KEY_USED_IN_OTHER_VAULT_DIRECTORY = "account part of different ACME directory path"
 _HTTP_CREATED = 201
 _NEW_ACCOUNT_ADVICE = (
     f"to register a new account, set 'unregister: true' for the issuer {IN_CONFIG_FILE_HINT}, wait for 'account "
@@ -260,7 +261,7 @@ class CaAccountManager:
             record = await self._promote_next_key(record.next_key)
         account = _account_from_record(record)
         if account is None:
-            return await self._find_or_register_account(AccountKey.from_pem(record.key))
+            return await self._register_with_usable_key(AccountKey.from_pem(record.key))
         if record.registration is not None and record.registration.email != self._config.contact:
             return await self._update_contact(account) or account
         return account
@@ -316,6 +317,26 @@ class CaAccountManager:
         if retry_with_binding:
             binding = await self._build_external_account_binding(key)
         return await self._look_up_account_by_key(key, binding, omit_contact=omit_contact)
+
+    async def _register_with_usable_key(self, key: AccountKey) -> CaAccount:
+        """Find or register the account of a key, or of a new key if this key belongs to another directory of the CA.
+
+        A PKI engine of Vault or OpenBao has a directory for each role and issuer, and accepts a key at only one.
+        """
+        try:
+            return await self._find_or_register_account(key)
+        except IssuanceFailed as error:
+            if _KEY_USED_IN_OTHER_VAULT_DIRECTORY not in str(error):
+                raise
+
+        def with_new_key(record: CaAccountRecord | None) -> CaAccountRecord:
+            current = _require_record(record)
+            if not current.has_key(key):
+                return current  # another node has already replaced the key
+            return CaAccountRecord(key=generate_account_key())
+
+        record = await self.store.update_account(with_new_key)
+        return _account_from_record(record) or await self._find_or_register_account(AccountKey.from_pem(record.key))
 
     async def _find_or_register_account(self, key: AccountKey) -> CaAccount:
         response = None

@@ -24,6 +24,7 @@ from acme_manager.domain.limits.sizes import truncate_keeping_final_link
 from acme_manager.domain.orders.order import AcmeStatus, CaOrder
 from acme_manager.domain.text.encoding import parse_json_or_none
 from acme_manager.errors import (
+    AcmeDirectoryUnavailable,
     AcmeManagerError,
     AcmeProblemDocument,
     IssuanceFailed,
@@ -40,6 +41,13 @@ _LIFETIME_ADVICE = (
     "the order requests a lifetime, which this CA may not allow: remove 'days' from the request ('cert_days' in the "
     "agent's configuration)"
 )
+# Vault and OpenBao report these configuration errors as internal errors. The keys are parts of their messages.
+_VAULT_CONFIGURATION_ADVICE = {
+    "role not allowed by ACME policy": "add the role to 'allowed_roles' in the PKI engine's config/acme",
+    "issuer not allowed by ACME policy": "add the PKI issuer to 'allowed_issuers' in the PKI engine's config/acme",
+    "directory not allowed by ACME policy": "change 'default_directory_policy' in the PKI engine's config/acme",
+    "NoStore is set to true": "set 'no_store=false' on the PKI engine's role",
+}
 _FAILED_STATUSES = frozenset({AcmeStatus.INVALID, AcmeStatus.DEACTIVATED, AcmeStatus.EXPIRED, AcmeStatus.REVOKED})
 _WRONG_RESPONSE_CODES = frozenset({"unauthorized", "rejectedIdentifier"})  # in a challenge; step-ca uses the second
 # step-ca sends only the generic text of the code, which suggests that its policy forbids the name.
@@ -83,6 +91,12 @@ class CaInternalError(IssuerUnavailable):
     """The CA answered with HTTP 500. Some CAs also use this status to reject a request."""
 
     runbook_key = "CA error"
+
+
+class CaDirectoryForbidden(AcmeDirectoryUnavailable):
+    """The CA's configuration does not allow the directory in the issuer's `ca_dir_url`."""
+
+    runbook_key = "CA directory"
 
 
 def parse_problem(document: Any, status: int | None = None, depth: int = 0) -> AcmeProblemDocument | None:
@@ -181,6 +195,9 @@ def build_ca_error(
     if status != 503 and (problem.code == "rateLimited" or status == 429):
         return IssuerRateLimited(message, problem, retry_after)
     if status >= 500 and problem.code in {"serverInternal", "about:blank", "rateLimited"}:
+        for detail, advice in _VAULT_CONFIGURATION_ADVICE.items():
+            if detail in problem.detail:
+                return CaDirectoryForbidden(f"{message}; {advice}", retry_after or 5.0)
         return _build_unavailable_error(message, status, retry_after)
     return IssuanceFailed(message, problem)
 

@@ -22,7 +22,7 @@ from acme_manager.domain.alerts.runbook import build_runbook_link, get_runbook_e
 from acme_manager.domain.certificates.disclosure import KeyDisclosure, derive_key_identifier
 from acme_manager.domain.hosts.host_report import AgentHostReport, InstalledCertificate, ServedCertificateProbe
 from acme_manager.errors import AcmeProblemDocument
-from acme_manager.issuance.documents import CaInternalError
+from acme_manager.issuance.documents import CaDirectoryForbidden, CaInternalError
 from acme_manager.services.alerts.system import compute_system_alerts
 from acme_manager.services.backup.backup import LastBackupRecord
 from acme_manager.services.health.monitors import check_foreign_cluster_nodes, check_gossip_encryption
@@ -92,6 +92,7 @@ async def test_every_request_failure_shows_remedy_until_request_succeeds() -> No
 
 SPECIFIC_CAUSES = {
     "CA stalled": ("ca_unavailable", errors.OrderStalled("the CA is still validating the names")),
+    "CA directory": ("ca_unavailable", CaDirectoryForbidden("specified role not allowed by ACME policy")),
     "CA error": ("ca_unavailable", CaInternalError("the CA answered 500")),
     "order failed": ("rejected", errors.OrderLost("the order is gone")),
     "private CA refused": ("rejected", errors.PrivateCaRefused("common name not allowed by this role")),
