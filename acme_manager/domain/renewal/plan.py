@@ -465,7 +465,9 @@ def _apply_ari_window(
         reason = f"the CA revoked the certificate at {format_utc_time(ari.start)}"
     latest = max(planned.due, validity.ari_deadline)
     if suggested <= latest:
-        return RenewalPlan(due=suggested, code="ari", reason=reason, start=ari.start, end=ari.end)
+        # A renewal is overdue only after its window, and acme2certifier's windows last until the certificate expires.
+        end = min(ari.end, max(latest, validity.calendar_deadline))
+        return RenewalPlan(due=suggested, code="ari", reason=reason, start=ari.start, end=end)
     return replace(
         planned,
         due=latest,

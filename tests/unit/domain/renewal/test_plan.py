@@ -384,3 +384,9 @@ def test_order_timeout_is_half_of_remaining_time_with_a_minimum() -> None:
 def test_ari_window_includes_start_and_excludes_end() -> None:
     window = AriRenewalWindow(start=START, end=START + timedelta(days=2))
     assert [window.contains(START + timedelta(days=days)) for days in (-1, 0, 1, 2)] == [False, True, True, False]
+
+
+def test_ari_window_that_lasts_until_expiry_leaves_time_for_an_overdue_alert() -> None:
+    plans = [make_plan(make_certificate(90), window_of(first_day, 90)) for first_day in range(0, 90, 5)]
+    assert {plan.code for plan in plans} == {"ari", "ari_late"}
+    assert max(plan.end for plan in plans) == START + timedelta(days=83)
