@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import difflib
 import enum
 from collections.abc import AsyncIterator, Mapping, Sequence
 from contextlib import suppress
@@ -16,7 +17,10 @@ from quart import Response
 from acme_manager.actions.access.permissions import Viewer
 from acme_manager.actions.access.tokens import can_open_token_page
 from acme_manager.domain.access.filter import CertificateAccessFilter
+from acme_manager.domain.audit.certificates import parse_recorded_certificate
 from acme_manager.domain.audit.entries import (
+    AUDIT_ACTIONS,
+    MAX_AUDIT_TEXT_CHARACTERS,
     AuditRecord,
     AuditSearchCriteria,
     audit_entry_to_json,
@@ -24,7 +28,7 @@ from acme_manager.domain.audit.entries import (
 )
 from acme_manager.domain.audit.text import AuditTextFilter, format_audit_actor, format_audit_title, get_audit_result
 from acme_manager.domain.bulk_operations.operation import parse_rfc3339_to_milliseconds
-from acme_manager.domain.certificates.certificate import Certificate
+from acme_manager.domain.certificates.certificate import SERVER_OWNER, Certificate
 from acme_manager.domain.text.csv_text import encode_csv_rows, escape_csv_cell
 from acme_manager.domain.text.go_json import encode_go_json
 from acme_manager.domain.times import from_unix_milliseconds
@@ -76,9 +80,9 @@ class AuditEntry(msgspec.Struct, frozen=True, kw_only=True):
     - `count`: the number of similar requests that were refused or failed within one minute.
     - `source`: the IP address that the request came from.
     - `forwarded_for`: the `X-Forwarded-For` header, which any client can forge.
-    - `serial`, `names`: of the certificate that was issued or revoked, or whose private key was read.
+    - `serial`, `names`, `issuer`: of the certificate that the entry is about.
     - `id`: identifies the entry, also in the logs of the nodes.
-    - `sha256`, `sha1`: the fingerprints of the certificate that was issued or revoked.
+    - `sha256`, `sha1`: the fingerprints of that certificate.
     - `actor_token_name`, `object_token_name`: `OWNER/NAME` at that time, if the actor or the object is a named token.
     - `on_behalf_of`: who started the bulk operation that caused the entry.
     """
@@ -109,6 +113,7 @@ class AuditEntry(msgspec.Struct, frozen=True, kw_only=True):
     actor_token_name: str = ""
     object_token_name: str = ""
     on_behalf_of: str = ""
+    issuer: str = ""
 
 
 class AuditPageResponse(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -116,7 +121,8 @@ class AuditPageResponse(msgspec.Struct, frozen=True, kw_only=True, omit_defaults
 
     Unless `complete` is true, send `cursor` to get the next page. A page can be short or empty without being the last
     page, because each request searches only a part of the log: `back_to` is the oldest time that was searched. If the
-    older entries could not be read from storage, `trouble` contains the error.
+    older entries could not be read from storage, `trouble` contains the error. `notice` says why the caller may
+    miss entries, for example because `action` is unknown.
     """
 
     entries: list[AuditEntry]
@@ -124,6 +130,7 @@ class AuditPageResponse(msgspec.Struct, frozen=True, kw_only=True, omit_defaults
     cursor: str = ""
     back_to: str = ""
     trouble: str = ""
+    notice: str = ""
 
 
 class AuditExportFormat(enum.StrEnum):
@@ -152,19 +159,27 @@ def build_audit_search(
     `token_names` has the names that the caller is shown instead of token IDs.
 
     A limited token sees its own actions, the actions on certificates that are visible to the token, and the decisions
-    on its owner's approval requests for the token's names and issuers.
+    on its owner's approval requests for the token's names and issuers. For a certificate that no longer exists, the
+    names and the issuer in the entry decide.
     """
     request = current_request()
     is_visible = current_services().certificates.actions.is_visible
     text_filter = AuditTextFilter(text=query.q, actor=query.actor, object=query.object, token_names=token_names or {})
     actor = request.actor
+    exists = current_services().certificates.actions.exists
+
+    def is_removed_certificate_visible(entry: AuditRecord) -> bool:
+        if entry.owner == SERVER_OWNER or exists(entry.object):
+            return False
+        certificate = parse_recorded_certificate(entry)
+        return certificate is not None and access.covers(certificate)
 
     def is_entry_visible(entry: AuditRecord) -> bool:
         if not access.is_restricted or entry.actor == actor:
             return True
         decision = parse_approval_decision(entry, entry.owner)
         if decision is None:
-            return is_visible(access, entry.object)
+            return is_visible(access, entry.object) or is_removed_certificate_visible(entry)
         name, issuer = decision
         return access.covers(Certificate(owner=entry.owner, issuer=issuer, domain=name))
 
@@ -177,7 +192,24 @@ def build_audit_search(
     )
 
 
-def build_audit_page_response(page: AuditPage) -> AuditPageResponse:
+def explain_missing_entries(access: CertificateAccessFilter, action: str) -> str:
+    """Return why a search may miss entries; empty if there is no reason.
+
+    An unknown action is no error, because another release may have recorded the action.
+    """
+    sentences = []
+    known_actions = {*AUDIT_ACTIONS, *(name.partition(".")[0] for name in AUDIT_ACTIONS)}
+    if action and action not in known_actions:
+        sentences.append('The action is unknown: "Audit events" in the manual lists all actions.')
+        similar = difflib.get_close_matches(action[:MAX_AUDIT_TEXT_CHARACTERS].lower(), known_actions, n=1)
+        if similar:
+            sentences.append(f"Did you mean '{similar[0]}'?")
+    if access.is_restricted:
+        sentences.append("This token is restricted. To see all entries of its owner, use an unrestricted token.")
+    return " ".join(sentences)
+
+
+def build_audit_page_response(page: AuditPage, notice: str) -> AuditPageResponse:
     """Convert a page of audit entries to its API response."""
     back_to = format_rfc3339_milliseconds(page.back_to) if page.back_to else ""
     return build_struct_from_attributes(
@@ -186,6 +218,7 @@ def build_audit_page_response(page: AuditPage) -> AuditPageResponse:
         entries=[format_audit_entry(entry) for entry in page.entries],
         back_to=back_to,
         trouble=page.storage_error,
+        notice=notice,
     )
 
 

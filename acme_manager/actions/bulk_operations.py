@@ -10,7 +10,13 @@ import msgspec
 
 from acme_manager.actions.access.tokens import revoke_tokens_with_audit
 from acme_manager.domain.access.token import Token
-from acme_manager.domain.audit.entries import TRANSFER_TARGET_PREFIX, describe_field_changes, describe_list_change
+from acme_manager.domain.audit.entries import (
+    TRANSFER_ACTION,
+    TRANSFER_SOURCE_PREFIX,
+    TRANSFER_TARGET_PREFIX,
+    describe_field_changes,
+    describe_list_change,
+)
 from acme_manager.domain.bulk_operations.operation import (
     BulkOperation,
     BulkOperationKind,
@@ -26,6 +32,7 @@ from acme_manager.http_server.requests.request import (
     build_audit_sender_fields,
     current_request,
     current_services,
+    describe_operation_creator,
     redact_request_credentials,
 )
 from acme_manager.http_server.responses.json import build_struct_from_attributes
@@ -163,9 +170,9 @@ async def transfer_certificates_with_audit(params: OperationParams) -> BulkChang
     sender = build_audit_sender_fields(request, current_services().cluster)
 
     def audit_transfer(old_key: str, new_key: str) -> None:
-        for key, detail in ((old_key, TRANSFER_TARGET_PREFIX + new_key), (new_key, f"before {old_key}")):
+        for key, detail in ((old_key, TRANSFER_TARGET_PREFIX + new_key), (new_key, TRANSFER_SOURCE_PREFIX + old_key)):
             current_services().audit.record_action(
-                action="certificate.transfer", object=key, detail=detail, status=200, **sender
+                action=TRANSFER_ACTION, object=key, detail=detail, status=200, **sender
             )
 
     if params.preview:
@@ -189,7 +196,7 @@ async def start_bulk_operation_with_audit(
     operations = current_services().operations
     readers = await operations.list_tokens_reading_new_keys(kind, params)
     tokens_to_revoke = [token for token in readers if token.id in params.end_tokens]
-    created_by = f"{request.actor_display_name}, request {request.request_id}"
+    created_by = f"{describe_operation_creator()}, request {request.request_id}"
     operation = await operations.start_operation(
         kind, params, created_by, before_start=partial(revoke_tokens_with_audit, tokens_to_revoke)
     )

@@ -17,6 +17,7 @@ from acme_manager.actions.audit import (
     build_audit_page_response,
     build_audit_search,
     collect_token_names,
+    explain_missing_entries,
 )
 from acme_manager.domain.access.token import Scope
 from acme_manager.domain.audit.chain import AuditChainBreak
@@ -31,18 +32,27 @@ from acme_manager.http_server.requests.auth import (
 from acme_manager.http_server.requests.query import parse_query
 from acme_manager.http_server.requests.request import current_services
 from acme_manager.http_server.responses.json import build_struct_from_attributes, json_response
+from acme_manager.services.audit.history import restrict_to_history
 
 routes = Blueprint("audit", __name__, url_prefix="/api/v1/audit")
 
 
-class AuditQuery(AuditFilterQuery, frozen=True, kw_only=True):
+class AuditHistoryQuery(AuditFilterQuery, frozen=True, kw_only=True):
+    """The filters of the API."""
+
+    history: Annotated[
+        str, Meta(description="Only entries of the certificate with this full ID, also under its earlier IDs")
+    ] = ""
+
+
+class AuditQuery(AuditHistoryQuery, frozen=True, kw_only=True):
     """The query string of GET `/api/v1/audit`: filters and paging."""
 
     limit: Annotated[int, Meta(ge=1, le=1000, description="Maximum number of entries per page")] = 100
     cursor: Annotated[str, Meta(description="The `cursor` of the previous response, to get the next page")] = ""
 
 
-class AuditExportQuery(AuditFilterQuery, frozen=True, kw_only=True):
+class AuditExportQuery(AuditHistoryQuery, frozen=True, kw_only=True):
     """The query string of GET `/api/v1/audit/export`: filters and the file format."""
 
     format: Annotated[Literal["jsonl", "csv"], Meta(description="File format: JSON Lines or CSV")] = "jsonl"
@@ -97,10 +107,11 @@ async def search_audit() -> Response:
     Returns the newest entries first: the admin API key sees all entries, and a token sees only its owner's entries. Any
     node can answer. While storage is unavailable, only the newest 1,000 entries are searched.
     """
-    criteria = await _build_authorized_search()
+    viewer = _require_audit_reader()
+    criteria = await _build_search(viewer)
     query = parse_query(AuditQuery)
     page = await current_services().audit.search(criteria, limit=query.limit, before=query.cursor)
-    return json_response(build_audit_page_response(page))
+    return json_response(build_audit_page_response(page, explain_missing_entries(viewer.read_access, query.action)))
 
 
 @routes.get("/export")
@@ -113,7 +124,8 @@ async def export_audit() -> Response:
     Returns all matching entries, newest first, as JSON Lines or CSV. If storage fails during the export, the server
     aborts the connection, so that a partial file is not mistaken for a complete export.
     """
-    criteria = await _build_authorized_search()
+    viewer = _require_audit_reader()
+    criteria = await _build_search(viewer)
     return await build_audit_export_response(criteria, AuditExportFormat(parse_query(AuditExportQuery).format))
 
 
@@ -129,9 +141,16 @@ async def verify_audit() -> Response:
     return json_response(build_struct_from_attributes(AuditVerificationResponse, result, ok=not result.breaks))
 
 
-async def _build_authorized_search() -> AuditSearchCriteria:
+def _require_audit_reader() -> Viewer:
     if has_bearer_authorization():
-        viewer = Viewer.from_token(require_token(Scope.READ))
-    else:
-        viewer = Viewer.from_api_key(require_api_key())
-    return build_audit_search(viewer.read_access, parse_query(AuditFilterQuery), await collect_token_names(viewer))
+        return Viewer.from_token(require_token(Scope.READ))
+    return Viewer.from_api_key(require_api_key())
+
+
+async def _build_search(viewer: Viewer) -> AuditSearchCriteria:
+    query = parse_query(AuditHistoryQuery)
+    criteria = build_audit_search(viewer.read_access, query, await collect_token_names(viewer))
+    if not query.history:
+        return criteria
+    visible = build_audit_search(viewer.read_access, AuditFilterQuery())
+    return await restrict_to_history(current_services().audit, criteria, visible, query.history)

@@ -14,6 +14,7 @@ from prometheus_client import CollectorRegistry, Counter, Gauge, Histogram
 from quart import Response
 
 from acme_manager.domain.access.token import decode_bearer_token
+from acme_manager.domain.audit.certificates import build_version_fields
 from acme_manager.domain.audit.entries import INVALID_TOKEN_ACTOR_PREFIX, REFUSED_TOKEN_ACTION, AuditRecord
 from acme_manager.domain.certificates.certificate import CertificateId
 from acme_manager.domain.text.sanitize import remove_private_keys
@@ -30,7 +31,6 @@ from acme_manager.http_server.requests.request import (
 )
 from acme_manager.observability.metrics import METRIC_PREFIX
 from acme_manager.services.access.tokens import Tokens
-from acme_manager.services.audit.certificates import build_version_fields
 from acme_manager.services.audit.change import AuditedChange
 from acme_manager.services.wiring import Services
 

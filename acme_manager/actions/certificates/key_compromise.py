@@ -13,7 +13,7 @@ from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.request_bodies import RevocationReason, parse_revocation_reason
 from acme_manager.domain.text.name_lists import format_truncated_name_list
 from acme_manager.errors import CertificateNotFound, Conflict, InvalidRequest
-from acme_manager.http_server.requests.request import current_request, current_services
+from acme_manager.http_server.requests.request import current_request, current_services, describe_operation_creator
 from acme_manager.services.access.host_access import LockOutPlan
 from acme_manager.services.bulk_operations.preview import check_tokens_to_revoke
 
@@ -53,7 +53,7 @@ async def start_key_replacement(
     selected_ids = set(end_tokens)
     revoke_tokens = partial(revoke_tokens_with_audit, [token for token in readers if token.id in selected_ids])
     operation = await key_compromise.replace_keys(
-        [certificate], reason, request.actor_display_name, enforce_limits=is_rate_limited, before_start=revoke_tokens
+        [certificate], reason, describe_operation_creator(), enforce_limits=is_rate_limited, before_start=revoke_tokens
     )
     request.owner = certificate.owner
     request.audit_detail = f"reason: {reason.name}; bulk operation {operation.id}"
@@ -85,9 +85,9 @@ async def execute_host_lock_out(plan: LockOutPlan, reason: RevocationReason) -> 
     replaced = [used.certificate for used in plan.certificates if used.needs_key_replacement]
     operations = []
     if revoked:
-        operations.append(await key_compromise.revoke_certificates(revoked, reason, request.actor_display_name))
+        operations.append(await key_compromise.revoke_certificates(revoked, reason, describe_operation_creator()))
     if replaced:
-        operations.append(await key_compromise.replace_keys(replaced, reason, request.actor_display_name))
+        operations.append(await key_compromise.replace_keys(replaced, reason, describe_operation_creator()))
     for used in plan.certificates:
         if used.is_deleted:  # bulk operations select only existing certificates
             with suppress(CertificateNotFound):  # revoked by another request

@@ -30,6 +30,7 @@ from acme_manager.domain.text.search import GlobalQuery, is_unique_identifier
 from acme_manager.errors import CertificateNotFound
 from acme_manager.http_server.requests.request import current_services
 from acme_manager.services.search.storage_index import SearchCoverage
+from acme_manager.services.search.versions import VersionMatch
 from acme_manager.util.concurrency import CooperativeIterator
 
 _AUDIT_SUBJECT = "Audit log entries"
@@ -48,8 +49,6 @@ class CertificateSearch:
         """Return the results by kind. Some groups may be empty."""
         groups = await self._find_managed()
         has_current_match = any(group.kind is SearchKind.CURRENT and group.total for group in groups)
-        if self.query.dns_name and not (has_current_match or self.query.identifiers):
-            groups.append(await self._find_by_removed_name())
         if self._may_read and not (has_current_match or self._is_identified(groups)):
             groups.append(await self._find_revoked())
         if not self.viewer.public:
@@ -72,6 +71,8 @@ class CertificateSearch:
         if self._is_identified([current]):
             return [current]
         deleted = await self._find_deleted()
+        if self.query.dns_name and not self.query.identifiers:
+            return [current, await self._find_wildcards(), *await self._add_removed_names(deleted)]
         if not self.query.identifiers or self._is_identified([deleted]):
             return [current, await self._find_wildcards(), deleted]
         return await self._add_versions(current, deleted)
@@ -96,12 +97,24 @@ class CertificateSearch:
         records.sort(key=lambda record: record.key)
         return SearchHitGroup(SearchKind.WILDCARD, await self._build_current_hits(records[: self.limit]), len(records))
 
-    async def _find_by_removed_name(self) -> SearchHitGroup:
+    async def _add_removed_names(self, deleted: SearchHitGroup) -> list[SearchHitGroup]:
+        """Return the earlier and deleted certificates, with the valid versions for a name that an edit has removed."""
         names = {self.query.dns_name, get_covering_wildcard(self.query.dns_name)}
         search = current_services().search.versions
         matches = await search.find_by_removed_name(self.viewer.read_access, names, self.coverage)
-        hits = [await build_version_hit(self.viewer, match) for match in matches[: self.limit]]
-        return SearchHitGroup(SearchKind.EARLIER, hits, len(matches))
+        listed = {(hit.id, hit.serial) for hit in deleted.first}
+        of_current = [match for match in matches if not match.is_deleted]
+        of_deleted = [
+            match
+            for match in matches
+            if match.is_deleted and self._may_read and (match.record.key, match.serial) not in listed
+        ]
+        earlier = SearchHitGroup(SearchKind.EARLIER, (), 0)
+        return [await self._append_versions(earlier, of_current), await self._append_versions(deleted, of_deleted)]
+
+    async def _append_versions(self, group: SearchHitGroup, matches: Sequence[VersionMatch]) -> SearchHitGroup:
+        hits = [await build_version_hit(self.viewer, match) for match in matches[: self.limit - len(group.first)]]
+        return SearchHitGroup(group.kind, [*group.first, *hits], group.total + len(matches))
 
     async def _find_deleted(self) -> SearchHitGroup:
         if not self._may_read:

@@ -39,6 +39,7 @@ _filter_options = combine_options(
     click.option("--action", metavar="ACTION", help="Only an action such as certificate.delete, or a group: token."),
     click.option("--actor", metavar="TEXT", help="Only entries of a user, token or API key with this name or ID."),
     click.option("--object", metavar="TEXT", help="Only entries whose certificate or other object contains this text."),
+    click.option("--history", metavar="ID", help="Only the certificate with this full ID, also under earlier IDs."),
     click.option(
         "--since", metavar="TIME", callback=parse_time_option, help="From this date, time or age, such as 7d."
     ),
@@ -102,6 +103,8 @@ def list_entries(session: Session, /, words: tuple[str, ...], limit: int, detail
             _print_entry_details(entry)
     else:
         session.print_list(entries, _COLUMNS, empty="No entries.")
+    if page.get("notice"):
+        print_note(page["notice"], "yellow")
     if page.get("trouble"):
         print_note(f"Warning: older entries could not be read: {page['trouble']}", "yellow")
         return ExitCode.NEEDS_ATTENTION

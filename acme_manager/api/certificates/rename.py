@@ -6,7 +6,7 @@ import attrs
 import msgspec
 from quart import Blueprint, Response
 
-from acme_manager.domain.audit.entries import RENAME_ACTION, TRANSFER_TARGET_PREFIX
+from acme_manager.domain.audit.entries import RENAME_ACTION, TRANSFER_SOURCE_PREFIX, TRANSFER_TARGET_PREFIX
 from acme_manager.domain.certificates.certificate import CertificateId
 from acme_manager.errors import InvalidRequest
 from acme_manager.http_server.forwarding.forward import runs_on_leader
@@ -65,7 +65,10 @@ async def rename_certificate() -> Response:
     if not params.preview:
         old_key = services.certificates.actions.resolve_id(old_id).key
         sender = build_audit_sender_fields(request, services.cluster)
-        for key, detail in ((old_key, TRANSFER_TARGET_PREFIX + moved.key), (moved.key, f"before {old_key}")):
+        for key, detail in (
+            (old_key, TRANSFER_TARGET_PREFIX + moved.key),
+            (moved.key, TRANSFER_SOURCE_PREFIX + old_key),
+        ):
             services.audit.record_action(action=RENAME_ACTION, object=key, detail=detail, status=200, **sender)
         request.audit_action = None
     return json_response(RenameResponse(id=moved.key, version=moved.version))

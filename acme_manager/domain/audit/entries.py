@@ -24,7 +24,7 @@ ENROLLMENT_ACTOR = "enrollment token"  # a host that has no API token yet
 INVITATION_ACTOR = "invitation code"  # a node that joins the cluster
 INVALID_TOKEN_ACTOR_PREFIX = "invalid token "  # noqa: S105 followed by the ID that the caller claims
 MAX_AUDIT_TEXT_CHARACTERS = 256
-_MAX_NAMES_CHARACTERS = 2048
+MAX_NAMES_CHARACTERS = 2048
 
 _PEM_TO_END = re.compile(r"-----BEGIN .*", re.DOTALL)
 _REDACTED = "[cut out]"
@@ -38,7 +38,7 @@ def sanitize_audit_text(text: object) -> str:
 
 
 def _sanitize_names(names: str) -> str:
-    return _sanitize_text(names, _MAX_NAMES_CHARACTERS)
+    return _sanitize_text(names, MAX_NAMES_CHARACTERS)
 
 
 def _sanitize_text(text: str, max_characters: int) -> str:
@@ -113,9 +113,7 @@ class AuditRecord:
     forwarded_for: str = _sanitized_text_field()  # the origin that the request claims, which can be forged
     request_id: str = _sanitized_text_field()
     node: str = _sanitized_text_field()
-    serial: str = (
-        _sanitized_text_field()
-    )  # of the certificate that was issued, revoked or restored, or whose key was read
+    serial: str = _sanitized_text_field()  # of the certificate; see domain/audit/certificates.py
     names: str = attrs.field(default="", converter=_sanitize_names)  # of that certificate, separated by spaces
     id: str = _sanitized_text_field()  # the same in all copies of an entry; earlier releases drop it
     sha256: str = _sanitized_text_field()  # the fingerprint of that certificate
@@ -123,6 +121,7 @@ class AuditRecord:
     actor_token_name: str = _sanitized_text_field()  # `owner/name` at that time, if the actor is a named token
     object_token_name: str = _sanitized_text_field()  # the same for the object
     on_behalf_of: str = _sanitized_text_field()  # who started the bulk operation that the server carries out
+    issuer: str = _sanitized_text_field()  # the configured issuer of the certificate
     decisive_write: str = ""  # only until the entry is logged; see services/audit/outcomes.py
 
     @property
@@ -328,6 +327,8 @@ class AuditSearchCriteria(msgspec.Struct, frozen=True, kw_only=True):
 
 
 RENAME_ACTION = "certificate.rename"
+TRANSFER_ACTION = "certificate.transfer"
+TRANSFER_SOURCE_PREFIX = "before "  # in the entry for the new ID; the previous ID follows
 TRANSFER_TARGET_PREFIX = "now "
 """The start of the detail of a transfer's entry for the previous owner. The certificate's new ID follows."""
 GAP_ACTION = "audit.gap"
@@ -472,7 +473,7 @@ AUDIT_ACTIONS: Mapping[str, AuditActionDescription] = {
         "certificate; none in the summary",
         "the added and removed labels; in the summary, also the number of certificates and the filters",
     ),
-    "certificate.transfer": AuditActionDescription(
+    TRANSFER_ACTION: AuditActionDescription(
         "Transferred a certificate to another owner", "certificate", "the new and the previous owner and name"
     ),
     RENAME_ACTION: AuditActionDescription(

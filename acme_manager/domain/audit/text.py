@@ -213,6 +213,9 @@ def _matches_actor(entry: AuditRecord, text: str) -> bool:
         labels.append("API token")
     if entry.actor == SYSTEM_ACTOR:
         labels.append("this server")
+    creator, is_token, _ = entry.on_behalf_of.rpartition(" (token ")
+    if is_token:
+        labels.append(format_actor_name("API token", creator.partition(", ")[0]))
     return text in map(str.casefold, labels)
 
 

@@ -227,6 +227,17 @@ def build_audit_origin(request: ApiRequest, services: Services) -> AuditOrigin:
     return AuditOrigin(**fields)
 
 
+def describe_operation_creator() -> str:
+    """Return the sender's name for a bulk operation. It includes a token's name, as the token may be revoked first."""
+    request = current_request()
+    token_name = current_services().audit.owners.get_token_name(request.actor.removeprefix("token "))
+    if not token_name:
+        return request.actor_display_name
+    if token_name.endswith(f"/{request.purpose}"):  # the token has no description
+        return format_actor_name(request.actor, token_name)
+    return f"{token_name}, {request.actor_display_name}"
+
+
 def get_source_addresses(request: ApiRequest, cluster: Cluster) -> tuple[str, str]:
     """Return a request's source address, and the addresses in its forwarding headers, which anyone can forge.
 

@@ -14,6 +14,7 @@ import attrs
 from cryptography import x509
 from msgspec.structs import replace
 
+from acme_manager.domain.audit.certificates import build_version_fields
 from acme_manager.domain.audit.entries import (
     ISSUE_ACTION,
     KEY_READ_ACTION,
@@ -49,12 +50,6 @@ def describe_operation_origin(operation: BulkOperation) -> AuditOrigin:
         cause=f"bulk operation {operation.id} started by {operation.created_by}",
         on_behalf_of=operation.created_by.partition(", request ")[0],
     )
-
-
-def build_version_fields(certificate: Certificate) -> dict[str, str]:
-    """Return the fields with which an entry identifies a version of a certificate."""
-    names = f"{certificate.domain},{certificate.san}".replace(",", " ").split()
-    return {"serial": certificate.serial, "names": " ".join(dict.fromkeys(names)), "sha256": certificate.leaf_sha256}
 
 
 class CertificateAudit:

@@ -167,6 +167,7 @@ def _merge_entries(request: AuditRecord, certificate: AuditRecord) -> AuditRecor
         object=request.object or certificate.object,
         serial=certificate.serial,
         names=certificate.names,
+        issuer=certificate.issuer,
         sha256=certificate.sha256,
         sha1=certificate.sha1,
         detail="; ".join(filter(None, (request.detail, certificate.detail))),

@@ -23,6 +23,7 @@ import structlog
 import trio
 from prometheus_client import CollectorRegistry, Counter, Gauge
 
+from acme_manager.domain.audit.certificates import build_default_certificate_fields
 from acme_manager.domain.audit.chain import AuditChainHead, take_entries_fitting_segment
 from acme_manager.domain.audit.entries import (
     GAP_ACTION,
@@ -167,7 +168,16 @@ class AuditLog:
         if fields["action"].startswith("token.") and fields["owner"] == object_owner:
             fields["object_token_name"] = self.owners.get_token_name(fields.get("object", ""))
         fields.setdefault("id", generate_entry_id())
-        return AuditRecord(at=to_unix_milliseconds(self._clock.now()), node=self._ring.name, **fields)
+        entry = AuditRecord(at=to_unix_milliseconds(self._clock.now()), node=self._ring.name, **fields)
+        return self._add_certificate_fields(entry)
+
+    def _add_certificate_fields(self, entry: AuditRecord) -> AuditRecord:
+        """Identify an entry's certificate, except in a refusal, whose caller may read the entry."""
+        certificate = self.owners.find_certificate(entry.action, entry.object)
+        if certificate is None or certificate.owner != entry.owner or entry.names or entry.refused:
+            return entry
+        fields: dict[str, Any] = build_default_certificate_fields(entry.action, certificate)
+        return attrs.evolve(entry, **fields)
 
     def record_action(self, **fields: Any) -> None:
         """Record an action that has just happened. `fields` are those of an AuditRecord. Never raises."""

@@ -1,4 +1,4 @@
-"""Finds the owner who may see an audit entry, and the names of the tokens in the entry."""
+"""Finds the owner who may see an audit entry, and the certificate and the tokens in the entry."""
 
 from __future__ import annotations
 
@@ -6,6 +6,8 @@ import math
 from collections.abc import Callable
 
 from acme_manager.domain.access.token import Token
+from acme_manager.domain.audit.certificates import REMOVAL_ACTIONS
+from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.services.state.state import ClusterState
 from acme_manager.util.cache import ExpiringCache
 
@@ -22,7 +24,8 @@ class AuditObjectOwnerResolver:
         self._state = state
         self._tokens: dict[str, Token] = {}  # by ID
         self._removed_tokens = ExpiringCache[Token](math.inf, _MAX_REMOVED_OBJECTS)
-        self._removed = ExpiringCache[str](math.inf, _MAX_REMOVED_OBJECTS)  # the owners of certificates
+        self._certificates: dict[str, Certificate] = {}  # by key
+        self._removed_certificates = ExpiringCache[Certificate](math.inf, _MAX_REMOVED_OBJECTS)
         self._resolvers: dict[str, Callable[[str], str]] = {
             "certificate": self._owner_of_certificate,
             "key": self._owner_of_certificate,
@@ -35,13 +38,22 @@ class AuditObjectOwnerResolver:
             "problem": _owner_prefix_of_key,
             "team": lambda key: key.partition("/")[0],
         }
-        state.certificates.add_listener(self._remember_removed_certificate)
+        state.certificates.add_listener(self._track_certificate)
         state.tokens.add_listener(self._track_token)
 
     def owner_of(self, action: str, object: str) -> str:
         """Return the owner of an entry's object; empty if it has none."""
         resolver = self._resolvers.get(action.partition(".")[0])
         return resolver(object) if resolver else ""
+
+    def find_certificate(self, action: str, object: str) -> Certificate | None:
+        """Return the latest version of the certificate that a successful action is about, if there is one."""
+        if not action.startswith(("certificate.", "key.")):
+            return None
+        certificate = self._state.certificates.get(object)
+        if certificate is None and action in REMOVAL_ACTIONS:
+            return self._removed_certificates.get(object)
+        return certificate
 
     def get_token_name(self, id: str) -> str:
         """Return `owner/name` for a current or recently removed token; empty if the token has no name."""
@@ -54,8 +66,8 @@ class AuditObjectOwnerResolver:
     # An object name may come from an unauthenticated URL, so only existing objects have an owner.
 
     def _owner_of_certificate(self, key: str) -> str:
-        if self._state.certificates.get(key) is None:
-            return self._removed.get(key) or ""
+        if self._state.certificates.get(key) is None and self._removed_certificates.get(key) is None:
+            return ""
         return _owner_prefix_of_key(key)
 
     def _owner_of_token(self, id: str) -> str:
@@ -68,9 +80,12 @@ class AuditObjectOwnerResolver:
         owners = operation.selector.owners if operation else ()
         return owners[0] if len(owners) == 1 else ""
 
-    def _remember_removed_certificate(self, key: str) -> None:
-        if self._state.certificates.get(key) is None:
-            self._removed.put(key, _owner_prefix_of_key(key))
+    def _track_certificate(self, key: str) -> None:
+        certificate = self._state.certificates.get(key)
+        if certificate is not None:
+            self._certificates[key] = certificate
+        elif key in self._certificates:
+            self._removed_certificates.put(key, self._certificates.pop(key))
 
     def _track_token(self, id: str) -> None:
         token = self._state.tokens.get(id)

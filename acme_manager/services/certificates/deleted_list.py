@@ -148,7 +148,8 @@ class DeletedCertificateList:
         def is_relevant(entry: AuditRecord) -> bool:
             is_relevant_action = entry.action in {DELETE_ACTION, REVOKE_ACTION, RESTORE_ACTION}
             # The cleanup also revokes the earlier versions of a certificate that someone else has deleted.
-            is_cleanup = entry.actor == SYSTEM_ACTOR and entry.detail.endswith("reason: superseded")
+            is_automatic = entry.actor == SYSTEM_ACTOR and not entry.on_behalf_of
+            is_cleanup = is_automatic and entry.detail.endswith("reason: superseded")
             return is_relevant_action and entry.object in missing and not (entry.refused or is_cleanup)
 
         while missing:
@@ -319,11 +320,15 @@ class DeletedCertificateList:
             deletion_id=compute_version_deletion_id(secret.id, secret.newest.version, secret.newest.created),
             certificate=secret.certificate,
             valid_until=secret.valid_until,
-            deletion=Deletion(at=deletion.at, actor=deletion.actor, purpose=deletion.purpose) if deletion else None,
+            deletion=_describe_deletion(deletion) if deletion else None,
             revoked=revoked,
             restorable_until=destroyed_from if flags.cleanup and not obstacle else None,
             obstacle=obstacle,
         )
+
+
+def _describe_deletion(entry: AuditRecord) -> Deletion:
+    return Deletion(at=entry.at, actor=entry.on_behalf_of or entry.actor, purpose=entry.purpose)
 
 
 def is_deleted_certificate_visible(certificate: Certificate | None, access: CertificateAccessFilter) -> bool:

@@ -49,11 +49,10 @@ class VersionSearch:
         self._deps = deps
         self._revocations = revocations
         self._deleted = deleted
-        self._records = StorageIndex(
-            "Fingerprints and removed names", self._list_current_keys, self._summarize_newest_record
-        )
+        self._records = StorageIndex("Fingerprints", self._list_current_keys, self._summarize_newest_record)
         self._histories = StorageIndex("Earlier versions", self._list_all_keys, self._summarize_history)
-        for index in (self._records, self._histories):
+        self._removed_names = StorageIndex("Removed names", self._list_all_keys, self._summarize_removed_names)
+        for index in (self._records, self._histories, self._removed_names):
             deps.state.certificates.add_listener(index.invalidate_source)
             deps.tasks.on_every_node.add_loops(index.run_update_loop)
 
@@ -79,21 +78,26 @@ class VersionSearch:
     async def find_by_removed_name(
         self, access: CertificateAccessFilter, names: AbstractSet[str], coverage: SearchCoverage
     ) -> Sequence[VersionMatch]:
-        """Return the earlier versions that are still valid for one of the names, which the current version lacks."""
+        """Return the earlier versions that are still valid for one of the names, which the latest version lacks."""
         digests = list(map(digest_identifier, names))
-        candidate_keys = await self._records.find_sources(
+        candidate_keys = await self._removed_names.find_sources(
             lambda _key, packed: contains_any_digest(packed, digests), coverage
         )
         matches = {}
-        with coverage.limit_storage_step(self._records.subject):
+        with coverage.limit_storage_step(self._removed_names.subject):
             for key in candidate_keys:
                 current = self._deps.state.certificates.get(key)
-                if current is None or not access.covers(current):
+                versions = await (self._read_accessible_history(key) if current else self._read_valid_copies(key))
+                latest = current or _get_latest_record(versions)
+                if latest is None or not access.covers(latest):
                     continue
-                for version in await self._read_accessible_history(key):
-                    if version.info.valid and names & _collect_removed_names(version, current):
+                for version in versions:
+                    if version.info.valid and names & _collect_removed_names(version, latest):
                         matches[key, version.info.serial] = VersionMatch(
-                            record=current, serial=version.info.serial, expires_at=version.info.not_after
+                            record=latest,
+                            serial=version.info.serial,
+                            expires_at=version.info.not_after,
+                            is_deleted=current is None,
                         )
         return [matches[identity] for identity in sorted(matches)]
 
@@ -151,13 +155,23 @@ class VersionSearch:
 
     async def _summarize_newest_record(self, key: str) -> bytes:
         with suppress(InvalidRequest):  # no storage path can have this key
-            versions = await self._read_newest_record(key)
-            current = self._deps.state.certificates.get(key)
-            if current is not None:
-                removed_names = {name for version in versions for name in _collect_removed_names(version, current)}
-                name_digests = b"".join(map(digest_identifier, removed_names))
-                return pack_identifier_digests(version.stored for version in versions) + name_digests
+            return pack_identifier_digests(version.stored for version in await self._read_newest_record(key))
         return b""
+
+    async def _summarize_removed_names(self, key: str) -> bytes:
+        current = self._deps.state.certificates.get(key)
+        if current is not None and not current.others:  # there is no valid earlier version, so nothing is read
+            return b""
+        with suppress(InvalidRequest):  # no storage path can have this key
+            versions = await (self._read_newest_record(key) if current else self._read_valid_copies(key))
+            latest = current or _get_latest_record(versions)
+            if latest is not None:
+                names = {name for version in versions for name in _collect_removed_names(version, latest)}
+                return b"".join(map(digest_identifier, names))
+        return b""
+
+    async def _read_valid_copies(self, key: str) -> Sequence[LoadedVersion]:
+        return await self._deleted.copies.list_valid_copies(CertificateId.from_key(key))
 
     async def _summarize_history(self, key: str) -> bytes:
         with suppress(InvalidRequest):  # no storage path can have this key
@@ -186,6 +200,11 @@ class VersionSearch:
             return [newest, *versions.list_other_valid_certificates(newest, current.id)]
         except ValueError:  # a damaged record must not stop the indexing of the other records
             return ()
+
+
+def _get_latest_record(versions: Sequence[LoadedVersion]) -> Certificate | None:
+    latest = max(versions, key=lambda version: version.info.version, default=None)
+    return latest.stored.certificate if latest and latest.stored else None
 
 
 def _collect_removed_names(version: LoadedVersion, current: Certificate) -> AbstractSet[str]:

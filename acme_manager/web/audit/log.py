@@ -20,6 +20,7 @@ from acme_manager.actions.audit import (
     build_audit_page_response,
     build_audit_search,
     collect_token_names,
+    explain_missing_entries,
 )
 from acme_manager.domain.access.token import Scope
 from acme_manager.domain.audit.entries import (
@@ -134,6 +135,8 @@ async def show_audit_log_page() -> Response:
             raise
         error = format_error_for_template(query_error)
         audit_page = AuditPage(entries=(), cursor="", complete=True, back_to=0)
+    action = "" if page_query.action in dict(_EVENT_FILTER_OPTIONS) else page_query.action
+    notice = explain_missing_entries(viewer.read_access, action)
     filters = {
         "q": page_query.q,
         "action": page_query.action,
@@ -145,7 +148,8 @@ async def show_audit_log_page() -> Response:
     return await render_page_or_json(
         "audit/log.html",
         viewer,
-        build_audit_page_response(audit_page),
+        build_audit_page_response(audit_page, notice),
+        search_notice=notice,
         audit_page=audit_page,
         filters=filters,
         cursor=page_query.cursor,

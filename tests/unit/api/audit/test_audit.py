@@ -89,7 +89,7 @@ async def test_entries_record_actor_action_and_object() -> None:
         assert {
             name: value
             for name, value in recorded[-1].items()
-            if name not in {"source", "id", "serial", "sha256", "sha1"}
+            if name not in {"source", "id", "serial", "sha256", "sha1", "issuer"}
         } == {
             "number": 1,
             "at": "2026-11-24T12:00:00.000Z",

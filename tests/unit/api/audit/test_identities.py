@@ -8,9 +8,11 @@ from typing import Any
 import pytest
 import trio
 
-from acme_manager.domain.access.token import encode_bearer_token
+from acme_manager.domain.access.token import Scope, encode_bearer_token
+from acme_manager.domain.audit.certificates import parse_recorded_certificate
 from acme_manager.domain.audit.entries import AuditRecord, AuditRepeatThrottle
 from acme_manager.domain.certificates.certificate import CertificateId
+from acme_manager.domain.request_bodies import RevocationReason
 from acme_manager.services.audit.certificates import describe_operation_origin
 from acme_manager.services.audit.context import acting_for
 from acme_manager.util.concurrency import run_in_background
@@ -86,3 +88,66 @@ async def test_restore_is_found_by_the_new_name_and_names_the_version() -> None:
         await call(api, "POST", "certificate/restore?owner=alice", json={"name": "web", "new_name": "back"})
         (entry,) = await entries(api, "?object=alice/back")
         assert (entry["action"], entry["serial"]) == ("certificate.restore", issued["serial"])
+
+
+async def test_history_spans_all_ids_and_each_entry_names_the_version() -> None:
+    async with open_audited() as api:
+        issued = await call(api, "POST", "certificate?owner=alice", json=BODY | {"name": "first"})
+        await call(api, "POST", "certificate/rename", json={"id": "alice/first", "new_id": "alice/second"})
+        await call(api, "POST", "certificate?owner=alice", json=BODY | {"name": "first", "domain": "other.example"})
+        await call(api, "DELETE", "certificate/second?owner=alice")
+        await call(api, "POST", "certificate/restore?owner=alice", json={"name": "second", "new_name": "third"})
+        history = await entries(api, "?history=alice/third&action=certificate")
+        actions = [entry["action"].removeprefix("certificate.") for entry in history]
+        assert actions == ["restore", "delete", "rename", "rename", "request"]
+        assert {(entry["serial"], entry["names"]) for entry in history} == {(issued["serial"], "a.example")}
+        assert await entries(api, "?history=alice/third", api.token(username="bob")) == []
+
+
+async def test_work_of_an_operation_names_its_token() -> None:
+    async with open_audited() as api:
+        headers = api.token(token_name="ci", purpose="deploy job")
+        await call(api, "POST", "certificate", headers, json=BODY)
+        await call(api, "POST", "certificate/replace-key", headers, json=BODY)
+        (operation,) = api.world.state.open_operations
+        with acting_for(describe_operation_origin(operation)):
+            await api.world.removal.delete(
+                CertificateId("alice", "test", "a.example"), revoke=True, reason=RevocationReason.superseded
+            )
+        for actor in ("alice/ci", "alice/ci+(API+token)", "deploy+job"):
+            assert len(await entries(api, f"?action=certificate.revoke&actor={actor}")) == 1
+        assert "alice/ci, deploy job" in str(await call(api, "GET", "certificates/deleted"))
+
+
+@pytest.mark.parametrize(
+    ("restriction", "visible"),
+    [({"issuers": ("test",)}, 2), ({"issuers": ("other",)}, 0), ({"domains": ("a.example",)}, 1)],
+)
+async def test_restricted_token_sees_the_deletions_that_it_covers(restriction: dict[str, Any], visible: int) -> None:
+    async with open_audited() as api:
+        for name, san in (("narrow", ""), ("wide", "secret.example")):
+            await call(api, "POST", "certificate?owner=alice", json=BODY | {"name": name, "san": san})
+            await call(api, "DELETE", f"certificate/{name}?owner=alice")
+        headers = api.token(Scope.READ, limits_reading=True, **restriction)
+        page = await call(api, "GET", "audit?action=certificate.delete", headers)
+        assert len(page["entries"]) == visible
+        assert "restricted" in page["notice"]
+
+
+async def test_refusal_reveals_nothing_about_the_certificate() -> None:
+    async with open_audited() as api:
+        await call(api, "POST", "certificate?owner=alice", json=BODY | {"name": "web"})
+        headers = api.token(domains=("other.example",), limits_reading=True)
+        await api.client.delete("/api/v1/certificate/web", headers=headers)
+        (entry,) = await entries(api, headers=headers)
+        assert not entry.keys() & {"serial", "names", "issuer"}
+
+
+def test_truncated_names_grant_no_access() -> None:
+    assert parse_recorded_certificate(AuditRecord(at=0, object="a/b", issuer="test", names="a.example " * 300)) is None
+
+
+async def test_mistyped_action_gets_a_hint() -> None:
+    async with open_audited() as api:
+        assert "'certificate.revoke'?" in (await call(api, "GET", "audit?action=certificate.revoked"))["notice"]
+        assert "notice" not in await call(api, "GET", "audit?action=certificate")

@@ -182,6 +182,7 @@ async def test_later_searches_read_only_their_matches(monkeypatch: pytest.Monkey
         await renew(api, "0.example")
         await call(api, "DELETE", "certificate/test/1.example?owner=alice")
         await search(api, "ab" * 32)
+        await search(api, "3.example")
         paths = set[str]()
         get = api.world.storage.get
 
@@ -237,3 +238,16 @@ async def test_removed_name_finds_the_earlier_version_until_its_revocation() -> 
             api, "POST", "certificate/revoke-earlier?owner=alice", json={"issuer": "test", "domain": "a.example"}
         )
         assert "earlier" not in await find_kinds(api, "old.example")
+
+
+async def test_removed_name_is_found_beside_a_current_match_and_after_a_deletion() -> None:
+    async with open_api() as api:
+        body = {"issuer": "test", "domain": "a.example", "dns_challenge": "rfc2136"}
+        earlier = await call(api, "POST", "certificate?owner=alice", json=body | {"san": "old.example"})
+        await call(api, "PUT", "certificate?owner=alice", json=body | {"san": "new.example"})
+        await issue(api, "old.example")
+        assert await find_kinds(api, "old.example") == ["current", "earlier"]
+        await call(api, "DELETE", "certificate/test/a.example?owner=alice")
+        _, result = (await search(api, "old.example"))["results"]
+        assert (result["kind"], result["serial"]) == ("deleted", earlier["serial"])
+        assert (await search(api, "old.example", api.token(username="bob")))["results"] == []
