@@ -9,12 +9,10 @@ from __future__ import annotations
 
 import enum
 import functools
-import ipaddress
 from collections import deque
 from collections.abc import Collection, Container, Iterable, Iterator, Mapping, Sequence
 from datetime import datetime, timedelta
 from itertools import pairwise
-from typing import Any
 
 import msgspec
 from cryptography import x509
@@ -26,6 +24,7 @@ from acme_manager.domain.certificates.keys import (
     identifier_to_general_name,
     list_subject_alternative_names,
 )
+from acme_manager.domain.certificates.name_constraints import NameConstraintChecker
 from acme_manager.domain.certificates.names import Identifier, IdentifierType, normalize_name
 from acme_manager.domain.clock_skew import TOLERATED_CLOCK_SKEW_SECONDS
 from acme_manager.domain.hosts.verification import is_name_covered
@@ -132,6 +131,8 @@ def validate_as_client(
     Raises one of UNREADABLE_X509 for a malformed certificate.
     """
     leaf_defects = [*_check_dates(chain[0], now, is_leaf=True), *_check_names(chain[0], names)]
+    name_constraints = NameConstraintChecker(chain[0])
+    build_name_defect = functools.cache(_build_forbidden_name_defect)  # the paths share most defects
 
     def validate_path(path: CertificationPath) -> ClientVerdict:
         known_path = path if trust.knows_roots else path[:2]
@@ -140,7 +141,7 @@ def validate_as_client(
             *_check_revocations(path, trust),
             *(defect for ca in known_path[1:] for defect in _check_dates(ca, now, is_leaf=False)),
             *_check_trust(path, trust),
-            *_check_name_constraints(path),
+            *map(build_name_defect, name_constraints.list_forbidden_names(path[1:])),
         ]
         return ClientVerdict(path=known_path, defects=defects)
 
@@ -258,31 +259,9 @@ def _check_names(leaf: x509.Certificate, names: Collection[Identifier]) -> Itera
             yield CertificateDefect(DefectKind.NAME_MISMATCH, reason, name.value)
 
 
-def _check_name_constraints(path: CertificationPath) -> Iterator[CertificateDefect]:
-    extensions = (find_x509_extension(ca, x509.NameConstraints) for ca in path[1:])
-    all_constraints = [constraints for constraints in extensions if constraints is not None]
-    for name in list_subject_alternative_names(path[0]):
-        if not isinstance(name, x509.DNSName | x509.IPAddress):
-            continue
-        if not all(_is_permitted_by_constraints(constraints, name) for constraints in all_constraints):
-            reason = f"the CA's nameConstraints do not permit {name.value}"
-            yield CertificateDefect(DefectKind.NAME_NOT_PERMITTED, reason, normalize_name(str(name.value)))
-
-
-def _is_permitted_by_constraints(constraints: x509.NameConstraints, name: x509.DNSName | x509.IPAddress) -> bool:
-    """Return whether a CA may certify a name (RFC 5280 section 4.2.1.10)."""
-    permitted = [tree.value for tree in constraints.permitted_subtrees or () if type(tree) is type(name)]
-    excluded = [tree.value for tree in constraints.excluded_subtrees or () if type(tree) is type(name)]
-    if any(_is_name_in_subtree(tree, name.value) for tree in excluded):
-        return False
-    return not permitted or any(_is_name_in_subtree(tree, name.value) for tree in permitted)
-
-
-def _is_name_in_subtree(subtree: Any, name: object) -> bool:
-    """Return whether a name is in a domain, or an address in a network. The empty domain covers all names."""
-    if isinstance(subtree, ipaddress.IPv4Network | ipaddress.IPv6Network):
-        return name in subtree
-    return not subtree or f".{name}".lower().endswith(f".{subtree.lstrip('.')}".lower())
+def _build_forbidden_name_defect(name: str) -> CertificateDefect:
+    reason = f"the CA's nameConstraints do not permit {name}"
+    return CertificateDefect(DefectKind.NAME_NOT_PERMITTED, reason, normalize_name(name))
 
 
 def _quote(name: x509.Name) -> str:
