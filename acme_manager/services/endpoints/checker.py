@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 from itertools import chain, islice, zip_longest
 
+import trio
 from msgspec.structs import replace
 
 from acme_manager.domain.endpoints.address_policy import AddressPolicy
@@ -21,6 +22,8 @@ from acme_manager.tls_probe.endpoint import MAX_CONCURRENT_PROBES, EndpointProbe
 from acme_manager.util.concurrency import CooperativeIterator, WakeupEvent, map_concurrently
 
 _MAX_CHECKS_PER_RUN = 8 * MAX_CONCURRENT_PROBES
+# All endpoints are due at once after a restart. This pace leaves most of the CPU time to orders and pages.
+_CHECK_SPACING_SECONDS = 0.1
 
 
 class EndpointChecker:
@@ -54,7 +57,7 @@ class EndpointChecker:
             if not status.endpoint.agent:
                 due.append(status)
         batch = _select_batch(due)
-        await map_concurrently(self._check_if_still_due, batch, max_concurrency=MAX_CONCURRENT_PROBES)
+        await self._check_batch(batch)
         if len(due) > len(batch):
             self.wakeup.notify()
         return {"checked": len(batch), "waiting": len(due) - len(batch)}
@@ -76,6 +79,18 @@ class EndpointChecker:
         states = {endpoint: self._get_state(endpoint) for endpoint in endpoints if endpoint.agent == host}
         due = (endpoint for endpoint, state in states.items() if state.is_due(now))
         return sorted(due, key=lambda endpoint: states[endpoint].due_at)
+
+    async def _check_batch(self, batch: Collection[MonitoredEndpoint]) -> None:
+        next_start = trio.current_time()
+
+        async def check_in_turn(endpoint: MonitoredEndpoint) -> None:
+            nonlocal next_start
+            start = max(next_start, trio.current_time())
+            next_start = start + _CHECK_SPACING_SECONDS
+            await trio.sleep_until(start)
+            await self._check_if_still_due(endpoint)
+
+        await map_concurrently(check_in_turn, batch, max_concurrency=MAX_CONCURRENT_PROBES)
 
     async def _check_if_still_due(self, endpoint: MonitoredEndpoint) -> None:
         is_unchanged = self._registry.endpoints.get(endpoint.key) == endpoint

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 
 import structlog
+import trio
 from cryptography import x509
 from cryptography.hazmat.primitives.hashes import SHA256
 from msgspec.structs import replace
@@ -62,6 +63,7 @@ class EndpointCheckRecorder:
         self._trust = trust
         self._discovery = discovery
         self._revoked = RevokedSerials(deps.ring, deps.clock)
+        self._validating = trio.Lock()  # orders need the same thread, and must not wait behind a queue of chains
         self._checks = Counter(
             "acme_manager_endpoint_checks",
             "Number of endpoint checks by the server and by agents. The result is failure if an address has sent no "
@@ -109,7 +111,9 @@ class EndpointCheckRecorder:
             raise ValueError("the serial number is too long")
         fields = extract_discovery_fields(chain[0])
         names = () if endpoint.allow_untrusted else (parse_identifier(endpoint.requested_name),)
-        verdict = await compute_in_thread(trust.validate, chain, names, now)  # the peer chooses the keys and their cost
+        async with self._validating:
+            # The peer chooses the keys and their cost.
+            verdict = await compute_in_thread(trust.validate, chain, names, now)
         managed = await self._find_managed_certificate(endpoint.owner, chain[0])
         issuers = {managed.issuer, managed.actual_issuer, managed.next_issuer} if managed else set()
         served = ServedChain(

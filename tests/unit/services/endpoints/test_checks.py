@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import errno
+from collections.abc import Callable
 from datetime import timedelta
 from types import SimpleNamespace
+from typing import Any
 
 import pytest
 import trio
@@ -14,6 +16,7 @@ from acme_manager.domain.access.token import Scope
 from acme_manager.domain.certificates.client_validation import TrustStore
 from acme_manager.domain.endpoints.address_policy import LOOPBACK_ONLY
 from acme_manager.domain.endpoints.endpoint import MonitoredEndpoint
+from acme_manager.domain.endpoints.probe_report import AddressProbeReport, EndpointProbeReport
 from acme_manager.tls_probe.starttls import TlsUnavailable
 from tests.fakes.hierarchy import make_ca, to_pem
 from tests.unit.services.endpoints.monitoring import HANGS, INTERMEDIATE, SHOP, Monitor, issue_chain, open_monitor
@@ -219,6 +222,37 @@ async def test_hanging_endpoints_keep_the_hourly_pace_and_do_not_starve_another_
         assert totals["checked"] / (trio.current_time() - started_at) * 3600 > 5000
         assert totals["waiting"]
         assert 443 in [target.port for target in monitor.network.connections]
+
+
+async def test_checks_that_are_due_at_once_are_spread(autojump_clock: trio.abc.Clock) -> None:
+    async with open_monitor() as monitor:
+        services = monitor.api.services.endpoints
+        monitor.network.servers["127.0.0.1"] = REFUSED
+        endpoints = [MonitoredEndpoint(owner="bob", host=SHOP, port=port) for port in range(1, 51)]
+        await services.store.save("bob", endpoints)
+        with trio.move_on_after(1.95):
+            await services.checker.check_due_endpoints()
+        assert len(monitor.network.connections) == 20
+
+
+async def test_concurrent_results_do_not_queue_up_for_the_thread_that_orders_need(
+    autojump_clock: trio.abc.Clock, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    events = []
+
+    async def compute_slowly(function: Callable[..., Any], *args: Any) -> Any:
+        events.append("queued")
+        await trio.sleep(1)
+        events.append("finished")
+        return function(*args)
+
+    monkeypatch.setattr("acme_manager.services.endpoints.recorder.compute_in_thread", compute_slowly)
+    endpoint = MonitoredEndpoint(owner="bob", host=SHOP, port=443)
+    report = EndpointProbeReport(addresses=(AddressProbeReport(address="127.0.0.1", chain=EXPIRED),))
+    async with open_monitor() as monitor, trio.open_nursery() as nursery:
+        for _ in range(3):
+            nursery.start_soon(monitor.api.services.endpoints.recorder.record, endpoint, report)
+    assert events == ["queued", "finished"] * 3
 
 
 async def serve_managed_certificate(monitor: Monitor) -> None:
