@@ -38,7 +38,7 @@ async def combine_observations_into_result(
     by_service: dict[object, ServedCertificateObservation] = {}
     for fault in faults:
         by_service.setdefault(fault.listener.shared_by or str(fault.listener), fault)
-    messages = [await _describe_wrong_served_certificate(fault) for fault in by_service.values()]
+    messages = [await _describe_wrong_served_certificate(fault, installed) for fault in by_service.values()]
     first = faults[0]
     return TlsProbeResult(
         ok=False,
@@ -55,9 +55,17 @@ def _fault_sort_key(observation: ServedCertificateObservation) -> tuple[bool, da
     return not observation.needs_reload, observation.leaf.ends
 
 
-async def _describe_wrong_served_certificate(observation: ServedCertificateObservation) -> str:
+async def _describe_wrong_served_certificate(
+    observation: ServedCertificateObservation, installed: LeafCertificate
+) -> str:
     served = observation.leaf
     if observation.status is ServedNameStatus.FOREIGN:
+        if not is_name_covered(installed.names, observation.name):
+            return (
+                f"{observation.listener} still has a site for {observation.name}, but the certificate no longer has "
+                "that name, so clients get a hostname mismatch. Add the name to the certificate again, or give the "
+                "site another certificate. If the name is retired, remove the name from the service's configuration"
+            )
         if not is_name_covered(served.names, observation.name):
             description = f"the certificate of {format_truncated_name_list(sorted(served.names))}"
         elif served.self_signed:

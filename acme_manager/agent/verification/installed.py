@@ -84,6 +84,15 @@ class InstalledCertificateIndex:
         """Return the identities of the installed server certificates that are valid for a name."""
         return [*self._by_name.get(name, ()), *self._by_name.get(get_covering_wildcard(name), ())]
 
+    def find_dropped_names(self, endpoint: str) -> dict[str, str]:
+        """Return the names that a port has served with a certificate that now lacks them, each with its identity."""
+        return {
+            name: identity
+            for identity, port in self.known_ports[endpoint].items()
+            for name in port.names
+            if not is_name_covered(self.leaves[identity].names, name)
+        }
+
     def get_key_types_for_name(self, name: str) -> set[str]:
         """Return the key types that are installed for a name. A certificate that lists the name precedes wildcards."""
         identities = self._by_name.get(name) or self.find_certificates_covering(name)

@@ -20,7 +20,10 @@ from acme_manager.agent.server.report import get_reported_host_name
 from acme_manager.agent.verification.evidence import KnownPort, PortSurvey
 from acme_manager.agent.verification.installed import InstalledCertificateIndex, ServedCertificateMatch
 from acme_manager.agent.verification.listeners import LocalServiceId, TcpListener, find_tcp_listeners
-from acme_manager.agent.verification.service_config import find_certificates_in_service_settings
+from acme_manager.agent.verification.service_config import (
+    find_certificates_in_service_settings,
+    find_server_names_in_service_settings,
+)
 from acme_manager.domain.hosts.host_report import MAX_NAMES_CHARACTERS, MAX_UNMANAGED_CERTIFICATES, UnmanagedCertificate
 from acme_manager.domain.hosts.verification import ServedNameStatus, is_name_covered, shares_name
 from acme_manager.domain.times import SECONDS_PER_DAY, format_rfc3339
@@ -108,6 +111,8 @@ class LocalServiceProber:
     _responses: dict[ServicePort, dict[str, _PortProbeResponse]] = attrs.field(factory=lambda: defaultdict(dict))
     _protocols: dict[ServicePort, tuple[object, str | None]] = attrs.field(factory=dict)
     _pending_names: dict[TcpListener, set[str]] = attrs.field(factory=dict)  # without an answer, for every listener
+    # The names that a service is still configured for, each with the identity of the certificate that has dropped it.
+    _dropped_names: dict[TcpListener, Mapping[str, str]] = attrs.field(factory=dict)
     # Served certificates that the agent did not install.
     unmanaged: list[UnmanagedCertificate] = attrs.field(factory=list)
     discovered: list[dict[str, str]] = attrs.field(factory=list)  # served or in files, for `POST /findings`
@@ -134,6 +139,7 @@ class LocalServiceProber:
                 del self.file_reads[service]
         await self._add_configured_services(installed, listening)
         self._pending_names = {listener: set() for listener in listening}
+        self._dropped_names = {}
         await map_concurrently(
             partial(self._probe_port, installed, expected), listening, max_concurrency=_MAX_CONCURRENCY
         )
@@ -158,6 +164,11 @@ class LocalServiceProber:
             serving[listener.endpoint] = replace(
                 port, names=port.names | {observation.name}, is_faulty=port.is_faulty or not observation.is_current
             )
+        for listener, dropped_names in self._dropped_names.items():  # the mismatch begins only with the next reload
+            known = known_ports.get(listener.endpoint)
+            if known and not known.names.isdisjoint(dropped_names):
+                port = serving.get(listener.endpoint, KnownPort(program=known.program, protocol=known.protocol))
+                serving[listener.endpoint] = replace(port, names=port.names | known.names.intersection(dropped_names))
         listening = set[str]()
         unanswered = set[str]()
         for listener, pending_names in self._pending_names.items():
@@ -202,7 +213,20 @@ class LocalServiceProber:
         for responses in self._responses.values():
             for name, response in responses.items():
                 _add_observation_for_lost_name(observations, response, name, installed)
+        for identity, observation in self._iter_mismatches_of_dropped_names():
+            observations.setdefault(identity, []).append(observation)
         return observations
+
+    def _iter_mismatches_of_dropped_names(self) -> Iterator[tuple[str, ServedCertificateObservation]]:
+        """Yield an identity and an observation for each dropped name that gets a certificate for other names."""
+        for listener, dropped_names in self._dropped_names.items():
+            for name, identity in dropped_names.items():
+                response = self._responses[listener.service, listener.endpoint].get(name)
+                if response and response.leaves and not is_name_covered(response.leaves[0].names, name):
+                    observation = ServedCertificateObservation(
+                        listener=listener, name=name, leaf=response.leaves[0], status=ServedNameStatus.FOREIGN
+                    )
+                    yield identity, observation
 
     def _collect_unmanaged_certificates(
         self, installed: InstalledCertificateIndex, observations: Mapping[str, Sequence[ServedCertificateObservation]]
@@ -256,6 +280,8 @@ class LocalServiceProber:
         if protocol is None:
             return
         names = _select_names_to_probe(listener.port, protocol, installed, self.file_reads[listener.service])
+        self._dropped_names[listener] = await _find_dropped_names_in_use(listener, installed)
+        names = list(dict.fromkeys([*names, *self._dropped_names[listener]]))
         await self._probe_names(installed, expected, listener, protocol, names)
         responses = self._responses[port]
         nameless = responses.get(_NO_NAME)
@@ -330,6 +356,20 @@ class LocalServiceProber:
                 protocol = None
             self._protocols[key] = listener.processes, protocol if greeting else ""
         return self._protocols[key][1]
+
+
+async def _find_dropped_names_in_use(listener: TcpListener, installed: InstalledCertificateIndex) -> Mapping[str, str]:
+    """Return the dropped names that a service still has a site for, each with its certificate's identity.
+
+    A handshake can't tell such a name from a retired name, because both get a certificate for other names.
+    """
+    dropped_names = installed.find_dropped_names(listener.endpoint)
+    if not dropped_names:
+        return {}
+    configured = await run_folder_io_in_thread(
+        "/etc", find_server_names_in_service_settings, listener, timeout=math.inf
+    )
+    return {name: identity for name, identity in sorted(dropped_names.items()) if name in configured}
 
 
 def _build_discovery_entry(leaf: LeafCertificate, file: str, listener: TcpListener | None = None) -> dict[str, str]:

@@ -12,7 +12,7 @@ import pytest
 from acme_manager.agent.files.layout import EVIDENCE_FILE_PREFIX
 from acme_manager.agent.run import INCOMPLETE, OK
 from acme_manager.agent.subcommands import AgentSubcommands
-from acme_manager.agent.verification import probe, services, verifier
+from acme_manager.agent.verification import probe, service_config, services, verifier
 from acme_manager.agent.verification.listeners import LocalServiceId, TcpListener
 from acme_manager.tls_probe.leaf import LeafCertificate
 from acme_manager.tls_probe.starttls import ProbeInconclusive, TlsHandshakeRefused, TlsUnavailable
@@ -189,3 +189,60 @@ async def test_damaged_file_is_replaced_by_a_run_but_not_by_status(machine: Mach
     assert file.read_text() == "["
     assert await machine.verify() == "deployed"
     assert "127.0.0.1:443" in file.read_text()
+
+
+async def drop_name(machine: Machine, monkeypatch: pytest.MonkeyPatch, settings: list[bytes]) -> None:
+    """Install a version without api.example.com. The web server, which has these `settings`, is not reloaded."""
+    monkeypatch.setattr(service_config, "_read_service_settings", lambda _listener: settings)
+    machine.host.configure({**WWW, "san": "api.example.com"})
+    await machine.host.run()
+    machine.answers = {WEB: [machine.installed]}
+    assert await machine.verify() == "deployed"
+    machine.host.configure({**WWW, "san": "shop.example.com"})
+    await machine.verify(minutes_later=60)
+    assert "api.example.com" not in machine.installed.names
+
+
+@pytest.mark.parametrize("fix", ["retire the name", "add the name", "another certificate", "delete the results"])
+async def test_dropped_name_of_a_configured_site_is_a_failure_until_fixed(machine: Machine, monkeypatch, fix) -> None:
+    settings = [b"server{server_name www.example.com\n  api.example.com;}"]
+    await drop_name(machine, monkeypatch, settings)
+    for answer in (machine.installed, TIMEOUT, machine.installed):
+        machine.answers[WEB] = [answer]
+        assert await machine.verify(minutes_later=60) == "failure"
+        served = machine.host.server.reports[-1]["certificates"][0]["served"]
+        assert "still has a site for api.example.com" in served["why"]
+        assert "serial" not in served, "with a serial number, the server sees an old version instead of an outage"
+
+    if fix == "retire the name":
+        settings.clear()
+    elif fix == "add the name":
+        machine.host.configure({**WWW, "san": "api.example.com"})
+        await machine.host.run()
+        machine.answers[WEB] = [machine.installed]
+    elif fix == "another certificate":
+        separate = LeafCertificate.from_certificate(make_certificate("api.example.com", "api.example.com"))
+
+        async def select_by_name(_target, name, *_) -> LeafCertificate:
+            return separate if name in separate.names else machine.installed
+
+        monkeypatch.setattr(services, "fetch_served_certificate", select_by_name)
+    else:
+        next(machine.host.certificates.glob(f"{EVIDENCE_FILE_PREFIX}*")).unlink()
+    assert await machine.verify() == "deployed"
+
+
+@pytest.mark.parametrize(
+    ("settings", "expected"),
+    [
+        (b"  ServerAlias API.example.com", "failure"),
+        (b"use_backend api if { hdr(host) -i api.example.com }", "failure"),
+        (b"server_name old-api.example.com # api.example.com\n; proxy_pass https://api.example.com;", "deployed"),
+    ],
+)
+async def test_dropped_name_counts_only_as_the_name_of_a_site(
+    machine: Machine, monkeypatch, settings, expected
+) -> None:
+    await drop_name(machine, monkeypatch, [settings])
+    machine.answers[WEB] = [machine.installed]
+    assert await machine.verify() == expected
