@@ -234,7 +234,16 @@ def make_services(
         versions=revocations.versions,
         archive=revocations.archiver.archive,
     )
-    impact = build_impact_analyzer(deps, activity, host_access, lifecycle.authorization, acme_clients, side_effects)
+    endpoints = EndpointRegistry(deps)
+    impact = build_impact_analyzer(
+        deps,
+        activity,
+        host_access,
+        lifecycle.authorization,
+        acme_clients,
+        side_effects,
+        endpoints.list_statuses_of_certificate,
+    )
     operations = build_bulk_operations(
         deps, lifecycle, issuing.open_orders, renewal.scheduler, limits.budgets, activity.reports, impact
     )
@@ -244,7 +253,6 @@ def make_services(
         deps, issuing.store, activity, storage_health, storage_denial, leader.rollbacks.health_results
     )
     tlsa = make_tlsa_monitor(deps, activity.reports, issuing.store, issuing.key_reuse)
-    endpoints = EndpointRegistry(deps)
     alerting = make_alert_services(
         deps,
         health,

@@ -38,9 +38,11 @@ _REORDER_EFFECTS = {
 _DELETION_EFFECTS = {
     DependentKind.HOST: "The agent keeps the installed files, and requests no new certificate.",
     DependentKind.API_CLIENT: "Downloads fail, and the downloaded certificate is not renewed.",
+    DependentKind.ENDPOINT: "The served certificate expires, unless another certificate is deployed to the endpoint.",
 }
 _NEW_KEY_ORDER_EFFECT = "The agent will request a new certificate, with a new key, while its token is valid."
 _REVOCATION_EFFECT = "It keeps the revoked certificate, which peers refuse if they check revocation."
+_ENDPOINT_REVOCATION_EFFECT = "The endpoint serves the revoked certificate until a new certificate is deployed there."
 _REPLACEMENT_EFFECT = "The agent installs the new certificate."
 _RETIREMENT_EFFECT = "Hosts refuse its certificate once they have removed the root."
 _LOST_ACCESS_EFFECTS = {
@@ -226,6 +228,8 @@ def _predict_effect(holder: Holder, action: ImpactAction, now: datetime) -> Depe
         if holder.orders_again:
             return holder.to_dependent(_REORDER_EFFECTS[holder.kind], None)
         return holder.to_dependent(_DELETION_EFFECTS[holder.kind], holder.get_earliest_expiry(now))
+    if holder.kind is DependentKind.ENDPOINT:
+        return holder.to_dependent(_ENDPOINT_REVOCATION_EFFECT, now)
     agent_orders_again = holder.kind is DependentKind.HOST and holder.orders_again
     if action is ImpactAction.REVOKE and agent_orders_again:
         return holder.to_dependent(_NEW_KEY_ORDER_EFFECT, None)

@@ -1,9 +1,9 @@
-"""Finds the hosts and clients that hold a version of a certificate."""
+"""Finds the hosts, clients and monitored endpoints that hold a version of a certificate."""
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping, Sequence
-from datetime import datetime
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from datetime import UTC, datetime
 
 import attrs
 import msgspec
@@ -12,6 +12,7 @@ from acme_manager.domain.access.token import Scope, Token
 from acme_manager.domain.bulk_operations.operation import normalize_serial
 from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.certificates.issued import find_previous_serials_in_use, iter_previous_certificates
+from acme_manager.domain.endpoints.status import EndpointStatus
 from acme_manager.domain.hosts.host_report import InstalledCertificate
 from acme_manager.domain.renewal.plan import get_validity_period
 from acme_manager.domain.times import from_unix_milliseconds, to_unix_milliseconds
@@ -23,11 +24,14 @@ from acme_manager.services.impact.model import Dependent, DependentKind
 
 UNKNOWN_SERIAL = ""  # stands for an earlier version whose serial number the server does not know
 
+EndpointLookup = Callable[[str], Iterable[EndpointStatus]]  # by the key of a certificate
+
 
 class Holder(msgspec.Struct, frozen=True, kw_only=True):
-    """A host or client with versions of a certificate.
+    """A host, client or monitored endpoint with versions of a certificate.
 
     - `versions`: the expiry of each version that it has installed or serves, by serial number; None if unknown.
+    - `requested_name`: the only name that an endpoint needs; empty for other holders.
     - `token_ids`: the tokens with which a host has reported, or an API client has downloaded.
     - `installs_new_versions`: it is online, and gets a new version without anybody's help.
     - `orders_again`: it orders a new certificate if the server no longer has the certificate.
@@ -39,6 +43,7 @@ class Holder(msgspec.Struct, frozen=True, kw_only=True):
     service: str = ""
     last_seen: datetime | None
     versions: Mapping[str, datetime | None]
+    requested_name: str = ""
     token_ids: Sequence[str] = ()
     installs_new_versions: bool = False
     orders_again: bool = False
@@ -63,16 +68,36 @@ class Holder(msgspec.Struct, frozen=True, kw_only=True):
 
 @attrs.frozen(kw_only=True, eq=False, repr=False)
 class HolderFinder:
-    """Finds the holders of certificates in the hosts' reports, the orders of ACME clients, and the downloads."""
+    """Finds the holders of certificates in host reports, orders of ACME clients, downloads and endpoint checks."""
 
     reports: HostReportRegistry
     fetches: CertificateFetchLog
     host_access: HostAccessInspector
     authorization: CertificateAuthorizer
+    list_endpoints: EndpointLookup
 
     def iter_holders(self, certificate: Certificate, now: datetime) -> Iterator[Holder]:
         """Yield all holders. Offline hosts count, because their services keep running."""
-        return self.iter_clients_and_hosts(certificate, self.reports.hosts_with_certificate(certificate.id), now)
+        yield from self.iter_clients_and_hosts(certificate, self.reports.hosts_with_certificate(certificate.id), now)
+        yield from self._iter_endpoints(certificate)
+
+    def _iter_endpoints(self, certificate: Certificate) -> Iterator[Holder]:
+        """Yield the monitored endpoints that have served a version of the certificate at their last check."""
+        for status in self.list_endpoints(certificate.key):
+            versions = {
+                normalize_serial(served.serial): datetime.fromtimestamp(served.not_after, UTC)
+                for served in status.state.certificates
+                if served.managed == certificate.key
+            }
+            if versions:
+                yield Holder(
+                    kind=DependentKind.ENDPOINT,
+                    name=status.endpoint.title,
+                    certificate=certificate,
+                    last_seen=datetime.fromtimestamp(status.state.checked_at, UTC),
+                    versions=versions,
+                    requested_name=status.endpoint.requested_name,
+                )
 
     def iter_clients_and_hosts(
         self, certificate: Certificate, hosts: Iterable[tuple[HostReport, InstalledCertificate]], now: datetime

@@ -27,22 +27,24 @@ class ImpactAction(enum.StrEnum):
 
 
 class DependentKind(enum.StrEnum):
-    """How the server knows about a dependent: from its reports, its orders, or its downloads."""
+    """How the server knows about a dependent: from its reports, its orders, its downloads, or endpoint checks."""
 
     HOST = "host"
     ACME_CLIENT = "acme_client"
     API_CLIENT = "api_client"
+    ENDPOINT = "endpoint"
 
 
 _SUMMARY_PREFIXES = {
     DependentKind.HOST: "On hosts",
     DependentKind.ACME_CLIENT: "ACME clients",
     DependentKind.API_CLIENT: "API clients",
+    DependentKind.ENDPOINT: "Endpoints",
 }
 
 
 class Dependent(msgspec.Struct, frozen=True, kw_only=True):
-    """A host or client that an action affects.
+    """A host, client or monitored endpoint that an action affects.
 
     - `certificate`: the ID of the certificate that it uses; empty if it only uses a token.
     - `service`: the endpoint at which the agent verifies the certificate, if any.

@@ -14,6 +14,7 @@ from acme_manager.domain.bulk_operations.operation import get_key_type
 from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.certificates.keys import csrs_have_same_key
 from acme_manager.domain.certificates.names import parse_san_leniently
+from acme_manager.domain.hosts.verification import is_name_covered
 from acme_manager.domain.request_bodies import RevocationReason
 from acme_manager.domain.text.name_lists import format_truncated_name_list
 from acme_manager.services.impact.analysis import ImpactAnalyzer
@@ -76,7 +77,9 @@ async def _list_dependents_of_dropped_names(
     holders = await analyzer.list_holders(certificate) if dropped_names else []
     effect = f"The new certificate is not valid for {format_truncated_name_list(dropped_names)}."
     now = analyzer.deps.clock.now()
-    return [holder.to_dependent(effect, now) for holder in holders]
+    return [
+        holder.to_dependent(effect, now) for holder in holders if not is_name_covered(new_names, holder.requested_name)
+    ]
 
 
 async def analyze_new_rights(

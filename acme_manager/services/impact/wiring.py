@@ -7,7 +7,7 @@ from acme_manager.services.access.host_access import HostAccessInspector
 from acme_manager.services.access.issuance_policy import CertificateAuthorizer
 from acme_manager.services.activity.wiring import ActivityServices
 from acme_manager.services.impact.analysis import ImpactAnalyzer
-from acme_manager.services.impact.holders import HolderFinder
+from acme_manager.services.impact.holders import EndpointLookup, HolderFinder
 from acme_manager.services.impact.side_effects import SideEffectFinder
 from acme_manager.services.runtime.dependencies import NodeDeps
 
@@ -19,12 +19,17 @@ def build_impact_analyzer(
     authorization: CertificateAuthorizer,
     acme_clients: AcmeClientQueries,
     side_effects: SideEffectFinder,
+    list_endpoints: EndpointLookup,
 ) -> ImpactAnalyzer:
     """Build the impact analyzer."""
     return ImpactAnalyzer(
         deps=deps,
         holders=HolderFinder(
-            reports=activity.reports, fetches=activity.fetches, host_access=host_access, authorization=authorization
+            reports=activity.reports,
+            fetches=activity.fetches,
+            host_access=host_access,
+            authorization=authorization,
+            list_endpoints=list_endpoints,
         ),
         reports=activity.reports,
         fetches=activity.fetches,

@@ -279,3 +279,25 @@ async def test_wrong_name_does_not_count_against_the_default_certificate_of_a_se
         assert "endpoint_rejected" in (await monitor.run_checks())[1]
         reasons = (await monitor.send("GET", "certificates"))[0]["health"]["reasons"]
         assert "endpoint_rejected" not in [reason["code"] for reason in reasons]
+
+
+async def test_impact_lists_the_endpoints_that_serve_an_affected_version() -> None:
+    async def list_affected(action: str) -> list[str]:
+        (impact,) = (await monitor.send("POST", "impact", {"action": action, "certificates": ["alice/shop"]}))[
+            "impacts"
+        ]
+        return [dependent["name"] for dependent in impact["dependents"] if dependent["kind"] == "endpoint"]
+
+    async with open_monitor() as monitor:
+        await serve_managed_certificate(monitor)
+        await monitor.add(allow_untrusted=True, certificate="alice/shop")
+        await monitor.add(f"{SHOP}:8443", owner="bob")
+        await monitor.run_checks()
+        for action in ("revoke", "delete", "replace"):
+            assert await list_affected(action) == [f"{SHOP}:443"]
+        assert await list_affected("revoke_earlier") == []
+        await monitor.send("POST", "certificate/renew", {"name": "shop"}, headers=monitor.api.token())
+        assert await list_affected("revoke_earlier") == [f"{SHOP}:443"]
+        monitor.network.servers["127.0.0.1"] = issue_chain()
+        await monitor.run_checks(hours=1)
+        assert await list_affected("revoke") == []
