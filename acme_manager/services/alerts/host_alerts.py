@@ -79,6 +79,18 @@ def _build_group_url(group: HostProblemGroup, search: str = "") -> str:
     return build_page_url("hosts", q=search)
 
 
+def _describe_affected_certificates(host: HostStatus) -> str:
+    """List a host's certificates with problems. Revoked versions are listed apart, because the title counts them."""
+    revoked = [deployment.title for deployment in host.problem_deployments if deployment.revoked]
+    others = [deployment.title for deployment in host.problem_deployments if not deployment.revoked]
+    if revoked and others:
+        return (
+            f"Revoked: {format_truncated_name_list(revoked)}. "
+            f"Not revoked, but outdated or not served: {format_truncated_name_list(others)}."
+        )
+    return f"Affected: {format_truncated_name_list(revoked or others)}."
+
+
 def _build_outdated_alert(group: HostProblemGroup, forecast: OutageForecast) -> Alert:
     first = group.hosts[0]
     is_single_host = group.count == 1
@@ -97,14 +109,13 @@ def _build_outdated_alert(group: HostProblemGroup, forecast: OutageForecast) -> 
     deployments = [certificate for host in group.hosts for certificate in host.problem_deployments]
     probes = (certificate.installed.served for certificate in deployments)
     reasons = list(dict.fromkeys(served.why.rstrip(".") for served in probes if served is not None and served.why))
-    certificates = format_truncated_name_list(certificate.title for certificate in first.problem_deployments)
     reported = f"The agent reports: {'; '.join(reasons[:MAX_REASONS_PER_ALERT])}. " if reasons else ""
     advice = get_deployment_advice({certificate.use for certificate in first.problem_deployments})
     return Alert(
         key=first.alert_key if is_single_host else f"hosts with {first.problem_deployments[0].id.key}",
         severity=worst_severity(certificate.severity for certificate in deployments),
         title=f"{_format_names(group)} {verb} {subject}",
-        detail=f"Affected: {certificates}. {reported}{advice}",
+        detail=f"{_describe_affected_certificates(first)} {reported}{advice}",
         by=forecast.find_first_outage_time(host.alert_key for host in group.hosts),
         page=_build_group_url(group, first.problem_deployments[0].title),
         cause=" ".join(group.subject),
@@ -118,14 +129,14 @@ def _build_deleted_certificate_alert(group: HostProblemGroup, _forecast: OutageF
     certificate = next(deployment for deployment in host.deleted if deployment.id.key == certificate_key)
     return build_runbook_alert(
         f"{host.alert_key} {certificate_key}",
-        "deleted",
+        certificate.runbook_key,
         host.name,
         certificate.title,
         severity=certificate.severity,
         by=certificate.until,
         page=build_host_page_url(host.owner, host.name),
         cause=f"deleted {certificate_key}",
-        deleted=certificate_key,
+        deleted="" if certificate.revoked else certificate_key,
     )
 
 

@@ -38,6 +38,9 @@ def _build_host_reason(outage: HostOutage) -> HealthReason:
         message = f"The CRL of {prediction.crl_issuer} is not being updated. With an expired CRL, all clients fail."
         return _build_reason(outage, ReasonCode.CRL_NOT_UPDATED, message, "host CRL")
     title = format_certificate_title(CertificateId.from_key(prediction.certificate))
+    if outage.is_revoked:
+        message = f"The host serves the revoked certificate {title}."
+        return _build_reason(outage, ReasonCode.DELETED_IN_USE, message, "revoked_in_use")
     message = f"The host serves {title}, which this server no longer has."
     return _build_reason(outage, ReasonCode.DELETED_IN_USE, message, "deleted")
 

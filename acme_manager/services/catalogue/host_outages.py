@@ -41,6 +41,7 @@ class HostOutage(msgspec.Struct, frozen=True):
 
     phase: OutagePhase
     prediction: PredictedOutage
+    is_revoked: bool = False  # set only for a deleted certificate
 
     @property
     def sort_key(self) -> tuple[int, float]:
@@ -87,7 +88,8 @@ class HostOutagePredictor(msgspec.Struct, frozen=True, kw_only=True):
         if not serves_deleted_certificate(self.evaluator.state, self.evaluator.reports, self.host, installed):
             return
         if is_revoked or served.end is not None or not served.ok:
-            yield self._build_outage(None if is_revoked else served.end, certificate=key, obstacle_suffix=f" {key}")
+            outage = self._build_outage(None if is_revoked else served.end, certificate=key, obstacle_suffix=f" {key}")
+            yield replace(outage, is_revoked=is_revoked)
 
     def _predict_for_certificate(
         self, installed: InstalledCertificate, facts: CertificateFacts

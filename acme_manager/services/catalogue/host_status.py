@@ -67,6 +67,11 @@ class HostDeployment(msgspec.Struct, frozen=True, kw_only=True):
         return "Revoked on host" if self.revoked else HOST_USE_LABELS[self.display_state]
 
     @property
+    def runbook_key(self) -> str:
+        """The runbook entry for a deployment with a problem."""
+        return "revoked_in_use" if self.revoked and self.use is HostDeploymentStatus.DELETED else self.use.value
+
+    @property
     def is_expired_predecessor(self) -> bool:
         """Whether the host has an earlier version that has expired."""
         return self.display_state.is_outdated and self.severity is Severity.BAD and not self.revoked
@@ -173,12 +178,11 @@ class HostStatus(msgspec.Struct, frozen=True, kw_only=True):
         if self.expiring_crls:
             return load_runbook_entries()["host CRL"].advice
         other_problems = (
-            ("deleted", self.deleted),
             ("undone", self.undone),
             ("twice", self.doubled),
             ("unseen", self.unverifiable_certificates),
         )
-        problems = [deployment.use.value for deployment in self.problem_deployments]
+        problems = [deployment.runbook_key for deployment in (*self.problem_deployments, *self.deleted)]
         problems += [kind for kind, is_present in other_problems if is_present]
         if self.silent:
             return load_runbook_entries()["silent"].advice

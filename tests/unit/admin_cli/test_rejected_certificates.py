@@ -4,10 +4,12 @@ from __future__ import annotations
 
 from datetime import timedelta
 
+import attrs
 import trio
 from msgspec.structs import replace
 
 from acme_manager.admin_cli.commands import certificate_revocation
+from acme_manager.domain.alerts.runbook import get_runbook_entry
 from acme_manager.domain.certificates.certificate import CertificateId
 from acme_manager.domain.hosts.host_report import AgentHostReport, InstalledCertificate, ServedCertificateProbe
 from acme_manager.domain.times import format_rfc3339
@@ -17,12 +19,11 @@ REQUEST = "certificate request mx.shop.example --name mx --owner shop --issuer t
 MX = CertificateId("shop", name="mx")
 
 
-def report_current_version(cli, host):
-    services = cli.scene.services
-    certificate = services.certificates.actions.get_metadata(MX)
+def build_current_installation(cli, name):
+    certificate = cli.scene.services.certificates.actions.get_metadata(replace(MX, name=name))
     served = ServedCertificateProbe(ok=True, serial=certificate.serial)
-    installed = InstalledCertificate(
-        name="mx",
+    return InstalledCertificate(
+        name=name,
         issuer="test",
         domain=certificate.domain,
         fingerprint=certificate.fingerprint,
@@ -30,7 +31,11 @@ def report_current_version(cli, host):
         served=served,
         listed=True,
     )
-    services.activity.reports.accept_report("shop", AgentHostReport(host=host, certificates=(installed,)))
+
+
+def report_current_version(cli, host):
+    report = AgentHostReport(host=host, certificates=(build_current_installation(cli, "mx"),))
+    cli.scene.services.activity.reports.accept_report("shop", report)
 
 
 async def show(cli):
@@ -97,3 +102,28 @@ async def test_expiry_of_the_ca_is_the_time_of_the_outage():
         world.issuer_health.record_check("test", None, own_end=ca_expiry)
         health = (await cli.json("certificate show shop/mx"))["health"]
         assert (health["level"], health["outage_at"]) == ("at_risk", format_rfc3339(ca_expiry))
+
+
+async def test_revoked_certificate_on_a_host_is_not_offered_for_restoring():
+    async with open_cli() as cli:
+        await cli.run(REQUEST)
+        report_current_version(cli, "mx1")
+        await cli.run("certificate revoke shop/mx --yes")
+        collector = cli.scene.services.alerts.collector
+        (alert,) = (await collector.compute_alerts(await collector.take_snapshot(), "shop".__eq__)).values()
+        assert (alert.title, alert.deleted) == ("mx1 serves the revoked certificate mx", "")
+        assert alert.detail == get_runbook_entry("revoked_in_use").advice
+        assert "restore" not in str(await cli.json("host show mx1"))
+        assert "serves the revoked certificate mx" in await cli.text("health")
+
+
+async def test_alert_lists_revoked_and_outdated_certificates_apart():
+    async with open_cli() as cli:
+        await cli.run(REQUEST)
+        await cli.run(REQUEST.replace("mx", "www"))
+        outdated = attrs.evolve(build_current_installation(cli, "www"), served=ServedCertificateProbe(serial="abc"))
+        report = AgentHostReport(host="mx1", certificates=(build_current_installation(cli, "mx"), outdated))
+        cli.scene.services.activity.reports.accept_report("shop", report)
+        await cli.run("certificate renew shop/mx")
+        await cli.run("certificate revoke shop/mx --earlier-versions --yes")
+        assert "Revoked: mx. Not revoked, but outdated or not served: www." in await cli.text("status", expect=4)
