@@ -158,6 +158,7 @@ class Certificate(
     reuse_key: bool = False  # renewals keep the key that the server generated
     imported: bool = False  # a person has imported this version, and has to import the next version too
     renewal_note: str = ""  # how to obtain the next version of an imported certificate
+    expires_with_ca: bool = False  # imported, and `expires` is that of its CA certificate, which the leaf outlives
 
     def __hash__(self) -> int:
         return hash((self.owner, self.domain, self.name, self.fingerprint, self.updated_at))

@@ -154,6 +154,7 @@ def get_metadata_for_serial(certificate: Certificate, serial: str) -> Certificat
                 renewal_date="",
                 fingerprint="",
                 leaf_sha256="",
+                expires_with_ca=False,
                 revoked_at=0,
                 others="",
             )

@@ -62,6 +62,7 @@ written; `Cluster.get_data_format` returns it. Older versions stay readable fore
 | 22 | the shared map has the last known profiles of each CA, for the ACME directory; older nodes ignore them |
 | 22 | stored receivers can have more of the URLs that services hand out; older nodes would not notify them |
 | 22 | certificates can be `imported`, with a `renewal_note` and a pending CSR; older leaders would drop the fields |
+| 22 | imported certificates record that their CA certificate expires first (`expires_with_ca`) |
 | 22 | discovered certificates can be assigned to an owner; older leaders would drop the owner |
 | 22 | the persisted shared map entries include all revoked serial numbers; older leaders ignore these entries |
 | 22 | endpoints can be monitored; older leaders would not check them |

@@ -182,6 +182,7 @@ class ConditionInputs(msgspec.Struct, frozen=True, kw_only=True):
     has_acme_client: bool = False  # an ACME client renews the certificate, not the server
     is_renewed_manually: bool = False  # a person has to import the next version
     renewal_note: str = ""  # for that person
+    expires_with_ca: bool = False  # `validity` ends with the CA certificate, before the leaf's own expiry
     hold_reason: str = ""  # why a bulk operation has put the renewal on hold
     revoked: bool = False  # because the private key may be compromised
     revoked_at: datetime | None = None

@@ -44,7 +44,7 @@ def select_condition(
     """Return the condition that represents a certificate, given the result of `list_conditions`."""
     result = conditions[0]
     if inputs.validity is not None and inputs.validity.end <= now:
-        result = _build_expired_condition(result, renewable=not inputs.has_acme_client)
+        result = _build_expired_condition(result, inputs)
     until = min((at for at in inputs.iter_transition_times() if at is not None and at > now), default=None)
     return replace(result, until=until, under_way=inputs.has_attempt_in_progress(now))
 
@@ -102,7 +102,12 @@ def _get_remedy_for_cause(cause: str) -> ConditionRemedy:
     )
 
 
-def _build_expired_condition(underlying: CertificateCondition, *, renewable: bool) -> CertificateCondition:
+def describe_expiry(inputs: ConditionInputs) -> str:
+    """Return the sentence that says which certificate of the chain has expired."""
+    return "The CA certificate in the chain has expired." if inputs.expires_with_ca else EXPIRED_SENTENCE
+
+
+def _build_expired_condition(underlying: CertificateCondition, inputs: ConditionInputs) -> CertificateCondition:
     is_unexplained = underlying.code in {
         ConditionCode.LATE,
         ConditionCode.ARRIVING,
@@ -110,9 +115,10 @@ def _build_expired_condition(underlying: CertificateCondition, *, renewable: boo
         ConditionCode.UNSEEN,
         ConditionCode.FINE,
     }
-    if renewable and (is_unexplained or underlying.code is ConditionCode.DUE):
+    if not inputs.has_acme_client and (is_unexplained or underlying.code is ConditionCode.DUE):
         underlying = replace(underlying, advice=underlying.advice or _RENEW_NOW_ADVICE, remedy=ConditionRemedy.RENEW)
-    sentence = EXPIRED_SENTENCE if is_unexplained else f"{EXPIRED_SENTENCE} {underlying.sentence}"
+    expired = describe_expiry(inputs)
+    sentence = expired if is_unexplained else f"{expired} {underlying.sentence}"
     return replace(underlying, code=ConditionCode.EXPIRED, severity=Severity.BAD, sentence=sentence)
 
 
@@ -237,6 +243,9 @@ def _check_manual_renewal_due(inputs: ConditionInputs, now: datetime) -> Certifi
     if plan.code == "forced":
         sentence = f"The imported certificate must be replaced manually ({plan.reason})."
         advice = f"{advice} Revoke the old certificate at its CA."
+    elif inputs.expires_with_ca:
+        sentence = f"{sentence} That date is the expiry of its CA certificate."
+        advice = f"{advice} If the CA has renewed its own certificate, import this certificate with the new chain."
     if inputs.renewal_note:
         advice = f"{advice} Renewal note: {inputs.renewal_note}"
     return CertificateCondition(

@@ -12,7 +12,7 @@ from msgspec.structs import replace
 from acme_manager.domain.alerts.forecast import FORECAST_HORIZON_SECONDS, NEVER, CertificateRenewalCycle
 from acme_manager.domain.endpoints.state import EndpointProblemCode
 from acme_manager.domain.health.condition import CertificateCondition, ConditionCode, ConditionInputs
-from acme_manager.domain.health.condition_rules import EXPIRED_SENTENCE
+from acme_manager.domain.health.condition_rules import describe_expiry
 from acme_manager.domain.health.health import HealthReason
 from acme_manager.domain.health.status_labels import get_condition_label
 from acme_manager.domain.text.comma_lists import split_comma_list
@@ -82,7 +82,7 @@ def list_certificate_reasons(
     expires_at = None if inputs.validity is None else inputs.validity.end
     reasons = []
     if expires_at is not None and expires_at <= now:
-        reasons.append(HealthReason(code=ConditionCode.EXPIRED, message=EXPIRED_SENTENCE, outage_at=expires_at))
+        reasons.append(HealthReason(code=ConditionCode.EXPIRED, message=describe_expiry(inputs), outage_at=expires_at))
     for condition in conditions:
         if not _affects_clients(condition, conditions):
             continue

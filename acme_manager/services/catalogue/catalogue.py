@@ -261,6 +261,7 @@ class CatalogueRowCache:
             has_acme_client=bool(certificate.acme_account),
             is_renewed_manually=certificate.imported and not requirements.move_to,
             renewal_note=certificate.renewal_note,
+            expires_with_ca=certificate.expires_with_ca,
             hold_reason=requirements.hold_reason,
             revoked=bool(certificate.revoked_at),
             revoked_at=parse_timestamp(certificate.revoked_at),

@@ -150,6 +150,7 @@ def build_reissue_request(current: Certificate) -> Certificate:
         revoked_at=0,
         others="",
         imported=False,
+        expires_with_ca=False,
         renewal_count=current.renewal_count + 1,
     )
 

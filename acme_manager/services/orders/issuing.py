@@ -408,11 +408,13 @@ class IssuanceService:
         cert = issued.chain if requested.bundle else leaf
         cert_info = parse_leaf_certificate(leaf)
         issued_at = issued_at or cert_info.estimate_issue_time(self.deps.clock.now())
+        expiry = compute_effective_expiry(issued.chain, issued_at)
         certificate = replace(
             requested,
             encryption=cert_info.encryption,
             serial=cert_info.serial,
-            expires=format_go_time(compute_effective_expiry(issued.chain, issued_at)),
+            expires=format_go_time(expiry),
+            expires_with_ca=requested.imported and expiry < cert_info.not_after,
             fingerprint=hash_pem_text(cert),
             leaf_sha256=cert_info.sha256,
             updated_at=to_unix_milliseconds(issued_at),

@@ -4,7 +4,9 @@ from datetime import timedelta
 
 from acme_manager.domain.imports.requests import CsrParams, ImportOptions
 from acme_manager.services.imports.uploads import UploadedFile
-from tests.fakes.offline_ca import CA_BUNDLE, sign_csr
+from tests.fakes.hierarchy import make_ca, to_pem
+from tests.fakes.offline_ca import CA_BUNDLE, ROOT, sign_csr
+from tests.unit.services.imports.buyer import NAMES, open_buyer
 from tests.unit.services.notifications.scene import make_dispatcher, scene
 from tests.unit.services.world import ALICE, NOW
 
@@ -38,3 +40,22 @@ async def test_each_certificate_has_its_own_reminders_with_its_note():
 
         await buy(site.world, "shop", 300)
         assert any("resolved" in reminder.lower() and "shop" in reminder for reminder in await list_reminders(9))
+
+
+async def test_expired_intermediate_is_named_until_a_new_chain_is_imported():
+    expiring = make_ca("Issuing CA", ROOT, end=NOW + timedelta(days=10))
+    renewed = make_ca("Issuing CA", ROOT, key=expiring.key)
+    async with open_buyer() as buyer:
+
+        async def read_reasons(day):
+            buyer.api.services.clock.at = NOW + timedelta(days=day)
+            (certificate,) = await buyer.admin.send("GET", "certificates")
+            return [reason["message"] for reason in certificate["health"]["reasons"]]
+
+        leaf = sign_csr(await buyer.get_csr(**NAMES), ca=expiring, end=NOW + timedelta(days=200))
+        await buyer.upload(leaf, to_pem(expiring.certificate, ROOT.certificate).encode(), accept_warnings=True)
+        assert "the expiry of its CA certificate" in (await read_reasons(9))[0]
+        assert "The CA certificate in the chain has expired." in await read_reasons(11)
+        await buyer.upload(leaf, to_pem(renewed.certificate, ROOT.certificate).encode())
+        assert await read_reasons(12) == []
+        assert "The certificate has expired." in await read_reasons(201)
