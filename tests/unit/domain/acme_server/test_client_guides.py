@@ -72,3 +72,12 @@ def test_guide_lookup_ignores_case_and_punctuation() -> None:
         assert client is not None
         assert client.name == expected
     assert find_acme_client_guide("browser") is None
+
+
+@pytest.mark.parametrize("name", ["lego", "lego 4"])
+def test_every_lego_command_waits_for_slow_orders(name: str) -> None:
+    """By default, lego gives up before a slow DNS-01 validation ends, and discards the certificate's private key."""
+    client = find_acme_client_guide(name)
+    assert client is not None
+    for step in client.steps:
+        assert "--cert.timeout 300" in step.text
