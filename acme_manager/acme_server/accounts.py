@@ -240,10 +240,9 @@ class AcmeClientAccountStore:
             return False
         return account.status is AcmeAccountStatus.VALID
 
-    def get_account_owner(self, account_id: str) -> str:
-        """Return the username of an account's token, or an empty string if there is none."""
-        token = self._state.tokens.get(self._token_by_account.get(account_id, ""))
-        return token.username if token else ""
+    def get_account_token_id(self, account_id: str) -> str:
+        """Return the ID of an account's token, or an empty string if there is none."""
+        return self._token_by_account.get(account_id, "")
 
     async def find_by_id(self, account_id: str, *, from_storage: bool = False) -> AcmeAccount | None:
         """Return the account with this ID, or None. Raises StorageUnavailable, StorageDenied.

@@ -57,8 +57,8 @@ class AcmeClientRegistry(AcmeClientAdministration):
         return {account.id: account.origin for account in self.accounts.list_active_accounts(token_id)}
 
     @override
-    def get_account_owner(self, account_id: str) -> str:
-        return self.accounts.get_account_owner(account_id)
+    def get_account_token_id(self, account_id: str) -> str:
+        return self.accounts.get_account_token_id(account_id)
 
     @override
     def is_client_disconnected(self, order_id: str) -> bool:

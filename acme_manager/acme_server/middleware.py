@@ -19,6 +19,7 @@ from acme_manager.acme_server.jws import UnverifiedJws, canonicalize_jwk, parse_
 from acme_manager.acme_server.problems import (
     REGISTER_AGAIN_HINT,
     AcmeProblem,
+    InvalidAccountToken,
     StoredAcmeProblem,
     adapt_problem_to_client,
     to_acme_problem,
@@ -26,6 +27,7 @@ from acme_manager.acme_server.problems import (
 from acme_manager.acme_server.records import AcmeAccount
 from acme_manager.acme_server.server import APP_EXTENSION_KEY, AcmeServer
 from acme_manager.domain.acme_server.client_behaviors import AcmeClientBehavior, identify_client
+from acme_manager.domain.audit.entries import ACME_ACCOUNT_ACTOR_PREFIX
 from acme_manager.domain.cluster import formats
 from acme_manager.domain.text.encoding import parse_json_or_none
 from acme_manager.domain.text.go_json import encode_go_json
@@ -217,7 +219,7 @@ def _with_problem_responses(handler: RouteHandler) -> RouteHandler:
 def format_audit_actor(account_id: str) -> str:
     """Return the sender of the current request for the audit log: the account, and its self-reported program."""
     program = product_from_user_agent(current_request().headers.get("User-Agent", ""))
-    return f"ACME account {account_id}" + (f" with {program}" if program else "")
+    return ACME_ACCOUNT_ACTOR_PREFIX + account_id + (f" with {program}" if program else "")
 
 
 def require_signature(handler: RouteHandler) -> RouteHandler:
@@ -276,6 +278,8 @@ def run_on_leader_with_retries(handler: RouteHandler) -> RouteHandler:
 
 def _build_problem_response(problem: AcmeProblem) -> Response:
     request = current_request()
+    if isinstance(problem, InvalidAccountToken):
+        request.refused_token_id = problem.token_id
     problem = adapt_problem_to_client(problem, current_client_behavior())
     document = msgspec.to_builtins(StoredAcmeProblem.from_problem(problem))
     request.failure = document["detail"]

@@ -27,6 +27,7 @@ from acme_manager.acme_server.problems import (
     ACME_ERROR_PREFIX,
     REGISTER_AGAIN_HINT,
     AcmeProblem,
+    InvalidAccountToken,
     StoredAcmeProblem,
     to_acme_problem,
 )
@@ -149,14 +150,14 @@ class AcmeOrderService:
             message = (
                 f"the token {account.token} of this ACME account was revoked or has expired. Get new EAB credentials"
             )
-            raise AcmeProblem("unauthorized", f"{message}, then {REGISTER_AGAIN_HINT}")
+            raise InvalidAccountToken(account.token, f"{message}, then {REGISTER_AGAIN_HINT}")
         return None if token is None else self._limit_token_to_origin(account, token)
 
     def _limit_token_to_origin(self, account: AcmeAccount, token: Token) -> Token:
         """Return the token with the account's origin, and no more rights than its creator has. Raises AcmeProblem."""
         advice = f"Get new EAB credentials, then {REGISTER_AGAIN_HINT}"
         if account.was_ended_with_secret(token):
-            raise AcmeProblem("unauthorized", f"this ACME account was ended when its token was rotated. {advice}")
+            raise InvalidAccountToken(token.id, f"this ACME account was ended when its token was rotated. {advice}")
         origin = account.origin
         if origin is None:
             return token

@@ -67,6 +67,14 @@ class AcmeProblem(InputRejected):
         self.members = dict(members or {})
 
 
+class InvalidAccountToken(AcmeProblem):
+    """The token of an ACME account was revoked or has expired, or its rotation has ended the account."""
+
+    def __init__(self, token_id: str, detail: str) -> None:
+        super().__init__("unauthorized", detail)
+        self.token_id = token_id
+
+
 class StoredAcmeProblem(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """An ACME problem in the form that a failed order stores."""
 

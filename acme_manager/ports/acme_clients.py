@@ -37,8 +37,8 @@ class AcmeClientQueries(Protocol):
     def get_active_account_origins(self, token_id: str) -> Mapping[str, CredentialOrigin | None]:
         """Return the origin of each account of a token that has not ended, by ID. None stands for unknown."""
 
-    def get_account_owner(self, account_id: str) -> str:
-        """Return the owner of an account, or an empty string if the account has none."""
+    def get_account_token_id(self, account_id: str) -> str:
+        """Return the ID of an account's token, or an empty string if the account has none."""
 
     def is_client_disconnected(self, order_id: str) -> bool:
         """Return whether the client of an order is no longer connected to any node. Call this only on the leader."""

@@ -22,6 +22,7 @@ from acme_manager.errors import OUTCOME_UNKNOWN_ADVICE
 SYSTEM_ACTOR = "system"  # the actor of actions that no user requested
 ENROLLMENT_ACTOR = "enrollment token"  # a host that has no API token yet
 INVITATION_ACTOR = "invitation code"  # a node that joins the cluster
+ACME_ACCOUNT_ACTOR_PREFIX = "ACME account "  # followed by the ID, and optionally the program
 INVALID_TOKEN_ACTOR_PREFIX = "invalid token "  # noqa: S105 followed by the ID that the caller claims
 MAX_AUDIT_TEXT_CHARACTERS = 256
 MAX_NAMES_CHARACTERS = 2048
@@ -118,7 +119,7 @@ class AuditRecord:
     id: str = _sanitized_text_field()  # the same in all copies of an entry; earlier releases drop it
     sha256: str = _sanitized_text_field()  # the fingerprint of that certificate
     sha1: str = _sanitized_text_field()  # only for an issuance or a revocation
-    actor_token_name: str = _sanitized_text_field()  # `owner/name` at that time, if the actor is a named token
+    actor_token_name: str = _sanitized_text_field()  # `owner/name` at that time, if the actor uses a named token
     object_token_name: str = _sanitized_text_field()  # the same for the object
     on_behalf_of: str = _sanitized_text_field()  # who started the bulk operation that the server carries out
     issuer: str = _sanitized_text_field()  # the configured issuer of the certificate

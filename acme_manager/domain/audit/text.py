@@ -8,6 +8,7 @@ from http import HTTPStatus
 
 from acme_manager.domain.alerts.severity import Severity
 from acme_manager.domain.audit.entries import (
+    ACME_ACCOUNT_ACTOR_PREFIX,
     AUDIT_ACTIONS,
     CREATED_DETAIL_PREFIX,
     EDITED_DETAIL_PREFIX,
@@ -133,7 +134,7 @@ def get_audit_result(entry: AuditRecord) -> tuple[Severity, str]:
 
 def format_audit_actor(entry: AuditRecord) -> str:
     """Return the person or the named credential behind an entry, such as `shop/ci (API token)`."""
-    if entry.actor_token_name:
+    if entry.actor_token_name and not entry.actor.startswith(ACME_ACCOUNT_ACTOR_PREFIX):
         return format_actor_name("invalid token" if entry.has_invalid_token else "API token", entry.actor_token_name)
     if entry.on_behalf_of:
         return f"this server for {entry.on_behalf_of}"

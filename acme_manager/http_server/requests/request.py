@@ -58,7 +58,7 @@ class ApiRequest(TrioRequest):
     actor: str = ""  # the caller in the audit log, once known: `token <id>`, `API key`, `oidc <subject>`
     purpose: str = ""  # of the caller's token or API key
     token: Token | None = None  # the caller's token, as it was when the caller was authenticated
-    refused_token_id: str = ""  # the ID in a bearer value that is not valid
+    refused_token_id: str = ""  # the ID of an invalid token, from a bearer value or an ACME account
     token_check_error: Unavailable | None = None  # why this node can't tell whether the bearer token is valid
     is_token_renewal_due: bool = False
     is_served_as_leader: bool = False  # True once this node runs the request as a write

@@ -16,6 +16,7 @@ from msgspec.structs import replace
 
 from acme_manager.domain.audit.certificates import build_version_fields
 from acme_manager.domain.audit.entries import (
+    ACME_ACCOUNT_ACTOR_PREFIX,
     ISSUE_ACTION,
     KEY_READ_ACTION,
     REVOKE_ACTION,
@@ -66,7 +67,7 @@ class CertificateAudit:
         if origin != SYSTEM_ORIGIN:
             return origin
         if requested.acme_account:
-            return AuditOrigin(actor=f"ACME account {requested.acme_account}")
+            return AuditOrigin(actor=ACME_ACCOUNT_ACTOR_PREFIX + requested.acme_account)
         state = self._deps.state
         current = state.certificates.get(requested.key)
         for operation in state.open_operations:

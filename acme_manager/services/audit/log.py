@@ -27,7 +27,6 @@ from acme_manager.domain.audit.certificates import build_default_certificate_fie
 from acme_manager.domain.audit.chain import AuditChainHead, take_entries_fitting_segment
 from acme_manager.domain.audit.entries import (
     GAP_ACTION,
-    INVALID_TOKEN_ACTOR_PREFIX,
     KEY_READ_ACTION,
     SYSTEM_ACTOR,
     SYSTEM_ORIGIN,
@@ -162,9 +161,7 @@ class AuditLog:
         """Return an entry for this moment and node. Without an `owner`, the entry belongs to its object's owner."""
         object_owner = self.owners.owner_of(fields["action"], fields.get("object", ""))
         fields["owner"] = fields.get("owner") or object_owner
-        actor = fields.get("actor", "")
-        if actor.startswith(("token ", INVALID_TOKEN_ACTOR_PREFIX)):
-            fields["actor_token_name"] = self.owners.get_token_name(actor.partition("token ")[2])
+        fields["actor_token_name"] = self.owners.get_actor_token_name(fields.get("actor", ""))
         if fields["action"].startswith("token.") and fields["owner"] == object_owner:
             fields["object_token_name"] = self.owners.get_token_name(fields.get("object", ""))
         fields.setdefault("id", generate_entry_id())

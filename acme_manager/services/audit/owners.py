@@ -7,6 +7,7 @@ from collections.abc import Callable
 
 from acme_manager.domain.access.token import Token
 from acme_manager.domain.audit.certificates import REMOVAL_ACTIONS
+from acme_manager.domain.audit.entries import ACME_ACCOUNT_ACTOR_PREFIX, INVALID_TOKEN_ACTOR_PREFIX
 from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.services.state.state import ClusterState
 from acme_manager.util.cache import ExpiringCache
@@ -20,8 +21,9 @@ class AuditObjectOwnerResolver:
     Recently removed objects are remembered, because the entry about a removal is written afterwards.
     """
 
-    def __init__(self, state: ClusterState, owner_of_account: Callable[[str], str]) -> None:
+    def __init__(self, state: ClusterState, get_account_token_id: Callable[[str], str]) -> None:
         self._state = state
+        self._get_account_token_id = get_account_token_id
         self._tokens: dict[str, Token] = {}  # by ID
         self._removed_tokens = ExpiringCache[Token](math.inf, _MAX_REMOVED_OBJECTS)
         self._certificates: dict[str, Certificate] = {}  # by key
@@ -30,7 +32,7 @@ class AuditObjectOwnerResolver:
             "certificate": self._owner_of_certificate,
             "key": self._owner_of_certificate,
             "acme_order": self._owner_of_certificate,
-            "acme_account": owner_of_account,
+            "acme_account": self._owner_of_account,
             "token": self._owner_of_token,
             "operation": self._owner_of_bulk_operation,
             "host": _owner_prefix_of_key,
@@ -60,6 +62,15 @@ class AuditObjectOwnerResolver:
         token = self._find_token(id)
         return f"{token.username}/{token.token_name}" if token and token.token_name else ""
 
+    def get_actor_token_name(self, actor: str) -> str:
+        """Return `owner/name` of the token that an actor uses, directly or through an ACME account; otherwise empty."""
+        if actor.startswith(("token ", INVALID_TOKEN_ACTOR_PREFIX)):
+            return self.get_token_name(actor.partition("token ")[2])
+        if actor.startswith(ACME_ACCOUNT_ACTOR_PREFIX):
+            account_id = actor.removeprefix(ACME_ACCOUNT_ACTOR_PREFIX).partition(" ")[0]
+            return self.get_token_name(self._get_account_token_id(account_id))
+        return ""
+
     def _find_token(self, id: str) -> Token | None:
         return self._tokens.get(id) or self._removed_tokens.get(id)
 
@@ -73,6 +84,9 @@ class AuditObjectOwnerResolver:
     def _owner_of_token(self, id: str) -> str:
         token = self._find_token(id)
         return token.username if token else ""
+
+    def _owner_of_account(self, id: str) -> str:
+        return self._owner_of_token(self._get_account_token_id(id))
 
     def _owner_of_bulk_operation(self, id: str) -> str:
         """Return the only owner whose certificates an operation selects."""

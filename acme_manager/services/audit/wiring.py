@@ -16,7 +16,7 @@ def make_audit_log(deps: NodeDeps, acme_clients: AcmeClientQueries) -> AuditLog:
     """Create the audit log, and register its background tasks."""
     context = deps.context
     tasks = deps.tasks
-    owners = AuditObjectOwnerResolver(deps.state, acme_clients.get_account_owner)
+    owners = AuditObjectOwnerResolver(deps.state, acme_clients.get_account_token_id)
     audit = AuditLog(deps, AuditMetrics(context.registry), owners)
     tasks.add_subscriptions(audit.subscribed)
     purge_expired = partial(audit.purge_expired_entries, context.flags.audit_keep)

@@ -31,3 +31,28 @@ async def test_account_approval_is_audited_for_owner() -> None:
         await server.http.post("/api/v1/acme-account/approve", json=payload, headers=ADMIN)
         (entry,) = await entries(server, owner="alice", action="acme_account.approve")
         assert entry.object == payload["account"]
+
+
+async def test_actor_filter_finds_acme_orders_by_token_name() -> None:
+    async with open_audited() as server:
+        client = await server.registered(token_name="ingress")
+        await client.certificate("www.example.com")
+        other_client = await server.registered(token_name="mail")
+        await other_client.certificate("mail.example.com")
+        response = await server.http.get("/api/v1/audit?actor=alice/ingress", headers=ADMIN)
+        found = (await response.get_json())["entries"]
+        actions = sorted(entry["action"] for entry in found)
+        assert actions == ["acme_account.create", "acme_order.create", "certificate.issue"]
+        assert all("ACME account" in entry["actor_name"] for entry in found)
+
+
+async def test_order_with_revoked_token_is_audited_as_invalid_token() -> None:
+    async with open_audited() as server:
+        token = await server.token()
+        client = server.client()
+        await client.register(await server.eab(token))
+        await server.http.delete(f"/api/v1/token/{token.id}", headers=ADMIN)
+        response, _ = await client.post("new-order", {"identifiers": [{"type": "dns", "value": "www.example.com"}]})
+        assert response.status_code == 403
+        (entry,) = await entries(server, action="acme_order.create")
+        assert (entry.actor, entry.owner) == (f"invalid token {token.id}", "alice")
