@@ -40,7 +40,10 @@ async def build_current_hit(viewer: Viewer, entry: CatalogueEntry) -> SearchHit:
     deployment = entry.deployment
     status = (entry.status.severity, entry.status.label)
     if entry.health.reasons:
-        status = (entry.health.severity, entry.health.level.label)
+        label = entry.health.level.label
+        if entry.status.severity is Severity.BAD:  # such as Revoked or Expired
+            label = f"{label}: {entry.status.label}"
+        status = (entry.health.severity, label)
     return replace(
         await _build_record_hit(viewer, record, record.serial, record.fingerprint),
         expires_at=format_optional_time(record.expires),
