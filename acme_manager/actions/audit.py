@@ -85,6 +85,7 @@ class AuditEntry(msgspec.Struct, frozen=True, kw_only=True):
     - `sha256`, `sha1`: the fingerprints of that certificate.
     - `actor_token_name`, `object_token_name`: `OWNER/NAME` at that time, if the actor or the object is a named token.
     - `on_behalf_of`: who started the bulk operation that caused the entry.
+    - `account_token_id`: the ID of the account's token, if the actor is an ACME account.
     """
 
     number: int
@@ -114,6 +115,7 @@ class AuditEntry(msgspec.Struct, frozen=True, kw_only=True):
     object_token_name: str = ""
     on_behalf_of: str = ""
     issuer: str = ""
+    account_token_id: str = ""
 
 
 class AuditPageResponse(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):

@@ -123,6 +123,7 @@ class AuditRecord:
     object_token_name: str = _sanitized_text_field()  # the same for the object
     on_behalf_of: str = _sanitized_text_field()  # who started the bulk operation that the server carries out
     issuer: str = _sanitized_text_field()  # the configured issuer of the certificate
+    account_token_id: str = _sanitized_text_field()  # the token of the ACME account that is the actor
     decisive_write: str = ""  # only until the entry is logged; see services/audit/outcomes.py
 
     @property

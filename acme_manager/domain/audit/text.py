@@ -203,7 +203,10 @@ class AuditTextFilter:
 
 def _matches_actor(entry: AuditRecord, text: str) -> bool:
     """Match part of the actor or of its name. Words that only the display adds must be whole: `API` means API keys."""
-    if text in f"{entry.actor}\n{entry.purpose}\n{entry.actor_token_name}\n{entry.on_behalf_of}".casefold():
+    names = [entry.actor, entry.purpose, entry.actor_token_name, entry.on_behalf_of]
+    if entry.account_token_id:
+        names.append(f"token {entry.account_token_id}")
+    if text in "\n".join(names).casefold():
         return True
     labels = [
         format_audit_actor(entry),

@@ -162,6 +162,7 @@ class AuditLog:
         object_owner = self.owners.owner_of(fields["action"], fields.get("object", ""))
         fields["owner"] = fields.get("owner") or object_owner
         fields["actor_token_name"] = self.owners.get_actor_token_name(fields.get("actor", ""))
+        fields["account_token_id"] = self.owners.get_account_token_id_of_actor(fields.get("actor", ""))
         if fields["action"].startswith("token.") and fields["owner"] == object_owner:
             fields["object_token_name"] = self.owners.get_token_name(fields.get("object", ""))
         fields.setdefault("id", generate_entry_id())

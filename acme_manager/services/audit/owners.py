@@ -66,10 +66,14 @@ class AuditObjectOwnerResolver:
         """Return `owner/name` of the token that an actor uses, directly or through an ACME account; otherwise empty."""
         if actor.startswith(("token ", INVALID_TOKEN_ACTOR_PREFIX)):
             return self.get_token_name(actor.partition("token ")[2])
-        if actor.startswith(ACME_ACCOUNT_ACTOR_PREFIX):
-            account_id = actor.removeprefix(ACME_ACCOUNT_ACTOR_PREFIX).partition(" ")[0]
-            return self.get_token_name(self._get_account_token_id(account_id))
-        return ""
+        return self.get_token_name(self.get_account_token_id_of_actor(actor))
+
+    def get_account_token_id_of_actor(self, actor: str) -> str:
+        """Return the ID of the account's token if the actor is an ACME account; otherwise an empty string."""
+        if not actor.startswith(ACME_ACCOUNT_ACTOR_PREFIX):
+            return ""
+        account_id = actor.removeprefix(ACME_ACCOUNT_ACTOR_PREFIX).partition(" ")[0]
+        return self._get_account_token_id(account_id)
 
     def _find_token(self, id: str) -> Token | None:
         return self._tokens.get(id) or self._removed_tokens.get(id)

@@ -56,3 +56,16 @@ async def test_order_with_revoked_token_is_audited_as_invalid_token() -> None:
         assert response.status_code == 403
         (entry,) = await entries(server, action="acme_order.create")
         assert (entry.actor, entry.owner) == (f"invalid token {token.id}", "alice")
+
+
+async def test_filters_find_acme_orders_by_token_id() -> None:
+    async with open_audited() as server:
+        token = await server.token()
+        client = server.client()
+        await client.register(await server.eab(token))
+        await client.certificate("www.example.com")
+        other_client = await server.registered()
+        await other_client.certificate("mail.example.com")
+        for query in (f"actor={token.id}", f"actor=token+{token.id}", f"q={token.id}"):
+            response = await server.http.get(f"/api/v1/audit?action=certificate.issue&{query}", headers=ADMIN)
+            assert [entry["names"] for entry in (await response.get_json())["entries"]] == ["www.example.com"], query
