@@ -59,6 +59,7 @@ class CertificateDefect(msgspec.Struct, frozen=True):
     kind: DefectKind
     reason: str
     name: str = ""
+    is_root_retired: bool = False
 
 
 class ClientVerdict(msgspec.Struct, frozen=True, kw_only=True):
@@ -222,7 +223,7 @@ def _check_trust(path: CertificationPath, trust: TrustStore) -> Iterator[Certifi
         reason = "the certificate is self-signed"
     else:
         reason = f"the root {_quote(last.subject)} is not trusted"
-    yield CertificateDefect(DefectKind.UNTRUSTED, reason)
+    yield CertificateDefect(DefectKind.UNTRUSTED, reason, is_root_retired=last in trust.retired_roots)
 
 
 def _check_signing_rights(path: CertificationPath) -> Iterator[CertificateDefect]:

@@ -96,13 +96,17 @@ def _check_rejection(served: ServedChain) -> Iterator[EndpointProblem]:
 
 
 def _check_trust(served: ServedChain) -> Iterator[EndpointProblem]:
-    """A chain that lacks only its root is no certain outage, because clients may have roots that the server lacks."""
+    """A chain that lacks only its root is no certain outage, because clients may have roots that the server lacks.
+
+    A retired root is an outage, and needs a new certificate: nobody should be advised to trust that root again.
+    """
     reason = served.verdict.describe_defects({DefectKind.UNTRUSTED})
     if reason:
+        is_root_retired = any(defect.is_root_retired for defect in served.verdict.defects)
         yield EndpointProblem(
-            code=EndpointProblemCode.UNTRUSTED,
+            code=EndpointProblemCode.REJECTED if is_root_retired else EndpointProblemCode.UNTRUSTED,
             reason=sanitize_audit_text(reason),
-            is_outage=len(served.verdict.path) == 1,
+            is_outage=is_root_retired or len(served.verdict.path) == 1,
             certificate=_get_record_key(served),
         )
 
