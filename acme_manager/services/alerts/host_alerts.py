@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Mapping
+from datetime import datetime
 from operator import itemgetter
 
 from acme_manager.domain.alerts.alert import Alert
@@ -12,12 +13,13 @@ from acme_manager.domain.alerts.runbook_alerts import build_runbook_alert
 from acme_manager.domain.certificates.titles import build_host_page_url, build_page_url
 from acme_manager.domain.hosts.host_report import get_deployment_advice
 from acme_manager.domain.text.name_lists import format_truncated_name_list
+from acme_manager.domain.times import parse_timestamp
 from acme_manager.services.alerts.crl_expiry import build_crl_expiry_alert
 from acme_manager.services.alerts.grouping import worst_severity
 from acme_manager.services.catalogue.host_index import HostIndex, HostProblemGroup
 from acme_manager.services.catalogue.host_problems import MAX_REASONS_PER_ALERT, HostProblemKind, iter_host_problems
 from acme_manager.services.catalogue.host_row import DISCONNECTED_SEARCH_TERM, OFFLINE_SEARCH_TERM
-from acme_manager.services.catalogue.host_status import HostState, HostStatus
+from acme_manager.services.catalogue.host_status import HostDeployment, HostState, HostStatus
 
 _UNVERIFIED_SEARCH_TERM = "not verified"
 _MAX_SUMMARIZED_ALERTS_PER_KIND = 10
@@ -91,6 +93,16 @@ def _describe_affected_certificates(host: HostStatus) -> str:
     return f"Affected: {format_truncated_name_list(revoked or others)}."
 
 
+def _get_escalation_time(deployment: HostDeployment) -> datetime | None:
+    """Return a time for `Alert.worse` if the host's earlier version is revoked or has expired.
+
+    The time of a revocation is not recorded. The installation time takes its place, and is the same on every leader.
+    """
+    if deployment.revoked:
+        return parse_timestamp(deployment.installed.installed_at)
+    return deployment.until if deployment.is_expired_predecessor else None
+
+
 def _build_outdated_alert(group: HostProblemGroup, forecast: OutageForecast) -> Alert:
     first = group.hosts[0]
     is_single_host = group.count == 1
@@ -117,6 +129,7 @@ def _build_outdated_alert(group: HostProblemGroup, forecast: OutageForecast) -> 
         title=f"{_format_names(group)} {verb} {subject}",
         detail=f"{_describe_affected_certificates(first)} {reported}{advice}",
         by=forecast.find_first_outage_time(host.alert_key for host in group.hosts),
+        worse=max(filter(None, map(_get_escalation_time, deployments)), default=None),
         page=_build_group_url(group, first.problem_deployments[0].title),
         cause=" ".join(group.subject),
         runbook_key=first.problem_deployments[0].use.value,

@@ -5,6 +5,7 @@ from __future__ import annotations
 from datetime import timedelta
 
 import attrs
+import pytest
 import trio
 from msgspec.structs import replace
 
@@ -127,3 +128,33 @@ async def test_alert_lists_revoked_and_outdated_certificates_apart():
         await cli.run("certificate renew shop/mx")
         await cli.run("certificate revoke shop/mx --earlier-versions --yes")
         assert "Revoked: mx. Not revoked, but outdated or not served: www." in await cli.text("status", expect=4)
+
+
+@pytest.mark.parametrize("event", ["revocation", "expiry"])
+async def test_alert_about_an_outdated_host_escalates_once_when_clients_are_affected(event):
+    async with open_cli() as cli:
+        services = cli.scene.services
+        now = cli.scene.acme_test_server.world.base.clock.now()
+        await cli.run(REQUEST)
+        old_serial = build_current_installation(cli, "mx").serial
+        await cli.run("certificate renew shop/mx")
+
+        async def report_old_version(expires_at):
+            served = ServedCertificateProbe(serial=old_serial, not_after=format_rfc3339(expires_at))
+            current = build_current_installation(cli, "mx")
+            installed = attrs.evolve(current, served=served, installed_at=format_rfc3339(now))
+            services.activity.reports.accept_report("shop", AgentHostReport(host="mx1", certificates=(installed,)))
+            collector = services.alerts.collector
+            (alert,) = (await collector.compute_alerts(await collector.take_snapshot(), "shop".__eq__)).values()
+            return alert
+
+        expires_at = now + timedelta(days=20)
+        assert (await report_old_version(expires_at)).worse is None
+        if event == "revocation":
+            await cli.run("certificate revoke shop/mx --earlier-versions --yes")
+        else:
+            old_serial = "abc"
+            expires_at = now - timedelta(hours=1)
+        escalated = await report_old_version(expires_at)
+        assert escalated.worse is not None
+        assert (await report_old_version(expires_at)).worse == escalated.worse
