@@ -19,7 +19,7 @@ from acme_manager.domain.alerts.severity import Severity
 from acme_manager.domain.bulk_operations.operation import BulkOperation
 from acme_manager.domain.certificates.certificate import REQUEST_FIELDS, CertificateId, CertificateParams
 from acme_manager.domain.certificates.titles import build_certificate_page_url, build_page_url
-from acme_manager.domain.health.condition import ConditionCode, ConditionRemedy
+from acme_manager.domain.health.condition import REQUESTED_RENEWAL_REASON_PREFIX, ConditionCode, ConditionRemedy
 from acme_manager.domain.health.health import HealthLevel, HealthTotals
 from acme_manager.errors import AcmeManagerError, CertificateExists, CertificateNotFound, OperationInProgress
 from acme_manager.http_server.requests.request import build_audit_sender_fields, current_request, current_services
@@ -145,9 +145,12 @@ async def list_unfinished_operations(viewer: Viewer) -> list[tuple[BulkOperation
 async def retry_failed_certificates(viewer: Viewer, cases: Sequence[CertificateProblem]) -> int:
     """Retry the failed renewals and requests that the viewer may change, and return how many were retried."""
     request = current_request()
-    renewed = [
-        case.id for case in cases if case.has_certificate and viewer.can_change_certificate(Scope.UPDATE, case.id)
-    ]
+    renewed = list[CertificateId]()
+    for case in cases:
+        if not case.has_certificate or not viewer.can_change_certificate(Scope.UPDATE, case.id):
+            continue
+        if case.condition.code is not ConditionCode.REQUEST_FAILED or await _repeat_requested_renewal(viewer, case.id):
+            renewed.append(case.id)
     current_services().certificates.actions.retry_failed_renewals(renewed)
     if renewed:
         request.audit_object = renewed[0].key
@@ -163,6 +166,19 @@ async def retry_failed_certificates(viewer: Viewer, cases: Sequence[CertificateP
                 await _repeat_failed_request(viewer, case.id)
                 retried.add(case.id)
     return len(retried)
+
+
+async def _repeat_requested_renewal(viewer: Viewer, certificate_id: CertificateId) -> bool:
+    """Start a renewal if the failed request was a renewal, and not an edit. Return whether the renewal has started."""
+    attempt = next(iter(current_services().activity.attempts.latest_attempts(certificate_id)), {})
+    if not str(attempt.get("reason", "")).startswith(REQUESTED_RENEWAL_REASON_PREFIX):
+        return False
+    try:
+        caller = None if viewer.admin else viewer.get_acting_token(certificate_id.owner)
+        await current_services().certificates.actions.begin_renewal(caller, certificate_id)
+    except AcmeManagerError:  # the certificate stays in the alert
+        return False
+    return True
 
 
 async def _repeat_failed_request(viewer: Viewer, certificate_id: CertificateId) -> None:

@@ -30,6 +30,7 @@ from acme_manager.domain.certificates.certificate import (
     is_server_certificate,
 )
 from acme_manager.domain.certificates.labels import apply_label_changes
+from acme_manager.domain.health.condition import REQUESTED_RENEWAL_REASON_PREFIX
 from acme_manager.domain.limits.sizes import MAX_LABELS_PER_CERTIFICATE, validate_field_sizes
 from acme_manager.domain.orders.causes import (
     REFUSED_KEY,
@@ -405,7 +406,7 @@ class CertificateService(CertificateReader):
         if versions is not None and current.version not in versions:
             raise EditConflict(current.version)
         requester = "an administrator" if caller is None else f"token {caller.id}"
-        return self._build_renewal_work(id, f"requested by {requester}", caller=caller)
+        return self._build_renewal_work(id, REQUESTED_RENEWAL_REASON_PREFIX + requester, caller=caller)
 
     def _build_renewal_work(
         self, id: CertificateId, reason: str, *, quiet: bool = False, caller: Token | None = None

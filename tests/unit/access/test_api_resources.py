@@ -13,6 +13,7 @@ from cryptography.hazmat.primitives.serialization import Encoding, pkcs12
 from acme_manager import __version__
 from acme_manager.domain.discovery.discovered import DiscoveryReport, DiscoveryReportItem
 from acme_manager.domain.hosts.host_report import AgentHostReport, InstalledCertificate
+from acme_manager.domain.request_bodies import RenewParams
 from acme_manager.errors import IssuanceFailed
 from tests.unit.access import scene as given
 from tests.unit.access.caller import Caller
@@ -300,3 +301,16 @@ async def test_caller_sees_its_identity_and_only_its_share_of_the_setup(tmp_path
         assert await admin.list_field("/token?q=confidential-purpose", "id") == [scene.values["token"]]
         assert await admin.list_field("/team?limit=1&offset=1", "owner") == ["shop"]
         await admin.get("/team/unknown", 404)
+
+
+async def test_alert_retry_repeats_a_failed_manual_renewal(tmp_path):
+    async with open_scene(tmp_path) as scene:
+        admin = Caller(scene)
+        actions = scene.services.certificates.actions
+        async with failing_ca(scene):
+            await actions.renew_for_caller(scene.plain_token, RenewParams(**CERTIFICATE))
+        (alert,) = await admin.get("/alerts?q=refuses")
+        assert await admin.json("POST", f"/alerts/{alert['id']}/retry", None, 202) == {"certificates": 1}
+        await actions.wait_for_order(scene.certificate.id)
+        assert actions.get_metadata(scene.certificate.id).serial != scene.certificate.serial
+        await admin.get(f"/alerts/{alert['id']}", 404)
