@@ -179,7 +179,7 @@ PROBLEM_KINDS: Mapping[type[Exception], HttpProblemKind] = {
         503, "issuer-rate-limited", "rate_limit", _SEE_ISSUER_PROBLEM, title="A rate limit of the CA has been reached"
     ),
     errors.IssuanceFailed: HttpProblemKind(
-        500, "issuance-failed", "The CA did not issue the certificate", program=f"{_SEE_REMEDY} {_SEE_ISSUER_PROBLEM}"
+        500, "issuance-failed", "The request to the CA failed", program=f"{_SEE_REMEDY} {_SEE_ISSUER_PROBLEM}"
     ),
     errors.PrivateCaFault: _build_problem_kind_from_runbook(
         500, "private-ca-fault", "private_ca", title="The private CA can't sign"
