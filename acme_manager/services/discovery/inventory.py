@@ -77,6 +77,10 @@ class DiscoveryEntry(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     protected_by: Sequence[str] = ()
     replaced: bool = False
 
+    def get_managed_key_visible_to(self, owner: str | None) -> str:
+        """Return `ours`, or an empty string if the certificate belongs to another owner. None sees all owners."""
+        return self.ours if owner is None or self.ours.startswith(f"{owner}/") else ""
+
     @property
     def about(self) -> DiscoveredCertificate:
         """The first observation, for the certificate details that all observations share."""
@@ -104,7 +108,9 @@ class DiscoveryEntry(msgspec.Struct, frozen=True, kw_only=True, gc=False):
 
     @property
     def owner(self) -> str:
-        """The assigned owner, or else the first owner, by name, whose source has found the certificate."""
+        """The managed certificate's owner, the assigned owner, or the first owner whose source has found it."""
+        if self.ours:
+            return self.ours.partition("/")[0]
         return self.assigned_owner or min(filter(None, (observation.owner for observation in self.seen)), default="")
 
     @property
@@ -363,11 +369,10 @@ class DiscoveryInventory:
     def reclassify_for_viewer(self, entry: DiscoveryEntry, access: CertificateAccessFilter) -> DiscoveryEntry:
         """Classify one entry again, because managed certificates may have changed since the last full run."""
         fresh = self._classify_observations(entry.seen, self._get_unix_seconds())
-        can_view_managed = access.owner is None or fresh.ours.startswith(f"{access.owner}/")
         teams = self.deps.state.team_index
         protected_by = () if access.owner is None else find_other_protecting_teams(teams, access.owner, entry.names)
         return replace(
-            fresh, ours=fresh.ours if can_view_managed else "", partly=entry.partly, protected_by=protected_by
+            fresh, ours=fresh.get_managed_key_visible_to(access.owner), partly=entry.partly, protected_by=protected_by
         )
 
     def list_new_certificates(self, is_selected_owner: Callable[[str], bool] | None) -> Sequence[DiscoveryEntry]:
@@ -453,7 +458,8 @@ class DiscoveryInventory:
                 row.seen if any(is_owned) else [observation for observation in row.seen if observation.owner == owner]
             )
             if observations:
-                visible.append(replace(row, seen=observations, partly=not all(is_owned)))
+                managed_key = row.get_managed_key_visible_to(owner)
+                visible.append(replace(row, seen=observations, ours=managed_key, partly=not all(is_owned)))
         return visible
 
     async def refresh_notifications(self) -> None:
