@@ -85,7 +85,7 @@ class RenewalPlanResponse(msgspec.Struct, frozen=True, kw_only=True):
 class ListedCertificate(Certificate, frozen=True, kw_only=True):
     """The metadata of a certificate in a list. Empty fields are omitted.
 
-    - `key_disclosed`: true if the private key is exposed because it was pasted into a request. Update the certificate
+    - `key_disclosed`: true if the private key is compromised, or was pasted into a request. Update the certificate
       with a CSR for a new key.
     - `revoked_at`: set if the holder of the private key has revoked the certificate. The certificate needs a new key.
     - `others`: other versions that are still valid, as `serial:issued:expires,…` in Unix milliseconds. `:replaced` is

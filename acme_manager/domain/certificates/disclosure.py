@@ -1,4 +1,4 @@
-"""Tracks certificates whose private key may be exposed because it was pasted into a request."""
+"""Tracks certificates whose private key was pasted into a request, or was reported as compromised."""
 
 from __future__ import annotations
 
@@ -32,9 +32,14 @@ def derive_key_identifier(certificate: Certificate) -> str:
     return _hash_csr_public_key(certificate.csr) if certificate.csr else certificate.fingerprint
 
 
+def hash_public_key(public_key_info: bytes) -> str:
+    """Return the hexadecimal SHA-256 hash of a DER public key."""
+    return hashlib.sha256(public_key_info).hexdigest()
+
+
 @lru_cache(1024)
 def _hash_csr_public_key(csr: str) -> str:
     try:
-        return hashlib.sha256(extract_csr_public_key(base64.b64decode(csr))).hexdigest()
+        return hash_public_key(extract_csr_public_key(base64.b64decode(csr)))
     except ValueError:  # a record of another program
         return hashlib.sha256(csr.encode()).hexdigest()

@@ -187,7 +187,7 @@ class ConditionInputs(msgspec.Struct, frozen=True, kw_only=True):
     hold_reason: str = ""  # why a bulk operation has put the renewal on hold
     revoked: bool = False  # because the private key may be compromised
     revoked_at: datetime | None = None
-    disclosed: bool = False  # the private key was pasted into a request
+    disclosed: bool = False  # the private key was reported as compromised, or pasted into a request
     host_key: bool = False  # the host generated the key, not the server
     hosts: Mapping[HostDeploymentStatus, Sequence[str]] = {}  # host names by deployment status
     predecessor_end: datetime | None = None  # the earliest expiry of the predecessors that hosts serve

@@ -212,7 +212,7 @@ def _check_chain_rejected(inputs: ConditionInputs, _now: datetime) -> Certificat
 def _check_key_disclosed(inputs: ConditionInputs, _now: datetime) -> CertificateCondition | None:
     if not inputs.disclosed:
         return None
-    sentence = "The certificate's private key was pasted into a request, where others could read it."
+    sentence = "The certificate's private key was reported as compromised, or was pasted into a request."
     return _build_new_key_required_condition(ConditionCode.KEY_DISCLOSED, sentence, inputs)
 
 
@@ -226,6 +226,8 @@ def _build_new_key_required_condition(
         advice = (
             "Make the ACME client order a new certificate with a new key, or delete the certificate if it is unused."
         )
+    elif inputs.is_renewed_manually:
+        advice = "Choose Replace key, import a certificate for a new CSR, and revoke the old certificate at its CA."
     elif inputs.host_key:
         remedy = ConditionRemedy.CHANGE
         advice = _NEW_KEY_AFTER_REVOCATION if inputs.revoked else _NEW_KEY_AFTER_EXPOSURE

@@ -26,9 +26,8 @@ from acme_manager.domain.times import MILLISECONDS_PER_DAY, to_unix_milliseconds
 from acme_manager.errors import AcmeManagerError, Conflict, RateLimited
 from acme_manager.services.bulk_operations.actions import BulkOperations
 from acme_manager.services.bulk_operations.progress import BulkProgressTracker
-from acme_manager.services.certificate_store.store import CertificateStore
-from acme_manager.services.certificate_store.versions import RevokedSerials
 from acme_manager.services.certificates.actions import CertificateService
+from acme_manager.services.certificates.leaked_keys import LeakedKeyTracker
 from acme_manager.services.runtime.dependencies import NodeDeps
 
 # Without these limits, a token could use key replacements to get around its rate limit, or to slow down the leader.
@@ -52,8 +51,7 @@ class KeyCompromiseActions:
     deps: NodeDeps
     operations: BulkOperations
     certificates: CertificateService
-    store: CertificateStore
-    revoked: RevokedSerials
+    leaked_keys: LeakedKeyTracker
 
     async def list_tokens_reading_new_key(self, certificate: Certificate) -> Sequence[Token]:
         """Return the valid tokens that can read a new key which the server generates for a certificate."""
@@ -97,7 +95,7 @@ class KeyCompromiseActions:
                 " 'keyCompromise': choose that reason, or upgrade the other nodes"
             )
         operation = await self.operations.start_emergency(draft, before_start)
-        await self._record_leaked_imported_keys(certificates, reason)
+        await self._record_leaked_imported_keys(certificates)
         for certificate in with_host_keys:
             await self._wake_agents(certificate)
         return operation
@@ -108,20 +106,14 @@ class KeyCompromiseActions:
         """Start an operation that revokes and deletes certificates. Raises Conflict, NotLeader, StorageUnavailable."""
         draft = self._build_draft_operation(BulkOperationKind.REVOKE, certificates, reason, by)
         operation = await self.operations.start_emergency(draft, _do_nothing)
-        await self._record_leaked_imported_keys(certificates, reason)
+        await self._record_leaked_imported_keys(certificates)
         return operation
 
-    async def _record_leaked_imported_keys(self, certificates: Sequence[Certificate], reason: RevocationReason) -> None:
-        """Refuse the compromised keys of imported certificates from now on. Revocation records all other keys."""
-        if reason is not RevocationReason.keyCompromise:
-            return
-        for certificate in certificates:
-            if not certificate.imported:
-                continue
-            with suppress(AcmeManagerError):  # the import of the replacement also records the key
-                stored = await self.store.read(certificate.id)
-                if stored.certificate.serial == certificate.serial:  # otherwise, the replacement has just arrived
-                    self.revoked.record_leaked_key(stored)
+    async def _record_leaked_imported_keys(self, certificates: Sequence[Certificate]) -> None:
+        """Refuse the compromised keys of imported certificates before the caller gets the response."""
+        with suppress(AcmeManagerError):  # the tracker's next run records the keys too
+            for certificate in certificates:
+                await self.leaked_keys.record_imported_key_if_leaked(certificate)
 
     def _build_draft_operation(
         self, kind: BulkOperationKind, certificates: Sequence[Certificate], reason: RevocationReason, by: str

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import hashlib
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from collections.abc import Set as AbstractSet
 from contextlib import contextmanager, suppress
@@ -22,10 +21,12 @@ from acme_manager.domain.certificates.certificate import (
     list_unknown_secret_fields,
     stored_certificate_from_json,
 )
+from acme_manager.domain.certificates.disclosure import hash_public_key
 from acme_manager.domain.certificates.issued import parse_stored_previous_certificates
 from acme_manager.domain.certificates.keys import (
     compute_ari_certificate_id,
     encode_public_key_info,
+    extract_leaf_public_key,
     parse_csr,
     parse_leaf_certificate,
 )
@@ -121,20 +122,24 @@ class RevokedSerials:
 
     def has_leaked_key(self, stored: StoredCertificate) -> bool:
         """Return True if any certificate with the same key was revoked because the key leaked. Raises ValueError."""
-        return (
-            self._shared.get(
-                _entry_key_for_public_key(encode_public_key_info(x509.load_pem_x509_certificate(stored.cert.encode())))
-            )
-            is not None
-        )
+        return self.is_key_hash_leaked(hash_public_key(extract_leaf_public_key(stored.cert)))
+
+    def is_key_hash_leaked(self, key_hash: str) -> bool:
+        """Return True if the key with this result of `hash_public_key` is compromised."""
+        return self._shared.get(LEAKED_KEY_PREFIX + key_hash) is not None
+
+    def has_any_leaked_key(self) -> bool:
+        """Return True if at least one key is recorded as compromised."""
+        return any(self._shared.items(LEAKED_KEY_PREFIX))
 
     def record_leaked_key(self, stored: StoredCertificate) -> None:
         """Publish to all nodes that the private key of a certificate is compromised."""
+        self.record_leaked_key_hash(hash_public_key(extract_leaf_public_key(stored.cert)))
+
+    def record_leaked_key_hash(self, key_hash: str) -> None:
+        """Publish to all nodes that the key with this result of `hash_public_key` is compromised."""
         until = to_unix_milliseconds(self._clock.now() + _LEAKED_KEY_RETENTION)
-        self._shared.put(
-            _entry_key_for_public_key(encode_public_key_info(x509.load_pem_x509_certificate(stored.cert.encode()))),
-            str(until).encode(),
-        )
+        self._shared.put(LEAKED_KEY_PREFIX + key_hash, str(until).encode())
 
     def retire_key(self, stored: StoredCertificate) -> None:
         """Publish to all nodes that agents should not reuse the key of a revoked certificate."""
@@ -176,7 +181,7 @@ class RevokedSerials:
 
 
 def _entry_key_for_public_key(public_key: bytes, prefix: str = LEAKED_KEY_PREFIX) -> str:
-    return prefix + hashlib.sha256(public_key).hexdigest()
+    return prefix + hash_public_key(public_key)
 
 
 class CertificateVersion(msgspec.Struct, frozen=True, kw_only=True):

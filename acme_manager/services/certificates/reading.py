@@ -111,7 +111,7 @@ class CertificateReader:
         return certificate is not None and access.covers(certificate)
 
     def is_key_disclosed(self, certificate: Certificate) -> bool:
-        """Return True if the private key may have been exposed, because a user pasted it into a request."""
+        """Return True if the private key was reported as compromised, or was pasted into a request."""
         return self._state.is_key_disclosed(certificate)
 
     def was_revoked(self, serial: str) -> bool:

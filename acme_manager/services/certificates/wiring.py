@@ -18,12 +18,14 @@ from acme_manager.services.certificates.deleted_counts import DeletedCertificate
 from acme_manager.services.certificates.deleted_list import DeletedCertificateList
 from acme_manager.services.certificates.deletion import DeletionService
 from acme_manager.services.certificates.identity_scan import schedule_identity_scan
+from acme_manager.services.certificates.leaked_keys import LeakedKeyTracker
 from acme_manager.services.certificates.pasted_keys import PastedKeyRemover
 from acme_manager.services.certificates.queued_requests import ApprovalRequestQueue
 from acme_manager.services.certificates.restoration import RestorationService
 from acme_manager.services.limits.wiring import LimitServices
 from acme_manager.services.orders.issuing import IssuanceService
 from acme_manager.services.revocation.revocation import Revoker
+from acme_manager.services.runtime.background_tasks import wrap_loop_in_context
 from acme_manager.services.runtime.dependencies import NodeDeps
 
 _TASK_INTERVAL_SECONDS = 60.0  # a run with nothing to do reads one record or folder
@@ -42,6 +44,7 @@ class CertificateServices:
     deleted: DeletedCertificateList
     client_orders: AcmeClientOrders
     request_choices: RequestChoiceService
+    leaked_keys: LeakedKeyTracker
     pasted_keys: PastedKeyRemover
     queued_requests: ApprovalRequestQueue
     shared_names: SharedNameMonitor
@@ -107,10 +110,20 @@ def build_certificate_services(
         request_choices=RequestChoiceService(
             deps=deps, authorization=authorization, owners=access.owners, budgets=limits.budgets, dns=deps.solvers
         ),
+        leaked_keys=_build_leaked_key_tracker(deps, issuing),
         pasted_keys=pasted_keys,
         queued_requests=queued_requests,
         shared_names=shared_names,
     )
+
+
+def _build_leaked_key_tracker(deps: NodeDeps, issuing: IssuanceService) -> LeakedKeyTracker:
+    revoked = issuing.open_orders.revocations.revoker.revoked
+    tracker = LeakedKeyTracker(deps=deps, store=issuing.store, revoked=revoked, key_reuse=issuing.key_reuse)
+    leader_tasks = deps.tasks.on_leader
+    worker = leader_tasks.make_periodic_loop(_TASK_INTERVAL_SECONDS, "leaked keys", tracker.run_once, tracker.wakeup)
+    leader_tasks.add_loops(wrap_loop_in_context(tracker.watch_operations, worker))
+    return tracker
 
 
 def build_storage_cleanup(

@@ -244,6 +244,29 @@ async def test_leaked_key_is_refused_before_its_replacement_is_imported(reason, 
         await buyer.upload(*files, status=status)
 
 
+@pytest.mark.parametrize("reason", ["keyCompromise", "superseded"])
+@pytest.mark.parametrize("is_bulk", [False, True])
+async def test_certificates_that_share_a_leaked_key_are_marked(reason, is_bulk):
+    async with open_buyer() as buyer:
+        await buyer.upload(sign_csr(OWN_CSR), CA_BUNDLE, OWN_KEY, labels="leaked=yes")
+        await buyer.upload(sign_csr(OWN_CSR), CA_BUNDLE, OWN_KEY, name="twin")
+        await buyer.send("POST", "certificate", 201, **NAMES, name="ordered", issuer="test", csr=OWN_CSR)
+        await buyer.upload(sign_csr(await buyer.get_csr(name="other", **NAMES)), CA_BUNDLE, name="other")
+        if is_bulk:
+            await buyer.admin.send("POST", "operations/replace", 202, labels=["leaked=yes"], revoke=True, reason=reason)
+        else:
+            await buyer.send("POST", "certificate/replace-key", 202, name="shop", reason=reason)
+
+        async def list_marked_names():
+            await buyer.api.services.certificates.leaked_keys.run_once()
+            return {row["name"] for row in await buyer.send("GET", "certificates") if row["status"] == "key_disclosed"}
+
+        expected = {"twin", "ordered"} if reason == "keyCompromise" else set()
+        assert await list_marked_names() == expected
+        await buyer.upload(sign_csr(await buyer.get_csr(name="twin")), name="twin")
+        assert await list_marked_names() == expected - {"twin"}
+
+
 async def test_nothing_is_stored_while_older_nodes_run(monkeypatch):
     async with open_buyer() as buyer:
         monkeypatch.setattr(buyer.api.world.cluster, "get_data_format", lambda: formats.IMPORTED_CERTIFICATES - 1)
