@@ -44,8 +44,9 @@ PROGRAMS = (
     Program(
         name="acme-manager-server",
         summary="gets certificates from ACME CAs and renews them",
-        description="Runs a node of ACME Manager: it gets certificates from any ACME CA, keeps them in Vault or "
-        "OpenBao, renews them in time and serves them to hosts. With a command, it runs that command and exits.",
+        description="Runs a node of ACME Manager: it issues, renews, deploys and verifies TLS certificates from any "
+        "ACME CA or its own private CA, and serves the web UI, the REST API and the ACME server. "
+        "With a command, it runs that command and exits.",
         flags=Flags,
         commands={command.name: command.summary for command in SERVER.commands},
         statuses={
@@ -124,7 +125,7 @@ def render_man_page(program: Program) -> str:
                 *format_roff_definitions({str(status): text for status, text in program.statuses.items()}),
             ),
             *(".SH FILES", *format_roff_definitions(program.files)),
-            *(".SH SEE ALSO", f".BR {escape_roff(program.see_also)} (1)", ""),
+            *(".SH SEE ALSO", r".BR acme\-manager (1),", f".BR {escape_roff(program.see_also)} (1)", ""),
         ]
     )
 
