@@ -178,7 +178,12 @@ def _format_provider_label(provider: DnsProviderInfo) -> str:
 def _build_destination_program_rows(_present: Rows) -> Rows:
     """Return the devices that have a destination program of their own."""
     rows = [
-        [device.name, device.test_status, f"[`{device.program}`](destinations.md#{device.program})", device.limitations]
+        [
+            device.name,
+            device.test_status,
+            f"[`{device.program}`](../reference/destination-programs.md#{device.program})",
+            device.limitations,
+        ]
         for device in DEVICES
         if not device.hook
     ]
@@ -231,8 +236,8 @@ SECTIONS: Mapping[str, Mapping[str, type[attrs.AttrsInstance]]] = {
         "`storage.embedded`": EmbeddedConfig,
         "`storage.embedded.kubernetes`": KubernetesConfig,
     },
-    "docs/operations/notifications.md": {"Receiver settings": NotificationReceiver},
-    "docs/certificates/http-01.md": {"S3 bucket": S3Config},
+    "docs/reference/notification-receivers.md": {"Receiver settings": NotificationReceiver},
+    "docs/reference/http-challenge-stores.md": {"S3 bucket": S3Config},
     "docs/reference/agent-configuration.md": {
         "`common`": CommonSection,
         "`certificate[]`": ConfiguredCertificate,

@@ -97,7 +97,7 @@ def test_every_installation_is_from_a_lock_file() -> None:
 
 
 def test_every_protection_in_the_threat_model_names_existing_tests() -> None:
-    page = (ROOT / "docs/operations/threat-model.md").read_text()
+    page = (ROOT / "docs/internals/threat-model.md").read_text()
     rows = "".join(re.findall(r"\| Test \|\n\|---\|---\|\n((?:\|.*\n)+)", page)).splitlines()
     sources = "".join(file.read_text() for file in ROOT.glob("tests/**/test_*.py"))
     existing = set(re.findall(r"def (test_\w+)\(", sources))

@@ -295,4 +295,4 @@ async def test_acme_sh_deploy_hook_sends_secrets_only_to_the_device(tmp_path: Pa
 async def test_every_program_describes_itself(tmp_path: Path, name: str) -> None:
     description = await run_destination_program(tmp_path, name, "describe", {})
     assert (description["name"], description["version"]) == (name, 1)
-    assert f"### `{name}`" in (Path(__file__).parents[3] / "docs/deployment/destinations.md").read_text()
+    assert f"### `{name}`" in (Path(__file__).parents[3] / "docs/reference/destination-programs.md").read_text()

@@ -54,7 +54,11 @@ from tests.unit.domain.private_ca.external_root import new_root, sign
 from tests.unit.services.world import MovableClock, open_world
 
 PURPOSES = {"private-server": ExtendedKeyUsageOID.SERVER_AUTH, "private-client": ExtendedKeyUsageOID.CLIENT_AUTH}
-PAGE = [*blocks("docs/certificates/private-ca.md"), *blocks("docs/certificates/client-certificates.md")]
+PAGE = [
+    *blocks("docs/certificates/private-ca.md"),
+    *blocks("docs/reference/private-ca-options.md"),
+    *blocks("docs/certificates/client-certificates.md"),
+]
 [COMMAND] = (block.text.split() for block in PAGE if "init" in block.text)
 [ROOT] = (block.text for block in PAGE if "openssl req" in block.text)
 [FIRST_CERTIFICATE] = (block for block in PAGE if block.heading == "Issue a certificate")

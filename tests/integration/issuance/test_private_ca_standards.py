@@ -39,7 +39,7 @@ from tests.parts.program import PATH, PATIENCE, find_program, free_port, new_fol
 from tests.parts.reverse_proxies import apache, haproxy
 from tests.unit.services.world import MovableClock, open_world
 
-PAGE = list(blocks("docs/certificates/private-ca.md"))
+PAGE = list(blocks("docs/reference/private-ca-options.md"))
 [OFFLINE_ROOT] = (block.text for block in PAGE if "openssl req" in block.text)
 [VAULT_CRL_URLS] = (block.text for block in PAGE if "config/urls" in block.text)
 CLIENT_SOURCES = Path(__file__).parents[2] / "data" / "tls_clients"

@@ -18,8 +18,8 @@ from tests.parts.mutual_tls import CLIENT_ISSUER, ClientCertificate, MutualTls, 
 from tests.parts.node import AS_ADMINISTRATOR
 from tests.parts.program import PATIENCE
 
-PAGE = list(blocks("docs/certificates/revocation.md"))
-[ADD_TO_CRL] = (block.text for block in PAGE if block.language == "hcl")
+PAGE = [*blocks("docs/certificates/revocation.md"), *blocks("docs/reference/revocation-behavior.md")]
+[ADD_TO_CRL] = (block.text for block in blocks("docs/reference/private-ca-options.md") if block.language == "hcl")
 REVOKE_BY_PEM, FIND_IN_CRL, ROTATE_ROOT, SEND_CRLS = (block.text for block in PAGE if block.language == "bash")
 
 

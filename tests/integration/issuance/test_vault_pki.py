@@ -1,4 +1,4 @@
-"""Follows docs/certificates/private-ca.md with an external Vault, where a role of its PKI engine is an issuer."""
+"""Follows docs/reference/private-ca-options.md with a role of an external PKI engine as an issuer."""
 
 from __future__ import annotations
 

@@ -13,7 +13,7 @@ from scripts.manual import blocks
 from tests.parts.openbao import OpenBao, product
 from tests.parts.program import PATIENCE
 
-PAGE = list(blocks("docs/certificates/private-ca.md"))
+PAGE = list(blocks("docs/reference/private-ca-options.md"))
 SET_UP = next(block.text for block in PAGE if "secrets enable" in block.text)
 
 

@@ -22,7 +22,8 @@ async def test_the_set_up_that_is_documented_works(
 ) -> None:
     for made_already in ("sys/mounts/secret", "sys/auth/approle"):
         await bao.api("DELETE", made_already)
-    commands = [block.text for block in blocks("docs/installation/vault.md") if block.run == "tested"]
+    pages = [*blocks("docs/installation/vault.md"), *blocks("docs/reference/vault.md")]
+    commands = [block.text for block in pages if block.run == "tested"]
     assert len(commands) == 2
     script = "\n".join(['set -eu; vault() { "$PRODUCT" "$@"; }', *commands]).replace(
         "/usr/share/acme-manager-server", "config"
