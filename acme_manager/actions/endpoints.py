@@ -16,9 +16,14 @@ from acme_manager.domain.endpoints.endpoint import HTTPS_PORT, EndpointParams, M
 from acme_manager.domain.endpoints.status import EndpointStatus
 from acme_manager.domain.limits.sizes import validate_field_sizes
 from acme_manager.domain.text.search import matches_search_terms, parse_search_terms
-from acme_manager.errors import AccessDenied, CertificateNotFound, InvalidRequest, NotFound
+from acme_manager.errors import CertificateNotFound, InvalidRequest, NotFound
 from acme_manager.http_server.requests.request import current_request, current_services
-from acme_manager.services.endpoints.validation import parse_endpoint, require_allowed_address, require_covered_name
+from acme_manager.services.endpoints.validation import (
+    parse_endpoint,
+    require_allowed_address,
+    require_covered_name,
+    require_endpoint_access,
+)
 from acme_manager.util.concurrency import CooperativeIterator
 
 _MAX_PORT = 65535
@@ -213,8 +218,7 @@ def _authorize_save(viewer: Viewer, endpoint: MonitoredEndpoint) -> None:
 
 
 def _require_permission(viewer: Viewer, scope: Scope, endpoint: MonitoredEndpoint) -> None:
-    if not endpoint.is_covered_by(viewer.write_access):
-        raise AccessDenied("your access is restricted to other names than this endpoint's: use a token for its name")
+    require_endpoint_access(endpoint, viewer.write_access)
     viewer.require_scope(scope, endpoint.owner, endpoint.qualified_title)
 
 

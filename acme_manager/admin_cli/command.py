@@ -1,4 +1,4 @@
-"""Click classes that give every command its examples and the global options."""
+"""Click classes that give every command its examples, the global options, aliases and completion."""
 
 from __future__ import annotations
 
@@ -6,13 +6,19 @@ import inspect
 import re
 from collections.abc import Callable
 from copy import copy
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import click
 
+from acme_manager.admin_cli.aliases import resolve_alias
 from acme_manager.admin_cli.contexts import ContextStore
+from acme_manager.admin_cli.durations import Duration
 from acme_manager.admin_cli.errors import CliError
+from acme_manager.admin_cli.output import print_note
 from acme_manager.admin_cli.session import Session
+
+if TYPE_CHECKING:
+    from click.shell_completion import CompletionItem
 
 _MAX_TIMEOUT_SECONDS = 86400
 # The options that limit what a command acts on. Options made with `list_option` refuse empty values themselves.
@@ -31,6 +37,28 @@ class GlobalOption(click.Option):
     def _store(ctx: click.Context, parameter: click.Parameter, value: object) -> None:
         if value:
             setattr(ctx.ensure_object(Session), str(parameter.name), value)
+
+
+class _OutputFormatOption(GlobalOption):
+    """`-o json`, as in kubectl."""
+
+    def __init__(self) -> None:
+        help_text = "'-o json' is the same as --json. In commands that write a file, -o names that file instead."
+        super().__init__("-o", "--output", "output_format", type=click.Choice(["json", "table"]), help=help_text)
+
+    @staticmethod
+    def _store(ctx: click.Context, _parameter: click.Parameter, value: object) -> None:
+        if value:
+            ctx.ensure_object(Session).json = value == "json"
+
+
+class _CompletedText(click.types.StringParamType):
+    """Text for which the shell offers the names of existing objects."""
+
+    def shell_complete(self, ctx: click.Context, param: click.Parameter, incomplete: str) -> list[CompletionItem[str]]:
+        from acme_manager.admin_cli.completion import complete_value
+
+        return complete_value(ctx, param, incomplete)
 
 
 class Base64IdArgument(click.Argument):
@@ -77,9 +105,8 @@ def _build_global_options() -> list[click.Parameter]:
         GlobalOption(
             "--timeout",
             "timeout_seconds",
-            type=click.IntRange(1, _MAX_TIMEOUT_SECONDS),
-            metavar="SECONDS",
-            help="Wait this long for each response. The default is 60, and 900 for orders.",
+            type=Duration(allows_number=True, maximum=_MAX_TIMEOUT_SECONDS),
+            help="Wait this long for each response. The default is 60s, and 15m for orders.",
         ),
     ]
 
@@ -90,6 +117,11 @@ class Command(click.Command):
     def __init__(self, *arguments: Any, examples: str, **settings: Any) -> None:
         super().__init__(*arguments, **settings)
         self.examples = inspect.cleandoc(examples)
+        for parameter in self.params:
+            if parameter.type is click.STRING:
+                parameter.type = _CompletedText()
+        if not any("--output" in parameter.opts for parameter in self.params):
+            self.params.append(_OutputFormatOption())
         self.params.extend(_build_global_options())
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
@@ -109,6 +141,7 @@ class Command(click.Command):
             raise click.UsageError(error.message + _format_suggestion(error.option_name, names), ctx) from None
         if not ctx.resilient_parsing:
             self._reject_empty_selection(ctx)
+            _warn_about_format_as_file_name(ctx.params.get("output"))
         return remaining
 
     def _reject_empty_selection(self, ctx: click.Context) -> None:
@@ -152,6 +185,10 @@ class Group(Command, click.Group):
         with formatter.section("Commands"):
             formatter.write_dl([(name, get_summary(command)) for name, command in self.commands.items()])
 
+    def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
+        """Return the command with this name or alias."""
+        return super().get_command(ctx, resolve_alias(cmd_name, list(self.commands)))
+
     def resolve_command(
         self, ctx: click.Context, args: list[str]
     ) -> tuple[str | None, click.Command | None, list[str]]:
@@ -159,13 +196,17 @@ class Group(Command, click.Group):
         try:
             return super().resolve_command(ctx, args)
         except click.exceptions.NoSuchCommand as error:
-            options = [name for parameter in self.params for name in parameter.opts if name == "--version"]
-            suggestion = _format_suggestion(error.command_name, [*self.commands, *options])
+            suggestion = _format_suggestion(error.command_name, list(self.commands))
             raise click.UsageError(error.message + suggestion, ctx) from None
 
     def list_commands(self, ctx: click.Context) -> list[str]:  # noqa: ARG002
         """Return the names of the commands."""
         return list(self.commands)
+
+
+def _warn_about_format_as_file_name(output: object) -> None:
+    if output in {"json", "table", "yaml"}:
+        print_note(f"Warning: in this command, -o names the file ./{output}. To print JSON, use --json.", "yellow")
 
 
 def _format_suggestion(typed_name: str, valid_names: list[str]) -> str:

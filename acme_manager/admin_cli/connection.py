@@ -13,7 +13,7 @@ import sys
 from contextlib import suppress
 from urllib.parse import SplitResult, unquote, urlsplit
 
-from acme_manager.admin_cli.contexts import PIN_PREFIX, Context
+from acme_manager.admin_cli.contexts import DEFAULT_SERVER_PORT, PIN_PREFIX, Context
 from acme_manager.admin_cli.errors import InvalidInput, NoAccess
 from acme_manager.no_proxy import should_bypass_proxy
 
@@ -74,7 +74,9 @@ class Connection:
         except (OSError, http.client.HTTPException, UnicodeError) as error:
             self.close()
             route = f" through the proxy {proxy.hostname}" if proxy else ""
-            advice = "Check the URL and its port (8989 by default), and that the server is running."
+            advice = "Check the URL and its port, and that the server is running."
+            if urlsplit(self.url).port is None:
+                advice += f" The URL has no port: without a reverse proxy, add :{DEFAULT_SERVER_PORT} to the host."
             if isinstance(error, ssl.SSLError):
                 advice = "Use http:// if the server has no TLS. If it requires a client certificate, log in with one."
             raise NoAccess(f"can't connect to {self.url}{route}: {describe_network_error(error)}", advice) from None

@@ -16,6 +16,8 @@ from acme_manager.admin_cli.files import write_file
 
 API_PATH = "/api/v1"
 PIN_PREFIX = "sha256//"
+CONTEXT_VARIABLE = "ACME_MANAGER_CONTEXT"
+DEFAULT_SERVER_PORT = 8989
 _DEFAULT_PORTS = {"http": 80, "https": 443}
 
 
@@ -57,6 +59,11 @@ class ContextStore:
             raise InvalidInput(f"can't read {self.path}: {error.strerror}") from None
         except (ValueError, LookupError, TypeError, AttributeError):
             raise InvalidInput(f"{self.path} is damaged", "Delete the file, and run 'acme-manager login'.") from None
+
+    @property
+    def selected(self) -> str:
+        """The name of the context that commands use by default: from the variable, or else `current`."""
+        return _get_variable(CONTEXT_VARIABLE) or self.current
 
     def get(self, name: str) -> Context:
         """Return a context by its name. Raises InvalidInput."""
@@ -117,6 +124,11 @@ def select_context(name: str = "") -> Context:
         return ContextStore().get(name)
     overrides = _read_environment_overrides()
     url_list = _get_variable("ACME_MANAGER_URL")
+    name = _get_variable(CONTEXT_VARIABLE)
+    if name and url_list:
+        raise InvalidInput(f"{CONTEXT_VARIABLE} and ACME_MANAGER_URL both select a server", "Unset one of the two.")
+    if name:
+        return ContextStore().get(name)._replace(**overrides)
     if url_list:
         urls = parse_server_urls(url_list, "ACME_MANAGER_URL")
         stored = ContextStore().find_by_urls(urls) or Context(urls)

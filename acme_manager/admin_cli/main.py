@@ -20,6 +20,7 @@ PROGRAM_NAME = "acme-manager"
 _COMMAND_LOCATIONS = {
     "login": "commands.login:login",
     "logout": "commands.login:logout",
+    "whoami": "commands.login:whoami",
     "context": "commands.context:group",
     "status": "commands.status:status",
     "health": "commands.health:health",
@@ -42,10 +43,12 @@ _COMMAND_LOCATIONS = {
     "report": "commands.report:group",
     "cluster": "commands.cluster:group",
     "export": "declarative.commands:export",
+    "validate": "declarative.commands:validate",
     "diff": "declarative.commands:diff",
     "apply": "declarative.commands:apply",
     "schema": "declarative.commands:schema",
     "completion": "commands.shell:completion",
+    "version": "commands.shell:show_version",
     "help": "commands.shell:show_help",
 }
 
@@ -73,6 +76,8 @@ root = Group(
         Run 'acme-manager login' once. In a CI job, set ACME_MANAGER_URL, and ACME_MANAGER_API_KEY or
         ACME_MANAGER_TOKEN. For a server without a trusted certificate, also set ACME_MANAGER_PINNED_KEY or
         ACME_MANAGER_CA_FILE.
+
+        The usual aliases work, such as cert, ls, get and rm. Write durations like 90s, 15m, 12h, 30d, 2w or 1y.
 
         Exit codes: 0 success, 1 failed, 2 invalid command line or file, 3 no server or invalid credentials, 4 needs
         attention, 5 waiting for approval.

@@ -4,18 +4,18 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable
-from datetime import UTC, datetime, timedelta
+from datetime import UTC, timedelta
 from typing import Any, TypeVar
 
 import click
 
+from acme_manager.admin_cli.durations import Duration, parse_duration
 from acme_manager.admin_cli.files import STANDARD_STREAM
 from acme_manager.admin_cli.text import get_current_time, parse_time
 
 Function = TypeVar("Function", bound=Callable[..., Any])
 
 KEY_TYPES = ("ec256", "ec384", "rsa2048", "rsa3072", "rsa4096")
-_TIME_UNITS = {"m": timedelta(minutes=1), "h": timedelta(hours=1), "d": timedelta(days=1), "w": timedelta(weeks=1)}
 
 
 def combine_options(*decorators: Callable[[Any], Any]) -> Callable[[Function], Function]:
@@ -45,12 +45,22 @@ def _split_values(_ctx: click.Context, _parameter: click.Parameter, texts: tuple
 
 def parse_time_option(_ctx: click.Context, _parameter: click.Parameter, text: str | None) -> str | None:
     """Convert a date, a time or an age such as `7d` to RFC 3339. Times without a zone are in UTC."""
-    if text is None:
-        return None
-    age = re.fullmatch(r"(\d{1,4})([mhdw])", text)
-    time: datetime | None = get_current_time() - int(age[1]) * _TIME_UNITS[age[2]] if age else parse_time(text)
+    return None if text is None else _convert_time(text, direction=-1)
+
+
+def parse_future_time_option(_ctx: click.Context, _parameter: click.Parameter, text: str | None) -> str | None:
+    """Convert a date, a time or a duration from now to RFC 3339. An empty value selects the default."""
+    return _convert_time(text, direction=1) if text else None
+
+
+def _convert_time(text: str, *, direction: int) -> str:
+    seconds = parse_duration(text)
+    try:
+        time = parse_time(text) if seconds is None else get_current_time() + timedelta(seconds=direction * seconds)
+    except OverflowError:
+        raise click.BadParameter(f"{text!r} is too long: use a shorter duration") from None
     if time is None:
-        raise click.BadParameter("use a date (2027-01-31), a time (2027-01-31T08:00:00Z) or an age (30m, 12h, 7d)")
+        raise click.BadParameter("use a date (2027-01-31), a time (2027-01-31T08:00:00Z) or a duration (30m, 12h, 7d)")
     return time.astimezone(UTC).isoformat(timespec="seconds").replace("+00:00", "Z")
 
 
@@ -65,6 +75,11 @@ def omit_unset(fields: dict[str, Any]) -> dict[str, Any]:
 
 
 limit_option = click.option("--limit", type=click.IntRange(min=1), metavar="N", help="List at most N items.")
+expires_within_option = click.option(
+    "--expires-within",
+    type=Duration("days", allows_number=True, minimum=0),
+    help="Only certificates that expire this soon, such as 30d.",
+)
 search_argument = click.argument("words", nargs=-1, metavar="[SEARCH]...")
 csv_option = click.option("--csv", "as_csv", is_flag=True, help="Print the list as CSV, for a spreadsheet.")
 output_option = click.option(

@@ -11,14 +11,15 @@ from quart import Blueprint, Response
 
 from acme_manager.actions.access.teams import API_FIELD_NAMES
 from acme_manager.domain.access.team import Team
+from acme_manager.domain.access.token import Token
 from acme_manager.domain.certificates.certificate import CertificateParams
 from acme_manager.domain.endpoints.endpoint import EndpointParams
 from acme_manager.domain.request_bodies import TokenParams
-from acme_manager.errors import InvalidRequest
-from acme_manager.http_server.openapi import API_KEY_SCHEME, describe_route
-from acme_manager.http_server.requests.auth import require_api_key
+from acme_manager.errors import AccessDenied, AdministratorsOnly, InvalidRequest
+from acme_manager.http_server.openapi import ANY_CALLER, describe_route
+from acme_manager.http_server.requests.auth import has_bearer_authorization, require_api_key, require_token
 from acme_manager.http_server.requests.bodies import read_json_body
-from acme_manager.http_server.requests.request import current_services
+from acme_manager.http_server.requests.request import current_request, current_services
 from acme_manager.http_server.responses.json import json_response
 from acme_manager.services.certificates.declarations import DeclarationChecker, DeclarationResult
 from acme_manager.services.endpoints.declarations import check_endpoint_declarations
@@ -27,6 +28,7 @@ from acme_manager.util.concurrency import PeriodicYielder
 routes = Blueprint("declarations", __name__, url_prefix="/api/v1/declarations")
 
 _MAX_DECLARATIONS_PER_LIST = 5000
+_LISTS_FOR_TOKENS = frozenset({"certificates", "endpoints"})
 
 
 @attrs.frozen(kw_only=True)
@@ -121,8 +123,8 @@ class DeclarationsCheckResponse(msgspec.Struct, frozen=True, kw_only=True):
 @describe_route(
     {200: DeclarationsCheckResponse},
     body=DeclarationsParams,
-    security=API_KEY_SCHEME,
-    problems=(400, 401, 408, 409, 413, 503),
+    security=ANY_CALLER,
+    problems=(400, 401, 403, 408, 409, 413, 503),
     is_dry_run=True,
 )
 async def check_declarations() -> Response:
@@ -131,17 +133,22 @@ async def check_declarations() -> Response:
     Returns what would change, and why the server would refuse a change. Tokens and certificates are checked against the
     limits of the teams in the request. Approvals and domain validation are not checked. Nothing is changed, so a
     read-only API key is enough. Each list can have up to 5,000 entries.
+
+    A token can check the certificates and endpoints of its owner, within its own restrictions. Its scopes are not
+    checked, so that a read-only token can compute a plan.
     """
-    require_api_key(is_dry_run=True)
+    token = _authenticate_caller()
     params = await read_json_body(DeclarationsParams, strict=True)
     for field, declarations in attrs.asdict(params, recurse=False).items():
+        if token is not None and declarations and field not in _LISTS_FOR_TOKENS:
+            raise AdministratorsOnly
         if len(declarations) > _MAX_DECLARATIONS_PER_LIST:
             raise InvalidRequest(
                 f"'{field}' has more than {_MAX_DECLARATIONS_PER_LIST} entries: send several requests", field
             )
     services = current_services()
     checker = DeclarationChecker(
-        services.access.teams, services.access.tokens, services.certificates.actions, services.certificate_moves
+        services.access.teams, services.access.tokens, services.certificates.actions, services.certificate_moves, token
     )
     teams = await checker.check_teams((team.owner, team.to_team()) for team in params.teams)
     tokens = await checker.check_tokens([(declared, declared.moved_from) for declared in params.tokens])
@@ -160,6 +167,17 @@ async def check_declarations() -> Response:
             endpoints=await _check_secrets_and_build_results(params.endpoints, endpoints, {"username": "owner"}),
         )
     )
+
+
+def _authenticate_caller() -> Token | None:
+    """Return the caller's token, or None for an API key, which takes precedence."""
+    if "X-API-Key" in current_request().headers or not has_bearer_authorization():
+        require_api_key(is_dry_run=True)
+        return None
+    token = require_token()
+    if token.certificates:
+        raise AccessDenied("the token of a host can't check declarations: use an API token of the owner")
+    return token
 
 
 async def _check_secrets_and_build_results(

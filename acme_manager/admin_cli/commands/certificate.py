@@ -21,7 +21,14 @@ from acme_manager.admin_cli.commands.certificate_lookup import certificate_argum
 from acme_manager.admin_cli.commands.health import describe_health
 from acme_manager.admin_cli.errors import ApiError, ExitCode
 from acme_manager.admin_cli.files import STANDARD_STREAM
-from acme_manager.admin_cli.options import csv_option, limit_option, list_option, normalize_key_type, search_argument
+from acme_manager.admin_cli.options import (
+    csv_option,
+    expires_within_option,
+    limit_option,
+    list_option,
+    normalize_key_type,
+    search_argument,
+)
 from acme_manager.admin_cli.output import (
     Columns,
     color_by_severity,
@@ -103,7 +110,7 @@ group = Group(
     "list",
     examples="""
     acme-manager certificate list
-    acme-manager certificate list shop --expires-within 14
+    acme-manager certificate list shop --expires-within 14d
     # Find all RSA-2048 certificates, managed and discovered
     acme-manager certificate list --key-type rsa2048
     acme-manager discovery list --key-type rsa2048
@@ -117,7 +124,7 @@ group = Group(
 @click.option("--health", metavar="LEVEL", help="Only this level: outage, at_risk, not_verified or healthy.")
 @click.option("--key-type", type=normalize_key_type, metavar="TYPE", help="Only this key type, such as rsa2048.")
 @list_option("--label", metavar="KEY[=VALUE]", help="Only with this label.")
-@click.option("--expires-within", type=click.IntRange(min=0), metavar="DAYS", help="Only those that expire this soon.")
+@expires_within_option
 @click.option("--serial", metavar="HEX", help="Only the certificate with this serial number.")
 @click.option("--sort", metavar="FIELD", help="Sort by status, domain, owner, issued or expires. -FIELD reverses.")
 @limit_option
@@ -133,7 +140,11 @@ def list_certificates(
             session.client.stream("/certificates", {**query, "limit": limit, "format": "csv"}), STANDARD_STREAM
         )
         return
-    session.print_list(session.client.get_all("/certificates", query, limit=limit), _COLUMNS, empty="No certificates.")
+    certificates = session.client.get_all("/certificates", query, limit=limit)
+    has_names = any(certificate["name"] for certificate in certificates)
+    session.print_list(
+        certificates, {**_COLUMNS, "Domain": "domain"} if has_names else _COLUMNS, empty="No certificates."
+    )
     key_type = filters["key_type"]
     if key_type and session.client.get_all("/discovery", {"key_type": key_type}, limit=1):
         discovery_command = format_command("discovery", "list", "--key-type", key_type)

@@ -11,6 +11,7 @@ from acme_manager.admin_cli.client import ORDER_TIMEOUT_SECONDS, ApiClient, Json
 from acme_manager.admin_cli.command import command
 from acme_manager.admin_cli.commands.certificate_lookup import CertificateRef, find_certificate
 from acme_manager.admin_cli.confirmation import IRREVERSIBLE, confirm_action, confirmation_options, end_if_dry_run
+from acme_manager.admin_cli.durations import convert_day_range
 from acme_manager.admin_cli.errors import ApiError, InvalidInput
 from acme_manager.admin_cli.files import read_input_file, read_secret_file
 from acme_manager.admin_cli.options import KEY_TYPES, limit_option, list_option, normalize_key_type, omit_unset
@@ -65,7 +66,12 @@ def _require_text(value: str) -> str:
     metavar="FILE",
     help="Read the password of a PKCS#12 file or a key from this file, or from standard input with '-'.",
 )
-@click.option("--renewal-days", metavar="N", help="Start reminders this many days before expiry. The default is 45.")
+@click.option(
+    "--renewal-days",
+    type=convert_day_range,
+    metavar="N",
+    help="Start reminders this many days before expiry. The default is 45.",
+)
 @click.option("--renewal-note", metavar="TEXT", help="How to obtain the next certificate. Reminders include the note.")
 @click.option("--bundle/--no-bundle", default=None, help="Include the chain in the file that agents install.")
 @list_option("--label", "labels", metavar="KEY=VALUE", help="Labels for searches and bulk operations.")

@@ -24,9 +24,11 @@ from acme_manager.admin_cli.confirmation import (
     request_impacts,
 )
 from acme_manager.admin_cli.declarative.model import CERTIFICATE
+from acme_manager.admin_cli.durations import DAYS, convert_day_range
 from acme_manager.admin_cli.errors import CliError, ExitCode, InvalidInput
 from acme_manager.admin_cli.files import read_input_file
 from acme_manager.admin_cli.impact import DEFAULT_KEY_TYPE
+from acme_manager.admin_cli.labels import edit_labels, split_labels
 from acme_manager.admin_cli.options import KEY_TYPES, combine_options, list_option, normalize_key_type, omit_unset
 from acme_manager.admin_cli.output import (
     Colored,
@@ -57,9 +59,11 @@ _setting_options = combine_options(
     ),
     click.option("--dns-challenge", metavar="PROVIDER", help="Validate with DNS-01 at this provider; see 'dns show'."),
     click.option("--http-challenge", metavar="SOLVER", help="Validate with HTTP-01, such as with 'builtin'."),
-    click.option("--days", type=click.IntRange(min=1), metavar="N", help="The lifetime, if the CA offers a choice."),
+    click.option("--days", type=DAYS, help="The lifetime, if the CA offers a choice."),
     click.option("--profile", metavar="PROFILE", help="One of the CA's certificate profiles."),
-    click.option("--renewal-days", metavar="N|MIN-MAX", help="Renew this many days before expiry."),
+    click.option(
+        "--renewal-days", type=convert_day_range, metavar="N|MIN-MAX", help="Renew this many days before expiry."
+    ),
     click.option("--reuse-key/--no-reuse-key", default=None, help="Keep the private key at renewals."),
     click.option("--bundle/--no-bundle", default=None, help="Include the chain in the file that agents install."),
     list_option("--label", "labels", metavar="KEY=VALUE", help="Labels for searches and bulk operations."),
@@ -136,13 +140,15 @@ def request_certificate(
     examples="""
     acme-manager certificate update www.example.com --domain www.example.com,example.com,shop.example.com
     acme-manager certificate update www.example.com --key-type ec384 --revoke-old
-    acme-manager certificate update www.example.com --clear labels
+    acme-manager certificate update www.example.com --add-label env=prod --remove-label stage
     """,
 )
 @certificate_argument
 @list_option("--domain", "domains", metavar="DOMAIN", help="The complete new list of names, the primary name first.")
 @click.option("--new-issuer", metavar="ISSUER", help="Order from another CA. Only for a certificate with a name.")
 @_setting_options
+@list_option("--add-label", "added_labels", metavar="KEY=VALUE", help="Set this label, and keep the other labels.")
+@list_option("--remove-label", "removed_labels", metavar="KEY", help="Remove this label.")
 @click.option("--renewal-note", metavar="TEXT", help="How to obtain the next version of an imported certificate.")
 @click.option("--clear", multiple=True, type=click.Choice(_CLEARABLE_SETTINGS), help="Reset a setting to its default.")
 @click.option("--revoke-old", is_flag=True, help="Revoke the earlier versions once the new certificate is stored.")
@@ -154,8 +160,7 @@ def update_certificate(
     """Change the names or settings of a certificate.
 
     Settings that you omit stay as they are. The server orders a new certificate, unless only labels or renewal
-    settings change. A list replaces the whole current list. To add or remove a single label, use
-    'acme-manager operation label'.
+    settings change. --domain and --label replace the whole current list.
     """
     client = session.client
     reference = find_certificate(client, certificate, owner, issuer)
@@ -163,6 +168,7 @@ def update_certificate(
     if not stored:
         raise CliError(f"the certificate {reference.id} does not exist")
     changes = _encode_settings({**options, "issuer": options["new_issuer"]})
+    changes.update(_encode_label_changes(stored[0].get("labels", ""), options))
     if options["domains"]:
         changes.update(_encode_names(options["domains"]))
     cleared = {name.replace("-", "_") for name in options["clear"]}
@@ -228,6 +234,21 @@ def renew_certificate(session: Session, /, **selection: Any) -> int:
             timeout_seconds=ORDER_TIMEOUT_SECONDS,
         )
     return _print_order_result(session, response, "Renewed")
+
+
+def _encode_label_changes(current: str, options: dict[str, Any]) -> JsonObject:
+    """Return the request field for --add-label and --remove-label. Warn about the labels that --label drops."""
+    if options["added_labels"] or options["removed_labels"]:
+        if options["labels"] or "labels" in options["clear"]:
+            raise click.UsageError("use --add-label and --remove-label without --label and --clear labels")
+        return {"labels": edit_labels(current, options["added_labels"], options["removed_labels"])}
+    dropped = sorted(split_labels(current).keys() - split_labels(",".join(options["labels"])).keys())
+    if options["labels"] and dropped:
+        print_note(
+            f"Warning: --label replaces all labels, and removes: {', '.join(dropped)}. --add-label keeps labels.",
+            "yellow",
+        )
+    return {}
 
 
 def _describe_update(reference: CertificateRef, settings: JsonObject, *, revoke: bool) -> JsonObject:

@@ -10,9 +10,9 @@ from acme_manager.admin_cli.confirmation import (
     confirm_action,
     confirmation_options,
 )
-from acme_manager.admin_cli.contexts import Context, ContextStore
+from acme_manager.admin_cli.contexts import CONTEXT_VARIABLE, Context, ContextStore
 from acme_manager.admin_cli.errors import ApiError, ExitCode, NoAccess
-from acme_manager.admin_cli.output import Columns, print_fields, print_json
+from acme_manager.admin_cli.output import Columns, print_fields, print_json, print_note
 from acme_manager.admin_cli.session import Session
 
 group = Group(
@@ -50,7 +50,8 @@ def list_contexts(session: Session) -> None:
     """List the saved contexts."""
     store = ContextStore()
     items = [
-        {**_summarize_context(context), "current": context.name == store.current} for context in store.contexts.values()
+        {**_summarize_context(context), "current": context.name == store.selected}
+        for context in store.contexts.values()
     ]
     columns: Columns = {"Name": "name", "Current": "current", "URL": "urls", "Credentials": "credentials"}
     session.print_list(items, columns, empty="No contexts. Run 'acme-manager login URL'.")
@@ -107,6 +108,8 @@ def use_context(session: Session, name: str) -> None:
     store.current = name
     store.save()
     session.print_result(_summarize_context(context), f"The current context is '{name}' ({context.urls[0]}).")
+    if store.selected != name:
+        print_note(f"Warning: {CONTEXT_VARIABLE} is set, so this shell still uses '{store.selected}'.", "yellow")
 
 
 @group.command("delete", examples="acme-manager context delete staging")

@@ -12,7 +12,14 @@ from acme_manager.admin_cli.command import Base64IdArgument, Group
 from acme_manager.admin_cli.confirmation import confirm_action, confirmation_options
 from acme_manager.admin_cli.errors import InvalidInput
 from acme_manager.admin_cli.files import STANDARD_STREAM, read_input_file
-from acme_manager.admin_cli.options import csv_option, limit_option, normalize_key_type, search_argument
+from acme_manager.admin_cli.options import (
+    csv_option,
+    expires_within_option,
+    limit_option,
+    normalize_key_type,
+    parse_future_time_option,
+    search_argument,
+)
 from acme_manager.admin_cli.output import (
     Columns,
     color_by_severity,
@@ -70,7 +77,7 @@ _id_argument = click.argument("entry_id", cls=Base64IdArgument, length=12, metav
 )
 @click.option("--key-type", type=normalize_key_type, metavar="TYPE", help="Only this key type, such as rsa2048.")
 @click.option("--weakness", type=click.Choice(["short_rsa", "long_life"]), help="Only weak keys, or long lifetimes.")
-@click.option("--expires-within", type=click.IntRange(min=0), metavar="DAYS", help="Only those that expire this soon.")
+@expires_within_option
 @click.option("--owner", metavar="OWNER", help="Only certificates with this owner.")
 @limit_option
 @csv_option
@@ -117,7 +124,12 @@ def show_entry(session: Session, entry_id: str) -> None:
 @group.command("ignore", examples="acme-manager discovery ignore kX3v9QpL2mZa --reason 'Renewed by the vendor'")
 @_id_argument
 @click.option("--reason", required=True, metavar="TEXT", help="Why the certificate needs no attention.")
-@click.option("--until", metavar="DATE", help="When alerts resume, such as 2027-12-31. The default is in one year.")
+@click.option(
+    "--until",
+    metavar="TIME",
+    callback=parse_future_time_option,
+    help="When alerts resume, such as 2027-12-31 or 90d. The default is in one year.",
+)
 @click.pass_obj
 def ignore_entry(session: Session, entry_id: str, reason: str, until: str | None) -> None:
     """Stop alerts about a discovered certificate."""

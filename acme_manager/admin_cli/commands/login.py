@@ -1,9 +1,10 @@
-"""`acme-manager login` and `logout`."""
+"""`acme-manager login`, `logout` and `whoami`."""
 
 from __future__ import annotations
 
 import base64
 import os
+import re
 from contextlib import closing
 from pathlib import Path
 from urllib.parse import urlsplit
@@ -13,13 +14,21 @@ import click
 from acme_manager.admin_cli.command import command
 from acme_manager.admin_cli.commands.context import describe_identity
 from acme_manager.admin_cli.connection import Connection, UntrustedServer
-from acme_manager.admin_cli.contexts import Context, ContextStore, parse_pins, parse_server_urls
+from acme_manager.admin_cli.contexts import (
+    CONTEXT_VARIABLE,
+    DEFAULT_SERVER_PORT,
+    Context,
+    ContextStore,
+    parse_pins,
+    parse_server_urls,
+)
 from acme_manager.admin_cli.errors import ApiError, InvalidInput, NoAccess
-from acme_manager.admin_cli.output import can_prompt, confirm, print_note, read_secret
+from acme_manager.admin_cli.output import can_prompt, confirm, print_fields, print_json, print_note, read_secret
 from acme_manager.admin_cli.session import Session
+from acme_manager.admin_cli.text import format_time_with_distance
 from acme_manager.no_proxy import is_local_host
 
-_OVERRIDING_VARIABLES = ("ACME_MANAGER_URL", "ACME_MANAGER_API_KEY", "ACME_MANAGER_TOKEN")
+_OVERRIDING_VARIABLES = (CONTEXT_VARIABLE, "ACME_MANAGER_URL", "ACME_MANAGER_API_KEY", "ACME_MANAGER_TOKEN")
 _FILE = click.Path(readable=False)
 
 
@@ -44,7 +53,8 @@ def login(session: Session, /, url: str | None, secret_file: str | None, **tls_o
     """Log in to a server with an admin API key or an API token.
 
     The command asks for the secret, or reads it from standard input. If your system does not trust the server's
-    certificate, the command shows the server's public key pin, and asks whether to trust that key.
+    certificate, the command shows the server's public key pin, and asks whether to trust that key. For a host name
+    without https:// and without a port, the command tries port 443, and then port 8989.
 
     The server and the secret are saved as the current context, in a file that only you can read. --context names the
     context. A context can have both an admin API key and an API token: log in once with each. The token is then used
@@ -89,13 +99,30 @@ def login(session: Session, /, url: str | None, secret_file: str | None, **tls_o
             print_note(f"Warning: {variable} is set, and takes precedence over the context.", "yellow")
 
 
+def _resolve_server_urls(url_list: str) -> tuple[str, ...]:
+    """Parse the URLs. Hosts without a scheme and port get the server's default port, if only that port is open."""
+    urls = parse_server_urls(url_list, "URL")
+    if re.search("[:/]", url_list) or any(map(_accepts_connection, urls)):
+        return urls
+    urls_with_port = tuple(f"{url}:{DEFAULT_SERVER_PORT}" for url in urls)
+    return urls_with_port if any(map(_accepts_connection, urls_with_port)) else urls
+
+
+def _accepts_connection(url: str) -> bool:
+    try:
+        Connection(url, Context((url,)), verify=False).close()
+    except NoAccess:
+        return False
+    return True
+
+
 def _select_context_for_login(store: ContextStore, url_list: str | None, name: str) -> Context:
     """Return the stored context for these URLs, or a new context. New URLs never inherit stored credentials."""
     if url_list is None:
-        if (name or store.current) not in store.contexts:
+        if (name or store.selected) not in store.contexts:
             raise InvalidInput("the server's URL is missing", "Run: acme-manager login https://acme.example.com:8989")
-        return store.get(name or store.current)
-    urls = parse_server_urls(url_list, "URL")
+        return store.get(name or store.selected)
+    urls = _resolve_server_urls(url_list)
     stored = store.contexts.get(name) if name else store.find_by_urls(urls)
     if stored is not None and set(urls) <= set(stored.urls):
         return stored._replace(urls=urls) if name else stored
@@ -201,9 +228,36 @@ def logout(session: Session) -> None:
     access, use 'acme-manager token revoke'.
     """
     store = ContextStore()
-    if not (session.context_name or store.current):
+    if not (session.context_name or store.selected):
         raise InvalidInput("there is no current context", "Run 'acme-manager context list' to see the contexts.")
-    context = store.get(session.context_name or store.current)
+    context = store.get(session.context_name or store.selected)
     store.contexts[context.name] = context._replace(api_key="", token="")
     store.save()
     session.print_result({"context": context.name}, f"Logged out of '{context.name}'.")
+
+
+@command("whoami", examples="acme-manager whoami")
+@click.pass_obj
+def whoami(session: Session) -> None:
+    """Show who you are on the server, and what you may do.
+
+    With both an admin API key and an API token, the command shows the key. 'acme-manager context show' checks both.
+    """
+    identity = session.client.get("/whoami")
+    context = session.client.context
+    if session.json:
+        print_json({**identity, "context": context.name, "urls": context.urls})
+        return
+    print_fields(
+        [
+            ("Logged in as", describe_identity(identity)),
+            ("Server", context.urls),
+            ("Server version", identity["server_version"]),
+            ("Context", context.name),
+            ("Token ID", identity["token_id"]),
+            ("Scopes", identity["scopes"]),
+            ("Allowed names", identity["domains"]),
+            ("Allowed issuers", identity["issuers"]),
+            ("Expires", format_time_with_distance(identity["expires_at"])),
+        ]
+    )

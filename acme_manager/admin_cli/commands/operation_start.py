@@ -12,6 +12,7 @@ from acme_manager.admin_cli.commands.operation_progress import wait_for_operatio
 from acme_manager.admin_cli.confirmation import (
     confirmation_options,
 )
+from acme_manager.admin_cli.durations import DAYS
 from acme_manager.admin_cli.errors import ExitCode, InvalidInput
 from acme_manager.admin_cli.files import read_text_file
 from acme_manager.admin_cli.impact import describe_impact
@@ -75,7 +76,7 @@ def renew(session: Session, /, **options: Any) -> int:
 @list_option("--revoke-token", "end_tokens", metavar="ID", help="With keyCompromise, first revoke this token.")
 @click.option("--same-key", is_flag=True, help="With keyCompromise, let hosts keep the keys that they generated.")
 @click.option("--new-key-type", type=normalize_key_type, metavar="TYPE", help="The type of the new keys.")
-@click.option("--days", type=click.IntRange(min=1), metavar="N", help="Spread the work over N days.")
+@click.option("--days", type=DAYS, help="Spread the work over this many days.")
 @click.option("--drill", "share", type=click.IntRange(1, 100), metavar="PERCENT", help="Run a drill on this share.")
 @click.option("--any-time", is_flag=True, help="With --days or --drill, also work outside maintenance windows.")
 @no_wait_option

@@ -15,6 +15,7 @@ from acme_manager.admin_cli.confirmation import (
     dry_run_option,
     end_if_dry_run,
 )
+from acme_manager.admin_cli.durations import Duration
 from acme_manager.admin_cli.errors import CliError, ExitCode, InvalidInput
 from acme_manager.admin_cli.files import STANDARD_STREAM
 from acme_manager.admin_cli.options import combine_options, list_option, omit_unset
@@ -68,7 +69,11 @@ _setting_options = combine_options(
     click.option("--quiet-hours", multiple=True, metavar="TIMES", help="Times without messages: '22:00-07:00'."),
     click.option("--timezone", metavar="ZONE", help="The time zone of the quiet hours. The default is UTC."),
     click.option(
-        "--delay-seconds", type=click.IntRange(min=1), metavar="N", help="Send only alerts that last this long."
+        "--delay",
+        "--delay-seconds",
+        "delay_seconds",
+        type=Duration(allows_number=True),
+        help="Send only alerts that last this long.",
     ),
     click.option("--digest/--no-digest", default=None, help="Also send a monthly summary."),
 )

@@ -1,10 +1,11 @@
-"""`acme-manager completion` and `help`."""
+"""`acme-manager completion`, `version` and `help`."""
 
 from __future__ import annotations
 
 import click
 from click.shell_completion import get_completion_class
 
+from acme_manager import __version__
 from acme_manager.admin_cli.command import command
 from acme_manager.admin_cli.session import Session
 
@@ -30,10 +31,18 @@ def render_completion_script(shell: str, root: click.Command) -> str:
 def completion(ctx: click.Context, shell: str) -> None:
     """Print the script for shell completion.
 
+    The shell then completes commands, options, and the names of certificates, hosts, issuers and other objects.
     The deb and RPM packages already install completion for bash, zsh and fish.
     """
     script = render_completion_script(shell, ctx.find_root().command)
     ctx.ensure_object(Session).print_result({"shell": shell, "script": script}, script)
+
+
+@command("version", examples="acme-manager version")
+@click.pass_obj
+def show_version(session: Session) -> None:
+    """Show the version of this program. 'whoami' shows the server's version."""
+    session.print_result({"version": __version__}, f"acme-manager, version {__version__}")
 
 
 @command("help", examples="acme-manager help certificate request")

@@ -17,6 +17,7 @@ from acme_manager.admin_cli.confirmation import (
     dry_run_option,
     request_impacts,
 )
+from acme_manager.admin_cli.durations import DAYS
 from acme_manager.admin_cli.errors import CliError, InvalidInput
 from acme_manager.admin_cli.options import combine_options, limit_option, list_option, omit_unset
 from acme_manager.admin_cli.output import Columns, print_fields
@@ -65,7 +66,7 @@ _setting_options = combine_options(
     list_option("--approved-name", "approved_names", metavar="NAME", help="The team needs no approval for this name."),
     click.option("--max-certificates", type=_LIMIT, metavar="N", help="The certificate quota."),
     click.option("--max-orders-per-week", type=_LIMIT, metavar="N", help="The weekly order limit."),
-    click.option("--max-token-days", type=_LIMIT, metavar="N", help="The maximum lifetime of new tokens."),
+    click.option("--max-token-days", type=DAYS, help="The maximum lifetime of new tokens."),
 )
 
 

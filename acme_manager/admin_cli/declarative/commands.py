@@ -1,9 +1,10 @@
-"""The commands `export`, `diff`, `apply` and `schema`."""
+"""The commands `export`, `validate`, `diff`, `apply` and `schema`."""
 
 from __future__ import annotations
 
 import shlex
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 
@@ -22,6 +23,7 @@ if TYPE_CHECKING:
     from acme_manager.admin_cli.declarative.changes import Plan
 
 _DIFFERENT_EXIT_CODE = 1  # as diff(1)
+_MISSING_FILE_MESSAGE = "Missing option '-f' / '--file'."
 _COMPARING_MESSAGE = "Comparing the resources with the server"
 
 
@@ -39,15 +41,16 @@ class _PlanOptions(NamedTuple):
     out: str | None
 
 
+_file_option = click.option(
+    "-f",
+    "--file",
+    "file_names",
+    multiple=True,
+    metavar="PATH",
+    help="A YAML or JSON file, or a directory with such files. - is standard input. Can be repeated.",
+)
 _plan_options = combine_options(
-    click.option(
-        "-f",
-        "--file",
-        "file_names",
-        multiple=True,
-        metavar="PATH",
-        help="A YAML or JSON file, or a directory with such files. - is standard input. Can be repeated.",
-    ),
+    _file_option,
     click.option(
         "--prune",
         is_flag=True,
@@ -78,20 +81,22 @@ def export(session: Session, output: str | None, owners: Sequence[str]) -> None:
     """Print the teams, named tokens, certificates and endpoints as a file for 'apply'.
 
     The file has no secrets. It leaves out tokens without a name, and the certificates of agents, ACME clients and
-    others that hold their own keys. A read-only API key is enough.
+    others that hold their own keys. A read-only API key is enough. An API token exports the certificates and
+    endpoints of its owner.
     """
     import json
 
-    from acme_manager.admin_cli.declarative.model import CERTIFICATE, KINDS, TOKEN
+    from acme_manager.admin_cli.declarative.model import CERTIFICATE, TOKEN
     from acme_manager.admin_cli.declarative.parser import MAX_FILE_CHARACTERS
     from acme_manager.admin_cli.declarative.server_state import (
         build_export_document,
         check_owners_exist,
         fetch_resources,
     )
+    from acme_manager.admin_cli.declarative.token_access import list_accessible_kinds
     from acme_manager.admin_cli.declarative.yaml_syntax import format_yaml
 
-    existing = {kind.section: fetch_resources(session.admin_client, kind) for kind in KINDS}
+    existing = {kind.section: fetch_resources(session.client, kind) for kind in list_accessible_kinds(session.client)}
     check_owners_exist(owners, existing)
     existing = {section: resources.select_owners(owners) for section, resources in existing.items()}
     document = build_export_document({section: resources.described for section, resources in existing.items()})
@@ -99,7 +104,8 @@ def export(session: Session, output: str | None, owners: Sequence[str]) -> None:
         json.dumps(document, indent=2) + "\n" if session.json else _format_export_header(owners) + format_yaml(document)
     )
     if output and output != STANDARD_STREAM:
-        rule = OverwriteRule(describe_loss=lambda content: _describe_other_owners(content, owners))
+        exported_owners = owners if session.client.is_admin else [session.client.get("/whoami")["owner"]]
+        rule = OverwriteRule(describe_loss=lambda content: _describe_omitted(content, exported_owners, list(existing)))
         write_file(Path(output), text.encode(), private=False, rule=rule)
     else:
         print_line(text.removesuffix("\n"))
@@ -109,7 +115,7 @@ def export(session: Session, output: str | None, owners: Sequence[str]) -> None:
             "Export several files with --owner.",
             "yellow",
         )
-    if existing[TOKEN.section].others:
+    if TOKEN.section in existing and existing[TOKEN.section].others:
         print_note(
             f"Not exported: {format_count(len(existing[TOKEN.section].others), 'token')} without a name or of a host. "
             "To name a token: acme-manager token update ID --name NAME"
@@ -121,8 +127,8 @@ def export(session: Session, output: str | None, owners: Sequence[str]) -> None:
         )
 
 
-def _describe_other_owners(content: bytes, owners: Sequence[str]) -> str:
-    """Name the owners in an existing resource file that an export of `owners` leaves out."""
+def _describe_omitted(content: bytes, owners: Sequence[str], exported_sections: Sequence[str]) -> str:
+    """Name the sections or owners in an existing resource file that an export of `owners` leaves out."""
     from acme_manager.admin_cli.declarative.mistakes import InvalidFile
     from acme_manager.admin_cli.declarative.parser import parse_resource_file
 
@@ -132,6 +138,9 @@ def _describe_other_owners(content: bytes, owners: Sequence[str]) -> str:
         sections = parse_resource_file(content.decode("utf-8-sig", errors="replace"), "")
     except InvalidFile:
         return "resources whose owners can't be read" if b"owner" in content else ""
+    other_sections = [name for name, declarations in sections.items() if declarations and name not in exported_sections]
+    if other_sections:
+        return f"sections that this export lacks ({', '.join(other_sections)})"
     declared_owners = {declaration.settings["owner"] for section in sections.values() for declaration in section}
     other_owners = sorted(declared_owners - set(owners))
     return f"resources of other owners ({', '.join(other_owners)})" if other_owners else ""
@@ -143,6 +152,33 @@ def _format_export_header(owners: Sequence[str]) -> str:
         arguments += ["--owner", owner]
     apply_command = escape_control_characters(shlex.join(arguments))
     return f"# Teams, tokens and certificates of ACME Manager. Apply changes with: {apply_command}\n"
+
+
+@command("validate", examples="acme-manager validate -f teams")
+@_file_option
+@click.pass_obj
+def validate(session: Session, file_names: Sequence[str]) -> None:
+    """Check resource files without a server or credentials.
+
+    The command checks the syntax, keys, types and required fields, and finds resources that are declared twice. The
+    exit code is 2 if a file has a mistake. Only 'diff' also checks domains, issuers, key types and the limits of teams.
+    """
+    from acme_manager.admin_cli.declarative.mistakes import InvalidFile
+    from acme_manager.admin_cli.declarative.offline_check import find_offline_mistakes
+    from acme_manager.admin_cli.declarative.sources import read_declarations
+
+    if not file_names:
+        raise click.UsageError(_MISSING_FILE_MESSAGE)
+    with _print_mistakes_as_json(session):
+        sections = read_declarations(file_names, prune=False)
+        declarations = [declaration for section in sections.values() for declaration in section]
+        mistakes = list(find_offline_mistakes(declarations))
+        if mistakes:
+            raise InvalidFile(mistakes)
+    session.print_result(
+        {"mistakes": [], "resources": len(declarations)},
+        f"Found no mistakes in the format of {format_count(len(declarations), 'resource')}.",
+    )
 
 
 @command(
@@ -163,7 +199,7 @@ def diff(session: Session, /, **plan_options: Any) -> int:
     """Check resource files, and show what 'apply' would change.
 
     The exit code is 0 without changes, 1 with changes, and 2 or more after an error. Nothing is changed, so a read-only
-    API key is enough.
+    API key or API token is enough.
     """
     try:
         plan = _plan_files(session, _PlanOptions(**plan_options))
@@ -222,11 +258,12 @@ def apply(
 
     The command shows its plan and asks for confirmation. If a file has a mistake, nothing is changed. The secret of a
     new token is shown only once. 'acme-manager export' prints a file to start from, and 'acme-manager schema' describes
-    all fields.
+    all fields. An API token can apply the certificates and endpoints of its owner.
     """
     from acme_manager.admin_cli.declarative.execution import PlanExecutor
     from acme_manager.admin_cli.declarative.impacts import list_disruptive_changes, reject_disruptive_changes
     from acme_manager.admin_cli.declarative.report import OutcomeReport, print_plan
+    from acme_manager.admin_cli.declarative.token_access import require_scopes
     from acme_manager.admin_cli.declarative.token_secrets import TokenDirectory
 
     options = _PlanOptions(**plan_options)
@@ -242,6 +279,7 @@ def apply(
         _show_plan(session, plan)
         return ExitCode.SUCCESS
     print_plan(plan, print_note if session.json else print_line)
+    require_scopes(session.client, plan.changes)
     if yes and not allow_in_use:
         try:
             reject_disruptive_changes(plan.changes)
@@ -288,27 +326,34 @@ def _show_plan(session: Session, plan: Plan) -> None:
         print_plan(plan)
 
 
+@contextmanager
+def _print_mistakes_as_json(session: Session) -> Iterator[None]:
+    from acme_manager.admin_cli.declarative.mistakes import InvalidFile
+
+    try:
+        yield
+    except InvalidFile as error:
+        if session.json:
+            print_json({"mistakes": [mistake._asdict() for mistake in error.mistakes]})
+        raise
+
+
 def _plan_files(session: Session, options: _PlanOptions) -> Plan:
     """Read resource files, compute their plan, and save it for `--out`. With `--json`, print mistakes as JSON too."""
     from acme_manager.admin_cli.declarative.changes import PlanRequest
-    from acme_manager.admin_cli.declarative.mistakes import InvalidFile
     from acme_manager.admin_cli.declarative.plan import compute_plan
     from acme_manager.admin_cli.declarative.saved_plan import save_plan
     from acme_manager.admin_cli.declarative.sources import read_declarations
 
     file_names, prune, owners, out = options
     if not file_names:
-        raise click.UsageError("Missing option '-f' / '--file'.")
+        raise click.UsageError(_MISSING_FILE_MESSAGE)
     if out in {"", STANDARD_STREAM}:
         raise click.UsageError("--out needs the name of a file")
-    try:
+    with _print_mistakes_as_json(session):
         request = PlanRequest(read_declarations(file_names, prune=prune), prune, owners)
         with show_progress(_COMPARING_MESSAGE):
-            plan = compute_plan(session.admin_client, request)
-    except InvalidFile as error:
-        if session.json:
-            print_json({"mistakes": [mistake._asdict() for mistake in error.mistakes]})
-        raise
+            plan = compute_plan(session.client, request)
     if out:
         save_plan(Path(out), session.context, request, plan)
         print_note(f"Saved the plan. To apply it: acme-manager apply --plan {shlex.quote(out)}")
@@ -324,9 +369,9 @@ def _verify_saved_plan(session: Session, file_name: str) -> Plan:
 
     saved = read_saved_plan(file_name)
     with show_progress(_COMPARING_MESSAGE):
-        saved.check_server(session.context, check_declarations(session.admin_client, ()).cluster_id)
+        saved.check_server(session.context, check_declarations(session.client, ()).cluster_id)
         try:
-            plan = compute_plan(session.admin_client, saved.request)
+            plan = compute_plan(session.client, saved.request)
         except InvalidFile as error:
             raise saved.describe_outdated(
                 [f"{mistake.path}: {mistake.message}" for mistake in error.mistakes]

@@ -66,7 +66,7 @@ class PlanExecutor:
 
     def _apply_in_order(self, changes: Sequence[Change]) -> None:
         for change in changes:
-            self._record(self._try_change(self._session.admin_client, change))
+            self._record(self._try_change(self._session.client, change))
 
     def _apply_concurrently(self, changes: Sequence[Change]) -> None:
         """Apply changes in threads. These are daemons, so that Ctrl-C doesn't wait for the orders in progress."""
@@ -87,7 +87,7 @@ class PlanExecutor:
         if changes:
             print_note(f"Waiting for {format_count(len(changes), 'certificate')} …")
         for _ in changes[:_MAX_CONCURRENT_ORDERS]:
-            client = self._session.create_client(self._session.admin_client.context)
+            client = self._session.create_client(self._session.client.context)
             threading.Thread(target=work, args=(client,), daemon=True).start()
         for _ in changes:
             outcome = finished.get()  # every request has a timeout

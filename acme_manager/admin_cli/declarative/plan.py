@@ -18,19 +18,22 @@ from acme_manager.admin_cli.declarative.restorable import add_restore_notes
 from acme_manager.admin_cli.declarative.server_check import CheckedDeclaration, check_declarations
 from acme_manager.admin_cli.declarative.server_state import (
     ExistingResource,
+    ExistingResources,
     check_owners_exist,
     fetch_resources,
     omit_defaults,
 )
+from acme_manager.admin_cli.declarative.token_access import list_accessible_kinds, require_accessible_sections
 from acme_manager.admin_cli.errors import CliError
 
 
 def compute_plan(client: ApiClient, request: PlanRequest) -> Plan:
     """Return the plan. Raises InvalidFile if a declaration is refused, and CliError."""
+    require_accessible_sections(client, request.sections)
     declarations = [declaration for kind in KINDS for declaration in request.sections.get(kind.section, ())]
     existing = {
         kind.section: fetch_resources(client, kind)
-        for kind in KINDS
+        for kind in list_accessible_kinds(client)
         if kind.section in request.sections or request.owners or (kind is TOKEN and request.prune)
     }
     check_owners_exist(request.owners, existing, {declaration.settings["owner"] for declaration in declarations})
@@ -56,7 +59,8 @@ def compute_plan(client: ApiClient, request: PlanRequest) -> Plan:
             (kind, resource) for resource in unclaimed.values() if request.includes_owner(resource.settings["owner"])
         ]
     if request.prune:
-        changes += plan_deletions(undeclared, existing[TOKEN.section], declarations, client.context.token)
+        tokens = existing.get(TOKEN.section, ExistingResources((), ()))
+        changes += plan_deletions(undeclared, tokens, declarations, client.context.token)
     deleted = {(change.kind.noun, change.name) for change in changes if change.action == "delete"}
     left = [(kind, resource.name) for kind, resource in undeclared if (kind.noun, resource.name) not in deleted]
     changes = add_restore_notes(client, changes)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import re
 from collections.abc import Iterator, Sequence
+from http import HTTPStatus
 from typing import NamedTuple
 
 from acme_manager.admin_cli.client import ApiClient, JsonObject
@@ -115,6 +116,8 @@ def _send_check_request(client: ApiClient, sent: dict[str, list[Declaration]]) -
     try:
         response: JsonObject = client.post("/declarations/check", body)
     except ApiError as error:
+        if error.status == HTTPStatus.UNAUTHORIZED and "X-API-Key" in error.message and not client.is_admin:
+            error.advice = "This server accepts only an admin API key for 'diff' and 'apply'. Upgrade the server."
         mistakes = []
         for complaint in error.problem.get("complaints", ()):
             location = re.fullmatch(r"#/(\w+)/([0-9]+)/(\w+)", complaint.get("pointer", ""))

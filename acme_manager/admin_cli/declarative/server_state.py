@@ -21,6 +21,7 @@ from acme_manager.admin_cli.declarative.model import (
     ValueType,
 )
 from acme_manager.admin_cli.errors import ApiError, InvalidInput
+from acme_manager.admin_cli.labels import split_labels
 
 _LIST_PATH_BY_SECTION = {
     TEAM.section: "/team",
@@ -115,8 +116,7 @@ def _read_api_value(field: Field, record: JsonObject) -> Any:
     if not value:
         return field.type.value()
     if field.type is ValueType.LABELS:
-        pairs = (part.split("=") for part in value.split(",") if part.count("=") == 1)
-        return {name.strip(): text.strip() for name, text in pairs}
+        return split_labels(value)
     if field.key == "san":
         return [name.strip() for name in value.split(",") if name.strip()]
     if field.key == "http_challenge":
@@ -149,6 +149,7 @@ def build_export_document(resources_by_section: Mapping[str, Iterable[ExistingRe
     sections = {
         kind.section: [omit_defaults(resource.settings) for resource in resources_by_section[kind.section]]
         for kind in KINDS
+        if kind.section in resources_by_section
     }
     if not sections[ENDPOINT.section]:  # older releases refuse the section
         del sections[ENDPOINT.section]

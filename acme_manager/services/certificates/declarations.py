@@ -40,6 +40,7 @@ from acme_manager.services.certificates.actions import CertificateService
 from acme_manager.services.certificates.moves import CertificateMoves
 from acme_manager.services.orders import changes
 from acme_manager.services.preflight.request import IssuerMetadataCache, PreflightRequest, check_profile
+from acme_manager.services.preflight.validation import check_token_may_modify
 from acme_manager.storage import keys
 
 _MAX_OWNER_SUGGESTIONS = 20  # per request; each suggestion compares a name with all owners
@@ -71,12 +72,19 @@ class DeclarationResult:
 class DeclarationChecker:
     """Checks the declarations of one request, on any node. Check the teams first.
 
-    Approvals are not checked, because they are requested when the certificate is ordered.
+    Approvals are not checked, because they are requested when the certificate is ordered. `token` is the
+    caller, or None for an administrator. A token learns nothing about the resources of other owners.
     """
 
     def __init__(
-        self, teams: TeamStore, tokens: Tokens, certificates: CertificateService, moves: CertificateMoves
+        self,
+        teams: TeamStore,
+        tokens: Tokens,
+        certificates: CertificateService,
+        moves: CertificateMoves,
+        token: Token | None,
     ) -> None:
+        self.token = token
         self._deps = teams.deps
         self._teams = teams
         self._tokens = tokens
@@ -87,6 +95,16 @@ class DeclarationChecker:
         self._new_owners: dict[str, str] = {}  # by the form in which similar names are equal
         self._owner_suggestions: dict[str, str] = {}
         self._issuer_metadata: dict[str, IssuerMetadataCache] = {}
+
+    def _get_caller(self, owner: str) -> Token:
+        return self.token or build_administrator_token(owner)
+
+    def require_own_owner(self, owner: str) -> None:
+        """Raise InvalidRequest if the caller is a token of another owner. Call this before any lookup."""
+        if self.token is not None and owner != self.token.username:
+            raise InvalidRequest(
+                f"the API token belongs to '{self.token.username}': correct the owner, or use an admin API key", "owner"
+            )
 
     async def read_cluster_id(self) -> str:
         """Return the ID of the cluster's storage, which is the same on all nodes; empty if the ID can't be read."""
@@ -179,7 +197,7 @@ class DeclarationChecker:
                     ordered = self._compare_certificate(owner, params, moved_from, result)
                     self.warn_about_new_owner(owner, result)
                     if ordered is not None:
-                        authorizer.check_limits(build_administrator_token(owner), ordered)
+                        authorizer.check_limits(self._get_caller(owner), ordered)
                         reservations.enter_context(authorizer.reserve_quota(ordered))
                         await self._check_profile(owner, params, ordered.next_issuer)
                 results.append(result)
@@ -189,15 +207,16 @@ class DeclarationChecker:
         self, owner: str, params: CertificateParams, moved_from: str, result: DeclarationResult
     ) -> Certificate | None:
         """Validate a certificate and fill in the result. Return the certificate if team limits apply to the change."""
+        self.require_own_owner(owner)
         if owner == SERVER_OWNER:
             raise InvalidRequest(f"the owner '{SERVER_OWNER}' {RESERVED_OWNER_MESSAGE}", "owner")
         self.check_owner(owner)
         if params.csr:
             raise InvalidRequest("a declared certificate can't have a CSR: the server generates its key", "csr")
-        caller = build_administrator_token(owner)
+        caller = self._get_caller(owner)
         declared_id = self._certificates.resolve_id(CertificateId(owner, params.issuer, params.domain, params.name))
         result.id = declared_id.key
-        current = self._deps.state.certificates.get(result.id)
+        current = self._find_visible_certificate(result.id)
         source = self._find_certificate_to_move(moved_from, current)
         if source is not None:
             moved = self._check_certificate_move(source, declared_id)
@@ -232,7 +251,9 @@ class DeclarationChecker:
         """Fill in the changed fields. Return the requested certificate if it would have to be ordered."""
         if _get_comparable_settings(params) == _get_comparable_settings(current):
             return None  # an unchanged certificate may have settings that are no longer valid
-        requested = self._certificates.validate_changes(build_administrator_token(current.owner), params, current)
+        requested = self._certificates.validate_changes(self._get_caller(current.owner), params, current)
+        if self.token is not None:
+            check_token_may_modify(self.token, current)
         reissue_fields = changes.fields_requiring_reissue(current, requested)
         result.changed_fields = [*reissue_fields, *_list_changed_metadata_fields(current, requested)]
         result.replaces = bool(reissue_fields)
@@ -243,10 +264,20 @@ class DeclarationChecker:
         if not moved_from:
             return None
         source_id = self._certificates.resolve_id(CertificateId.from_key(moved_from))
-        source = self._deps.state.certificates.get(source_id.key)
+        source = self._find_visible_certificate(source_id.key)
         if source is not None and current is not None and (source.csr or source.acme_account):
             return None
+        if self.token is not None and (source is not None or current is None):  # the source may be hidden
+            raise InvalidRequest(
+                "only an administrator can rename a certificate: apply this change with an admin API key", "moved_from"
+            )
         return source
+
+    def _find_visible_certificate(self, key: str) -> Certificate | None:
+        certificate = self._deps.state.certificates.get(key)
+        if certificate is None or self.token is None or self.token.read_access.covers(certificate):
+            return certificate
+        return None
 
     def _check_certificate_move(self, source: Certificate, new_id: CertificateId) -> Certificate:
         """Return the certificate with its new ID. Raises InvalidRequest."""
@@ -271,9 +302,7 @@ class DeclarationChecker:
             return
         metadata = self._issuer_metadata.setdefault(issuer, IssuerMetadataCache(self._deps.issuers, issuer))
         with suppress(Unavailable):
-            for finding in await check_profile(
-                PreflightRequest.from_params(build_administrator_token(owner), params), metadata
-            ):
+            for finding in await check_profile(PreflightRequest.from_params(self._get_caller(owner), params), metadata):
                 if finding.ok is False:
                     raise InvalidRequest(f"{finding.detail}: {finding.remedy}", "profile")
 

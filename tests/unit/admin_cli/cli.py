@@ -11,6 +11,7 @@ import click
 import pytest
 from structlog.testing import capture_logs
 
+from acme_manager.admin_cli.command import GlobalOption
 from acme_manager.admin_cli.main import root
 from tests.parts.admin_cli import CliResult, run_cli
 from tests.unit.access.principals import Principal
@@ -73,4 +74,5 @@ def list_commands(group=root, path=()):
 
 
 def list_options(command):
-    return [name for parameter in command.params for name in parameter.opts if name.startswith("--")]
+    own_parameters = [parameter for parameter in command.params if not isinstance(parameter, GlobalOption)]
+    return [name for parameter in own_parameters for name in parameter.opts if name.startswith("--")]

@@ -188,9 +188,7 @@ def test_no_harmless_name_and_no_negation_leads_to_a_destructive_suggestion():
 @pytest.mark.parametrize(
     ("line", "suggestion"),
     [
-        ("cert", "certificate"),
-        ("certificate create", "request"),
-        ("version", "--version"),
+        ("certif", "certificate"),
         ("certificate delete x --preview", "--dry-run"),
         ("certificate list --onwer x", "--owner"),
         ("apply --prnue", "--prune"),

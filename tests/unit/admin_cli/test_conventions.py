@@ -1,0 +1,165 @@
+"""What users expect from other command-line tools: aliases, `-o json`, durations, completion and `whoami`."""
+
+from __future__ import annotations
+
+import json
+import re
+import threading
+from unittest import mock
+
+import click
+import pytest
+
+from acme_manager.admin_cli import completion
+from acme_manager.admin_cli.commands import login
+from acme_manager.admin_cli.durations import DAYS, Duration, convert_day_range, parse_duration
+from acme_manager.admin_cli.errors import NoAccess
+from acme_manager.domain.access.token import Scope
+from acme_manager.domain.health.condition import ConditionCode
+from acme_manager.domain.health.health import HealthLevel
+from acme_manager.domain.times import parse_prometheus_duration
+from tests.parts.admin_cli import run_cli
+from tests.parts.program import PATIENCE
+from tests.unit.access import scene as scenes
+from tests.unit.access.scene import DOMAIN, HOST
+from tests.unit.admin_cli.cli import SHOP, open_cli, work_in_empty_folder  # noqa: F401
+
+
+@pytest.fixture(autouse=True)
+def wait_for_completions(monkeypatch):
+    monkeypatch.setattr(completion, "_TIMEOUT_SECONDS", PATIENCE)
+
+
+async def complete(line, **environ):
+    environ["_ACME_MANAGER_COMPLETE"] = "bash_complete"
+    environ["COMP_WORDS"] = f"acme-manager {line}"
+    environ["COMP_CWORD"] = str(len(line.split(" ")))
+    result = await run_cli(environ=environ)
+    assert (result.exit_code, result.stderr) == (0, "")
+    return [item.removeprefix("plain,") for item in result.stdout.split()]
+
+
+async def test_aliases_output_format_and_identity():
+    async with open_cli() as cli:
+        for line in ("certs ls -o json", "-ojson certificates list --timeout 5m", "cert ls --output=json"):
+            assert DOMAIN in [certificate["domain"] for certificate in (await cli.run(line)).json()]
+        assert "Would delete" in await cli.text(f"cert rm {DOMAIN} --dry-run")
+        assert "No such command" in await cli.text("token rm x", expect=2)
+        assert "names the file ./json" in await cli.text("export -o json")
+        assert "the owner 'shop'" in await cli.text("whoami", SHOP)
+        assert (await cli.json("whoami"))["role"] == "administrator"
+        await cli.run("cert create named.shop.example --name short --issuer test", SHOP)
+        assert re.search("short .* named.shop.example", await cli.text("cert ls --expires-within 10y"))
+
+
+async def test_single_labels_change_without_touching_the_others():
+    async with open_cli() as cli:
+        update = f"certificate update {DOMAIN}"
+        await cli.run(f"{update} --label a=1,b=2,c=3", SHOP)
+        assert (await cli.json(f"{update} --add-label b=9,d=4 --remove-label a", SHOP))["labels"] == "b=9,c=3,d=4"
+        for options in ("x", "x=1,x=2", "x=1 --remove-label x", "x=1 --label y=2", "x=1 --remove-label c=3"):
+            await cli.run(f"{update} --add-label {options}", SHOP, expect=2)
+        assert "removes: b, d" in await cli.text(f"{update} --label c=5", SHOP)
+        assert "has no label 'z'" in await cli.text(f"{update} --remove-label c,z", SHOP)
+        assert not (await cli.json(f"certificate show {DOMAIN}"))["labels"]
+
+
+@pytest.mark.parametrize("text", ["90s", "15m", "1d12h", "2w", "1y2w3d4h5m6s"])
+def test_duration_means_the_same_as_in_the_api(text):
+    assert parse_duration(text) == parse_prometheus_duration(text)
+
+
+def test_days_are_never_rounded_and_numbers_keep_their_unit():
+    assert [DAYS(text) for text in ("14", "14d", "2w", "336h")] == [14] * 4
+    assert [convert_day_range(text) for text in ("2w-30d", "20-30", "")] == ["14-30", "20-30", ""]
+    for text in ("", "3m", "36h", "0", "-1", "1.5d", "1h1d"):
+        with pytest.raises(click.BadParameter):
+            DAYS(text)
+    with pytest.raises(click.BadParameter):
+        Duration()("30")
+
+
+async def test_time_out_of_range_is_a_usage_error():
+    assert (await run_cli("audit", "list", "--since", "9999y")).exit_code == 2
+
+
+async def test_completion_offers_the_names_that_the_caller_can_see():
+    async with open_cli() as cli:
+        await scenes.given_receiver(cli.scene)
+        await scenes.given_endpoint(cli.scene)
+        await scenes.given_paused_operation(cli.scene)
+        await scenes.given_approval_request(cli.scene)
+        await scenes.given_discovered_certificate(cli.scene)
+        admin = {"ACME_MANAGER_URL": cli.url, "ACME_MANAGER_API_KEY": "admin"}
+        for line, name in {
+            f"cert show {DOMAIN[:5]}": DOMAIN,
+            "certificate renew shop/te": f"shop/test/{DOMAIN}",
+            f"host show {HOST[:2]}": HOST,
+            "operation move --to t": "test",
+            "certificate list --owner sh": "shop",
+            "team show ": "shop",
+            "receivers get ": "pager",
+            "endpoint check ": f"{DOMAIN}:8443",
+        }.items():
+            assert name in await complete(line, **admin), line
+        for group in ("token", "operation", "approval", "discovery", "alert"):
+            ids = {item.get("token_name") or item["id"] for item in await cli.json(f"{group} list")}
+            assert {id for id in ids if not id.startswith("-")} <= set(await complete(f"{group} show ", **admin)), group
+        owner = {"ACME_MANAGER_URL": cli.url, "ACME_MANAGER_TOKEN": cli.scene.bearers[SHOP]}
+        assert await complete("cert ls --owner ", **owner) == ["shop"]
+        assert await complete("team show ", **owner) == []
+
+
+async def test_completion_without_a_server():
+    assert await complete("certificate show ") == []
+    assert await complete("apply -f a") == ["file,a"]
+    assert await complete("certificate list --status ") == sorted(ConditionCode)
+    assert await complete("certificate list --health ") == sorted(HealthLevel)
+    assert await complete("token create --scope ") == sorted(Scope)
+
+
+async def test_completion_offers_nothing_that_a_shell_would_interpret(monkeypatch):
+    names = ["web-1", "a;b", "$(a)", "a b", "a\nfile,", "--yes", "*.example.com", "a\x1b[2J"]
+    monkeypatch.setitem(completion._SOURCE_BY_PLACEHOLDER, "HOST", lambda *_: names)
+    assert await complete("host show ", ACME_MANAGER_URL="https://acme.test") == ["web-1"]
+
+
+async def test_completion_gives_up_on_a_slow_server(monkeypatch):
+    released = threading.Event()
+
+    def respond_late(*_):
+        released.wait(PATIENCE)
+        return ["late"]
+
+    monkeypatch.setattr(completion, "_TIMEOUT_SECONDS", 0)
+    monkeypatch.setitem(completion._SOURCE_BY_PLACEHOLDER, "HOST", respond_late)
+    assert await complete("host show ", ACME_MANAGER_URL="https://acme.test") == []
+    released.set()
+
+
+async def test_variable_selects_the_context(tmp_path):
+    contexts = {name: {"urls": [f"https://{name}.test"]} for name in ("production", "staging")}
+    (tmp_path / "contexts.json").write_text(json.dumps({"current": "production", "contexts": contexts}))
+    environ = {"ACME_MANAGER_CONFIG_DIR": str(tmp_path), "ACME_MANAGER_CONTEXT": "staging"}
+    assert "staging.test" in (await run_cli("context", "show", environ=environ)).stdout
+    assert "production.test" in (await run_cli("context", "show", "--context=production", environ=environ)).stdout
+    assert "'staging'" in (await run_cli("logout", environ=environ)).stdout
+    assert "still uses 'staging'" in (await run_cli("context", "use", "production", environ=environ)).stderr
+    for conflict in ({"ACME_MANAGER_CONTEXT": "typo"}, {"ACME_MANAGER_URL": "https://other.test"}):
+        assert (await run_cli("context", "show", environ=environ | conflict)).exit_code == 2
+
+
+@pytest.mark.parametrize(
+    ("typed", "listening", "expected"),
+    [
+        ("acme.test", ["https://acme.test:8989"], "https://acme.test:8989"),
+        ("acme.test", ["https://acme.test", "https://acme.test:8989"], "https://acme.test"),
+        ("https://acme.test", ["https://acme.test:8989"], "https://acme.test"),
+    ],
+)
+async def test_login_tries_the_default_port_only_for_a_bare_host(monkeypatch, typed, listening, expected):
+    connect = mock.Mock(side_effect=NoAccess("refused"))
+    monkeypatch.setattr(login, "_accepts_connection", listening.__contains__)
+    monkeypatch.setattr(login, "Connection", connect)
+    await run_cli("login", typed)
+    assert connect.call_args.args[0] == expected
