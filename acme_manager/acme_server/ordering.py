@@ -43,6 +43,7 @@ from acme_manager.config.model import VAULT_PKI, IssuerConfig
 from acme_manager.domain.access.origin import CreatorRole
 from acme_manager.domain.access.restrictions import allows_issuer, list_disallowed_names
 from acme_manager.domain.access.token import Scope, Token, parse_token_expiry, remove_issuer_grants
+from acme_manager.domain.audit.entries import ACME_ACCOUNT_ACTOR_PREFIX, FINALIZE_ORDER_ACTION
 from acme_manager.domain.certificates.certificate import (
     Certificate,
     CertificateId,
@@ -486,6 +487,14 @@ class AcmeOrderProcessor:
         outcome = "issued" if finished_order.error is None else "failed"
         self._finished_orders.labels(order.issuer, outcome).inc()
         if finished_order.error is not None:
+            self._order_service.services.audit.record_action(
+                action=FINALIZE_ORDER_ACTION,
+                actor=ACME_ACCOUNT_ACTOR_PREFIX + order.account,
+                owner=CertificateId.from_key(order.certificate).owner,
+                status=502,
+                error=finished_order.error.detail,
+                **order.audit_fields,
+            )
             _log.info(
                 "order from an ACME client failed. Fix the cause given in the error field, then run the client again",
                 order=order.id,

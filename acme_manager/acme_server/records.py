@@ -90,6 +90,13 @@ class AcmeOrder(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         return tuple(map(parse_identifier, self.names))
 
     @property
+    def audit_fields(self) -> dict[str, str]:
+        """The fields of an audit entry about the order. Only the CSR determines the ID of the certificate."""
+        names = " ".join(self.names)
+        object = self.certificate if self.finalized_at else names
+        return {"object": object, "names": names, "issuer": self.issuer, "detail": f"order: {self.id}"}
+
+    @property
     def expires_at(self) -> int:
         """When the order is deleted, in Unix milliseconds."""
         if self.finalized_at:

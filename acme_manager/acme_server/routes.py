@@ -26,12 +26,14 @@ from acme_manager.acme_server.middleware import (
     require_signature,
     run_on_leader_with_retries,
 )
+from acme_manager.acme_server.ordering import parse_order_identifiers
 from acme_manager.acme_server.problems import AcmeProblem
 from acme_manager.acme_server.records import AcmeAccount, AcmeOrder, AcmeOrderStatus
 from acme_manager.acme_server.registration import AcmeAccountActions
 from acme_manager.acme_server.server import AcmeServer
 from acme_manager.build import locate_manual_page
 from acme_manager.domain.acme_server.client_behaviors import AcmeClientBehavior
+from acme_manager.domain.audit.entries import CREATE_ORDER_ACTION, FINALIZE_ORDER_ACTION, describe_field_changes
 from acme_manager.domain.bulk_operations.operation import NO_REQUIREMENTS, BulkOperationRequirements
 from acme_manager.domain.certificates.certificate import CertificateId, StoredCertificate
 from acme_manager.domain.certificates.issued import get_metadata_for_serial
@@ -44,6 +46,7 @@ from acme_manager.http_server.forwarding.forward import serve_on_leader
 from acme_manager.http_server.middleware import with_audit_action
 from acme_manager.http_server.requests.request import (
     HOP_HEADER,
+    build_audit_origin,
     current_request,
     current_services,
     describe_client_address,
@@ -224,6 +227,11 @@ async def _read_account(request: VerifiedAcmeRequest, id: str) -> Response:
 async def _update_account(request: VerifiedAcmeRequest, id: str) -> Response:
     _build_account_response(request, id)  # raises if the URL belongs to another account
     updated_account = await AcmeAccountActions(current_acme_server()).update_account(request)
+    before, after = (
+        {"status": account.status.value, "contact": account.contact}
+        for account in (request.required_account, updated_account)
+    )
+    current_request().set_audit_detail(describe_field_changes(before, after))
     return _build_account_response(msgspec.structs.replace(request, account=updated_account), id)
 
 
@@ -266,6 +274,7 @@ async def list_account_orders(request: VerifiedAcmeRequest, id: str) -> Response
 @require_signature
 async def rotate_account_key(request: VerifiedAcmeRequest) -> Response:
     """Replace an account's key."""
+    current_request().audit_object = request.required_account.id
     account = await AcmeAccountActions(current_acme_server()).rotate_account_key(request)
     return build_json_response(
         build_account_object(current_acme_server(), account),
@@ -278,10 +287,11 @@ async def rotate_account_key(request: VerifiedAcmeRequest) -> Response:
 
 @routes.post("/new-order")
 @routes.post("/<issuer>/new-order")
-@with_audit_action("acme_order.create")
+@with_audit_action(CREATE_ORDER_ACTION)
 @as_acme_endpoint
 async def create_order(issuer: str = "") -> Response:
     """Create an order. All names that the account's token allows are authorized immediately."""
+    current_request().audit_fields = {"object": "", "issuer": issuer}  # until the signature has been verified
     return await _write_order_until_replicated(partial(_create_order_on_leader, issuer=issuer), AcmeOrderStatus.READY)
 
 
@@ -289,6 +299,10 @@ async def create_order(issuer: str = "") -> Response:
 @require_signature
 async def _create_order_on_leader(request: VerifiedAcmeRequest, issuer: str) -> Response:
     client = product_from_user_agent(current_request().headers.get("User-Agent", ""))
+    names = ""
+    with suppress(AcmeProblem):  # `create_order` reports invalid names
+        names = " ".join(name.value for name in parse_order_identifiers(request.required_payload.get("identifiers")))
+    current_request().audit_fields = {"object": names, "names": names, "issuer": issuer}
     order = await current_acme_server().order_service.create_order(
         request.required_account,
         issuer and _resolve_issuer_name(issuer),
@@ -296,7 +310,7 @@ async def _create_order_on_leader(request: VerifiedAcmeRequest, issuer: str) -> 
         client=client,
         address=describe_client_address(),
     )
-    current_request().audit_object = order.certificate
+    current_request().audit_fields = order.audit_fields
     current_request().changes_only_memory = True
     return _build_order_response(order, 201)
 
@@ -314,7 +328,7 @@ async def get_order(request: VerifiedAcmeRequest, id: str) -> Response:
 
 
 @routes.post("/order/<id>/finalize")
-@with_audit_action("acme_order.finalize")
+@with_audit_action(FINALIZE_ORDER_ACTION)
 @as_acme_endpoint
 async def finalize_order(id: str) -> Response:
     """Accept an order's CSR, and return the order after waiting a limited time for its result."""
@@ -332,10 +346,20 @@ async def finalize_order(id: str) -> Response:
 async def _finalize_order_on_leader(request: VerifiedAcmeRequest, id: str) -> Response:
     order = await _require_own_order(request, id)
     csr = request.required_payload.get("csr")
+    current_request().audit_fields = order.audit_fields
+    is_repeated = bool(order.finalized_at)
     order = await current_acme_server().order_service.finalize_order(
         request.required_account, order, csr, address=describe_client_address()
     )
-    current_request().audit_action = None  # the order's creation was already audited
+    current_request().audit_action = None  # the response may wait for the CA, but the entry must precede the issuance
+    if not is_repeated:
+        current_services().audit.record_action(
+            action=FINALIZE_ORDER_ACTION,
+            owner=CertificateId.from_key(order.certificate).owner,
+            status=200,
+            **order.audit_fields,
+            **build_audit_origin(current_request(), current_services()).to_entry_fields(),
+        )
     return _build_order_response(order)
 
 
@@ -493,11 +517,18 @@ async def get_challenge(request: VerifiedAcmeRequest, order_id: str, number: int
 async def revoke_certificate(request: VerifiedAcmeRequest) -> Response:
     """Revoke a certificate, for an account or with the certificate's own key."""
     http_request = current_request()
+
+    def audit_target(certificate_id: CertificateId, serial: str) -> None:
+        http_request.audit_detail = f"requested serial: {serial}"
+        if request.account is None:
+            http_request.actor = "holder of the certificate's private key"
+        if http_request.owner in {"", certificate_id.owner}:  # an owner must not learn the IDs of other owners
+            http_request.audit_object = certificate_id.key
+
     http_request.audit_object = await current_acme_server().revocations.revoke_certificate(
-        request.required_payload, request.account, request.key
+        request.required_payload, request.account, request.key, on_found=audit_target
     )
-    if request.account is None:
-        http_request.actor = "holder of the certificate's private key"
+    http_request.audit_detail = ""  # the revocation adds the serial number and the reason
     return Response(b"", 200)
 
 

@@ -6,7 +6,7 @@ import base64
 import re
 import secrets
 import ssl
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from itertools import count
 from typing import Any
@@ -286,12 +286,17 @@ class AcmeRevocationHandler:
     acme: AcmeServer
 
     async def revoke_certificate(
-        self, payload: Mapping[str, Any], account: AcmeAccount | None, signing_key: str
+        self,
+        payload: Mapping[str, Any],
+        account: AcmeAccount | None,
+        signing_key: str,
+        *,
+        on_found: Callable[[CertificateId, str], None],
     ) -> str:
         """Revoke exactly the certificate in the payload, for an account or for the holder of its private key.
 
         Return the key of the certificate record that it is a version of. Raises AcmeProblem, and the errors of revoking
-        a certificate version.
+        a certificate version. `on_found` gets the ID and the serial number before the account is authorized.
         """
         reason = _parse_revocation_reason(payload.get("reason"))
         try:
@@ -312,6 +317,7 @@ class AcmeRevocationHandler:
                 "the issuing CA"
             )
             raise AcmeProblem("malformed", message, status=404)
+        on_found(version.stored.certificate.id, f"{leaf.serial_number:x}")
         if account is not None:
             self._check_account_may_revoke(account, version.stored.certificate)
         has_expired = leaf.not_valid_after_utc <= self.acme.clock.now()

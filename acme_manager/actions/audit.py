@@ -35,6 +35,7 @@ from acme_manager.domain.times import from_unix_milliseconds
 from acme_manager.errors import StillStarting, StorageUnavailable, Unavailable
 from acme_manager.http_server.requests.request import current_request, current_services
 from acme_manager.http_server.responses.json import build_struct_from_attributes
+from acme_manager.services.audit.history import restrict_to_history
 from acme_manager.services.audit.log import AuditLog
 from acme_manager.services.audit.segments import AuditPage
 from acme_manager.util.concurrency import CooperativeIterator
@@ -67,6 +68,10 @@ class AuditFilterQuery(msgspec.Struct, frozen=True, kw_only=True):
     until: (
         Annotated[_DateTimeString, Meta(description="Only entries up to this time (RFC 3339)")] | msgspec.UnsetType
     ) = msgspec.UNSET
+    history: Annotated[
+        str, Meta(description="Only entries of the certificate with this full ID, also under its earlier IDs")
+    ] = ""
+    owner: Annotated[str, Meta(description="Only entries of the owner with exactly this name")] = ""
 
 
 class AuditEntry(msgspec.Struct, frozen=True, kw_only=True):
@@ -188,13 +193,24 @@ def build_audit_search(
     return AuditSearchCriteria(
         action=query.action,
         owner=access.owner,
-        seen=lambda entry: text_filter.matches(entry) and is_entry_visible(entry),
+        seen=lambda entry: query.owner in {"", entry.owner} and text_filter.matches(entry) and is_entry_visible(entry),
         since=parse_rfc3339_to_milliseconds(query.since or "", "since"),
         until=parse_rfc3339_to_milliseconds(query.until or "", "until"),
     )
 
 
-def explain_missing_entries(access: CertificateAccessFilter, action: str) -> str:
+async def build_audit_search_with_history(
+    access: CertificateAccessFilter, query: AuditFilterQuery, token_names: Mapping[str, str]
+) -> AuditSearchCriteria:
+    """Like `build_audit_search`, but also apply `history`, which reads the log. Raises StorageUnavailable too."""
+    criteria = build_audit_search(access, query, token_names)
+    if not query.history:
+        return criteria
+    visible = build_audit_search(access, AuditFilterQuery())
+    return await restrict_to_history(current_services().audit, criteria, visible, query.history)
+
+
+def explain_missing_entries(access: CertificateAccessFilter, action: str, history: str) -> str:
     """Return why a search may miss entries; empty if there is no reason.
 
     An unknown action is no error, because another release may have recorded the action.
@@ -206,6 +222,8 @@ def explain_missing_entries(access: CertificateAccessFilter, action: str) -> str
         similar = difflib.get_close_matches(action[:MAX_AUDIT_TEXT_CHARACTERS].lower(), known_actions, n=1)
         if similar:
             sentences.append(f"Did you mean '{similar[0]}'?")
+    if history and "/" not in history:
+        sentences.append("A history needs the certificate's full ID: OWNER/NAME or OWNER/ISSUER/DOMAIN.")
     if access.is_restricted:
         sentences.append("This token is restricted. To see all entries of its owner, use an unrestricted token.")
     return " ".join(sentences)

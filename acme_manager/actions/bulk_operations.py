@@ -206,7 +206,8 @@ async def start_bulk_operation_with_audit(
         "as a drill" if operation.share else "",
     )
     request.audit_object = operation.id
-    request.audit_detail = ", ".join((f"{operation.kind}: {operation.total} selected", *filter(None, details)))
+    summary = ", ".join((f"{operation.kind}: {operation.total} selected", *filter(None, details)))
+    request.audit_detail = "; ".join(filter(None, (summary, _describe_filters(params))))
     return operation, [token for token in readers if token not in tokens_to_revoke]
 
 

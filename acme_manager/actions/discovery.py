@@ -11,6 +11,7 @@ from acme_manager.actions.access.permissions import Viewer
 from acme_manager.domain.access.filter import CertificateAccessFilter
 from acme_manager.domain.access.token import Scope
 from acme_manager.domain.alerts.severity import Severity
+from acme_manager.domain.audit.certificates import format_audit_names
 from acme_manager.domain.audit.entries import describe_field_changes
 from acme_manager.domain.bulk_operations.operation import normalize_serial
 from acme_manager.domain.certificates.key_labels import build_key_search_text
@@ -136,6 +137,7 @@ async def _find_certificate_to_change(viewer: Viewer, scope: Scope, certificate_
     discovered = await current_services().activity.discovery.get_discovered_certificate(access, certificate_id)
     current_request().audit_object = discovered.about.names
     viewer.require_scope(scope, viewer.owner, discovered.about.names)
+    current_request().audit_fields = {"serial": discovered.about.serial, "names": format_audit_names(*discovered.names)}
     return discovered
 
 

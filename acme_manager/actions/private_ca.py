@@ -5,6 +5,7 @@ from __future__ import annotations
 import attrs
 import msgspec
 
+from acme_manager.domain.bulk_operations.operation import normalize_serial
 from acme_manager.domain.private_ca.ca_hierarchy import find_root_certificates
 from acme_manager.domain.times import format_rfc3339
 from acme_manager.errors import InvalidRequest
@@ -59,6 +60,7 @@ async def revoke_private_ca_certificate(issuer: str, params: PrivateCaRevokePara
     else:
         revoked = await current_services().private_cas.revoke_serial(issuer, params.serial, force=params.force)
     request.set_audit_detail(f"serial {revoked.serial} {revoked.subject}".strip())
+    request.audit_fields = {"serial": normalize_serial(revoked.serial), "issuer": issuer}
     return revoked
 
 

@@ -15,7 +15,7 @@ from acme_manager.actions.audit import (
     AuditPageResponse,
     build_audit_export_response,
     build_audit_page_response,
-    build_audit_search,
+    build_audit_search_with_history,
     collect_token_names,
     explain_missing_entries,
 )
@@ -32,27 +32,18 @@ from acme_manager.http_server.requests.auth import (
 from acme_manager.http_server.requests.query import parse_query
 from acme_manager.http_server.requests.request import current_services
 from acme_manager.http_server.responses.json import build_struct_from_attributes, json_response
-from acme_manager.services.audit.history import restrict_to_history
 
 routes = Blueprint("audit", __name__, url_prefix="/api/v1/audit")
 
 
-class AuditHistoryQuery(AuditFilterQuery, frozen=True, kw_only=True):
-    """The filters of the API."""
-
-    history: Annotated[
-        str, Meta(description="Only entries of the certificate with this full ID, also under its earlier IDs")
-    ] = ""
-
-
-class AuditQuery(AuditHistoryQuery, frozen=True, kw_only=True):
+class AuditQuery(AuditFilterQuery, frozen=True, kw_only=True):
     """The query string of GET `/api/v1/audit`: filters and paging."""
 
     limit: Annotated[int, Meta(ge=1, le=1000, description="Maximum number of entries per page")] = 100
     cursor: Annotated[str, Meta(description="The `cursor` of the previous response, to get the next page")] = ""
 
 
-class AuditExportQuery(AuditHistoryQuery, frozen=True, kw_only=True):
+class AuditExportQuery(AuditFilterQuery, frozen=True, kw_only=True):
     """The query string of GET `/api/v1/audit/export`: filters and the file format."""
 
     format: Annotated[Literal["jsonl", "csv"], Meta(description="File format: JSON Lines or CSV")] = "jsonl"
@@ -111,7 +102,9 @@ async def search_audit() -> Response:
     criteria = await _build_search(viewer)
     query = parse_query(AuditQuery)
     page = await current_services().audit.search(criteria, limit=query.limit, before=query.cursor)
-    return json_response(build_audit_page_response(page, explain_missing_entries(viewer.read_access, query.action)))
+    return json_response(
+        build_audit_page_response(page, explain_missing_entries(viewer.read_access, query.action, query.history))
+    )
 
 
 @routes.get("/export")
@@ -148,9 +141,6 @@ def _require_audit_reader() -> Viewer:
 
 
 async def _build_search(viewer: Viewer) -> AuditSearchCriteria:
-    query = parse_query(AuditHistoryQuery)
-    criteria = build_audit_search(viewer.read_access, query, await collect_token_names(viewer))
-    if not query.history:
-        return criteria
-    visible = build_audit_search(viewer.read_access, AuditFilterQuery())
-    return await restrict_to_history(current_services().audit, criteria, visible, query.history)
+    return await build_audit_search_with_history(
+        viewer.read_access, parse_query(AuditFilterQuery), await collect_token_names(viewer)
+    )

@@ -48,6 +48,7 @@ from acme_manager.http_server.requests.auth import (
     parse_bearer_token,
 )
 from acme_manager.http_server.requests.ignored_input import reject_ignored_input
+from acme_manager.http_server.requests.refusals import collect_refused_parameters
 from acme_manager.http_server.requests.request import (
     HOP_HEADER,
     NEEDS_TLS_EXTENSION,
@@ -218,6 +219,7 @@ class ApiApplication(QuartTrio):
             if request.ignored_fields:
                 response.headers["Ignored-Fields"] = _sanitize_header_value(request.ignored_fields)
             make_header_urls_relative(request, response.headers, self._services.settings.config.ui.external_url)
+            await collect_refused_parameters(self._services, request, response.status_code)
         finally:
             in_flight.dec()
             self.request_limiter.release_slot(request)
@@ -306,7 +308,7 @@ async def _can_reuse_connection(request: ApiRequest, response: Response) -> bool
     if response.status_code < 400 or request.method in {"GET", "HEAD"}:
         return True
     with trio.move_on_after(_BODY_DRAIN_TIMEOUT_SECONDS), suppress(HTTPException):
-        await request.get_data(cache=False)
+        request.refused_body = await request.read_body_bytes(cache=False)
         return True
     return False
 

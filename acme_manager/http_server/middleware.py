@@ -15,11 +15,18 @@ from quart import Response
 
 from acme_manager.domain.access.token import decode_bearer_token
 from acme_manager.domain.audit.certificates import build_version_fields
-from acme_manager.domain.audit.entries import INVALID_TOKEN_ACTOR_PREFIX, REFUSED_TOKEN_ACTION, AuditRecord
+from acme_manager.domain.audit.entries import (
+    DENIED_READ_ACTION,
+    INVALID_TOKEN_ACTOR_PREFIX,
+    REFUSED_TOKEN_ACTION,
+    WRONG_API_KEY_ACTION,
+    AuditRecord,
+)
 from acme_manager.domain.certificates.certificate import CertificateId
 from acme_manager.domain.text.sanitize import remove_private_keys
 from acme_manager.errors import NotAuthenticated
 from acme_manager.http_server.openapi import format_route_pattern
+from acme_manager.http_server.requests.refusals import describe_refused_target
 from acme_manager.http_server.requests.request import (
     HOP_HEADER,
     PATHS_WITHOUT_TLS,
@@ -41,8 +48,6 @@ _KNOWN_METHODS = frozenset({"GET", "HEAD", "POST", "PUT", "DELETE", "OPTIONS", "
 _MONITORING_PATHS = frozenset({"/health", "/ready", "/ready/rollout", "/metrics"})
 _CLIENT_DISCONNECTED_STATUS = 499  # as in nginx: the client closed the connection before there was a response
 _MAX_LOGGED_CHARACTERS = 512
-WRONG_API_KEY_ACTION = "api_key.refused"
-"""The audit log's action for a read with a wrong API key."""
 
 _WRITE_METHODS = frozenset({"POST", "PUT", "PATCH", "DELETE"})
 _AUDIT_ACTION_ATTRIBUTE = "acme_manager_action"
@@ -199,13 +204,18 @@ def _write_audit_entry(services: Services, request: ApiRequest, view: object, re
         services.audit.record_entry(entry, is_unauthenticated=request.is_open_to_anonymous)
 
 
-def _build_audit_entry(services: Services, request: ApiRequest, view: object, status: int) -> AuditRecord | None:
+def _choose_audit_action(request: ApiRequest, view: object, status: int, refused_token_id: str) -> str | None:
     action = request.audit_action
     if action == "" and request.method in _WRITE_METHODS:
         action = getattr(view, _AUDIT_ACTION_ATTRIBUTE, "")
+    elif action == "" and status == HTTPStatus.FORBIDDEN and request.actor:
+        action = DENIED_READ_ACTION
+    return REFUSED_TOKEN_ACTION if refused_token_id and not action else action
+
+
+def _build_audit_entry(services: Services, request: ApiRequest, view: object, status: int) -> AuditRecord | None:
     refused_token_id = request.refused_token_id if status >= HTTPStatus.BAD_REQUEST and not request.actor else ""
-    if refused_token_id and not action:
-        action = REFUSED_TOKEN_ACTION
+    action = _choose_audit_action(request, view, status, refused_token_id)
     if not action or request.forwarded_to:
         return None  # the node that a request was forwarded to records it
     if not (request.actor or refused_token_id or services.cluster.is_leader() or action == WRONG_API_KEY_ACTION):
@@ -222,6 +232,7 @@ def _build_audit_entry(services: Services, request: ApiRequest, view: object, st
         "object": _get_audited_object_name(request),
         "error": "the client disconnected before the response" if is_disconnected else request.failure,
         "detail": request.audit_detail,
+        **request.audit_fields,
     }
     if request.audit_certificate is not None:
         texts.update(build_version_fields(request.audit_certificate))
@@ -230,6 +241,9 @@ def _build_audit_entry(services: Services, request: ApiRequest, view: object, st
         texts["owner"] = services.audit.owners.owner_of(REFUSED_TOKEN_ACTION, refused_token_id)
     if action == REFUSED_TOKEN_ACTION:
         texts["object"] = refused_token_id
+    elif status >= HTTPStatus.BAD_REQUEST:
+        texts.update(describe_refused_target(request, action, texts["owner"]))
+    if action in {REFUSED_TOKEN_ACTION, DENIED_READ_ACTION}:
         texts["detail"] = f"{request.method} {request.path}"
     return services.audit.build_entry(
         status=status,

@@ -81,13 +81,12 @@ def audit_token_change(token: Token, old_token: Token | None = None) -> None:
     """Describe a new token, or its differences from the old token, in the request's audit entry."""
     request = current_request()
     request.audit_object = token.id
-    secret_status = (
-        "a new secret" if old_token is None or old_token.token_hash != token.token_hash else "the same secret"
+    changes = describe_field_changes(
+        get_token_audit_fields(old_token) if old_token else None, get_token_audit_fields(token)
     )
-    request.audit_detail = (
-        describe_field_changes(get_token_audit_fields(old_token) if old_token else None, get_token_audit_fields(token))
-        or secret_status
-    )
+    if old_token is not None and old_token.token_hash != token.token_hash:
+        changes = "; ".join(filter(None, (changes, "a new secret")))
+    request.audit_detail = changes or "the same secret"
     if old_token is not None:
         audit_ended_acme_accounts(token, old_token)
 

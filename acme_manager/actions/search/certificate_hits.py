@@ -149,7 +149,7 @@ def _link_to_deleted_list(hit: SearchHit) -> SearchHit:
     return replace(
         hit,
         link=build_page_url("certificates-deleted", q=hit.id),
-        history_link=build_page_url("audit", object=hit.id),
+        history_link=build_page_url("audit", history=hit.id),
         hosts_link=build_page_url("hosts", certificate=hit.id),
     )
 

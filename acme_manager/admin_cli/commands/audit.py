@@ -39,6 +39,7 @@ _filter_options = combine_options(
     click.option("--action", metavar="ACTION", help="Only an action such as certificate.delete, or a group: token."),
     click.option("--actor", metavar="TEXT", help="Only entries of a user, token or API key with this name or ID."),
     click.option("--object", metavar="TEXT", help="Only entries whose certificate or other object contains this text."),
+    click.option("--owner", metavar="OWNER", help="Only entries of this owner."),
     click.option("--history", metavar="ID", help="Only the certificate with this full ID, also under earlier IDs."),
     click.option(
         "--since", metavar="TIME", callback=parse_time_option, help="From this date, time or age, such as 7d."

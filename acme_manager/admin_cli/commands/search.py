@@ -18,8 +18,8 @@ _HISTORY_COMMANDS = {
     "current": "certificate show",
     "wildcard": "certificate show",
     "earlier": "certificate show",
-    "deleted": "audit list --object",
-    "revoked": "audit list --object",
+    "deleted": "audit list --history",
+    "revoked": "audit list --history",
     "discovered": "discovery show",
     "audit": "audit list --object",
 }

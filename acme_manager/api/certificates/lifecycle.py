@@ -411,13 +411,14 @@ async def _read_certificate_response(issuer: str, domain: str, name: str) -> Res
 
 async def _handle_certificate_deletion(issuer: str, domain: str, name: str) -> Response:
     _set_request_certificate_names(issuer, domain, name)
+    with suppress(InvalidRequest):  # reported after the authentication
+        if parse_query(DeleteCertificateQuery).revoke:
+            current_request().audit_action = "certificate.revoke"
     viewer = authenticate_api_caller()
     caller = viewer.get_acting_token(authorize_and_set_request_owner(viewer, Scope.DELETE))
     query = parse_query(DeleteCertificateQuery)
     revoke = query.revoke
     reason = parse_revocation_reason(query.reason)
-    if revoke:
-        current_request().audit_action = "certificate.revoke"
     if reason is not None and not revoke:
         raise InvalidRequest("'reason' is a revocation reason: add 'revoke=true', or remove 'reason'", "reason")
     id = CertificateId(caller.username, issuer, domain, name)

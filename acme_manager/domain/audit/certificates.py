@@ -34,8 +34,12 @@ def build_default_certificate_fields(action: str, certificate: Certificate) -> d
 
 
 def _build_name_fields(certificate: Certificate) -> dict[str, str]:
-    names = f"{certificate.domain},{certificate.san}".replace(",", " ").split()
-    return {"names": " ".join(dict.fromkeys(names)), "issuer": certificate.issuer}
+    return {"names": format_audit_names(certificate.domain, certificate.san), "issuer": certificate.issuer}
+
+
+def format_audit_names(*name_lists: str) -> str:
+    """Return an entry's field `names` for lists of names that are separated by commas or spaces."""
+    return " ".join(dict.fromkeys(" ".join(name_lists).replace(",", " ").split()))
 
 
 def parse_recorded_certificate(entry: AuditRecord) -> Certificate | None:
@@ -43,7 +47,7 @@ def parse_recorded_certificate(entry: AuditRecord) -> Certificate | None:
     names = entry.names.split()
     if not (names and entry.issuer) or len(entry.names) >= MAX_NAMES_CHARACTERS:
         return None
-    id = CertificateId.from_key(entry.object)
+    id = CertificateId.from_key(entry.object if "/" in entry.object else entry.owner)  # a new ACME order has no ID
     return Certificate(owner=id.owner, name=id.name, issuer=entry.issuer, domain=names[0], san=",".join(names[1:]))
 
 

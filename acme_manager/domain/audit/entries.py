@@ -26,6 +26,7 @@ ACME_ACCOUNT_ACTOR_PREFIX = "ACME account "  # followed by the ID, and optionall
 INVALID_TOKEN_ACTOR_PREFIX = "invalid token "  # noqa: S105 followed by the ID that the caller claims
 MAX_AUDIT_TEXT_CHARACTERS = 256
 MAX_NAMES_CHARACTERS = 2048
+_MAX_DETAIL_CHARACTERS = 2048
 
 _PEM_TO_END = re.compile(r"-----BEGIN .*", re.DOTALL)
 _REDACTED = "[cut out]"
@@ -40,6 +41,10 @@ def sanitize_audit_text(text: object) -> str:
 
 def _sanitize_names(names: str) -> str:
     return _sanitize_text(names, MAX_NAMES_CHARACTERS)
+
+
+def _sanitize_detail(detail: str) -> str:
+    return _sanitize_text(detail, _MAX_DETAIL_CHARACTERS) if detail else ""
 
 
 def _sanitize_text(text: str, max_characters: int) -> str:
@@ -108,7 +113,8 @@ class AuditRecord:
     object: str = _sanitized_text_field()  # a certificate's key, the ID of a token or an operation, or a node's name
     status: int = 0  # HTTP status; 0: there was no response
     error: str = _sanitized_text_field()  # why the action was refused or failed
-    detail: str = _sanitized_text_field()  # see `describe_field_changes`; earlier releases wrote the changes to `error`
+    # See `describe_field_changes`. Earlier releases wrote the changes to `error`.
+    detail: str = attrs.field(default="", converter=_sanitize_detail)
     count: int = 1
     source: str = _sanitized_text_field()  # the address that the request came from
     forwarded_for: str = _sanitized_text_field()  # the origin that the request claims, which can be forged
@@ -140,6 +146,12 @@ class AuditRecord:
     def refused(self) -> bool:
         """Whether the action was refused or failed."""
         return self.status >= 400
+
+    @property
+    def is_denied_credential(self) -> bool:
+        """Whether the caller's credential is invalid, or lacks a permission."""
+        lacks_permission = bool(self.actor) and self.status == 403
+        return lacks_permission or self.has_invalid_token or self.action == WRONG_API_KEY_ACTION
 
     def has_action(self, action_or_group: str) -> bool:
         """Return True if the entry records this action. A request also stands for its issuance and key download."""
@@ -228,7 +240,8 @@ def find_missing_entries(entries: Iterable[AuditRecord], known: Sequence[AuditRe
 
 
 def _get_entry_content(entry: AuditRecord) -> Hashable:
-    return entry.at, entry.node, entry.actor, entry.source, entry.action, entry.object, entry.detail, entry.count
+    detail = truncate_text(entry.detail, MAX_AUDIT_TEXT_CHARACTERS)  # as earlier releases do
+    return entry.at, entry.node, entry.actor, entry.source, entry.action, entry.object, detail, entry.count
 
 
 class AuditGap(msgspec.Struct, frozen=True):
@@ -341,6 +354,10 @@ ORDER_ACTIONS = frozenset(
 KEY_RETURNED_SUFFIX = "; private key returned"
 KEY_READ_ACTION = "key.read"
 REFUSED_TOKEN_ACTION = "token.refused"  # noqa: S105 not a secret
+WRONG_API_KEY_ACTION = "api_key.refused"
+DENIED_READ_ACTION = "access.denied"
+CREATE_ORDER_ACTION = "acme_order.create"
+FINALIZE_ORDER_ACTION = "acme_order.finalize"
 DELETE_ACTION = "certificate.delete"
 RESTORE_ACTION = "certificate.restore"
 REVOKE_ACTION = "certificate.revoke"
@@ -353,6 +370,7 @@ _DAY_MS = 86_400_000
 # limits on the groups of similar entries that are tracked at the same time
 _MAX_REFUSAL_GROUPS = 500
 _MAX_INVALID_TOKEN_GROUPS = 200
+_MAX_REFUSED_TARGET_GROUPS = 100
 _MAX_KEY_READ_GROUPS = 20_000
 
 
@@ -378,7 +396,7 @@ class _RepeatedEntryCounter:
             self._groups[key] = _RepeatedEntryGroup(entry.at)
             return True
         if group.last is not None and group.last.owner != entry.owner:  # owners must not learn about each other
-            entry = attrs.evolve(entry, owner="", object="", object_token_name="")
+            entry = attrs.evolve(entry, owner="", object="", object_token_name="", names="", issuer="")
         group.last = entry
         group.count += 1
         return False
@@ -404,11 +422,16 @@ class AuditRepeatThrottle:
 
     A forgotten client sends its invalid token forever, so such refusals are combined for an hour. Anyone can invent
     token IDs, so beyond a limit, these callers count as unknown.
+
+    Up to a limit, each target of an authenticated caller's refusals has its own group. Clients poll, so denied reads
+    are combined for an hour.
     """
 
     def __init__(self) -> None:
         self._refusals = _RepeatedEntryCounter(_MINUTE_MS)
         self._invalid_tokens = _RepeatedEntryCounter(_HOUR_MS)
+        self._refused_targets = _RepeatedEntryCounter(_MINUTE_MS)
+        self._denied_reads = _RepeatedEntryCounter(_HOUR_MS)
         self._reads = _RepeatedEntryCounter(_DAY_MS)
 
     def admit_or_count(self, entry: AuditRecord, *, is_public_action: bool = False) -> bool:
@@ -426,6 +449,11 @@ class AuditRepeatThrottle:
             entry = attrs.evolve(entry, actor="", actor_token_name="")
         if is_public_action:
             key = entry.source, entry.action
+        elif entry.actor:
+            counter = self._denied_reads if entry.action == DENIED_READ_ACTION else self._refused_targets
+            target_key = key, entry.object, entry.names, entry.detail
+            if counter.can_track_group(target_key, _MAX_REFUSED_TARGET_GROUPS):
+                return counter.admit_or_count(target_key, entry)
         if not self._refusals.can_track_group(key, _MAX_REFUSAL_GROUPS):
             key = None
             entry = attrs.evolve(entry, source="many others", forwarded_for="")
@@ -433,7 +461,7 @@ class AuditRepeatThrottle:
 
     def pop_due_summaries(self, now: int) -> list[AuditRecord]:
         """Return a summary entry, with the number of suppressed entries, for each group whose period has ended."""
-        counters = (self._refusals, self._invalid_tokens, self._reads)
+        counters = (self._refusals, self._refused_targets, self._denied_reads, self._invalid_tokens, self._reads)
         return [summary for counter in counters for summary in counter.pop_due_summaries(now)]
 
 
@@ -454,7 +482,7 @@ _APPROVAL = "the requesting owner and the name"
 _DECISION_DETAIL = "the issuer, the previous status and the reason"
 _OFFBOARDING = "who was offboarded"
 _SERIAL_DETAIL = "the serial number, issuer and reason; the bulk operation, and who started it"
-_SELECTION = "the action and the number of certificates"
+_SELECTION = "the action, the number of certificates and the filters"
 
 AUDIT_ACTIONS: Mapping[str, AuditActionDescription] = {
     "certificate.request": AuditActionDescription("Requested a certificate", _CERTIFICATE),
@@ -499,7 +527,9 @@ AUDIT_ACTIONS: Mapping[str, AuditActionDescription] = {
         "Removed a pasted private key", _CERTIFICATE, "the field that contained the key"
     ),
     "token.create": AuditActionDescription("Created a token", _TOKEN, "the token's owner, name and permissions"),
-    "token.replace": AuditActionDescription("Replaced a token", _TOKEN, "the changed fields"),
+    "token.replace": AuditActionDescription(
+        "Replaced a token", _TOKEN, "the changed fields, and whether the secret is new"
+    ),
     "token.rotate": AuditActionDescription("Rotated the secret of a token", _TOKEN),
     "token.limit": AuditActionDescription("Restricted the read access of a token", _TOKEN),
     "token.renew": AuditActionDescription("Renewed a token", _TOKEN, "the new expiry date"),
@@ -539,11 +569,13 @@ AUDIT_ACTIONS: Mapping[str, AuditActionDescription] = {
     ),
     "acme_account.deactivate": AuditActionDescription("Deactivated an ACME account", _ACCOUNT, _OFFBOARDING),
     "acme_account.hand_over": AuditActionDescription("Handed over an ACME account", _ACCOUNT, _OFFBOARDING),
-    "acme_account.update": AuditActionDescription("Changed an ACME account", _ACCOUNT),
+    "acme_account.update": AuditActionDescription(
+        "Changed an ACME account", _ACCOUNT, "the changed status and contacts"
+    ),
     "acme_account.change_key": AuditActionDescription("Changed the key of an ACME account", _ACCOUNT),
-    "acme_order.create": AuditActionDescription("Created an ACME order", _CERTIFICATE),
-    "acme_order.finalize": AuditActionDescription(
-        "Finalized an ACME order", "ID of the order, if the request was denied"
+    CREATE_ORDER_ACTION: AuditActionDescription("Created an ACME order", "the requested names", "the ID of the order"),
+    FINALIZE_ORDER_ACTION: AuditActionDescription(
+        "Finalized an ACME order", "certificate; the requested names if the request was refused", "the ID of the order"
     ),
     "operation.start": AuditActionDescription("Started a bulk operation", _OPERATION, _SELECTION),
     "operation.pause": AuditActionDescription("Paused a bulk operation", _OPERATION),
@@ -619,9 +651,12 @@ AUDIT_ACTIONS: Mapping[str, AuditActionDescription] = {
     "api_key.replace": AuditActionDescription("Rotated an API key", "name of the API key"),
     "api_key.end": AuditActionDescription("Revoked the previous API keys"),
     "api_key.add": AuditActionDescription("Detected a new API key in the configuration", "name of the API key"),
-    "api_key.refused": AuditActionDescription("Tried to read with an invalid API key"),
+    WRONG_API_KEY_ACTION: AuditActionDescription("Tried to read with an invalid API key"),
     "api_key.remove": AuditActionDescription(
         "Detected that an API key was removed from the configuration", "name of the API key"
+    ),
+    DENIED_READ_ACTION: AuditActionDescription(
+        "Tried to read without permission", "the requested object or page", "the method and the path"
     ),
     GAP_ACTION: AuditActionDescription("Detected a gap in the audit log", "the period", "the cause"),
     "login": AuditActionDescription("Logged in"),

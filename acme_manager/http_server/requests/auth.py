@@ -14,9 +14,9 @@ from quart import Response
 
 from acme_manager.config.model import ApiKey
 from acme_manager.domain.access.token import Scope, Token, decode_bearer_token
+from acme_manager.domain.audit.entries import WRONG_API_KEY_ACTION
 from acme_manager.errors import Conflict, MissingScope, NotAuthenticated, RateLimited, ReadOnlyRole, Unavailable
 from acme_manager.http_server.listener.capacity import acquire_request_slot
-from acme_manager.http_server.middleware import WRONG_API_KEY_ACTION
 from acme_manager.http_server.openapi import API_KEY_SCHEME, describe_route
 from acme_manager.http_server.requests.request import (
     API_KEY_CHALLENGE,

@@ -67,6 +67,9 @@ class ApiRequest(TrioRequest):
     audit_object: str = ""  # overrides `certificate_names`: the ID of a token or operation, or a node's name
     audit_detail: str = ""  # a description of the changes
     audit_certificate: Certificate | None = None  # the version that the request has downloaded or restored
+    audit_fields: Mapping[str, str] = {}  # further fields of the entry, such as `serial` and `names`
+    refused_body: bytes = b""  # drained after a refusal
+    refused_parameters: Mapping[str, str] = {}  # see refusals.py
     continues_after_response: bool = False  # if True, the audit entry has status 202
     # If True, the response waits for a durable audit entry only if the request has written to storage. A request that
     # only starts an order sets this, because the order's record names the requester.
@@ -129,9 +132,9 @@ class ApiRequest(TrioRequest):
             return tags if tags.star_tag else None
         return {_ETAG_COMPRESSION_SUFFIX.sub("", tag) for tag in tags.as_set(include_weak=True)}
 
-    async def read_body_bytes(self) -> bytes:
+    async def read_body_bytes(self, *, cache: bool = True) -> bytes:
         """Return the body. Raises HTTPException if the body is too large or does not arrive in time."""
-        return cast("bytes", await self.get_data(as_text=False))
+        return cast("bytes", await self.get_data(cache=cache, as_text=False))
 
     def set_audit_detail(self, detail: str) -> None:
         """Set the description of the request's changes for the audit log."""

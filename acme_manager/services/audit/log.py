@@ -355,7 +355,7 @@ class AuditLog:
             self._journal.append_entry(entry)
             self._publish_queued_entries()
             self._wakeup.notify()
-        elif (entry.has_invalid_token or not entry.refused) and not self.outbox.try_enqueue(entry):
+        elif (entry.is_denied_credential or not entry.refused) and not self.outbox.try_enqueue(entry):
             self._report_dropped_entry(entry)
 
     def _publish_queued_entries(self) -> None:

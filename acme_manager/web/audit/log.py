@@ -19,6 +19,7 @@ from acme_manager.actions.audit import (
     build_audit_export_response,
     build_audit_page_response,
     build_audit_search,
+    build_audit_search_with_history,
     collect_token_names,
     explain_missing_entries,
 )
@@ -41,7 +42,7 @@ from acme_manager.domain.audit.text import (
 from acme_manager.domain.certificates.certificate import CertificateId
 from acme_manager.domain.certificates.titles import build_certificate_page_url, build_page_url
 from acme_manager.domain.times import parse_timestamp, to_unix_milliseconds
-from acme_manager.errors import InvalidRequest, StillStarting
+from acme_manager.errors import InvalidRequest, StillStarting, StorageUnavailable
 from acme_manager.http_server.requests.auth import require_scope
 from acme_manager.http_server.requests.query import DEFAULT_IF_INVALID, parse_query
 from acme_manager.http_server.requests.request import current_services
@@ -78,6 +79,9 @@ _EVENT_FILTER_OPTIONS = (
     ("receiver", "Receivers"),
     ("operation", "Bulk operations"),
     ("login", "Logins"),
+    ("access", "Denied reads"),
+    ("user", "Offboarding"),
+    ("finding", "Discovery"),
     ("ring", "Cluster"),
     ("storage", "Storage"),
     ("config", "Configuration"),
@@ -85,7 +89,17 @@ _EVENT_FILTER_OPTIONS = (
     ("acme_order", "ACME orders"),
 )
 _ROUTINE_ACTIONS = frozenset(
-    {"login", "login.refused", "logout", "key.read", "token.renew", "token.expire", "token.refused", "api_key.refused"}
+    {
+        "login",
+        "login.refused",
+        "logout",
+        "key.read",
+        "token.renew",
+        "token.expire",
+        "token.refused",
+        "api_key.refused",
+        "access.denied",
+    }
 )
 
 
@@ -128,7 +142,16 @@ async def show_audit_log_page() -> Response:
     token_names = await collect_token_names(viewer)
     error = None
     try:
-        query = _apply_ui_audit_filters(build_audit_search(viewer.read_access, page_query, token_names))
+        try:
+            criteria = await build_audit_search_with_history(viewer.read_access, page_query, token_names)
+        except StorageUnavailable as history_error:  # the entries with the current ID are still useful
+            if wants_json():
+                raise
+            error = format_error_for_template(history_error)
+            criteria = build_audit_search(
+                viewer.read_access, replace(page_query, object=page_query.history), token_names
+            )
+        query = _apply_ui_audit_filters(criteria)
         audit_page = await current_services().audit.search(query, limit=_ENTRIES_PER_PAGE, before=page_query.cursor)
     except InvalidRequest as query_error:
         if wants_json():
@@ -136,12 +159,14 @@ async def show_audit_log_page() -> Response:
         error = format_error_for_template(query_error)
         audit_page = AuditPage(entries=(), cursor="", complete=True, back_to=0)
     action = "" if page_query.action in dict(_EVENT_FILTER_OPTIONS) else page_query.action
-    notice = explain_missing_entries(viewer.read_access, action)
+    notice = explain_missing_entries(viewer.read_access, action, page_query.history)
     filters = {
         "q": page_query.q,
         "action": page_query.action,
         "actor": page_query.actor,
         "object": page_query.object,
+        "owner": page_query.owner,
+        "history": page_query.history,
         "from": page_query.first_day,
         "to": page_query.last_day,
     }
@@ -169,7 +194,9 @@ async def export_audit_csv() -> Response:
     """Return all matching entries as CSV. The last row lets auditors verify later that the log is unchanged."""
     viewer = await _require_audit_reader()
     token_names = await collect_token_names(viewer)
-    query = _apply_ui_audit_filters(build_audit_search(viewer.read_access, parse_query(AuditPageQuery), token_names))
+    query = _apply_ui_audit_filters(
+        await build_audit_search_with_history(viewer.read_access, parse_query(AuditPageQuery), token_names)
+    )
     trailer = list[AuditRecord]()
     if viewer.is_admin_or_auditor:
         verification = await current_services().audit.verify_hash_chain()

@@ -217,9 +217,9 @@ async def submit_delete_certificate(viewer: Viewer, form: Form) -> Response:
 
 
 async def _confirm_and_delete_certificate(viewer: Viewer, form: Form, *, revoking: bool) -> Response:
+    current_request().audit_action = "certificate.revoke" if revoking else "certificate.delete"
     certificate = await get_authorized_certificate(viewer, form, Scope.DELETE)
     check_no_concurrent_edit(form, _build_removal_baseline_form(certificate))
-    current_request().audit_action = "certificate.revoke" if revoking else "certificate.delete"
     reason = parse_revocation_reason(form["reason"]) if revoking else None
     if revoking and reason is None:
         raise InvalidRequest("choose a reason for the revocation", "reason")

@@ -42,7 +42,7 @@ async def test_actor_filter_finds_acme_orders_by_token_name() -> None:
         response = await server.http.get("/api/v1/audit?actor=alice/ingress", headers=ADMIN)
         found = (await response.get_json())["entries"]
         actions = sorted(entry["action"] for entry in found)
-        assert actions == ["acme_account.create", "acme_order.create", "certificate.issue"]
+        assert actions == ["acme_account.create", "acme_order.create", "acme_order.finalize", "certificate.issue"]
         assert all("ACME account" in entry["actor_name"] for entry in found)
 
 
@@ -69,3 +69,37 @@ async def test_filters_find_acme_orders_by_token_id() -> None:
         for query in (f"actor={token.id}", f"actor=token+{token.id}", f"q={token.id}"):
             response = await server.http.get(f"/api/v1/audit?action=certificate.issue&{query}", headers=ADMIN)
             assert [entry["names"] for entry in (await response.get_json())["entries"]] == ["www.example.com"], query
+
+
+async def test_history_has_the_order_and_no_entry_has_a_provisional_id() -> None:
+    async with open_audited() as server:
+        client = await server.registered()
+        await client.certificate("www.example.com")
+        (issuance,) = await entries(server, action="certificate.issue")
+        await client.certificate("mail.example.com")
+        response = await server.http.get(f"/api/v1/audit?history={issuance.object}", headers=ADMIN)
+        assert [(entry["action"], entry["object"]) for entry in (await response.get_json())["entries"]] == [
+            ("certificate.issue", issuance.object),
+            ("acme_order.finalize", issuance.object),
+            ("acme_order.create", "www.example.com"),
+        ]
+
+
+async def test_each_denied_order_has_its_names() -> None:
+    async with open_audited() as server:
+        client = await server.registered()
+        names = ["a.forbidden.test", "b.forbidden.test"]
+        for name in names:
+            await client.post("new-order", {"identifiers": [{"type": "dns", "value": name}]})
+        recorded = await entries(server, owner="alice", action="acme_order.create")
+        assert sorted(entry.object for entry in recorded if entry.refused) == names
+
+
+async def test_denied_revocation_has_the_serial_but_not_the_id_of_another_owner() -> None:
+    async with open_audited() as server:
+        _, chain = await (await server.registered()).certificate("www.example.com")
+        leaf = load_pem_x509_certificate(chain.encode())
+        stranger = await server.registered(username="bob")
+        await stranger.post("revoke-cert", {"certificate": encode_base64url(leaf.public_bytes(Encoding.DER))})
+        (entry,) = await entries(server, action="certificate.revoke")
+        assert (entry.status, entry.object, entry.detail) == (403, "", f"requested serial: {leaf.serial_number:x}")

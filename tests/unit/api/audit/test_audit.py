@@ -154,7 +154,11 @@ async def test_entries_include_credential_purpose_and_changes() -> None:
             ("certificate.update", "pipeline", "labels: +cost=42 +env=prod -env=test"),
             ("certificate.update", "pipeline", "names: +b.example; "),
             ("token.replace", "Anna", ""),
-            ("token.replace", "Anna", "purpose: pipeline → Carl; scope: +read -create -update; names: +*.example"),
+            (
+                "token.replace",
+                "Anna",
+                "purpose: pipeline → Carl; scope: +read -create -update; names: +*.example; a new secret",
+            ),
             ("token.revoke", "Anna", "owner: alice; purpose: Carl"),
         ]
         assert len(await entries(api, "?q=PHONE")) == 1

@@ -151,3 +151,16 @@ async def test_mistyped_action_gets_a_hint() -> None:
     async with open_audited() as api:
         assert "'certificate.revoke'?" in (await call(api, "GET", "audit?action=certificate.revoked"))["notice"]
         assert "notice" not in await call(api, "GET", "audit?action=certificate")
+
+
+async def test_long_list_of_permissions_is_recorded_in_full() -> None:
+    async with open_audited() as api:
+        domains = [f"service-{number}.example.com" for number in range(40)]
+        await call(api, "POST", "token", json={"username": "shop", "scope": ["read"], "domains": domains})
+        (entry,) = await entries(api)
+        assert all(domain in entry["detail"] for domain in domains)
+
+
+async def test_history_of_an_incomplete_id_gets_a_hint() -> None:
+    async with open_audited() as api:
+        assert "full ID" in (await call(api, "GET", "audit?history=web"))["notice"]

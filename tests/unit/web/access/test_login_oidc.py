@@ -140,7 +140,8 @@ async def test_owner_gets_group_permissions_and_requested_page() -> None:
             if "status" in entry
         ]
         assert noted[0] == ("login", "oidc alice", 303)
-        assert noted[1:] == [("certificate.request", "oidc alice", status) for status in (404, 202)]
+        assert noted[1:3] == [("certificate.request", "oidc alice", status) for status in (404, 202)]
+        assert noted[3:] == [("access.denied", "oidc alice", 403)] * 2
 
 
 async def test_admin_has_full_access_and_logs_out_at_the_provider() -> None:

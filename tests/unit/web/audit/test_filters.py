@@ -60,3 +60,17 @@ async def test_request_without_response_from_the_leader_is_not_shown_as_failed()
             api.world.audit.record_action(actor=actor, action="token.rotate", status=503, error=error)
         results = {entry["actor_name"]: entry["result"] for entry in await entries(api)}
         assert results == {"anna": "Unknown", "ben": "Failed"}
+
+
+async def test_history_page_and_export_follow_a_rename() -> None:
+    async with open_api() as api, audited(api):
+        for action, key, detail in (
+            ("certificate.request", "alice/old", ""),
+            ("certificate.request", "alice/new-2", ""),
+            ("certificate.rename", "alice/new", "before alice/old"),
+        ):
+            api.world.audit.record_action(action=action, object=key, detail=detail, status=200)
+        admin = await administrator(api)
+        assert len((await admin.get("audit?history=alice/new")).root.one("tbody").all("tr")) == 2
+        *rows, _verification = csv.DictReader(io.StringIO((await admin.get("audit-csv?history=alice/new")).body))
+        assert [row["object"] for row in rows] == ["alice/new", "alice/old"]

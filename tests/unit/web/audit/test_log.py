@@ -46,6 +46,7 @@ async def test_admin_sees_entries_newest_first_and_can_search() -> None:
         assert "No matching entries" in (await admin.submit(form, q="nothing like it")).text
         kept = (await admin.submit(form, q="b.example", action="certificate", to="2026-11-24")).form("audit").values
         assert kept == {
+            "owner": "",
             "q": "b.example",
             "action": "certificate",
             "actor": "",
@@ -101,6 +102,7 @@ async def test_every_audit_action_has_a_label() -> None:
     async with open_api() as api:
         named = set(actions(api).values())
     assert AUDIT_ACTIONS.keys() == named | own | commands | {
+        "access.denied",
         "login.refused",
         "token.refused",
         KEY_READ_ACTION,

@@ -1,0 +1,64 @@
+"""A refused request's entry says what the caller wanted, however early the refusal and whichever node refuses."""
+
+from __future__ import annotations
+
+import pytest
+import trio
+
+from acme_manager.config.model import ApiKey, CommonConfig
+from acme_manager.domain.access.token import hash_secret
+from acme_manager.domain.audit.entries import AuditRecord, AuditRepeatThrottle
+from acme_manager.util.concurrency import run_in_background
+from tests.unit.api.audit.helpers import BODY, audited, entries, open_audited
+from tests.unit.api.search.helpers import call
+from tests.unit.api.world import open_api
+
+
+async def test_refusals_of_a_read_only_key_have_owner_and_object() -> None:
+    keys = (
+        ApiKey(hash=hash_secret("admin"), purpose="Anna"),
+        ApiKey(hash=hash_secret("auditor"), purpose="Ben", read_only=True),
+    )
+    async with open_api(common=CommonConfig(api_keys=keys)) as api, audited(api):
+        await call(api, "POST", "certificate", api.token(), json=BODY | {"name": "web"})
+        for method, path, body, action, target in (
+            ("DELETE", "certificate/web?owner=alice", None, "certificate.delete", "alice/web"),
+            ("DELETE", "certificate/other?owner=alice", None, "certificate.delete", "alice/other"),
+            ("DELETE", "certificate/web?owner=alice&revoke=true", None, "certificate.revoke", "alice/web"),
+            ("POST", "certificates/pkcs12?owner=alice", {"name": "web"}, "key.download", "alice/web"),
+            ("POST", "certificate?owner=alice", BODY, "certificate.request", "alice/test/a.example"),
+            ("POST", "certificate/rename", {"id": "alice/web"}, "certificate.rename", "alice/web"),
+            ("PUT", "token", {"id": "t-alice-"}, "token.replace", "t-alice-"),
+        ):
+            await api.client.open(f"/api/v1/{path}", method=method, json=body, headers={"X-API-Key": "auditor"})
+            entry = (await entries(api, "?owner=alice"))[0]
+            assert (entry["action"], entry["object"], entry["result"]) == (action, target, "Denied")
+        assert await entries(api, "?owner=ali") == []
+
+
+async def test_denied_request_is_found_by_each_requested_name() -> None:
+    async with open_audited() as api:
+        body = BODY | {"name": "web", "san": "b.example"}
+        await api.client.post("/api/v1/certificate?owner=bob", json=body, headers=api.token())
+        (entry,) = await entries(api, "?q=b.example")
+        assert (entry["owner"], entry["object"], entry["names"]) == ("alice", "bob/web", "a.example b.example")
+
+
+@pytest.mark.parametrize("leads", [True, False])
+async def test_every_node_records_denied_reads_once(leads: bool, autojump_clock: object) -> None:
+    async with open_audited() as api, run_in_background(api.world.audit.run_outbox_and_throttle):
+        token = api.token()
+        api.world.cluster.leading = leads
+        for headers in (token, token, {"X-API-Key": "wrong"}):
+            await api.client.get("/api/v1/certificate/web?owner=bob", headers=headers)
+        api.world.cluster.leading = True
+        await trio.sleep(60)
+        assert [entry["object"] for entry in await entries(api, "?action=access.denied")] == ["bob/web"]
+        assert len(await entries(api, "?action=api_key.refused")) == 1
+
+
+def test_invented_targets_cannot_flood_the_log() -> None:
+    throttle = AuditRepeatThrottle()
+    refusals = [AuditRecord(at=0, actor="token 1", object=str(number), status=403) for number in range(1000)]
+    assert sum(map(throttle.admit_or_count, refusals)) == 101
+    assert [summary.count for summary in throttle.pop_due_summaries(60_000)] == [899]
