@@ -23,6 +23,7 @@ _COMMAND_LOCATIONS = {
     "whoami": "commands.login:whoami",
     "context": "commands.context:group",
     "status": "commands.status:status",
+    "get-started": "commands.get_started:get_started",
     "health": "commands.health:health",
     "search": "commands.search:search",
     "alert": "commands.alert:group",

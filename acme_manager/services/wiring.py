@@ -44,6 +44,7 @@ from acme_manager.services.dane.tlsa_monitor import TlsaMonitor
 from acme_manager.services.dane.wiring import make_tlsa_monitor
 from acme_manager.services.endpoints.registry import EndpointRegistry
 from acme_manager.services.endpoints.wiring import EndpointServices, build_endpoint_services
+from acme_manager.services.get_started import DismissedChecklistSteps
 from acme_manager.services.health.wiring import HealthServices, make_health_services
 from acme_manager.services.impact.analysis import ImpactAnalyzer
 from acme_manager.services.impact.side_effects import SideEffectFinder
@@ -115,6 +116,7 @@ class Services:
     imports: ImportServices
     metadata_changes: BulkMetadataChanges
     cleanup: StorageCleanup
+    dismissed_checklist_steps: DismissedChecklistSteps
     preflight: PreflightChecker
     private_cas: PrivateCaService
     notifier: Notifier
@@ -328,6 +330,7 @@ def make_services(
         imports=build_import_services(deps, issuing, lifecycle.actions),
         metadata_changes=BulkMetadataChanges(operations=operations, certificates=lifecycle.actions, moves=moves),
         cleanup=build_storage_cleanup(deps, revocations.revoker, activity.reports, audit),
+        dismissed_checklist_steps=DismissedChecklistSteps(deps),
         preflight=build_preflight_checker(deps, activity.attempts, limits, lifecycle.authorization),
         private_cas=private_cas,
         notifier=make_notifier_and_dispatcher(deps, alerting.collector, renewal.plans, audit, receivers),

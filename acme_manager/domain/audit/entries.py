@@ -636,6 +636,9 @@ AUDIT_ACTIONS: Mapping[str, AuditActionDescription] = {
         "Cancelled an install command", "the certificate to install", "who created the command"
     ),
     "host.join": AuditActionDescription("Enrolled a host", "name of the host", "the permissions of the host's token"),
+    "checklist.change": AuditActionDescription(
+        "Changed the Get started checklist", "the steps", "`dismissed` or `restored`"
+    ),
     "receiver.change": AuditActionDescription(
         "Added or edited a receiver", "name of the receiver", "`created` or `edited`, and the changed fields"
     ),

@@ -70,6 +70,7 @@ written; `Cluster.get_data_format` returns it. Older versions stay readable fore
 | 22 | leaders index the recorded key downloads; older leaders ignore the index, and record no first downloads |
 | 22 | bulk operations record the certificates that were confirmed; older leaders would apply the filters again |
 | 22 | audit entries have IDs and a write-ahead record, and orders name their requester; older leaders ignore these |
+| 23 | steps of the Get started checklist can be dismissed; older leaders would not persist these entries |
 """
 
 from __future__ import annotations
@@ -118,7 +119,8 @@ MONITORED_ENDPOINTS = 22
 CERTIFICATE_ARCHIVE = 22
 KEY_READ_INDEX = 22
 CONFIRMED_SELECTIONS = 22
-NEWEST = 22
+DISMISSED_CHECKLIST_STEPS = 23
+NEWEST = 23
 
 RECORD_OWNER = ".acme-manager"
 """The `owner` of records other than certificates.

@@ -71,13 +71,6 @@ class RequestChoiceService:
             for credentials in self.deps.context.settings.config.dns_credentials.values()
             if any_owner or self.dns.can_owner_use_credentials(credentials, caller.username)
         ]
-        environ = self.deps.context.settings.config.environ
-        usable_providers = (
-            provider
-            for provider in self.dns.list_providers()
-            if provider.tier is ProviderSupportTier.OWN
-            or any(map(is_credential_variable, provider.find_set_variables(environ)))
-        )
         budgets = report_issuer_budgets(self.budgets)
         stores = {config.http_challenge for config in configs if config.http_challenge}
         return RequestFormChoices(
@@ -86,10 +79,20 @@ class RequestChoiceService:
             ),
             credentials=([AUTO] if any(credentials.zones for credentials in credential_sets) else [])
             + sorted(credentials.name for credentials in credential_sets),
-            providers=sorted(provider.name for provider in usable_providers),
+            providers=self.list_usable_providers(),
             http=[*BUILTIN_RESPONDERS, *sorted(stores.difference(BUILTIN_RESPONDERS))],
             owners=sorted(self.owners.list_owners()) if any_owner else [],
             server_keys=self.deps.context.settings.common.server_managed_keys,
+        )
+
+    def list_usable_providers(self) -> list[str]:
+        """Return the names of the DNS plugins, and of the DNS providers with credentials in the environment."""
+        environ = self.deps.context.settings.config.environ
+        return sorted(
+            provider.name
+            for provider in self.dns.list_providers()
+            if provider.tier is ProviderSupportTier.OWN
+            or any(map(is_credential_variable, provider.find_set_variables(environ)))
         )
 
     async def _build_issuer_choice(self, config: IssuerConfig, budget: IssuerBudget) -> IssuerChoice:

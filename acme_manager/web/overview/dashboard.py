@@ -22,11 +22,15 @@ from acme_manager.actions.alerts import (
 )
 from acme_manager.actions.certificates.details import audit_and_require_scope
 from acme_manager.actions.cluster import ClusterStatusView
+from acme_manager.actions.get_started import (
+    build_setup_checklist,
+    change_checklist_steps_with_audit,
+    has_user_certificates,
+)
 from acme_manager.domain.access.approval import ApprovalStatus
-from acme_manager.domain.access.filter import CertificateAccessFilter
 from acme_manager.domain.access.token import Scope
 from acme_manager.domain.alerts.severity import Severity
-from acme_manager.domain.certificates.certificate import SERVER_OWNER, CertificateId, is_server_certificate
+from acme_manager.domain.certificates.certificate import CertificateId
 from acme_manager.domain.certificates.titles import build_page_url
 from acme_manager.domain.health.condition import ConditionCode
 from acme_manager.domain.health.health import HealthLevel, HealthTotals
@@ -89,6 +93,7 @@ async def show_overview_page() -> Response:
         "home.html",
         viewer,
         overview=overview,
+        checklist=await build_setup_checklist() if viewer.admin else None,
         is_empty=_awaits_first_certificate(viewer, overview),
         severity=compute_overall_severity(visible),
         outage_count=visible.health.count(HealthLevel.OUTAGE),
@@ -107,10 +112,18 @@ async def show_overview_page() -> Response:
         low_budgets={name: budget for name, budget in visible.budgets.items() if _is_running_low(budget)},
         cluster=ClusterStatusView(),
         storage_error=services.health.checker.latest.get("storage"),
+        has_issuers=bool(services.settings.issuers),
         has_receivers=bool(services.notifier.receivers),
         lacks_receivers=viewer.is_admin_or_auditor and not services.notifier.has_receiver_for_all_alerts,
         hidden_personal_count=_count_hidden_personal_certificates(viewer),
     )
+
+
+@form_handler(routes, "get-started", "checklist.change", admin=True)
+async def submit_change_checklist_steps(_viewer: Viewer, form: Form) -> Response:
+    """Dismiss steps of the Get started checklist, or show them again."""
+    change_checklist_steps_with_audit(form.get_words("steps"), is_dismissed=not form.is_checked("restore"))
+    return redirect_to("./")
 
 
 def _awaits_first_certificate(viewer: Viewer, overview: DashboardOverview) -> bool:
@@ -119,8 +132,7 @@ def _awaits_first_certificate(viewer: Viewer, overview: DashboardOverview) -> bo
         return False
     if not viewer.sees_all:
         return not overview.total
-    reserved = current_services().certificates.actions.list(CertificateAccessFilter(SERVER_OWNER, own=True))
-    return overview.total == sum(map(is_server_certificate, reserved))
+    return not has_user_certificates()
 
 
 async def _build_key_figures(

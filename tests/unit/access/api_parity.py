@@ -13,7 +13,8 @@ DELETIONS = ["DELETE /certificate/{issuer}/{domain}", "DELETE /certificate/{name
 
 API_EQUIVALENTS = {  # pages are below /ui, and operations below /api/v1
     # Overview and search
-    "GET /": [STATUS, ALERTS],
+    "GET /": [STATUS, ALERTS, "GET /get-started"],
+    "POST /get-started": ["POST /get-started"],
     "GET /health": ["GET /health"],
     "GET /events": ["GET /events"],
     "GET /find": ["GET /search"],

@@ -311,6 +311,8 @@ ACCESS_API = (
     Route("POST /api/v1/users/offboard", ADMINISTRATOR, json={"user": "leaver", "force": True}),
     Route("GET /api/v1/users/offboarded", OVERSEERS, given=scene.given_offboarded_user, shows="leaver"),
     Route("POST /api/v1/users/readmit", ADMINISTRATOR, json={"user": "leaver"}, given=scene.given_offboarded_user),
+    Route("GET /api/v1/get-started", OVERSEERS),
+    Route("POST /api/v1/get-started", ADMINISTRATOR, json={"steps": ["dns"]}),
     Route("GET /api/v1/restore-review", OVERSEERS, given=scene.given_restore),
     Route("POST /api/v1/restore-review/complete", ADMINISTRATOR, given=scene.given_restore),
     Route("GET /api/v1/team", OVERSEERS),
@@ -743,6 +745,7 @@ ADMINISTRATION_PAGES = (
     Route("POST /ui/cluster-resync", ADMINISTRATOR, form={}, changes=False),
     # The provider has no credentials, so the test ends before it sends anything.
     Route("POST /ui/dns-test", ADMINISTRATOR, form={"domain": "shop.example", "provider": "rfc2136"}, changes=False),
+    Route("POST /ui/get-started", ADMINISTRATOR, form={"steps": "dns"}),
     Route("GET /ui/notifications", OVERSEERS),
     Route("POST /ui/notifications-test", ADMINISTRATOR, form={"name": "chat"}, changes=False),
     Route("GET /ui/receiver-edit", ADMINISTRATOR, query={"edited": "pager"}, given=scene.given_receiver),

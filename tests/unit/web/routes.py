@@ -171,6 +171,7 @@ POSTS: Mapping[str, Post] = {
     "ui_offboarding.submit_offboard": Post(who=Role.ADMIN, fields={"user": "{owner}"}),
     "ui_offboarding.submit_readmit": Post(who=Role.ADMIN, fields={"user": "{owner}"}),
     "ui_restore_review.submit_complete_restore_review": Post(who=Role.ADMIN),
+    "ui_home.submit_change_checklist_steps": Post(who=Role.ADMIN, fields={"steps": "dns"}),
     "ui_teams.submit_save_team": Post(who=Role.ADMIN, fields={"owner": "{owner}"}),
     "ui_teams.submit_delete_team": Post(who=Role.ADMIN, fields={"owner": "{owner}"}),
     "ui_teams.submit_team_contact": Post(who=Role.ADMIN, fields={"contact": "{owner}"}),

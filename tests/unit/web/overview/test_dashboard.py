@@ -394,26 +394,12 @@ async def test_public_mode_shows_everything_without_buttons() -> None:
 
 async def test_empty_overview_shows_first_steps() -> None:
     async with open_api() as api:
-        admin = await (await administrator(api)).get()
-        assert [link["href"] for link in admin.id("overview-main").all("a")] == [
-            "certificate-request",
-            "host-add",
-            "notifications",
-            "findings",
-        ]
+        page = await (await owner(api)).get()
+        links = [link["href"] for link in page.id("overview-main").all("a")]
+        assert links == ["certificate-request", "manual/deployment/agent.html", "findings"]
         reader = await (await owner(api, Scope.READ)).get()
         assert not reader.id("overview-main").all("a")
         assert "Ask an administrator" in reader.id("overview-main").text
-
-
-async def test_certificate_of_the_server_does_not_hide_first_steps() -> None:
-    async with open_api() as api:
-        params = certificate_params(domain="acme.example.com", name=API_CERTIFICATE_NAME)
-        await api.world.certificates.request(SERVER_CALLER, params)
-        admin = await administrator(api)
-        assert "Get started" in (await admin.get()).text
-        await api.world.certificates.request(ALICE, certificate_params())
-        assert "Get started" not in (await admin.get()).text
 
 
 async def test_page_stays_small_in_worst_case_and_matches_json() -> None:

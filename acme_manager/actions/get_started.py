@@ -1,0 +1,104 @@
+"""The Get started checklist, which leads administrators from an empty server to a verified host."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Literal
+
+import msgspec
+
+from acme_manager.domain.access.filter import CertificateAccessFilter
+from acme_manager.domain.certificates.certificate import SERVER_OWNER, is_server_certificate
+from acme_manager.errors import InvalidRequest
+from acme_manager.http_server.requests.request import current_request, current_services
+from acme_manager.services.get_started import ChecklistStep
+from acme_manager.util.concurrency import CooperativeIterator
+
+StepStatus = Literal["open", "done", "dismissed", "not_needed"]
+
+_TITLES_AND_DESCRIPTIONS = {
+    ChecklistStep.ISSUER: (
+        "Add an issuer",
+        "Connect Let's Encrypt or another ACME CA, or use the built-in private CA.",
+    ),
+    ChecklistStep.DNS: (
+        "Add DNS credentials",
+        "Needed for wildcards, and for hosts that the CA can't reach on port 80.",
+    ),
+    ChecklistStep.CERTIFICATE: ("Request a certificate", "Preflight checks show problems before anything is ordered."),
+    ChecklistStep.HOST: ("Add a host", "Run one command on the host. The agent deploys and verifies each renewal."),
+    ChecklistStep.NOTIFICATIONS: (
+        "Set up notifications",
+        "Send alerts to Slack, Teams, PagerDuty, email or a webhook.",
+    ),
+}
+
+
+class ChecklistStepResponse(msgspec.Struct, frozen=True, kw_only=True):
+    """A step of the checklist. DNS credentials are `not_needed` once a certificate was issued without them."""
+
+    step: ChecklistStep
+    title: str
+    description: str
+    status: StepStatus
+
+
+class SetupChecklistResponse(msgspec.Struct, frozen=True, kw_only=True):
+    """The steps in their order. The checklist is `complete` if no step is open."""
+
+    complete: bool
+    steps: list[ChecklistStepResponse]
+
+
+async def build_setup_checklist() -> SetupChecklistResponse:
+    """Return the checklist, for an administrator or an auditor. Raises StillStarting."""
+    services = current_services()
+    is_done = {
+        ChecklistStep.ISSUER: bool(services.settings.issuers),
+        ChecklistStep.DNS: bool(
+            services.settings.config.dns_credentials or services.certificates.request_choices.list_usable_providers()
+        ),
+        ChecklistStep.CERTIFICATE: has_user_certificates(),
+        ChecklistStep.HOST: await _has_verified_host(),
+        ChecklistStep.NOTIFICATIONS: services.notifier.has_receiver_for_all_alerts,
+    }
+    steps = []
+    for step, (title, description) in _TITLES_AND_DESCRIPTIONS.items():
+        status: StepStatus = "open"
+        if is_done[step]:
+            status = "done"
+        elif step in services.dismissed_checklist_steps:
+            status = "dismissed"
+        elif step is ChecklistStep.DNS and is_done[ChecklistStep.ISSUER] and is_done[ChecklistStep.CERTIFICATE]:
+            status = "not_needed"
+        steps.append(ChecklistStepResponse(step=step, title=title, description=description, status=status))
+    return SetupChecklistResponse(complete=all(step.status != "open" for step in steps), steps=steps)
+
+
+def has_user_certificates() -> bool:
+    """Return True if there are certificates other than the server's own."""
+    certificates = current_services().certificates.actions
+    reserved = certificates.list(CertificateAccessFilter(SERVER_OWNER, own=True))
+    return certificates.count_all() > sum(map(is_server_certificate, reserved))
+
+
+async def _has_verified_host() -> bool:
+    """Return True if an agent has seen a service present a managed certificate.
+
+    Old reports and earlier versions count too, so that an incident doesn't bring the checklist back.
+    """
+    async for host in CooperativeIterator(list(current_services().activity.reports.all_reports().values())):
+        if any(installed.served and installed.served.shown for installed in host.report.certificates):
+            return True
+    return False
+
+
+def change_checklist_steps_with_audit(names: Sequence[str], *, is_dismissed: bool) -> None:
+    """As the leader, dismiss steps or show them again. Raises InvalidRequest, Conflict."""
+    if not names or not set(names) <= set(ChecklistStep):
+        raise InvalidRequest(f"name one or more of the steps {', '.join(ChecklistStep)}", "steps")
+    steps = [step for step in ChecklistStep if step in names]
+    request = current_request()
+    request.audit_object = ", ".join(steps)
+    request.audit_detail = "dismissed" if is_dismissed else "restored"
+    current_services().dismissed_checklist_steps.update(steps, is_dismissed=is_dismissed)

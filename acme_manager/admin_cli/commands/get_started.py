@@ -1,0 +1,49 @@
+"""`acme-manager get-started`: the checklist of a new installation."""
+
+from __future__ import annotations
+
+import click
+
+from acme_manager.admin_cli.command import command
+from acme_manager.admin_cli.output import Columns, print_json, print_note
+from acme_manager.admin_cli.session import Session
+
+_COMMANDS_BY_STEP = {
+    "issuer": "acme-manager-server init -ca=letsencrypt",
+    "dns": "acme-manager-server -dns.show PROVIDER",
+    "certificate": "acme-manager certificate request DOMAIN --owner OWNER",
+    "host": "acme-manager host add DOMAIN",
+    "notifications": "acme-manager receiver create NAME --type slack",
+}
+_STEP = click.Choice([*_COMMANDS_BY_STEP])
+_COLUMNS: Columns = {
+    "Step": "step",
+    "Status": lambda step: step["status"].replace("_", " "),
+    "Command": lambda step: _COMMANDS_BY_STEP.get(step["step"]) if step["status"] == "open" else None,
+}
+
+
+@command(
+    "get-started",
+    examples="""
+    acme-manager get-started
+    acme-manager get-started --dismiss dns
+    """,
+)
+@click.option("--dismiss", multiple=True, type=_STEP, help="Dismiss this step, also in the web UI.")
+@click.option("--restore", multiple=True, type=_STEP, help="Show this dismissed step again.")
+@click.pass_obj
+def get_started(session: Session, dismiss: tuple[str, ...], restore: tuple[str, ...]) -> None:
+    """Show the steps from a new server to a verified host, with their commands. For administrators."""
+    if dismiss and restore:
+        raise click.UsageError("give either --dismiss or --restore")
+    if dismiss or restore:
+        checklist = session.admin_client.post("/get-started", {"steps": dismiss or restore, "dismissed": bool(dismiss)})
+    else:
+        checklist = session.admin_client.get("/get-started")
+    if session.json:
+        print_json(checklist)
+        return
+    session.print_list(checklist["steps"], _COLUMNS, empty="")
+    open_steps = [f"{step['title']}. {step['description']}" for step in checklist["steps"] if step["status"] == "open"]
+    print_note(f"Next: {open_steps[0]}" if open_steps else "No step is left.")
