@@ -291,7 +291,9 @@ def make_services(
             archive=revocations.archiver.archive,
             restore_reviews=access.restore_reviews,
         ),
-        revalidator=CertificateRevalidator(deps=deps, store=issuing.store, reports=activity.reports, crls=renewal.crls),
+        revalidator=CertificateRevalidator(
+            deps=deps, store=issuing.store, versions=revocations.versions, reports=activity.reports, crls=renewal.crls
+        ),
     )
     services = Services(
         access=access,

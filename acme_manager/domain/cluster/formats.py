@@ -71,6 +71,7 @@ written; `Cluster.get_data_format` returns it. Older versions stay readable fore
 | 22 | bulk operations record the certificates that were confirmed; older leaders would apply the filters again |
 | 22 | audit entries have IDs and a write-ahead record, and orders name their requester; older leaders ignore these |
 | 23 | steps of the Get started checklist can be dismissed; older leaders would not persist these entries |
+| 23 | the shared map lists the serial numbers with an untrusted chain; older leaders would not update the list |
 """
 
 from __future__ import annotations
@@ -120,6 +121,7 @@ CERTIFICATE_ARCHIVE = 22
 KEY_READ_INDEX = 22
 CONFIRMED_SELECTIONS = 22
 DISMISSED_CHECKLIST_STEPS = 23
+UNTRUSTED_SERIALS = 23
 NEWEST = 23
 
 RECORD_OWNER = ".acme-manager"

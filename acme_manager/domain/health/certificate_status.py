@@ -102,7 +102,7 @@ def evaluate_deployment_state(inputs: ConditionInputs, now: datetime) -> Deploym
     overdue = [status for status in inputs.hosts if inputs.is_deployment_overdue(status, now)]
     outdated_count = sum(len(inputs.hosts[status]) for status in overdue if status.is_outdated)
     if outdated_count > len(inputs.never_delivered):
-        has_expired = inputs.compute_outdated_host_severity(now) is Severity.BAD
+        has_expired = not inputs.hosts_with_untrusted and inputs.compute_outdated_host_severity(now) is Severity.BAD
         return DeploymentState.EXPIRED if has_expired else DeploymentState.OUTDATED
     if overdue:
         return DeploymentState.NOT_DEPLOYED

@@ -192,6 +192,7 @@ class ConditionInputs(msgspec.Struct, frozen=True, kw_only=True):
     hosts: Mapping[HostDeploymentStatus, Sequence[str]] = {}  # host names by deployment status
     predecessor_end: datetime | None = None  # the earliest expiry of the predecessors that hosts serve
     hosts_with_revoked: Sequence[str] = ()  # the outdated hosts whose version is revoked
+    hosts_with_untrusted: Sequence[str] = ()  # the outdated hosts whose version has a chain that clients reject
     hosts_without_chain: Sequence[str] = ()  # the hosts that don't send the intermediate
     never_delivered: Collection[str] = ()  # destinations whose first delivery failed: they have no predecessor
     is_verified_by_endpoints: bool = False  # it has monitored endpoints, and all serve its current version
@@ -249,7 +250,7 @@ class ConditionInputs(msgspec.Struct, frozen=True, kw_only=True):
     def is_past_deployment_deadline(self, now: datetime) -> bool:
         """Return True if the hosts have had enough time to install the certificate. A revocation leaves no time."""
         deadline = self.deployment_deadline
-        return deadline is None or now >= deadline or bool(self.hosts_with_revoked)
+        return deadline is None or now >= deadline or bool(self.hosts_with_revoked or self.hosts_with_untrusted)
 
     def is_deployment_overdue(self, status: HostDeploymentStatus, now: datetime) -> bool:
         """Return True if a host with this status is overdue. Only a pending installation gets a grace period."""
@@ -259,7 +260,7 @@ class ConditionInputs(msgspec.Struct, frozen=True, kw_only=True):
 
     def compute_outdated_host_severity(self, now: datetime) -> Severity:
         """Return the severity of a host that still has the previous certificate."""
-        if self.hosts_with_revoked:
+        if self.hosts_with_revoked or self.hosts_with_untrusted:
             return Severity.BAD
         expires_at = self.predecessor_expires_at
         return Severity.BAD if expires_at is not None and now >= expires_at else Severity.WARN

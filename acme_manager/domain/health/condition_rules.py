@@ -313,6 +313,7 @@ def _check_deployment_overdue(inputs: ConditionInputs, now: datetime) -> Certifi
     )
     unserved_hosts = _format_host_names([overdue.get(HostDeploymentStatus.NOT_SERVED, ()), inputs.never_delivered])
     revoked_hosts = _format_host_names([inputs.hosts_with_revoked])
+    untrusted_hosts = _format_host_names([inputs.hosts_with_untrusted])
     expiry_note = ""
     if inputs.predecessor_end is not None and inputs.predecessor_end <= now:
         expiry_note = f"The outdated certificate expired on {format_utc_time(inputs.predecessor_end)}."
@@ -320,6 +321,7 @@ def _check_deployment_overdue(inputs: ConditionInputs, now: datetime) -> Certifi
         f"The previous certificate is still served by {outdated_hosts}." if outdated_hosts else "",
         expiry_note,
         f"The certificate on {revoked_hosts} is revoked." if revoked_hosts else "",
+        f"The certificate on {untrusted_hosts} has no valid path to a trusted root." if untrusted_hosts else "",
         f"The certificate is not served by {unserved_hosts}." if unserved_hosts else "",
     )
     if HostDeploymentStatus.OLD_SERVED in overdue:

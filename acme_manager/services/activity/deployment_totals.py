@@ -21,6 +21,7 @@ class CountedDeployment(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     is_not_served: bool = False  # was checked, and does not serve what it should
     is_never_delivered: bool = False  # a destination whose first delivery has failed
     has_revoked_version: bool = False  # has installed or serves an earlier version that is revoked
+    has_untrusted_version: bool = False  # the same for an earlier version whose chain clients reject
     lacks_chain: bool = False  # serves the certificate without its intermediate
     predecessor_expiry: datetime | None = None  # of the old certificate that the host serves
 
@@ -46,6 +47,8 @@ def _place_by_problem(deployment: CountedDeployment) -> Mapping[str, object]:
         places["not served"] = deployment.host
     if deployment.has_revoked_version:
         places["revoked"] = deployment.host
+    if deployment.has_untrusted_version:
+        places["untrusted"] = deployment.host
     if deployment.lacks_chain:
         places["no chain"] = deployment.host
     if deployment.is_never_delivered:
@@ -103,6 +106,11 @@ class DeploymentTotals:
     def hosts_with_revoked(self) -> Sequence[str]:
         """The sorted names of the hosts that still have a revoked earlier version."""
         return self._by_problem.sort_keys.get("revoked", ())
+
+    @property
+    def hosts_with_untrusted(self) -> Sequence[str]:
+        """The sorted names of the hosts that still have an earlier version whose chain clients reject."""
+        return self._by_problem.sort_keys.get("untrusted", ())
 
     @property
     def hosts_without_chain(self) -> Sequence[str]:

@@ -346,7 +346,9 @@ class HostReportRegistry:
         for serial in _list_old_serials(installed, certificate):
             self._hosts_by_old_serial.setdefault(serial, set()).add(host.key)
         if self.is_offline(host, (installed,)) and not (
-            self.is_not_served(installed, certificate) or self.has_revoked_version(installed, certificate)
+            self.is_not_served(installed, certificate)
+            or self.has_revoked_version(installed, certificate)
+            or self.has_untrusted_version(installed, certificate)
         ):
             return CountedDeployment(host=host.report.host, status=HostDeploymentStatus.UNSEEN, is_unknown=True)
         status = self.deployment_state(host, installed, certificate)
@@ -358,6 +360,7 @@ class HostReportRegistry:
             is_not_served=self.is_not_served(installed, certificate),
             is_never_delivered=status is HostDeploymentStatus.REFUSED and installed.never_delivered,
             has_revoked_version=status.is_outdated and self.has_revoked_version(installed, certificate),
+            has_untrusted_version=status.is_outdated and self.has_untrusted_version(installed, certificate),
             lacks_chain=installed.served is not None and installed.served.lacks_chain,
             predecessor_expiry=installed.served.end if installed.served and status.is_outdated else None,
         )
@@ -399,6 +402,14 @@ class HostReportRegistry:
         """Return whether a host has installed or serves a revoked earlier version of a certificate."""
         return any(map(self.is_serial_revoked, _list_old_serials(installed, certificate)))
 
+    def has_untrusted_version(self, installed: InstalledCertificate, certificate: Certificate) -> bool:
+        """Return whether a host has installed or serves an earlier version whose chain clients reject."""
+        return any(map(self.is_serial_untrusted, _list_old_serials(installed, certificate)))
+
+    def is_serial_untrusted(self, serial: str) -> bool:
+        """Return whether clients reject the chain of the certificate with this serial number."""
+        return self._revoked.is_untrusted(normalize_serial(serial), self._revoking_issuers)
+
     def is_serial_revoked(self, serial: str) -> bool:
         """Return whether any issuer has revoked a serial number. Reports don't say which CA has signed a version."""
         return self._revoked.is_revoked(normalize_serial(serial), self._revoking_issuers)
@@ -438,7 +449,7 @@ class HostReportRegistry:
 
     def _is_other_serial_valid(self, serial: str, certificate: Certificate, at: int) -> bool:
         """Return whether a serial number belongs to another certificate of this record that is valid at that time."""
-        if not (serial and certificate.others):
+        if not (serial and certificate.others) or self.is_serial_untrusted(serial):
             return False
         serial = normalize_serial(serial)
         issuers = {certificate.actual_issuer, certificate.issuer, certificate.next_issuer}

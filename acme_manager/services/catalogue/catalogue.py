@@ -270,6 +270,7 @@ class CatalogueRowCache:
             hosts=hosts,
             predecessor_end=deployments.earliest_predecessor_expiry if has_outdated_hosts else None,
             hosts_with_revoked=deployments.hosts_with_revoked if has_outdated_hosts else (),
+            hosts_with_untrusted=deployments.hosts_with_untrusted if has_outdated_hosts else (),
             hosts_without_chain=deployments.hosts_without_chain,
             never_delivered=deployments.never_delivered if has_outdated_hosts else (),
             is_verified_by_endpoints=any(verify(certificate) for verify in self.health.endpoint_verifiers),

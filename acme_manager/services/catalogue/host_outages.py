@@ -101,7 +101,8 @@ class HostOutagePredictor(msgspec.Struct, frozen=True, kw_only=True):
         reports = self.evaluator.reports
         status = reports.deployment_state(self.host, installed, certificate)
         is_revoked = status.is_outdated and reports.has_revoked_version(installed, certificate)
-        if is_revoked or status is HostDeploymentStatus.NOT_SERVED:
+        is_untrusted = status.is_outdated and reports.has_untrusted_version(installed, certificate)
+        if is_revoked or is_untrusted or status is HostDeploymentStatus.NOT_SERVED:
             yield self._build_outage(None, certificate=key)
         elif status.is_outdated or reports.is_outdated(installed, certificate):
             conditions = self.evaluator.get_rollout(facts).conditions

@@ -156,6 +156,6 @@ def _build_search_text(host: HostStatus) -> str:
         labels.add(DISCONNECTED_SEARCH_TERM)
     if any(deployment.is_expired_predecessor for deployment in host.certificates):
         labels.add("expired on host")
-    labels.update(deployment.label for deployment in host.certificates if deployment.revoked)
+    labels.update(deployment.label for deployment in host.certificates if deployment.is_rejected)
     titles = (deployment.title for deployment in host.certificates)
     return normalize_for_search(" ".join((host.name, host.owner, host.version, *labels, *host.senders, *titles)))

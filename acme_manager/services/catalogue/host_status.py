@@ -41,7 +41,7 @@ class HostState(enum.StrEnum):
 
 
 class HostDeployment(msgspec.Struct, frozen=True, kw_only=True):
-    """The state of a certificate on a host. The severity is bad if the version there is expired or revoked.
+    """The state of a certificate on a host. The severity is bad if clients reject the version there.
 
     `until` is the deadline for the deployment, or the expiry of the outdated or deleted certificate that is served.
     """
@@ -53,6 +53,7 @@ class HostDeployment(msgspec.Struct, frozen=True, kw_only=True):
     severity: Severity = msgspec.field(name="tone")
     until: datetime | None = None
     revoked: bool = False  # the host still has a revoked version
+    untrusted: bool = False  # the host has a version whose chain clients reject
 
     @property
     def display_state(self) -> HostDeploymentStatus:
@@ -64,7 +65,14 @@ class HostDeployment(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def label(self) -> str:
         """The label of the state."""
+        if self.untrusted and not self.revoked:
+            return "Untrusted on host"
         return "Revoked on host" if self.revoked else HOST_USE_LABELS[self.display_state]
+
+    @property
+    def is_rejected(self) -> bool:
+        """Whether the version on the host is revoked or untrusted."""
+        return self.revoked or self.untrusted
 
     @property
     def runbook_key(self) -> str:
@@ -74,7 +82,7 @@ class HostDeployment(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def is_expired_predecessor(self) -> bool:
         """Whether the host has an earlier version that has expired."""
-        return self.display_state.is_outdated and self.severity is Severity.BAD and not self.revoked
+        return self.display_state.is_outdated and self.severity is Severity.BAD and not self.is_rejected
 
     @property
     def sort_key(self) -> SortKey:
@@ -121,7 +129,8 @@ class HostStatus(msgspec.Struct, frozen=True, kw_only=True):
         return [
             deployment
             for deployment in self.problem_deployments
-            if deployment.revoked or (deployment.installed.served is not None and not deployment.installed.served.ok)
+            if deployment.is_rejected
+            or (deployment.installed.served is not None and not deployment.installed.served.ok)
         ]
 
     @property
@@ -328,7 +337,8 @@ class HostEvaluator:
         severity = Severity.QUIET
         until = None
         revoked = use.is_outdated and self.reports.has_revoked_version(installed, facts.certificate)
-        if revoked:
+        untrusted = use.is_outdated and self.reports.has_untrusted_version(installed, facts.certificate)
+        if revoked or untrusted:
             severity = Severity.BAD
         elif use is HostDeploymentStatus.CURRENT:
             if facts.validity is None or facts.validity.end > now:
@@ -353,6 +363,7 @@ class HostEvaluator:
             severity=severity,
             until=until,
             revoked=revoked,
+            untrusted=untrusted,
         )
 
     def _evaluate_missing_certificate(

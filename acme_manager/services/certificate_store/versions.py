@@ -15,7 +15,9 @@ import structlog
 from cryptography import x509
 from msgspec.structs import replace
 
+from acme_manager.domain.bulk_operations.operation import normalize_serial
 from acme_manager.domain.certificates.certificate import (
+    Certificate,
     CertificateId,
     StoredCertificate,
     list_unknown_secret_fields,
@@ -30,6 +32,7 @@ from acme_manager.domain.certificates.keys import (
     parse_csr,
     parse_leaf_certificate,
 )
+from acme_manager.domain.renewal.plan import get_validity_period
 from acme_manager.domain.times import from_unix_milliseconds, to_unix_milliseconds
 from acme_manager.errors import InvalidRequest, StorageDenied
 from acme_manager.ports.clock import Clock
@@ -45,6 +48,7 @@ _MAX_CONCURRENT_READS = 4
 REVOKED_PREFIX = "revoked/"  # + serial/issuer; the value is the expiry in Unix milliseconds
 _REVOKED_CLIENT_PREFIX = "revoked-client/"  # the same, for certificates of ACME clients
 _AUTHORITY_PREFIX = "revoked-authority/"  # + serial/issuer: the authority key ID; not kept in storage
+_UNTRUSTED_PREFIX = "untrusted/"  # like REVOKED_PREFIX, for rejected chains; not kept in storage
 LEAKED_KEY_PREFIX = "leaked/"  # + hash of a compromised key; the value is when the entry expires
 _RETIRED_KEY_PREFIX = "retired/"  # the same, for the key of a certificate revoked in use, for any reason
 _RETIRED_KEY_RETENTION_AFTER_EXPIRY = timedelta(days=90)  # an agent may be offline for a long time
@@ -76,9 +80,24 @@ class RevokedSerials:
         locations = product((REVOKED_PREFIX, _REVOKED_CLIENT_PREFIX), issuers)
         return any(int(self._shared.get(f"{prefix}{serial}/{issuer}") or 0) > now for prefix, issuer in locations)
 
+    def is_untrusted(self, serial: str, issuers: Iterable[str]) -> bool:
+        """Return whether clients reject the chain of a certificate, for example because its root is retired."""
+        return any(self._shared.get(f"{_UNTRUSTED_PREFIX}{serial}/{issuer}") for issuer in issuers)
+
+    def record_chain_result(self, certificate: Certificate, *, is_untrusted: bool) -> None:
+        """Publish to all nodes whether clients reject the chain of one version. The result outlasts a renewal."""
+        entry_key = f"{_UNTRUSTED_PREFIX}{normalize_serial(certificate.serial)}/{certificate.actual_issuer}"
+        if is_untrusted == (self._shared.get(entry_key) is not None):
+            return
+        validity = get_validity_period(certificate)
+        if not is_untrusted:
+            self._shared.remove(entry_key)
+        elif validity is not None and validity.end > self._clock.now():
+            self._shared.put(entry_key, str(to_unix_milliseconds(validity.end)).encode())
+
     @contextmanager
     def watch_changes(self, listener: Callable[[str, str], None]) -> Iterator[None]:
-        """Call `listener` with the serial number and issuer of each recorded or forgotten revocation."""
+        """Call `listener` with the serial number and issuer of each changed revocation or chain result."""
 
         def on_map_change(map_key: str, _value: bytes | None) -> None:
             _, serial, issuer = map_key.split("/", 2)
@@ -87,6 +106,7 @@ class RevokedSerials:
         with (
             self._shared.watch(REVOKED_PREFIX, on_map_change),
             self._shared.watch(_REVOKED_CLIENT_PREFIX, on_map_change),
+            self._shared.watch(_UNTRUSTED_PREFIX, on_map_change),
         ):
             yield
 
@@ -165,7 +185,9 @@ class RevokedSerials:
         """Remove the entries that have expired, and those that only earlier releases used."""
         now = to_unix_milliseconds(self._clock.certainly_passed_time())
         entries = [
-            entry for prefix in (REVOKED_PREFIX, *self.PERSISTED_PREFIXES) for entry in self._shared.items(prefix)
+            entry
+            for prefix in (REVOKED_PREFIX, _UNTRUSTED_PREFIX, *self.PERSISTED_PREFIXES)
+            for entry in self._shared.items(prefix)
         ]
         for key, until in entries:
             if int(until) <= now:

@@ -1,4 +1,4 @@
-"""Validates the current certificates of private CAs again whenever the state of their CA changes.
+"""Validates the current and the deployed certificates of private CAs again whenever their CA changes.
 
 The state is read from the PKI engine, so this also notices what an operator has changed directly in Vault.
 """
@@ -6,6 +6,7 @@ The state is read from the PKI engine, so this also notices what an operator has
 from __future__ import annotations
 
 from collections.abc import Hashable, Mapping, Sequence
+from contextlib import suppress
 from functools import partial
 
 import attrs
@@ -19,9 +20,10 @@ from acme_manager.domain.certificates.client_validation import DefectKind, valid
 from acme_manager.domain.certificates.keys import UNREADABLE_X509
 from acme_manager.domain.cluster import formats
 from acme_manager.domain.renewal.plan import get_validity_period
-from acme_manager.errors import IssuanceFailed, Unavailable
+from acme_manager.errors import IssuanceFailed, StorageDenied, Unavailable
 from acme_manager.services.activity.host_reports import HostReportRegistry
 from acme_manager.services.certificate_store.store import CertificateStore
+from acme_manager.services.certificate_store.versions import CertificateVersionStore
 from acme_manager.services.private_ca.engine_ca import EnginePrivateCa
 from acme_manager.services.private_ca.publication import PublishedCaState
 from acme_manager.services.renewal.ari import CrlRevocationChecker
@@ -36,21 +38,26 @@ _OWN_REVOCATION_SECONDS = 10.0
 # A certificate's own expiry and revocation have their own conditions, and its names don't change.
 _CHAIN_DEFECTS = frozenset({DefectKind.UNTRUSTED, DefectKind.CA_EXPIRED, DefectKind.CA_REVOKED, DefectKind.INVALID_CA})
 
+# The fingerprint of the current version, and the identifiers of the earlier versions that hosts have.
+_VersionsInUse = tuple[str, tuple[str, ...]]
+
 
 @attrs.define(kw_only=True, eq=False, repr=False)
 class CertificateRevalidator:
     """Marks the certificates that clients reject, and has revoked certificates replaced. Runs on the leader.
 
-    A certificate is read from storage once for each state of its CA's hierarchy. A new CRL costs no such reads.
+    A certificate is read from storage once for each state of its CA's hierarchy, and when the earlier versions on
+    its hosts change. A new CRL costs no such reads.
     """
 
     _deps: NodeDeps
     _store: CertificateStore
+    _versions: CertificateVersionStore
     _reports: HostReportRegistry
     _crls: CrlRevocationChecker
     check_now: WakeupEvent = attrs.field(factory=WakeupEvent, init=False)
-    _results: dict[str, tuple[Hashable, dict[str, str]]] = attrs.field(factory=dict, init=False)
-    """By engine: the state of the hierarchy, and the defects (or an empty text) by certificate fingerprint."""
+    _results: dict[str, tuple[Hashable, dict[_VersionsInUse, str]]] = attrs.field(factory=dict, init=False)
+    """By engine: the state of the hierarchy, and the defects (or an empty text) of the current versions."""
     _is_revocation_expected: bool = attrs.field(default=False, init=False)
 
     def replace_revoked_now(self) -> None:
@@ -86,12 +93,13 @@ class CertificateRevalidator:
         earlier_hierarchy, earlier_defects = self._results.get(ca.path, (None, {}))
         if hierarchy != earlier_hierarchy:
             earlier_defects = {}
-        defects: dict[str, str] = {}
+        defects: dict[_VersionsInUse, str] = {}
         unread: list[Certificate] = []
         async for certificate in CooperativeIterator(certificates):
-            if certificate.fingerprint in earlier_defects:
-                defects[certificate.fingerprint] = earlier_defects[certificate.fingerprint]
-                self._publish_defect(certificate, defects[certificate.fingerprint])
+            in_use = (certificate.fingerprint, self._list_earlier_versions_on_hosts(certificate))
+            if in_use in earlier_defects:
+                defects[in_use] = earlier_defects[in_use]
+                self._publish_defect(certificate, defects[in_use])
             else:
                 unread.append(certificate)
         self._results[ca.path] = hierarchy, defects
@@ -103,12 +111,37 @@ class CertificateRevalidator:
         return len(batch)
 
     async def _read_and_validate(
-        self, ca: EnginePrivateCa, published: PublishedCaState, defects: dict[str, str], certificate: Certificate
+        self,
+        ca: EnginePrivateCa,
+        published: PublishedCaState,
+        defects: dict[_VersionsInUse, str],
+        certificate: Certificate,
     ) -> None:
         stored, _ = await self._store.read_version(certificate.id)
         defect = self._describe_chain_defects(ca, published, stored) if stored else ""
-        defects[certificate.fingerprint] = defect
         self._publish_defect(certificate, defect)
+        earlier_versions = self._list_earlier_versions_on_hosts(certificate)
+        if earlier_versions:
+            with suppress(StorageDenied):  # without the history, each version keeps its last result
+                await self._validate_history(ca, published, certificate)
+        defects[certificate.fingerprint, earlier_versions] = defect
+
+    def _list_earlier_versions_on_hosts(self, certificate: Certificate) -> tuple[str, ...]:
+        if self._deps.ring.get_data_format() < formats.UNTRUSTED_SERIALS:
+            return ()
+        current = {normalize_serial(certificate.serial), certificate.fingerprint}
+        return tuple(sorted(self._reports.identifiers_in_use(certificate.id) - current))
+
+    async def _validate_history(
+        self, ca: EnginePrivateCa, published: PublishedCaState, certificate: Certificate
+    ) -> None:
+        for version in await self._versions.read_all_versions(certificate.id):
+            stored = version.stored
+            if stored is None or not version.info.valid or stored.certificate.issued_at > certificate.issued_at:
+                continue  # a newer version may be from a CA that `published` lacks
+            if version.info.issuer == certificate.actual_issuer:
+                defect = self._describe_chain_defects(ca, published, stored)
+                self._versions.revoked.record_chain_result(stored.certificate, is_untrusted=bool(defect))
 
     def _describe_chain_defects(
         self, ca: EnginePrivateCa, published: PublishedCaState, stored: StoredCertificate
@@ -123,6 +156,8 @@ class CertificateRevalidator:
         return verdict.describe_defects(_CHAIN_DEFECTS)
 
     def _publish_defect(self, certificate: Certificate, defect: str) -> None:
+        if self._deps.ring.get_data_format() >= formats.UNTRUSTED_SERIALS:
+            self._versions.revoked.record_chain_result(certificate, is_untrusted=bool(defect))
         state = self._deps.state
         renewal = state.get_renewal_state(certificate)
         if renewal.defect != defect and self._is_current(certificate):

@@ -10,6 +10,7 @@ import pytest
 from acme_manager.domain.certificates.certificate import CertificateId
 from acme_manager.domain.certificates.keys import key_to_pem, read_private_key
 from acme_manager.domain.cluster import formats
+from acme_manager.domain.hosts.host_report import AgentHostReport, InstalledCertificate
 from acme_manager.domain.private_ca.crl_bundle import parse_crl_bundle
 from acme_manager.errors import CertificateRejected, Conflict
 from acme_manager.ring.storage_guard.identity import StorageIdentity, identity_to_json
@@ -30,6 +31,7 @@ from tests.integration.site import case
 from tests.integration.storage.roles import make_role, set_policy
 from tests.parts.mutual_tls import CLIENT_ISSUER
 from tests.parts.openbao import openbao
+from tests.unit.api.world import ADMIN
 
 POLICY = """
 path "pki/*" { capabilities = ["create", "read", "update", "list"] }
@@ -167,3 +169,41 @@ async def test_built_in_ca_below_a_policy_ca_is_rotated_and_retired(tmp_path):
             await node.api.world.certificates.renew(WORKER, "test")
             await run_checks(node)
             assert get_renewal_state(node).defect == ""
+
+
+@pytest.mark.parametrize("is_renewed_first", [False, True])
+async def test_earlier_version_under_a_retired_root_is_an_outage(tmp_path, is_renewed_first):
+    async with open_node(tmp_path, built_in=True) as (_, node):
+        api = node.api
+
+        def install_current_version():
+            current = api.world.state.certificates.get(WORKER.key)
+            installed = InstalledCertificate(
+                issuer=CLIENT_ISSUER, domain="worker", serial=current.serial, fingerprint=current.fingerprint
+            )
+            api.services.activity.reports.accept_report("alice", AgentHostReport(host="web", certificates=(installed,)))
+
+        async def read_status():
+            (certificate,) = await (await api.client.get("/api/v1/certificates", headers=ADMIN)).get_json()
+            (host,) = await (await api.client.get("/api/v1/hosts", headers=ADMIN)).get_json()
+            return certificate["health"]["level"], host["status"]
+
+        await set_storage_format(node, formats.UNTRUSTED_SERIALS)
+        await sign_offline(node, "First", make_ca("Root"))
+        await api.services.private_cas._maintainer.run_once()
+        await node.issue("worker")
+        install_current_version()
+        (old_root,) = await node.roots()
+        await sign_offline(node, "Second", make_ca("New root"), start=SystemClock().now())
+        await run_checks(node)
+        await api.services.private_cas.retire_root(CLIENT_ISSUER, old_root["fingerprint"], force=True)
+        if not is_renewed_first:
+            await run_checks(node)
+        await api.world.certificates.renew(WORKER, "test")
+        if is_renewed_first:
+            await run_checks(node)
+        assert await read_status() == ("outage", "attention")
+
+        install_current_version()
+        await run_checks(node)
+        assert await read_status() == ("not_verified", "ok")
