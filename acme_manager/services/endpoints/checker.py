@@ -14,6 +14,7 @@ from acme_manager.domain.endpoints.endpoint import MonitoredEndpoint
 from acme_manager.domain.endpoints.state import EndpointState, mark_if_overdue
 from acme_manager.domain.endpoints.status import EndpointStatus
 from acme_manager.services.endpoints.budget import CheckBudget
+from acme_manager.services.endpoints.rechecks import RecheckScheduler
 from acme_manager.services.endpoints.recorder import EndpointCheckRecorder
 from acme_manager.services.endpoints.registry import EndpointRegistry
 from acme_manager.services.endpoints.validation import get_server_address_policy
@@ -30,12 +31,18 @@ class EndpointChecker:
     """Checks endpoints on the leader. Methods that wait raise NotLeader and NoQuorum."""
 
     def __init__(
-        self, deps: NodeDeps, registry: EndpointRegistry, recorder: EndpointCheckRecorder, budget: CheckBudget
+        self,
+        deps: NodeDeps,
+        registry: EndpointRegistry,
+        recorder: EndpointCheckRecorder,
+        budget: CheckBudget,
+        rechecks: RecheckScheduler,
     ) -> None:
         self._deps = deps
         self._registry = registry
         self._recorder = recorder
         self._budget = budget
+        self._rechecks = rechecks
         self._prober = EndpointProber()
         self.wakeup = WakeupEvent()
 
@@ -47,6 +54,7 @@ class EndpointChecker:
     async def check_due_endpoints(self) -> dict[str, int]:
         """Check a batch of the server's due endpoints, and mark overdue endpoints, including those of agents."""
         now = self._get_unix_seconds()
+        await self._rechecks.schedule_rechecks(now)
         due = []
         async for status in CooperativeIterator(self._registry.iter_all_statuses()):
             if not status.state.due_at or not status.state.is_due(now):  # the store has yet to publish a first state

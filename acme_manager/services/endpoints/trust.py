@@ -77,6 +77,10 @@ class EndpointTrustLoader:
             unreadable_issuers=issuers - self._trust_by_issuer.keys(),
         )
 
+    def expire_private_cas(self) -> None:
+        """Make the next `load` read the private CAs again."""
+        self._refresh_at = -math.inf
+
     async def _read_private_ca(self, issuer: str) -> None:
         # The issuer's own alert reports a failure.
         with trio.move_on_after(_PRIVATE_CA_TIMEOUT_SECONDS), suppress(AcmeManagerError):

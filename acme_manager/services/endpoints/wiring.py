@@ -8,6 +8,7 @@ from acme_manager.services.discovery.inventory import DiscoveryInventory
 from acme_manager.services.endpoints.budget import CheckBudget
 from acme_manager.services.endpoints.checker import EndpointChecker
 from acme_manager.services.endpoints.metrics import EndpointMetrics
+from acme_manager.services.endpoints.rechecks import RecheckScheduler
 from acme_manager.services.endpoints.recorder import EndpointCheckRecorder
 from acme_manager.services.endpoints.registry import EndpointRegistry
 from acme_manager.services.endpoints.store import EndpointStore
@@ -36,8 +37,9 @@ def build_endpoint_services(
     tasks = deps.tasks
     budget = CheckBudget()
     store = EndpointStore(deps, registry, discovery, budget)
-    recorder = EndpointCheckRecorder(deps, registry, EndpointTrustLoader(deps, private_cas), discovery)
-    checker = EndpointChecker(deps, registry, recorder, budget)
+    trust = EndpointTrustLoader(deps, private_cas)
+    recorder = EndpointCheckRecorder(deps, registry, trust, discovery)
+    checker = EndpointChecker(deps, registry, recorder, budget, RecheckScheduler(deps, registry, trust))
     registry.endpoints.add_listener(lambda _key: checker.wakeup.notify())
     deps.context.registry.register(EndpointMetrics(registry))
     tasks.add_subscriptions(registry.subscribed)

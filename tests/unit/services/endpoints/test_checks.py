@@ -269,7 +269,10 @@ async def test_revoked_certificate_is_an_outage_although_its_record_is_deleted()
         assert await monitor.run_checks() == HEALTHY
         path = f"certificate/test/{SHOP}?name=shop&revoke=true"
         await monitor.send("DELETE", path, headers=monitor.api.token(), status=204)
-        assert await monitor.run_checks(hours=1) == ("outage", ["endpoint_rejected"])
+        assert await monitor.run_checks(minutes=1) == ("outage", ["endpoint_rejected"])
+        monitor.network.connections.clear()
+        await monitor.run_checks(minutes=10)
+        assert monitor.network.connections == [], "a revocation causes only one early check"
 
 
 async def test_wrong_name_does_not_count_against_the_default_certificate_of_a_service() -> None:

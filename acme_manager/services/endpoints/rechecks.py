@@ -1,0 +1,38 @@
+"""Schedules an early check of the endpoints whose certificate was revoked, or has lost its root."""
+
+from __future__ import annotations
+
+from msgspec.structs import replace
+
+from acme_manager.services.certificate_store.versions import RevokedSerials
+from acme_manager.services.endpoints.registry import EndpointRegistry
+from acme_manager.services.endpoints.trust import EndpointTrustLoader
+from acme_manager.services.runtime.dependencies import NodeDeps
+from acme_manager.util.concurrency import CooperativeIterator
+
+
+class RecheckScheduler:
+    """Makes such an endpoint due once. Only a handshake can tell whether the certificate is still served."""
+
+    def __init__(self, deps: NodeDeps, registry: EndpointRegistry, trust: EndpointTrustLoader) -> None:
+        self._deps = deps
+        self._registry = registry
+        self._trust = trust
+        self._revoked = RevokedSerials(deps.ring, deps.clock)
+        self._scheduled_keys: set[str] = set()
+
+    async def schedule_rechecks(self, now: int) -> None:
+        """As the leader, make the newly affected endpoints due at a Unix time. Raises NotLeader, NoQuorum."""
+        issuers = tuple(self._deps.issuers.names())
+        affected_keys = {
+            status.endpoint.key
+            async for status in CooperativeIterator(self._registry.iter_all_statuses())
+            for served in status.state.certificates
+            if self._revoked.is_revoked(served.serial, issuers) or self._revoked.is_untrusted(served.serial, issuers)
+        }
+        async for key in CooperativeIterator(affected_keys - self._scheduled_keys):
+            state = self._registry.states.get(key)
+            if state is not None:
+                self._trust.expire_private_cas()
+                self._registry.states.entries.put(key, replace(state, due_at=min(state.due_at, now)))
+        self._scheduled_keys = affected_keys
