@@ -401,6 +401,8 @@ def _check_deployment_in_progress(inputs: ConditionInputs, now: datetime) -> Cer
             severity=Severity.QUIET,
             sentence="The certificate is new, and no host has reported installing it yet.",
         )
+    if set(inputs.hosts) == {HostDeploymentStatus.UNSEEN}:  # such as disconnected hosts, where nothing is in progress
+        return None
     pending_hosts = [names for status, names in inputs.hosts.items() if status.needs_attention]
     hosts = _format_host_names(pending_hosts) or "its hosts"
     sentence = (

@@ -137,11 +137,11 @@ class _RowInputs:
             yield get_agent_request_deadline(installed)
             return
         yield facts.validity.end if facts.validity else None
+        self.dependencies.append((Input.REVOCATION, normalize_serial(installed.serial)))
         if installed.fingerprint == facts.certificate.fingerprint and (served is None or served.ok):
-            return  # the usual case: only the certificate's expiry or replacement changes anything
+            return  # the usual case: only the certificate's expiry, revocation or replacement changes anything
         self.dependencies.append((Input.RENEWAL_STATE, key))
         self.dependencies.append((Input.RENEWAL_POLICY, ""))
-        self.dependencies.append((Input.REVOCATION, normalize_serial(installed.serial)))
         if served is not None:
             self.dependencies.append((Input.REVOCATION, normalize_serial(served.serial)))
             yield served.end

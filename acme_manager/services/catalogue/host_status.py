@@ -336,8 +336,12 @@ class HostEvaluator:
         use = self.reports.deployment_state(host, installed, facts.certificate)
         severity = Severity.QUIET
         until = None
-        revoked = use.is_outdated and self.reports.has_revoked_version(installed, facts.certificate)
-        untrusted = use.is_outdated and self.reports.has_untrusted_version(installed, facts.certificate)
+        if use.is_outdated:
+            revoked = self.reports.has_revoked_version(installed, facts.certificate)
+            untrusted = self.reports.has_untrusted_version(installed, facts.certificate)
+        else:
+            revoked = self.reports.is_serial_revoked(installed.serial)
+            untrusted = self.reports.is_serial_untrusted(installed.serial)
         if revoked or untrusted:
             severity = Severity.BAD
         elif use is HostDeploymentStatus.CURRENT:
@@ -351,6 +355,8 @@ class HostEvaluator:
             conditions = replace(self.get_rollout(facts).conditions, predecessor_end=until)
             if conditions.is_deployment_overdue(use, now):
                 severity = conditions.compute_outdated_host_severity(now)
+            elif host.disconnected_at:  # no agent is deploying the certificate
+                use = HostDeploymentStatus.UNSEEN
             else:
                 use = HostDeploymentStatus.ARRIVING
                 severity = Severity.BUSY
