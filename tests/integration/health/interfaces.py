@@ -13,10 +13,12 @@ from prometheus_client.parser import text_string_to_metric_families
 
 from tests.integration.health.fleet import Host
 from tests.parts.admin_cli import run_cli
+from tests.parts.mailbox import Mailbox
 from tests.parts.node import API_KEY
 
 PROBLEM_LEVELS = {"outage", "at_risk"}
 _LEVELS_BY_LABEL = {"Outage": "outage", "At risk": "at_risk", "Not verified": "not_verified", "Healthy": "healthy"}
+_INCIDENT_TITLE = re.compile(r"\b(shop|blog|serves?|disconnected|revoked|Renewal)\b")
 _LEVEL_BADGE = re.compile(rf">\s*({'|'.join(_LEVELS_BY_LABEL)})\s*<")
 
 
@@ -25,6 +27,14 @@ class Interfaces:
     """An administrator's view of the server."""
 
     client: httpx.AsyncClient
+    mailbox: Mailbox
+
+    def list_open_notifications(self) -> set[str]:
+        """Return the IDs of the incidents that the webhook was notified of, and that have no resolution yet."""
+        posts = self.mailbox.posts
+        started = {post_id.partition("-")[0] for title, post_id in posts if _INCIDENT_TITLE.search(title)}
+        resolved = {post_id.partition("-")[0] for _, post_id in posts if post_id.endswith("-over")}
+        return started - resolved
 
     async def get(self, path: str, **query: str) -> Any:
         return (await self.client.get(f"/api/v1/{path}", params=query)).raise_for_status().json()

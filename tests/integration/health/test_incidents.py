@@ -24,13 +24,14 @@ from acme_manager.agent.run import INCOMPLETE, OK
 from acme_manager.agent.server.report import get_reported_host_name
 from acme_manager.agent.state.model import parse_state_file
 from tests.integration.health.fleet import ISSUER, PORTS, Host
-from tests.integration.health.interfaces import PROBLEM_LEVELS, Interfaces
+from tests.integration.health.interfaces import Interfaces
 from tests.integration.health.observer import Answer, observe
 from tests.integration.issuance.pki_site import OPEN_ROLE, POLICY, READ_ROLES, ROOT, create_engine
 from tests.integration.site import case
 from tests.integration.storage.roles import make_role, set_policy
 from tests.parts.agent import agent_of
 from tests.parts.hosts import why_no_hosts
+from tests.parts.mailbox import mailbox
 from tests.parts.node import AS_ADMINISTRATOR, Node, new_node
 from tests.parts.openbao import OpenBao, openbao
 from tests.parts.program import PATIENCE
@@ -103,6 +104,7 @@ class Site:
         levels = await self.interfaces.read_levels()
         assert levels == {host.name: "healthy" for host in self.hosts}
         assert await self.interfaces.read_alerts() == []
+        assert not self.interfaces.list_open_notifications(), self.interfaces.mailbox.posts
         await self.interfaces.assert_all_agree(levels)
         for host in self.hosts:
             assert await self.observe(host) == {Answer.CURRENT}
@@ -110,6 +112,7 @@ class Site:
     async def assert_fault_is_shown(self, host: Host, symptom: Symptom) -> None:
         assert symptom.answer in await self.observe(host)
         shown = await self.interfaces.read_host(host)
+        assert shown["status"] != "ok"
         if symptom.agent_notices:
             status = shown["deployments"][0]["status"]
             assert status == "old_served", f"clients get {symptom.answer}, but the host is {shown['status']}: {status}"
@@ -118,6 +121,7 @@ class Site:
         levels = await self.interfaces.read_levels()
         assert levels.get(host.name) in symptom.levels
         assert await self.interfaces.read_alerts()
+        assert self.interfaces.list_open_notifications(), self.interfaces.mailbox.posts
         await self.interfaces.assert_all_agree(levels)
 
     async def fail_if_healthy(self, host: Host) -> None:
@@ -131,7 +135,7 @@ class Symptom:
     """What some clients get during a fault, and what the product has to show."""
 
     answer: Answer
-    levels: set[str] = PROBLEM_LEVELS
+    levels: set[str]
     agent_notices: bool = True
 
 
@@ -177,7 +181,7 @@ async def change_root(site: Site, host: Host, service: str) -> Symptom:
     await site.post(f"issuers/{ISSUER}/roots/retire", fingerprint=old_root["fingerprint"], force=True)
     for renewed_host in site.hosts:
         await site.renew(renewed_host)
-    return Symptom(Answer.REJECTED)
+    return Symptom(Answer.REJECTED, {"outage"})
 
 
 async def stop_agent(site: Site, host: Host, _service: str) -> Symptom:
@@ -230,7 +234,8 @@ async def assert_agent_status(host: Host, exit_code: int) -> None:
 
 @asynccontextmanager
 async def open_incident_site(folder: Path) -> AsyncIterator[Site]:
-    async with openbao(folder) as bao:
+    async with openbao(folder) as bao, mailbox() as box:
+        _, webhook = box.receivers
         await create_engine(bao)
         await set_policy(bao, "pki", POLICY + READ_ROLES)
         role = await make_role(bao, token_policies=["shipped", "pki"])
@@ -239,6 +244,7 @@ async def open_incident_site(folder: Path) -> AsyncIterator[Site]:
             bao=bao,
             vault={"role_id": role.role_id, "secret_id": role.secret_id},
             issuers={ISSUER: {"type": "vault-pki", "role": "open", "restricted": True}},
+            common={"notifications": [webhook]},
             flags=("-check-issuer-interval=10s",),
         )
         node.program.env = {**node.program.env, QUICK_PRESENCE: "1"}
@@ -246,7 +252,7 @@ async def open_incident_site(folder: Path) -> AsyncIterator[Site]:
             stack.callback(node.program.kill)
             await node.start()
             async with node.anonymous(**AS_ADMINISTRATOR) as client:
-                site = Site(bao=bao, node=node, interfaces=Interfaces(client), hosts=[])
+                site = Site(bao=bao, node=node, interfaces=Interfaces(client, box), hosts=[])
                 for number, name in enumerate(("shop", "blog"), 1):
                     agent = agent_of(
                         folder,
