@@ -15,11 +15,10 @@ from urllib.parse import SplitResult, unquote, urlsplit
 
 from acme_manager.admin_cli.contexts import DEFAULT_SERVER_PORT, PIN_PREFIX, Context
 from acme_manager.admin_cli.errors import InvalidInput, NoAccess
+from acme_manager.admin_cli.x509 import parse_certificate
 from acme_manager.no_proxy import should_bypass_proxy
 
 _CONNECT_TIMEOUT_SECONDS = 10.0
-_DER_VERSION_TAG = 0xA0
-_FIELDS_BEFORE_PUBLIC_KEY = 5  # serial number, signature algorithm, issuer, validity, subject
 _PIN_ADVICE = (
     "No credentials were sent. If an administrator has changed the server's key, run 'acme-manager login {url}' and "
     "compare the new pin with tls_key in the server's log, or update ACME_MANAGER_PINNED_KEY."
@@ -153,33 +152,16 @@ def _create_tls_context(context: Context, *, verify_ca: bool) -> ssl.SSLContext:
 
 
 def compute_public_key_pin(certificate: bytes) -> str:
-    """Return the pin of a certificate's public key, as curl and the agent write it.
-
-    The certificate is in DER, and OpenSSL has already parsed it. Importing `cryptography` would take too long.
-    """
+    """Return the pin of the public key in a DER certificate, as curl and the agent write it."""
     import hashlib
 
-    to_be_signed, _ = _locate_der_content(certificate, 0)
-    position, _ = _locate_der_content(certificate, to_be_signed)
-    has_version = certificate[position] == _DER_VERSION_TAG
-    for _ in range(_FIELDS_BEFORE_PUBLIC_KEY + has_version):
-        _, position = _locate_der_content(certificate, position)
-    _, end = _locate_der_content(certificate, position)
-    return PIN_PREFIX + base64.b64encode(hashlib.sha256(certificate[position:end]).digest()).decode()
-
-
-def _locate_der_content(data: bytes, position: int) -> tuple[int, int]:
-    """Return where the content of the DER element at a position starts and ends."""
-    length = data[position + 1]
-    start = position + 2
-    if length == 0x80:
-        # OpenSSL accepts BER's indefinite length, with which a forged certificate could show a second key here.
-        raise UntrustedServer("the server's certificate is not valid DER", "Replace the server's certificate.")
-    if length > 0x80:
-        length_bytes = length - 0x80
-        length = int.from_bytes(data[start : start + length_bytes])
-        start += length_bytes
-    return start, start + length
+    try:
+        public_key = parse_certificate(certificate).public_key
+    except ValueError:
+        raise UntrustedServer(
+            "the server's certificate is not valid DER", "Replace the server's certificate."
+        ) from None
+    return PIN_PREFIX + base64.b64encode(hashlib.sha256(public_key).digest()).decode()
 
 
 def _select_proxy(server: SplitResult) -> SplitResult | None:

@@ -6,6 +6,7 @@ from acme_manager.api import (
     alerts,
     audit,
     bulk_operations,
+    cli_download,
     declarations,
     discovery,
     dns,
@@ -82,5 +83,6 @@ API_BLUEPRINTS = (
     cluster_status.routes,
     system.routes,
     agents.package_routes,
+    cli_download.routes,
     swagger.routes,
 )

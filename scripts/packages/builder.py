@@ -21,6 +21,7 @@ from tempfile import TemporaryDirectory
 
 import msgspec
 
+from acme_manager.admin_cli import single_file
 from scripts.packages import debian, rpm, wheels
 from scripts.packages.package import Package
 
@@ -149,6 +150,18 @@ class PackageBuilder(msgspec.Struct, frozen=True, kw_only=True):
                 _copy_file(self.source / "config/systemd" / unit, root / "usr/lib/systemd/system" / unit)
             (root / "etc/acme-manager").mkdir(parents=True)
             self._write_packages(root, program.package, architecture, program.words, ("program", program.package))
+
+    def build_cli(self) -> None:
+        """Build `acme-manager` as a single file, which is the same for all architectures and Python versions."""
+        lock_by_library = wheels.split_lock_by_library(self._read_lock_file(SERVER.lock))
+        lock = "".join(lock_by_library[library] for library in single_file.PACKAGE_BY_LIBRARY)
+        file = self.out / single_file.FILE_NAME
+        with TemporaryDirectory() as folder:
+            site = Path(folder)
+            self.install(lock, "amd64", site, wheels.PYTHONS[:1])
+            unpack_wheel(self.wheel, site)
+            file.write_bytes(single_file.build_single_file([site]))
+        file.chmod(0o755)
 
     def agents(self, folder: Path) -> None:
         """Build the package that contains a folder of agent packages, which the server offers for download."""

@@ -172,6 +172,7 @@ def build_artifacts(
 ) -> tuple[PackageBuilder, containers.Layers]:
     """Build all artifacts that are compared: files in `out`, and the layers of the images if `base` is given."""
     builder = prepare_package_builder(out, commit, work, compressed=compressed)
+    builder.build_cli()
     for architecture in architectures:
         print_build_step(f"build the packages for {architecture}")
         builder.build(architecture)

@@ -58,7 +58,7 @@ def install(folder: Path) -> Path:
     result = subprocess.run(build, cwd=folder / "context", check=False, capture_output=True, text=True)
     assert result.returncode == 0, result.stderr
     (wheel,) = folder.glob("*.whl")
-    PackageBuilder(
+    builder = PackageBuilder(
         source=ROOT,
         wheel=wheel,
         version=__version__,
@@ -67,7 +67,9 @@ def install(folder: Path) -> Path:
         compressed=False,
         out=folder,
         formats=DEBIAN,
-    ).program(SERVER, images.get_native_architecture())
+    )
+    builder.build_cli()
+    builder.program(SERVER, images.get_native_architecture())
     (package,) = folder.glob("*.deb")
     subprocess.run(["dpkg-deb", "--extract", package, folder / "root"], check=True)
     home = folder / "root/usr/lib" / SERVER.package
@@ -90,6 +92,7 @@ async def test_packaged_server_starts_its_plugins_and_issues_a_wildcard(tmp_path
         page = await client.get("/ui/manual?page=tls", follow_redirects=True)
         assert (page.status_code, page.url.path) == (200, "/ui/manual/installation/https.html")
         assert (await client.get("/acme/manual/acme-server.md")).text.startswith("# ")
+        assert (await client.get("/install/acme-manager.pyz")).content == (tmp_path / "acme-manager.pyz").read_bytes()
         write_program(site.dns, tmp_path)
         request = {"issuer": "pebble", "domain": "*.example.test", "dns_challenge": "exec"}
         created = await client.post("/api/v1/certificate", json=request)

@@ -12,7 +12,12 @@ import click
 
 from acme_manager.admin_cli.client import ApiClient
 from acme_manager.admin_cli.command import command
-from acme_manager.admin_cli.commands.certificate_key_files import build_download_rule, get_kind_rule
+from acme_manager.admin_cli.commands.certificate_key_files import (
+    KeyMatch,
+    build_download_rule,
+    get_kind_rule,
+    match_key_file,
+)
 from acme_manager.admin_cli.commands.certificate_lookup import CertificateRef, certificate_argument, find_certificate
 from acme_manager.admin_cli.confirmation import (
     confirm_action,
@@ -117,7 +122,7 @@ def _save_pem_files(session: Session, reference: CertificateRef, folder: Path, *
     else:
         files[certificate_path] = _fetch_public_part(session.client, reference, "fullchain")
         print_note(f"The private key is not included. {_format_token_advice(reference)}")
-    if key_path not in files and _is_key_of_another_certificate(key_path, files[certificate_path]):
+    if key_path not in files and match_key_file(key_path, files[certificate_path]) is KeyMatch.OTHER_KEY:
         raise CliError(
             f"nothing was written, because the key in {key_path} does not belong to the current certificate",
             "Download the key too, with an API token of the owner. If the key is kept elsewhere, remove that file, or "
@@ -130,19 +135,6 @@ def _save_pem_files(session: Session, reference: CertificateRef, folder: Path, *
         write_file(path, files[path], private=path == key_path, rule=rule)
     names = list(map(str, files))
     session.print_result({"id": reference.id, "files": names}, f"Wrote {' and '.join(names)}.")
-
-
-def _is_key_of_another_certificate(key_path: Path, chain: bytes) -> bool:
-    """Return True if a file has a private key that the chain's leaf does not certify; False if it can't be read."""
-    from cryptography import x509
-    from cryptography.exceptions import UnsupportedAlgorithm
-    from cryptography.hazmat.primitives.serialization import load_pem_private_key
-
-    try:
-        key = load_pem_private_key(key_path.read_bytes(), password=None)
-    except (OSError, ValueError, TypeError, UnsupportedAlgorithm):  # TypeError: the key is encrypted
-        return False
-    return key.public_key() != x509.load_pem_x509_certificate(chain).public_key()
 
 
 def _confirm_overwrite(session: Session, part_by_path: Mapping[Path, str], *, yes: bool) -> None:

@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 import re
+import ssl
 from collections.abc import Callable
+from enum import Enum, auto
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from acme_manager.admin_cli.overwriting import OverwriteRule, SecretKind, detect_secret
-
-if TYPE_CHECKING:
-    from cryptography import x509
+from acme_manager.admin_cli.x509 import decode_pem, parse_certificate
 
 # Scripts append the key to a downloaded chain, or the chain to a downloaded key.
 _REPLACEABLE_KINDS_BY_PART = {
@@ -21,6 +20,35 @@ _REPLACEABLE_KINDS_BY_PART = {
     "pkcs12": {SecretKind.PKCS12},
 }
 _PEM_KEY_START = re.compile(rb"-----BEGIN [A-Z0-9 ]*PRIVATE KEY-----")
+_MISMATCH_REASONS = {"KEY_VALUES_MISMATCH", "KEY_TYPE_MISMATCH", "NO_CERTIFICATE_ASSIGNED"}  # of OpenSSL
+
+
+class KeyMatch(Enum):
+    """Whether a file has the private key of a certificate."""
+
+    SAME_KEY = auto()
+    OTHER_KEY = auto()
+    UNREADABLE = auto()  # missing, encrypted, or not a key in PEM format
+
+
+def match_key_file(key_path: Path, chain: bytes) -> KeyMatch:
+    """Have OpenSSL compare a key file with the first certificate in PEM content. Raises OSError, ValueError."""
+    from tempfile import TemporaryDirectory
+
+    if not key_path.is_file():
+        return KeyMatch.UNREADABLE
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    context.set_ciphers("DEFAULT:@SECLEVEL=0")  # also load weak keys; this context never connects
+    # `ssl` reads only files. In a read-only container, only the folder of the download may be writable.
+    with TemporaryDirectory(prefix=".", dir=key_path.parent) as folder:
+        leaf_path = Path(folder, "leaf.pem")
+        leaf_path.write_text(ssl.DER_cert_to_PEM_cert(decode_pem(chain)), encoding="ascii")
+        try:
+            context.load_cert_chain(leaf_path, key_path, password="")
+        except OSError as error:
+            is_mismatch = isinstance(error, ssl.SSLError) and error.reason in _MISMATCH_REASONS
+            return KeyMatch.OTHER_KEY if is_mismatch else KeyMatch.UNREADABLE
+    return KeyMatch.SAME_KEY
 
 
 def get_kind_rule(part: str) -> OverwriteRule:
@@ -41,32 +69,30 @@ def build_download_rule(part: str, path: Path, fetch_leaf: Callable[[], bytes], 
 
 def _is_own_key(path: Path, content: bytes, leaf_pem: bytes, password: str) -> bool:
     """Return True if the key is the leaf's, or that of a certificate for the same names in the file or in NAME.crt."""
-    from cryptography import x509
-    from cryptography.exceptions import UnsupportedAlgorithm
-    from cryptography.hazmat.primitives.serialization import load_pem_private_key, pkcs12
-
-    leaf = x509.load_pem_x509_certificate(leaf_pem)
+    names = parse_certificate(decode_pem(leaf_pem)).names
     kind = detect_secret(content)
     try:
         if kind is SecretKind.PKCS12:
-            certificate = pkcs12.load_key_and_certificates(content, password.encode())[1]
-            return certificate is not None and _get_names(certificate) == _get_names(leaf)
+            return _read_pkcs12_names(content, password) == names
         if len(_PEM_KEY_START.findall(content)) != 1:
             return False
-        public_key = load_pem_private_key(content, password=None).public_key()
-        if public_key == leaf.public_key():
+        if match_key_file(path, leaf_pem) is KeyMatch.SAME_KEY:
             return True
         chain = content if kind is SecretKind.KEY_AND_CERTIFICATE else path.with_suffix(".crt").read_bytes()
-        previous = x509.load_pem_x509_certificate(chain)
-        return previous.public_key() == public_key and _get_names(previous) == _get_names(leaf)
-    except (OSError, ValueError, TypeError, UnsupportedAlgorithm):  # TypeError: the key is encrypted
+        return match_key_file(path, chain) is KeyMatch.SAME_KEY and parse_certificate(decode_pem(chain)).names == names
+    except (OSError, ValueError):
         return False
 
 
-def _get_names(certificate: x509.Certificate) -> set[object]:
-    from cryptography import x509
-
+def _read_pkcs12_names(content: bytes, password: str) -> frozenset[bytes] | None:
+    """Return the names of the certificate in an archive, or None if they are unknown. Raises ValueError."""
     try:
-        return set(certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value)
-    except x509.ExtensionNotFound:
-        return {certificate.subject}
+        from cryptography.exceptions import UnsupportedAlgorithm
+        from cryptography.hazmat.primitives.serialization import Encoding, pkcs12
+    except ImportError:  # the single file lacks the library, and therefore backs up every archive
+        return None
+    try:
+        certificate = pkcs12.load_key_and_certificates(content, password.encode())[1]
+    except UnsupportedAlgorithm:
+        return None
+    return None if certificate is None else parse_certificate(certificate.public_bytes(Encoding.DER)).names

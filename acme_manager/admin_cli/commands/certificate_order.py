@@ -42,6 +42,7 @@ from acme_manager.admin_cli.output import (
 )
 from acme_manager.admin_cli.session import Session
 from acme_manager.admin_cli.text import format_command, format_time
+from acme_manager.admin_cli.x509 import check_csr
 
 _PROGRESS_INTERVAL_SECONDS = 0.5
 _SPIFFE_SCHEME = "spiffe://"
@@ -287,17 +288,12 @@ def _read_csr(file_name: str) -> str:
     """Return a CSR file in base64. A file with a private key is refused, so that the key never leaves this host."""
     import base64
 
-    from cryptography import x509
-
     content = read_input_file(file_name)
     if b"PRIVATE KEY" in content:
         raise InvalidInput(f"{file_name} contains a private key", "Nothing was sent. Give a file with only the CSR.")
     try:
-        if b"-----BEGIN" in content:
-            x509.load_pem_x509_csr(content)
-        else:
-            x509.load_der_x509_csr(content)
-    except (ValueError, x509.InvalidVersion):
+        check_csr(content)
+    except ValueError:
         raise InvalidInput(f"{file_name} is not a certificate signing request in PEM or DER format") from None
     return base64.b64encode(content).decode()
 

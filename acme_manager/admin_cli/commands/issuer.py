@@ -29,6 +29,7 @@ from acme_manager.admin_cli.output import (
 )
 from acme_manager.admin_cli.session import Session
 from acme_manager.admin_cli.text import format_command, format_count, format_relative_time, format_time
+from acme_manager.admin_cli.x509 import decode_pem, parse_certificate
 
 _ROOT_COLUMNS: Columns = {
     "Fingerprint": "fingerprint",
@@ -179,10 +180,8 @@ def restore_revocations(session: Session, name: str, file_name: str) -> None:
 
 
 def _read_serial(certificate_pem: str, file_name: str) -> str:
-    from cryptography import x509
-
     try:
-        return f"{x509.load_pem_x509_certificate(certificate_pem.encode()).serial_number:x}"
+        return f"{parse_certificate(decode_pem(certificate_pem.encode())).serial_number:x}"
     except ValueError:
         raise InvalidInput(f"the certificate in {file_name} is damaged", "Export the certificate again.") from None
 

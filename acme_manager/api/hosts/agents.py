@@ -39,7 +39,7 @@ from acme_manager.domain.hosts.service_snippets import build_agent_config_entry
 from acme_manager.domain.request_bodies import HostParams
 from acme_manager.domain.text.go_json import encode_go_json
 from acme_manager.domain.times import from_unix_milliseconds
-from acme_manager.errors import NodeBusy, NotFound, Unavailable
+from acme_manager.errors import NotFound, Unavailable
 from acme_manager.http_server.forwarding.forward import runs_on_leader
 from acme_manager.http_server.listener.capacity import current_request_limiter
 from acme_manager.http_server.openapi import (
@@ -55,11 +55,11 @@ from acme_manager.http_server.requests.auth import has_bearer_authorization, req
 from acme_manager.http_server.requests.bodies import read_json_body
 from acme_manager.http_server.requests.query import parse_query
 from acme_manager.http_server.requests.request import (
-    OVER_CAPACITY_EXTENSION,
     build_audit_sender_fields,
     current_request,
     current_services,
     describe_client_address,
+    require_capacity_for_download,
 )
 from acme_manager.http_server.responses.json import (
     TRANSFER_TIMEOUT_SECONDS,
@@ -337,8 +337,7 @@ async def download_agent_package(name: str) -> Response:
 
     Serves the files of the package repository for apt, dnf and zypper.
     """
-    if current_request().has_scope_extension(OVER_CAPACITY_EXTENSION):
-        raise NodeBusy("this node has too many open connections: retry in a few seconds, or use another node")
+    require_capacity_for_download()
     packages = current_services().agent_packages
     try:
         response = await send_from_directory(packages.folder, name, conditional=True)

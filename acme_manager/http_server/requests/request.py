@@ -18,7 +18,7 @@ from acme_manager.domain.access.token import Token, decode_bearer_token
 from acme_manager.domain.audit.entries import AuditOrigin, format_actor_name, sanitize_audit_text
 from acme_manager.domain.certificates.certificate import Certificate, CertificateId
 from acme_manager.domain.private_ca.crl_location import CRL_PATH
-from acme_manager.errors import ApprovalPending, NotAuthenticated, Unavailable
+from acme_manager.errors import ApprovalPending, NodeBusy, NotAuthenticated, Unavailable
 from acme_manager.ports.cluster import Cluster
 from acme_manager.services.access.tokens import Tokens
 from acme_manager.services.audit.change import AuditedChange
@@ -282,3 +282,9 @@ def _is_cluster_node(node_name: str, peer_address: str, cluster: Cluster) -> boo
         for member in cluster.describe_members()
         if "address" in member
     )
+
+
+def require_capacity_for_download() -> None:
+    """Raise NodeBusy if the node has no connection to spare for a download without a login."""
+    if current_request().has_scope_extension(OVER_CAPACITY_EXTENSION):
+        raise NodeBusy("this node has too many open connections: retry in a few seconds, or use another node")

@@ -413,6 +413,7 @@ PUBLIC = (
     Route("GET /ui/manual/", EVERYBODY),
     Route("GET /crl/<key_id>.crl", EVERYBODY, path="/crl/{key_id}.crl", given=scene.given_crl),
     Route("GET /install/agent/upgrade", EVERYBODY),
+    Route("GET /install/acme-manager.pyz", EVERYBODY),
     Route("GET /metrics", EVERYBODY, discloses=True),
     Route("GET /problems/<slug>", EVERYBODY, path="/problems/name-not-allowed"),
     Route("GET /swagger/<file>", EVERYBODY, path="/swagger/start.js"),

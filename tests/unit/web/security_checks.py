@@ -9,7 +9,8 @@ from tests.unit.web.browser import Element, Page
 
 MANUAL_PAGE = re.compile(r"manual/([\w-]+/)*[\w-]+\.html(#[\w-]+)?")
 OURS = re.compile(
-    r"(\./|[a-z][a-z0-9-]*|static/[a-z.]+|\.\./swagger/index\.html|\.\./api/v1/issuers/[\w-]+/(root\.crt|crl\.pem))?"
+    r"(\./|[a-z][a-z0-9-]*|static/[a-z.]+|\.\./swagger/index\.html|\.\./install/acme-manager\.pyz|"
+    r"\.\./api/v1/issuers/[\w-]+/(root\.crt|crl\.pem))?"
     r"(\?[^#\s]*)?(#[\w-]+)?"
 )
 LINKS = ("href", "src", "action", "formaction", "data-check", "data-events", "poster", "srcset", "data", "ping")
