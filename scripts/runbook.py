@@ -15,6 +15,7 @@ from typing import Literal
 
 import msgspec
 
+from acme_manager.admin_cli.advice import adapt_advice_to_terminal
 from acme_manager.domain.acme_server.client_guides import AcmeClientGuide, load_acme_client_guides
 from acme_manager.domain.alerts.runbook import RunbookEntry, load_runbook_entries, load_runbook_sections
 from scripts.manual import ROOT
@@ -106,6 +107,9 @@ def _render_entry_paragraphs(key: str, entry: RunbookEntry, alerts: Sequence[str
     facts = []
     if entry.user_advice:
         facts.append(f"If you are not an administrator: {entry.user_advice}")
+    commands = dict.fromkeys(re.findall("'(acme-manager [^']+)'", adapt_advice_to_terminal(entry.alert_advice)))
+    if commands:
+        facts.append("In a terminal: " + ", ".join(f"`{command}`" for command in commands))
     if entry.heading:
         facts.append(f'Shown as: "{entry.title}"')
     if alerts:

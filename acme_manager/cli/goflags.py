@@ -22,7 +22,7 @@ from acme_manager.config.flag_types import (
     list_declared_flags,
     parse_go_boolean,
 )
-from acme_manager.domain.times import format_go_duration, parse_go_duration
+from acme_manager.domain.times import format_go_duration, parse_setting_duration
 from acme_manager.suggestions import suggest_name
 
 HELP_ALL_FLAGS = frozenset({"-help-all", "--help-all"})
@@ -171,7 +171,7 @@ def parse_typed_value(flag: Flag, text: str) -> FlagValue:
         case FlagType.INT:
             return _require_within_flag_limits(flag, _parse_go_integer(text))
         case FlagType.DURATION:
-            return _require_within_flag_limits(flag, parse_go_duration(text))
+            return _require_within_flag_limits(flag, parse_setting_duration(text))
 
 
 def _require_within_flag_limits(flag: Flag, number: float) -> float:

@@ -137,7 +137,30 @@ def _parse_yaml(raw: bytes) -> YamlDocument:
     )
 
 
-class _ConfigYamlLoader(yaml.SafeLoader):
+class SingleDocumentLoader(yaml.SafeLoader):
+    """A safe YAML loader that ignores empty documents, such as the one that a `---` at the end of a file starts."""
+
+    def get_single_node(self) -> yaml.Node | None:
+        """Return the only document with content. Raises YAMLError."""
+        document = None
+        while self.check_node():
+            node = self.get_node()
+            if node is None or (isinstance(node, yaml.ScalarNode) and not node.value and not node.style):
+                continue
+            if document is not None:
+                raise yaml.composer.ComposerError(
+                    "expected a single document", document.start_mark, "but found another document", node.start_mark
+                )
+            document = node
+        return document
+
+
+def load_yaml_text(text: str) -> Any:
+    """Return the unvalidated content of a configuration file's text. Raises YAMLError."""
+    return SingleDocumentLoader(text).get_single_data()
+
+
+class _ConfigYamlLoader(SingleDocumentLoader):
     """A safe YAML loader that strips the unintended final line break from a block scalar (`|`) of a single line."""
 
     def construct_object(self, node: yaml.Node, deep: bool = False) -> Any:

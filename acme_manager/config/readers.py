@@ -17,7 +17,7 @@ from acme_manager.domain.endpoints.address_policy import IpNetwork, is_forbidden
 from acme_manager.domain.limits.ca_rate_limits import TokenBucketLimit
 from acme_manager.domain.renewal.calendar import parse_time_span, parse_time_zone
 from acme_manager.domain.renewal.plan import parse_renewal_window
-from acme_manager.domain.times import parse_go_duration, parse_prometheus_duration
+from acme_manager.domain.times import parse_prometheus_duration, parse_setting_duration
 from acme_manager.errors import InvalidRequest
 from acme_manager.net.tls_files import check_ca_file
 from acme_manager.no_proxy import is_loopback
@@ -151,9 +151,9 @@ def read_ca_file_path(value: Any) -> Path:
     return file
 
 
-def read_go_duration(value: Any) -> float:
-    """Read a Go duration above zero, and return it in seconds."""
-    duration = parse_go_duration(read_string(value))
+def read_duration(value: Any) -> float:
+    """Read a duration above zero, and return it in seconds."""
+    duration = parse_setting_duration(read_string(value))
     if duration <= 0:
         raise ValueError("must be a positive duration, like 1h, 30m or 90s")
     return duration
@@ -344,7 +344,7 @@ StrippedString = Annotated[str, read_stripped_string]
 CertificateFile = Annotated[Path | None, read_path]  # the file may be missing when a server starts
 Checksum = Annotated[str, read_sha256_checksum]
 Count = Annotated[int, make_integer_reader(1, 1000)]
-Duration = Annotated[float, read_go_duration]
+Duration = Annotated[float, read_duration]
 EndpointNetworks = Annotated[tuple[IpNetwork, ...], read_endpoint_networks]
 NonEmptyString = Annotated[str, read_nonempty_string]
 Folder = Annotated[Path | None, read_folder_path]

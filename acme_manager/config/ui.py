@@ -78,7 +78,7 @@ def _read_oidc_issuer_url(value: Any) -> str:
 
 
 def _read_session_duration(value: Any) -> float:
-    seconds = readers.read_go_duration(value)
+    seconds = readers.read_duration(value)
     if not 60 <= seconds <= _MAX_SESSION_SECONDS:
         raise ValueError("must be between 1m and 720h")
     return seconds

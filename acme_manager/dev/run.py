@@ -28,6 +28,7 @@ from cryptography.hazmat.primitives.serialization import Encoding
 from prometheus_client import CollectorRegistry
 
 from acme_manager.app import RunningServer, run_server_until_signal
+from acme_manager.config.document import load_yaml_text
 from acme_manager.config.load import ConfigSources, load_config
 from acme_manager.config.model import Config, Flags, TlsConfig, VaultConfig
 from acme_manager.dev.folder import (
@@ -217,7 +218,7 @@ def build_dev_config(folder: DevDataFolder, state: PersistedDevState, openbao: R
 def _read_user_added_issuers(folder: DevDataFolder) -> dict[str, Any]:
     """Return the issuers that the user added to config.yml to try other CAs. An invalid file is moved aside."""
     try:
-        issuers = dict(yaml.safe_load(folder.server_config.read_text())["issuer"])
+        issuers = dict(load_yaml_text(folder.server_config.read_text())["issuer"])
         return {name: settings for name, settings in issuers.items() if name != DEV_ISSUER}
     except FileNotFoundError:
         return {}

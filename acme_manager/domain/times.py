@@ -119,6 +119,19 @@ def parse_prometheus_duration(text: str) -> float:
     return total + milliseconds / 1000
 
 
+def parse_setting_duration(text: str) -> float:
+    """Parse the duration in a flag or setting into seconds: in Go's syntax, or with days, weeks or years.
+
+    Raises ValueError, which says what is valid.
+    """
+    return parse_prometheus_duration(text) if has_days_or_longer_units(text) else parse_go_duration(text)
+
+
+def has_days_or_longer_units(text: str) -> bool:
+    """Return True if a duration has a unit that Go's syntax lacks."""
+    return re.search("[0-9][ywd]", text) is not None
+
+
 def format_go_time(at: datetime) -> str:
     """Format an aware time in UTC, to the second."""
     return at.astimezone(UTC).strftime("%Y-%m-%d %H:%M:%S +0000 UTC")

@@ -19,7 +19,7 @@ import yaml
 from acme_manager.agent.config.load import load_agent_config
 from acme_manager.agent.config.model import CommonSection
 from acme_manager.config import dotenv
-from acme_manager.config.document import KeyPath
+from acme_manager.config.document import KeyPath, load_yaml_text
 from acme_manager.domain.hosts.service_snippets import (
     AGENT_CERTIFICATE_FOLDER,
     WebServerSnippet,
@@ -182,7 +182,7 @@ class AgentInstallation:
                 f"the agent can't reload the web server: set 'cmd_enabled: true' in 'common' of {self.config}"
             )
         text = read_text_file(self.config)
-        existing_config = yaml.safe_load(text) or {}
+        existing_config = load_yaml_text(text) or {}
         try:
             for name, value in common_settings.items():
                 if name not in existing_config["common"]:
@@ -207,7 +207,7 @@ class AgentInstallation:
         The entries themselves stay, because other services may use their files. Raises Conflict.
         """
         stems = {str(file).removesuffix(suffix) for file in files for suffix in _SERVED_SUFFIXES}
-        for index, entry in enumerate(yaml.safe_load(config_text).get("certificate") or ()):
+        for index, entry in enumerate(load_yaml_text(config_text).get("certificate") or ()):
             configured_checks = entry.get("check") or []
             checks = (
                 configured_checks

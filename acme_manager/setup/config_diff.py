@@ -5,16 +5,14 @@ from __future__ import annotations
 import json
 from collections.abc import Iterator
 
-import yaml
-
-from acme_manager.config.document import KeyPath, format_key_path
+from acme_manager.config.document import KeyPath, format_key_path, load_yaml_text
 from acme_manager.config.secret_references import find_secret_settings
 
 
 def describe_config_changes(old_text: str, new_text: str) -> Iterator[str]:
     """Yield one line for each setting that is added, changed or removed."""
-    old_content = yaml.safe_load(old_text) or {}
-    new_content = yaml.safe_load(new_text) or {}
+    old_content = load_yaml_text(old_text) or {}
+    new_content = load_yaml_text(new_text) or {}
     secret_paths = {key_path for content in (old_content, new_content) for key_path, _ in find_secret_settings(content)}
     old_values = dict(_walk_settings(old_content))
     new_values = dict(_walk_settings(new_content))

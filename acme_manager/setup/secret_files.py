@@ -9,9 +9,13 @@ from pathlib import Path
 from typing import Any
 
 import attrs
-import yaml
 
-from acme_manager.config.document import KeyPath, format_key_path, read_yaml_document
+from acme_manager.config.document import (
+    KeyPath,
+    format_key_path,
+    load_yaml_text,
+    read_yaml_document,
+)
 from acme_manager.config.secret_references import (
     FROM_ENV,
     FROM_FILE,
@@ -45,9 +49,9 @@ def separate_secrets(old_text: str, new_text: str, config_dir: Path, *, move_all
     A secret that was set in place of a reference goes to the reference's file. Other new secrets get a file if the
     configuration refers to any file. With `move_all`, every secret gets a file. Raises InvalidRequest.
     """
-    old_values = dict(find_secret_settings(yaml.safe_load(old_text), REFERENCE_SETTINGS))
+    old_values = dict(find_secret_settings(load_yaml_text(old_text), REFERENCE_SETTINGS))
     uses_files = any(isinstance(value, dict) and FROM_FILE in value for value in old_values.values())
-    content = yaml.safe_load(new_text)
+    content = load_yaml_text(new_text)
     secret_files: dict[Path, bytes] = {}
     for key_path, value in find_secret_settings(content, REFERENCE_SETTINGS):
         old_value = old_values.get(key_path)

@@ -9,7 +9,7 @@ from typing import Any
 
 import yaml
 
-from acme_manager.config.document import KeyPath, format_key_path
+from acme_manager.config.document import KeyPath, SingleDocumentLoader, format_key_path, load_yaml_text
 from acme_manager.errors import InvalidRequest
 
 _UNLIMITED_LINE_WIDTH = 1 << 20
@@ -26,7 +26,7 @@ def set_yaml_value(text: str, key_path: KeyPath, value: Any) -> str:
 
 def append_yaml_list_item(text: str, key_path: KeyPath, item: Any) -> str:
     """Return the text with an item appended to the list at `key_path`. Raises InvalidRequest if that is unsafe."""
-    existing_items = _get_value_at_path(yaml.safe_load(text), key_path)
+    existing_items = _get_value_at_path(load_yaml_text(text), key_path)
     node = _find_yaml_node(text, key_path)
     if not isinstance(node, yaml.SequenceNode) or not node.value:
         return set_yaml_value(text, key_path, [item])
@@ -45,7 +45,7 @@ def append_yaml_block_item(text: str, key_path: KeyPath, item: dict[str, Any]) -
     node = _find_yaml_node(text, key_path)
     parent = _find_yaml_node(text, key_path[:-1])
     if isinstance(node, yaml.SequenceNode) and node.value:
-        items = [*_get_value_at_path(yaml.safe_load(text), key_path), item]
+        items = [*_get_value_at_path(load_yaml_text(text), key_path), item]
         return _verify_only_value_changed(
             text,
             _append_collection_entry(
@@ -67,7 +67,7 @@ def append_yaml_block_item(text: str, key_path: KeyPath, item: dict[str, Any]) -
 def remove_yaml_key(text: str, key_path: KeyPath) -> str:
     """Return the text without the key at `key_path`, whose mapping must have other keys. Raises InvalidRequest."""
     parent = _find_yaml_node(text, key_path[:-1])
-    mapping = _get_value_at_path(yaml.safe_load(text), key_path[:-1])
+    mapping = _get_value_at_path(load_yaml_text(text), key_path[:-1])
     pairs = parent.value if isinstance(parent, yaml.MappingNode) else []
     keys = [key.value for key, _ in pairs]
     after = text
@@ -98,14 +98,14 @@ def _verify_only_value_changed(before: str, after: str, key_path: KeyPath, value
 
     For example, editing an aliased value would change the document in two places.
     """
-    expected = copy(yaml.safe_load(before) or {})
+    expected = copy(load_yaml_text(before) or {})
     parent = expected
     for step in key_path[:-1]:
         parent[step] = copy(_get_value_at_path(parent, (step,)) or {})
         parent = parent[step]
     parent[key_path[-1]] = value
     with suppress(yaml.YAMLError):
-        if yaml.safe_load(after) == expected:
+        if load_yaml_text(after) == expected:
             return re.sub("(?<!\r)\n", "\r\n", after) if "\r\n" in before else after
     raise InvalidRequest(
         "can't be updated automatically, so the configuration file was not changed. Rewrite this setting without a "
@@ -136,7 +136,7 @@ def _splice_value_into_text(text: str, key_path: KeyPath, value: Any) -> str:
             return _replace_block_value(text, start, end, _format_inline_yaml(nested_value))
         separator = " " if start == end else ""
         return text[:start] + separator + _format_inline_yaml(nested_value) + text[end:]
-    root = yaml.compose(text, yaml.SafeLoader)
+    root = yaml.compose(text, SingleDocumentLoader)
     nested_value = _nest_value_under_keys(key_path, value)
     if isinstance(root, yaml.MappingNode) and root.value:
         return _append_collection_entry(
@@ -167,7 +167,7 @@ def _get_value_at_path(content: Any, key_path: KeyPath) -> Any:
 
 
 def _find_yaml_node(text: str, key_path: KeyPath) -> yaml.Node | None:
-    node = yaml.compose(text, yaml.SafeLoader)
+    node = yaml.compose(text, SingleDocumentLoader)
     for step in key_path:
         if isinstance(step, int) and isinstance(node, yaml.SequenceNode):
             node = node.value[step]

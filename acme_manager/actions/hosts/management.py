@@ -76,16 +76,17 @@ def request_redeployment(viewer: Viewer, owner: str, name: str) -> None:
     current_request().audit_object = f"{owner}/{name}"
     if viewer.can_see_owner(owner):
         viewer.require_scope(Scope.UPDATE, owner, current_request().audit_object)
-    reports = [
-        report
-        for report in current_services().activity.reports.reports_of_host(owner, name)
-        if report.report.redelivers
-    ]
+    reports = list(current_services().activity.reports.reports_of_host(owner, name))
     if not (reports and can_change_hosts(viewer, owner)):
+        raise NotFound(f"there is no destination '{name}' that you may redeploy to: check its name on the Hosts page")
+    destinations = [report for report in reports if report.report.redelivers]
+    if not destinations:
         raise NotFound(
-            f"there is no deployment target '{name}' that you may redeploy to: check its name on the Hosts page"
+            f"'{name}' is not a destination of a running agent, such as an appliance, so it can't be redeployed. "
+            "A host's agent installs new and missing certificates automatically. To deploy a new version, renew the "
+            "certificate"
         )
-    current_services().activity.reports.request_redelivery(*reports)
+    current_services().activity.reports.request_redelivery(*destinations)
 
 
 def find_enrolled_machines(viewer: Viewer, owner: str, host: str, token_id: str = "") -> list[Token]:

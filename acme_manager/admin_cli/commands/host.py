@@ -195,14 +195,17 @@ def cancel_install_command(session: Session, command_id: str) -> None:
     session.print_result({"id": command_id}, "Cancelled the install command.")
 
 
-@group.command("redeploy", examples="acme-manager host redeploy web-3")
+@group.command("redeploy", examples="acme-manager host redeploy firewall")
 @_host_argument
 @click.pass_obj
 def redeploy_host(session: Session, name: str, owner: str | None) -> None:
-    """Make a host's agent install its certificates and reload its services again."""
+    """Deploy the certificates of a destination, such as an appliance, again.
+
+    The command is only for destinations. On its own host, an agent installs new and missing certificates automatically.
+    """
     host = _find_host(session.client, name, owner)
     session.client.post(build_path("hosts", host["owner"], name, "redeploy"))
-    session.print_result({"owner": host["owner"], "name": name}, f"Asked the agent on {name} to deploy again.")
+    session.print_result({"owner": host["owner"], "name": name}, f"Asked the agent to deploy to {name} again.")
 
 
 @group.command("upgrade", examples="acme-manager host upgrade")

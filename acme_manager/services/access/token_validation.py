@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from contextlib import suppress
 from datetime import timedelta
 
 import attrs
@@ -18,7 +19,12 @@ from acme_manager.domain.certificates.names import clean_pasted_patterns
 from acme_manager.domain.limits.sizes import validate_field_sizes
 from acme_manager.domain.request_bodies import TokenParams
 from acme_manager.domain.text.validation_errors import ValidationErrorCollector
-from acme_manager.domain.times import parse_go_duration, parse_prometheus_duration
+from acme_manager.domain.times import (
+    format_go_duration,
+    has_days_or_longer_units,
+    parse_go_duration,
+    parse_prometheus_duration,
+)
 from acme_manager.errors import InvalidRequest
 from acme_manager.storage import keys
 
@@ -34,13 +40,22 @@ class TokenValidity(msgspec.Struct, frozen=True):
 
 
 def normalize_token_params(params: TokenParams) -> TokenParams:
-    """Return a token request with its patterns and purpose in the spelling that is stored."""
+    """Return a token request with its patterns, purpose and window in the spelling that is stored."""
     return attrs.evolve(
         params,
         domains=clean_pasted_patterns(params.domains),
         issuers=tuple(issuer.strip() for issuer in params.issuers),
         purpose=params.purpose.strip(),
+        rate_limit_window=_normalize_rate_limit_window(params.rate_limit_window),
     )
+
+
+def _normalize_rate_limit_window(window: str) -> str:
+    """Convert `1d` to `24h`, because nodes read a stored window in Go's syntax. Validation reports an invalid text."""
+    if has_days_or_longer_units(window):
+        with suppress(ValueError):
+            return format_go_duration(parse_prometheus_duration(window))
+    return window
 
 
 def check_token_params(params: TokenParams) -> TokenValidity:

@@ -7,8 +7,10 @@ import re
 import threading
 from unittest import mock
 
+import attrs
 import click
 import pytest
+from msgspec.structs import replace
 
 from acme_manager.admin_cli import completion
 from acme_manager.admin_cli.commands import login
@@ -77,6 +79,22 @@ def test_days_are_never_rounded_and_numbers_keep_their_unit():
             DAYS(text)
     with pytest.raises(click.BadParameter):
         Duration()("30")
+
+
+async def test_window_in_days_is_stored_as_every_release_reads_it():
+    async with open_cli() as cli:
+        await cli.run("token create --owner shop --name ci --scope read --rate-limit-window 1d")
+        assert (await cli.json("token show ci"))["rate_limit_window"] == "24h"
+        await cli.run("token update ci --rate-limit-window 1w")
+        assert (await cli.json("token show ci"))["rate_limit_window"] == "168h"
+
+
+async def test_redeploy_explains_that_an_ordinary_host_is_no_destination():
+    async with open_cli() as cli:
+        reports = cli.scene.services.activity.reports
+        (host,) = reports.reports_of_host("shop", HOST)
+        reports.publish_report(replace(host, report=attrs.evolve(host.report, redelivers=False)))
+        assert "is not a destination" in await cli.text(f"host redeploy {HOST}", expect=1)
 
 
 async def test_time_out_of_range_is_a_usage_error():

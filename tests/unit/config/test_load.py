@@ -301,7 +301,7 @@ def test_no_secret_is_in_a_repr(file: File) -> None:
         ("common", "http_client_retry_wait_min", 20, "not be above 'http_client_retry_wait_max', which is 10"),
         ("common", "http_client_retry_status_code", 429, "must be a list, not a number"),
         ("common", "http_client_debug", "no thanks", "true or false, not text"),
-        ("common", "rate_limit_window", "1d", "write 24h for a day"),
+        ("common", "rate_limit_window", "1day", "such as 30d"),
         ("common", "rate_limit_window", 5, "has no unit: use 5s"),
         ("common", "rate_limit_window", "-1h", "a positive duration"),
         ("common", "rate_limit_max_requests", -1, "between 1 and"),

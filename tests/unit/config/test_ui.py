@@ -87,7 +87,7 @@ def test_the_slash_at_the_end_of_an_issuer_is_part_of_its_name(tmp_path: Path) -
         ("public_raed", True, "did you mean 'public_read'?"),
         ("public_read", "maybe", "true or false, not text"),
         ("session_duration", 43200, "has no unit: use 43200s"),
-        ("session_duration", "1d", "write 24h for a day"),
+        ("session_duration", "1day", "such as 30d"),
         ("session_duration", "1s", "between 1m and 720h"),
         ("session_duration", "1000h", "between 1m and 720h"),
         ("external_url", None, "is missing: single sign-on requires the URL"),

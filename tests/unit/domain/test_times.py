@@ -12,6 +12,7 @@ from acme_manager.domain.times import (
     parse_go_time,
     parse_http_date,
     parse_prometheus_duration,
+    parse_setting_duration,
     to_unix_milliseconds,
 )
 
@@ -188,3 +189,7 @@ def test_http_date_is_parsed_or_none(text: str) -> None:
 )
 def test_approximate_duration_uses_largest_unit_with_at_least_two(seconds: float, text: str) -> None:
     assert format_approximate_duration(seconds) == text
+
+
+def test_settings_take_days_as_well_as_go_durations() -> None:
+    assert [parse_setting_duration(text) for text in ("1.5h", "1d12h", "1w")] == [5400, 129600, 604800]

@@ -115,3 +115,9 @@ def test_mapping_is_added_in_block_style_so_that_the_list_can_be_continued(text:
 )
 def test_key_is_removed_and_the_rest_of_the_text_stays(before: str, after: str) -> None:
     assert remove_yaml_key(f"list:\n{before}", ("list", 0, "b")) == f"list:\n{after}"
+
+
+def test_file_that_ends_with_a_document_marker_can_be_edited() -> None:
+    text = "---\na:\n  - 1\n---\n# end\n"
+    edited = set_yaml_value(append_yaml_list_item(text, ("a",), 2), ("b",), 3)
+    assert edited == "---\na:\n  - 1\n  - 2\nb: 3\n---\n# end\n"

@@ -189,7 +189,7 @@ async def test_token_is_not_rejected_as_unknown_before_tokens_are_loaded() -> No
         ({"username": ".acme-manager"}, "username", "so it can't have certificates; choose another name"),
         ({"scope": ()}, "scope", "missing/empty 'scope' parameter"),
         ({"scope": ("root",)}, "scope", "invalid scope value 'root', must be in [create read update delete report]"),
-        ({"rate_limit_window": "1d"}, "rate_limit_window", "invalid rate_limit_window '1d'"),
+        ({"rate_limit_window": "1x"}, "rate_limit_window", "invalid rate_limit_window '1x'"),
         ({"rate_limit_max_requests": -1}, "rate_limit_max_requests", "must be non-negative"),
         ({"duration": "1.5h"}, "duration", "invalid duration for 'expires' parameter"),
         ({"duration": "999999999y"}, "duration", "invalid duration for 'expires' parameter"),
