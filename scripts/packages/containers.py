@@ -30,9 +30,11 @@ def build_layers(builder: PackageBuilder, base: Path) -> Layers:
     server_packages = [_locate_package(builder, "acme-manager-server")]
     agent_packages = [_locate_package(builder, "acme-manager-client")]
     openbao_package = _locate_package(builder, "acme-manager-openbao")
+    lego_package = _locate_package(builder, f"acme-manager-lego-python{images.PYTHON}")
     return {
         "server": images.build_program_layer(base, images.SERVER, server_packages, epoch, compressed=compressed),
         "agent": images.build_program_layer(base, images.AGENT, agent_packages, epoch, compressed=compressed),
+        "lego": images.build_addon_layer(lego_package, epoch, compressed=compressed),
         "openbao": images.build_addon_layer(openbao_package, epoch, compressed=compressed),
     }
 
@@ -41,9 +43,10 @@ def write_images(builder: PackageBuilder, layers: Layers, commit: str, out: Path
     """Write the image archives. The server's images also get the agent's packages, which may have been signed."""
     bundle = _locate_package(builder, "acme-manager-client-packages", "all")
     agent_packages = images.build_addon_layer(bundle, builder.epoch, compressed=builder.compressed)
+    server_layers = (layers["server"], layers["lego"], agent_packages)
     contents = {
-        "acme-manager": (images.SERVER, (layers["server"], agent_packages)),
-        "acme-manager-with-openbao": (images.SERVER, (layers["server"], agent_packages, layers["openbao"])),
+        "acme-manager": (images.SERVER, server_layers),
+        "acme-manager-with-openbao": (images.SERVER, (*server_layers, layers["openbao"])),
         "acme-manager-client": (images.AGENT, (layers["agent"],)),
     }
     for name, (program, image_layers) in contents.items():
@@ -69,7 +72,7 @@ def write_deployment_files(source: Path, version: str, epoch: int, out: Path) ->
     metadata = re.sub(r"(?m)^appVersion: .*", f'appVersion: "{tag}"', metadata)
     with TemporaryDirectory() as folder:
         chart = Path(folder, CHART.name)
-        shutil.copytree(source / CHART, chart)  # replaces the links to the alert rules and the dashboard by copies
+        shutil.copytree(source / CHART, chart)
         (chart / "Chart.yaml").write_text(metadata, encoding="utf-8")
         archive = Path(folder, "chart.tar")
         images.write_reproducible_tar(Path(folder), archive, epoch, CHART.name)

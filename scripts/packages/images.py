@@ -19,6 +19,7 @@ from typing import Any
 import msgspec
 
 _SUITE = "trixie"
+PYTHON = "3.13"  # the version in that suite
 _INCLUDED = "base-files,python3-minimal,libpython3-stdlib,ca-certificates,netbase,util-linux"
 _USER_ID = 10001  # any other user works too, if it is in the group root or mounts its own data folder
 _MEDIA = "application/vnd.oci.image"
@@ -31,7 +32,6 @@ _SYSTEM_PROGRAMS = ("prlimit", "python3")  # kept in /usr/bin; prlimit starts pl
 _SERVER_INSTALL_HINTS = {
     "agent": "mount a folder with those of a release, and name it: -server.agent-packages",
     "embedded": "use the image acme-manager-with-openbao",
-    "lego": "build an image with it: config/containers/Containerfile, --build-arg LOCK=lego.lock",
 }
 
 # Files that the Debian packages install but the image does not use.
@@ -49,6 +49,7 @@ class ImageProgram(msgspec.Struct, frozen=True, kw_only=True):
     """The program that an image runs. `install_hints` tell users how to add each optional part to the image."""
 
     package: str
+    description: str
     data_folder: str
     arguments: tuple[str, ...]
     ports: tuple[str, ...]
@@ -57,6 +58,7 @@ class ImageProgram(msgspec.Struct, frozen=True, kw_only=True):
 
 SERVER = ImageProgram(
     package="acme-manager-server",
+    description="Certificate manager that issues, renews, deploys and verifies TLS certificates",
     data_folder="var/lib/acme-manager",
     arguments=("-config-path=/etc/acme-manager/config.yml",),
     ports=("8989/tcp", "7946/tcp", "7946/udp"),
@@ -64,6 +66,7 @@ SERVER = ImageProgram(
 )
 AGENT = ImageProgram(
     package="acme-manager-client",
+    description="Agent that deploys and verifies the TLS certificates of an ACME Manager server",
     data_folder="var/lib/acme-manager-client",
     arguments=("-client.config-path=/etc/acme-manager/client-config.yml",),
     ports=("8989/tcp",),
@@ -251,6 +254,8 @@ def _build_image_config(image: Image, epoch: int) -> dict[str, Any]:
         "WorkingDir": "/etc/acme-manager",
         "Labels": {
             "org.opencontainers.image.title": image.name,
+            "org.opencontainers.image.description": program.description,
+            "org.opencontainers.image.created": created,
             "org.opencontainers.image.version": image.version,
             "org.opencontainers.image.revision": image.revision,
             "org.opencontainers.image.licenses": "Apache-2.0",

@@ -99,6 +99,7 @@ def build_containers(out: Path, commit: str, work: Path, key: str | None) -> Non
     intermediate_builder = msgspec.structs.replace(builder, compressed=False, formats=DEBIAN)
     intermediate_builder.program(SERVER, architecture)
     intermediate_builder.build_openbao_package(architecture)
+    intermediate_builder.build_lego_package(images.PYTHON, architecture)
     bundle_agent_packages(intermediate_builder, work / "agent", commit, key)
     print_build_step("build the images")
     layers = containers.build_layers(builder, base)

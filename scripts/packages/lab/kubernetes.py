@@ -19,7 +19,7 @@ from scripts.packages.lab.processes import HOST_ADDRESS, make_lab_subfolder, run
 _SERVICE_NETWORK = "10.96.0.0/16"
 _POD_NETWORK = "10.244.0.0/24"
 _POD_GATEWAY = "10.244.0.1"  # also the address of CoreDNS
-_VOLUME_COUNT = 16
+_VOLUME_COUNT = 20
 
 _CONTAINERD_CONFIG = """\
 version = 2
@@ -104,7 +104,7 @@ def _build_sandbox_image() -> images.Image:
     root = make_lab_subfolder("kubernetes/sandbox")
     (root / "usr/bin").mkdir(parents=True)
     shutil.copy(str(shutil.which("catatonit")), root / "usr/bin")
-    program = images.ImageProgram(package="catatonit", data_folder="tmp", arguments=("-P",), ports=())
+    program = images.ImageProgram(package="catatonit", description="", data_folder="tmp", arguments=("-P",), ports=())
     return images.Image(name="sandbox", version="1", revision="", program=program, layers=(images.Layer.of(root, 0),))
 
 

@@ -2,7 +2,7 @@ Requires: (/usr/bin/python3.14 or /usr/bin/python3.13 or /usr/bin/python3.12 or 
 Recommends: ca-certificates
 %if "@PACKAGE@" == "acme-manager-server"
 Recommends: acme-manager-client-packages
-Suggests: acme-manager-openbao
+Suggests: acme-manager-openbao, acme-manager-lego
 %endif
 
 %pre

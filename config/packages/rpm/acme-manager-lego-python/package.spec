@@ -1,0 +1,1 @@
+Requires: acme-manager-server, glibc >= 2.28
