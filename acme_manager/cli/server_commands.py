@@ -57,6 +57,12 @@ _STORAGE_COMMAND = CliCommand(
             "10.0.0.3",
         ),
         _define_storage_command(
+            "recover",
+            "Continue with this node's data after most nodes have lost their disks.",
+            "All servers must be running, the affected ones with empty disks. Changes that had not reached this node "
+            "are lost.",
+        ),
+        _define_storage_command(
             "snapshot",
             "Save a snapshot of the whole storage.",
             "If FILE is a directory, a new file is created in it. Restoring the snapshot requires the storage secret.",

@@ -140,6 +140,21 @@ async def _create_storage(config: Config, flags: DryRunFlags) -> None:
     await submit_audit_entry_with_retry(config.vault, command.to_audit_record())
 
 
+async def _recover_quorum(config: Config, flags: DryRunFlags) -> None:
+    """Continue with this node's data after most nodes have come back empty."""
+    node = await _build_node(config, flags)
+    async with _connect_to_running_storage(node) as admin_client:
+        if flags.dry_run:
+            await administration.plan_recovery(node, admin_client)
+            print(f"Would continue with the data in {node.folder.path}, and let the other nodes copy that data")
+            return
+        await administration.recover_quorum(node, admin_client)
+    print("Storage accepts writes again. The other nodes now copy this node's data")
+    # Recorded afterwards, because storage accepted no writes before.
+    command = AuditedCommand("storage recover", "storage.recover")
+    await submit_audit_entry_with_retry(config.vault, command.to_audit_record())
+
+
 async def _forget_node(config: Config, flags: DryRunFlags, name: str) -> None:
     """Remove a permanently lost node from the storage cluster."""
     async with _connect_to_running_storage(await _build_node(config, flags)) as admin_client:
@@ -367,6 +382,7 @@ async def _open_storage_for_ca_command(config: Config, action: str, file: Path) 
 _ACTIONS: Mapping[str, Callable[..., Awaitable[None]]] = {
     "create": _create_storage,
     "forget": _forget_node,
+    "recover": _recover_quorum,
     "snapshot": _save_snapshot,
     "restore": _restore_snapshot,
     "reset": _reset_node_storage,

@@ -593,6 +593,7 @@ AUDIT_ACTIONS: Mapping[str, AuditActionDescription] = {
     "storage.create": AuditActionDescription(
         "Created the storage without all members", detail="the members that were missing"
     ),
+    "storage.recover": AuditActionDescription("Recovered the storage from one node's data"),
     "storage.reset": AuditActionDescription("Reset a node's copy of the storage", "location of the old copy"),
     "storage.forget": AuditActionDescription("Removed a node from the storage", "address of the node"),
     "issuer.revoke": AuditActionDescription(

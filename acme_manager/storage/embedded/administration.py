@@ -19,9 +19,11 @@ from acme_manager.storage.embedded.decisions import (
     describe_missing_leader,
     describe_remedy_for_down_servers,
     find_reason_to_delay_creation,
+    find_reason_to_refuse_recovery,
     format_name_list,
     plan_voter_changes,
 )
+from acme_manager.storage.embedded.folder import DataMarker
 from acme_manager.storage.embedded.node import CRITICAL_PEER_TIMEOUT_SECONDS, StorageNode
 from acme_manager.storage.errors import VaultNoResponseError, VaultResponseError
 from acme_manager.util.concurrency import raise_on_timeout
@@ -49,6 +51,7 @@ async def fetch_raft_state(admin_client: BaoAdminClient) -> RaftState:
 
 
 _CREATION_TIMEOUT_SECONDS = 90.0
+_RECOVERY_TIMEOUT_SECONDS = 120.0
 
 
 class StorageClusterStatus(msgspec.Struct, frozen=True, kw_only=True):
@@ -77,9 +80,10 @@ async def fetch_cluster_status(node: StorageNode, admin_client: BaoAdminClient) 
             return StorageClusterStatus(
                 healthy=False, summary=node.stateful_set_error or reason or "the storage is being created"
             )
-        return StorageClusterStatus(
-            healthy=False, summary=describe_missing_leader(place.host, marker.cluster, marker.forced, peers)
+        summary = describe_missing_leader(
+            place.host, marker.cluster, marker.forced, peers, follows_stateful_set=node.stateful_set is not None
         )
+        return StorageClusterStatus(healthy=False, summary=summary)
     tolerance = state.failure_tolerance
     spare = f"{tolerance} of these nodes can fail before writes stop" if tolerance else ""
     risk_summary = describe_down_voters(state.servers.values(), tolerance)
@@ -164,11 +168,41 @@ async def remove_storage_node(admin_client: BaoAdminClient, name: str) -> None:
 async def have_other_nodes_quorum(node: StorageNode) -> bool:
     """Return True if the other nodes' storage accepts writes without this node, so this node could copy all data."""
     for member in node.address.other_members if node.address else ():
-        with suppress(VaultNoResponseError, VaultResponseError):
-            async with node.make_peer_client().make_admin_client(member) as admin_client:
-                await admin_client.log_in()
+        async with node.make_peer_client().make_admin_client(member) as admin_client:
+            if await _accepts_writes(admin_client):
                 return True
     return False
+
+
+async def _accepts_writes(admin_client: BaoAdminClient) -> bool:
+    try:
+        await admin_client.log_in()
+    except (VaultNoResponseError, VaultResponseError):
+        return False
+    return True
+
+
+async def plan_recovery(node: StorageNode, admin_client: BaoAdminClient) -> DataMarker:
+    """Return the marker that makes this running node the only member. Raises Conflict unless the quorum is lost."""
+    marker = node.folder.data_marker
+    if marker is None:
+        raise Conflict("recovery refused: this node has no data. Run the command on a node that has kept its data")
+    if await _accepts_writes(admin_client) or await have_other_nodes_quorum(node):
+        raise Conflict("recovery refused: storage has a quorum. Nodes without data join automatically")
+    peers = await node.make_peer_client().query_peers(timeout=CRITICAL_PEER_TIMEOUT_SECONDS)
+    reason = node.stateful_set_error or find_reason_to_refuse_recovery(peers)
+    if reason:
+        raise Conflict(f"recovery refused: {reason}")
+    return replace(marker, forced=marker.forced + 1, alone=True)
+
+
+async def recover_quorum(node: StorageNode, admin_client: BaoAdminClient) -> None:
+    """Make the running server continue with its own data, and wait until storage accepts writes. Raises Conflict."""
+    node.folder.write_data_marker(await plan_recovery(node, admin_client))
+    timeout_error = Conflict("the server has not finished the recovery yet; see the server log for the reason")
+    with raise_on_timeout(_RECOVERY_TIMEOUT_SECONDS, timeout_error):
+        while not await _accepts_writes(admin_client):  # noqa: ASYNC110 the server does it
+            await trio.sleep(0.5)
 
 
 async def force_single_node_cluster(node: StorageNode) -> None:

@@ -80,7 +80,10 @@ def _find_creation_blocker(own_host: str, members: Collection[str], others: Mapp
     other_secret_members = [member for member, peer in others.items() if peer.data_state is PeerDataState.OTHER_SECRET]
     members_with_data = [member for member, peer in others.items() if peer.data_state is PeerDataState.DATA]
     if members_with_data:
-        reason = _describe_clock_skew(own_host, others) or "joining requires a majority of the storage nodes to be up"
+        reason = _describe_clock_skew(own_host, others) or (
+            "joining requires a majority of the storage nodes to be up. If this persists, run "
+            f"`acme-manager-server storage status` on {members_with_data[0]}"
+        )
         return f"waiting until the storage of {format_name_list(members_with_data)} lets this node join; {reason}"
     if other_secret_members:
         return (
@@ -228,6 +231,7 @@ class RaftMembership(enum.Enum):
     REMOVED = enum.auto()  # its data is useless, and it has to join again
     MOVED = enum.auto()  # the others have its old address, so it gets no data
     MOVED_ALONE = enum.auto()  # there are no others
+    RECOVERED = enum.auto()  # `storage recover` has made it the only member, which takes a restart of OpenBao
 
 
 def determine_membership(node_id: str, address: str, servers: Collection[RaftServer]) -> RaftMembership:
@@ -262,8 +266,29 @@ def describe_foreign_storage_members(own_host: str, cluster: str, forced: int, p
     )
 
 
+def find_reason_to_refuse_recovery(peers: Mapping[str, StoragePeer]) -> str:
+    """Return why the other members don't prove that the quorum is lost for good, or an empty string if they do.
+
+    The proof is that all members respond, and that those with data are no majority. A partition can't look like that.
+    """
+    states = {member: peer.data_state for member, peer in peers.items()}
+    for member, state in states.items():
+        if state not in {PeerDataState.DATA, PeerDataState.NOTHING}:
+            return f"{member} {state.value}, and may still have data. Start that node, with an empty disk if necessary"
+    empty_count = sum(state is PeerDataState.NOTHING for state in states.values())
+    if 2 * empty_count < len(peers) + 1:
+        return "most members still have their data. Follow the advice of `acme-manager-server storage status`"
+    return ""
+
+
 def describe_missing_leader(
-    own_host: str, cluster: str, forced: int, peers: Mapping[str, StoragePeer], since: str = ""
+    own_host: str,
+    cluster: str,
+    forced: int,
+    peers: Mapping[str, StoragePeer],
+    since: str = "",
+    *,
+    follows_stateful_set: bool = False,
 ) -> str:
     """Return the message for a storage cluster without a leader: since when, why, and what to do."""
     if different := describe_foreign_storage_members(own_host, cluster, forced, peers):
@@ -271,6 +296,8 @@ def describe_missing_leader(
     when = f" since {since}" if since else ""
     if connection_problem := _describe_connection_problem(own_host, peers):
         return f"storage can't be written{when}: {connection_problem}"
+    if follows_stateful_set:
+        return f"storage can't be written{when}: {_describe_missing_quorum_of_pods(own_host, peers)}"
     if missing := [member for member, peer in peers.items() if peer.data_state is not PeerDataState.DATA]:
         return (
             f"storage can't be written{when} without {format_name_list(missing)} of "
@@ -282,6 +309,28 @@ def describe_missing_leader(
         f"of them {_FORCE_NEW_CLUSTER_HINT}, then start the others"
     )
     return f"the storage cluster has no leader{when}, although all nodes respond. {reason}"
+
+
+def _describe_missing_quorum_of_pods(own_host: str, peers: Mapping[str, StoragePeer]) -> str:
+    """Return the cause and the remedy for a StatefulSet, whose pods can't be stopped or given flags individually."""
+    own_pod = own_host.partition(".")[0]
+    states = {member.partition(".")[0]: peer.data_state for member, peer in peers.items()}
+    missing_pods = [pod for pod, state in states.items() if state is not PeerDataState.DATA]
+    if not find_reason_to_refuse_recovery(peers):
+        return (
+            f"the data of {format_name_list(missing_pods)} is lost. To continue with the data of {own_pod}, run "
+            f"`kubectl exec {own_pod} -- acme-manager-server storage recover`"
+        )
+    if missing_pods:
+        return (
+            f"the quorum needs {format_name_list(missing_pods)}. Check these pods, and undo a recent scale-down. If "
+            "a pod's volume is permanently lost, delete its PersistentVolumeClaim and the pod, and check again"
+        )
+    return _describe_clock_skew(own_host, peers) or (
+        "there is no storage leader. If the StatefulSet had more replicas before, the quorum still needs those pods: "
+        "set replicaCount to the earlier number, and scale down when all pods are ready. Otherwise, check /ready on "
+        "each pod for a full volume"
+    )
 
 
 def describe_down_voters(servers: Collection[RaftServer], tolerance: int) -> str:

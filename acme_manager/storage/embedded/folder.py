@@ -6,6 +6,7 @@ import errno
 import fcntl
 import os
 import shutil
+import stat
 from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager, suppress
 from datetime import datetime
@@ -18,6 +19,7 @@ from acme_manager.config.embedded import SOCKET_NAME
 from acme_manager.domain.clock_skew import is_recorded_in_future
 from acme_manager.errors import EmbeddedStorageFailed, EmbeddedStorageUnusable
 from acme_manager.net.errors import iter_error_chain
+from acme_manager.service_manager import is_in_pod
 from acme_manager.util.concurrency import raise_on_timeout
 from acme_manager.util.files import (
     ChildPathDescriptor,
@@ -207,7 +209,7 @@ def _prepare_storage_folder(path: Path) -> None:
         is_storage_folder = _LOCK_FILE in present or (path / "data" / "complete").exists()
         if present and not is_storage_folder:  # `data/` could be anything, and would be removed
             raise EmbeddedStorageUnusable(f"{path} contains other files; specify a new or empty directory for storage")
-        path.chmod(0o700)  # OpenBao lets everybody use its socket
+        _restrict_access(path)
         _remove_inaccessible_leftovers(path)
     except PermissionError as error:
         if path.exists():
@@ -222,6 +224,18 @@ def _prepare_storage_folder(path: Path) -> None:
         raise EmbeddedStorageUnusable(
             f"{path} can't be used for storage: {describe_write_error(error, path)}"
         ) from error
+
+
+def _restrict_access(path: Path) -> None:
+    """Keep other users out of the folder, because OpenBao lets everybody use its socket. Raises PermissionError.
+
+    After a change of a pod's user ID, Kubernetes grants access through `fsGroup`, and nobody can change the owner.
+    """
+    try:
+        path.chmod(0o700)
+    except PermissionError:
+        if not is_in_pod() or path.stat().st_mode & stat.S_IRWXO or not os.access(path, os.W_OK):
+            raise
 
 
 def _remove_inaccessible_leftovers(path: Path) -> None:
@@ -240,9 +254,10 @@ def _remove_inaccessible_leftovers(path: Path) -> None:
 def _make_wrong_owner_error(file: Path, path: Path) -> EmbeddedStorageUnusable:
     owner = get_user_name(file.lstat().st_uid)
     server_user = get_user_name(os.geteuid())
-    return EmbeddedStorageUnusable(
-        f"{file} belongs to {owner}, but the server runs as {server_user}. Run as root: chown -R {server_user} {path}"
-    )
+    remedy = f"Run as root: chown -R {server_user} {path}"
+    if is_in_pod():
+        remedy = "In the pod's security context, restore runAsUser, or set fsGroup and `fsGroupChangePolicy: Always`"
+    return EmbeddedStorageUnusable(f"{file} belongs to {owner}, but the server runs as {server_user}. {remedy}")
 
 
 @asynccontextmanager

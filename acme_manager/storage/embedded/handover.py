@@ -24,34 +24,37 @@ _DEPARTURE_TIMEOUT_SECONDS = 20.0
 async def hand_over_storage(node: StorageNode) -> None:
     """Prepare the storage cluster for the stop of this node, within a limited time. OpenBao keeps running.
 
-    A node that was scaled away waits until it has lost its vote. Any other node keeps its vote, and only gives up the
-    leadership.
+    After a scale-down, every stopping node waits until the surplus nodes have lost their votes: Kubernetes replaces a
+    remaining pod at the same time if the pod template has changed too. A remaining node keeps its vote, and only gives
+    up the leadership.
     """
-    marker = node.folder.data_marker
-    if node.address is None or marker is None:
+    if node.address is None or node.folder.data_marker is None:
         return
     async with node.make_admin_client(node.keys) as admin_client:
-        if await node.refresh_members() and node.is_scaled_away:
-            await _wait_until_demoted(admin_client, marker.node_id)
-        else:
-            with trio.move_on_after(_STEP_DOWN_TIMEOUT_SECONDS), suppress(VaultNoResponseError, VaultResponseError):
-                await _step_down_if_leader(admin_client)
+        if await node.refresh_members():
+            await _wait_until_surplus_nodes_are_demoted(node, admin_client)
+        with trio.move_on_after(_STEP_DOWN_TIMEOUT_SECONDS), suppress(VaultNoResponseError, VaultResponseError):
+            await _step_down_if_leader(admin_client)
 
 
-async def _wait_until_demoted(admin_client: BaoAdminClient, node_id: str) -> None:
-    """Wait until the maintenance of the storage leader, which may be this node, has withdrawn this node's vote."""
+async def _wait_until_surplus_nodes_are_demoted(node: StorageNode, admin_client: BaoAdminClient) -> None:
+    """Wait until the maintenance of the storage leader has withdrawn the votes of all pods that were scaled away."""
     with trio.move_on_after(_DEPARTURE_TIMEOUT_SECONDS):
         while True:
             with suppress(VaultNoResponseError, VaultResponseError):
-                server = (await fetch_raft_state(admin_client)).servers.get(node_id)
-                if server is None or not server.is_voter:
-                    _log.info("this node was scaled away, and has left the storage quorum")
+                servers = (await fetch_raft_state(admin_client)).servers.values()
+                voter_hosts = [server.host for server in servers if server.is_voter]
+                if voter_hosts and not any(map(node.is_host_scaled_away, voter_hosts)):
+                    if node.is_scaled_away:
+                        _log.info("this node was scaled away, and has left the storage quorum")
                     return
             await trio.sleep(_POLL_SECONDS)
-    _log.warning(
-        "this node was scaled away, but could not leave the storage quorum. Run 'acme-manager-server storage status' "
-        "on a remaining node. If storage has no leader, scale up again, and scale down when all nodes are healthy"
-    )
+    if node.is_scaled_away:
+        _log.warning(
+            "this node was scaled away, but could not leave the storage quorum. Run 'acme-manager-server storage "
+            "status' on a remaining node. If storage has no leader, scale up again, and scale down when all nodes are "
+            "healthy"
+        )
 
 
 async def _step_down_if_leader(admin_client: BaoAdminClient) -> None:

@@ -254,6 +254,9 @@ class _RaftMaintenance:
 
     async def _check_membership_without_leader(self) -> RaftMembership:
         """Query the other members while no leader is known here, because they may have removed this node."""
+        stored_marker = self.node.folder.data_marker
+        if stored_marker is not None and stored_marker.forced > self.marker.forced:
+            return RaftMembership.RECOVERED
         # The supervisor reports that, and the other nodes are not at fault.
         if not await self.bao.admin_client.is_responding():
             return RaftMembership.MEMBER
@@ -271,7 +274,14 @@ class _RaftMaintenance:
         self._leaderless_since = self._leaderless_since or f"{SystemClock().now():%H:%M} UTC"
         marker = self.marker
         self._report_problem(
-            describe_missing_leader(self._place.host, marker.cluster, marker.forced, peers, self._leaderless_since)
+            describe_missing_leader(
+                self._place.host,
+                marker.cluster,
+                marker.forced,
+                peers,
+                self._leaderless_since,
+                follows_stateful_set=self.node.stateful_set is not None,
+            )
         )
         return RaftMembership.MEMBER
 

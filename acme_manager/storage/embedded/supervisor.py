@@ -217,8 +217,15 @@ class OpenBaoSupervisor:
                 else:  # which never happens if this node was removed
                     nursery.start_soon(self._wait_until_usable, bao, marker)
                 membership = await maintain_raft_cluster(node, bao, marker, self._metrics)
+        self._prepare_data_for_restart(marker, membership)
+
+    def _prepare_data_for_restart(self, marker: DataMarker, membership: RaftMembership) -> None:
+        """Adapt this node's data to its changed membership, while OpenBao does not run."""
+        folder = self._node.folder
         if membership is RaftMembership.MOVED_ALONE:
             folder.write_data_marker(replace(marker, alone=True))
+        elif membership is RaftMembership.RECOVERED:
+            _log.info("'storage recover' was run on this node; restarting storage with this node as the only member")
         else:
             old_data = str(folder.move_data_aside(marker))
             _log.warning(

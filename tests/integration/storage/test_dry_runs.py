@@ -39,6 +39,7 @@ async def test_dry_runs_change_nothing(tmp_path, monkeypatch):
             "storage ca-signed": ((str(files / "existing"),), str(files / "existing")),
             "storage create": ((), "already initialized"),
             "storage forget": (("127.0.0.1",), "is healthy"),
+            "storage recover": ((), "recovery refused"),
             "storage reset": ((), "may have the only copy"),
             "storage restore": ((str(files / "snapshot"),), f"Would overwrite or delete {token_folder}"),
             "storage snapshot": ((str(files / "snapshot"),), f"Would overwrite {files / 'snapshot'}"),

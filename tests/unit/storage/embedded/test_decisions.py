@@ -19,6 +19,7 @@ from acme_manager.storage.embedded.decisions import (
     determine_membership,
     find_member_with_newer_forced_cluster,
     find_reason_to_delay_creation,
+    find_reason_to_refuse_recovery,
     has_voter_with_free_disk,
     plan_voter_changes,
 )
@@ -203,3 +204,23 @@ def test_without_a_leader_each_cause_has_its_remedy(other: StoragePeer, message:
 )
 def test_down_voter_message_states_remaining_tolerance(present: tuple[str, ...], tolerance: int, message: str) -> None:
     assert describe_down_voters(servers(*present), tolerance) == message
+
+
+@pytest.mark.parametrize(
+    ("others", "advice"),
+    [
+        ((), "set replicaCount to the earlier number"),
+        ((EMPTY, EMPTY), "`kubectl exec pod-0 -- acme-manager-server storage recover`"),
+        ((DATA, EMPTY, EMPTY, EMPTY), "storage recover"),
+        ((DATA, EMPTY), "the quorum needs pod-2"),
+        ((UNREACHABLE, UNREACHABLE), "delete its PersistentVolumeClaim"),
+        ((EMPTY, EMPTY, EMPTY, UNREACHABLE), "Check these pods"),
+        ((EMPTY, HIDDEN), "open TCP ports"),
+    ],
+)
+def test_recovery_is_advised_and_allowed_only_after_a_proven_loss(others: tuple[StoragePeer, ...], advice: str) -> None:
+    peers = {f"pod-{ordinal}.ring": peer for ordinal, peer in enumerate(others, start=1)}
+    message = describe_missing_leader("pod-0.ring", "one", 0, peers, follows_stateful_set=True)
+    assert advice in message
+    assert "force-new-cluster" not in message
+    assert (find_reason_to_refuse_recovery(peers) == "") == ("storage recover" in advice)
