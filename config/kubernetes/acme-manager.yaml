@@ -11,10 +11,10 @@ metadata:
   name: acme-manager
   namespace: "acme-manager"
   labels:
-    app.kubernetes.io/name: acme-manager
-    app.kubernetes.io/instance: "acme-manager"
     app.kubernetes.io/component: server
-    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/instance: acme-manager
+    app.kubernetes.io/name: acme-manager
+    app.kubernetes.io/version: 0.1.0
 spec:
   maxUnavailable: 1
   selector:
@@ -40,10 +40,10 @@ metadata:
   name: acme-manager-config
   namespace: "acme-manager"
   labels:
-    app.kubernetes.io/name: acme-manager
-    app.kubernetes.io/instance: "acme-manager"
     app.kubernetes.io/component: server
-    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/instance: acme-manager
+    app.kubernetes.io/name: acme-manager
+    app.kubernetes.io/version: 0.1.0
 data:
   config.yml: |
     common:
@@ -80,10 +80,10 @@ metadata:
   name: acme-manager-storage
   namespace: "acme-manager"
   labels:
-    app.kubernetes.io/name: acme-manager
-    app.kubernetes.io/instance: "acme-manager"
     app.kubernetes.io/component: server
-    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/instance: acme-manager
+    app.kubernetes.io/name: acme-manager
+    app.kubernetes.io/version: 0.1.0
   annotations:
     helm.sh/resource-policy: keep
     argocd.argoproj.io/sync-options: Prune=false,Delete=false
@@ -97,10 +97,10 @@ metadata:
   name: acme-manager
   namespace: "acme-manager"
   labels:
-    app.kubernetes.io/name: acme-manager
-    app.kubernetes.io/instance: "acme-manager"
     app.kubernetes.io/component: server
-    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/instance: acme-manager
+    app.kubernetes.io/name: acme-manager
+    app.kubernetes.io/version: 0.1.0
 rules:
   - {apiGroups: [apps], resources: [statefulsets], resourceNames: [acme-manager], verbs: [get]}
   # The pods record in this ConfigMap that the cluster has data.
@@ -112,10 +112,10 @@ metadata:
   name: acme-manager
   namespace: "acme-manager"
   labels:
-    app.kubernetes.io/name: acme-manager
-    app.kubernetes.io/instance: "acme-manager"
     app.kubernetes.io/component: server
-    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/instance: acme-manager
+    app.kubernetes.io/name: acme-manager
+    app.kubernetes.io/version: 0.1.0
 roleRef: {apiGroup: rbac.authorization.k8s.io, kind: Role, name: acme-manager}
 subjects:
   - {kind: ServiceAccount, name: acme-manager, namespace: "acme-manager"}
@@ -126,10 +126,10 @@ metadata:
   name: acme-manager
   namespace: "acme-manager"
   labels:
-    app.kubernetes.io/name: acme-manager
-    app.kubernetes.io/instance: "acme-manager"
     app.kubernetes.io/component: server
-    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/instance: acme-manager
+    app.kubernetes.io/name: acme-manager
+    app.kubernetes.io/version: 0.1.0
 spec:
   type: ClusterIP
   selector:
@@ -147,10 +147,10 @@ metadata:
   name: acme-manager-ring
   namespace: "acme-manager"
   labels:
-    app.kubernetes.io/name: acme-manager
-    app.kubernetes.io/instance: "acme-manager"
     app.kubernetes.io/component: ring
-    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/instance: acme-manager
+    app.kubernetes.io/name: acme-manager
+    app.kubernetes.io/version: 0.1.0
 spec:
   clusterIP: None
   # Nodes must find each other before they can become ready.
@@ -171,10 +171,10 @@ metadata:
   name: acme-manager
   namespace: "acme-manager"
   labels:
-    app.kubernetes.io/name: acme-manager
-    app.kubernetes.io/instance: "acme-manager"
     app.kubernetes.io/component: server
-    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/instance: acme-manager
+    app.kubernetes.io/name: acme-manager
+    app.kubernetes.io/version: 0.1.0
 spec:
   serviceName: acme-manager-ring
   replicas: 3
@@ -189,9 +189,9 @@ spec:
   template:
     metadata:
       labels:
-        app.kubernetes.io/name: acme-manager
-        app.kubernetes.io/instance: "acme-manager"
         app.kubernetes.io/component: server
+        app.kubernetes.io/instance: acme-manager
+        app.kubernetes.io/name: acme-manager
       annotations:
         # Some settings need a restart, so every change of the configuration starts a rolling update.
         checksum/config: "a9a441a00bb90a929059b380e4abfe675f8a0766a4e311503eff8ec7083ff604"
@@ -199,8 +199,6 @@ spec:
       serviceAccountName: acme-manager
       automountServiceAccountToken: true
       terminationGracePeriodSeconds: 75
-      # By default, a CA's name is first looked up in the cluster's search domains, where a wildcard could answer.
-      dnsConfig: {options: [{name: ndots, value: "2"}]}
       enableServiceLinks: false
       securityContext:
         fsGroup: 10001
@@ -210,6 +208,10 @@ spec:
         runAsUser: 10001
         seccompProfile:
           type: RuntimeDefault
+      dnsConfig:
+        options:
+        - name: ndots
+          value: "2"
       affinity:
         podAntiAffinity:
           preferredDuringSchedulingIgnoredDuringExecution:
@@ -233,11 +235,13 @@ spec:
               memory: 256Mi
           securityContext:
             allowPrivilegeEscalation: false
+            capabilities:
+              drop:
+              - ALL
             readOnlyRootFilesystem: true
-            capabilities: {drop: [ALL]}
           args:
-            - -config-path=/etc/acme-manager/config.yml
             - -ring.instance-id=$(POD_NAME)
+            - -config-path=/etc/acme-manager/config.yml
             - -ring.instance-addr=$(POD_IP)
             - -ring.join-members=acme-manager-ring.acme-manager.svc.cluster.local:7946
             - -server.self-signed-names=acme-manager,acme-manager.acme-manager,acme-manager.acme-manager.svc,acme-manager.acme-manager.svc.cluster.local
@@ -253,20 +257,28 @@ spec:
             - {name: storage, containerPort: 8200}
             - {name: storage-raft, containerPort: 8201}
           startupProbe:
-            httpGet: {path: /health, port: https, scheme: HTTPS}
+            failureThreshold: 150
+            httpGet:
+              path: /health
+              port: https
+              scheme: HTTPS
             periodSeconds: 2
             timeoutSeconds: 5
-            failureThreshold: 150
           livenessProbe:
-            httpGet: {path: /health, port: https, scheme: HTTPS}
-            timeoutSeconds: 5
             failureThreshold: 6
-          # Holds a rolling update or a drain until this node counts towards the quorum again.
+            httpGet:
+              path: /health
+              port: https
+              scheme: HTTPS
+            timeoutSeconds: 5
           readinessProbe:
-            httpGet: {path: /ready/rollout, port: https, scheme: HTTPS}
+            failureThreshold: 5
+            httpGet:
+              path: /ready/rollout
+              port: https
+              scheme: HTTPS
             periodSeconds: 2
             timeoutSeconds: 3
-            failureThreshold: 5
           volumeMounts:
             - {name: config, mountPath: /etc/acme-manager, readOnly: true}
             - {name: data, mountPath: /var/lib/acme-manager}
@@ -274,22 +286,22 @@ spec:
       volumes:
         - name: config
           projected:
-            defaultMode: 288
+            defaultMode: 360
             sources:
               - configMap:
                   name: acme-manager-config
               - secret:
                   name: acme-manager-secrets
                   items:
-                    - {key: api-key-hash, path: secrets/api-key-hash}
-                    - {key: ring-keys, path: secrets/ring-keys}
-                    - {key: tls-secret, path: secrets/tls-secret}
-                    - {key: storage-secret, path: secrets/storage-secret}
+                    - {key: api-key-hash, path: secrets/api-key-hash, mode: 288}
+                    - {key: ring-keys, path: secrets/ring-keys, mode: 288}
+                    - {key: tls-secret, path: secrets/tls-secret, mode: 288}
+                    - {key: storage-secret, path: secrets/storage-secret, mode: 288}
               - secret:
                   name: acme-manager-secrets
                   optional: true
                   items:
-                    - {key: previous-storage-secret, path: secrets/previous-storage-secret}
+                    - {key: previous-storage-secret, path: secrets/previous-storage-secret, mode: 288}
         - {name: tmp, emptyDir: {}}
   volumeClaimTemplates:
     - apiVersion: v1
@@ -308,10 +320,10 @@ metadata:
   name: acme-manager-setup
   namespace: "acme-manager"
   labels:
-    app.kubernetes.io/name: acme-manager
-    app.kubernetes.io/instance: "acme-manager"
     app.kubernetes.io/component: setup
-    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/instance: acme-manager
+    app.kubernetes.io/name: acme-manager
+    app.kubernetes.io/version: 0.1.0
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: Role
@@ -319,10 +331,10 @@ metadata:
   name: acme-manager-setup
   namespace: "acme-manager"
   labels:
-    app.kubernetes.io/name: acme-manager
-    app.kubernetes.io/instance: "acme-manager"
     app.kubernetes.io/component: setup
-    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/instance: acme-manager
+    app.kubernetes.io/name: acme-manager
+    app.kubernetes.io/version: 0.1.0
 rules:
   # The Job can't change an existing Secret. Kubernetes can't restrict "create" to a name.
   - {apiGroups: [""], resources: [secrets, configmaps], verbs: [create]}
@@ -335,10 +347,10 @@ metadata:
   name: acme-manager-setup
   namespace: "acme-manager"
   labels:
-    app.kubernetes.io/name: acme-manager
-    app.kubernetes.io/instance: "acme-manager"
     app.kubernetes.io/component: setup
-    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/instance: acme-manager
+    app.kubernetes.io/name: acme-manager
+    app.kubernetes.io/version: 0.1.0
 roleRef: {apiGroup: rbac.authorization.k8s.io, kind: Role, name: acme-manager-setup}
 subjects:
   - {kind: ServiceAccount, name: acme-manager-setup, namespace: "acme-manager"}
@@ -349,19 +361,21 @@ metadata:
   name: acme-manager-setup
   namespace: "acme-manager"
   labels:
-    app.kubernetes.io/name: acme-manager
-    app.kubernetes.io/instance: "acme-manager"
     app.kubernetes.io/component: setup
-    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/instance: acme-manager
+    app.kubernetes.io/name: acme-manager
+    app.kubernetes.io/version: 0.1.0
 spec:
   backoffLimit: 2
+  # Otherwise a Job that can't pull its image would never end, and never be deleted.
+  activeDeadlineSeconds: 900
   ttlSecondsAfterFinished: 600
   template:
     metadata:
       labels:
-        app.kubernetes.io/name: acme-manager
-        app.kubernetes.io/instance: "acme-manager"
         app.kubernetes.io/component: setup
+        app.kubernetes.io/instance: acme-manager
+        app.kubernetes.io/name: acme-manager
     spec:
       serviceAccountName: acme-manager-setup
       restartPolicy: Never
@@ -374,6 +388,10 @@ spec:
         runAsUser: 10001
         seccompProfile:
           type: RuntimeDefault
+      dnsConfig:
+        options:
+        - name: ndots
+          value: "2"
       containers:
         - name: setup
           image: "localhost/acme-manager-with-openbao:0.1.0"
@@ -386,6 +404,8 @@ spec:
               memory: 256Mi
           securityContext:
             allowPrivilegeEscalation: false
+            capabilities:
+              drop:
+              - ALL
             readOnlyRootFilesystem: true
-            capabilities: {drop: [ALL]}
           args: [kubernetes-secret, acme-manager-secrets, acme-manager-ca]

@@ -66,6 +66,8 @@ spec:
             - {name: SSL_CERT_FILE, value: /etc/acme-manager/ca.crt}
           ports:
             - {name: metrics, containerPort: 8989}
+          startupProbe: {httpGet: {path: /metrics, port: metrics}, periodSeconds: 5, timeoutSeconds: 5, failureThreshold: 60}
+          livenessProbe: {httpGet: {path: /metrics, port: metrics}, periodSeconds: 30, timeoutSeconds: 10}
           resources: {requests: {cpu: 10m, memory: 64Mi}, limits: {memory: 256Mi}}
           securityContext: {allowPrivilegeEscalation: false, readOnlyRootFilesystem: true, capabilities: {drop: [ALL]}}
           volumeMounts:

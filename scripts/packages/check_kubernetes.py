@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+import hashlib
 import json
 import subprocess
-from base64 import b64decode
+from base64 import b64decode, urlsafe_b64encode
 from collections.abc import Mapping
 from typing import Any
 
-from scripts.packages.lab import ca, kubernetes
+from scripts.packages.lab import ca, kubernetes, route53
 from scripts.packages.lab.client import ISSUER, ApiClient, require_no_failed_request
 from scripts.packages.lab.processes import (
     HOST_ADDRESS,
@@ -27,6 +28,7 @@ DOMAIN = "www.example.com"
 _TIMEOUT_OPTION = "--timeout=600s"
 _KUBECTL = ("kubectl", f"--namespace={NAMESPACE}")
 _AGENT_KUBECTL = ("kubectl", "--namespace=web")
+_OTHER_USER_ID = 1000650000  # as OpenShift assigns
 _VAULT_URL = f"http://{HOST_ADDRESS}:8300"
 
 
@@ -36,13 +38,20 @@ class Release:
     def __init__(self, name: str) -> None:
         self.name = name
 
+    def build_deploy_command(self) -> tuple[str, ...]:
+        """Return the command that installs or upgrades the release, with changed values from standard input."""
+        return (
+            *("helm", "upgrade", "--install", self.name, str(locate_release_file("acme-manager-chart_*.tgz"))),
+            *(f"--namespace={NAMESPACE}", "--reuse-values", "--values=-", "--wait", "--wait-for-jobs", _TIMEOUT_OPTION),
+        )
+
+    def build_server_command(self, ordinal: int, *arguments: str) -> tuple[str, ...]:
+        """Return the command that runs `acme-manager-server` in a pod."""
+        return (*_KUBECTL, "exec", f"{self.name}-{ordinal}", "--", "acme-manager-server", *arguments)
+
     def deploy(self, values: Mapping[str, Any]) -> str:
         """Install the release, or change some of its values. Wait for the pods and Jobs, and return Helm's notes."""
-        output = run(
-            *("helm", "upgrade", "--install", self.name, locate_release_file("acme-manager-chart_*.tgz")),
-            *(f"--namespace={NAMESPACE}", "--reuse-values", "--values=-", "--wait", "--wait-for-jobs", _TIMEOUT_OPTION),
-            stdin=json.dumps(values),
-        )
+        output = run(*self.build_deploy_command(), stdin=json.dumps(values))
         run(*_KUBECTL, "rollout", "status", f"statefulset/{self.name}", _TIMEOUT_OPTION)
         return output
 
@@ -76,8 +85,7 @@ class Release:
         """Wait until embedded storage is healthy and has exactly this many members, and return the members."""
 
         def list_voters() -> list[dict[str, Any]]:
-            command = ("acme-manager-server", "storage", "status", "-json")
-            status = json.loads(run(*_KUBECTL, "exec", f"{self.name}-0", "--", *command))
+            status = json.loads(run(*self.build_server_command(0, "storage", "status", "-json")))
             require(len(status["nodes"]) == count and status["failure_tolerance"] == (count - 1) // 2, str(status))
             return status["nodes"]
 
@@ -105,7 +113,7 @@ def install_with_defaults() -> None:
     require(run("sh", "-c", key_command) == MAIN.read_secrets()["api-key"], "the notes don't lead to the API key")
     MAIN.wait_for_storage_voters(3)
     MAIN.connect_as_owner()
-    run(*_KUBECTL, "exec", f"{MAIN.name}-0", "--", "acme-manager-server", "-config-check")
+    run(*MAIN.build_server_command(0, "-config-check"))
     run(*_KUBECTL, "exec", f"{MAIN.name}-0", "--", "acme-manager", "--help")
 
 
@@ -124,11 +132,14 @@ def _build_issuer_values() -> dict[str, Any]:
 
 
 def issue_certificate() -> None:
-    """Add an issuer, the ACME server and Ingresses, and get a certificate with HTTP-01."""
+    """Add an issuer, a plugin, the ACME server and Ingresses, and get a certificate with HTTP-01."""
     secrets = MAIN.read_secrets()
     values = _build_issuer_values()
     values["ingress"] |= {"enabled": True, "host": "acme.example.com"}
     values["acmeServer"] = {"enabled": True, "url": "https://acme.example.com:8443", "issuer": ISSUER}
+    values["plugins"] = {"allow-all": {"type": "hook", "script": "#!/usr/bin/python3\n"}}
+    values["env"] = [{"name": name, "value": value} for name, value in route53.VARIABLES.items()]
+    values["configCheck"] = {"strict": True}
     MAIN.deploy(values)
     require(MAIN.read_secrets() == secrets, "helm upgrade has changed the secrets")
     MAIN.connect_as_owner().order_certificate(DOMAIN)
@@ -137,6 +148,39 @@ def issue_certificate() -> None:
     service = run(*_KUBECTL, "get", "service", MAIN.name, "--output=jsonpath={.spec.clusterIP}")
     directory = ("--resolve", f"acme.example.com:8443:{service}", "https://acme.example.com:8443/acme/directory")
     wait_until("the ACME server responds", lambda: "newOrder" in run("curl", "--insecure", *directory))
+
+
+def write_route53_record() -> None:
+    """Let the image's Route 53 provider write a TXT record to a mock."""
+    providers = run(*MAIN.build_server_command(0, "-dns.list"))
+    require("requires " not in providers, f"the image lacks DNS providers:\n{providers}")
+    home = "/usr/lib/acme-manager-server"
+    plugin = (f"{home}/bin/python3", "-I", f"{home}/lib/python3/site-packages/acme_manager/_plugins/lego")
+    value = urlsafe_b64encode(hashlib.sha256(b"token.key").digest()).rstrip(b"=").decode()
+    with route53.serve_route53() as changes:
+        run(
+            *(*_KUBECTL, "exec", "--stdin", f"{MAIN.name}-0", "--"),
+            *(*plugin, "present", f"_acme-challenge.{DOMAIN}.", value),
+            stdin=json.dumps({"domain": DOMAIN, "key_authorization": "token.key"}),
+        )
+    require(any(value in change for change in changes), f"the mock has not received the record: {changes}")
+
+
+def reject_wrong_values() -> None:
+    """Try upgrades with a wrong setting and a wrong flag, which must fail before they change anything."""
+    read_state = (*_KUBECTL, "get", f"statefulset/{MAIN.name}", f"configmap/{MAIN.name}-config")
+    read_state += ("--output=jsonpath={.items[*].spec}{.items[*].data}",)
+    state = run(*read_state)
+    pods = MAIN.list_pod_ids()
+    mistakes = {
+        "cert_dayz": {"config": {"common": {"cert_dayz": 90}}},
+        "log.levle": {"extraArgs": ["-log.levle=debug"]},
+    }
+    for name, values in mistakes.items():
+        expect_failure("pre-upgrade hooks failed", *MAIN.build_deploy_command(), stdin=json.dumps(values))
+        log = run(*_KUBECTL, "logs", "--selector=app.kubernetes.io/component=config-check")
+        require(name in log, f"the log of the check does not name {name}: {log}")
+    require(run(*read_state) == state and MAIN.list_pod_ids() == pods, "a rejected upgrade has changed the release")
 
 
 def upgrade() -> None:
@@ -182,6 +226,37 @@ def scale() -> None:
         MAIN.deploy({"replicaCount": 3})
         wait_until("only the original pods are left", lambda: MAIN.list_pod_ids() == original_pods)
         MAIN.wait_for_storage_voters(3)
+
+
+def scale_with_other_changes() -> None:
+    """Scale from 3 nodes to 1 together with a new user ID, and back to 3 together with a new setting."""
+    client = MAIN.connect_as_owner()
+    certificate = client.read_certificate(DOMAIN)["cert"]
+    MAIN.deploy({"replicaCount": 1, "podSecurityContext": {"runAsUser": _OTHER_USER_ID, "fsGroup": _OTHER_USER_ID}})
+    MAIN.wait_for_storage_voters(1)
+    with require_no_failed_request(MAIN.connect_as_owner(), DOMAIN):
+        MAIN.deploy({"replicaCount": 3, "config": {"common": {"cert_days_renewal": "10-14"}}})
+        MAIN.wait_for_storage_voters(3)
+    require(client.read_certificate(DOMAIN)["cert"] == certificate, "scaling has changed the certificate")
+
+
+def recover_from_lost_volumes() -> None:
+    """Delete two of three volumes, and recover with the command that the surviving pod suggests."""
+    client = MAIN.connect_as_owner()
+    private_key = client.read_certificate(DOMAIN)["private_key"]
+    recover = MAIN.build_server_command(0, "storage", "recover")
+    expect_failure("storage has a quorum", *recover)
+    lost_pods = [f"{MAIN.name}-{ordinal}" for ordinal in (1, 2)]
+    run(*_KUBECTL, "delete", "pvc", *(f"data-{pod}" for pod in lost_pods), "--wait=false")
+    run(*_KUBECTL, "delete", "pod", *lost_pods, "--now")
+    advice = f"kubectl exec {MAIN.name}-0 -- acme-manager-server storage recover"
+    wait_until("the log suggests the recovery", lambda: advice in run(*_KUBECTL, "logs", f"{MAIN.name}-0"))
+    expect_failure("this node has no data", *MAIN.build_server_command(1, "storage", "recover"))
+    run(*recover)
+    run(*_KUBECTL, "rollout", "status", f"statefulset/{MAIN.name}", _TIMEOUT_OPTION)
+    MAIN.wait_for_storage_voters(3)
+    require(client.read_certificate(DOMAIN)["private_key"] == private_key, "the recovery has lost the private key")
+    client.order_certificate("after-recovery.example.com")
 
 
 def deliver_to_secret() -> None:
@@ -267,6 +342,7 @@ def _start_external_openbao(service_account: str) -> None:
     run(
         *(*bao, "write", "auth/kubernetes/config"),
         *(f"kubernetes_host=https://{HOST_ADDRESS}:6443", f"kubernetes_ca_cert=@{cluster_ca}"),
+        "disable_local_ca_jwt=true",
     )
     run(
         *(*bao, "write", "auth/kubernetes/role/acme-manager", "token_policies=acme-manager"),
@@ -303,9 +379,13 @@ STEPS = {
     "cluster": start_cluster,
     "install": install_with_defaults,
     "certificate": issue_certificate,
+    "route53": write_route53_record,
+    "mistakes": reject_wrong_values,
     "upgrade": upgrade,
     "evict": evict,
     "scale": scale,
+    "combined": scale_with_other_changes,
+    "volumes": recover_from_lost_volumes,
     "agent": deliver_to_secret,
     "restore": restore,
     "vault": use_external_vault,

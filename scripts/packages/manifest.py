@@ -19,12 +19,16 @@ _HEADER = """\
 #     kubectl -n acme-manager get secret acme-manager-secrets -o 'jsonpath={.data.api-key}' | base64 --decode
 """
 # Blank lines, which differ between Helm versions, and lines that matter only to Helm.
-_OMITTED_LINES = re.compile(r"(?m)^\n|^# Source: .*\n|^  annotations:\n(?:    helm\.sh/hook.*\n)+")
+_OMITTED_LINES = re.compile(
+    r"(?m)^\n|^# Source: .*\n|^  annotations:\n(?:    helm\.sh/hook.*\n)+"
+    r"|^ +helm\.sh/chart: .*\n|^ +app\.kubernetes\.io/managed-by: Helm\n"
+)
 
 
 def render_manifest() -> str:
     """Return the text of the manifest."""
     command = ["helm", "template", "acme-manager", ROOT / CHART, "--namespace=acme-manager"]
+    command.append("--set=configCheck.enabled=false")  # kubectl would not wait for the result
     objects = subprocess.run(command, stdout=subprocess.PIPE, text=True, timeout=120, check=True).stdout
     return _HEADER + _OMITTED_LINES.sub("", objects)
 

@@ -1,6 +1,6 @@
 apiVersion: v2
 name: acme-manager
-description: A highly available certificate manager with a private CA, an ACME server and a web UI
+description: A highly available certificate manager that issues, renews, deploys and verifies TLS certificates from any ACME CA or its own private CA
 type: application
 # scripts/release replaces both versions. appVersion is the default image tag.
 version: 0.1.0
@@ -8,4 +8,5 @@ appVersion: "0.1.0"
 kubeVersion: ">=1.27.0-0"
 keywords: [acme, certificates, tls, pki, letsencrypt]
 annotations:
+  artifacthub.io/category: security
   artifacthub.io/license: Apache-2.0

@@ -4,15 +4,23 @@ replicaCount: 3
 image:
   # The registry to which you pushed the release's images. "localhost" works if you loaded them onto every node.
   registry: localhost
-  # Default: acme-manager-with-openbao for embedded storage, and acme-manager for Vault.
+  # Default: acme-manager-with-openbao for embedded storage, and acme-manager for Vault. A name that starts with a host,
+  # such as registry.example.com/pki/acme-manager, needs no `registry`.
   repository: ""
   # Default: the chart's appVersion.
   tag: ""
+  # Pins the image, such as sha256:0123….
+  digest: ""
   pullPolicy: IfNotPresent
+# The pods also get global.imagePullSecrets.
 imagePullSecrets: []
 
 # The name of the StatefulSet and the Service, and the prefix of all other names. Default: based on the release name.
 fullnameOverride: ""
+# Replaces the chart's name in object names and labels. Neither override can change after the installation.
+nameOverride: ""
+# Labels for all of the chart's objects and pods.
+commonLabels: {}
 clusterDomain: cluster.local
 
 # The Secret with the keys api-key-hash, ring-keys, tls-secret and, for embedded storage, storage-secret.
@@ -50,16 +58,26 @@ storage:
 # The volume of each node. With Vault, the volume only buffers new certificates while Vault is unavailable.
 persistence:
   # Enough for 10,000 certificates. Use 10Gi for 100,000.
-  # Kubernetes rejects later changes of size and storageClass. To grow the volumes, edit their claims instead.
+  # Kubernetes rejects later changes in this section. To grow the volumes, edit their claims instead.
   size: 2Gi
   # Default: the cluster's default StorageClass.
   storageClass: ""
+  labels: {}
+  annotations: {}
+# Default: keep the volumes. Warning: whenScaled=Delete deletes all data at replicaCount=0 and with restore.enabled.
+persistentVolumeClaimRetentionPolicy: {}
 
 # Any other settings of config.yml, which take precedence over the chart's. They are stored in a ConfigMap, so write a
 # secret as {from_file: /etc/secrets/NAME/KEY} or {from_env: VARIABLE}.
 config: {}
 # Additional files in /etc/acme-manager by name, such as CA bundles.
 files: {}
+# Plugins by name. Each has a `script`, and any keys of `common.plugins` in config.yml except name, path and checksum.
+plugins: {}
+#  my-dns:
+#    type: dns
+#    script: |
+#      #!/usr/bin/python3
 # Names of existing Secrets to mount at /etc/secrets/NAME.
 mountedSecrets: []
 # Environment variables, such as the credentials of a DNS provider, in the format of a container's env and envFrom.
@@ -69,6 +87,19 @@ envFrom: []
 extraArgs: []
 extraVolumes: []
 extraVolumeMounts: []
+# Init containers of every pod that loads the configuration, including those of Jobs.
+initContainers: []
+# Sidecars of the nodes.
+extraContainers: []
+# Additional Kubernetes objects, as maps or strings. Helm renders them as templates.
+extraObjects: []
+
+configCheck:
+  # Before an upgrade changes anything, a Job checks that the server can start with the new values.
+  # Disable the check if the Job can't mount what the nodes mount, such as a Secret that the same upgrade creates.
+  enabled: true
+  # Also stop the upgrade for configuration warnings, such as an unknown DNS provider.
+  strict: false
 
 acmeServer:
   enabled: false
@@ -83,7 +114,15 @@ service:
   type: ClusterIP
   # The port for the web UI, the API and metrics.
   port: 8989
+  # The port for HTTP-01 challenges.
+  http01Port: 80
   annotations: {}
+  labels: {}
+  externalTrafficPolicy: ""
+  ipFamilies: []
+  ipFamilyPolicy: ""
+  loadBalancerClass: ""
+  loadBalancerSourceRanges: []
 
 ingress:
   # Routes `host` to the web UI and the API. The Ingress controller must connect to the pods with HTTPS.
@@ -94,12 +133,15 @@ ingress:
   tlsSecret: ""
   annotations:
     nginx.ingress.kubernetes.io/backend-protocol: HTTPS
+    nginx.ingress.kubernetes.io/proxy-buffer-size: 8k
     nginx.ingress.kubernetes.io/proxy-read-timeout: "300"
   http01:
     # Routes /.well-known/acme-challenge/ to the built-in HTTP-01 responder. Independent of ingress.enabled.
     enabled: false
     # Default: all hosts that no other Ingress names.
     hosts: []
+    # Default: ImplementationSpecific if className contains "nginx", and otherwise Prefix.
+    pathType: ""
     annotations: {}
 
 gateway:
@@ -117,8 +159,9 @@ gateway:
     hosts: []
 
 podDisruptionBudget:
-  # Lets a drain evict only one pod at a time.
   enabled: true
+  # How many pods a drain may evict at a time. A majority of the pods must keep running.
+  maxUnavailable: 1
 
 networkPolicy:
   # Restricts the gossip and storage ports to the release's pods.
@@ -168,6 +211,10 @@ restore:
   # A Secret with the key backup-key.txt, which decrypts the backup.
   keySecret: ""
 
+rbac:
+  # If false, create the Roles and RoleBindings yourself. `helm template` shows them.
+  create: true
+
 serviceAccount:
   create: true
   # Default: the name of the StatefulSet.
@@ -179,7 +226,8 @@ resources:
   requests: {cpu: 100m, memory: 256Mi}
   limits: {memory: 1Gi}
 
-# On OpenShift, which assigns the IDs, set runAsUser, runAsGroup and fsGroup to null.
+# Leaves out runAsUser, runAsGroup and fsGroup, because OpenShift assigns these IDs.
+openshift: false
 podSecurityContext:
   runAsNonRoot: true
   runAsUser: 10001
@@ -187,12 +235,33 @@ podSecurityContext:
   fsGroup: 10001
   fsGroupChangePolicy: OnRootMismatch
   seccompProfile: {type: RuntimeDefault}
+# Changes to the containers' security context. Default: a read-only root, no capabilities and no privilege escalation.
+securityContext: {}
 
-podAnnotations: {}
-podLabels: {}
+# For all pods.
 priorityClassName: ""
 nodeSelector: {}
 tolerations: []
+hostAliases: []
+# The pods must still resolve the cluster's names. Default options: ndots=2.
+dnsConfig: {}
+dnsPolicy: ""
+
+# Only for the nodes.
+statefulSetAnnotations: {}
+updateStrategy: {}
+podAnnotations: {}
+podLabels: {}
 topologySpreadConstraints: []
 # Default: prefer a different Kubernetes node for each pod.
 affinity: {}
+# Changes to the timing of the probes, such as {timeoutSeconds: 10}.
+startupProbe: {}
+livenessProbe: {}
+readinessProbe: {}
+
+# Only for the pods of the Jobs: setup, configuration check, backup and restore.
+jobs:
+  podAnnotations: {}
+  podLabels: {}
+  affinity: {}

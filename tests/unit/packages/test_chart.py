@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import json
+import shutil
 import subprocess
 import tarfile
 from base64 import b64encode
@@ -43,9 +44,24 @@ extraArgs: [-log.format=json]
 extraVolumes: [{name: plugins, emptyDir: {}}]
 extraVolumeMounts: [{name: plugins, mountPath: /plugins}]
 imagePullSecrets: [{name: registry}]
-persistence: {storageClass: fast}
+global: {imagePullSecrets: [shared, {name: registry}]}
+plugins: {allow: {type: hook, script: "#!/usr/bin/python3\\nassert 1 < 2 \\n\\n"}}
+commonLabels: {cost-center: "42"}
+jobs: {podLabels: {job: "yes"}, podAnnotations: {mesh: "off"}, affinity: {nodeAffinity: {}}}
+initContainers: [{name: fetch, image: fetch}]
+extraContainers: [{name: logs, image: logs}]
+extraObjects: [{apiVersion: v1, kind: ConfigMap, metadata: {name: "{{ .Release.Name }}-extra"}}]
+openshift: true
+securityContext: {readOnlyRootFilesystem: false}
+readinessProbe: {timeoutSeconds: 9}
+dnsConfig: {nameservers: [192.0.2.1]}
+hostAliases: [{ip: 192.0.2.2, hostnames: [ca.example.com]}]
+statefulSetAnnotations: {team: pki}
+updateStrategy: {type: OnDelete}
+persistentVolumeClaimRetentionPolicy: {whenDeleted: Delete}
+persistence: {storageClass: fast, labels: {team: pki}, annotations: {team: pki}}
 acmeServer: {enabled: true, url: "https://acme.example.com", issuer: public, port: 443}
-service: {annotations: {team: pki}}
+service: {annotations: {team: pki}, type: LoadBalancer, externalTrafficPolicy: Local, port: 80, http01Port: 8080}
 ingress:
   enabled: true
   className: nginx
@@ -77,6 +93,7 @@ topologySpreadConstraints: [{maxSkew: 1, topologyKey: zone, whenUnsatisfiable: D
 """,
     "vault": """
 existingSecret: mine
+config:
 issuers: {public: {ca_dir_url: "https://ca.example.com/dir"}}
 storage: {type: vault, vault: {url: "https://vault.example.com", appRoleSecret: approle}}
 """,
@@ -90,8 +107,8 @@ def require_helm():
     find_program("helm")
 
 
-def run_helm(command, values, *options):
-    arguments = ["helm", command, CHART, "--namespace=tools", "--values=-", *options]
+def run_helm(command, values, *options, chart=CHART):
+    arguments = ["helm", command, chart, "--namespace=tools", "--values=-", *options]
     return subprocess.run(arguments, input=values, capture_output=True, text=True, timeout=120, check=False)
 
 
@@ -126,6 +143,7 @@ def load_mounted_config(objects, folder):
             (folder / item["path"]).write_text(value)
     for name, text in objects["ConfigMap", "pki-acme-manager-config"]["data"].items():
         (folder / name).write_text(text.replace("/etc/acme-manager", str(folder)))
+        (folder / name).chmod(get_pod(objects)["volumes"][0]["projected"]["defaultMode"])
     return load_config(folder / "config.yml", {}, strict=True)
 
 
@@ -155,6 +173,8 @@ def test_server_accepts_the_configuration_for_embedded_storage(tmp_path) -> None
     assert config.common.cert_timeout == 120
     assert config.ui.external_url == "https://acme.example.com"
     assert (tmp_path / "roots.pem").read_text() == "first line\nsecond line\n"
+    (plugin,) = config.common.plugins
+    assert plugin.checksum == hashlib.sha256(plugin.path.read_bytes()).hexdigest()
 
 
 def test_vault_and_an_existing_secret_need_no_kubernetes_permissions(tmp_path) -> None:
@@ -164,13 +184,14 @@ def test_vault_and_an_existing_secret_need_no_kubernetes_permissions(tmp_path) -
     policy = (ROOT / "config/vault-policy.hcl").read_text()
     for prefix in (config.vault.certificate_prefix, config.vault.token_prefix):
         assert f'"{config.vault.secret_engine}/data/{prefix}/*"' in policy
-    assert not {kind for kind, _ in objects} & {"Job", "Role", "Secret"}
+    assert not {kind for kind, _ in objects} & {"Role", "Secret"}
     assert get_pod(objects)["automountServiceAccountToken"] is False
     assert get_pod(objects)["containers"][0]["image"] == f"localhost/acme-manager:{__version__}"
 
 
 def test_values_in_the_manual_give_a_valid_configuration(tmp_path) -> None:
-    examples = [block.text for block in blocks("docs/installation/kubernetes.md") if block.language == "yaml"]
+    pages = ("docs/installation/kubernetes.md", "docs/reference/helm-chart.md")
+    examples = [block.text for page in pages for block in blocks(page) if block.language == "yaml"]
     objects = render("".join(examples).replace("/etc/secrets/cloudflare/token", "secrets/tls-secret"))
     config = load_mounted_config(objects, tmp_path)
     assert config.vault.kubernetes_role == "acme-manager"
@@ -243,6 +264,8 @@ def test_monitoring_objects_contain_the_shipped_rules_and_dashboard() -> None:
         ("{replicas: 5, ingress: {enabled: true}, backup: {enabled: true}}", ("replicas", "host", "recipients")),
         ("privateCA: {enabled: false}", ("no issuer is configured",)),
         ("storage: {type: vault, vault: {url: 'https://vault'}}", ("Vault needs one login method",)),
+        ("service: {port: 80}", ("duplicate port",)),
+        ("image: {registry: ''}", ("the image has no registry",)),
         ("restore: {enabled: true, keySecret: key}", ("no backup to restore",)),
     ],
 )
@@ -250,6 +273,77 @@ def test_invalid_values_are_rejected(values, error) -> None:
     result = run_helm("template", values)
     assert result.returncode != 0
     assert [text for text in error if text not in result.stderr] == []
+
+
+@pytest.mark.parametrize("name", ["acme.prod", "1acme"])
+def test_release_name_that_no_service_can_have_is_rejected(name) -> None:
+    assert "set fullnameOverride" in run_helm("template", "", f"--name-template={name}").stderr
+
+
+def test_repository_may_name_its_registry() -> None:
+    digest = f"sha256:{'0' * 64}"
+    pod = get_pod(render(f"issuers:\nimage: {{repository: example.com/team/acme, tag: v1, digest: '{digest}'}}"))
+    assert pod["containers"][0]["image"] == f"example.com/team/acme:v1@{digest}"
+
+
+def test_upgrade_first_checks_a_copy_of_the_new_configuration() -> None:
+    objects = render(VALUES["everything"])
+    (job,) = (item for (kind, name), item in objects.items() if kind == "Job" and "-check-" in name)
+    pod = job["spec"]["template"]["spec"]
+    config_map = objects["ConfigMap", pod["volumes"][0]["projected"]["sources"][0]["configMap"]["name"]]
+    assert config_map["data"] == objects["ConfigMap", "pki-acme-manager-config"]["data"]
+    hooks = [item["metadata"]["annotations"] for item in (objects["Job", "pki-acme-manager-setup"], config_map, job)]
+    assert [hook["helm.sh/hook-weight"] for hook in hooks if "pre-upgrade" in hook["helm.sh/hook"]] == ["0", "1", "2"]
+    flags = parse_server_flags(pod)
+    assert (flags.config_check, flags.log_format) == (True, "json")
+    for field in ("image", "env", "envFrom", "volumeMounts"):
+        assert pod["containers"][0][field] == get_pod(objects)["containers"][0][field]
+
+
+def test_upgrade_with_reused_values_renders_the_same_objects(tmp_path) -> None:
+    chart = shutil.copytree(CHART, tmp_path / "chart")
+    shutil.copy(ROOT / "tests/data/chart-values-0.1.0.yaml", chart / "values.yaml")
+    result = run_helm("template", VALUES["restore"], "--name-template=pki", chart=chart)
+    assert result.returncode == 0, result.stderr
+    specs = [item.get("spec") for item in parse_objects(result.stdout).values()]
+    assert specs == [item.get("spec") for item in render(VALUES["restore"]).values()]
+
+
+def test_shared_values_reach_every_object_and_pod() -> None:
+    objects = dict(render(VALUES["everything"]))
+    del objects["ConfigMap", "pki-extra"]
+    for (kind, _), item in objects.items():
+        assert item["metadata"]["labels"].keys() > {"cost-center", "helm.sh/chart", "app.kubernetes.io/managed-by"}
+        if kind not in {"StatefulSet", "Job", "CronJob"}:
+            continue
+        template = item["spec"].get("jobTemplate", item)["spec"]["template"]
+        is_job = kind != "StatefulSet"
+        assert template["metadata"]["labels"]["cost-center"] == "42"
+        assert ("job" in template["metadata"]["labels"]) == is_job
+        assert ("mesh" in template["metadata"]["annotations"]) == is_job
+        pod = template["spec"]
+        assert ("nodeAffinity" in pod["affinity"]) == is_job
+        assert pod["imagePullSecrets"] == [{"name": "registry"}, {"name": "shared"}]
+        assert pod["dnsConfig"].keys() == {"nameservers", "options"}
+        assert "runAsUser" not in pod["securityContext"]
+        assert pod["containers"][0]["securityContext"]["readOnlyRootFilesystem"] is False
+
+
+def test_network_objects_fit_argo_cd_ingress_nginx_and_openshift() -> None:
+    objects = render(VALUES["everything"])
+    for name, port in (("pki-acme-manager", 80), ("pki-acme-manager-http-01", 8080)):
+        route = objects["HTTPRoute", name]["spec"]
+        assert route["parentRefs"] == [{"group": "gateway.networking.k8s.io", "kind": "Gateway", "name": "public"}]
+        backend = {"group": "", "kind": "Service", "name": "pki-acme-manager", "port": port, "weight": 1}
+        assert [rule["backendRefs"] for rule in route["rules"] if rule["matches"]] == [[backend]]
+    (rule,) = objects["Ingress", "pki-acme-manager-http-01"]["spec"]["rules"]
+    assert rule["http"]["paths"][0]["pathType"] == "ImplementationSpecific"
+    egress = objects["NetworkPolicy", "pki-acme-manager"]["spec"]["egress"]
+    assert any({"port": 5353, "protocol": "UDP"} in rule.get("ports", ()) for rule in egress)
+
+
+def test_chart_has_no_symbolic_links_which_flux_would_drop() -> None:
+    assert [path for path in CHART.rglob("*") if path.is_symlink()] == []
 
 
 def test_release_files_name_the_images_of_the_release(tmp_path) -> None:

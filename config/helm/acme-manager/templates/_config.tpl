@@ -1,14 +1,31 @@
 {{/* The server's config.yml. It only refers to secrets, and omits replicaCount so that scaling restarts no pod. */}}
 {{- define "acme-manager.config" -}}
-{{- $config := mergeOverwrite (include "acme-manager.generatedConfig" . | fromYaml) (deepCopy .Values.config) -}}
+{{- $config := mergeOverwrite (include "acme-manager.generatedConfig" . | fromYaml) (.Values.config | default dict | deepCopy) -}}
 {{- if not $config.issuer -}}
 {{- fail "no issuer is configured: add a CA to `issuers`, or use embedded storage with privateCA.enabled=true" -}}
+{{- end -}}
+{{- range $name, $plugin := .Values.plugins -}}
+{{- $entry := dict "name" $name "path" (printf "/etc/acme-manager/plugin-%s" $name) "checksum" (sha256sum $plugin.script) -}}
+{{- $entries := append ($config.common.plugins | default list) (merge $entry (omit $plugin "script")) -}}
+{{- $_ := set $config.common "plugins" $entries -}}
 {{- end -}}
 {{- toYaml $config -}}
 {{- end }}
 
+{{/* The data of the ConfigMap for /etc/acme-manager. JSON strings keep every byte of a file, and so its checksum. */}}
+{{- define "acme-manager.configFiles" -}}
+config.yml: |
+  {{- include "acme-manager.config" . | nindent 2 }}
+{{- range $name, $content := .Values.files }}
+{{ quote $name }}: {{ toRawJson $content }}
+{{- end }}
+{{- range $name, $plugin := .Values.plugins }}
+plugin-{{ $name }}: {{ toRawJson $plugin.script }}
+{{- end }}
+{{- end }}
+
 {{- define "acme-manager.generatedConfig" -}}
-{{- $issuers := deepCopy .Values.issuers -}}
+{{- $issuers := .Values.issuers | default dict | deepCopy -}}
 {{- if and .Values.privateCA.enabled (eq .Values.storage.type "embedded") -}}
 {{- $issuers = mergeOverwrite (include "acme-manager.privateIssuers" . | fromYaml) $issuers -}}
 {{- end -}}

@@ -1,7 +1,16 @@
+{{- define "acme-manager.name" -}}
+{{- .Values.nameOverride | default .Chart.Name -}}
+{{- end }}
+
+{{- define "acme-manager.untruncatedName" -}}
+{{- $name := include "acme-manager.name" . -}}
+{{- $default := ternary .Release.Name (printf "%s-%s" .Release.Name $name) (contains $name .Release.Name) -}}
+{{- .Values.fullnameOverride | default $default -}}
+{{- end }}
+
 {{/* The prefix of all object names. It leaves room for "-backup" in a CronJob's name, which can have 52 characters. */}}
 {{- define "acme-manager.fullname" -}}
-{{- $name := ternary .Release.Name (printf "%s-%s" .Release.Name .Chart.Name) (contains .Chart.Name .Release.Name) -}}
-{{- .Values.fullnameOverride | default $name | trunc 45 | trimSuffix "-" -}}
+{{- include "acme-manager.untruncatedName" . | trunc 45 | trimSuffix "-" -}}
 {{- end }}
 
 {{- define "acme-manager.secretName" -}}
@@ -33,23 +42,41 @@ https://{{ .Values.gateway.host }}
 
 {{- define "acme-manager.image" -}}
 {{- $default := ternary "acme-manager-with-openbao" "acme-manager" (eq .Values.storage.type "embedded") -}}
-{{ .Values.image.registry }}/{{ .Values.image.repository | default $default }}:{{ .Values.image.tag | default .Chart.AppVersion }}
+{{- $image := .Values.image -}}
+{{- $repository := $image.repository | default $default -}}
+{{- $hasOwnRegistry := and (eq $image.registry "localhost") (regexMatch "^[^/]*[.:][^/]*/" $repository) -}}
+{{- if and $image.registry (not $hasOwnRegistry) }}{{ $image.registry }}/{{ end -}}
+{{ $repository }}:{{ $image.tag | default .Chart.AppVersion }}{{ with $image.digest }}@{{ . }}{{ end }}
 {{- end }}
 
 {{/* The labels that select one component's pods. Takes a list of the root context and the component. */}}
 {{- define "acme-manager.selectorLabels" -}}
 {{- $root := first . -}}
-app.kubernetes.io/name: {{ $root.Chart.Name }}
+app.kubernetes.io/name: {{ include "acme-manager.name" $root }}
 app.kubernetes.io/instance: {{ $root.Release.Name | quote }}
 app.kubernetes.io/component: {{ last . }}
 {{- end }}
 
-{{/* An object's name, namespace and labels. Takes a list of the root context, the name's suffix and the component. */}}
+{{/* The labels of a component's pods. Takes a list of the root context, the component and additional labels. */}}
+{{- define "acme-manager.podLabels" -}}
+{{- $root := first . -}}
+{{- $selector := include "acme-manager.selectorLabels" (initial .) | fromYaml -}}
+{{- merge $selector (last . | default dict) ($root.Values.commonLabels | default dict) | toYaml -}}
+{{- end }}
+
+{{/*
+An object's name, namespace and labels.
+Takes a list of the root context, the name's suffix, the component and, optionally, additional labels.
+*/}}
 {{- define "acme-manager.metadata" -}}
 {{- $root := first . -}}
+{{- $labels := include "acme-manager.podLabels" (list $root (index . 2) (slice . 3 | first)) | fromYaml -}}
+{{- $chart := printf "%s-%s" $root.Chart.Name $root.Chart.Version | replace "+" "_" | trunc 63 | trimAll "-._" -}}
+{{- $_ := set $labels "app.kubernetes.io/managed-by" $root.Release.Service -}}
+{{- $_ := set $labels "app.kubernetes.io/version" $root.Chart.AppVersion -}}
+{{- $_ := set $labels "helm.sh/chart" $chart -}}
 name: {{ include "acme-manager.fullname" $root }}{{ index . 1 }}
 namespace: {{ $root.Release.Namespace | quote }}
 labels:
-  {{- include "acme-manager.selectorLabels" (list $root (last .)) | nindent 2 }}
-  app.kubernetes.io/version: {{ $root.Chart.AppVersion | quote }}
+  {{- toYaml $labels | nindent 2 }}
 {{- end }}

@@ -1,13 +1,39 @@
 {{/* The settings that all pods share. */}}
 {{- define "acme-manager.podSettings" -}}
 enableServiceLinks: false
+{{- $securityContext := .Values.podSecurityContext | default dict }}
+{{- if .Values.openshift }}
+{{- $securityContext = omit $securityContext "runAsUser" "runAsGroup" "fsGroup" }}
+{{- end }}
 securityContext:
-  {{- toYaml .Values.podSecurityContext | nindent 2 }}
-{{- range $key := list "imagePullSecrets" "priorityClassName" "nodeSelector" "tolerations" }}
-{{- with get $.Values $key }}
-{{ toYaml (dict $key .) }}
+  {{- toYaml $securityContext | nindent 2 }}
+dnsConfig:
+  {{- include "acme-manager.withDefaults" (list "acme-manager.dnsConfig" .Values.dnsConfig) | nindent 2 }}
+{{- $pullSecrets := .Values.imagePullSecrets | default list }}
+{{- range (.Values.global).imagePullSecrets }}
+{{- $pullSecrets = append $pullSecrets (ternary (dict "name" .) . (kindIs "string" .)) }}
 {{- end }}
+{{- $fields := pick .Values "dnsPolicy" "hostAliases" "priorityClassName" "nodeSelector" "tolerations" }}
+{{- include "acme-manager.optionalFields" (list 0 (set $fields "imagePullSecrets" (uniq $pullSecrets))) }}
 {{- end }}
+
+{{/* Without this option, a CA's name is first looked up in the cluster's search domains, where a wildcard could answer. */}}
+{{- define "acme-manager.dnsConfig" -}}
+options: [{name: ndots, value: "2"}]
+{{- end }}
+
+{{/* The metadata of a Job's pods. Takes a list of the root context and the component. */}}
+{{- define "acme-manager.jobPodMetadata" -}}
+{{- $jobs := (first .).Values.jobs | default dict -}}
+labels:
+  {{- include "acme-manager.podLabels" (append . $jobs.podLabels) | nindent 2 }}
+{{- include "acme-manager.optionalFields" (list 0 (dict "annotations" $jobs.podAnnotations)) }}
+{{- end }}
+
+{{- define "acme-manager.jobPodSettings" -}}
+restartPolicy: Never
+{{ include "acme-manager.podSettings" . }}
+{{- include "acme-manager.optionalFields" (list 0 (dict "affinity" (.Values.jobs).affinity)) }}
 {{- end }}
 
 {{/* The settings that all containers share. */}}
@@ -17,9 +43,31 @@ imagePullPolicy: {{ .Values.image.pullPolicy }}
 resources:
   {{- toYaml .Values.resources | nindent 2 }}
 securityContext:
-  allowPrivilegeEscalation: false
-  readOnlyRootFilesystem: true
-  capabilities: {drop: [ALL]}
+  {{- include "acme-manager.withDefaults" (list "acme-manager.securityContext" .Values.securityContext) | nindent 2 }}
+{{- end }}
+
+{{- define "acme-manager.securityContext" -}}
+allowPrivilegeEscalation: false
+readOnlyRootFilesystem: true
+capabilities: {drop: [ALL]}
+{{- end }}
+
+{{/* The server's flags, except for the node's name. */}}
+{{- define "acme-manager.serverArgs" -}}
+{{- $name := include "acme-manager.fullname" . -}}
+{{- $host := include "acme-manager.serviceHost" . -}}
+- -config-path=/etc/acme-manager/config.yml
+- -ring.instance-addr=$(POD_IP)
+- -ring.join-members={{ include "acme-manager.ringHost" . }}:7946
+- -server.self-signed-names={{ $name }},{{ $name }}.{{ .Release.Namespace }},{{ $host }},{{ $host }}.{{ .Values.clusterDomain }}
+# Requests keep arriving for a moment after Kubernetes has told a pod to stop.
+- -server.shutdown-delay=5s
+{{- if and .Values.storage.startEmpty (eq .Values.storage.type "vault") }}
+- -storage.start-empty={{ .Values.storage.startEmpty }}
+{{- end }}
+{{- with .Values.extraArgs }}
+{{ toYaml . }}
+{{- end }}
 {{- end }}
 
 {{/* The environment of a container that loads config.yml. */}}
@@ -49,35 +97,39 @@ envFrom:
 {{- end }}
 {{- end }}
 
-{{/* The volumes for these mounts. Pods get only the hash of the API key. Mode 288 is 0440. */}}
+{{/*
+The volumes for these mounts. Takes a list of the root context and the suffix of the ConfigMap's name.
+Pods get only the hash of the API key. Mode 288 is 0440, and mode 360 is 0550, which lets plugins run.
+*/}}
 {{- define "acme-manager.volumes" -}}
+{{- with first . -}}
 - name: config
   projected:
-    defaultMode: 288
+    defaultMode: 360
     sources:
       - configMap:
-          name: {{ include "acme-manager.fullname" . }}-config
+          name: {{ include "acme-manager.fullname" . }}{{ last $ }}
       - secret:
           name: {{ include "acme-manager.secretName" . }}
           items:
-            - {key: api-key-hash, path: secrets/api-key-hash}
-            - {key: ring-keys, path: secrets/ring-keys}
-            - {key: tls-secret, path: secrets/tls-secret}
+            - {key: api-key-hash, path: secrets/api-key-hash, mode: 288}
+            - {key: ring-keys, path: secrets/ring-keys, mode: 288}
+            - {key: tls-secret, path: secrets/tls-secret, mode: 288}
             {{- if eq .Values.storage.type "embedded" }}
-            - {key: storage-secret, path: secrets/storage-secret}
+            - {key: storage-secret, path: secrets/storage-secret, mode: 288}
             {{- end }}
       {{- if eq .Values.storage.type "embedded" }}
       - secret:
           name: {{ include "acme-manager.secretName" . }}
           optional: true
           items:
-            - {key: previous-storage-secret, path: secrets/previous-storage-secret}
+            - {key: previous-storage-secret, path: secrets/previous-storage-secret, mode: 288}
       {{- else if .Values.storage.vault.appRoleSecret }}
       - secret:
           name: {{ .Values.storage.vault.appRoleSecret }}
           items:
-            - {key: role-id, path: secrets/vault-role-id}
-            - {key: secret-id, path: secrets/vault-secret-id}
+            - {key: role-id, path: secrets/vault-role-id, mode: 288}
+            - {key: secret-id, path: secrets/vault-secret-id, mode: 288}
       {{- end }}
 - {name: tmp, emptyDir: {}}
 {{- range $index, $name := .Values.mountedSecrets }}
@@ -85,6 +137,7 @@ envFrom:
 {{- end }}
 {{- with .Values.extraVolumes }}
 {{ toYaml . }}
+{{- end }}
 {{- end }}
 {{- end }}
 

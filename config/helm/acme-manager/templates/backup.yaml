@@ -13,13 +13,12 @@ spec:
       activeDeadlineSeconds: 7200
       template:
         metadata:
-          labels:
-            {{- include "acme-manager.selectorLabels" (list . "backup") | nindent 12 }}
+          {{- include "acme-manager.jobPodMetadata" (list . "backup") | nindent 10 }}
         spec:
           serviceAccountName: {{ include "acme-manager.serviceAccountName" . }}
           automountServiceAccountToken: {{ include "acme-manager.usesVaultKubernetesLogin" . }}
-          restartPolicy: Never
-          {{- include "acme-manager.podSettings" . | nindent 10 }}
+          {{- include "acme-manager.jobPodSettings" . | nindent 10 }}
+          {{- include "acme-manager.optionalFields" (list 10 (pick .Values "initContainers")) }}
           containers:
             - name: backup
               {{- include "acme-manager.containerSettings" . | nindent 14 }}
@@ -42,7 +41,7 @@ spec:
                 {{- include "acme-manager.volumeMounts" . | nindent 16 }}
                 - {name: backups, mountPath: /backups}
           volumes:
-            {{- include "acme-manager.volumes" . | nindent 12 }}
+            {{- include "acme-manager.volumes" (list . "-config") | nindent 12 }}
             - {name: data, emptyDir: {}}
             - {name: backups, persistentVolumeClaim: {claimName: {{ quote .Values.backup.existingClaim }}}}
 {{- end }}

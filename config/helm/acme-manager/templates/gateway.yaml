@@ -1,3 +1,11 @@
+{{/* The routes spell out the API server's defaults, which Argo CD would otherwise report as a difference. */}}
+{{- define "acme-manager.parentRefs" -}}
+{{- $references := list -}}
+{{- range . -}}
+{{- $references = append $references (mergeOverwrite (dict "group" "gateway.networking.k8s.io" "kind" "Gateway") .) -}}
+{{- end -}}
+{{- toYaml $references -}}
+{{- end }}
 {{- $service := include "acme-manager.fullname" . -}}
 {{- $gateway := .Values.gateway -}}
 {{- if $gateway.enabled }}
@@ -7,11 +15,13 @@ metadata:
   {{- include "acme-manager.metadata" (list . "" "server") | nindent 2 }}
 spec:
   parentRefs:
-    {{- toYaml $gateway.parentRefs | nindent 4 }}
+    {{- include "acme-manager.parentRefs" $gateway.parentRefs | nindent 4 }}
   hostnames: [{{ quote $gateway.host }}]
   rules:
-    - backendRefs:
-        - {name: {{ $service }}, port: {{ .Values.service.port }}}
+    - matches:
+        - path: {type: PathPrefix, value: /}
+      backendRefs:
+        - {group: "", kind: Service, name: {{ $service }}, port: {{ .Values.service.port }}, weight: 1}
       # No timeout: an order can take minutes, and the web UI's event streams stay open.
       timeouts: {request: 0s}
 ---
@@ -35,7 +45,7 @@ metadata:
   {{- include "acme-manager.metadata" (list . "-http-01" "server") | nindent 2 }}
 spec:
   parentRefs:
-    {{- toYaml $gateway.http01.parentRefs | nindent 4 }}
+    {{- include "acme-manager.parentRefs" $gateway.http01.parentRefs | nindent 4 }}
   {{- with $gateway.http01.hosts }}
   hostnames:
     {{- toYaml . | nindent 4 }}
@@ -44,5 +54,5 @@ spec:
     - matches:
         - path: {type: PathPrefix, value: /.well-known/acme-challenge/}
       backendRefs:
-        - {name: {{ $service }}, port: 80}
+        - {group: "", kind: Service, name: {{ $service }}, port: {{ include "acme-manager.http01Port" . }}, weight: 1}
 {{- end }}

@@ -27,6 +27,8 @@ spec:
             backend: {service: {name: {{ $service }}, port: {name: https}}}
 {{- end }}
 {{- if $ingress.http01.enabled }}
+{{- /* Some versions of ingress-nginx reject a Prefix with a dot. Cloud load balancers match the other type exactly. */}}
+{{- $pathType := $ingress.http01.pathType | default (ternary "ImplementationSpecific" "Prefix" (contains "nginx" ($ingress.className | default ""))) }}
 ---
 apiVersion: networking.k8s.io/v1
 kind: Ingress
@@ -45,7 +47,7 @@ spec:
     - http:
         paths:
           - path: /.well-known/acme-challenge/
-            pathType: Prefix
+            pathType: {{ $pathType }}
             backend: {service: {name: {{ $service }}, port: {name: http-01}}}
       {{- with . }}
       host: {{ quote . }}

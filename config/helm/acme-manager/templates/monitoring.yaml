@@ -4,10 +4,7 @@
 apiVersion: monitoring.coreos.com/v1
 kind: ServiceMonitor
 metadata:
-  {{- include "acme-manager.metadata" (list . "" "server") | nindent 2 }}
-    {{- with $monitoring.serviceMonitor.labels }}
-    {{- toYaml . | nindent 4 }}
-    {{- end }}
+  {{- include "acme-manager.metadata" (list . "" "server" $monitoring.serviceMonitor.labels) | nindent 2 }}
 spec:
   selector:
     matchLabels:
@@ -29,10 +26,7 @@ spec:
 apiVersion: monitoring.coreos.com/v1
 kind: PrometheusRule
 metadata:
-  {{- include "acme-manager.metadata" (list . "" "server") | nindent 2 }}
-    {{- with $monitoring.prometheusRule.labels }}
-    {{- toYaml . | nindent 4 }}
-    {{- end }}
+  {{- include "acme-manager.metadata" (list . "" "server" $monitoring.prometheusRule.labels) | nindent 2 }}
 spec:
   {{- .Files.Get "files/alerts.yml" | nindent 2 }}
 {{- end }}
@@ -41,10 +35,7 @@ spec:
 apiVersion: v1
 kind: ConfigMap
 metadata:
-  {{- include "acme-manager.metadata" (list . "-dashboard" "server") | nindent 2 }}
-    {{- with $monitoring.dashboard.labels }}
-    {{- toYaml . | nindent 4 }}
-    {{- end }}
+  {{- include "acme-manager.metadata" (list . "-dashboard" "server" $monitoring.dashboard.labels) | nindent 2 }}
 data:
   acme-manager.json: |
     {{- .Files.Get "files/dashboard.json" | nindent 4 }}

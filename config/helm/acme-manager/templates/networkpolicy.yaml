@@ -38,6 +38,12 @@ spec:
     - ports:
         - {port: 53, protocol: UDP}
         - {port: 53, protocol: TCP}
+    # OpenShift's DNS pods listen on this port, and policies apply after a Service's port is translated.
+    - to:
+        - namespaceSelector: {}
+      ports:
+        - {port: 5353, protocol: UDP}
+        - {port: 5353, protocol: TCP}
     {{- toYaml . | nindent 4 }}
   {{- end }}
 {{- end }}

@@ -4,7 +4,7 @@ kind: PodDisruptionBudget
 metadata:
   {{- include "acme-manager.metadata" (list . "" "server") | nindent 2 }}
 spec:
-  maxUnavailable: 1
+  maxUnavailable: {{ dig "maxUnavailable" 1 .Values.podDisruptionBudget }}
   selector:
     matchLabels:
       {{- include "acme-manager.selectorLabels" (list . "server") | nindent 6 }}

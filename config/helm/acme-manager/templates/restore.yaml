@@ -12,11 +12,14 @@ metadata:
   name: {{ $claim }}
   namespace: {{ quote .Release.Namespace }}
   labels:
-    {{- include "acme-manager.selectorLabels" (list . "server") | nindent 4 }}
+    {{- include "acme-manager.podLabels" (list . "server" .Values.persistence.labels) | nindent 4 }}
   annotations:
     helm.sh/resource-policy: keep
     argocd.argoproj.io/sync-options: Prune=false
     argocd.argoproj.io/compare-options: IgnoreExtraneous
+    {{- with .Values.persistence.annotations }}
+    {{- toYaml . | nindent 4 }}
+    {{- end }}
 spec:
   {{- include "acme-manager.dataClaimSpec" . | nindent 2 }}
 ---
@@ -29,13 +32,12 @@ spec:
   backoffLimit: 0
   template:
     metadata:
-      labels:
-        {{- include "acme-manager.selectorLabels" (list . "restore") | nindent 8 }}
+      {{- include "acme-manager.jobPodMetadata" (list . "restore") | nindent 6 }}
     spec:
       serviceAccountName: {{ include "acme-manager.serviceAccountName" . }}
       automountServiceAccountToken: {{ include "acme-manager.usesVaultKubernetesLogin" . }}
-      restartPolicy: Never
-      {{- include "acme-manager.podSettings" . | nindent 6 }}
+      {{- include "acme-manager.jobPodSettings" . | nindent 6 }}
+      {{- include "acme-manager.optionalFields" (list 6 (pick .Values "initContainers")) }}
       containers:
         - name: restore
           {{- include "acme-manager.containerSettings" . | nindent 10 }}
@@ -51,7 +53,7 @@ spec:
             - {name: backups, mountPath: /backups, readOnly: true}
             {{- end }}
       volumes:
-        {{- include "acme-manager.volumes" . | nindent 8 }}
+        {{- include "acme-manager.volumes" (list . "-config") | nindent 8 }}
         {{- if $embedded }}
         - {name: data, persistentVolumeClaim: {claimName: {{ $claim }}}}
         {{- else }}

@@ -16,6 +16,7 @@ apiVersion: v1
 kind: ServiceAccount
 metadata:
   {{- include "acme-manager.secretJobMetadata" (list . -3) | nindent 2 }}
+{{- if include "acme-manager.isOn" (.Values.rbac).create }}
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: Role
@@ -34,6 +35,7 @@ metadata:
 roleRef: {apiGroup: rbac.authorization.k8s.io, kind: Role, name: {{ $name }}-setup}
 subjects:
   - {kind: ServiceAccount, name: {{ $name }}-setup, namespace: {{ quote .Release.Namespace }}}
+{{- end }}
 ---
 apiVersion: batch/v1
 kind: Job
@@ -41,15 +43,15 @@ metadata:
   {{- include "acme-manager.secretJobMetadata" (list . 0) | nindent 2 }}
 spec:
   backoffLimit: 2
+  # Otherwise a Job that can't pull its image would never end, and never be deleted.
+  activeDeadlineSeconds: 900
   ttlSecondsAfterFinished: 600
   template:
     metadata:
-      labels:
-        {{- include "acme-manager.selectorLabels" (list . "setup") | nindent 8 }}
+      {{- include "acme-manager.jobPodMetadata" (list . "setup") | nindent 6 }}
     spec:
       serviceAccountName: {{ $name }}-setup
-      restartPolicy: Never
-      {{- include "acme-manager.podSettings" . | nindent 6 }}
+      {{- include "acme-manager.jobPodSettings" . | nindent 6 }}
       containers:
         - name: setup
           {{- include "acme-manager.containerSettings" . | nindent 10 }}

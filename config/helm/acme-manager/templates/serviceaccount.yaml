@@ -10,7 +10,7 @@ metadata:
     {{- toYaml . | nindent 4 }}
   {{- end }}
 {{- end }}
-{{- if eq .Values.storage.type "embedded" }}
+{{- if and (eq .Values.storage.type "embedded") (include "acme-manager.isOn" (.Values.rbac).create) }}
 ---
 # The members of embedded storage follow from the StatefulSet's number of replicas.
 apiVersion: rbac.authorization.k8s.io/v1

@@ -1,19 +1,21 @@
 apiVersion: v1
 kind: Service
 metadata:
-  {{- include "acme-manager.metadata" (list . "" "server") | nindent 2 }}
+  {{- include "acme-manager.metadata" (list . "" "server" .Values.service.labels) | nindent 2 }}
   {{- with .Values.service.annotations }}
   annotations:
     {{- toYaml . | nindent 4 }}
   {{- end }}
 spec:
   type: {{ .Values.service.type }}
+  {{- include "acme-manager.optionalFields" (list 2 (pick .Values.service "ipFamilies" "ipFamilyPolicy")) }}
+  {{- include "acme-manager.optionalFields" (list 2 (pick .Values.service "externalTrafficPolicy" "loadBalancerClass" "loadBalancerSourceRanges")) }}
   selector:
     {{- include "acme-manager.selectorLabels" (list . "server") | nindent 4 }}
   ports:
     - {name: https, port: {{ .Values.service.port }}, targetPort: https, appProtocol: https}
     # The nodes answer HTTP-01 challenges without TLS on their HTTPS port.
-    - {name: http-01, port: 80, targetPort: https, appProtocol: http}
+    - {name: http-01, port: {{ include "acme-manager.http01Port" . }}, targetPort: https, appProtocol: http}
     {{- if .Values.acmeServer.enabled }}
     - {name: acme, port: {{ .Values.acmeServer.port }}, targetPort: acme, appProtocol: https}
     {{- end }}

@@ -1,0 +1,31 @@
+{{- /* Rejects values that the schema can't, and that would otherwise fail only after some objects have changed. */ -}}
+{{- $name := include "acme-manager.fullname" . -}}
+{{- if not (regexMatch "^[a-z][-a-z0-9]*$" $name) -}}
+{{- fail (printf "%q is not a valid name for a Service: set fullnameOverride to a name that starts with a letter and has no dots" $name) -}}
+{{- end -}}
+
+{{- if and .Release.IsInstall (ne $name (include "acme-manager.untruncatedName" .)) -}}
+{{- $claim := lookup "v1" "PersistentVolumeClaim" .Release.Namespace (printf "data-%s-0" $name) -}}
+{{- $owner := dig "metadata" "labels" "app.kubernetes.io/instance" .Release.Name $claim -}}
+{{- if ne $owner .Release.Name -}}
+{{- fail (printf "the names of this release and of %q are both shortened to %q, so they would share their volumes: set fullnameOverride" $owner $name) -}}
+{{- end -}}
+{{- end -}}
+
+{{- if not (or .Values.image.registry .Values.image.repository) -}}
+{{- fail "the image has no registry: set image.registry, or put the image's full name into image.repository" -}}
+{{- end -}}
+
+{{- $ports := list (int .Values.service.port) (include "acme-manager.http01Port" . | int) -}}
+{{- if .Values.acmeServer.enabled -}}
+{{- $ports = append $ports (int .Values.acmeServer.port) -}}
+{{- end -}}
+{{- if ne (len $ports) (len (uniq $ports)) -}}
+{{- fail (printf "the Service has a duplicate port in %v: change service.port, service.http01Port or acmeServer.port" $ports) -}}
+{{- end -}}
+
+{{- range $plugin, $_ := .Values.plugins -}}
+{{- if hasKey ($.Values.files | default dict) (printf "plugin-%s" $plugin) -}}
+{{- fail (printf "files.plugin-%s has the same path as plugins.%s: rename one of them" $plugin $plugin) -}}
+{{- end -}}
+{{- end -}}
