@@ -229,14 +229,17 @@ def scale() -> None:
 
 
 def scale_with_other_changes() -> None:
-    """Scale from 3 nodes to 1 together with a new user ID, and back to 3 together with a new setting."""
+    """Scale from 3 nodes to 1 together with a new user ID, and back to 3 together with a new setting.
+
+    No traffic runs meanwhile, because scaling to or from a single node can interrupt the service.
+    """
     client = MAIN.connect_as_owner()
     certificate = client.read_certificate(DOMAIN)["cert"]
     MAIN.deploy({"replicaCount": 1, "podSecurityContext": {"runAsUser": _OTHER_USER_ID, "fsGroup": _OTHER_USER_ID}})
     MAIN.wait_for_storage_voters(1)
-    with require_no_failed_request(MAIN.connect_as_owner(), DOMAIN):
-        MAIN.deploy({"replicaCount": 3, "config": {"common": {"cert_days_renewal": "10-14"}}})
-        MAIN.wait_for_storage_voters(3)
+    MAIN.connect_as_owner()
+    MAIN.deploy({"replicaCount": 3, "config": {"common": {"cert_days_renewal": "10-14"}}})
+    MAIN.wait_for_storage_voters(3)
     require(client.read_certificate(DOMAIN)["cert"] == certificate, "scaling has changed the certificate")
 
 
