@@ -302,7 +302,7 @@ def test_upgrade_first_checks_a_copy_of_the_new_configuration() -> None:
 
 def test_upgrade_with_reused_values_renders_the_same_objects(tmp_path) -> None:
     chart = shutil.copytree(CHART, tmp_path / "chart")
-    shutil.copy(ROOT / "tests/data/chart-values-0.1.0.yaml", chart / "values.yaml")
+    shutil.copy(ROOT / "tests/data/first-chart-values.yaml", chart / "values.yaml")
     result = run_helm("template", VALUES["restore"], "--name-template=pki", chart=chart)
     assert result.returncode == 0, result.stderr
     specs = [item.get("spec") for item in parse_objects(result.stdout).values()]
