@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hashlib
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from datetime import UTC, datetime
@@ -10,19 +11,26 @@ import msgspec
 
 from acme_manager.actions.access.approvals import to_approval_participant
 from acme_manager.actions.access.permissions import Viewer
-from acme_manager.actions.certificates.details import get_last_requested_settings
 from acme_manager.actions.health import count_visible_health
 from acme_manager.domain.access.token import Scope
 from acme_manager.domain.alerts.alert import Alert
+from acme_manager.domain.alerts.explanation import get_failing_issuer, is_caused_by_issuer
 from acme_manager.domain.alerts.forecast import NEVER, OutageForecast, PredictedOutage
 from acme_manager.domain.alerts.severity import Severity
 from acme_manager.domain.bulk_operations.operation import BulkOperation
-from acme_manager.domain.certificates.certificate import REQUEST_FIELDS, CertificateId, CertificateParams
+from acme_manager.domain.certificates.certificate import CertificateId
 from acme_manager.domain.certificates.titles import build_certificate_page_url, build_page_url
-from acme_manager.domain.health.condition import REQUESTED_RENEWAL_REASON_PREFIX, ConditionCode, ConditionRemedy
+from acme_manager.domain.health.condition import (
+    CertificateCondition,
+    ConditionCode,
+    ConditionRemedy,
+)
 from acme_manager.domain.health.health import HealthLevel, HealthTotals
-from acme_manager.errors import AcmeManagerError, CertificateExists, CertificateNotFound, OperationInProgress
-from acme_manager.http_server.requests.request import build_audit_sender_fields, current_request, current_services
+from acme_manager.domain.health.status_labels import get_condition_label
+from acme_manager.domain.hosts.host_report import HostDeploymentStatus
+from acme_manager.domain.text.name_lists import format_truncated_name_list
+from acme_manager.errors import CertificateExists, CertificateNotFound, NotFound, OperationInProgress
+from acme_manager.http_server.requests.request import current_services
 from acme_manager.services.alerts.alerts import AlertSnapshot
 from acme_manager.services.alerts.audience import AlertAudience
 from acme_manager.services.alerts.grouping import (
@@ -35,11 +43,14 @@ from acme_manager.services.bulk_operations.progress import BulkOperationProgress
 from acme_manager.services.catalogue.host_status import parse_host_alert_owner
 from acme_manager.services.catalogue.views import DashboardOverview
 from acme_manager.services.limits.ca_budgets import IssuerBudget, report_issuer_budgets
-from acme_manager.util.concurrency import map_concurrently
+from acme_manager.util.concurrency import CooperativeIterator, map_concurrently
 
+_ID_BYTES = 6
 _MAX_GROUPED_CERTIFICATES = 10_000  # failing certificates that are searched for a common cause
 _RETRYABLE_REMEDIES = frozenset({ConditionRemedy.RENEW, ConditionRemedy.DNS, ConditionRemedy.CHANGE})
 _NOT_RETRYABLE_CODES = frozenset({ConditionCode.REQUEST_FAILED, ConditionCode.REMOVED})
+
+VisibleAlert = Alert | CertificateProblemGroup
 
 
 class VisibleAlerts(msgspec.Struct, frozen=True, kw_only=True):
@@ -55,6 +66,10 @@ class VisibleAlerts(msgspec.Struct, frozen=True, kw_only=True):
     def is_ok(self) -> bool:
         """Whether there is neither an alert nor an outage."""
         return not (self.alerts or self.groups or self.health.count(HealthLevel.OUTAGE))
+
+    def list_all(self) -> list[VisibleAlert]:
+        """Return the alerts and the groups."""
+        return [*self.alerts, *self.groups]
 
 
 class FirstPredictedOutage:
@@ -103,6 +118,33 @@ async def collect_visible_alerts(viewer: Viewer, overview: DashboardOverview) ->
     return VisibleAlerts(alerts=alerts, groups=groups, forecast=forecast, health=health, budgets=budgets)
 
 
+async def collect_all_visible_alerts(viewer: Viewer) -> VisibleAlerts:
+    """Return the viewer's alerts with complete groups, as actions need them."""
+    return await collect_visible_alerts(viewer, await build_overview_for_grouping(viewer))
+
+
+async def find_visible_alert(visible: VisibleAlerts, alert_id: str) -> VisibleAlert:
+    """Return the alert with an ID. Raises NotFound."""
+    async for alert in CooperativeIterator(visible.list_all()):
+        if compute_alert_id(alert) == alert_id:
+            return alert
+    raise NotFound(f"there is no active alert '{alert_id[:40]}': it may have ended. GET /api/v1/alerts lists the current alerts")
+
+
+def compute_alert_id(alert: VisibleAlert) -> str:
+    """Return an ID that stays the same for as long as the alert has the same cause."""
+    parts = (alert.key,) if isinstance(alert, Alert) else ("certificates", *alert.first.cause)
+    return hashlib.blake2b("\0".join(parts).encode(errors="replace"), digest_size=_ID_BYTES).hexdigest()
+
+
+def format_alert_title(alert: VisibleAlert) -> str:
+    """Return the title of an alert, or the condition and the first names of a group."""
+    if isinstance(alert, Alert):
+        return alert.title
+    names = format_truncated_name_list(case.title for case in alert.cases)
+    return f"{get_condition_label(alert.condition.code)}: {names}"
+
+
 def _build_audience(viewer: Viewer) -> AlertAudience:
     own_token_id = viewer.token.id if viewer.token else ""
     return AlertAudience(
@@ -115,8 +157,12 @@ def _build_audience(viewer: Viewer) -> AlertAudience:
 
 
 async def explain_first_outage(visible: VisibleAlerts) -> FirstPredictedOutage | None:
-    """Return the first predicted outage with its cause, or None if no outage is predicted."""
+    """Return the first predicted outage with its cause, or None. A confirmed outage precedes all others."""
     outage = visible.forecast.first
+    async for ongoing in CooperativeIterator(visible.forecast.ongoing):
+        if not ongoing.certificate or ongoing.host or _is_deployed(ongoing.certificate):
+            outage = ongoing
+            break
     if outage is None:
         return None
     cause = await current_services().alerts.forecasts.explain_outage(outage, visible.alerts)
@@ -142,61 +188,6 @@ async def list_unfinished_operations(viewer: Viewer) -> list[tuple[BulkOperation
     ]
 
 
-async def retry_failed_certificates(viewer: Viewer, cases: Sequence[CertificateProblem]) -> int:
-    """Retry the failed renewals and requests that the viewer may change, and return how many were retried."""
-    request = current_request()
-    renewed = list[CertificateId]()
-    for case in cases:
-        if not case.has_certificate or not viewer.can_change_certificate(Scope.UPDATE, case.id):
-            continue
-        if case.condition.code is not ConditionCode.REQUEST_FAILED or await _repeat_requested_renewal(viewer, case.id):
-            renewed.append(case.id)
-    current_services().certificates.actions.retry_failed_renewals(renewed)
-    if renewed:
-        request.audit_object = renewed[0].key
-        request.set_audit_detail(
-            f"and {len(renewed) - 1:,} more that failed for the same reason" if renewed[1:] else ""
-        )
-    else:
-        request.audit_action = None
-    retried = set(renewed)
-    for case in cases:
-        if case.condition.code is ConditionCode.REQUEST_FAILED and viewer.can_change_certificate(Scope.CREATE, case.id):
-            with suppress(AcmeManagerError):  # it stays on the list
-                await _repeat_failed_request(viewer, case.id)
-                retried.add(case.id)
-    return len(retried)
-
-
-async def _repeat_requested_renewal(viewer: Viewer, certificate_id: CertificateId) -> bool:
-    """Start a renewal if the failed request was a renewal, and not an edit. Return whether the renewal has started."""
-    attempt = next(iter(current_services().activity.attempts.latest_attempts(certificate_id)), {})
-    if not str(attempt.get("reason", "")).startswith(REQUESTED_RENEWAL_REASON_PREFIX):
-        return False
-    try:
-        caller = None if viewer.admin else viewer.get_acting_token(certificate_id.owner)
-        await current_services().certificates.actions.begin_renewal(caller, certificate_id)
-    except AcmeManagerError:  # the certificate stays in the alert
-        return False
-    return True
-
-
-async def _repeat_failed_request(viewer: Viewer, certificate_id: CertificateId) -> None:
-    settings = get_last_requested_settings(certificate_id)
-    fields = {name: getattr(settings, name) for name in REQUEST_FIELDS}
-    if settings.csr:
-        fields |= {"csr": settings.csr, "key_type": ""}
-    caller = viewer.get_acting_token(certificate_id.owner)
-    await current_services().certificates.actions.begin_request(caller, CertificateParams(**fields))
-    current_services().audit.record_action(
-        action="certificate.request",
-        object=certificate_id.key,
-        owner=certificate_id.owner,
-        status=202,
-        **build_audit_sender_fields(current_request(), current_services().cluster),
-    )
-
-
 async def dismiss_failed_requests(viewer: Viewer, cases: Sequence[CertificateProblem]) -> int:
     """Dismiss the failed requests and removed certificates that the viewer may change, and return their number."""
 
@@ -212,9 +203,55 @@ async def dismiss_failed_requests(viewer: Viewer, cases: Sequence[CertificatePro
     return sum(await map_concurrently(dismiss_case, allowed))
 
 
-def rank_alert_urgency(outage_at: datetime | None, severity: Severity) -> tuple[float, int]:
-    """Return the sort key of an alert: the earliest outage first, then the worst severity."""
-    return outage_at.timestamp() if outage_at else NEVER, severity.rank
+def rank_alert_urgency(alert: VisibleAlert, forecast: OutageForecast) -> tuple[bool, float, int]:
+    """Return the sort key of an alert: confirmed outages first, then the earliest outage, then the worst severity."""
+    if isinstance(alert, Alert):
+        outage_at = alert.by
+        severity = alert.severity
+    else:
+        outage_at = find_group_outage_time(alert, forecast)
+        severity = alert.condition.severity
+    return not is_outage_confirmed(alert, forecast), outage_at.timestamp() if outage_at else NEVER, severity.rank
+
+
+def is_outage_confirmed(alert: VisibleAlert, forecast: OutageForecast) -> bool:
+    """Return True if an outage has begun, and a host or a probe reports that the certificate is in use."""
+    if not isinstance(alert, Alert):
+        return any(_is_outage_of_deployed_certificate(case.id.key, forecast) for case in alert.cases)
+    is_observed = alert.worse is not None or alert.runbook_key == HostDeploymentStatus.NOT_SERVED
+    return is_observed and alert.by is not None and alert.by <= datetime.fromtimestamp(forecast.at, UTC)
+
+
+def _is_outage_of_deployed_certificate(key: str, forecast: OutageForecast) -> bool:
+    return forecast.certificates.get(key, NEVER) <= forecast.at and _is_deployed(key)
+
+
+def _is_deployed(certificate_key: str) -> bool:
+    return current_services().activity.reports.count_hosts_with_certificate(CertificateId.from_key(certificate_key)) > 0
+
+
+def find_issuer_to_leave(viewer: Viewer, alert: VisibleAlert) -> str:
+    """Return the failing issuer, if the viewer can fix an alert by moving certificates to another issuer."""
+    if isinstance(alert, Alert):
+        issuer = get_failing_issuer(alert)
+    elif alert.certificate_cases and needs_another_issuer(alert.condition, alert.issuer):
+        issuer = alert.issuer
+    else:
+        return ""
+    return issuer if can_move_from_issuer(viewer, issuer) else ""
+
+
+def needs_another_issuer(condition: CertificateCondition, issuer: str) -> bool:
+    """Return True if a renewal can't work, because the certificate's issuer is down or no longer configured."""
+    finding = current_services().alerts.context.issuer_findings.all().get(issuer)
+    is_down = finding is not None and not finding.ok
+    needs_order = is_caused_by_issuer(condition) or condition.remedy is ConditionRemedy.RENEW
+    return condition.code is ConditionCode.NO_ISSUER or (is_down and needs_order)
+
+
+def can_move_from_issuer(viewer: Viewer, issuer: str) -> bool:
+    """Return True if the viewer may move certificates, and there is another issuer."""
+    return viewer.admin and any(name != issuer for name in current_services().settings.issuers)
 
 
 def find_group_outage_time(group: CertificateProblemGroup, forecast: OutageForecast) -> datetime | None:

@@ -2,27 +2,31 @@
 
 from __future__ import annotations
 
-import hashlib
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from datetime import datetime
 from typing import Annotated, Literal
 from urllib.parse import urlencode
 
 import msgspec
+from msgspec.structs import replace
 from quart import Blueprint, Response
 
 from acme_manager.actions.access.permissions import Viewer, require_viewer
 from acme_manager.actions.alerts import (
-    VisibleAlerts,
+    VisibleAlert,
     build_group_page_url,
-    build_overview_for_grouping,
     can_be_fixed_by_renewal,
-    collect_visible_alerts,
+    collect_all_visible_alerts,
+    compute_alert_id,
     dismiss_failed_requests,
     find_group_outage_time,
-    retry_failed_certificates,
+    find_issuer_to_leave,
+    find_visible_alert,
+    format_alert_title,
+    is_outage_confirmed,
 )
 from acme_manager.actions.certificates.details import audit_and_require_scope
+from acme_manager.actions.retries import RetryResult, can_retry, retry_failed_certificates
 from acme_manager.actions.schemas import (
     SEVERITY_LEVELS,
     CertificateCountResponse,
@@ -31,15 +35,18 @@ from acme_manager.actions.schemas import (
     build_certificate_reference,
     format_optional_time,
 )
+from acme_manager.actions.silences import (
+    find_silences_by_alert_id,
+)
 from acme_manager.domain.access.token import Scope
 from acme_manager.domain.alerts.alert import Alert
-from acme_manager.domain.alerts.runbook import find_runbook_entry
+from acme_manager.domain.alerts.explanation import explain_alert, explain_condition
+from acme_manager.domain.alerts.forecast import OutageForecast
+from acme_manager.domain.alerts.silence import Silence
 from acme_manager.domain.certificates.certificate import CertificateId
 from acme_manager.domain.certificates.names import normalize_for_search
-from acme_manager.domain.health.status_labels import get_condition_label
-from acme_manager.domain.text.name_lists import format_truncated_name_list
 from acme_manager.domain.text.search import matches_search_terms, parse_search_terms
-from acme_manager.errors import Conflict, NotFound
+from acme_manager.errors import Conflict
 from acme_manager.http_server.forwarding.forward import runs_on_leader
 from acme_manager.http_server.openapi import ANY_CALLER, describe_route
 from acme_manager.http_server.requests.query import SearchParameter, describe_choices, parse_query
@@ -51,7 +58,6 @@ from acme_manager.util.paging import SortKey
 
 routes = Blueprint("alerts", __name__, url_prefix="/api/v1/alerts")
 
-_ID_BYTES = 6
 _SEVERITY_RANKS = {level: rank for rank, level in enumerate(SeverityLevel)}
 _MAX_LISTED_CERTIFICATES = 100
 _ACTION_PROBLEMS = (401, 403, 404, 409, 503, 504)
@@ -71,9 +77,13 @@ class AlertResponse(msgspec.Struct, frozen=True, kw_only=True):
     """An active alert. Certificates that fail for the same reason share one alert. Times are in RFC 3339.
 
     - `id`: stays the same for as long as the alert has the same cause.
+    - `cause`, `error`: `detail` in plain words, and the raw error if `cause` leaves it out.
     - `remedy`: the recommended action; empty if `detail` contains it.
     - `until`: when the alert ends automatically.
     - `outage_at`: when TLS clients will see an error unless the cause is fixed.
+    - `outage_confirmed`: the outage has begun, and a host or a probe reports that the certificate is in use.
+    - `silenced_until`: when the alert's silence expires.
+    - `move_from_issuer`: the failing issuer, if the caller can fix the alert with POST `/api/v1/operations/move`.
     - `certificates`: the first 100 of the `certificate_count` failing certificates and requests.
     - `page`, `runbook`: the paths of the related page of the web UI, and of the troubleshooting guide.
     - `actions`: the actions that the caller may take.
@@ -83,6 +93,8 @@ class AlertResponse(msgspec.Struct, frozen=True, kw_only=True):
     severity: SeverityLevel
     title: str
     detail: str
+    cause: str
+    error: str
     remedy: str
     since: str | None
     until: str | None
@@ -93,6 +105,9 @@ class AlertResponse(msgspec.Struct, frozen=True, kw_only=True):
     page: str
     runbook: str
     actions: list[AlertAction]
+    outage_confirmed: bool = False
+    silenced_until: str | None = None
+    move_from_issuer: str = ""
 
 
 class AlertQuery(PageQuery, frozen=True, kw_only=True):
@@ -107,16 +122,19 @@ class AlertQuery(PageQuery, frozen=True, kw_only=True):
 async def list_alerts() -> Response:
     """List the active alerts.
 
-    The alert that causes the earliest outage comes first. A token sees the alerts that concern its certificates.
+    Confirmed outages come first, then the earliest outage. A token sees the alerts that concern its certificates.
     """
     viewer = await require_viewer()
     query = parse_query(AlertQuery)
     words = parse_search_terms(query.q)
 
     async def list_matches() -> list[AlertResponse]:
+        visible = await collect_all_visible_alerts(viewer)
+        silences = await find_silences_by_alert_id(viewer, visible)
+        responses = (_build_response(viewer, alert, visible.forecast, silences) for alert in visible.list_all())
         return [
             alert
-            async for alert in CooperativeIterator(_build_alert_responses(viewer, await _collect_alerts(viewer)))
+            async for alert in CooperativeIterator(responses)
             if query.severity in {"", alert.severity} and matches_search_terms(words, _build_search_text(alert))
         ]
 
@@ -128,25 +146,26 @@ async def list_alerts() -> Response:
 async def get_alert(id: str) -> Response:
     """Show an active alert."""
     viewer = await require_viewer()
-    return json_response(await _find_alert(viewer, await _collect_alerts(viewer), id))
+    visible = await collect_all_visible_alerts(viewer)
+    alert = await find_visible_alert(visible, id)
+    silences = await find_silences_by_alert_id(viewer, visible)
+    return json_response(_build_response(viewer, alert, visible.forecast, silences))
 
 
 @routes.post("/<id>/retry")
-@describe_route({202: CertificateCountResponse}, security=ANY_CALLER, problems=_ACTION_PROBLEMS)
+@describe_route({202: RetryResult}, security=ANY_CALLER, problems=_ACTION_PROBLEMS)
 @runs_on_leader("certificate.renew")
 async def retry_alert(id: str) -> Response:
     """Retry the failed renewals and requests of an alert.
 
     Use this after you have fixed the cause. The orders continue after the response. A token needs the scope `update`,
-    and also `create` to repeat a request for a new certificate.
+    and also `create` to repeat a request for a new certificate. A failed edit can't be repeated: check `skipped`.
     """
     viewer = await require_viewer()
     group = await _find_group_for_action(viewer, id, Scope.UPDATE)
     if not group.retryable_cases:
         raise _build_unavailable_action_error(id)
-    return json_response(
-        CertificateCountResponse(certificates=await retry_failed_certificates(viewer, group.cases)), 202
-    )
+    return json_response(await retry_failed_certificates(viewer, group.cases), 202)
 
 
 @routes.post("/<id>/dismiss")
@@ -164,65 +183,25 @@ async def dismiss_alert(id: str) -> Response:
     return json_response(CertificateCountResponse(certificates=await dismiss_failed_requests(viewer, group.cases)))
 
 
-def _build_alert_responses(viewer: Viewer, visible: VisibleAlerts) -> Iterator[AlertResponse]:
-    for alert in visible.alerts:
-        yield _convert_alert(viewer, alert)
-    for group in visible.groups:
-        yield _convert_group(viewer, group, find_group_outage_time(group, visible.forecast))
-
-
 def _get_sort_key(alert: AlertResponse) -> SortKey:
-    """Order alerts by when they cause an outage, then by severity, then by age."""
-    return alert.outage_at is None, alert.outage_at or "", _SEVERITY_RANKS[alert.severity], alert.since or "", alert.id
-
-
-def _split_detail_and_remedy(alert: Alert) -> tuple[str, str]:
-    """Return an alert's text without the runbook's advice, and that advice, which is empty if the text has none."""
-    entry = find_runbook_entry(alert.runbook_key)
-    for advice in (entry.alert_advice, entry.user_advice, entry.advice) if entry else ():
-        if advice and alert.detail.endswith(advice):
-            return alert.detail.removesuffix(advice).strip(), advice
-    return alert.detail, ""
-
-
-async def _collect_alerts(viewer: Viewer) -> VisibleAlerts:
-    overview = await build_overview_for_grouping(viewer)
-    return await collect_visible_alerts(viewer, overview)
-
-
-async def _find_alert(viewer: Viewer, visible: VisibleAlerts, alert_id: str) -> AlertResponse:
-    async for alert in CooperativeIterator(visible.alerts):
-        if _compute_id(alert.key) == alert_id:
-            return _convert_alert(viewer, alert)
-    async for group in CooperativeIterator(visible.groups):
-        if _compute_group_id(group) == alert_id:
-            return _convert_group(viewer, group, find_group_outage_time(group, visible.forecast))
-    raise NotFound(f"there is no active alert '{alert_id[:40]}': GET /api/v1/alerts lists the current alerts")
+    """Put confirmed outages first. Then order alerts by when they cause an outage, by severity, and by age."""
+    outage = not alert.outage_confirmed, alert.outage_at is None, alert.outage_at or ""
+    return *outage, _SEVERITY_RANKS[alert.severity], alert.since or "", alert.id
 
 
 async def _find_group_for_action(viewer: Viewer, alert_id: str, scope: Scope) -> CertificateProblemGroup:
     """Return the failing certificates of an alert. Raises NotFound, MissingScope, and Conflict for other alerts."""
-    visible = await _collect_alerts(viewer)
-    for group in visible.groups:
-        if _compute_group_id(group) == alert_id:
-            audit_and_require_scope(viewer, group.first.id, scope)
-            return group
-    alert = await _find_alert(viewer, visible, alert_id)
-    raise _build_unavailable_action_error(alert.id)
+    alert = await find_visible_alert(await collect_all_visible_alerts(viewer), alert_id)
+    if isinstance(alert, Alert):
+        raise _build_unavailable_action_error(alert_id)
+    audit_and_require_scope(viewer, alert.first.id, scope)
+    return alert
 
 
 def _build_unavailable_action_error(alert_id: str) -> Conflict:
     return Conflict(
         f"the alert '{alert_id}' does not offer this action: GET /api/v1/alerts/{alert_id} shows its remedy and actions"
     )
-
-
-def _compute_id(*parts: str) -> str:
-    return hashlib.blake2b("\0".join(parts).encode(errors="replace"), digest_size=_ID_BYTES).hexdigest()
-
-
-def _compute_group_id(group: CertificateProblemGroup) -> str:
-    return _compute_id("certificates", *group.first.cause)
 
 
 def _format_ui_path(page: str) -> str:
@@ -234,19 +213,37 @@ def _build_search_text(alert: AlertResponse) -> str:
     return normalize_for_search(" ".join((alert.title, alert.detail, *certificate_ids)))
 
 
+def _build_response(
+    viewer: Viewer, alert: VisibleAlert, forecast: OutageForecast, silences: Mapping[str, Silence]
+) -> AlertResponse:
+    if isinstance(alert, Alert):
+        response = _convert_alert(viewer, alert)
+    else:
+        response = _convert_group(viewer, alert, find_group_outage_time(alert, forecast))
+    silence = silences.get(response.id)
+    return replace(
+        response,
+        outage_confirmed=is_outage_confirmed(alert, forecast),
+        silenced_until=format_optional_time(silence.expires_at if silence else None),
+        move_from_issuer=find_issuer_to_leave(viewer, alert),
+    )
+
+
 def _convert_alert(viewer: Viewer, alert: Alert) -> AlertResponse:
-    detail, remedy = _split_detail_and_remedy(alert)
+    explanation = explain_alert(alert)
     actions = []
     if alert.deleted:
         deleted = CertificateId.from_key(alert.deleted)
         if viewer.can_change_certificate(Scope.DELETE, deleted):
             actions.append(_build_certificate_action("restore", "Restore", deleted))
     return AlertResponse(
-        id=_compute_id(alert.key),
+        id=compute_alert_id(alert),
         severity=SEVERITY_LEVELS[alert.severity],
         title=alert.title,
-        detail=detail,
-        remedy=remedy,
+        detail=explanation.error or explanation.cause,
+        cause=explanation.cause,
+        error=explanation.error,
+        remedy=explanation.advice,
         since=format_optional_time(alert.since),
         until=format_optional_time(alert.until),
         outage_at=format_optional_time(alert.by),
@@ -261,12 +258,14 @@ def _convert_alert(viewer: Viewer, alert: Alert) -> AlertResponse:
 
 def _convert_group(viewer: Viewer, group: CertificateProblemGroup, outage_at: datetime | None) -> AlertResponse:
     condition = group.condition
-    names = format_truncated_name_list(case.title for case in group.cases)
+    explanation = explain_condition(condition, group.first.issuer)
     return AlertResponse(
-        id=_compute_group_id(group),
+        id=compute_alert_id(group),
         severity=SEVERITY_LEVELS[condition.severity],
-        title=f"{get_condition_label(condition.code)}: {names}",
+        title=format_alert_title(group),
         detail=condition.sentence,
+        cause=explanation.cause,
+        error=explanation.error,
         remedy=condition.advice,
         since=None,
         until=None,
@@ -282,11 +281,11 @@ def _convert_group(viewer: Viewer, group: CertificateProblemGroup, outage_at: da
 
 def _iter_group_actions(viewer: Viewer, group: CertificateProblemGroup) -> Iterator[AlertAction]:
     first = group.first
-    path = f"{routes.url_prefix}/{_compute_group_id(group)}"
+    path = f"{routes.url_prefix}/{compute_alert_id(group)}"
     if viewer.can_change_certificate(Scope.UPDATE, first.id):
         if group.count == 1 and can_be_fixed_by_renewal(first):
             yield _build_certificate_action("renew", "Renew now", first.id)
-        elif group.retryable_cases:
+        elif any(map(can_retry, group.cases)):
             yield AlertAction(name="retry", label="Retry now", method="POST", path=f"{path}/retry", body=None)
     if any(not case.has_certificate and viewer.can_change_certificate(Scope.CREATE, case.id) for case in group.cases):
         yield AlertAction(name="dismiss", label="Dismiss", method="POST", path=f"{path}/dismiss", body=None)

@@ -20,6 +20,7 @@ from acme_manager.api import (
     notifications,
     plugins,
     reports,
+    silences,
     status,
     swagger,
 )
@@ -36,6 +37,7 @@ API_BLUEPRINTS = (
     status.routes,
     health.routes,
     alerts.routes,
+    silences.routes,
     global_search.routes,
     lifecycle.routes,
     search_and_download.routes,

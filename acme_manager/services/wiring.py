@@ -59,6 +59,8 @@ from acme_manager.services.leader.wiring import LeaderServices, make_leader_serv
 from acme_manager.services.limits.wiring import LimitServices, build_limit_services
 from acme_manager.services.notifications.notifier import Notifier
 from acme_manager.services.notifications.receiver_store import ReceiverStore
+from acme_manager.services.notifications.silence_store import SilenceStore
+from acme_manager.services.notifications.silencer import Silencer
 from acme_manager.services.notifications.wiring import make_notifier_and_dispatcher
 from acme_manager.services.orders.wiring import build_issuance_service
 from acme_manager.services.preflight.check import PreflightChecker
@@ -121,6 +123,7 @@ class Services:
     private_cas: PrivateCaService
     notifier: Notifier
     receivers: ReceiverStore
+    silencer: Silencer
     challenges: BuiltinHttpSolver
     agent_packages: AgentPackageRepository
     issuers: IssuerRegistry
@@ -268,6 +271,7 @@ def make_services(
         acme_clients,
     )
     receivers = ReceiverStore(deps)
+    silencer = Silencer(store=SilenceStore(deps), alerts=alerting.collector, audit=audit)
     moves = CertificateMoves(
         deps=deps,
         issuing=issuing,
@@ -335,8 +339,9 @@ def make_services(
         dismissed_checklist_steps=DismissedChecklistSteps(deps),
         preflight=build_preflight_checker(deps, activity.attempts, limits, lifecycle.authorization),
         private_cas=private_cas,
-        notifier=make_notifier_and_dispatcher(deps, alerting.collector, renewal.plans, audit, receivers),
+        notifier=make_notifier_and_dispatcher(deps, alerting.collector, renewal.plans, audit, receivers, silencer),
         receivers=receivers,
+        silencer=silencer,
         challenges=challenges,
         agent_packages=AgentPackageRepository(context.flags.agent_packages),
         issuers=deps.issuers,

@@ -121,6 +121,7 @@ LAST_BACKUP = RecordKind("last-backup")  # the time of the last scheduled backup
 LEFTOVER_TXT_RECORD = RecordKind("left-records/{digest}")  # a TXT record that could not be removed yet
 EMPTY_FOLDER = RecordKind("nothing")  # always empty, so listing it is cheap however many secrets there are
 NOTIFICATIONS = RecordKind("notifications")  # the alerts for which notifications were sent
+SILENCES = RecordKind("silences")  # all silences of alerts
 BULK_OPERATION = RecordKind("operations/{id}")
 OFFBOARDED_USER = RecordKind("offboarded-users/{digest}")  # an SSO user who is or was offboarded
 ORDER = RecordKind("orders/{certificate}")  # an order in progress

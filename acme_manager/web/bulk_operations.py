@@ -46,7 +46,7 @@ from acme_manager.services.alerts.grouping import mask_names_and_numbers
 from acme_manager.services.bulk_operations.metadata_changes import BulkChangeResult
 from acme_manager.services.bulk_operations.preview import ESTIMATE_EXPLANATION
 from acme_manager.services.catalogue.views import CatalogueQuery
-from acme_manager.util.concurrency import PeriodicYielder
+from acme_manager.util.concurrency import CooperativeIterator, PeriodicYielder
 from acme_manager.web.access.viewer import require_admin_or_auditor
 from acme_manager.web.hosts.management import EnrolledMachine
 from acme_manager.web.rendering.filters import (
@@ -426,6 +426,11 @@ async def _render_bulk_edit_form(
         form=form,
         total=len(certificates),
         selection=await describe_certificate_selection(draft.params, certificates),
+        titles_in_use=[
+            format_certificate_title(certificate)
+            async for certificate in CooperativeIterator(certificates)
+            if current_services().certificate_moves.is_used_by_client(certificate)
+        ],
         label_names=sorted({name for labels in distinct_labels for name in split_labels(labels)}),
         owners=sorted(current_services().access.owners.list_owners()),
         result=result,

@@ -22,7 +22,7 @@ from acme_manager.web.audit import log
 from acme_manager.web.certificates import deleted, details, forms, imports, key_compromise, table
 from acme_manager.web.hosts import install_scripts, management
 from acme_manager.web.notifications import receivers
-from acme_manager.web.overview import dashboard, health, heatmap
+from acme_manager.web.overview import dashboard, health, heatmap, silences
 from acme_manager.web.rendering import assets, live
 from acme_manager.web.reports import compliance, inventory
 
@@ -34,6 +34,7 @@ UI_BLUEPRINTS: tuple[Blueprint, ...] = (
     login.routes,
     dashboard.routes,
     health.routes,
+    silences.routes,
     search.routes,
     token_list.routes,
     tokens.routes,

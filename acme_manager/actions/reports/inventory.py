@@ -67,7 +67,7 @@ def build_count_groups(inventory: CryptoInventory, viewer: Viewer) -> Sequence[C
             title="Challenge",
             filter="challenge",
             counts=inventory.challenges,
-            empty_label="Unknown",
+            empty_label="No challenge",
             labels={challenge: format_challenge(challenge) for challenge in inventory.challenges},
         ),
         CertificateCountGroup(

@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
+import shlex
+
 import click
 
 from acme_manager.admin_cli.advice import adapt_advice_to_terminal
 from acme_manager.admin_cli.client import JsonObject, build_path
 from acme_manager.admin_cli.command import Group
+from acme_manager.admin_cli.durations import Duration
+from acme_manager.admin_cli.errors import CliError
 from acme_manager.admin_cli.options import limit_option, search_argument
 from acme_manager.admin_cli.output import Columns, color_by_severity, print_fields, print_json, print_line
 from acme_manager.admin_cli.session import Session
@@ -17,6 +21,14 @@ _COLUMNS: Columns = {
     "ID": "id",
     "Severity": lambda alert: color_by_severity(alert["severity"], alert["severity"]),
     "Since": lambda alert: format_relative_time(alert["since"]),
+    "Alert": lambda alert: alert["title"] + (" (silenced)" if alert.get("silenced_until") else ""),
+}
+_SILENCE_COLUMNS: Columns = {
+    "ID": "id",
+    "Ends": lambda silence: format_relative_time(silence["expires_at"]),
+    "Owner": "owner",
+    "Created by": "created_by",
+    "Reason": "reason",
     "Alert": "title",
 }
 
@@ -34,7 +46,14 @@ _id_argument = click.argument("alert_id", metavar="ID")
 def print_alert(alert: JsonObject) -> None:
     """Print an alert with its fix, and the commands that follow it up."""
     print_line(f"{alert['severity'].upper()}: {alert['title']}", color_by_severity("", alert["severity"]).color)
-    lines = [alert["detail"]]
+    lines = [alert.get("cause", alert["detail"])]  # older servers send only the detail
+    if alert.get("error"):
+        lines.append(f"Error: {alert['error']}")
+    if alert.get("silenced_until"):
+        lines.append(f"Silenced until {format_time_with_distance(alert['silenced_until'])}")
+    if alert.get("move_from_issuer"):
+        command = format_command("operation", "move")
+        lines.append(f"Move to another issuer: {command} --issuer {shlex.quote(alert['move_from_issuer'])} --to ISSUER")
     if alert["remedy"]:
         lines.append(f"Fix: {alert['remedy']}")
     certificate_ids = [certificate["id"] for certificate in alert["certificates"][:_MAX_SUMMARIZED_CERTIFICATES]]
@@ -93,9 +112,12 @@ def show_alert(session: Session, alert_id: str) -> None:
 @_id_argument
 @click.pass_obj
 def retry_alert(session: Session, alert_id: str) -> None:
-    """Retry the failed renewals of an alert now, after you have fixed the cause."""
+    """Retry the failed renewals of an alert now, after you have fixed the cause. Fails if any can't be retried."""
     result = session.client.post(build_path("alerts", alert_id, "retry"))
     session.print_result(result, f"Retrying {format_count(result['certificates'], 'certificate')}.")
+    if result.get("skipped"):
+        reasons = "".join(f"\n  {certificate_id}: {reason}" for certificate_id, reason in result["errors"].items())
+        raise CliError(f"{format_count(result['skipped'], 'certificate')} could not be retried:{reasons}")
 
 
 @group.command("dismiss", examples="acme-manager alert dismiss 3f2a9c41d07e")
@@ -105,3 +127,38 @@ def dismiss_alert(session: Session, alert_id: str) -> None:
     """Dismiss an alert about failed requests for certificates that you no longer want."""
     result = session.client.post(build_path("alerts", alert_id, "dismiss"))
     session.print_result(result, f"Dismissed {format_count(result['certificates'], 'failed request')}.")
+
+
+@group.command("silence", examples="acme-manager alert silence 3f2a9c41d07e --for 12h --reason 'CA maintenance'")
+@_id_argument
+@click.option("--for", "seconds", type=Duration(), required=True, help="How long, such as 12h. At most 30d.")
+@click.option("--reason", required=True, help="Why. The reason is recorded in the audit log.")
+@click.pass_obj
+def silence_alert(session: Session, alert_id: str, seconds: int, reason: str) -> None:
+    """Stop the notifications about an alert for a time, or until the alert gets worse."""
+    body = {"duration": f"{seconds}s", "reason": reason}
+    silence = session.client.post(build_path("alerts", alert_id, "silence"), body)
+    session.print_result(
+        silence, f"Silenced until {format_time_with_distance(silence['expires_at'])}: {silence['title']}"
+    )
+
+
+@group.command("silences", examples="acme-manager alert silences")
+@click.pass_obj
+def list_silences(session: Session) -> None:
+    """List the active silences."""
+    session.print_list(session.client.get("/silences"), _SILENCE_COLUMNS, empty="No silences.")
+
+
+@group.command("unsilence", examples="acme-manager alert unsilence 3f2a9c41d07e")
+@click.argument("id", metavar="ID")
+@click.pass_obj
+def end_silence(session: Session, id: str) -> None:
+    """End a silence now. ID is the ID of the silence, or of its alert."""
+    silences = [silence for silence in session.client.get("/silences") if id in {silence["id"], silence["alert_id"]}]
+    if len(silences) != 1:
+        problem = "several silences have" if silences else "no silence has"
+        raise CliError(f"{problem} the ID '{id}': use an ID from `acme-manager alert silences`")
+    (silence,) = silences
+    session.client.delete(build_path("silences", silence["id"]))
+    session.print_result(silence, f"Ended the silence: {silence['title']}")

@@ -24,6 +24,7 @@ class Alert(msgspec.Struct, frozen=True, kw_only=True):
     - `deleted`: the key of a deleted certificate, if restoring that certificate is a fix.
     - `urgent`: notify without delay.
     - `runbook_key`: the alert's runbook entry, if there is one.
+    - `owner`: the owner who may silence the alert, besides administrators.
     """
 
     key: str
@@ -41,6 +42,7 @@ class Alert(msgspec.Struct, frozen=True, kw_only=True):
     action: str = ""
     urgent: bool = False
     runbook_key: str = ""
+    owner: str = ""
 
     @property
     def link(self) -> str:

@@ -83,6 +83,7 @@ class OutageForecast(msgspec.Struct, frozen=True, kw_only=True):
 
     at: float
     first: PredictedOutage | None = None
+    ongoing: Sequence[PredictedOutage] = ()  # the outages that have begun, the earliest first
     next_start: float  # of the first outage that has not begun, or NEVER
     obstacles: Mapping[str, float] = {}
     certificates: Mapping[str, float] = {}
@@ -106,12 +107,15 @@ class OutageForecast(msgspec.Struct, frozen=True, kw_only=True):
     def from_outages(cls, at: float, outages: Iterable[PredictedOutage], unseen: int) -> OutageForecast:
         """Summarize the predicted outages."""
         first = None
+        ongoing = list[PredictedOutage]()
         next_start = NEVER
         obstacles = dict[str, float]()
         certificates = dict[str, float]()
         for outage in outages:
             if first is None or outage.at < first.at:
                 first = outage
+            if outage.at <= at:
+                ongoing.append(outage)
             if at < outage.at < next_start:
                 next_start = outage.at
             if outage.obstacle:
@@ -119,7 +123,13 @@ class OutageForecast(msgspec.Struct, frozen=True, kw_only=True):
             elif outage.certificate:
                 certificates[outage.certificate] = min(outage.at, certificates.get(outage.certificate, NEVER))
         return cls(
-            at=at, first=first, next_start=next_start, obstacles=obstacles, certificates=certificates, unseen=unseen
+            at=at,
+            first=first,
+            ongoing=sorted(ongoing, key=lambda outage: outage.at),
+            next_start=next_start,
+            obstacles=obstacles,
+            certificates=certificates,
+            unseen=unseen,
         )
 
 

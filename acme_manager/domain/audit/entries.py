@@ -647,6 +647,12 @@ AUDIT_ACTIONS: Mapping[str, AuditActionDescription] = {
     "notification.test": AuditActionDescription("Sent a test notification", "name of the receiver"),
     "problem.begin": AuditActionDescription("Opened an alert", detail="the text of the alert"),
     "problem.end": AuditActionDescription("Closed an alert", detail="the alert, and whether it was resolved"),
+    "problem.silence": AuditActionDescription(
+        "Silenced an alert", "ID of the silence", "the end, the reason and the alert"
+    ),
+    "problem.unsilence": AuditActionDescription(
+        "Ended a silence", "ID of the silence", "the alert, and whether it got worse"
+    ),
     "dns.test": AuditActionDescription("Tested a DNS zone", "provider and domain"),
     "ring.forget": AuditActionDescription("Removed a node from the cluster", "name of the node"),
     "ring.invite": AuditActionDescription("Invited nodes", "addresses of the nodes"),

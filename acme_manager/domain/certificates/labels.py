@@ -52,7 +52,9 @@ def parse_labels(text: str) -> dict[str, str]:
         if name.startswith("__")
     ]
     if errors:
-        raise InvalidRequest(f"[{' '.join(errors)}]", "labels")
+        # Clients of the Go implementation know the part in brackets.
+        advice = "use only letters, digits and underscores in a label's name, such as cost_center"
+        raise InvalidRequest(f"[{' '.join(errors)}]: {advice}", "labels")
     return labels
 
 

@@ -72,6 +72,7 @@ written; `Cluster.get_data_format` returns it. Older versions stay readable fore
 | 22 | audit entries have IDs and a write-ahead record, and orders name their requester; older leaders ignore these |
 | 23 | steps of the Get started checklist can be dismissed; older leaders would not persist these entries |
 | 23 | the shared map lists the serial numbers with an untrusted chain; older leaders would not update the list |
+| 23 | alerts can be silenced; older leaders would send the notifications |
 """
 
 from __future__ import annotations
@@ -122,6 +123,7 @@ KEY_READ_INDEX = 22
 CONFIRMED_SELECTIONS = 22
 DISMISSED_CHECKLIST_STEPS = 23
 UNTRUSTED_SERIALS = 23
+SILENCES = 23
 NEWEST = 23
 
 RECORD_OWNER = ".acme-manager"

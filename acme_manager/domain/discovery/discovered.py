@@ -174,6 +174,11 @@ def build_discovery_report_from_file(
     return DiscoveryReport(by="nmap" if is_nmap_scan else _FILES_SOURCE, found=tuple(items))
 
 
+def format_source(source: str) -> str:
+    """Return the name of a source as pages and alerts show it."""
+    return "file import" if source == _FILES_SOURCE else source
+
+
 def parse_discovery_report(
     report: DiscoveryReport, owner: str, now: int, reporter: str = ""
 ) -> Mapping[str, DiscoveredCertificate]:

@@ -83,4 +83,5 @@ def build_endpoint_alert(code: str, statuses: Sequence[EndpointStatus], now: dat
         worse=datetime.fromtimestamp(max(starts), UTC),
         by=health.outage_at,
         page=page,
+        owner=first.owner,
     )

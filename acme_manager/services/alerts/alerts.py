@@ -30,13 +30,17 @@ from acme_manager.services.access.approval_alerts import build_approval_alerts
 from acme_manager.services.access.approvals import Approvals
 from acme_manager.services.activity.fetches import CertificateFetchLog
 from acme_manager.services.alerts.audience import AlertAudience, OwnerFilter
-from acme_manager.services.alerts.certificate_alerts import build_certificate_alerts
+from acme_manager.services.alerts.certificate_alerts import (
+    NotifiedGroup,
+    build_certificate_alert,
+    group_notified_problems,
+)
 from acme_manager.services.alerts.discovery_alerts import build_discovery_alerts
 from acme_manager.services.alerts.forecasts import OutageForecaster
 from acme_manager.services.alerts.grouping import (
     worst_severity,
 )
-from acme_manager.services.alerts.host_alerts import compute_host_alerts, summarize_host_alerts
+from acme_manager.services.alerts.host_alerts import compute_host_alerts, get_notification_key, summarize_host_alerts
 from acme_manager.services.alerts.node_alerts import NodeAlertExchange
 from acme_manager.services.alerts.obstacles import describe_obstacle
 from acme_manager.services.alerts.renewal_blockers import RATE_LIMIT_ALERT_PREFIX, TOKEN_ALERT_PREFIX
@@ -63,7 +67,7 @@ from acme_manager.util.concurrency import CooperativeIterator
 T = TypeVar("T")
 
 _MAX_PROBLEM_CERTIFICATES = 10_000
-_LEADERLESS_ALERT_KEYS = frozenset({"leader", "storage"})  # the leader can't see these: see dispatcher.py
+LEADERLESS_ALERT_KEYS = frozenset({"leader", "storage"})  # the leader can't see these: see dispatcher.py
 _MAX_QUIET_PAUSE = timedelta(days=1)  # of a bulk operation
 
 _AlertsByOwner = Mapping[str, Sequence[Alert]]
@@ -129,6 +133,16 @@ class AlertCollector:
             alerts += [_add_outage_time(alert, snapshot) async for alert in CooperativeIterator(list(found))]
         return alerts
 
+    async def group_notified_certificates(
+        self, snapshot: AlertSnapshot, audience: AlertAudience
+    ) -> list[NotifiedGroup]:
+        """Return the certificates that a receiver is notified of, in one group for each alert."""
+        findings = self.context.issuer_findings.all() if audience.sees_all else {}
+        alerted_issuers = {name for name, finding in findings.items() if finding.warning or not finding.ok}
+        entries = audience.select_by_owner(await snapshot.compute_once(_group_problems_by_owner, self))
+        ordered = [entry for _, entry in sorted(entries, key=itemgetter(0))]
+        return await group_notified_problems(ordered, alerted_issuers)
+
 
 def _add_outage_time(alert: Alert, snapshot: AlertSnapshot) -> Alert:
     """Add the time of the outage. An alert is as critical as the health of the certificates that it affects."""
@@ -152,7 +166,7 @@ async def _list_system_alerts(
     own_keys = {alert.key for alert in node_local_alerts(context)}
     if audience.is_receiver:
         published = collector.node_alerts.list_alerts_of_all_nodes()
-        excluded_keys = {*_LEADERLESS_ALERT_KEYS, PLAIN_HTTP_ALERT_KEY, *own_keys}
+        excluded_keys = {*LEADERLESS_ALERT_KEYS, PLAIN_HTTP_ALERT_KEY, *own_keys}
         return [*(alert for alert in alerts if alert.until is None and alert.key not in excluded_keys), *published]
     published = collector.node_alerts.list_lasting_alerts_of_other_nodes()
     return [*alerts, *(alert for alert in published if alert.key not in own_keys)]
@@ -163,11 +177,8 @@ async def _list_certificate_alerts(
 ) -> Iterable[Alert]:
     if not audience.is_receiver:  # viewers get the same problems as groups with actions: see grouping.py
         return ()
-    findings = collector.context.issuer_findings.all() if audience.sees_all else {}
-    alerted_issuers = {name for name, finding in findings.items() if finding.warning or not finding.ok}
-    entries = audience.select_by_owner(await snapshot.compute_once(_group_problems_by_owner, collector))
-    ordered = [entry for _, entry in sorted(entries, key=itemgetter(0))]
-    return await build_certificate_alerts(ordered, snapshot.forecast, alerted_issuers)
+    groups = await collector.group_notified_certificates(snapshot, audience)
+    return [build_certificate_alert(group, snapshot.forecast) async for group in CooperativeIterator(groups)]
 
 
 async def _group_problems_by_owner(
@@ -330,8 +341,7 @@ async def _build_alerts_per_host(collector: AlertCollector, snapshot: AlertSnaps
     by_owner = defaultdict[str, list[Alert]](list)
     async for host in CooperativeIterator(await collector.hosts.list_hosts_needing_attention(ALL_CERTIFICATES)):
         for alert in compute_host_alerts([host], snapshot.forecast):
-            is_about_host = alert.key.startswith(host.alert_key)
-            by_owner[host.owner].append(alert if is_about_host else replace(alert, key=host.alert_key))
+            by_owner[host.owner].append(replace(alert, key=get_notification_key(host, alert)))
     return by_owner
 
 
@@ -352,7 +362,7 @@ async def _build_token_alerts(collector: AlertCollector, snapshot: AlertSnapshot
     for owner, alert in await build_token_expiry_alerts(
         collector.deps.state.token_index, collector.fetches, collector.acme_clients, snapshot.overview.at
     ):
-        by_owner[owner].append(alert)
+        by_owner[owner].append(replace(alert, owner=owner))
     return by_owner
 
 

@@ -6,14 +6,16 @@ from collections import defaultdict
 from collections.abc import Collection, Iterable, Sequence
 from datetime import datetime, timedelta
 
+import msgspec
 from msgspec.structs import replace
 
 from acme_manager.domain.alerts.alert import Alert
+from acme_manager.domain.alerts.explanation import ISSUER_ALERT_CAUSES, is_caused_by_issuer
 from acme_manager.domain.alerts.forecast import OutageForecast
 from acme_manager.domain.alerts.severity import Severity
 from acme_manager.domain.certificates.names import guess_dns_zone
 from acme_manager.domain.certificates.titles import build_certificate_page_url, build_page_url
-from acme_manager.domain.health.condition import ConditionCode
+from acme_manager.domain.health.condition import CertificateCondition, ConditionCode
 from acme_manager.domain.health.condition_rules import EXPIRED_SENTENCE
 from acme_manager.domain.orders.causes import FailureRecovery
 from acme_manager.services.alerts.grouping import (
@@ -31,16 +33,24 @@ _MAX_NAMES_PER_CAUSE = 10
 _MAX_CAUSES_PER_ALERT = 5
 _TRANSIENT_FAILURE_THRESHOLD = 3  # consecutive failures before an alert; that takes two hours
 _REPEATED_REMINDER_DAYS = (30, 14, 7, 3, 1)  # before an imported certificate expires
-_ISSUER_ALERT_CAUSES = frozenset({"ca_unavailable", "private_ca", "account"})  # covered by the issuer's alert
 _RENEWAL_CODES = frozenset({ConditionCode.EXPIRED, ConditionCode.FAILING, ConditionCode.LATE, ConditionCode.WAITING})
 # The user who caused these conditions already knows about them.
 _USER_CAUSED_CODES = frozenset({ConditionCode.REQUEST_FAILED, ConditionCode.HELD})
 
 
-async def build_certificate_alerts(
-    problem_entries: Iterable[CatalogueEntry], forecast: OutageForecast, alerted_issuers: Collection[str]
-) -> list[Alert]:
-    """Return one alert for each CA, or zone at a CA, that lists the causes like the home page.
+class NotifiedGroup(msgspec.Struct, frozen=True):
+    """The certificates that share a notification. `zone` is empty if the cause affects the whole issuer."""
+
+    alert_key: str
+    issuer: str
+    zone: str
+    cases: Sequence[CertificateProblem]
+
+
+async def group_notified_problems(
+    problem_entries: Iterable[CatalogueEntry], alerted_issuers: Collection[str]
+) -> list[NotifiedGroup]:
+    """Return one group for each CA, or zone at a CA.
 
     Alerts are not keyed by cause, because a certificate can fail for a different reason in each attempt, and expire
     meanwhile. Alerts that share a single cause are sent together. Failures that the alerts of the
@@ -52,28 +62,45 @@ async def build_certificate_alerts(
         if condition.code in HOST_CONDITION_CODES or condition.code in _USER_CAUSED_CODES:
             continue
         is_transient = condition.cure != FailureRecovery.PERSON and (
-            condition.failures < _TRANSIENT_FAILURE_THRESHOLD or condition.runbook_key in _ISSUER_ALERT_CAUSES
+            condition.failures < _TRANSIENT_FAILURE_THRESHOLD or condition.runbook_key in ISSUER_ALERT_CAUSES
         )
         if condition.cause and is_transient and condition.severity is not Severity.BAD:
             continue
         issuer = entry.certificate.next_issuer
-        is_explained = issuer in alerted_issuers and condition.cause in _ISSUER_ALERT_CAUSES
+        is_explained = issuer in alerted_issuers and is_caused_by_issuer(condition)
         if is_explained and condition.code is not ConditionCode.EXPIRED:
             continue
-        kind = "renewal" if condition.code in _RENEWAL_CODES else condition.code
+        kind = get_problem_kind(condition)
         group_key = issuer_wide_cause(condition, issuer) or (kind, issuer, guess_dns_zone(entry.certificate.domain))
         if entry.certificate.imported:  # each purchase needs its own reminder, with its own note
             group_key = ("renewal", issuer, entry.certificate.key)
         groups[group_key].append(problem_from_catalogue_entry(entry))
-    alerts = []
-    async for (kind, issuer, *zones), cases in CooperativeIterator(groups.items()):
-        alert = _make_certificate_group_alert(
-            " ".join(("certificates", kind, issuer, *zones)), issuer, "".join(zones), cases
-        )
-        if cases[0].condition.code is ConditionCode.MANUAL_RENEWAL:
-            alert = replace(alert, worse=_find_latest_reminder(cases[0].condition.outage_at, forecast.at))
-        alerts.append(replace(alert, by=forecast.find_first_outage_time((), (case.id.key for case in cases))))
-    return alerts
+    return [
+        NotifiedGroup(" ".join(("certificates", kind, issuer, *zones)), issuer, "".join(zones), cases)
+        async for (kind, issuer, *zones), cases in CooperativeIterator(groups.items())
+    ]
+
+
+def build_certificate_alert(group: NotifiedGroup, forecast: OutageForecast) -> Alert:
+    """Return the alert of a group, which lists the causes like the Overview page."""
+    escalation_times = (find_escalation_time(case, forecast.at) for case in group.cases)
+    return replace(
+        _make_certificate_group_alert(group.alert_key, group.issuer, group.zone, group.cases),
+        worse=max(filter(None, escalation_times), default=None),
+        by=forecast.find_first_outage_time((), (case.id.key for case in group.cases)),
+    )
+
+
+def get_problem_kind(condition: CertificateCondition) -> str:
+    """Return the kind of a problem, which stays the same from the first failed renewal to the expiry."""
+    return "renewal" if condition.code in _RENEWAL_CODES else condition.code
+
+
+def find_escalation_time(case: CertificateProblem, unix_now: float) -> datetime | None:
+    """Return when a certificate has expired, or when its last reminder was due."""
+    if case.condition.code is ConditionCode.MANUAL_RENEWAL:
+        return _find_latest_reminder(case.condition.outage_at, unix_now)
+    return case.expired
 
 
 def _find_latest_reminder(expires_at: datetime | None, unix_now: float) -> datetime | None:
@@ -106,7 +133,6 @@ def _make_certificate_group_alert(key: str, issuer: str, zone: str, cases: Seque
         severity=first.condition.severity,
         title=f"{subject}: {_TITLES.get(first.condition.code, 'needs attention')}{others}",
         detail="\n\n".join(paragraphs),
-        worse=max((expired_at for case in cases if (expired_at := case.expired) is not None), default=None),
         page=build_certificate_page_url(first.first.about) if len(cases) == 1 else list_page,
         cause=" ".join(first.first.cause) if len(causes) == 1 else "",
         runbook_key=first.condition.runbook_key,

@@ -15,6 +15,7 @@ from msgspec.structs import replace
 from acme_manager.domain.alerts.alert import Alert
 from acme_manager.domain.alerts.severity import Severity
 from acme_manager.domain.certificates.titles import build_page_url
+from acme_manager.domain.discovery.discovered import format_source
 from acme_manager.domain.health.health import HealthLevel, HealthProblem, SubjectKind
 from acme_manager.domain.text.name_lists import format_truncated_name_list
 from acme_manager.services.discovery.inventory import DiscoveryEntry
@@ -55,7 +56,7 @@ def _build_alert(entries: Collection[DiscoveryEntry], key: str, title: str, unti
         seen = datetime.fromtimestamp(entry.about.seen, until.tzinfo)  # a scan may be weeks old
         separator = " at " if entry.served else ""
         location = f"{entry.names[0]}{separator}{format_truncated_name_list(entry.served)}"
-        sources[f"{entry.about.by} on {seen:%-d %b}"].append(location)
+        sources[f"{format_source(entry.about.by)} on {seen:%-d %b}"].append(location)
     # Sources with few certificates come first, so that a flood from one source can't hide them.
     listed_sources = sorted(sources.items(), key=lambda item: len(item[1]))[:_MAX_LISTED_SOURCES]
     sentences = [f"Found by {by}: {format_truncated_name_list(names)}." for by, names in listed_sources]

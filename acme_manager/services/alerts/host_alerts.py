@@ -7,6 +7,8 @@ from collections.abc import Callable, Iterable, Mapping
 from datetime import datetime
 from operator import itemgetter
 
+from msgspec.structs import replace
+
 from acme_manager.domain.alerts.alert import Alert
 from acme_manager.domain.alerts.forecast import EMPTY_FORECAST, OutageForecast
 from acme_manager.domain.alerts.runbook_alerts import build_runbook_alert
@@ -21,6 +23,7 @@ from acme_manager.services.catalogue.host_problems import MAX_REASONS_PER_ALERT,
 from acme_manager.services.catalogue.host_row import DISCONNECTED_SEARCH_TERM, OFFLINE_SEARCH_TERM
 from acme_manager.services.catalogue.host_status import HostDeployment, HostState, HostStatus
 
+OMITTED_HOSTS_ALERT_KEY = "more hosts"
 _UNVERIFIED_SEARCH_TERM = "not verified"
 _MAX_SUMMARIZED_ALERTS_PER_KIND = 10
 
@@ -30,6 +33,11 @@ def compute_host_alerts(hosts: Iterable[HostStatus], forecast: OutageForecast = 
 
     There is one alert for each host, or for all hosts with the same problem.
     """
+    return _sort_by_severity(build_host_alert(group, forecast) for group in group_host_problems(hosts))
+
+
+def group_host_problems(hosts: Iterable[HostStatus]) -> list[HostProblemGroup]:
+    """Return a group for each problem, with all hosts that have the problem."""
     ranked_hosts = defaultdict[tuple[HostProblemKind, tuple[str, ...]], list[tuple[float, HostStatus]]](list)
     for host in hosts:
         for problem in iter_host_problems(host):
@@ -39,16 +47,27 @@ def compute_host_alerts(hosts: Iterable[HostStatus], forecast: OutageForecast = 
         members = [host for _, host in sorted(ranked, key=itemgetter(0))]
         groups.append(HostProblemGroup(kind=kind, subject=subject, hosts=members, count=len(members)))
     groups.sort(key=lambda group: group.kind.value)
-    return _sort_by_severity(_ALERT_BUILDERS[group.kind](group, forecast) for group in groups)
+    return groups
+
+
+def build_host_alert(group: HostProblemGroup, forecast: OutageForecast) -> Alert:
+    """Return the alert of a group of hosts."""
+    owners = {host.owner for host in group.hosts}
+    return replace(_ALERT_BUILDERS[group.kind](group, forecast), owner=owners.pop() if len(owners) == 1 else "")
+
+
+def get_notification_key(host: HostStatus, alert: Alert) -> str:
+    """Return the key under which receivers get an alert about a single host."""
+    return alert.key if alert.key.startswith(host.alert_key) else host.alert_key
 
 
 def summarize_host_alerts(index: HostIndex, forecast: OutageForecast) -> list[Alert]:
     """Like `compute_host_alerts`, but return only the most urgent alerts of each kind, and one for all others."""
     listed = list[Alert]()
     first_omitted = list[Alert]()
-    for kind, build_alert in _ALERT_BUILDERS.items():
+    for kind in HostProblemKind:
         groups = index.list_problem_groups(kind, _MAX_SUMMARIZED_ALERTS_PER_KIND + 1)
-        alerts = [build_alert(group, forecast) for group in groups]
+        alerts = [build_host_alert(group, forecast) for group in groups]
         listed += alerts[:_MAX_SUMMARIZED_ALERTS_PER_KIND]
         first_omitted += alerts[_MAX_SUMMARIZED_ALERTS_PER_KIND:]
     omitted_count = index.count_problem_groups() - len(listed)
@@ -56,7 +75,7 @@ def summarize_host_alerts(index: HostIndex, forecast: OutageForecast) -> list[Al
         listed += first_omitted
     elif omitted_count:
         remainder = Alert(
-            key="more hosts",
+            key=OMITTED_HOSTS_ALERT_KEY,
             severity=worst_severity(alert.severity for alert in first_omitted),
             title=f"{omitted_count:,} more alerts about hosts",
             detail="The Hosts page lists each host that needs attention, with the fix.",

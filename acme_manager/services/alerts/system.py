@@ -14,6 +14,7 @@ from msgspec.structs import replace
 
 from acme_manager.config.model import VAULT_PKI, IssuerConfig
 from acme_manager.domain.alerts.alert import Alert
+from acme_manager.domain.alerts.explanation import ISSUER_ALERT_PREFIX
 from acme_manager.domain.alerts.runbook import get_runbook_entry, load_runbook_entries
 from acme_manager.domain.alerts.runbook_alerts import build_runbook_alert, format_as_sentence
 from acme_manager.domain.alerts.severity import Severity
@@ -150,7 +151,7 @@ def _issuer_health_alerts(context: SystemAlertContext, *, for_owner: bool) -> It
     for name, finding in context.issuer_findings.all().items():
         if not finding.ok:
             runbook_key = _issuer_runbook_key(context.settings.issuers.get(name), finding)
-            yield alert(f"issuer {name}", runbook_key, name, reason=finding.error, since=finding.since)
+            yield alert(ISSUER_ALERT_PREFIX + name, runbook_key, name, reason=finding.error, since=finding.since)
         if finding.warning:
             yield alert(f"account at {name}", finding.warning_key, name, reason=finding.warning)
 

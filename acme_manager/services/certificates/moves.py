@@ -141,13 +141,23 @@ class CertificateMoves:
                 f"EAB credentials of '{new_owner}' (/ui/manual/deployment/acme-server.html), order a new certificate, "
                 "then delete this one"
             )
+        host = self._find_online_host(certificate)
+        if host:
+            raise InvalidRequest(
+                f"the host {host} uses this certificate, so it can't be transferred: request the "
+                f"host's certificates again for '{new_owner}', give its agent a token of '{new_owner}', then "
+                "delete the old certificates"
+            )
+
+    def is_used_by_client(self, certificate: Certificate) -> bool:
+        """Return True if an agent or an ACME client prevents a transfer to any other owner."""
+        return bool(certificate.acme_account or self._find_online_host(certificate))
+
+    def _find_online_host(self, certificate: Certificate) -> str:
         for host, installed in self.reports.hosts_with_certificate(certificate.id):
             if not self.reports.is_offline(host, (installed,)):
-                raise InvalidRequest(
-                    f"the host {host.report.host} uses this certificate, so it can't be transferred: request the "
-                    f"host's certificates again for '{new_owner}', give its agent a token of '{new_owner}', then "
-                    "delete the old certificates"
-                )
+                return host.report.host
+        return ""
 
     async def _reject_pending_csr(self, certificate: Certificate) -> None:
         """Raise Conflict if an import under the new ID would not find the key of a pending CSR."""

@@ -55,6 +55,7 @@ from acme_manager.services.alerts.system import (
     node_local_alerts,
 )
 from acme_manager.services.notifications.notifier import Notifier
+from acme_manager.services.notifications.silencer import Silencer
 from acme_manager.services.renewal.plans import RenewalPlanner
 from acme_manager.services.runtime.dependencies import NodeDeps
 from acme_manager.services.state.state import ClusterState
@@ -83,6 +84,7 @@ class NotificationDispatcher:
     alerts: AlertCollector
     plans: RenewalPlanner
     notifier: Notifier
+    silencer: Silencer
     deps: NodeDeps
     record_in_audit_log: Callable[[Notification], None]  # receives the notifications for administrators
     _states: StatesByReceiver = attrs.field(factory=dict)
@@ -138,6 +140,7 @@ class NotificationDispatcher:
         states = {} if has_all_receivers else dict(self._states)
         outgoing = dict[str, Sequence[TargetedMessage]]()
         snapshot = await self.alerts.take_snapshot()
+        await self.silencer.end_exceeded_silences(snapshot)
         async for receiver in CooperativeIterator((_AUDIT_LOG_RECEIVER, *self.notifier.receivers)):
             name = receiver.name
             states[name], outgoing[name] = await self._plan_messages_for_receiver(
@@ -183,6 +186,8 @@ class NotificationDispatcher:
         )
         if calendar.describe_restriction_at(current_time) is not None:
             return state, ()
+        if receiver is not _AUDIT_LOG_RECEIVER:  # a silenced alert stays tracked, so it is not reported as resolved
+            selected = await self.silencer.drop_silenced_alerts(selected, snapshot, owner_filter)
         outgoing = list[TargetedMessage]()
         for target, target_state in {"": state, **state.apart}.items():
             messages = list_due_notifications(

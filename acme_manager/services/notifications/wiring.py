@@ -9,6 +9,7 @@ from acme_manager.services.catalogue.host_status import HOST_ALERT_PREFIX
 from acme_manager.services.notifications.dispatcher import NotificationDispatcher
 from acme_manager.services.notifications.notifier import Notifier
 from acme_manager.services.notifications.receiver_store import ReceiverStore
+from acme_manager.services.notifications.silencer import Silencer
 from acme_manager.services.renewal.plans import RenewalPlanner
 from acme_manager.services.runtime.dependencies import NodeDeps
 from acme_manager.util.concurrency import WakeupEvent
@@ -17,7 +18,12 @@ _DISPATCH_INTERVAL_SECONDS = 30.0  # a run without a change writes nothing
 
 
 def make_notifier_and_dispatcher(
-    deps: NodeDeps, alerts: AlertCollector, plans: RenewalPlanner, audit: AuditLog, receivers: ReceiverStore
+    deps: NodeDeps,
+    alerts: AlertCollector,
+    plans: RenewalPlanner,
+    audit: AuditLog,
+    receivers: ReceiverStore,
+    silencer: Silencer,
 ) -> Notifier:
     """Create the notifier, and register the worker that sends notifications and records alerts in the audit log."""
     context = deps.context
@@ -37,7 +43,12 @@ def make_notifier_and_dispatcher(
             audit.record_system_action("problem.begin", host, detail=message.title)
 
     dispatcher = NotificationDispatcher(
-        alerts=alerts, plans=plans, notifier=notifier, deps=deps, record_in_audit_log=record_alert_in_audit_log
+        alerts=alerts,
+        plans=plans,
+        notifier=notifier,
+        silencer=silencer,
+        deps=deps,
+        record_in_audit_log=record_alert_in_audit_log,
     )
     deps.tasks.loaders.append(dispatcher.reload_states_at_next_run)
     interval = min([_DISPATCH_INTERVAL_SECONDS, *(receiver.after for receiver in settings.common.notifications)])

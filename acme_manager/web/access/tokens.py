@@ -21,6 +21,8 @@ from acme_manager.actions.access.tokens import (
     audit_token_change,
 )
 from acme_manager.actions.certificates.details import find_visible_certificate
+from acme_manager.domain.access.filter import CertificateAccessFilter
+from acme_manager.domain.access.patterns import validate_pattern_complexity
 from acme_manager.domain.access.token import (
     NEVER_EXPIRES,
     Scope,
@@ -40,8 +42,10 @@ from acme_manager.http_server.endpoint import current_server_endpoint
 from acme_manager.http_server.requests.request import current_request, current_services
 from acme_manager.services.access.enrollment import HOST_RENEWABLE_DAYS
 from acme_manager.services.access.token_update_fields import ALL_TOKEN_FIELDS, token_to_params
+from acme_manager.services.access.token_validation import normalize_token_params
 from acme_manager.services.access.tokens import compute_secret_version, compute_token_version
 from acme_manager.services.impact.model import Impact, ImpactAction
+from acme_manager.web.access.token_coverage import TokenCoverage, compute_token_coverage
 from acme_manager.web.access.token_list import YEAR_DAYS, get_max_renewal_days
 from acme_manager.web.hosts.client_certificates import is_client_only_certificate
 from acme_manager.web.hosts.guides import SetupGuide, build_installation_guides
@@ -94,6 +98,31 @@ async def submit_create_token(viewer: Viewer, form: Form) -> Response:
         bearer,
         find_visible_certificate(viewer, CertificateId.from_key(form.sent.get("certificate", ""))),
     )
+
+
+@form_handler(routes, "token-check", any_node=True)
+async def show_token_coverage(viewer: Viewer, form: Form) -> Response:
+    """Show which certificates the token in an unfinished form would cover."""
+    viewer.require_token_manager(viewer.owner)
+    token = _get_managed_token(viewer, form) if form["id"] else None
+    coverage = await _preview_coverage(_parse_token_form(viewer, form), token)
+    return await render_page("tokens/check.html", viewer, coverage=coverage)
+
+
+async def _preview_coverage(params: TokenParams, token: Token | None) -> TokenCoverage | None:
+    """Return the coverage of a new or edited token; None if the form has no owner, or invalid patterns."""
+    owner = token.username if token and params.keep_secret else params.username
+    if not owner:
+        return None
+    try:
+        params = normalize_token_params(params)
+        validate_pattern_complexity(params.domains, "domains")
+        validate_pattern_complexity(params.issuers, "issuers")
+    except InvalidRequest:
+        return None
+    if token and (token.username, token.domains, token.issuers) == (owner, params.domains, params.issuers):
+        return await compute_token_coverage(token.write_access)  # a host's token stays bound to its certificates
+    return await compute_token_coverage(CertificateAccessFilter(owner, params.domains, params.issuers))
 
 
 @form_page(routes, "token-replace", restorable=True)
@@ -331,6 +360,7 @@ async def _render_token_form(
         viewer,
         token=token,
         params=params,
+        coverage=await _preview_coverage(params, token),
         unconfirmed=get_unconfirmed_impact(error),
         certificate=certificate,
         token_version=expected_version or (compute_token_version(token) if token else ""),
@@ -361,6 +391,7 @@ async def _render_new_secret_page(
         viewer,
         token=token,
         bearer=bearer,
+        coverage=await compute_token_coverage(token.write_access),
         certificate=certificate,
         guides=setup_guides,
         endpoint=endpoint,

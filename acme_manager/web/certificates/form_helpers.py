@@ -18,6 +18,7 @@ from acme_manager.actions.certificates.details import (
     find_visible_certificate,
     get_last_requested_settings,
 )
+from acme_manager.config.model import AUTO
 from acme_manager.domain.access.session import describe_invalid_owner_name
 from acme_manager.domain.access.token import Scope
 from acme_manager.domain.certificates.certificate import (
@@ -312,13 +313,17 @@ async def render_certificate_form(
     return response
 
 
+def _label_challenge(name: str) -> str:
+    return {AUTO: "Credentials of the zone", "builtin": "Built-in HTTP-01 responder"}.get(name, name)
+
+
 def build_form_fields_context(form: Form, choices: RequestFormChoices, **extra_context: Any) -> dict[str, Any]:
     """Return the context for the fields in certificates/form_fields.html."""
     selected = form["challenge"]
     groups = {
-        "DNS credentials": [(f"dns:{name}", name) for name in choices.credentials],
-        "DNS providers": [(f"dns:{name}", name) for name in choices.providers],
-        "HTTP and TLS": [(f"http:{name}", to_display_challenge_name(name)) for name in choices.http],
+        "DNS credentials": [(f"dns:{name}", _label_challenge(name)) for name in choices.credentials],
+        "DNS providers": [(f"dns:{name}", _label_challenge(name)) for name in choices.providers],
+        "HTTP and TLS": [(f"http:{name}", _label_challenge(to_display_challenge_name(name))) for name in choices.http],
     }
     offered_values = {value for options in groups.values() for value, _ in options}
     if selected and selected not in offered_values:

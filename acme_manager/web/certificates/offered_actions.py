@@ -7,6 +7,7 @@ import enum
 import msgspec
 
 from acme_manager.actions.access.permissions import Viewer
+from acme_manager.actions.alerts import can_move_from_issuer, needs_another_issuer
 from acme_manager.actions.certificates.details import can_download_private_key
 from acme_manager.domain.access.token import Scope
 from acme_manager.domain.health.certificate_status import DeploymentState
@@ -22,6 +23,7 @@ class PrimaryAction(enum.StrEnum):
     NONE = ""
     REPLACE_KEY = "replace_key"
     RENEW = "renew"
+    MOVE = "move"
     IMPORT = "import"
     EDIT = "edit"
     VIEW_HOSTS = "view_hosts"
@@ -35,6 +37,7 @@ class PermittedActions(msgspec.Struct, frozen=True, kw_only=True):
     download_key: bool
     update: bool
     renew: bool
+    move: bool
     delete: bool
 
 
@@ -43,11 +46,13 @@ def list_permitted_certificate_actions(viewer: Viewer, entry: CatalogueEntry, *,
     certificate = entry.certificate
     has_session = viewer.session is not None
     may_update = has_session and viewer.can_change_certificate(Scope.UPDATE, entry.id)
+    is_renewed_by_server = not (certificate.acme_account or certificate.imported)
     return PermittedActions(
         download=not viewer.public and viewer.has_scope(Scope.READ, certificate.owner),
         download_key=has_session and not certificate.csr and can_download_private_key(viewer, certificate.owner),
         update=may_update,
-        renew=may_update and not is_ordering and not (certificate.acme_account or certificate.imported),
+        renew=may_update and not is_ordering and is_renewed_by_server,
+        move=may_update and is_renewed_by_server and can_move_from_issuer(viewer, certificate.next_issuer),
         delete=has_session and viewer.can_change_certificate(Scope.DELETE, entry.id),
     )
 
@@ -59,6 +64,8 @@ def choose_primary_action(entry: CatalogueEntry, permitted: PermittedActions, *,
         return PrimaryAction.REPLACE_KEY
     if entry.certificate.imported and condition.code in _IMPORT_CODES and permitted.update:
         return PrimaryAction.IMPORT
+    if needs_another_issuer(condition, entry.certificate.next_issuer):
+        return PrimaryAction.MOVE if permitted.move else PrimaryAction.NONE
     if condition.remedy in {ConditionRemedy.RENEW, ConditionRemedy.DNS} and permitted.renew:
         return PrimaryAction.RENEW
     if condition.remedy is ConditionRemedy.CHANGE and permitted.update:

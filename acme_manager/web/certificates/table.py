@@ -19,6 +19,7 @@ from acme_manager.actions.certificates.table import (
     CertificateTableColumn,
     make_certificates_csv,
 )
+from acme_manager.domain.access.filter import ALL_CERTIFICATES
 from acme_manager.domain.access.token import Scope
 from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.certificates.key_labels import format_key_type
@@ -40,7 +41,7 @@ from acme_manager.http_server.requests.query import (
 from acme_manager.http_server.requests.request import current_request, current_services
 from acme_manager.http_server.responses.json import stream_encoded_json_list
 from acme_manager.services.catalogue.row import AUTOMATION_LEVELS, FILTER_PROPERTIES, SORT_KEYS, WEAKNESSES
-from acme_manager.services.catalogue.views import CataloguePage, CatalogueQuery, FilterFacets
+from acme_manager.services.catalogue.views import CatalogueQuery, FilterFacets
 from acme_manager.web.access.approvals import list_queued_request_rows
 from acme_manager.web.access.login import set_cookie
 from acme_manager.web.access.viewer import get_current_viewer
@@ -54,6 +55,7 @@ routes = Blueprint("ui_certificates", __name__, url_prefix="/ui")
 _COLUMNS_COOKIE = "acme_manager_columns"
 _COOKIE_LIFETIME_SECONDS = 365 * 86400
 _UNLIMITED = 10**9
+_MAX_SELECTED_SERIALS = 5000
 PAGE_SIZES = (25, 50, 100, 200)
 DEFAULT_PAGE_SIZE = 50
 LINK_ONLY_FILTERS: Mapping[str, str] = {
@@ -121,6 +123,7 @@ class CertificateTableQuery(msgspec.Struct, frozen=True, kw_only=True):
     offset: int = 0
     limit: int | None = None
     columns: Sequence[str] = ()
+    select_all: bool = False
     remember: str | None = None
 
 
@@ -145,6 +148,9 @@ async def show_certificates_page() -> Response:
     columns = parse_selected_columns(requested_columns or request.cookies.get(_COLUMNS_COOKIE, ""), viewer.sees_all)
     requested_columns = ",".join(columns) if requested_columns else ""  # for links
     link_parameters = filters | {"columns": requested_columns}
+    all_matches_fields = None
+    if viewer.admin and table_query.select_all:
+        all_matches_fields = await _build_fields_for_all_matches(query, result.total, is_filtered=bool(filters))
     response = await render_page(
         "certificates/list.html",
         viewer,
@@ -168,8 +174,8 @@ async def show_certificates_page() -> Response:
         columns=[_ALL_COLUMNS[key] for key in columns],
         column_options=[(column.key, column.label) for column in list_available_columns(viewer.sees_all)[1:]],
         page_size_options=[(size, size) for size in sorted({*PAGE_SIZES, query.limit})],
-        bulk_selector=query_to_bulk_selector(query),
-        all_matches_fields=_build_fields_for_all_matches(query, result, is_filtered=bool(filters)),
+        select_all=table_query.select_all,
+        all_matches_fields=all_matches_fields,
         count_hosts=current_services().activity.reports.count_hosts_with_certificate,
         lookalikes=current_services().access.owners.find_confusable_owners() if viewer.sees_all else {},
         find_lookalike_names=lambda certificate: current_services().certificates.actions.find_confusable_names(
@@ -290,20 +296,23 @@ def query_to_bulk_selector(query: CatalogueQuery) -> Mapping[str, Sequence[str]]
     return fields or None
 
 
-def _build_fields_for_all_matches(
-    query: CatalogueQuery, page: CataloguePage, *, is_filtered: bool
+async def _build_fields_for_all_matches(
+    query: CatalogueQuery, total: int, *, is_filtered: bool
 ) -> Mapping[str, str] | None:
     """Return the fields of a bulk form that select all matches.
 
-    Return None if the matches fill several pages, and bulk operations don't support one of the filters.
+    Return None if there are too many matches to list, and bulk operations don't support one of the filters.
     """
     if not is_filtered:
         return {"all": "on"}
     selector = query_to_bulk_selector(query)
     if selector:
         return {name: ",".join(values) for name, values in selector.items()}
-    serials = [entry.certificate.serial for entry in page.rows if entry.certificate.serial]
-    return {"serials": ",".join(serials)} if len(serials) == page.total else None
+    if total > _MAX_SELECTED_SERIALS:
+        return None
+    all_pages = replace(query, offset=0, after=None, limit=_UNLIMITED)
+    matches = await current_services().catalogue.certificates.query_page(ALL_CERTIFICATES, all_pages)
+    return {"serials": ",".join(entry.certificate.serial for entry in matches.rows if entry.certificate.serial)}
 
 
 def _parse_expiry_range(text: str) -> tuple[float, float] | None:

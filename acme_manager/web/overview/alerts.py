@@ -5,25 +5,43 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from datetime import datetime
+from functools import partial
 from itertools import takewhile
 from operator import itemgetter
 from typing import Any
 
 import msgspec
+from msgspec.structs import replace
 
 from acme_manager.actions.access.permissions import Viewer
 from acme_manager.actions.alerts import (
+    VisibleAlert,
     VisibleAlerts,
     build_group_page_url,
     can_be_fixed_by_renewal,
+    compute_alert_id,
     find_group_outage_time,
+    find_issuer_to_leave,
+    needs_another_issuer,
     rank_alert_urgency,
+)
+from acme_manager.actions.retries import can_retry
+from acme_manager.actions.silences import (
+    can_silence_alert,
+    find_silences_by_alert_id,
 )
 from acme_manager.domain.access.token import Scope
 from acme_manager.domain.alerts.alert import Alert
+from acme_manager.domain.alerts.explanation import AlertExplanation, explain_alert, explain_condition
+from acme_manager.domain.alerts.forecast import OutageForecast
 from acme_manager.domain.alerts.severity import Severity
+from acme_manager.domain.alerts.silence import Silence
 from acme_manager.domain.certificates.certificate import CertificateId
-from acme_manager.domain.certificates.titles import build_certificate_page_url, build_certificate_query_params
+from acme_manager.domain.certificates.titles import (
+    build_certificate_page_url,
+    build_certificate_query_params,
+    build_page_url,
+)
 from acme_manager.domain.health.condition import ConditionCode, ConditionRemedy
 from acme_manager.domain.times import parse_timestamp
 from acme_manager.http_server.requests.request import current_services
@@ -34,6 +52,7 @@ from acme_manager.web.certificates.form_helpers import build_retry_request_url
 
 MAX_LISTED_GROUPS = 8
 _MAX_ROWS_PER_ALERT_KIND = 10
+_SUMMARY_KEY_SUFFIX = " summary"
 _ALERT_KIND_NAMES = {"question": "pending approval requests", "answer": "decided approval requests"}
 _PAGE_LINK_TEXTS = {
     "dns": "View DNS providers",
@@ -66,26 +85,57 @@ class AlertRow(msgspec.Struct, frozen=True, kw_only=True):
     outage_at: datetime | None
     link: str
     actions: Sequence[AlertAction]
+    explanation: AlertExplanation
+    silenced_until: datetime | None = None
     alert: Alert | None = None
     group: CertificateProblemGroup | None = None
     history: FailureHistory | None = None
 
 
 async def build_alert_rows(viewer: Viewer, visible: VisibleAlerts) -> Sequence[AlertRow]:
-    """Return the most urgent alerts and certificate groups, ordered by when they would cause an outage."""
-    rows = [_build_alert_row(viewer, alert) for alert in await _summarize_frequent_alerts(visible.alerts)]
-    groups = [(find_group_outage_time(group, visible.forecast), group) for group in visible.groups]
-    groups.sort(key=lambda entry: rank_alert_urgency(entry[0], entry[1].condition.severity))
-    rows += [_build_group_row(viewer, group, outage_at) for outage_at, group in groups[:MAX_LISTED_GROUPS]]
-    return sorted(rows, key=lambda row: rank_alert_urgency(row.outage_at, row.severity))
+    """Return the most urgent alerts and certificate groups: confirmed outages first, then the earliest outage."""
+    rank = partial(rank_alert_urgency, forecast=visible.forecast)
+    listed: list[VisibleAlert] = [
+        *await _summarize_frequent_alerts(visible.alerts, visible.forecast),
+        *sorted(visible.groups, key=rank)[:MAX_LISTED_GROUPS],
+    ]
+    silences = await find_silences_by_alert_id(viewer, visible)
+    return [_build_row(viewer, alert, visible.forecast, silences) for alert in sorted(listed, key=rank)]
 
 
-async def _summarize_frequent_alerts(alerts: Sequence[Alert]) -> list[Alert]:
+def _build_row(
+    viewer: Viewer, alert: VisibleAlert, forecast: OutageForecast, silences: Mapping[str, Silence]
+) -> AlertRow:
+    if isinstance(alert, Alert):
+        row = _build_alert_row(viewer, alert)
+    else:
+        row = _build_group_row(viewer, alert, find_group_outage_time(alert, forecast))
+    alert_id = compute_alert_id(alert)
+    silence = silences.get(alert_id)
+    actions = list(row.actions)
+    if viewer.session is not None:
+        issuer = find_issuer_to_leave(viewer, alert)
+        if issuer:
+            actions.insert(0, _build_move_action(alert, issuer))
+        if can_silence_alert(viewer, alert) and not row.key.endswith(_SUMMARY_KEY_SUFFIX):
+            actions.append(AlertAction("Silence…", build_page_url("alert-silence", id=alert_id)))
+    return replace(row, actions=actions, silenced_until=silence.expires_at if silence else None)
+
+
+def _build_move_action(alert: VisibleAlert, issuer: str) -> AlertAction:
+    if isinstance(alert, Alert):
+        selection = {"issuers": issuer}
+    else:
+        selection = {"serials": ",".join(case.about.serial for case in alert.certificate_cases)}
+    return AlertAction("Move to another issuer…", "operation-new", {"kind": "move", **selection})
+
+
+async def _summarize_frequent_alerts(alerts: Sequence[Alert], forecast: OutageForecast) -> list[Alert]:
     """Return the most urgent alerts of each kind, and a summary of the others, so that no kind hides another kind."""
-    ranked_by_kind = defaultdict[str, list[tuple[tuple[float, int], Alert]]](list)
+    ranked_by_kind = defaultdict[str, list[tuple[tuple[bool, float, int], Alert]]](list)
     async for alert in CooperativeIterator(alerts):
         kind = alert.key.partition(" ")[0]
-        ranked_by_kind[kind].append((rank_alert_urgency(alert.by, alert.severity), alert))
+        ranked_by_kind[kind].append((rank_alert_urgency(alert, forecast), alert))
     listed = []
     for kind, ranked in ranked_by_kind.items():
         similar = [alert for _, alert in sorted(ranked, key=itemgetter(0))]
@@ -101,7 +151,7 @@ def _build_summary_alert(kind: str, alerts: Sequence[Alert]) -> Alert:
     has_common_page = len({alert.page for alert in alerts}) == 1
     description = _ALERT_KIND_NAMES.get(kind, f"alerts such as: {most_urgent.title}")
     return Alert(
-        key=f"{kind} summary",
+        key=kind + _SUMMARY_KEY_SUFFIX,
         severity=worst_severity({alert.severity for alert in alerts}),
         title=f"{len(alerts):,} more {description}",
         detail="" if has_common_page else "To see all alerts, run `acme-manager alert list`.",
@@ -123,7 +173,13 @@ def _build_alert_row(viewer: Viewer, alert: Alert) -> AlertRow:
     if alert.runbook_link:
         actions.append(AlertAction("Troubleshooting", alert.runbook_link))
     return AlertRow(
-        key=alert.key, severity=alert.severity, outage_at=alert.by, link=alert.page, actions=actions, alert=alert
+        key=alert.key,
+        severity=alert.severity,
+        outage_at=alert.by,
+        link=alert.page,
+        actions=actions,
+        explanation=explain_alert(alert),
+        alert=alert,
     )
 
 
@@ -134,7 +190,12 @@ def _build_group_row(viewer: Viewer, group: CertificateProblemGroup, outage_at: 
     else:
         actions = list(_list_group_actions(viewer, group, link))
     remedy = group.condition.remedy
-    if remedy is ConditionRemedy.DNS:
+    # Until the issuer or the credentials work again, a retry fails.
+    if needs_another_issuer(group.condition, group.issuer):
+        actions.insert(0, AlertAction("View issuers", "issuers"))
+    elif group.condition.cause == "credentials":
+        actions.insert(0, AlertAction("Check DNS credentials", "dns"))
+    elif remedy is ConditionRemedy.DNS:
         actions.append(AlertAction("View DNS providers", "dns"))
     elif remedy is ConditionRemedy.ISSUER:
         actions.append(AlertAction("View issuers", "issuers"))
@@ -148,6 +209,7 @@ def _build_group_row(viewer: Viewer, group: CertificateProblemGroup, outage_at: 
         outage_at=outage_at,
         link=link,
         actions=actions,
+        explanation=explain_condition(group.condition, group.first.issuer),
         group=group,
         history=_read_failure_history(group.first.id),
     )
@@ -164,7 +226,10 @@ def _list_certificate_actions(viewer: Viewer, group: CertificateProblemGroup) ->
             yield AlertAction("Dismiss", "certificate-dismiss", fields)
         return
     if _may_change(viewer, Scope.UPDATE, certificate_id):
-        if condition.remedy is ConditionRemedy.CHANGE:
+        has_failed_request = condition.code is ConditionCode.REQUEST_FAILED
+        if has_failed_request and can_retry(group.first):
+            yield AlertAction("Retry now", "certificate-renew", fields)
+        if has_failed_request or condition.remedy is ConditionRemedy.CHANGE:
             yield AlertAction("Edit certificate", build_certificate_page_url(certificate_id, "certificate-update"))
         if can_be_fixed_by_renewal(group.first):
             yield AlertAction("Retry now", "certificate-renew", fields)
@@ -173,7 +238,7 @@ def _list_certificate_actions(viewer: Viewer, group: CertificateProblemGroup) ->
 
 def _list_group_actions(viewer: Viewer, group: CertificateProblemGroup, list_link: str) -> Iterator[AlertAction]:
     fields = build_certificate_query_params(group.first.id)
-    if group.retryable_cases and _may_change(viewer, Scope.UPDATE, group.first.id):
+    if any(map(can_retry, group.cases)) and _may_change(viewer, Scope.UPDATE, group.first.id):
         yield AlertAction("Retry all", "certificates-retry", fields)
     if len(group.certificate_cases) > 1:
         yield AlertAction("View certificates", list_link)

@@ -18,7 +18,6 @@ from acme_manager.actions.alerts import (
     dismiss_failed_requests,
     explain_first_outage,
     list_unfinished_operations,
-    retry_failed_certificates,
 )
 from acme_manager.actions.certificates.details import audit_and_require_scope
 from acme_manager.actions.cluster import ClusterStatusView
@@ -26,6 +25,11 @@ from acme_manager.actions.get_started import (
     build_setup_checklist,
     change_checklist_steps_with_audit,
     has_user_certificates,
+)
+from acme_manager.actions.retries import retry_failed_certificates
+from acme_manager.actions.silences import (
+    can_manage_silences,
+    list_visible_silences,
 )
 from acme_manager.domain.access.approval import ApprovalStatus
 from acme_manager.domain.access.token import Scope
@@ -104,6 +108,7 @@ async def show_overview_page() -> Response:
         alert_count=len(visible.groups) + len(visible.alerts),
         alert_rows=await build_alert_rows(viewer, visible),
         unlisted_alert_count=len(visible.groups[MAX_LISTED_GROUPS:]),
+        silences=[(silence, can_manage_silences(viewer, silence.owner)) for silence in list_visible_silences(viewer)],
         expiry=expiry,
         chart=ExpiryChart(expiry),
         next_renewal=next((entry.plan.due for entry in overview.following if entry.plan is not None), None),
@@ -230,7 +235,9 @@ async def submit_retry_failed_certificates(viewer: Viewer, form: Form) -> Respon
     """Retry all renewals and first requests that failed for the same reason as the form's certificate."""
     audit_and_require_scope(viewer, parse_certificate_id(form.sent), Scope.UPDATE)
     cases = await _find_cases_with_same_cause(viewer, parse_certificate_id(form.sent))
-    await retry_failed_certificates(viewer, cases)
+    result = await retry_failed_certificates(viewer, cases)
+    if result.skipped:
+        return await render_page("retry_result.html", viewer, result=result)
     return redirect_to("./", flash="retrying")
 
 

@@ -26,6 +26,7 @@ from acme_manager.domain.certificates.titles import (
     format_certificate_title,
     reveal_hidden_whitespace,
 )
+from acme_manager.domain.discovery.discovered import format_source
 from acme_manager.domain.health.condition import ConditionCode
 from acme_manager.domain.health.status_labels import CONDITION_BADGES, get_condition_label
 from acme_manager.domain.orders.http_challenge import format_challenge
@@ -215,6 +216,7 @@ FILTERS: Mapping[str, Callable[..., Any]] = {
     "split_names": split_comma_list,
     "owner": reveal_hidden_whitespace,
     "why_useless": explain_unmatchable_pattern,
+    "discovery_source": format_source,
     "challenge": format_challenge,
     "identity": build_certificate_query_params,
     "key_label": format_key_type,

@@ -87,7 +87,9 @@ class Navigation(msgspec.Struct, frozen=True):
 
 
 _SECTIONS = (
-    NavigationSection("Overview", "layout-dashboard", [MenuEntry("./", "Overview", "home dashboard alerts problems")]),
+    NavigationSection(
+        "Overview", "layout-dashboard", [MenuEntry("./", "Overview", "home dashboard alerts problems silences")]
+    ),
     NavigationSection(
         "Certificates",
         "file-badge",
@@ -246,6 +248,7 @@ def list_permitted_actions(viewer: Viewer) -> Sequence[MenuEntry]:
         actions.append(MenuEntry("token-create", "New token", "create api access"))
     if viewer.admin:
         actions.append(MenuEntry("operation-new", "Replace, renew or revoke many certificates", "new operation bulk"))
+        actions.append(MenuEntry("operation-new?kind=move", "Move to another issuer", "switch migrate outage"))
     return actions
 
 

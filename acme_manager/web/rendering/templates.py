@@ -50,6 +50,8 @@ FLASH_MESSAGES: Mapping[str, str] = {
         "The host's token has been revoked. Its certificates stay valid: if their keys may have leaked, use Replace key"
         " on the page of each certificate."
     ),
+    "silenced": "The alert has been silenced.",
+    "silence-ended": "The silence has ended.",
     "retrying": "All certificates that failed with this error are being retried, within the CAs' rate limits.",
     "renewing": "The renewal has started. The current certificate stays in use until the new one is ready.",
     "changed": "The certificate has been updated.",

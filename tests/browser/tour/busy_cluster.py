@@ -58,6 +58,8 @@ def _bulk_operation_scenes(admin: Person) -> Iterator[Scene]:
 def _overview_scenes(admin: Person) -> Iterator[Scene]:
     yield Scene("home", admin, "")
     yield Scene("home-expanded", admin, "", expand)
+    open_silence_form = click(".alert:has(a[href^='certificate']) a[href^='alert-silence'] >> nth=0")
+    yield Scene("alert-silence", admin, "", expand, open_silence_form, wait_for("The silence ends early"))
     yield Scene("home-account-menu", admin, "", click("#account-menu summary"))
     yield Scene("find", admin, "find?q=example")
     yield Scene("find-nothing", admin, "find?q=zzzz")

@@ -18,6 +18,8 @@ API_EQUIVALENTS = {  # pages are below /ui, and operations below /api/v1
     "GET /health": ["GET /health"],
     "GET /events": ["GET /events"],
     "GET /find": ["GET /search"],
+    "POST /alert-silence": ["POST /alerts/{id}/silence"],
+    "POST /silence-end": ["DELETE /silences/{id}"],
     "POST /certificates-retry": ["POST /alerts/{id}/retry"],
     "POST /certificates-dismiss": ["POST /alerts/{id}/dismiss"],
     # Certificates
@@ -152,6 +154,8 @@ API_EQUIVALENTS = {  # pages are below /ui, and operations below /api/v1
 }
 
 BROWSER_ONLY = {
+    # A preview while the user types. API clients list the certificates with the new token.
+    "POST /token-check",
     # Browser sessions: API clients send their credentials with every request.
     "POST /login",
     "GET /login-oidc",

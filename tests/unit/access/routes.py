@@ -75,6 +75,7 @@ BOUGHT = {"name": "bought"}
 BOUGHT_OF_SHOP = {"owner": "shop", **BOUGHT}
 HOST_OF_SHOP = {"owner": "shop", "host": HOST}
 RECEIVER = {"url": "json://127.0.0.1:1", "min_severity": "critical"}
+SILENCE = {"duration": "1h", "reason": "known"}
 COMPROMISED = {"reason": "keyCompromise"}
 SELECTION = {"owners": ["shop"]}
 TOKEN = {"id": "{token}"}
@@ -180,8 +181,11 @@ STATUS_API = (
             Route("GET /api/v1/alerts/<id>", ALERT_READERS, path="/api/v1/alerts/{alert}"),
             Route("POST /api/v1/alerts/<id>/retry", WRITERS, path="/api/v1/alerts/{alert}/retry"),
             Route("POST /api/v1/alerts/<id>/dismiss", WRITERS, path="/api/v1/alerts/{alert}/dismiss"),
+            Route("POST /api/v1/alerts/<id>/silence", WRITERS, path="/api/v1/alerts/{alert}/silence", json=SILENCE),
         )
     ),
+    Route("GET /api/v1/silences", ALERT_READERS, shows="failed.shop.example", given=scene.given_silence),
+    Route("DELETE /api/v1/silences/<id>", WRITERS, path="/api/v1/silences/{silence}", given=scene.given_silence),
 )
 
 DISCOVERY_READERS = READERS & ~Principal.HOST_TOKEN
@@ -585,6 +589,9 @@ CERTIFICATE_PAGES = (
     Route("GET /ui/certificate-delete", EDITORS, query=OF_SHOP),
     Route("POST /ui/certificate-delete", EDITORS, form=OF_SHOP | {"confirm": DOMAIN}),
     Route("POST /ui/certificate-restore", EDITORS, form=OF_SHOP, given=scene.given_deletion),
+    Route("GET /ui/alert-silence", EDITORS, query={"id": "{alert}"}, given=scene.given_failed_request),
+    Route("POST /ui/alert-silence", EDITORS, form=SILENCE | {"id": "{alert}"}, given=scene.given_failed_request),
+    Route("POST /ui/silence-end", EDITORS, form={"id": "{silence}"}, given=scene.given_silence),
     Route("POST /ui/certificate-dismiss", EDITORS, form=FAILED_OF_SHOP, given=scene.given_failed_request),
     Route(
         "POST /ui/certificates-dismiss",
@@ -686,6 +693,7 @@ ACCESS_PAGES = (
     Route("POST /ui/login-owner", Principal.MEMBER, form={"owner": "shop"}, changes=False),
     Route("GET /ui/tokens", OVERSEERS | Principal.MEMBER, shows=PURPOSE),
     Route("GET /ui/token", OVERSEERS | Principal.MEMBER, query=TOKEN, shows=PURPOSE),
+    Route("POST /ui/token-check", ADMINISTRATOR | MEMBERS, form=TOKEN_FIELDS, changes=False),
     Route("GET /ui/token-create", ADMINISTRATOR | MEMBERS),
     Route("POST /ui/token-create", ADMINISTRATOR | MEMBERS, form=TOKEN_FIELDS),  # members: for their own team
     Route("GET /ui/token-replace", MANAGERS, query=TOKEN),

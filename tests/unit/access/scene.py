@@ -51,6 +51,7 @@ from tests.fakes.crl_ca import CrlCa
 from tests.fakes.dns import MemoryLookup
 from tests.fakes.offline_ca import CA_BUNDLE, sign_csr
 from tests.fakes.single_node import SingleNode
+from tests.unit.access.caller import Caller
 from tests.unit.access.principals import ACME_ACCOUNTS, MEMBERS, OVERSEERS, Principal
 from tests.unit.access.private_cas import RecordingPrivateCas
 from tests.unit.acme_server.world import URL, AcmeTestServer, Client, csr_for, der, key_change, open_acme_test_server
@@ -349,6 +350,13 @@ async def given_failed_request(scene: Scene) -> None:
     await trio.testing.wait_all_tasks_blocked()
     alerts = await scene.send(Principal.ADMINISTRATOR, "GET", "/api/v1/alerts?q=failed.shop.example", "", None)
     scene.values["alert"] = json.loads(alerts.text)[0]["id"]
+
+
+async def given_silence(scene: Scene) -> None:
+    await given_failed_request(scene)
+    body = {"duration": "1h", "reason": "known"}
+    path = f"/alerts/{scene.values['alert']}/silence"
+    scene.values["silence"] = (await Caller(scene, Principal.PLAIN_TOKEN).json("POST", path, body, 201))["id"]
 
 
 async def given_failing_renewal(scene: Scene) -> None:

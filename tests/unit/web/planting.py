@@ -14,8 +14,11 @@ import attrs
 from cryptography import x509
 from msgspec.structs import replace
 
+from acme_manager.actions.alerts import compute_alert_id
 from acme_manager.config.model import CommonConfig, DnsCredentials, Plugin
 from acme_manager.domain.access.token import Scope, Token, hash_secret
+from acme_manager.domain.alerts.alert import Alert
+from acme_manager.domain.alerts.severity import Severity
 from acme_manager.domain.bulk_operations.operation import BulkOperationKind
 from acme_manager.domain.certificates.certificate import Certificate, CertificateId
 from acme_manager.domain.certificates.keys import create_csr, csr_to_pem, key_to_pem
@@ -26,6 +29,7 @@ from acme_manager.domain.hosts.host_report import AgentHostReport, InstalledCert
 from acme_manager.domain.renewal.plan import AriRenewalWindow, RenewalState
 from acme_manager.domain.request_bodies import OperationParams
 from acme_manager.domain.times import format_rfc3339
+from acme_manager.services.catalogue.host_status import build_host_alert_key
 from acme_manager.services.notifications.stored_receiver import StoredReceiver
 from acme_manager.services.orders.pending_csrs import PendingCsr
 from tests.fakes.hierarchy import LEAF_KEY
@@ -74,6 +78,7 @@ class OwnerData:
     @property
     def place(self) -> dict[str, str]:
         """The values for the placeholders in URLs and forms."""
+        host_key = build_host_alert_key(self.owner, self.domain("host"))
         return {
             "owner": self.owner,
             "name": self.name,
@@ -84,6 +89,7 @@ class OwnerData:
             "operation": "1",
             "seen": str(extract_discovery_fields(self.stranger)["certificate"]),
             "endpoint": self.endpoint.id,
+            "alert": compute_alert_id(Alert(key=host_key, severity=Severity.WARN, title="")),
         }
 
     @property

@@ -52,6 +52,7 @@ _MONITORED = {"certificate": "{owner}/test/{domain}", "port": "443", "agent": "g
 
 GETS: Mapping[str, Get] = {
     "ui_home.show_overview_page": Get(who=Role.PUBLIC),
+    "ui_silences.show_silence_form": Get(who=Role.SCOPED, query={"id": "{alert}"}, about_one=True),
     "ui_find.show_search_results": Get(who=Role.PUBLIC, query={"q": "{domain}"}),
     "ui_login.show_login_page": Get(who=Role.STRANGER, query={"next": "certificates?q={name}"}),
     "ui_login.begin_oidc_login": Get(who=Role.STRANGER),
@@ -201,6 +202,9 @@ POSTS: Mapping[str, Post] = {
     ),
     "ui_certificate_changes.submit_delete_certificate": Post(who=Role.SCOPED, fields=_PLAIN | {"confirm": "{domain}"}),
     "ui_certificate.submit_restore_certificate": Post(who=Role.SCOPED, fields=_PLAIN),
+    "ui_silences.submit_silence": Post(who=Role.SCOPED, fields={"id": "{alert}", "duration": "1h", "reason": "{name}"}),
+    "ui_silences.submit_end_silence": Post(who=Role.SCOPED, fields={"id": "{alert}"}),
+    "ui_tokens.show_token_coverage": Post(who=Role.ADMIN, fields={"username": "{owner}", "domains": "{domain}"}),
     "ui_home.submit_retry_failed_certificates": Post(who=Role.SCOPED, fields=_PLAIN),
     "ui_home.submit_dismiss_failed_requests": Post(who=Role.SCOPED, fields=_PLAIN | {"domain": "new.{domain}"}),
     "ui_hosts.submit_dismiss_hosts": Post(who=Role.SCOPED, fields={"owner": "{owner}", "host": "{host}"}),

@@ -37,6 +37,7 @@ EXEMPT = {
     "ui_operations.show_bulk_labels_form",
     "ui_operations.show_bulk_transfer_form",
     "ui_operations.submit_preview_bulk_operation",
+    "ui_tokens.show_token_coverage",
     "ui_certificate_changes.show_request_preflight_results",
     "ui_certificate_changes.show_certificate_update_preview",
 }

@@ -24,6 +24,7 @@ def make_dispatcher(world: World, log: Callable[[Notification], None] = lambda _
     return NotificationDispatcher(
         alerts=services.alerts.collector,
         plans=services.renewal.plans,
+        silencer=world.services.silencer,
         notifier=services.notifier,
         deps=world.base,
         record_in_audit_log=log,

@@ -34,6 +34,7 @@ async def run_dispatcher(renewing: Renewing, notifications: list[Notification]) 
     dispatcher = NotificationDispatcher(
         alerts=services.alerts.collector,
         plans=services.renewal.plans,
+        silencer=services.silencer,
         notifier=services.notifier,
         deps=renewing.world.base,
         record_in_audit_log=notifications.append,

@@ -12,6 +12,7 @@ SECRETS = {"zqhidden"}  # values of variables, keys and hashes, which are never 
 NONEXISTENT_NAMES = {
     "owner": "zqnobody",
     "name": "zqnone",
+    "alert": "0123456789ab",
     "domain": "zqnowhere.example",
     "token": "zqnotoken",
     "operation": "99",
@@ -35,6 +36,6 @@ def dump_response(page: Page) -> str:
 
 def normalize_response(page: Page, things: Mapping[str, str]) -> tuple[int, str]:
     text = re.sub(r"after=[\w-]+", "", page.body.replace(page.headers["X-Request-ID"], ""))
-    for name in ("owner", "name", "domain", "token", "host"):
+    for name in ("owner", "name", "domain", "token", "host", "alert"):
         text = text.replace(things[name], "…")
     return page.status, text

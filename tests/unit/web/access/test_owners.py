@@ -115,9 +115,8 @@ async def test_an_operation_selects_exactly_its_owners() -> None:
     draft = BulkOperationDraft(params=OperationParams(owners=names))
     assert BulkOperationDraft.from_form(Form({name: (text,) for name, text in draft.fields})) == draft
     async with with_twins() as (_, admin):
-        table = await admin.get(f"certificates?{urlencode({'owner': TWIN})}")
-        (link,) = [link["href"] for link in table.root.all("a") if link["href"].startswith("operation-new?")]
-        form = (await admin.get(link)).form("operation-preview")
+        table = await admin.get(f"certificates?{urlencode({'owner': TWIN})}&select_all=yes")
+        form = (await admin.submit(table.form("operation-new"))).form("operation-preview")
         preview = await admin.submit(form, kind="renew")
         assert preview.root.one("h1").text == "Renew 2 certificates?"
         assert preview.form("operation-start").values["owners"] == f'"{TWIN}"'

@@ -25,6 +25,7 @@ REQUEST = "certificate-request"
 TYPED = {"domain": "example.com", "issuer": "test", "key": "csr", "csr": KEY + CSR, "labels": "env=prod"}
 CHECKS = {
     "certificate-check",
+    "token-check",
     "certificate-update-check",
     "operation-new",
     "certificates-labels",

@@ -195,7 +195,7 @@ async def test_admin_starts_bulk_operation_from_selection() -> None:
         # A certificate without a serial number can't be selected.
         assert [checkbox["value"] for checkbox in boxes] == ["aa"]
         (link,) = [link for link in page.root.all("a") if "matches" in link.text]
-        assert link["href"].endswith("?issuers=test")
+        assert link["href"] == "certificates?select_all=yes&issuer=test#all-matches"
 
 
 @pytest.mark.parametrize(

@@ -174,12 +174,14 @@ async def test_failures_with_same_cause_form_one_alert_with_remedy() -> None:
         assert page.id("status").text.startswith("Outage in progress Clients get TLS errors for ")
         assert page.id("alerts-title").text == f"Alerts {len(alerts)}"
         unreachable = next(one for title, one in alerts.items() if "and 39 more" in title)
-        assert "The renewal is failing: the CA can't be reached: connection refused" in unreachable.text
+        assert unreachable.one(class_="alert-text").text == "The renewal is failing. Issuer test is unavailable."
+        assert "the CA can't be reached: connection refused" in unreachable.one("details").text
         assert "next attempt in" in unreachable.text
         assert unreachable.one("h3").one("a")["href"] == "certificates?condition=failing&issuer=test"
         unknown = next(one for title, one in alerts.items() if title.startswith("Unknown expiry"))
-        assert unknown.one("form")["action"] == "certificate-renew"
-        assert [field["name"] for field in unknown.all("input")] == ["form_token", "owner", "issuer", "domain"]
+        move, renew = unknown.all("form")
+        assert (move["action"], renew["action"]) == ("operation-new", "certificate-renew")
+        assert [field["name"] for field in renew.all("input")] == ["form_token", "owner", "issuer", "domain"]
         dns = next(one for one in alerts.values() if "NXDOMAIN" in one.text)
         assert "ns1.example (192.0.2.1): has no such record" in dns.text
         asked = next(one for title, one in alerts.items() if title == "Request failed: new.shop.example")

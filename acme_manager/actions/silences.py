@@ -1,0 +1,188 @@
+"""Creates, lists and ends the silences of alerts, with the viewer's permissions."""
+
+from __future__ import annotations
+
+import secrets
+from collections.abc import Mapping, Sequence
+
+import attrs
+import msgspec
+
+from acme_manager.actions.access.permissions import Viewer
+from acme_manager.actions.alerts import (
+    VisibleAlert,
+    VisibleAlerts,
+    collect_all_visible_alerts,
+    compute_alert_id,
+    find_visible_alert,
+    format_alert_title,
+)
+from acme_manager.domain.access.token import Scope
+from acme_manager.domain.alerts.alert import Alert
+from acme_manager.domain.alerts.silence import (
+    AlertSubject,
+    Silence,
+    find_covering_silence,
+    parse_silence_duration,
+    parse_silence_reason,
+)
+from acme_manager.domain.times import format_rfc3339, format_utc_time
+from acme_manager.errors import Conflict, MissingScope, NotFound
+from acme_manager.http_server.requests.request import current_request, current_services
+from acme_manager.services.alerts.subjects import (
+    SubjectIndex,
+    can_be_silenced,
+    index_viewer_subjects,
+    list_certificate_subjects,
+)
+from acme_manager.util.concurrency import CooperativeIterator
+
+_ID_BYTES = 6
+_MAX_STORED_TEXT_CHARACTERS = 200
+
+
+@attrs.frozen(kw_only=True)
+class SilenceParams:
+    """How long to silence an alert, such as `12h` and at most `30d`, and why."""
+
+    duration: str = ""
+    reason: str = ""
+
+
+class SilenceResponse(msgspec.Struct, frozen=True, kw_only=True):
+    """A silence. `title` is the alert's title when it was silenced. `owner` is empty for an administrator's silence."""
+
+    id: str
+    alert_id: str
+    title: str
+    owner: str
+    reason: str
+    created_by: str
+    created_at: str
+    expires_at: str
+
+
+def build_silence_response(silence: Silence) -> SilenceResponse:
+    """Return a silence as the API shows it."""
+    return SilenceResponse(
+        id=silence.id,
+        alert_id=silence.alert_id,
+        title=silence.title,
+        owner=silence.owner,
+        reason=silence.reason,
+        created_by=silence.created_by,
+        created_at=format_rfc3339(silence.created_at),
+        expires_at=format_rfc3339(silence.expires_at),
+    )
+
+
+def list_visible_silences(viewer: Viewer) -> Sequence[Silence]:
+    """Return the silences that the viewer may read. Titles and reasons can name any certificate of their owner."""
+    silences = current_services().silencer.store.list_active()
+    if viewer.is_admin_or_auditor:
+        return silences
+    if viewer.public or viewer.read_access.is_restricted:
+        return ()
+    return [silence for silence in silences if silence.owner == viewer.owner]
+
+
+def can_manage_silences(viewer: Viewer, owner: str) -> bool:
+    """Return True if the viewer may silence an owner's alerts. Alerts without an owner are for administrators."""
+    if viewer.admin:
+        return True
+    return bool(owner) and viewer.has_scope(Scope.UPDATE, owner) and not viewer.write_access.is_restricted
+
+
+def can_silence_alert(viewer: Viewer, alert: VisibleAlert) -> bool:
+    """Return True if the viewer is offered to silence an alert."""
+    if isinstance(alert, Alert):
+        return can_be_silenced(alert) and can_manage_silences(viewer, alert.owner)
+    return all(can_manage_silences(viewer, owner) for owner in {case.id.owner for case in alert.cases})
+
+
+async def find_silences_by_alert_id(viewer: Viewer, visible: VisibleAlerts) -> Mapping[str, Silence]:
+    """Return the silence of each alert that is silenced for the viewer's receivers.
+
+    An owner may learn only the expiry of an administrator's silence.
+    """
+    silences = [
+        silence for silence in current_services().silencer.store.list_active() if silence.owner in {"", viewer.owner}
+    ]
+    if viewer.public or not silences:
+        return {}
+    index = await _index_subjects(viewer, visible)
+    silences_by_alert_id = {}
+    async for alert in CooperativeIterator(visible.list_all()):
+        silence = find_covering_silence(await _list_subjects(alert, index), silences)
+        if silence is not None:
+            silences_by_alert_id[compute_alert_id(alert)] = silence
+    return silences_by_alert_id
+
+
+async def find_alert_to_silence(viewer: Viewer, alert_id: str) -> tuple[str, Sequence[AlertSubject]]:
+    """Return the title and the subjects of an alert. Raises NotFound, Conflict, and the errors of missing rights."""
+    viewer.require_login()
+    visible = await collect_all_visible_alerts(viewer)
+    alert = await find_visible_alert(visible, alert_id)
+    subjects = await _list_subjects(alert, await _index_subjects(viewer, visible))
+    if not subjects:
+        raise Conflict(f"the alert '{alert_id}' can't be silenced: it summarizes alerts, or the cluster is down")
+    for owner in {subject.owner for subject in subjects}:
+        _require_silence_manager(viewer, owner)
+    return format_alert_title(alert), subjects
+
+
+async def silence_alert_with_audit(viewer: Viewer, alert_id: str, params: SilenceParams) -> Silence:
+    """Silence an alert as it is now. Raises InvalidRequest, Unavailable, and the errors of `find_alert_to_silence`."""
+    services = current_services()
+    request = current_request()
+    title, subjects = await find_alert_to_silence(viewer, alert_id)
+    now = services.clock.now()
+    silence = Silence(
+        id=secrets.token_hex(_ID_BYTES),
+        alert_id=alert_id,
+        title=title[:_MAX_STORED_TEXT_CHARACTERS],
+        owner="" if viewer.admin else viewer.owner,
+        reason=parse_silence_reason(params.reason),
+        created_by=request.actor_display_name[:_MAX_STORED_TEXT_CHARACTERS],
+        created_at=now,
+        expires_at=now + parse_silence_duration(params.duration),
+        levels={subject.digest: subject.level for subject in subjects},
+    )
+    await services.access.tokens.reject_credentials_in_fields({"reason": (silence.reason,)})
+    request.audit_object = silence.id
+    request.set_audit_detail(f"until {format_utc_time(silence.expires_at)} ({silence.reason}): {silence.title}")
+    await services.silencer.store.save(silence)
+    return silence
+
+
+async def end_silence_with_audit(viewer: Viewer, silence_id: str) -> None:
+    """End a silence now. Raises NotFound, Unavailable, and the errors of missing rights."""
+    _require_silence_manager(viewer, viewer.owner)
+    store = current_services().silencer.store
+    await store.sync_if_outdated()
+    silence = next((silence for silence in list_visible_silences(viewer) if silence.id == silence_id), None)
+    if silence is None:
+        raise NotFound(f"there is no silence '{silence_id[:40]}': it may have ended already")
+    current_request().audit_object = silence.id
+    _require_silence_manager(viewer, silence.owner)
+    current_request().set_audit_detail(silence.title)
+    await store.remove(silence.id)
+
+
+def _require_silence_manager(viewer: Viewer, owner: str) -> None:
+    if can_manage_silences(viewer, owner):
+        return
+    if owner and owner == viewer.owner and not viewer.has_scope(Scope.UPDATE):
+        raise MissingScope(Scope.UPDATE)
+    viewer.require_admin()
+
+
+async def _index_subjects(viewer: Viewer, visible: VisibleAlerts) -> SubjectIndex:
+    return await index_viewer_subjects(current_services().alerts.collector, visible.forecast, viewer.read_access)
+
+
+async def _list_subjects(alert: VisibleAlert, index: SubjectIndex) -> Sequence[AlertSubject]:
+    if isinstance(alert, Alert):
+        return index.get_subjects(alert)
+    return await list_certificate_subjects(alert.cases, index.forecast)

@@ -1,0 +1,50 @@
+"""Separates what a person reads first about an alert, the plain cause, from the raw error and the advice."""
+
+from __future__ import annotations
+
+import msgspec
+
+from acme_manager.domain.alerts.alert import Alert
+from acme_manager.domain.alerts.runbook import find_runbook_entry
+from acme_manager.domain.health.condition import CertificateCondition
+
+ISSUER_ALERT_PREFIX = "issuer "  # followed by the name of an issuer whose health check fails
+ISSUER_ALERT_CAUSES = frozenset({"ca_unavailable", "private_ca", "account"})  # covered by the issuer's alert
+
+
+class AlertExplanation(msgspec.Struct, frozen=True):
+    """The texts of an alert. `error` is empty if `cause` says everything."""
+
+    cause: str
+    error: str
+    advice: str
+
+
+def get_failing_issuer(alert: Alert) -> str:
+    """Return the issuer that an alert reports as unavailable; empty for other alerts."""
+    return alert.key.removeprefix(ISSUER_ALERT_PREFIX) if alert.key.startswith(ISSUER_ALERT_PREFIX) else ""
+
+
+def is_caused_by_issuer(condition: CertificateCondition) -> bool:
+    """Return True if the last order has failed because the issuer can't issue any certificate."""
+    return condition.cause in ISSUER_ALERT_CAUSES
+
+
+def explain_alert(alert: Alert) -> AlertExplanation:
+    """Split the text of an alert."""
+    entry = find_runbook_entry(alert.runbook_key)
+    candidates = (entry.alert_advice, entry.user_advice, entry.advice) if entry else ()
+    advice = next((text for text in candidates if text and alert.detail.endswith(text)), "")
+    detail = alert.detail.removesuffix(advice).strip()
+    if get_failing_issuer(alert):
+        return AlertExplanation("This issuer can't issue or renew certificates.", detail, advice)
+    return AlertExplanation(detail, "", advice)
+
+
+def explain_condition(condition: CertificateCondition, issuer: str) -> AlertExplanation:
+    """Replace the raw error in a condition's sentence with the title of the error's runbook entry."""
+    entry = find_runbook_entry(condition.runbook_key)
+    summary, quoted_error, _ = condition.sentence.partition(f": {condition.error}")
+    if entry is None or not (condition.error and quoted_error):
+        return AlertExplanation(condition.sentence, "", condition.advice)
+    return AlertExplanation(f"{summary}. {entry.format_title(issuer)}.", condition.error, condition.advice)

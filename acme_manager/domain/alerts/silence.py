@@ -1,0 +1,119 @@
+"""Silences, which hold back the notifications about a known problem for a limited time.
+
+Viewers and receivers get the same problems in different groups, so a silence does not match alerts by key. It records
+the subjects of an alert, such as each failing certificate, and the level of each subject. A notification is held back
+only if all its subjects are recorded, and no subject has become worse.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Collection, Iterable, Mapping
+from datetime import datetime, timedelta
+
+import msgspec
+
+from acme_manager.domain.alerts.alert import Alert
+from acme_manager.domain.alerts.severity import Severity
+from acme_manager.domain.clock_skew import is_recorded_in_future
+from acme_manager.domain.health.health import rate_outage
+from acme_manager.domain.text.sanitize import refuse_private_keys
+from acme_manager.domain.times import parse_prometheus_duration
+from acme_manager.errors import InvalidRequest
+
+_MIN_DURATION = timedelta(minutes=1)
+_MAX_DURATION = timedelta(days=30)
+_MAX_REASON_CHARACTERS = 200
+_DIGEST_BYTES = 6
+_WARNING_RANK = 0
+_CRITICAL_RANK = 1
+_OUTAGE_RANK = 2
+
+
+class SubjectLevel(msgspec.Struct, frozen=True, array_like=True):
+    """How bad a problem is. `escalated_at` is `Alert.worse` in Unix seconds, or 0."""
+
+    rank: int
+    escalated_at: int
+
+    def is_worse_than(self, other: SubjectLevel) -> bool:
+        """Return True if this level has a higher rank or a later escalation."""
+        return self.rank > other.rank or self.escalated_at > other.escalated_at
+
+
+class AlertSubject(msgspec.Struct, frozen=True):
+    """One problem of one certificate, host or other object. `owner` is empty if no single owner has the object."""
+
+    digest: str
+    owner: str
+    level: SubjectLevel
+
+    @classmethod
+    def from_alert(cls, alert: Alert, now: datetime) -> AlertSubject:
+        """Return the subject of an alert that is about a single problem."""
+        rank = _WARNING_RANK
+        if alert.by is not None and alert.by <= now:
+            rank = _OUTAGE_RANK
+        elif alert.severity is Severity.BAD or (alert.by is not None and rate_outage(alert.by, now) is Severity.BAD):
+            rank = _CRITICAL_RANK
+        digest = hashlib.blake2b(alert.key.encode(errors="replace"), digest_size=_DIGEST_BYTES).hexdigest()
+        return cls(digest, alert.owner, SubjectLevel(rank, int(alert.worse.timestamp()) if alert.worse else 0))
+
+
+class Silence(msgspec.Struct, frozen=True, kw_only=True):
+    """A stored silence. `owner` is empty for an administrator's silence, and `levels` is indexed by subject digest."""
+
+    id: str
+    alert_id: str
+    title: str
+    owner: str
+    reason: str
+    created_by: str
+    created_at: datetime
+    expires_at: datetime
+    levels: Mapping[str, SubjectLevel]
+
+    def is_active(self, now: datetime) -> bool:
+        """Return True until the silence expires. A silence from a clock that was ahead is not active."""
+        return now < self.expires_at and not is_recorded_in_future(self.created_at.timestamp(), now.timestamp())
+
+    def covers(self, subject: AlertSubject) -> bool:
+        """Return True if the subject was silenced, and has not become worse."""
+        level = self.levels.get(subject.digest)
+        return level is not None and self.owner in {"", subject.owner} and not subject.level.is_worse_than(level)
+
+    def is_exceeded_by(self, subjects: Iterable[AlertSubject]) -> bool:
+        """Return True if these are the subjects of the silenced alert, and one of them is new or worse."""
+        relevant = [subject for subject in subjects if self.owner in {"", subject.owner}]
+        return any(subject.digest in self.levels for subject in relevant) and not all(map(self.covers, relevant))
+
+
+def find_covering_silence(subjects: Iterable[AlertSubject], silences: Collection[Silence]) -> Silence | None:
+    """If the silences together cover all subjects, return the silence with whose expiry that ends."""
+    longest = list[Silence]()
+    for subject in subjects:
+        covering = [silence for silence in silences if silence.covers(subject)]
+        if not covering:
+            return None
+        longest.append(max(covering, key=lambda silence: silence.expires_at))
+    return min(longest, key=lambda silence: silence.expires_at, default=None)
+
+
+def parse_silence_duration(text: str) -> timedelta:
+    """Parse a duration such as `12h`. Raises InvalidRequest."""
+    try:
+        duration = timedelta(seconds=parse_prometheus_duration(text))
+    except ValueError as error:
+        raise InvalidRequest(str(error), "duration") from None
+    if not _MIN_DURATION <= duration <= _MAX_DURATION:
+        raise InvalidRequest(f"a silence must last between 1 minute and {_MAX_DURATION.days} days", "duration")
+    return duration
+
+
+def parse_silence_reason(text: str) -> str:
+    """Return a reason without surrounding spaces. Raises InvalidRequest."""
+    reason = text.strip()
+    if not reason or len(reason) > _MAX_REASON_CHARACTERS or not reason.isprintable():
+        raise InvalidRequest(f"give a reason, in one line of at most {_MAX_REASON_CHARACTERS} characters", "reason")
+    refuse_private_keys(reason, "reason")
+    return reason

@@ -1,0 +1,113 @@
+"""What an incident's pages and commands offer: the plain cause, the action that can work, and silences."""
+
+from __future__ import annotations
+
+from datetime import timedelta
+
+from msgspec.structs import replace
+from structlog.testing import capture_logs
+
+from acme_manager.domain.renewal.plan import RenewalState
+from acme_manager.domain.times import format_go_time
+from acme_manager.errors import IssuanceFailed, IssuerUnavailable
+from tests.unit.access import scene as given
+from tests.unit.access.caller import Caller
+from tests.unit.access.principals import Principal
+from tests.unit.access.scene import DOMAIN, Scene, open_scene
+from tests.unit.admin_cli.cli import Cli
+from tests.unit.api.served import serving
+from tests.unit.services.world import NOW, certificate_params
+
+MOVE = "Move to another issuer"
+
+
+async def read_page(scene: Scene, address: str, principal: Principal = Principal.ADMINISTRATOR) -> str:
+    return (await scene.send(principal, "GET", f"/ui/{address}", "", None)).text
+
+
+async def test_move_is_the_main_action_only_while_the_ca_is_down(tmp_path):
+    async with open_scene(tmp_path) as scene:
+        failure = RenewalState(
+            leaf=scene.certificate.fingerprint, failures=3, error="errno 111", cause="ca_unavailable", retry_at=NOW
+        )
+        scene.world.state.publish_renewal_state(scene.certificate.key, failure)
+        scene.services.issuer_health.record_check("test", IssuerUnavailable("no connection"))
+        (alert,) = await Caller(scene).get("/alerts?q=errno")
+        assert alert["cause"] == "The renewal is failing. Issuer test is unavailable."
+        assert (alert["error"], alert["move_from_issuer"]) == ("errno 111", "test")
+        overview = await read_page(scene, "")
+        assert overview.index(MOVE) < overview.index("Retry now")
+        for address in ("", "issuer?name=test", f"certificate?owner=shop&issuer=test&domain={DOMAIN}"):
+            assert MOVE in await read_page(scene, address)
+            assert MOVE not in await read_page(scene, address, Principal.MEMBER)
+        scene.services.issuer_health.record_check("test", None)
+        assert MOVE not in await read_page(scene, "")
+
+
+async def test_outage_on_a_host_precedes_an_earlier_expiry_that_no_host_reports(tmp_path):
+    async with open_scene(tmp_path) as scene:
+        params = certificate_params(domain="unused.shop.example", issuer="test")
+        unused = (await scene.services.certificates.actions.request(scene.plain_token, params)).certificate
+        scene.world.state.publish_renewal_state(
+            unused.key, RenewalState(leaf=unused.fingerprint, failures=1, error="no")
+        )
+        for days, certificate in ((2, unused), (1, scene.certificate)):
+            scene.world.state.publish_certificate(
+                replace(certificate, expires=format_go_time(NOW - timedelta(days=days)))
+            )
+        first, *_ = await Caller(scene).get("/alerts")
+        assert first["outage_confirmed"]
+        assert "unused" not in first["title"]
+        banner = (await read_page(scene, "")).partition("Clients get TLS errors for")[2].partition("</a>")[0]
+        assert banner.endswith(f">{DOMAIN}")
+
+
+async def test_commands_silence_an_alert_and_refuse_to_retry_a_failed_edit(tmp_path, monkeypatch):
+    async def refuse(_step):
+        raise IssuanceFailed("the CA refuses")
+
+    with capture_logs():
+        async with (
+            open_scene(tmp_path, given.given_failed_request) as scene,
+            serving(scene.acme_test_server.http.app) as server,
+        ):
+            cli = Cli(scene, server.url)
+            alert_id = scene.values["alert"]
+            assert "Silenced until" in await cli.text(f"alert silence {alert_id} --for 12h --reason maintenance")
+            assert "(silenced)" in await cli.text("alert list")
+            assert "maintenance" in await cli.text("alert silences")
+            assert "End silence" in await read_page(scene, "")
+            await cli.run(f"alert unsilence {alert_id}")
+            await cli.run(f"alert unsilence {alert_id}", expect=1)
+
+            await cli.run(f"alert dismiss {alert_id}")
+            monkeypatch.setattr(scene.world.ca, "_before", refuse)
+            edit = {"issuer": "test", "domain": DOMAIN, "san": "more.shop.example"}
+            await Caller(scene, Principal.PLAIN_TOKEN).send("PUT", "/certificate", edit, 500)
+            (alert,) = await cli.json("alert list refuses")
+            assert alert["actions"] == []
+            assert "a failed change can't be retried" in await cli.text(f"alert retry {alert['id']}", expect=1)
+
+
+async def test_token_form_names_what_is_missing_to_cover_a_certificate(tmp_path):
+    async with open_scene(tmp_path) as scene:
+        scene.world.state.publish_certificate(replace(scene.certificate, san="more.shop.example"))
+        address = f"token-create?username=shop&scope=read&domains={DOMAIN}"
+        page = await read_page(scene, address)
+        assert "The token covers 0 of" in page
+        assert "also allow more.shop.example" in page
+        assert "The token covers 1 of" in await read_page(scene, f"{address}+more.shop.example")
+        assert "more.shop.example" not in await read_page(scene, address, Principal.OTHER_MEMBER)
+
+
+async def test_all_matches_of_a_search_have_the_same_actions_as_selected_rows(tmp_path):
+    async with open_scene(tmp_path) as scene:
+        serials = []
+        for number in range(3):
+            params = certificate_params(domain=f"match{number}.shop.example")
+            serials.append(
+                (await scene.services.certificates.actions.request(scene.plain_token, params)).certificate.serial
+            )
+        assert "Select all 3 matches" in await read_page(scene, "certificates?q=match&limit=1")
+        form = (await read_page(scene, "certificates?q=match&limit=1&select_all=yes")).partition('id="all-matches"')[2]
+        assert all(text in form for text in (*serials, "Renew", "Replace", "Edit labels", "Change owner", "Revoke"))
