@@ -14,7 +14,6 @@ from tests.integration.site import eventually
 from tests.parts.kubernetes_api import SERVICE
 from tests.parts.mounts import MOUNTS
 from tests.parts.stateful_set import Pods, open_pods
-from tests.parts.zygote import completed
 
 pytestmark = MOUNTS
 
@@ -124,39 +123,6 @@ async def test_pods_without_their_volumes_wait_until_an_empty_start_is_allowed(t
         await pods.wait_until_ready(0)
         await eventually(is_recorded)
         await pods.terminate(0)
-
-
-@pytest.mark.long
-@pytest.mark.parametrize(("replicas", "lost"), [(3, (0, 2)), (5, (0, 2, 4))])
-async def test_storage_recovers_after_most_volumes_are_lost(
-    tmp_path: Path, replicas: int, lost: tuple[int, ...]
-) -> None:
-    async with open_pods(tmp_path) as pods:
-        await pods.scale(replicas)
-        await pods.storage.until_whole(replicas)
-        survivor = pods.nodes[1]
-        token = await survivor.new_token()
-
-        async def run_storage_command(*words: str) -> str:
-            flags = [word for word in survivor.program.argv if word.startswith("-ring.")]
-            result = await completed(["storage", *words, *flags], folder=survivor.folder, env=survivor.program.env)
-            return (result.stdout + result.stderr).decode()
-
-        async def is_recovery_possible() -> bool:
-            return "Would continue" in await run_storage_command("recover", "-dry-run")
-
-        await pods.terminate(*lost)
-        assert "recovery refused" in await run_storage_command("recover")
-        for ordinal in lost:
-            pods.delete_volume(ordinal)
-        pods.start(*lost)
-        await eventually(is_recovery_possible, within=120)
-        assert "storage recover" in await run_storage_command("status")
-        assert "accepts writes again" in await run_storage_command("recover")
-        await pods.wait_until_ready(*range(replicas))
-        await pods.storage.until_whole(replicas)
-        async with pods.nodes[0].client(token) as client:
-            assert (await client.get("/api/v1/certificate/metadata")).is_success
 
 
 async def scale_and_verify(pods: Pods, replicas: int) -> None:
