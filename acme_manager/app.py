@@ -66,7 +66,7 @@ from acme_manager.services.private_ca.records import PrivateCaRecords
 from acme_manager.services.runtime.dependencies import NodeContext, NodeDeps
 from acme_manager.services.runtime.readiness import HealthCheck, NodeHealthChecker
 from acme_manager.services.runtime.storage import exchange_hosts_with_free_disk_space, run_embedded_storage
-from acme_manager.services.settings import ConfigSubscriber
+from acme_manager.services.settings import ConfigSubscriber, Reconfigurable
 from acme_manager.services.state.state import ClusterState
 from acme_manager.services.wiring import Services, make_node_deps, make_services
 from acme_manager.storage import keys
@@ -213,7 +213,12 @@ def make_issuer_pool(
     responders = HttpSolverFactory(builtin_solvers=builtin_solvers, settings=context.settings, clock=context.clock)
     return IssuerPool(
         nursery,
-        IssuerRegistry({}, http_solver=responders.get_solver, dns_solver=methods.create_solver),
+        IssuerRegistry(
+            {},
+            http_solver=responders.get_solver,
+            dns_solver=methods.create_solver,
+            has_dns_credentials=solvers.has_credentials_for,
+        ),
         open_configured_issuer,
         on_replaced=context.issuer_health.forget,
         on_closed=IssuanceMetrics.for_registry(context.registry).remove_issuer_metrics,
@@ -335,19 +340,9 @@ async def run_node(context: NodeContext, stopping: trio.Event, on_started: Calla
         tasks.add_dependency_monitor(_HEALTH_CHECK_INTERVAL_SECONDS, "forwarding", probe_forwarding)
         _register_storage_monitors(deps, ring, services.audit, storage, embedded)
 
-        ring_keys = ConfigSubscriber(lambda changed: ring.set_keyring(build_gossip_keyring(changed)))
-        # Storage comes last, because preparing storage logs in.
-        components = (
-            solvers,
-            ConfigSubscriber(context.descriptions.reconfigure),
-            ConfigSubscriber(services.limits.budgets.reconfigure),
-            issuer_pool,
-            ring_keys,
-            tls,
-            tls_subscriber,
-            storage,
+        await _register_reconfiguration(
+            deps, services, ring, issuer_pool, tls=tls, tls_subscriber=tls_subscriber, storage=storage
         )
-        await register_config_watcher(deps, components, storage, services.audit)
         register_leader_term(deps, node.leader, ring.replica.mark_reconciled)
 
         terms = [partial(ring.election.run_in_each_leader_term, run_term) for run_term in tasks.term_tasks]
@@ -391,6 +386,33 @@ async def run_node(context: NodeContext, stopping: trio.Event, on_started: Calla
                 await stopping.wait()
                 await _hand_over_before_stop(services.health.checker, ring, forwarder, embedded, flags.shutdown_delay)
                 closing.set()
+
+
+async def _register_reconfiguration(
+    deps: NodeDeps,
+    services: Services,
+    ring: Ring,
+    issuer_pool: IssuerPool,
+    *,
+    tls: ServerTlsManager,
+    tls_subscriber: Reconfigurable,
+    storage: VaultStorage,
+) -> None:
+    """Register the components that follow the stored issuers, and those that follow the configuration files."""
+    budgets = ConfigSubscriber(services.limits.budgets.reconfigure)
+    services.issuer_settings.store.components += (budgets, issuer_pool, tls_subscriber)
+    # Storage comes last, because preparing storage logs in.
+    components = (
+        deps.solvers,
+        ConfigSubscriber(deps.context.descriptions.reconfigure),
+        budgets,
+        issuer_pool,
+        ConfigSubscriber(lambda changed: ring.set_keyring(build_gossip_keyring(changed))),
+        tls,
+        tls_subscriber,
+        storage,
+    )
+    await register_config_watcher(deps, components, storage, services.audit)
 
 
 async def _hand_over_before_stop(

@@ -185,6 +185,7 @@ def as_acme_endpoint(handler: RouteHandler) -> RouteHandler:
     @functools.wraps(handler)
     async def handle_request(**arguments: Any) -> Response:
         await current_services().startup_gate.wait_for_state()
+        await current_services().issuer_settings.store.wait_until_current()
         response = await guarded_handler(**arguments)
         await _add_acme_headers(response)
         return response

@@ -209,6 +209,10 @@ class AcmeOrderService:
                 "invalidProfile",
                 f"the CA '{issuer}' does not offer the profile '{profile}'. Choose one of: {offered_profiles}",
             )
+        if issuer not in settings.issuers:
+            raise AcmeProblem(
+                "malformed", "the issuer of this ACME directory no longer exists: ask an administrator", status=404
+            )
         lifetime = _compute_order_lifetime(payload, settings.issuers[issuer], ca_metadata, now)
         certificate = Certificate(
             owner=token.username,

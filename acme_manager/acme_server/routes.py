@@ -56,6 +56,7 @@ from acme_manager.http_server.requests.request import (
 from acme_manager.http_server.responses.problems import has_unstripped_proxy_prefix
 from acme_manager.ports.issuance import IssuerMetadata
 from acme_manager.services.activity.fetches import product_from_user_agent
+from acme_manager.services.issuers.issuers import NO_ISSUER_MESSAGE
 from acme_manager.util.concurrency import wait_for_condition
 
 routes = Blueprint("acme", __name__, url_prefix="/acme")
@@ -159,6 +160,8 @@ def _build_renewal_info_response(document: dict[str, Any] | None) -> Response:
 
 def _resolve_issuer_name(name: str) -> str:
     issuer = name or current_acme_server().issuer
+    if not issuer:
+        raise AcmeProblem("malformed", NO_ISSUER_MESSAGE, status=404)
     if issuer not in current_services().issuers.names():
         raise AcmeProblem(
             "malformed",

@@ -142,7 +142,7 @@ def _summarize_dns_credentials(credentials: DnsCredentials, viewer: Viewer) -> J
     """Describe a set of credentials. `variables` maps each name to the location of its value."""
     summary: JsonObject = {"name": credentials.name, "provider": credentials.provider, "zones": credentials.zones}
     if viewer.is_admin_or_auditor:
-        locations = dict.fromkeys(credentials.env, "config.yml") | {
+        locations = dict.fromkeys(credentials.env, "storage" if credentials.is_stored else "config.yml") | {
             name: str(source) for name, source in credentials.env_from.items()
         }
         summary |= {"owners": credentials.owners, "variables": locations, "vault": credentials.vault}
@@ -259,14 +259,32 @@ def count_dns_record_changes(solvers: DnsSolverFactory) -> list[JsonObject]:
 
 async def run_dns_provider_test(challenge: str, pasted_domain: str, owner: str) -> DnsTestResult:
     """Write a test record for a domain, wait until it is visible, and remove it. Raises InvalidRequest."""
-    app_services = current_services()
-    steps = list[str]()
-    error = ""
     _, provider = split_challenge_type_and_provider(challenge)
     domain = parse_identifier(clean_pasted_name(pasted_domain)).base
     current_request().audit_object = f"{provider}:{domain}"
     if not provider:
         raise InvalidRequest("select the DNS provider to test", "provider")
+    credentials = current_services().settings.config.dns_credentials.get(provider)
+    result = await write_test_record(provider, domain, owner)
+    # A test for a foreign zone or for a chosen owner can fail although the credentials work.
+    is_conclusive = result.ok or (credentials is not None and domain in credentials.zones and not owner)
+    record_dns_test(result, credentials if is_conclusive else None)
+    return result
+
+
+def record_dns_test(result: DnsTestResult, credentials: DnsCredentials | None) -> None:
+    """Record a test's result for the audit log, and as the status of the tested credentials, if any."""
+    current_request().audit_object = f"{result.provider}:{result.domain}"
+    current_request().failure = result.error
+    if credentials is not None:
+        current_services().issuer_settings.dns_tests.record(credentials, result.domain, result.error)
+
+
+async def write_test_record(provider: str, domain: str, owner: str) -> DnsTestResult:
+    """Write, verify and remove one test record. Errors are part of the result."""
+    app_services = current_services()
+    steps = list[str]()
+    error = ""
     credential_sets = app_services.settings.config.dns_credentials
     default_owners = credential_sets[provider].owners[:1] if provider in credential_sets else ()
     try:
@@ -282,5 +300,4 @@ async def run_dns_provider_test(challenge: str, pasted_domain: str, owner: str) 
         )
     except AcmeManagerError as failure:
         error = str(failure)
-    current_request().failure = error
     return DnsTestResult(ok=not error, provider=provider, domain=domain, steps=steps, error=error)

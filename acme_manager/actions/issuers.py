@@ -61,6 +61,7 @@ class IssuerPauseResponse(msgspec.Struct, frozen=True, kw_only=True, omit_defaul
 class IssuerResponse(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """An issuer: a configured CA. Empty fields are omitted, and times are in RFC 3339.
 
+    - `source`: `config` for an issuer in `config.yml`, or `storage`.
     - `account`: this server's account at the CA, if known.
     - `restricted`: true if only tokens and teams that list the issuer in their `issuers` may use it.
     - `health`: the latest health check; missing before the first check.
@@ -69,6 +70,7 @@ class IssuerResponse(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tr
     """
 
     name: str
+    source: str
     ca_dir_url: str
     account: str = ""
     fallback: list[str] = []
@@ -120,6 +122,7 @@ def _build_issuer_response(config: IssuerConfig, info: IssuerMetadata | None, bu
     return build_struct_from_attributes(
         IssuerResponse,
         config,
+        source="storage" if config.is_stored else "config",
         account=info and info.account,
         health=health and build_struct_from_attributes(IssuerHealthResponse, health),
         limits={"preset": limits.preset, **limits_by_kind, "renewals_exempt": limits.renewals_exempt},

@@ -11,6 +11,8 @@ from quart import Blueprint, Response
 
 from acme_manager.actions.access.permissions import Viewer, require_viewer
 from acme_manager.actions.access.tokens import TokenUpdateParams, analyze_token_update
+from acme_manager.actions.dns_credentials import analyze_dns_credentials_deletion
+from acme_manager.actions.issuer_settings import analyze_issuer_deletion
 from acme_manager.domain.certificates.certificate import CertificateId, CertificateParams
 from acme_manager.domain.certificates.keys import parse_key_type
 from acme_manager.domain.limits.sizes import MAX_CSR_BYTES, limited_text_field, validate_field_sizes
@@ -28,7 +30,7 @@ routes = Blueprint("impact", __name__, url_prefix="/api/v1")
 
 _MAX_OBJECTS_PER_REQUEST = 1000
 _FIELDS_BY_ACTION = {
-    ImpactAction.DELETE: ("certificates", "tokens", "teams"),
+    ImpactAction.DELETE: ("certificates", "tokens", "teams", "issuers", "dns_credentials"),
     ImpactAction.REVOKE: ("certificates", "tokens", "teams", "serials"),
     ImpactAction.REVOKE_EARLIER: ("certificates",),
     ImpactAction.REPLACE: ("certificates", "tokens"),
@@ -63,6 +65,7 @@ class ImpactParams:
       the old certificate.
     - `tokens`: token IDs. `replace` gives the token a new secret.
     - `teams`: the owners of teams that are deleted together with their tokens.
+    - `issuers`, `dns_credentials`: for `delete`, the names of issuers and of DNS credentials.
     - `serials`: for `revoke`, serial numbers of the private CA `issuer`.
     - `root`: for `retire`, the SHA-256 fingerprint of a root of the private CA `issuer`.
     - `certificate_updates`, `token_updates`: for `update`, the new names of certificates and new rights of tokens.
@@ -72,6 +75,8 @@ class ImpactParams:
     certificates: tuple[str, ...] = ()
     tokens: tuple[str, ...] = ()
     teams: tuple[str, ...] = ()
+    issuers: tuple[str, ...] = ()
+    dns_credentials: tuple[str, ...] = ()
     issuer: str = ""
     serials: tuple[str, ...] = ()
     root: str = ""
@@ -80,7 +85,7 @@ class ImpactParams:
 
 
 class ImpactResponse(msgspec.Struct, frozen=True, kw_only=True):
-    """One impact for each object: certificates, tokens, teams, serial numbers, each in the order of the request."""
+    """One impact for each object, grouped by kind, and within a kind in the order of the request."""
 
     impacts: Sequence[Impact]
 
@@ -103,7 +108,7 @@ async def analyze_impact() -> Response:
     viewer = await require_viewer(is_dry_run=True)
     params = await read_json_body(ImpactParams, strict=True)
     action = _validate_params(params)
-    if params.tokens or params.token_updates or params.teams or params.issuer:
+    if any((params.tokens, params.token_updates, params.teams, params.issuer, params.issuers, params.dns_credentials)):
         viewer.require_admin_or_auditor()
     private_cas = current_services().private_cas
     impacts = await _analyze_certificates(viewer, params.certificates, action)
@@ -111,6 +116,8 @@ async def analyze_impact() -> Response:
     impacts += [await analyze_token_update(update) for update in params.token_updates]
     impacts += await _analyze_tokens(params.tokens, action)
     impacts += await _analyze_teams(params.teams)
+    impacts += [await analyze_issuer_deletion(name) for name in params.issuers]
+    impacts += [await analyze_dns_credentials_deletion(name) for name in params.dns_credentials]
     if params.serials:
         impacts += await private_cas.analyze_revocations(params.issuer, params.serials)
     if params.root:
@@ -133,6 +140,8 @@ def _validate_params(params: ImpactParams) -> ImpactAction:
         "certificates": [*params.certificates, *(update.id for update in params.certificate_updates)],
         "tokens": [*params.tokens, *(update.id for update in params.token_updates)],
         "teams": params.teams,
+        "issuers": params.issuers,
+        "dns_credentials": params.dns_credentials,
         "serials": params.serials,
     }
     if sum(map(len, object_ids.values())) > _MAX_OBJECTS_PER_REQUEST:

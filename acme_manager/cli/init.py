@@ -89,6 +89,7 @@ def _replace_process_with_server(places: ServerInstallationPaths) -> NoReturn:
 
 def _create_or_update_installation(flags: InitFlags) -> int:
     places = flags.installation_paths
+    flags.reject_conflicts_with_no_issuer()
     places.require_writable()
     flags.require_replaceable_key_file()
     writer = ServerConfigWriter(
@@ -132,12 +133,14 @@ class ServerConfigWriter:
     _planned_files: dict[Path, bytes] = attrs.field(factory=dict, init=False)  # in the order of writing
 
     def create_installation(self) -> str:
-        """Write the files of a new installation, and return the issuer name."""
+        """Write the files of a new installation, and return the name of its first issuer, if any."""
         places = self.places
         questions = self.questions
         contact, acme_issuers, variables = self._ask_first_acme_issuer()
         storage = questions.ask_storage_settings(places)
-        private_issuers = questions.ask_private_ca_issuers(storage, is_required=not acme_issuers)
+        private_issuers: Mapping[str, Settings] = {}
+        if not questions.flags.no_issuer:
+            private_issuers = questions.ask_private_ca_issuers(storage, is_required=not acme_issuers)
         issuers = {**acme_issuers, **private_issuers}
         names = questions.ask_server_dns_names()
         api_key, key_hash = generate_api_key()
@@ -148,7 +151,7 @@ class ServerConfigWriter:
         }
         sections = (
             {"common": common},
-            {"issuer": issuers},
+            *([{"issuer": issuers}] if issuers else []),
             {"storage": storage},
             {"tls": {"secret": _generate_base64_secret(), **({"names": list(names)} if names else {})}},
         )
@@ -167,12 +170,12 @@ class ServerConfigWriter:
                 print(f"\nWritten: {self._format_planned_paths()}")
                 self._print_secret_files_notice()
             _print_restricted_issuers_notice(private_issuers)
-        return next(iter(issuers))
+        return next(iter(issuers), "")
 
     def _ask_first_acme_issuer(self) -> tuple[str, dict[str, Settings], dict[str, str]]:
-        """Return the contact address, the issuer by name (none for only a private CA), and the variables for `.env`."""
+        """Return the contact address, the issuer by name (none without an ACME CA), and the variables for `.env`."""
         questions = self.questions
-        if questions.is_private_ca_only():
+        if questions.flags.no_issuer or questions.is_private_ca_only():
             return questions.flags.contact, {}, {}
         questions.get_issuer_name_from_flags()  # rejects invalid -issuer and -ca flags before the first question
         contact = questions.ask_contact_email()
@@ -224,7 +227,7 @@ class ServerConfigWriter:
                 f"{locate_manual_page('installation/embedded-storage.md')}",
             )
         config = load_installed_config(self.places)  # refuses to change a file that the server can't load
-        issuer_name = next(iter(config.issuers))
+        issuer_name = next(iter(config.issuers), "")
         text = read_text_file(path)
         original_text = text
         names = self.questions.ask_server_dns_names() if flags.names else ()
@@ -285,9 +288,11 @@ class ServerConfigWriter:
 
     def _apply_issuer_flags(self, config_text: str) -> tuple[str, str, dict[str, str]]:
         """Apply the issuer flags, and return the issuer name, the new configuration text and the new variables."""
-        issuers = read_yaml_document(self.places.config, "config-path").content["issuer"]
+        issuers = read_yaml_document(self.places.config, "config-path").content.get("issuer") or {}
         acme_names = [name for name, issuer in issuers.items() if "role" not in (issuer or {})] or list(issuers)
         name = self.questions.get_issuer_name_from_flags() or (acme_names[0] if len(acme_names) == 1 else "")
+        if not (issuers or self.questions.flags.ca):
+            raise make_flag_error("-ca", "is missing: config.yml has no issuer to change, so name the CA to add")
         if not name:
             raise make_flag_error("-issuer", f"is missing: name the issuer to change, one of: {', '.join(acme_names)}")
         configured_issuers = [issuer for issuer in issuers.values() if issuer]
@@ -374,7 +379,7 @@ class ServerConfigWriter:
         except AcmeManagerError as error:
             print(f"\n{error}\nFix the storage.vault section in {self.places.config}, then run the command again.")
             return False
-        provider = config.issuers[issuer_name].dns_challenge
+        provider = config.issuers[issuer_name].dns_challenge if issuer_name else ""
         domain = self._choose_dns_test_domain(config, is_new=is_new) if provider else ""
         try:
             if domain:
@@ -478,8 +483,8 @@ def require_names_reach_this_server(config: Config, names: Sequence[str]) -> Non
     Raises ConfigInvalid if a name leads to another server. The server orders a certificate as soon as the names are
     configured, and failed orders count towards the CA's rate limits.
     """
-    issuer = config.issuers[config.tls.issuer or next(iter(config.issuers))]
-    if issuer.dns_challenge or issuer.http_challenge != STORED_BUILTIN:
+    issuer = config.issuers.get(config.tls.issuer or next(iter(config.issuers), ""))
+    if issuer is None or issuer.dns_challenge or issuer.http_challenge != STORED_BUILTIN:
         return
     lookup = DnsLookup(config.dns)
     identifiers = list(map(parse_identifier, names))

@@ -19,7 +19,7 @@ _RUNNING_NOTICE = "\nThe server is running. Open"
 _NEXT_STEPS_TEMPLATE = """{begin} https://{address} in a browser, and log in with the API key.
 {warning}
 
-Request your first certificate there. Its page shows an install command for nginx, Apache, HAProxy or Caddy.
+{first_step} Its page shows an install command for nginx, Apache, HAProxy or Caddy.
 {secret}
 This is the server's public key pin. Use it with curl -k --pinnedpubkey, or with the agent's -client.tls-pinned-key.
 
@@ -67,6 +67,9 @@ def format_next_steps(places: ServerInstallationPaths, *, is_running: bool) -> s
         begin=_RUNNING_NOTICE if is_running else _START_INSTRUCTIONS.format(start=places.format_start_command()),
         secret=_BACKUP_REMINDER.format(path=places.storage_secret_file) if config.embedded else "",
         flags=places.path_flags_suffix,
+        first_step="Request your first certificate there."
+        if config.issuers
+        else "Add an issuer, and request a certificate.",
         address=join_host_port(
             next((name for name in tls.names if not name.startswith("*")), detect_local_address()), 8989
         ),

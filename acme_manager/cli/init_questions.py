@@ -18,6 +18,7 @@ from acme_manager.cli.init_dns_provider import DNS_VARIABLE_PREFIX, SelectedDnsP
 from acme_manager.cli.prompts import NewKeyFlags, SettingPrompter, parse_flag_value, parse_yes_or_no, prompt_until_valid
 from acme_manager.config import readers
 from acme_manager.config.flag_types import flag
+from acme_manager.config.known_cas import KNOWN_CAS
 from acme_manager.config.model import VAULT_PKI, IssuerConfig, read_server_names
 from acme_manager.domain.certificates.confusables import format_did_you_mean
 from acme_manager.domain.orders.http_challenge import BUILTIN
@@ -35,18 +36,11 @@ _EMPTY_ANSWERS = {"no", "none", ""}
 _SUGGESTED_VALUES = {"RFC2136_TSIG_ALGORITHM": "hmac-sha256"}  # tsig-keygen's default; unset means hmac-sha1
 _MAX_VARIABLE_PROMPTS = 9  # with more variables, the user first selects which to set
 
-CA_DIRECTORY_URLS = {
-    "letsencrypt": "https://acme-v02.api.letsencrypt.org/directory",
-    "letsencrypt-staging": "https://acme-staging-v02.api.letsencrypt.org/directory",
-    "zerossl": "https://acme.zerossl.com/v2/DV90",
-    "google": "https://dv.acme-v02.api.pki.goog/directory",
-    "sslcom": "https://acme.ssl.com/sslcom-dv-ecc",
-    "actalis": "https://acme-api.actalis.com/acme/directory",
-}
+CA_DIRECTORY_URLS = {name: ca.ca_dir_url for name, ca in KNOWN_CAS.items()}
 _PRIVATE_ISSUERS = {"servers": "private-server", "clients": "private-client"}
 """The names of the private CA's issuers, by role (services/private_ca/builtin_ca.py)."""
 _LEGACY_PRIVATE_ISSUERS = {"servers": "house-servers", "clients": "house-clients"}  # with -house-ca
-CA_URLS_REQUIRING_EAB = frozenset(CA_DIRECTORY_URLS[name] for name in ("zerossl", "google", "sslcom", "actalis"))
+CA_URLS_REQUIRING_EAB = frozenset(ca.ca_dir_url for ca in KNOWN_CAS.values() if ca.requires_eab)
 """The CAs known to require External Account Binding. Used when the CA is not contacted."""
 _GENERIC_HOST_LABELS = frozenset({"acme", "api", "ca", "pki", "www"})  # unsuitable as issuer names
 
@@ -80,6 +74,9 @@ class InitFlags(NewKeyFlags):
         "",
         f"ACME CA to use: {', '.join(CA_DIRECTORY_URLS)}, or the URL of an ACME directory. {NO_ACME_CA} sets up a new "
         "server with only a private CA.",
+    )
+    no_issuer: bool = flag(
+        "no-issuer", False, "Set up a new server without a CA. Administrators add issuers while the server runs."
     )
     ca_bundle: str = flag(
         "ca-bundle",
@@ -149,6 +146,14 @@ class InitFlags(NewKeyFlags):
         "tested, and the server is not started.",
     )
 
+    def reject_conflicts_with_no_issuer(self) -> None:
+        """Raise ConfigInvalid if -no-issuer is combined with a flag that configures an issuer."""
+        issuer_flags = (self.ca, self.ca_bundle, self.issuer, self.eab_kid, self.challenge, self.domain)
+        if self.no_issuer and (any(issuer_flags) or self.wants_private_ca):
+            raise make_flag_error(
+                "-no-issuer", "can't be used with flags that configure a CA or a challenge: remove these flags"
+            )
+
     @property
     def requests_changes(self) -> bool:
         """Whether any flag changes or tests an existing installation."""
@@ -176,7 +181,7 @@ class InitFlags(NewKeyFlags):
     @property
     def has_issuer_flags(self) -> bool:
         """Whether any flag concerns an ACME issuer."""
-        if self.declines_acme_ca:
+        if self.declines_acme_ca or self.no_issuer:
             return False
         return any((self.contact, self.ca, self.ca_bundle, self.eab_kid, self.challenge, self.domain, self.variables))
 

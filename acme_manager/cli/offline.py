@@ -14,6 +14,7 @@ from acme_manager.config.model import ACME, Config, Flags
 from acme_manager.domain.certificates.confusables import format_did_you_mean
 from acme_manager.errors import IssuerUnavailable, make_flag_error
 from acme_manager.services.audit.outbox import AuditedCommand, audit_command
+from acme_manager.services.issuer_settings.record import read_complete_config
 from acme_manager.services.runtime.storage import open_storage
 from acme_manager.storage.keys import ACCOUNT
 from acme_manager.util.clock import SystemClock
@@ -46,6 +47,7 @@ async def show_cleanup(config: Config, flags: Flags, _flag_value: bool) -> None:
                 print(str(build_cleanup_line(secret, decision)))
 
     async with open_storage(config, flags, CollectorRegistry()) as storage:
+        config = await read_complete_config(storage, config)
         survey = CleanupScanner(
             storage=storage,
             clock=SystemClock(),
@@ -73,6 +75,9 @@ async def roll_over(config: Config, flags: Flags, issuer_name: str) -> None:
     from acme_manager.issuance.account_store import AccountStorageLocation
     from acme_manager.issuance.issuer import open_acme_issuer
 
+    if issuer_name not in config.issuers and not config.common.issuers_from_file_only:
+        async with open_storage(config, flags, CollectorRegistry()) as storage:
+            config = await read_complete_config(storage, config)
     acme_names = [configured.name for configured in config.issuers.values() if configured.type == ACME]
     if issuer_name not in acme_names:
         raise make_flag_error(

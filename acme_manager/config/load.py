@@ -85,10 +85,10 @@ def load_config(
     check = partial(_check_common, allow_unverified_plugins=allow_unverified_plugins, strict=strict)
     common = context.read_section(("common",), sections.get("common"), CommonConfig, check)
     raw_issuers = sections.get("issuer")
-    if raw_issuers is None or raw_issuers == {}:
+    if not raw_issuers and common is not None and common.issuers_from_file_only:
         context.add_error(
             ("issuer",),
-            "is empty: configure at least one CA in this section, for example letsencrypt with its 'ca_dir_url'",
+            "is empty: configure at least one CA in this section, or remove common.issuers_from_file_only",
         )
     issuers_by_name = raw_issuers if isinstance(raw_issuers, dict) else {}
     issuers = _read_named_sections(

@@ -93,6 +93,7 @@ class DnsCredentials:
     # The zones in which the credentials may be used. Empty: all zones, but only if selected by name.
     zones: Annotated[tuple[str, ...], _read_zone_names] = ()
     owners: StringList = ()  # globs of owners who may use them; empty: all
+    is_stored: bool = False  # from storage (config/stored_entries.py), not from the file
 
 
 @attrs.frozen(kw_only=True)
@@ -200,6 +201,7 @@ class CommonConfig:
     ring_members: tuple[str, ...] = ()  # all nodes, as in -ring.join-members, which takes precedence
     experimental: bool = False  # draft challenges: dns-account-01, dns-persist-01
     server_managed_keys: bool = True  # false: requests without a CSR are rejected
+    issuers_from_file_only: bool = False  # true: issuers and DNS credentials in storage are neither used nor accepted
     tlsa_check: bool = True  # compare TLSA records in DNS with certificates
     endpoint_networks: readers.EndpointNetworks = ()  # internal networks in which the server may check endpoints
     endpoint_allow_public: bool = True  # false: only `endpoint_networks`
@@ -255,6 +257,18 @@ class IssuerConfig:
             lambda self: get_rate_limit_preset(urlsplit(self.ca_dir_url).hostname or ""), takes_self=True
         )
     )
+    is_stored: bool = False  # from storage (config/stored_entries.py), not from the file
+    ca_bundle_pem: str = attrs.field(default="", repr=False)  # of a stored issuer, in place of `ca_bundle`
+
+    @property
+    def selects_challenge(self) -> bool:
+        """Whether the default challenge depends on the DNS credentials that exist for a certificate's names."""
+        return self.is_stored and self.type == ACME and not (self.dns_challenge or self.http_challenge)
+
+    @property
+    def has_valid_contacts(self) -> bool:
+        """Whether every contact looks like an e-mail address."""
+        return all(all(address.partition("@")[::2]) for address in self.contacts)
 
     @property
     def contacts(self) -> tuple[str, ...]:
@@ -494,13 +508,13 @@ def _read_rate_limits_section(raw: Any, read_section: Reader) -> CaRateLimits:
     return attrs.evolve(RATE_LIMIT_PRESETS[limits.preset], **overrides)
 
 
-register_section(DnsCredentials, hidden_fields={"name"})
+register_section(DnsCredentials, hidden_fields={"name", "is_stored"})
 register_section(DnsZone, hidden_fields={"name"})
 register_section(NotificationReceiver, hidden_fields={"contact"})
 register_section(
     IssuerConfig,
     readers={"http_challenge_config": read_http_store_config},
-    hidden_fields={"name"},
+    hidden_fields={"name", "is_stored", "ca_bundle_pem"},
     wrapper=_read_issuer_section,
 )
 register_section(

@@ -38,7 +38,7 @@ def find_config_warnings(document: YamlDocument, config: Config) -> Iterator[Set
     """Yield all warnings about a server's configuration."""
     yield from find_syntax_warnings(document)
     for name, issuer in config.issuers.items():
-        if not all(all(address.partition("@")[::2]) for address in issuer.contacts):
+        if not issuer.has_valid_contacts:
             yield (
                 ("issuer", name, "contact"),
                 "must be an e-mail address, like admin@example.com: CAs reject other contacts",

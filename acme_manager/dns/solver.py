@@ -11,6 +11,7 @@ import trio
 from msgspec.structs import replace
 from prometheus_client import CollectorRegistry
 
+from acme_manager.config.dns_provider_forms import FIXED_VARIABLES
 from acme_manager.config.model import AUTO, Config, DnsConfig, DnsCredentials
 from acme_manager.dns.challenge import (
     DNS_01_TYPE,
@@ -18,6 +19,7 @@ from acme_manager.dns.challenge import (
     TxtRecord,
     compute_challenge_txt_value,
     get_challenge_record_name,
+    is_within_zone,
     parse_txt_challenge_record,
 )
 from acme_manager.dns.credentials import (
@@ -51,6 +53,7 @@ from acme_manager.dns.query import DnsServer
 from acme_manager.dns.record_state import SharedTxtRecordState, get_provider_binding
 from acme_manager.dns.registry import BUILT_IN_REGISTRY, DnsProviderRegistry
 from acme_manager.dns.rfc2136 import Rfc2136DnsProvider
+from acme_manager.dns.sources.base import get_http_plugin_variables
 from acme_manager.dns.writer import DEFAULT_ORDER_TIMEOUT_SECONDS, MAX_CONCURRENT_CHANGES_PER_ORDER, TxtRecordWriter
 from acme_manager.domain.certificates.names import find_unregistered_domain
 from acme_manager.errors import ConfigInvalid, DnsFailed, InputRejected, ValidationError
@@ -147,11 +150,15 @@ class DnsSolverFactory:
         def apply_new_config() -> None:
             self._environ = new.environ
             self._registry = self._registry.with_config(new)
-            self._credentials = new.dns_credentials
+            self.apply_credentials(new)
             if new.dns != old.dns:
                 self._apply_lookup_config(new.dns)
 
         yield apply_new_config
+
+    def apply_credentials(self, config: Config) -> None:
+        """Use the DNS credentials of this configuration from now on."""
+        self._credentials = config.dns_credentials
 
     def _validate_configured_providers(self, config: Config) -> list[ValidationError]:
         errors: dict[ValidationError, None] = {}
@@ -228,6 +235,14 @@ class DnsSolverFactory:
         """Select the providers that write the record at `name`, the end of a CNAME chain. Raises DnsFailed."""
         return select_provider_bindings(self._credentials, dns_challenge, name, owner, self.find_confusable_owners)
 
+    def has_credentials_for(self, name: str, owner: str) -> bool:
+        """Return whether a name is in a zone of credentials that an owner may use."""
+        return any(
+            any(is_within_zone(name, zone) for zone in credentials.zones)
+            and self.can_owner_use_credentials(credentials, owner)
+            for credentials in self._credentials.values()
+        )
+
     def can_owner_use_credentials(self, credentials: DnsCredentials, owner: str) -> bool:
         """Return whether a set of credentials may be used for an owner's certificates."""
         return can_owner_use_credentials(credentials, owner, self.find_confusable_owners)
@@ -254,6 +269,9 @@ class DnsSolverFactory:
             raise ConfigInvalid(f"DNS credentials '{credentials.name}'", error.validation_errors) from error
         if not isinstance(provider, PluginDnsProvider):
             return provider
+        if credentials.is_stored:  # these can't have proxy and CA variables of their own
+            fixed_variables = FIXED_VARIABLES.get(binding.provider, {})
+            variables = {**get_http_plugin_variables(self._environ), **variables, **fixed_variables}
         return replace(provider, plugin=attrs.evolve(provider.plugin, env={**provider.plugin.env, **variables}))
 
 

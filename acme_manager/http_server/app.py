@@ -257,6 +257,7 @@ class ApiApplication(QuartTrio):
             )
             if leader_response is not None:
                 return leader_response
+            await self._services.issuer_settings.store.wait_until_current()
         if has_bearer_authorization() and not always_runs_on_leader(handler):
             await confirm_bearer_token()
         run_handler = partial(super().dispatch_request, *context)

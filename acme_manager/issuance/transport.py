@@ -388,4 +388,10 @@ def _load_trusted_roots(config: IssuerConfig, environ: Mapping[str, str]) -> ssl
         except UnusableTlsFile as error:
             validation_error = ValidationError(f"issuer.{config.name}", f"{setting} {file} {error.reason}")
             raise ConfigInvalid("config", [validation_error]) from error
+    if config.ca_bundle_pem:
+        try:
+            context.load_verify_locations(cadata=config.ca_bundle_pem)
+        except ssl.SSLError as error:
+            validation_error = ValidationError(f"issuer.{config.name}", f"ca_bundle can't be loaded: {error}")
+            raise ConfigInvalid("config", [validation_error]) from error
     return context

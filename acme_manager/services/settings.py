@@ -12,10 +12,12 @@ from functools import partial
 from typing import Protocol
 
 import attrs
+import trio
 from typing_extensions import override
 
 from acme_manager.config.api_key_rotation import ApiKeyReplacements, list_valid_api_keys
 from acme_manager.config.model import ApiKey, Config
+from acme_manager.config.stored_entries import StoredEntries
 from acme_manager.domain.certificates.certificate import Certificate
 
 
@@ -24,11 +26,16 @@ class Settings:
 
     `reload_error` says why changed files can't be applied; `pending_restart` lists the changes that require a restart.
     At most one of the two is set. `replaced_keys` are the replaced API keys recorded in storage.
+
+    `config` includes the `stored_entries` that are in use. Files and storage change independently, so hold
+    `reconfiguration_lock` from deriving a new configuration until it is applied.
     """
 
     def __init__(self, config: Config) -> None:
         self.reload_error = self.pending_restart = ""
         self.replaced_keys: ApiKeyReplacements = {}
+        self.stored_entries = StoredEntries()
+        self.reconfiguration_lock = trio.Lock()
         self.apply_config(config)
 
     def apply_config(self, config: Config) -> None:
@@ -43,11 +50,12 @@ class Settings:
     def default_issuer_for(self, existing: Certificate | None) -> str:
         """Return the default issuer: that of the existing certificate, otherwise the first in the configuration.
 
-        Adding an issuer at the top of the file must not move existing certificates to that issuer.
+        Adding an issuer at the top of the file must not move existing certificates to that issuer. The result is empty
+        if the server has no issuer.
         """
         # A moved certificate keeps its CA.
         preferred_issuers: tuple[str, ...] = (existing.issuer, existing.next_issuer) if existing else ()
-        return next(issuer for issuer in (*preferred_issuers, *self.issuers) if issuer in self.issuers)
+        return next((issuer for issuer in (*preferred_issuers, *self.issuers) if issuer in self.issuers), "")
 
     def valid_api_keys(self, at: datetime) -> tuple[ApiKey, ...]:
         """The API keys that are valid at this time."""
@@ -82,9 +90,20 @@ class ConfigSubscriber(Reconfigurable):
         yield partial(self.apply_config, new)
 
 
-async def reconfigure(parts: Sequence[Reconfigurable], old: Config, new: Config) -> None:
-    """Switch all parts to a new configuration. If a part raises an error, nothing has changed."""
+@asynccontextmanager
+async def prepare_parts(parts: Sequence[Reconfigurable], old: Config, new: Config) -> AsyncIterator[Callable[[], None]]:
+    """Prepare all parts for a new configuration, and yield the step that switches all parts."""
     async with AsyncExitStack() as stack:
         steps = [await stack.enter_async_context(part.prepare_reconfiguration(old, new)) for part in parts]
-        for step in steps:
-            step()
+
+        def switch() -> None:
+            for step in steps:
+                step()
+
+        yield switch
+
+
+async def reconfigure(parts: Sequence[Reconfigurable], old: Config, new: Config) -> None:
+    """Switch all parts to a new configuration. If a part raises an error, nothing has changed."""
+    async with prepare_parts(parts, old, new) as switch:
+        switch()

@@ -50,6 +50,8 @@ from acme_manager.services.impact.analysis import ImpactAnalyzer
 from acme_manager.services.impact.side_effects import SideEffectFinder
 from acme_manager.services.impact.wiring import build_impact_analyzer
 from acme_manager.services.imports.wiring import ImportServices, build_import_services
+from acme_manager.services.issuer_settings.service import IssuerSettingsService
+from acme_manager.services.issuer_settings.wiring import build_issuer_settings_service
 from acme_manager.services.issuers.health import IssuerHealthRegistry
 from acme_manager.services.issuers.issuers import IssuerRegistry
 from acme_manager.services.issuers.solvers import BuiltinHttpSolver
@@ -127,6 +129,7 @@ class Services:
     challenges: BuiltinHttpSolver
     agent_packages: AgentPackageRepository
     issuers: IssuerRegistry
+    issuer_settings: IssuerSettingsService
     issuer_health: IssuerHealthRegistry
     startup_gate: StartupRequestGate
     storage_switch_preview: StorageSwitchPreview
@@ -345,6 +348,7 @@ def make_services(
         challenges=challenges,
         agent_packages=AgentPackageRepository(context.flags.agent_packages),
         issuers=deps.issuers,
+        issuer_settings=build_issuer_settings_service(deps, impact),
         issuer_health=context.issuer_health,
         startup_gate=StartupRequestGate(deps.state),
         storage_switch_preview=StorageSwitchPreview(deps),

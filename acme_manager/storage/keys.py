@@ -115,6 +115,7 @@ PRIVATE_CA = RecordKind("house-ca")  # the private CA in embedded storage, with 
 PRIVATE_CA_REVOKED = RecordKind("house-ca-revoked/{serial}")  # a certificate that any private CA has revoked
 IDENTITY = RecordKind("identity")  # distinguishes this storage from any other
 INVITATION = RecordKind("invitations/{id}")  # the encrypted data that a joining node needs
+ISSUER_SETTINGS = RecordKind("issuer-settings")  # all stored issuers and DNS credentials, with their secrets
 PERSISTED_ENTRIES = RecordKind("kept-entries")  # order counts per owner, and similar limits
 KEY_SEARCH = RecordKind("pasted-keys")  # progress of the search for pasted private keys
 LAST_BACKUP = RecordKind("last-backup")  # the time of the last scheduled backup

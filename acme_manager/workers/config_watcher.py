@@ -19,6 +19,7 @@ from prometheus_client import CollectorRegistry, Gauge
 
 from acme_manager.config.api_key_rotation import find_newest_key_hash
 from acme_manager.config.model import Config
+from acme_manager.config.stored_entries import with_stored_entries, without_stored_entries
 from acme_manager.errors import AcmeManagerError, ConfigInvalid, ValidationError
 from acme_manager.observability.metrics import ExactNameCounter
 from acme_manager.observability.recent_warnings import recent_warnings
@@ -108,7 +109,8 @@ class ConfigWatcher:
             self._reset_logged_warnings()
         try:
             loaded = await self._read_config_or_errors()
-            if loaded != self._settings.config:
+            file_config = without_stored_entries(self._settings.config)
+            if loaded != file_config:
                 await trio.sleep(_SETTLE_SECONDS)
                 if await self._read_config_or_errors() != loaded:
                     _log.info("configuration is still being written, reading it again at the next check for changes")
@@ -117,12 +119,13 @@ class ConfigWatcher:
                     return False
             if not isinstance(loaded, Config):
                 self._report_reload_blockers(refused=loaded)
-            elif loaded == self._settings.config:
+            elif loaded == file_config:
                 if was_requested or self._last_logged_problems:
                     _log.info("configuration in use matches the files")
                 self._report_active_config(loaded)
             else:
-                await self._apply_config(loaded)
+                async with self._settings.reconfiguration_lock:
+                    await self._apply_config(with_stored_entries(loaded, self._settings.stored_entries))
         except Exception:
             self._error_gauge.set(1)
             raise

@@ -596,6 +596,11 @@ AUDIT_ACTIONS: Mapping[str, AuditActionDescription] = {
     "storage.recover": AuditActionDescription("Recovered the storage from one node's data"),
     "storage.reset": AuditActionDescription("Reset a node's copy of the storage", "location of the old copy"),
     "storage.forget": AuditActionDescription("Removed a node from the storage", "address of the node"),
+    "issuer.change": AuditActionDescription(
+        "Added or edited an issuer", "name of the issuer", "`created` or `edited`, and the changed fields"
+    ),
+    "issuer.delete": AuditActionDescription("Deleted an issuer", "name of the issuer", "the issuer's settings"),
+    "issuer.test": AuditActionDescription("Tested an issuer", "name of the issuer"),
     "issuer.revoke": AuditActionDescription(
         "Revoked a certificate of a private CA", "name of the issuer", "the serial number and the subject"
     ),
@@ -652,6 +657,12 @@ AUDIT_ACTIONS: Mapping[str, AuditActionDescription] = {
     ),
     "problem.unsilence": AuditActionDescription(
         "Ended a silence", "ID of the silence", "the alert, and whether it got worse"
+    ),
+    "dns_credentials.change": AuditActionDescription(
+        "Added or edited DNS credentials", "name of the credentials", "`created` or `edited`, and the changed fields"
+    ),
+    "dns_credentials.delete": AuditActionDescription(
+        "Deleted DNS credentials", "name of the credentials", "the settings, without secrets"
     ),
     "dns.test": AuditActionDescription("Tested a DNS zone", "provider and domain"),
     "ring.forget": AuditActionDescription("Removed a node from the cluster", "name of the node"),

@@ -89,6 +89,11 @@ _LEADING_VERB = re.compile(rf"^({'|'.join(sorted(_INFINITIVES, key=len, reverse=
 _ACTIONS_WITH_API_FIELDS = frozenset({"receiver.change", "receiver.delete", "team.change", "team.remove"})
 _LABELS_BY_DETAIL_PREFIX: Mapping[str, Mapping[str, str]] = {
     "endpoint.change": {CREATED_DETAIL_PREFIX: "Added an endpoint", EDITED_DETAIL_PREFIX: "Edited an endpoint"},
+    "dns_credentials.change": {
+        CREATED_DETAIL_PREFIX: "Added DNS credentials",
+        EDITED_DETAIL_PREFIX: "Edited DNS credentials",
+    },
+    "issuer.change": {CREATED_DETAIL_PREFIX: "Added an issuer", EDITED_DETAIL_PREFIX: "Edited an issuer"},
     "receiver.change": {CREATED_DETAIL_PREFIX: "Added a receiver", EDITED_DETAIL_PREFIX: "Edited a receiver"},
     "team.change": {CREATED_DETAIL_PREFIX: "Created a team", EDITED_DETAIL_PREFIX: "Edited a team"},
 }

@@ -73,6 +73,7 @@ written; `Cluster.get_data_format` returns it. Older versions stay readable fore
 | 23 | steps of the Get started checklist can be dismissed; older leaders would not persist these entries |
 | 23 | the shared map lists the serial numbers with an untrusted chain; older leaders would not update the list |
 | 23 | alerts can be silenced; older leaders would send the notifications |
+| 23 | issuers and DNS credentials can be in storage, with test results; older leaders would not renew with them |
 """
 
 from __future__ import annotations
@@ -124,6 +125,7 @@ CONFIRMED_SELECTIONS = 22
 DISMISSED_CHECKLIST_STEPS = 23
 UNTRUSTED_SERIALS = 23
 SILENCES = 23
+STORED_ISSUERS = 23
 NEWEST = 23
 
 RECORD_OWNER = ".acme-manager"

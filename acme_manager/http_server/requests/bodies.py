@@ -315,11 +315,18 @@ def _parse_string_list(value: Any) -> tuple[str, ...]:
     return tuple(map(_parse_string, value))
 
 
+def _parse_string_mapping(value: Any) -> dict[str, str]:
+    if not isinstance(value, dict) or not all(isinstance(element, str) for element in value.values()):
+        raise TypeError("an object whose values are strings")
+    return {_parse_string(key): _parse_string(element) for key, element in value.items()}
+
+
 _SIMPLE_PARSERS: Mapping[Any, Callable[[Any], Any]] = {
     str: _parse_string,
     bool: _parse_boolean,
     int: _parse_int32,
     tuple[str, ...]: _parse_string_list,
+    dict[str, str]: _parse_string_mapping,
 }
 
 

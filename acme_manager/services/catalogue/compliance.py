@@ -129,7 +129,9 @@ class ComplianceReport(msgspec.Struct, frozen=True, kw_only=True):
     def list_certificates_losing_client_auth(self, issuers: Mapping[str, IssuerConfig]) -> Sequence[Certificate]:
         """Return the client-and-server certificates from public CAs, whose successors will be for servers only."""
         public_issuers = {
-            issuer.name for issuer in issuers.values() if issuer.type == ACME and issuer.ca_bundle is None
+            issuer.name
+            for issuer in issuers.values()
+            if issuer.type == ACME and not (issuer.ca_bundle or issuer.ca_bundle_pem)
         }
         return [
             certificate

@@ -20,9 +20,10 @@ from acme_manager.domain.certificates.certificate import (
 from acme_manager.domain.certificates.keys import csrs_have_same_key
 from acme_manager.domain.certificates.names import parse_identifier, parse_san
 from acme_manager.domain.orders.causes import compute_renewal_retry_delay
-from acme_manager.errors import AcmeManagerError, IssuanceFailed
+from acme_manager.errors import AcmeManagerError, InvalidRequest, IssuanceFailed
 from acme_manager.observability.deduplication import DeduplicatingErrorLogger
 from acme_manager.services.certificates.actions import SERVER_CALLER, CertificateService
+from acme_manager.services.issuers.issuers import NO_ISSUER_MESSAGE
 from acme_manager.services.runtime.readiness import HealthResults
 from acme_manager.services.settings import Settings
 from acme_manager.services.state.state import ClusterState
@@ -144,6 +145,8 @@ class ManagedServerCertificate:
         if params is None:
             return
         params = attrs.evolve(params, issuer=params.issuer or self.settings.default_issuer_for(current))
+        if not params.issuer:
+            raise InvalidRequest(NO_ISSUER_MESSAGE, "issuer")
         if current is None:
             await self.certificates.request(SERVER_CALLER, params)
         elif not _matches_request(current, params):

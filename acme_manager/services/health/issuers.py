@@ -20,7 +20,7 @@ from acme_manager.errors import AcmeDirectoryUnavailable, AcmeManagerError, Stor
 from acme_manager.issuance.vault_pki import PkiIssuer
 from acme_manager.ports.issuance import Issuer
 from acme_manager.services.certificate_store.store import CertificateStore
-from acme_manager.services.issuers.health import IssuerHealthRegistry
+from acme_manager.services.issuers.health import IssuerHealth, IssuerHealthRegistry
 from acme_manager.services.issuers.issuers import IssuerRegistry
 from acme_manager.util.concurrency import WakeupEvent, raise_on_timeout
 
@@ -60,7 +60,7 @@ class IssuerHealthChecker:
             with trio.CancelScope() as self._changed.interrupt_scope:
                 async with trio.open_nursery() as nursery:
                     for name in self._issuers.names():
-                        nursery.start_soon(self._check_issuer, name, self._issuers.get(name))
+                        nursery.start_soon(self.check_issuer, name, self._issuers.get(name))
         finally:
             self.check_in_progress = False
 
@@ -81,7 +81,8 @@ class IssuerHealthChecker:
             if self._issuer_health.get(name) is previous:  # else it was checked meanwhile
                 self._issuer_health.put(name, updated)
 
-    async def _check_issuer(self, name: str, issuer: Issuer) -> None:
+    async def check_issuer(self, name: str, issuer: Issuer) -> IssuerHealth | None:
+        """Check one CA, and record the result. Return None if storage is unavailable, or the issuer was replaced."""
         error: AcmeManagerError | None = None
         details = dict[str, Any]()
         try:
@@ -111,7 +112,7 @@ class IssuerHealthChecker:
                 details |= await self._check_private_ca(issuer, own_end)
         except StorageUnavailable:
             self.blocked_by_storage = True  # which says nothing about the CA
-            return
+            return None
         except AcmeManagerError as check_error:
             error = check_error
         # If the issuer was replaced meanwhile, the result does not apply to its successor.
@@ -137,6 +138,8 @@ class IssuerHealthChecker:
                     reason=current.warning,
                     alerted_as=current.warning_key,
                 )
+            return current
+        return None
 
     async def _check_private_ca(self, issuer: Issuer, shortened_to: datetime | None) -> dict[str, Any]:
         """Return the fields of IssuerHealth that are read from a private CA itself; none for an ACME CA.

@@ -44,6 +44,7 @@ class HealthServices:
     """The services that report the health of this node."""
 
     checker: NodeHealthChecker
+    issuers: IssuerHealthChecker
     isolation: IsolationMonitor
     storage_denial: LatestDenial
     dependencies: DependencyHealthTracker
@@ -132,6 +133,7 @@ def make_health_services(
     )
     return HealthServices(
         checker=health,
+        issuers=issuers,
         isolation=isolation,
         storage_denial=storage_denial,
         dependencies=tasks.dependencies,

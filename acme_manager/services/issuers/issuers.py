@@ -11,11 +11,12 @@ import structlog
 import trio
 
 from acme_manager.config.http_stores import HttpStoreConfig
-from acme_manager.config.model import VAULT_PKI, Config, IssuerConfig
+from acme_manager.config.model import AUTO, VAULT_PKI, Config, IssuerConfig
 from acme_manager.dns.challenge import build_txt_record_name
 from acme_manager.domain.certificates.certificate import IMPORTED_ISSUER, Certificate
 from acme_manager.domain.certificates.confusables import format_did_you_mean
 from acme_manager.domain.certificates.names import validate_names_share_challenge_type
+from acme_manager.domain.orders.http_challenge import STORED_BUILTIN
 from acme_manager.errors import (
     AcmeManagerError,
     ConfigInvalid,
@@ -30,6 +31,8 @@ from acme_manager.issuance.manual import ManualIssuer
 from acme_manager.ports.challenges import ChallengeSolver
 from acme_manager.ports.issuance import Issuer, IssuerMetadata
 from acme_manager.services.issuers.solvers import NullSolver
+
+NO_ISSUER_MESSAGE = "this server has no issuer yet: an administrator must add an issuer first"
 
 
 class ConfiguredIssuer(msgspec.Struct, frozen=True):
@@ -48,10 +51,12 @@ class IssuerRegistry:
         *,
         http_solver: Callable[[str, HttpStoreConfig | None], ChallengeSolver],
         dns_solver: Callable[[str, str], ChallengeSolver],  # takes a dns_challenge and an owner
+        has_dns_credentials: Callable[[str, str], bool] = lambda _name, _owner: False,
     ) -> None:
         self._issuers = issuers
         self._http_solver = http_solver
         self._dns_solver = dns_solver
+        self._has_dns_credentials = has_dns_credentials
 
     def names(self) -> list[str]:
         """Return the configured names, sorted."""
@@ -121,6 +126,8 @@ class IssuerRegistry:
         if certificate.dns_challenge or certificate.http_challenge:
             return certificate.dns_challenge, certificate.http_challenge
         config = self._get_configured(certificate.issuer).config
+        if config.selects_challenge:
+            return (AUTO, "") if self._prefers_dns_challenge(certificate) else ("", STORED_BUILTIN)
         if not (config.dns_challenge or config.http_challenge):
             raise InvalidRequest(
                 f"issuer '{config.name}' has no default challenge: specify a 'dns_challenge' or an 'http_challenge'",
@@ -128,7 +135,15 @@ class IssuerRegistry:
             )
         return config.dns_challenge, config.http_challenge
 
+    def _prefers_dns_challenge(self, certificate: Certificate) -> bool:
+        identifiers = certificate.identifiers
+        return any(identifier.wildcard for identifier in identifiers) or all(
+            self._has_dns_credentials(identifier.value, certificate.owner) for identifier in identifiers
+        )
+
     def _get_configured(self, name: str) -> ConfiguredIssuer:
+        if not self._issuers:
+            raise InvalidRequest(NO_ISSUER_MESSAGE, "issuer")
         try:
             return self._issuers[name]
         except KeyError:
@@ -222,7 +237,9 @@ class IssuerPool:
         try:
             for name in new.issuers.keys() - unchanged.keys():
                 opened[name] = await self._nursery.start(self._keep_issuer_open, name, new)
-                await _verify_account_readable(name, opened[name].configured.issuer, deadline)
+                # A stored issuer must not block the other stored entries. Its health check reports the account.
+                if not new.issuers[name].is_stored:
+                    await _verify_account_readable(name, opened[name].configured.issuer, deadline)
             yield commit
         finally:
             for open_issuer in unused.values():

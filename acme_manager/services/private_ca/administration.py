@@ -119,6 +119,11 @@ class PrivateCaService:
             _CRL_CHECK_INTERVAL_SECONDS, "private CA CRLs", self.check_crl_readiness, after_state_loaded=True
         )
 
+    async def set_up_builtin_ca(self) -> None:
+        """As the leader, create and configure the built-in CA now, if an issuer needs the CA."""
+        if self._maintainer is not None:
+            await self._maintainer.run_once()
+
     def get(self, issuer: str) -> EnginePrivateCa:
         """Return the private CA behind an issuer."""
         ca = self._cas_by_issuer().get(issuer)

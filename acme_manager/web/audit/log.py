@@ -72,6 +72,7 @@ _EVENT_FILTER_OPTIONS = (
     ("host", "Hosts"),
     ("endpoint", "Endpoints"),
     ("issuer", "Issuers"),
+    ("dns_credentials", "DNS credentials"),
     ("problem", "Alerts"),
     ("team", "Teams"),
     ("token", "Tokens"),

@@ -23,6 +23,8 @@ import trio.testing
 from acme_manager.acme_server.clients import CA_METADATA_PREFIX
 from acme_manager.acme_server.eab_key_id import EabKeyId
 from acme_manager.config.model import ApiKey, Flags, NotificationReceiver, SecretSource
+from acme_manager.config.stored_dns_credentials import DnsCredentialsParams
+from acme_manager.config.stored_issuer import IssuerParams
 from acme_manager.config.ui import OidcConfig, UiConfig
 from acme_manager.domain.access.session import OidcIdentity
 from acme_manager.domain.access.team import Team
@@ -483,6 +485,22 @@ async def given_operation(scene: Scene) -> None:
 async def given_receiver(scene: Scene) -> None:
     receiver = StoredReceiver(name="pager", to="json://127.0.0.1:1")
     await scene.services.receivers.save_receiver("pager", lambda _: receiver)
+
+
+STORED_ISSUER = {"ca_dir_url": "https://stored.test/dir"}
+STORED_DNS_CREDENTIALS = {
+    "provider": "rfc2136",
+    "zones": ("stored.example",),
+    "fields": {"RFC2136_NAMESERVER": "127.0.0.1:1", "RFC2136_TSIG_KEY": "key", "RFC2136_TSIG_SECRET": "c2VjcmV0"},
+}
+
+
+async def given_stored_issuer(scene: Scene) -> None:
+    await scene.services.issuer_settings.save_issuer("stored", IssuerParams(**STORED_ISSUER))
+
+
+async def given_stored_dns_credentials(scene: Scene) -> None:
+    await scene.services.issuer_settings.save_dns_credentials("stored", DnsCredentialsParams(**STORED_DNS_CREDENTIALS))
 
 
 async def given_paused_operation(scene: Scene) -> None:

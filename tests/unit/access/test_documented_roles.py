@@ -96,6 +96,12 @@ RULES_BY_ACTION = {
         "POST /api/v1/operations/renew",
         "POST /api/v1/operations/transfer",
     ],
+    "Add, change and delete issuers and DNS credentials": [
+        "PUT /api/v1/issuers/<name>",
+        "DELETE /api/v1/issuers/<name>",
+        "PUT /api/v1/dns/credentials/<name>",
+        "DELETE /api/v1/dns/credentials/<name>",
+    ],
     "Approve ACME clients": ["POST /ui/acme-client-approve", "POST /api/v1/acme-account/approve"],
     "Manage roots of the private CA, revoke by serial number": [
         "POST /ui/root-add",

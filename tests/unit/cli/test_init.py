@@ -400,3 +400,16 @@ def test_answering_none_for_the_ca_creates_only_a_private_ca(run):
     code, output = run("-check=false", answers=("me@example.com", "None", "", ""))
     assert code == 0, output
     assert list(content()["issuer"]) == ["private-server", "private-client"]
+
+
+def test_installation_without_an_issuer_can_be_changed_later(run: Run) -> None:
+    code, output = run("-no-issuer", "-ca=letsencrypt", *VAULT)
+    assert code != 0
+    assert "remove these flags" in output
+    code, output = run("-no-issuer", *VAULT)
+    assert code == 0, output
+    assert "issuer" not in content()
+    assert run("-names=acme.example.com", "-check=false")[0] == 0
+    assert "name the CA to add" in run("-challenge=http-01", "-check=false")[1]
+    assert run("-ca=letsencrypt", "-contact=me@example.com", "-challenge=http-01", "-check=false")[0] == 0
+    assert list(content()["issuer"]) == ["letsencrypt"]

@@ -9,6 +9,7 @@ import signal
 import subprocess
 import sys
 from base64 import b64encode
+from contextlib import nullcontext
 from pathlib import Path
 from typing import Any
 
@@ -22,6 +23,8 @@ from acme_manager.cli import server
 from acme_manager.config.model import Config, Flags
 from acme_manager.dev import run as dev_run
 from acme_manager.errors import ConfigInvalid, StorageUnavailable, ValidationError
+from tests.fakes.clock import FixedClock
+from tests.fakes.storage import MemoryStorage
 from tests.unit.ring.network_adapters import adapter
 
 CONFIG = """
@@ -388,8 +391,9 @@ def test_development_mode_needs_no_configuration(tmp_path: Path, monkeypatch: py
 
 
 def test_an_account_is_rolled_over_only_at_an_issuer_that_is_configured(
-    config: Path, capsys: pytest.CaptureFixture[str]
+    config: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    monkeypatch.setattr(cleanup, "open_storage", lambda *_: nullcontext(MemoryStorage(FixedClock())))
     assert server.main(["-account.rollover=other", "-log.format=json"]) == 1
     (line,) = lines(capsys)
     assert (line["where"], line["err"]) == ("-account.rollover", "must be an ACME issuer, not 'other'")

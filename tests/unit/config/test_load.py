@@ -484,10 +484,15 @@ def test_a_server_starts_although_files_with_cas_are_gone(file: File) -> None:
 
 
 @pytest.mark.parametrize("text", ["", "# nothing\n", "{}", "common:\nissuer:\nstorage:\n"])
-def test_an_empty_file_lacks_every_part(file: File, text: str) -> None:
+def test_an_empty_file_lacks_storage(file: File, text: str) -> None:
     errors = file.validation_errors(text)
-    assert errors["issuer"].startswith("is empty: configure at least one CA")
+    assert "issuer" not in errors
     assert "storage.vault.url" in errors
+
+
+def test_an_installation_that_is_restricted_to_the_file_needs_an_issuer(file: File) -> None:
+    errors = file.validation_errors("common: {issuers_from_file_only: true}")
+    assert errors["issuer"].startswith("is empty: configure at least one CA")
 
 
 @pytest.mark.parametrize(

@@ -13,6 +13,7 @@ import attrs
 import trio.testing
 
 from acme_manager.domain.limits.sizes import KIB, MAX_BODY_BYTES
+from tests.unit.access.scene import STORED_DNS_CREDENTIALS, STORED_ISSUER
 from tests.unit.api.world import ADMIN
 from tests.unit.domain.discovery.samples import pem
 from tests.unit.growth.elements import ElementKind, build_kind, get_expected_kinds
@@ -58,6 +59,8 @@ _VALID_VALUES: Mapping[str, Mapping[str, Any]] = {
     "/operations/transfer": _SELECTION | {"to": "team0"},
     "/operations/move": _SELECTION | {"to": "bare"},
     "/operations/": _SELECTION,
+    "PUT /api/v1/issuers/": STORED_ISSUER | {"name": "stored"},
+    "/dns/credentials/": STORED_DNS_CREDENTIALS | {"name": "stored"},
     "/issuers/": {"name": "private"},
     "PUT /api/v1/token": _TOKEN | {"id": "token0"},
     "POST /api/v1/token": _TOKEN,

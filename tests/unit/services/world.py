@@ -46,7 +46,7 @@ from acme_manager.services.preflight.check import PreflightChecker
 from acme_manager.services.runtime.background_tasks import WorkerRunTracker
 from acme_manager.services.runtime.dependencies import NodeContext, NodeDeps
 from acme_manager.services.runtime.jobs import JobRunner
-from acme_manager.services.settings import Settings
+from acme_manager.services.settings import ConfigSubscriber, Settings
 from acme_manager.services.state.access_changes import AccessChangeLog
 from acme_manager.services.state.state import ClusterState
 from acme_manager.services.wiring import Services, make_node_deps, make_services
@@ -217,16 +217,17 @@ async def open_world(
     bare = IssuerConfig(name="bare", ca_dir_url="https://ca.test/dir")
     common = attrs.evolve(common or CommonConfig(), api_key_hash=hash_secret("admin"), rootpath_certificate=spool)
     settings = settings_with(common, config, bare, *others)
+    state = ClusterState(cluster)
+    solvers = unreachable_dns(find_confusable_owners=OwnerDirectory(state, settings).find_similar_owners)
     issuers = IssuerRegistry(
         {issuer.name: ConfiguredIssuer(issuer, fallback.get(issuer.name, ca)) for issuer in (config, bare, *others)},
         http_solver=HttpSolverFactory(
             builtin_solvers={"kvring": challenges}, settings=settings, clock=clock
         ).get_solver,
         dns_solver=lambda _name, _owner: challenges,
+        has_dns_credentials=solvers.has_credentials_for,
     )
     runner = PluginRunner(PluginMetrics(registry), clock)
-    state = ClusterState(cluster)
-    solvers = unreachable_dns(find_confusable_owners=OwnerDirectory(state, settings).find_similar_owners)
     if lookup or fallback:
         solvers.lookup = lookup or MemoryLookup({})
     context = NodeContext(
@@ -245,6 +246,13 @@ async def open_world(
     base = make_node_deps(context, storage, cluster, state, issuers, solvers)
     acme_clients = AcmeClientRegistry(base)
     made = make_services(base, challenges, acme_clients, storage_health=always_healthy)
+
+    def open_stored_issuers(changed) -> None:
+        from_file = {name: entry for name, entry in issuers._issuers.items() if not entry.config.is_stored}
+        stored = {name: ConfiguredIssuer(issuer, ca) for name, issuer in changed.issuers.items() if issuer.is_stored}
+        issuers.replace_all(from_file | stored)
+
+    made.services.issuer_settings.store.components.append(ConfigSubscriber(open_stored_issuers))
     made.services.health.checker.rollout_error = None  # a real node clears it when it has joined its cluster
     services = attrs.evolve(
         made.services, preflight=attrs.evolve(made.services.preflight, probe_http01=fake_http01_probe)

@@ -89,6 +89,7 @@ SECRETS = {
     "certificates/bob/.acme-manager/keys/by-name/x": [{"key": "k"}],
     "certificates/.acme-manager/accounts/le": [{"private_key": "p"}],
     "certificates/.acme-manager/orders/alice/le/b.example": [{"order": "https://ca.example/o/1"}],
+    keys.ISSUER_SETTINGS.build_path("certificates"): [{"record": '{"revision":"a"}'}],
     keys.RECEIVER.build_path("certificates", "on-call"): [{"type": "slack", "url": "https://hooks.example/secret"}],
     "certificates/.acme-manager/audit/000000/000000001": [{"entries": []}],
     "tokens/alice/1": [{"hash": "h"}],
@@ -107,6 +108,7 @@ async def test_restore_maps_all_secrets_to_the_target_prefixes(storage: MemorySt
     restored = await everything(other, THERE)
     identity = identity_from_json(restored.pop(".acme-manager/identity")[-1])
     assert restored == expected
+    assert restored[".acme-manager/issuer-settings"][-1]["record"] == '{"revision":"a"}'
     assert restored[".acme-manager/receivers/on-call"][-1]["url"] == "https://hooks.example/secret"
     assert identity.restoring == ""
 

@@ -1,0 +1,146 @@
+"""Describes, saves, tests and deletes DNS credentials. Callers check that the viewer is an administrator."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any, Literal
+
+import msgspec
+from msgspec.structs import replace
+
+from acme_manager.actions.dns import DnsTestResult, record_dns_test, write_test_record
+from acme_manager.config.dns_provider_forms import DnsProviderForm
+from acme_manager.config.model import DnsCredentials
+from acme_manager.config.stored_dns_credentials import DnsCredentialsParams, select_fields
+from acme_manager.domain.audit.entries import describe_field_changes, describe_save
+from acme_manager.errors import InvalidRequest, NotFound
+from acme_manager.http_server.requests.request import current_request, current_services
+from acme_manager.services.impact.model import Impact
+from acme_manager.services.issuer_settings.dns_tests import DnsCredentialsTest
+from acme_manager.util.concurrency import map_concurrently
+
+_MAX_TESTED_ZONES = 5  # all at once, so that the test takes as long as for one zone
+
+
+class DnsCredentialsSettingsResponse(msgspec.Struct, frozen=True, kw_only=True):
+    """The settings of DNS credentials, without secrets.
+
+    - `source`: `config` for credentials in `config.yml`, which the API can't change. All their variables are secret.
+    - `overrides_stored_entry`: true if storage has unused credentials with the same name, which DELETE removes.
+    - `secrets_set`: the names of the secret fields that have a value.
+    - `last_test`: null if the credentials have not been tested since they were saved.
+    """
+
+    name: str
+    source: Literal["storage", "config"]
+    overrides_stored_entry: bool
+    provider: str
+    zones: list[str]
+    owners: list[str]
+    fields: dict[str, str]
+    secrets_set: list[str]
+    last_test: DnsCredentialsTest | None
+
+
+def list_provider_forms() -> list[DnsProviderForm]:
+    """Return the installed providers that stored credentials can use, with their fields."""
+    return current_services().issuer_settings.validator.list_provider_forms()
+
+
+def list_dns_credentials() -> list[DnsCredentialsSettingsResponse]:
+    """Return the settings of all DNS credentials, sorted by name."""
+    return [get_dns_credentials(name) for name in sorted(current_services().settings.config.dns_credentials)]
+
+
+def get_dns_credentials(name: str) -> DnsCredentialsSettingsResponse:
+    """Return the settings of a set of DNS credentials. Raises NotFound."""
+    service = current_services().issuer_settings
+    credentials = _find_credentials(name)
+    stored = service.store.record.dns_credentials
+    fields = {}
+    secret_names = [*credentials.env, *credentials.env_from]
+    if credentials.is_stored:
+        fields = select_fields(stored[name], secret=False)
+        secret_names = list(select_fields(stored[name], secret=True))
+    return DnsCredentialsSettingsResponse(
+        name=name,
+        source="storage" if credentials.is_stored else "config",
+        overrides_stored_entry=not credentials.is_stored and name in stored,
+        provider=credentials.provider,
+        zones=list(credentials.zones),
+        owners=list(credentials.owners),
+        fields=fields,
+        secrets_set=secret_names,
+        last_test=service.dns_tests.get(name),
+    )
+
+
+def validate_dns_credentials(name: str, params: DnsCredentialsParams) -> None:
+    """Raise InvalidRequest or Conflict if DNS credentials could not be saved."""
+    current_services().issuer_settings.validator.validate_dns_credentials(name, params)
+
+
+async def save_dns_credentials_with_audit(
+    name: str, params: DnsCredentialsParams
+) -> tuple[DnsCredentialsSettingsResponse, bool]:
+    """Create or replace credentials, and describe the change in the audit log. Also return whether they are new."""
+    current_request().audit_object = name
+    previous, credentials = await current_services().issuer_settings.save_dns_credentials(name, params)
+    current_request().set_audit_detail(describe_save(_describe_change(previous, credentials), is_new=previous is None))
+    return get_dns_credentials(name), previous is None
+
+
+async def run_dns_credentials_test(name: str) -> DnsTestResult:
+    """Write and remove a test record in the zones of the credentials. Raises NotFound, InvalidRequest."""
+    current_request().audit_object = name
+    credentials = _find_credentials(name)
+    zones = credentials.zones[:_MAX_TESTED_ZONES]
+    if not zones:
+        raise InvalidRequest(f"the DNS credentials '{name}' list no zones: test them with a domain instead")
+    results = await map_concurrently(
+        lambda zone: write_test_record(name, zone, ""), zones, max_concurrency=_MAX_TESTED_ZONES
+    )
+    steps = [step for result in results for step in result.steps]
+    if zones != credentials.zones:
+        steps.append(f"Only the first {len(zones)} of {len(credentials.zones)} zones were tested")
+    reported = next((result for result in results if not result.ok), results[0])
+    record_dns_test(reported, credentials)
+    return replace(reported, steps=steps)
+
+
+async def analyze_dns_credentials_deletion(name: str) -> Impact:
+    """Return what stops working if DNS credentials are deleted."""
+    return await current_services().issuer_settings.deletion_impact.analyze_dns_credentials(name)
+
+
+async def delete_dns_credentials_with_audit(name: str, *, force: bool = False) -> None:
+    """Delete stored credentials, and record their settings in the audit log. Raises NotFound, Conflict."""
+    current_request().audit_object = name
+    credentials = await current_services().issuer_settings.delete_dns_credentials(name, force=force)
+    current_request().set_audit_detail(_describe_change(None, credentials))
+
+
+def _find_credentials(name: str) -> DnsCredentials:
+    credentials = current_services().settings.config.dns_credentials.get(name)
+    if credentials is None:
+        raise NotFound(f"the server has no DNS credentials '{name}': check the name on the DNS providers page")
+    return credentials
+
+
+def _describe_change(previous: DnsCredentialsParams | None, credentials: DnsCredentialsParams) -> str:
+    """Return the audit detail. It says which secrets have changed, but contains no part of a secret."""
+    before = None if previous is None else _get_audit_fields(previous)
+    changes = [describe_field_changes(before, _get_audit_fields(credentials))]
+    if previous is not None:
+        secrets = select_fields(credentials, secret=True)
+        changes += [f"{name} replaced" for name, value in secrets.items() if value != previous.fields.get(name)]
+    return "; ".join(filter(None, changes)) or "nothing"
+
+
+def _get_audit_fields(credentials: DnsCredentialsParams) -> Mapping[str, Any]:
+    return {
+        "provider": credentials.provider,
+        **select_fields(credentials, secret=False),
+        "owners": credentials.owners,
+        "zones": credentials.zones,
+    }

@@ -1,0 +1,165 @@
+"""Describes, saves, tests and deletes issuers. Callers check that the viewer is an administrator."""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Collection, Mapping
+from typing import Any, Literal
+
+import attrs
+import msgspec
+
+from acme_manager.actions.issuers import IssuerHealthResponse
+from acme_manager.config.model import ACME, IssuerConfig
+from acme_manager.config.stored_issuer import IssuerParams
+from acme_manager.domain.audit.entries import describe_field_changes, describe_save
+from acme_manager.domain.orders.http_challenge import to_display_challenge_name
+from acme_manager.errors import NotFound
+from acme_manager.http_server.requests.request import current_request, current_services
+from acme_manager.http_server.responses.json import build_struct_from_attributes
+from acme_manager.services.impact.model import Impact
+
+
+class IssuerSettingsResponse(msgspec.Struct, frozen=True, kw_only=True):
+    """An issuer's settings, without its secret.
+
+    - `source`: `config` for an issuer in `config.yml`, which the API can't change. Its `ca_bundle` is not shown.
+    - `overrides_stored_entry`: true if storage has an unused issuer with the same name, which DELETE removes.
+    - `secrets_set`: the names of the secret fields that have a value.
+    - `health`: this node's latest health check; null before the first check.
+    """
+
+    name: str
+    source: Literal["storage", "config"]
+    overrides_stored_entry: bool
+    type: str
+    ca_dir_url: str
+    contact: str
+    kid: str
+    ca_bundle: str
+    dns_challenge: str
+    http_challenge: str
+    role: str
+    description: str
+    restricted: bool
+    preferred_chain: str
+    default_days: int
+    max_days: int
+    fallback: list[str]
+    secrets_set: list[str]
+    health: IssuerHealthResponse | None
+
+
+class IssuerTestResult(msgspec.Struct, frozen=True, kw_only=True):
+    """The result of contacting a CA: the completed `steps`, and the `error` if `ok` is false."""
+
+    ok: bool
+    steps: list[str]
+    error: str
+
+
+def list_issuer_settings() -> list[IssuerSettingsResponse]:
+    """Return the settings of all issuers, sorted by name."""
+    return [get_issuer_settings(name) for name in sorted(current_services().settings.issuers)]
+
+
+def get_issuer_settings(name: str) -> IssuerSettingsResponse:
+    """Return the settings of an issuer. Raises NotFound."""
+    services = current_services()
+    issuer = _find_issuer(name)
+    health = services.issuer_health.get(name)
+    return IssuerSettingsResponse(
+        name=name,
+        source="storage" if issuer.is_stored else "config",
+        overrides_stored_entry=not issuer.is_stored and name in services.settings.stored_entries.issuers,
+        type=issuer.type,
+        ca_dir_url=issuer.ca_dir_url if issuer.type == ACME else "",
+        contact=issuer.contact,
+        kid=issuer.kid,
+        ca_bundle=issuer.ca_bundle_pem,
+        dns_challenge=issuer.dns_challenge,
+        http_challenge=to_display_challenge_name(issuer.http_challenge),
+        role=issuer.role,
+        description=issuer.description,
+        restricted=issuer.restricted,
+        preferred_chain=issuer.preferred_chain,
+        default_days=issuer.default_days,
+        max_days=issuer.max_days,
+        fallback=list(issuer.fallback),
+        secrets_set=["hmac"] if issuer.hmac else [],
+        health=None if health is None else build_struct_from_attributes(IssuerHealthResponse, health),
+    )
+
+
+def validate_issuer(
+    name: str, params: IssuerParams, *, planned_issuers: Collection[str] = (), planned_credentials: Collection[str] = ()
+) -> None:
+    """Raise InvalidRequest or Conflict if an issuer could not be saved once the planned entries exist."""
+    current_services().issuer_settings.validator.validate_issuer(name, params, planned_issuers, planned_credentials)
+
+
+async def save_issuer_with_audit(name: str, params: IssuerParams) -> tuple[IssuerSettingsResponse, bool]:
+    """Create or replace an issuer, and describe the change in the audit log. Return it, and whether it is new."""
+    current_request().audit_object = name
+    previous, issuer = await current_services().issuer_settings.save_issuer(name, params)
+    current_request().set_audit_detail(describe_save(_describe_change(previous, issuer), is_new=previous is None))
+    return get_issuer_settings(name), previous is None
+
+
+async def run_issuer_test(name: str) -> IssuerTestResult:
+    """Run an issuer's health check now, which registers the ACME account if necessary. Raises NotFound."""
+    services = current_services()
+    current_request().audit_object = name
+    issuer = _find_issuer(name)
+    if issuer.type != ACME:
+        await services.private_cas.set_up_builtin_ca()
+    health = await services.health.issuers.check_issuer(name, services.issuers.get(name))
+    steps = []
+    if health is None:
+        error = "The test did not finish, because storage is unavailable or the issuer was changed. Test again."
+    else:
+        error = health.error or health.chain_defect
+    if not error and issuer.type == ACME:
+        steps = [f"Read the ACME directory {issuer.ca_dir_url}", "The CA accepts this server's ACME account"]
+    elif not error:
+        steps = [f"The private CA is ready to sign with the role {issuer.role}"]
+    current_request().failure = error
+    return IssuerTestResult(ok=not error, steps=steps, error=error)
+
+
+async def analyze_issuer_deletion(name: str) -> Impact:
+    """Return what stops working if an issuer is deleted."""
+    return await current_services().issuer_settings.deletion_impact.analyze_issuer(name)
+
+
+async def delete_issuer_with_audit(name: str, *, force: bool = False) -> None:
+    """Delete a stored issuer, and record its settings in the audit log. Raises NotFound, Conflict."""
+    current_request().audit_object = name
+    issuer = await current_services().issuer_settings.delete_issuer(name, force=force)
+    current_request().set_audit_detail(_describe_change(None, issuer))
+
+
+def _find_issuer(name: str) -> IssuerConfig:
+    issuer = current_services().settings.issuers.get(name)
+    if issuer is None:
+        raise NotFound(f"the server has no issuer '{name}': check the name on the Issuers page")
+    return issuer
+
+
+def _describe_change(previous: IssuerParams | None, issuer: IssuerParams) -> str:
+    """Return the audit detail. It says whether the secret has changed, but contains no part of the secret."""
+    before = None if previous is None else _get_audit_fields(previous)
+    changes = [describe_field_changes(before, _get_audit_fields(issuer))]
+    if previous is not None and issuer.hmac not in {"", previous.hmac}:
+        changes.append("EAB HMAC key replaced")
+    return "; ".join(filter(None, changes)) or "nothing"
+
+
+def _get_audit_fields(issuer: IssuerParams) -> Mapping[str, Any]:
+    bundle_digest = hashlib.sha256(issuer.ca_bundle.encode()).hexdigest()[:16]
+    fields = attrs.asdict(issuer, filter=lambda field, _value: bool(field.repr)) | {
+        "ca_bundle": f"SHA-256 {bundle_digest}" if issuer.ca_bundle else "",
+        "restricted": "yes" if issuer.restricted else "",
+        "fallback": ", ".join(issuer.fallback),  # the order matters
+    }
+    return {name: str(value or "") for name, value in fields.items()}

@@ -1,0 +1,31 @@
+"""The public ACME CAs that `init`, the web UI and the command-line client offer by name."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+import msgspec
+
+
+class KnownCa(msgspec.Struct, frozen=True):
+    """A public ACME CA. With `requires_eab`, an issuer needs the `kid` and `hmac` from the CA's portal."""
+
+    name: str
+    title: str
+    ca_dir_url: str
+    requires_eab: bool = False
+
+
+KNOWN_CAS: Mapping[str, KnownCa] = {
+    ca.name: ca
+    for ca in (
+        KnownCa("letsencrypt", "Let's Encrypt", "https://acme-v02.api.letsencrypt.org/directory"),
+        KnownCa(
+            "letsencrypt-staging", "Let's Encrypt (staging)", "https://acme-staging-v02.api.letsencrypt.org/directory"
+        ),
+        KnownCa("zerossl", "ZeroSSL", "https://acme.zerossl.com/v2/DV90", requires_eab=True),
+        KnownCa("google", "Google Trust Services", "https://dv.acme-v02.api.pki.goog/directory", requires_eab=True),
+        KnownCa("sslcom", "SSL.com", "https://acme.ssl.com/sslcom-dv-ecc", requires_eab=True),
+        KnownCa("actalis", "Actalis", "https://acme-api.actalis.com/acme/directory", requires_eab=True),
+    )
+}

@@ -1,0 +1,135 @@
+"""Predicts what stops working if an issuer or a set of DNS credentials is deleted."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from functools import partial
+
+import attrs
+from msgspec.structs import replace
+
+from acme_manager.config.model import AUTO, Config, DnsCredentials
+from acme_manager.dns.challenge import build_txt_record_name, split_challenge_type_and_provider
+from acme_manager.domain.certificates.certificate import Certificate
+from acme_manager.domain.text.name_lists import format_truncated_name_list
+from acme_manager.errors import DnsFailed, InvalidRequest
+from acme_manager.services.impact.analysis import ImpactAnalyzer
+from acme_manager.services.impact.model import Dependent, Impact, build_missing_impact
+from acme_manager.services.runtime.dependencies import NodeDeps
+from acme_manager.util.concurrency import CooperativeIterator
+
+_ISSUER_EFFECT = "Its certificate is not renewed until it is moved to another issuer."
+_CREDENTIALS_EFFECT = "Its certificate is not renewed, unless other credentials or HTTP-01 can validate the names."
+
+
+def list_issuer_references(config: Config, name: str) -> list[str]:
+    """Return the settings that name an issuer."""
+    values = {
+        "tls.issuer": config.tls.issuer,
+        "acme_server.issuer": config.acme_server.issuer,
+        "acme_server.certificate_issuer": config.acme_server.certificate_issuer,
+    }
+    references = [f"{key} in config.yml" for key, value in values.items() if value == name]
+    return references + [
+        f"the fallback of the issuer '{issuer.name}'" for issuer in config.issuers.values() if name in issuer.fallback
+    ]
+
+
+def list_credentials_references(config: Config, name: str) -> list[str]:
+    """Return the settings that name a set of DNS credentials."""
+    return [
+        f"the challenge of the issuer '{issuer.name}'"
+        for issuer in config.issuers.values()
+        if split_challenge_type_and_provider(issuer.dns_challenge)[1] == name
+    ]
+
+
+def describe_references(name: str, references: Sequence[str]) -> str:
+    """Return why an entry that other settings name can't be deleted."""
+    return f"'{name}' can't be deleted until you change {format_truncated_name_list(references)}"
+
+
+@attrs.frozen(eq=False, repr=False)
+class DeletionImpactAnalyzer:
+    """Finds the certificates that depend on an entry, and their holders. Raises StillStarting."""
+
+    _deps: NodeDeps
+    _impact: ImpactAnalyzer
+
+    async def analyze_issuer(self, name: str) -> Impact:
+        """Return the impact of deleting an issuer."""
+        settings = self._deps.context.settings
+        if name not in settings.issuers:
+            return build_missing_impact("issuer", name)
+        renewed = await self._find_certificates(lambda certificate: certificate.next_issuer == name)
+        signed = await self._find_certificates(lambda certificate: certificate.actual_issuer == name)
+        references = list_issuer_references(settings.config, name)
+        impact = await self._build_impact("issuer", name, renewed, references, _ISSUER_EFFECT)
+        warnings = list(impact.warnings)
+        if signed:
+            warnings.append(f"These certificates can't be revoked without the issuer: {_format_keys(signed)}.")
+        if self._deps.issuers.is_private_ca(name):
+            warnings.append("Hosts can no longer download roots and CRLs from this issuer. The CA's keys are kept.")
+        if (
+            settings.config.acme_server.url
+            and not settings.config.acme_server.issuer
+            and name == settings.default_issuer_for(None)
+        ):
+            warnings.append("This is the ACME server's default issuer. The next issuer, if any, becomes the default.")
+        return replace(impact, in_use=impact.in_use or bool(signed), warnings=warnings)
+
+    async def analyze_dns_credentials(self, name: str) -> Impact:
+        """Return the impact of deleting a set of DNS credentials."""
+        config = self._deps.context.settings.config
+        if name not in config.dns_credentials:
+            return build_missing_impact("DNS credentials", name)
+        certificates = await self._find_certificates(partial(self._may_use_credentials, config.dns_credentials[name]))
+        references = list_credentials_references(config, name)
+        return await self._build_impact("DNS credentials", name, certificates, references, _CREDENTIALS_EFFECT)
+
+    def _may_use_credentials(self, credentials: DnsCredentials, certificate: Certificate) -> bool:
+        solvers = self._deps.solvers
+        try:
+            challenge, _ = self._deps.issuers.resolve_challenges(replace(certificate, issuer=certificate.next_issuer))
+            _, choice = split_challenge_type_and_provider(challenge)
+            if choice not in {AUTO, credentials.provider}:
+                return choice == credentials.name
+            return any(
+                binding.credentials == credentials.name
+                for identifier in certificate.identifiers
+                for binding in solvers.select_provider_bindings(
+                    choice, build_txt_record_name(identifier), certificate.owner
+                )
+            )
+        except InvalidRequest:  # the certificate can't be renewed in any case
+            return False
+        except DnsFailed:  # no credentials cover a name, so a CNAME record may lead into a zone of these credentials
+            return solvers.can_owner_use_credentials(credentials, certificate.owner)
+
+    async def _find_certificates(self, matches: Callable[[Certificate], bool]) -> list[Certificate]:
+        self._deps.state.require_loaded()
+        certificates = self._deps.state.certificates.iter_records_cooperatively()
+        return [certificate async for certificate in certificates if matches(certificate)]
+
+    async def _build_impact(
+        self, kind: str, name: str, certificates: Sequence[Certificate], references: Sequence[str], effect: str
+    ) -> Impact:
+        now = self._deps.clock.now()
+        dependents: list[Dependent] = []
+        async for certificate in CooperativeIterator(certificates):
+            holders = await self._impact.list_holders(certificate)
+            dependents += (holder.to_dependent(effect, holder.get_earliest_expiry(now)) for holder in holders)
+        impact = self._impact.summarize(kind, name, dependents)
+        summary = f"No certificate is renewed with '{name}'."
+        if certificates:
+            summary = f"Certificates that are renewed with '{name}': {_format_keys(certificates)}."
+        return replace(
+            impact,
+            in_use=bool(certificates or references),
+            summary=f"{impact.summary} {summary}" if dependents else summary,
+            warnings=[f"{describe_references(name, references)}."] if references else [],
+        )
+
+
+def _format_keys(certificates: Sequence[Certificate]) -> str:
+    return format_truncated_name_list([certificate.key for certificate in certificates])

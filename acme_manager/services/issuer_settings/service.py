@@ -1,0 +1,115 @@
+"""Saves and deletes stored issuers and DNS credentials."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import TypeVar
+
+import attrs
+from msgspec.structs import replace
+
+from acme_manager.config.model import DnsCredentials, IssuerConfig
+from acme_manager.config.stored_dns_credentials import DnsCredentialsParams
+from acme_manager.config.stored_issuer import IssuerParams
+from acme_manager.errors import Conflict, NotFound
+from acme_manager.services.impact.model import Impact
+from acme_manager.services.issuer_settings.deletion_impact import (
+    DeletionImpactAnalyzer,
+    describe_references,
+    list_credentials_references,
+    list_issuer_references,
+)
+from acme_manager.services.issuer_settings.dns_tests import DnsTestResults
+from acme_manager.services.issuer_settings.record import IssuerSettingsRecord
+from acme_manager.services.issuer_settings.store import IssuerSettingsStore
+from acme_manager.services.issuer_settings.validation import IssuerSettingsValidator, build_read_only_error
+from acme_manager.services.settings import Settings
+
+T = TypeVar("T")
+
+
+@attrs.frozen(kw_only=True, eq=False, repr=False)
+class IssuerSettingsService:
+    """Changes stored entries, on the leader. Methods raise NotFound and the errors of `IssuerSettingsStore.update`."""
+
+    settings: Settings
+    store: IssuerSettingsStore
+    validator: IssuerSettingsValidator
+    deletion_impact: DeletionImpactAnalyzer
+    dns_tests: DnsTestResults
+
+    async def save_issuer(self, name: str, params: IssuerParams) -> tuple[IssuerParams | None, IssuerParams]:
+        """Create or replace an issuer, and return its previous and its new settings."""
+
+        def add_issuer(record: IssuerSettingsRecord) -> IssuerSettingsRecord:
+            return replace(record, issuers={**record.issuers, name: self.validator.validate_issuer(name, params)})
+
+        before, after = await self.store.update(add_issuer)
+        return before.issuers.get(name), after.issuers[name]
+
+    async def save_dns_credentials(
+        self, name: str, params: DnsCredentialsParams
+    ) -> tuple[DnsCredentialsParams | None, DnsCredentialsParams]:
+        """Create or replace DNS credentials, and return their previous and their new settings."""
+
+        def add_credentials(record: IssuerSettingsRecord) -> IssuerSettingsRecord:
+            credentials = self.validator.validate_dns_credentials(name, params)
+            return replace(record, dns_credentials={**record.dns_credentials, name: credentials})
+
+        before, after = await self.store.update(add_credentials)
+        if before != after:
+            self.dns_tests.forget(name)
+        return before.dns_credentials.get(name), after.dns_credentials[name]
+
+    async def delete_issuer(self, name: str, *, force: bool) -> IssuerParams:
+        """Delete and return an issuer. With `force`, even if certificates depend on the issuer."""
+        impact = await self.deletion_impact.analyze_issuer(name)
+
+        def remove_issuer(record: IssuerSettingsRecord) -> IssuerSettingsRecord:
+            config = self.settings.config
+            references = list_issuer_references(config, name)
+            return replace(
+                record, issuers=_remove_entry(record.issuers, config.issuers.get(name), references, impact, force=force)
+            )
+
+        before, _ = await self.store.update(remove_issuer)
+        return before.issuers[name]
+
+    async def delete_dns_credentials(self, name: str, *, force: bool) -> DnsCredentialsParams:
+        """Delete and return DNS credentials. With `force`, even if certificates depend on the credentials."""
+        impact = await self.deletion_impact.analyze_dns_credentials(name)
+
+        def remove_credentials(record: IssuerSettingsRecord) -> IssuerSettingsRecord:
+            config = self.settings.config
+            references = list_credentials_references(config, name)
+            remaining = _remove_entry(
+                record.dns_credentials, config.dns_credentials.get(name), references, impact, force=force
+            )
+            return replace(record, dns_credentials=remaining)
+
+        before, _ = await self.store.update(remove_credentials)
+        self.dns_tests.forget(name)
+        return before.dns_credentials[name]
+
+
+def _remove_entry(
+    stored: Mapping[str, T],
+    active_entry: IssuerConfig | DnsCredentials | None,
+    references: Sequence[str],
+    impact: Impact,
+    *,
+    force: bool,
+) -> dict[str, T]:
+    """Return the entries without the subject of `impact`. Nothing depends on an entry that `config.yml` overrides."""
+    name = impact.id
+    if name not in stored:
+        if active_entry is not None:
+            raise build_read_only_error(name)
+        raise NotFound(f"the server has no {impact.kind} '{name}': check the name")
+    if active_entry is not None and active_entry.is_stored:
+        if references:
+            raise Conflict(describe_references(name, references))
+        if impact.in_use and not force:
+            details = " ".join((impact.summary, *impact.warnings))
+            raise Conflict(f"'{name}' was not deleted. {details} Change these certificates first, or set force=true")
+    return {other_name: entry for other_name, entry in stored.items() if other_name != name}

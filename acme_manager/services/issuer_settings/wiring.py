@@ -1,0 +1,32 @@
+"""Creates the service for stored issuers and DNS credentials, and registers its background tasks."""
+
+from __future__ import annotations
+
+from acme_manager.services.impact.analysis import ImpactAnalyzer
+from acme_manager.services.issuer_settings.deletion_impact import DeletionImpactAnalyzer
+from acme_manager.services.issuer_settings.dns_tests import DNS_TEST_PREFIX, DnsTestResults
+from acme_manager.services.issuer_settings.service import IssuerSettingsService
+from acme_manager.services.issuer_settings.store import IssuerSettingsStore
+from acme_manager.services.issuer_settings.validation import IssuerSettingsValidator
+from acme_manager.services.runtime.dependencies import NodeDeps
+
+_REFRESH_INTERVAL_SECONDS = 10.0  # a run reads storage only if the node's copy may be outdated
+
+
+def build_issuer_settings_service(deps: NodeDeps, impact: ImpactAnalyzer) -> IssuerSettingsService:
+    """Create the service. Starts nothing."""
+    store = IssuerSettingsStore(deps)
+    tasks = deps.tasks
+    tasks.loaders.insert(0, store.load_as_leader)  # the other loaders may need the issuers
+    tasks.persisted_prefixes.append(DNS_TEST_PREFIX)
+    tasks.add_subscriptions(store.subscribed)
+    tasks.on_every_node.add_periodic_worker(
+        _REFRESH_INTERVAL_SECONDS, "stored issuers", store.refresh, store.refresh_requested
+    )
+    return IssuerSettingsService(
+        settings=deps.context.settings,
+        store=store,
+        validator=IssuerSettingsValidator(deps, store),
+        deletion_impact=DeletionImpactAnalyzer(deps, impact),
+        dns_tests=DnsTestResults(deps),
+    )

@@ -1,0 +1,171 @@
+"""The routes for stored issuers and DNS credentials."""
+
+from __future__ import annotations
+
+import json
+
+import attrs
+import pytest
+from structlog.testing import capture_logs
+
+from acme_manager.config.model import CommonConfig
+from acme_manager.config.stored_entries import with_stored_entries
+from acme_manager.domain.certificates.certificate import Certificate
+from acme_manager.domain.cluster import formats
+from acme_manager.errors import Conflict
+from acme_manager.storage import keys
+from tests.unit.api.audit.helpers import audited, entries
+from tests.unit.api.world import ADMIN, open_api
+from tests.unit.services.world import ALICE, certificate_params
+
+SECRET = "aGlkZGVuLXNlY3JldA00"
+CA = {"ca_dir_url": "https://stored.test/dir"}
+FIELDS = {"RFC2136_NAMESERVER": "127.0.0.1:1", "RFC2136_TSIG_KEY": "key"}
+DNS = {"provider": "rfc2136", "zones": ["example.com"], "fields": FIELDS | {"RFC2136_TSIG_SECRET": SECRET}}
+RECORD_PATH = keys.ISSUER_SETTINGS.build_path("certificates")
+
+
+async def send(api, request, status, body=None):
+    method, path = request.split()
+    response = await api.client.open(f"/api/v1{path}", method=method, headers=ADMIN, json=body)
+    text = await response.get_data(as_text=True)
+    assert response.status_code == status, (body, text)
+    assert SECRET not in text
+    return json.loads(text or "null") if status < 400 else text
+
+
+async def test_secrets_are_write_only_and_never_follow_a_changed_address():
+    async with open_api() as api, audited(api):
+        with capture_logs() as log:
+            await send(api, "PUT /issuers/ca", 201, CA | {"kid": "1", "hmac": SECRET})
+            await send(api, "PUT /dns/credentials/zone", 201, DNS)
+            await send(api, "PUT /issuers/ca", 200, CA | {"kid": "1", "description": "Public"})
+            await send(api, "PUT /dns/credentials/zone", 200, DNS | {"fields": FIELDS, "owners": ["shop"]})
+            config = api.services.settings.config
+            assert config.issuers["ca"].hmac == config.dns_credentials["zone"].env["RFC2136_TSIG_SECRET"] == SECRET
+
+            for moved_ca in ({"ca_dir_url": "https://other.test/dir", "kid": "1"}, CA | {"kid": "2"}):
+                assert "required again" in await send(api, "PUT /issuers/ca", 400, moved_ca)
+            moved_dns = DNS | {"fields": FIELDS | {"RFC2136_NAMESERVER": "127.0.0.1:2"}}
+            assert "required again" in await send(api, "PUT /dns/credentials/zone", 400, moved_dns)
+            for path in ("/issuers", "/issuer-settings", "/issuers/ca", "/dns", "/dns/credentials"):
+                await send(api, f"GET {path}", 200)
+            await send(api, "DELETE /issuers/ca", 204)
+            await send(api, "DELETE /dns/credentials/zone", 204)
+        audit = repr(await entries(api))
+        for text in ("issuer.change", "none → Public", "owners: +shop", "issuer.delete", "dns_credentials.delete"):
+            assert text in audit
+        assert SECRET not in repr((log, audit, list(api.world.base.ring.items(""))))
+        *history, _ = await api.world.storage.list_versions(RECORD_PATH)
+        assert {version.destroyed for version in history} == {True}
+
+
+async def test_invalid_entries_are_refused():
+    async with open_api() as api:
+        for field, value in (
+            ("ca_dir_url", "http://ca.test/dir"),
+            ("ca_dir_url", ""),
+            ("ca_bundle", "/srv/ca.pem"),
+            ("dns_challenge", "exec"),
+            ("http_challenge", "webroot"),
+            ("engine", "other"),
+            ("role", "servers"),
+            ("type", "other"),
+            ("contact", "nobody"),
+            ("max_days", -1),
+            ("fallback", ["missing"]),
+            ("fallback", ["ca"]),
+        ):
+            assert field in await send(api, "PUT /issuers/ca", 400, CA | {field: value})
+        assert "embedded" in await send(api, "PUT /issuers/ca", 400, {"type": "vault-pki", "role": "servers"})
+        for name in ("imported", "TEST", "-a"):
+            await send(api, f"PUT /issuers/{name}", 400, CA)
+        for name in ("auto", "rfc2136", "dns-persist-01"):
+            await send(api, f"PUT /dns/credentials/{name}", 400, DNS)
+        for change in (
+            {"zones": []},
+            {"zones": ["*.example.com"]},
+            {"fields": {"RFC2136_TSIG_KEY": 1}},
+            {"fields": FIELDS | {"RFC2136_TSIG_SECRET": f"{SECRET}!"}},
+        ):
+            await send(api, "PUT /dns/credentials/zone", 400, DNS | change)
+        assert (await api.world.storage.get(RECORD_PATH)).value is None
+
+
+async def test_file_entries_are_read_only_and_override_stored_entries():
+    async with open_api() as api:
+        await send(api, "PUT /issuers/test", 409, CA)
+        await send(api, "DELETE /issuers/test", 409)
+        await send(api, "PUT /issuers/ca", 201, CA)
+        await send(api, "PUT /issuers/first", 201, CA | {"fallback": ["ca"]})
+        assert "unrestricted" in await send(api, "PUT /issuers/ca", 400, CA | {"restricted": True})
+        settings = api.services.settings
+        assert settings.default_issuer_for(None) == "test"
+
+        from_file = attrs.evolve(settings.issuers["test"], name="ca", restricted=True)
+        edited = attrs.evolve(settings.config, issuers={"ca": from_file})
+        settings.apply_config(with_stored_entries(edited, settings.stored_entries))
+        assert settings.issuers["first"].fallback == ()
+        assert (await send(api, "GET /issuers/ca", 200))["overrides_stored_entry"]
+        await send(api, "DELETE /issuers/ca", 204)
+        assert settings.issuers["ca"] == from_file
+
+
+async def test_nothing_is_stored_while_versions_mix_and_nothing_is_used_if_restricted_to_the_file(monkeypatch):
+    async with open_api() as api:
+        await send(api, "PUT /issuers/ca", 201, CA)
+        monkeypatch.setattr(api.world.cluster, "get_data_format", lambda: formats.STORED_ISSUERS - 1)
+        assert "older release" in await send(api, "PUT /issuers/other", 409, CA)
+        assert "older release" in await send(api, "PUT /dns/credentials/zone", 409, DNS)
+    async with open_api(storage=api.world.storage, common=CommonConfig(issuers_from_file_only=True)) as api:
+        await send(api, "GET /issuers/ca", 404)
+        assert "issuers_from_file_only" in await send(api, "PUT /dns/credentials/zone", 409, DNS)
+        await send(api, "DELETE /issuers/ca", 204)
+
+
+async def test_challenge_follows_the_credentials_that_the_owner_may_use():
+    async with open_api() as api:
+
+        def resolve(domain, owner="shop", san=""):
+            return api.services.issuers.resolve_challenges(
+                Certificate(owner=owner, issuer="ca", domain=domain, san=san)
+            )
+
+        await send(api, "PUT /issuers/ca", 201, CA)
+        assert resolve("example.com") == ("", "kvring")
+        await send(api, "PUT /dns/credentials/zone", 201, DNS | {"owners": ["shop"]})
+        assert resolve("example.com") == resolve("*.example.org") == ("auto", "")
+        assert resolve("example.com", owner="blog") == resolve("example.com", san="example.org") == ("", "kvring")
+
+
+async def test_entries_in_use_are_deleted_only_by_force():
+    async with open_api() as api:
+        await send(api, "PUT /dns/credentials/zone", 201, DNS)
+        await send(api, "PUT /dns/credentials/unused", 201, DNS | {"zones": ["example.org"]})
+        await send(api, "PUT /issuers/ca", 201, CA)
+        await api.world.certificates.request(ALICE, certificate_params(issuer="ca", domain="www.example.com"))
+        question = {"action": "delete", "issuers": ["ca"], "dns_credentials": ["zone", "unused", "missing"]}
+        impacts = (await send(api, "POST /impact", 200, question))["impacts"]
+        assert [impact["in_use"] for impact in impacts] == [True, True, False, False]
+
+        await send(api, "PUT /issuers/user", 201, CA | {"fallback": ["ca"], "dns_challenge": "zone"})
+        paths = ("/dns/credentials/zone", "/issuers/ca")
+        for path in paths:
+            assert "of the issuer 'user'" in await send(api, f"DELETE {path}?force=true", 409)
+        await send(api, "DELETE /issuers/user", 204)
+        for path in paths:
+            assert "alice/ca/www.example.com" in await send(api, f"DELETE {path}", 409)
+            await send(api, f"DELETE {path}?force=true", 204)
+            await send(api, f"DELETE {path}", 404)
+
+
+async def test_damaged_record_is_not_overwritten_and_does_not_stop_a_leader():
+    async with open_api() as api:
+        await send(api, "PUT /issuers/ca", 201, CA)
+        await api.world.storage.put(RECORD_PATH, {"record": "{"}, expected=1)
+        store = api.services.issuer_settings.store
+        await store.load_as_leader()
+        with pytest.raises(Conflict):
+            await store.refresh()
+        assert "can't be read" in await send(api, "PUT /issuers/other", 409, CA)
+        await send(api, "GET /issuers/ca", 200)
