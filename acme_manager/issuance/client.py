@@ -41,7 +41,6 @@ _DIRECTORY_CACHE_SECONDS = 3600.0
 _MAX_NONCE_ATTEMPTS = 20  # test CAs reject every second nonce; even then only one order in a million fails
 _MAX_CACHED_NONCES = 32  # CAs forget old nonces; with more, a larger share would be rejected
 _NONCE_PATTERN = re.compile(r"[A-Za-z0-9_-]{1,512}={0,2}")
-_DIRECTORY_URL_SETTING = f"its ca_dir_url {IN_CONFIG_FILE_HINT}"
 _DIRECTORY_PROBE_TIMEOUT_SECONDS = 20.0  # for a CA that is not configured yet
 MAX_RETRY_WAIT_SECONDS = 120.0  # an order that waits longer blocks other orders
 _NOT_FOUND_STATUSES = frozenset({404, 410})
@@ -298,18 +297,17 @@ class AcmeClient:
 
     async def _fetch_directory(self) -> messages.Directory:
         url = str(self.transport.directory_url)
+        setting = "its ca_dir_url" if self.transport.is_stored else f"its ca_dir_url {IN_CONFIG_FILE_HINT}"
         response = await self.get_unsigned("directory", url)
         if response is None:
-            message = f"no ACME directory at {url} (404); enable ACME at the CA, or correct {_DIRECTORY_URL_SETTING}"
+            message = f"no ACME directory at {url} (404); enable ACME at the CA, or correct {setting}"
             raise IssuanceFailed(f"issuer '{self.issuer}': {message}")
         try:
             document = dict(self._require_json_object("directory", response))
         except IssuerUnavailable as error:  # a web page: from the CA, or from a proxy while the CA is down
-            raise IssuerUnavailable(f"{error}; if this persists, correct {_DIRECTORY_URL_SETTING} ({url})") from error
+            raise IssuerUnavailable(f"{error}; if this persists, correct {setting} ({url})") from error
         if not isinstance(document.get("newOrder"), str):
-            raise IssuanceFailed(
-                f"issuer '{self.issuer}': {url} is not an ACME directory; correct {_DIRECTORY_URL_SETTING}"
-            )
+            raise IssuanceFailed(f"issuer '{self.issuer}': {url} is not an ACME directory; correct {setting}")
         try:
             self.transport.register_directory(document)
             return messages.Directory.from_json(document | {"meta": document.get("meta") or {}})

@@ -65,7 +65,7 @@ async def fetch_crl(
                 response = await pool.handle_async_request(request)
                 body = await read_response_body(response, MAX_CRL_BYTES)
         except httpx.HTTPError as error:
-            raise build_unreachable_error(config.name, "GET", url, error) from error
+            raise build_unreachable_error(config.name, "GET", url, error, is_stored=config.is_stored) from error
         except trio.TooSlowError:
             raise IssuerUnavailable(
                 f"{label}: the CRL download took more than {_DOWNLOAD_TIMEOUT_SECONDS:g} s; check the network path to "

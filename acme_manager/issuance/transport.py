@@ -159,6 +159,7 @@ class CaTransport:
         debug: bool = False,
     ) -> None:
         self.issuer = config.name
+        self.is_stored = config.is_stored
         self.directory_url = validate_ca_url(config.name, config.ca_dir_url)
         self._http_transport = http_transport
         self._metrics = metrics
@@ -218,7 +219,7 @@ class CaTransport:
             if isinstance(error, httpx.TimeoutException):
                 self._overall_group.limiter.record_overload(trio.current_time())
             self._metrics.requests.labels(self.issuer, "error").inc()
-            raise build_unreachable_error(self.issuer, method, url, error) from error
+            raise build_unreachable_error(self.issuer, method, url, error, is_stored=self.is_stored) from error
         response = CaResponse(
             http_response.status_code, http_response.headers, response_body, self._clock.now(), request.url
         )
@@ -262,7 +263,9 @@ def _mask_secrets(document: Any) -> Any:
     return [_mask_secrets(item) for item in document] if isinstance(document, list) else document
 
 
-def build_unreachable_error(issuer: str, method: str, url: str, error: httpx.HTTPError) -> CaUnreachable:
+def build_unreachable_error(
+    issuer: str, method: str, url: str, error: httpx.HTTPError, *, is_stored: bool = False
+) -> CaUnreachable:
     """Convert an httpx error to CaUnreachable, with the reason why the request got no response."""
     cause_chain = list(iter_error_chain(error))
     reason = next((text for text in map(str, cause_chain) if text), type(error).__name__)
@@ -270,10 +273,8 @@ def build_unreachable_error(issuer: str, method: str, url: str, error: httpx.HTT
         reason = f"the request timed out ({type(error).__name__})"
     verification_error = find_certificate_verification_error(error)
     if verification_error is not None:
-        private_ca_advice = (
-            "; for a private CA or a TLS proxy, set ca_bundle to a file with its root certificate "
-            f"{IN_CONFIG_FILE_HINT}"
-        )
+        bundle = "its root certificate" if is_stored else f"a file with its root certificate {IN_CONFIG_FILE_HINT}"
+        private_ca_advice = f"; for a private CA or a TLS proxy, set ca_bundle to {bundle}"
         remedy = choose_untrusted_certificate_advice(verification_error, private_ca_advice)
         reason = f"the CA's TLS certificate is not trusted ({verification_error.verify_message}){remedy}"
     return CaUnreachable(

@@ -20,7 +20,7 @@ from acme_manager.cli.storage_flags import DryRunFlags
 from acme_manager.config.load import load_config
 from acme_manager.config.model import Config
 from acme_manager.services.runtime.storage import open_storage
-from tests.integration.dev.processes import children, until_gone
+from tests.integration.dev.processes import list_process_tree, until_gone
 from tests.integration.site import RECORDS, ZONES
 from tests.parts.bind import bind
 from tests.parts.node import API_KEY, node_in
@@ -41,11 +41,6 @@ def configured(folder: Path, secret: bytes, issuer: dict[str, Any]) -> Config:
     }
     (folder / "config.yml").write_text(yaml.safe_dump(config))
     return load_config(folder / "config.yml", {})
-
-
-def list_process_tree(pid: int) -> list[int]:
-    """Return the IDs of a process and all its descendants."""
-    return [pid, *(descendant for child in children(pid) for descendant in list_process_tree(child))]
 
 
 def read_cmdline_and_environ(pid: int) -> bytes:

@@ -30,3 +30,8 @@ async def until_gone(*pids: int) -> None:
     with trio.fail_after(PATIENCE):
         while any(map(alive, pids)):  # noqa: ASYNC110 there is no event to wait for
             await trio.sleep(0.02)
+
+
+def list_process_tree(pid: int) -> list[int]:
+    """Return the IDs of a process and all its descendants."""
+    return [pid, *(descendant for child in children(pid) for descendant in list_process_tree(child))]

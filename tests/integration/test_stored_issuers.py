@@ -1,0 +1,78 @@
+"""A server without an issuer gets an ACME CA, DNS credentials and the private CA through its API."""
+
+from __future__ import annotations
+
+import base64
+import os
+import signal
+from pathlib import Path
+
+import httpx
+
+from tests.integration.dev.processes import list_process_tree, until_gone
+from tests.integration.site import ZONES, names
+from tests.parts.bind import bind
+from tests.parts.dns_server import TsigKey
+from tests.parts.node import AS_ADMINISTRATOR, dns_environment, node
+from tests.parts.pebble import Pebble, pebble
+from tests.parts.program import free_port
+
+HMAC = base64.urlsafe_b64encode(b"an EAB key of thirty-three bytes.").decode()
+
+
+async def save_and_test(admin: httpx.AsyncClient, path: str, settings: dict) -> str:
+    """Save an entry, and return the error of its test."""
+    response = await admin.put(f"/api/v1{path}", json=settings)
+    assert response.is_success, response.text
+    return (await admin.post(f"/api/v1{path}/test")).raise_for_status().json()["error"]
+
+
+async def add_issuers(admin: httpx.AsyncClient, ca: Pebble) -> None:
+    issuer = {"ca_dir_url": ca.directory, "kid": "one", "hmac": HMAC}
+    error = await save_and_test(admin, "/issuers/public", issuer)
+    assert "not trusted" in error
+    assert "config.yml" not in error
+    assert await save_and_test(admin, "/issuers/public", issuer | {"ca_bundle": ca.ca_pem.read_text()}) == ""
+    assert await save_and_test(admin, "/issuers/private", {"type": "vault-pki", "role": "servers"}) == ""
+    assert (await admin.get("/api/v1/issuers/private")).json()["restricted"]
+
+
+async def add_dns_credentials(admin: httpx.AsyncClient, fields: dict[str, str]) -> None:
+    for secret, is_valid in ((TsigKey().secret, False), (fields["RFC2136_TSIG_SECRET"], True)):
+        settings = {
+            "provider": "rfc2136",
+            "zones": ["example.test"],
+            "fields": fields | {"RFC2136_TSIG_SECRET": secret},
+        }
+        error = await save_and_test(admin, "/dns/credentials/zone", settings)
+        assert (await admin.get("/api/v1/dns/credentials/zone")).json()["last_test"]["ok"] is is_valid, error
+
+
+async def test_empty_server_issues_wildcards_without_a_restart(tmp_path: Path) -> None:
+    (tmp_path / "secret").write_bytes(base64.b64encode(bytes(range(32))))
+    embedded = {"path": str(tmp_path / "storage"), "secret_file": str(tmp_path / "secret"), "port": free_port()}
+    async with bind(tmp_path, ZONES) as dns, pebble(tmp_path, dns=dns.at, eab={"one": HMAC}) as ca:
+        fields = {name: value for name, value in dns_environment(dns).items() if name.startswith("RFC2136_")}
+        environ = {name: value for name, value in dns_environment(dns).items() if name not in fields}
+        async with (
+            node(tmp_path, issuers={}, storage={"embedded": embedded}, environ=environ) as running,
+            running.anonymous(**AS_ADMINISTRATOR) as admin,
+        ):
+
+            async def order(issuer: str) -> httpx.Response:
+                return await admin.post(
+                    "/api/v1/certificate?owner=alice", json={"issuer": issuer, "domain": "*.example.test"}
+                )
+
+            assert "no issuer yet" in (await order("public")).text
+            await add_issuers(admin, ca)
+            await add_dns_credentials(admin, fields)
+            for issuer in ("public", "private"):
+                response = await order(issuer)
+                assert response.is_success, response.text
+                assert names(response.json()) == {"*.example.test"}
+            for secret in (HMAC, dns.key.secret):
+                assert secret not in running.program.log()
+            processes = list_process_tree(running.program.pid)
+            os.kill(running.program.pid, signal.SIGKILL)
+            await until_gone(*processes)
