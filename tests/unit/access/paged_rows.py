@@ -17,7 +17,7 @@ from acme_manager.errors import ApprovalPending
 from acme_manager.services.access.install_commands import InstallCommandCreator
 from acme_manager.services.notifications.stored_receiver import StoredReceiver
 from tests.unit.access.principals import Principal
-from tests.unit.access.scene import DOMAIN, HOST, Scene, given_restore
+from tests.unit.access.scene import DOMAIN, HOST, STORED_DNS_CREDENTIALS, STORED_ISSUER, Scene, given_restore
 from tests.unit.domain.discovery.samples import make_certificate, pem
 from tests.unit.services.cataloguing import certificate
 from tests.unit.services.world import certificate_params
@@ -181,3 +181,21 @@ async def add_acme_account(scene: Scene, name: str) -> str:
     await client.register(await scene._eab(Principal.ACME_ACCOUNT))
     await client.certificate(f"{name}.shop.example")
     return client.account.rpartition("/")[2]
+
+
+async def add_issuer(scene: Scene, name: str) -> str:
+    await send(scene, "PUT", f"issuers/{name}", STORED_ISSUER)
+    return name
+
+
+async def remove_issuer(scene: Scene, name: str) -> None:
+    await send(scene, "DELETE", f"issuers/{name}")
+
+
+async def add_dns_credentials(scene: Scene, name: str) -> str:
+    await send(scene, "PUT", f"dns/credentials/{name}", STORED_DNS_CREDENTIALS)
+    return name
+
+
+async def remove_dns_credentials(scene: Scene, name: str) -> None:
+    await send(scene, "DELETE", f"dns/credentials/{name}")

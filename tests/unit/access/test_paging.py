@@ -63,6 +63,8 @@ ROW_KINDS = {
     "enrollments": RowKind(rows.add_enrollment, None, ["enrollments"], ["install-commands"]),
     "users": RowKind(rows.add_offboarded_user, None, ["users/offboarded"], ["offboarding"]),
     "receivers": RowKind(rows.add_receiver, None, ["receivers"]),
+    "issuer-settings": RowKind(rows.add_issuer, rows.remove_issuer, ["issuer-settings"]),
+    "dns/credentials": RowKind(rows.add_dns_credentials, rows.remove_dns_credentials, ["dns/credentials"]),
     "operations": RowKind(rows.add_operation, None, ["operations"]),
     "queued requests": RowKind(rows.add_queued_request, None, ["approvals/queued"]),
     "approvals": RowKind(rows.add_approval_request, None, ["approvals", "alerts"], ["approvals"]),

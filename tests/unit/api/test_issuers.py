@@ -22,6 +22,7 @@ async def test_admin_sees_all_issuers_and_remaining_rate_limits() -> None:
         response = await api.client.get("/api/v1/issuers", headers=ADMIN)
         bare, test = await response.get_json()
     assert bare == {
+        "source": "config",
         "name": "bare",
         "ca_dir_url": "https://ca.test/dir",
         "limits": dict.fromkeys(test["limits"], "none"),

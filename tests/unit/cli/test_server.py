@@ -23,7 +23,7 @@ from acme_manager.cli import server
 from acme_manager.config.model import Config, Flags
 from acme_manager.dev import run as dev_run
 from acme_manager.errors import ConfigInvalid, StorageUnavailable, ValidationError
-from tests.fakes.clock import FixedClock
+from tests.fakes.oidc import FixedClock
 from tests.fakes.storage import MemoryStorage
 from tests.unit.ring.network_adapters import adapter
 

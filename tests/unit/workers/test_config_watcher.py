@@ -98,7 +98,7 @@ async def test_change_is_applied_and_logged_without_secrets(autojump_clock: trio
     (audited,) = harness.audited
     assert (audited["action"], audited["actor"]) == ("config.reload", "system")
     assert (audited["detail"], "error" in audited) == ("common.cert_timeout, issuer.le.hmac", False)
-    assert harness.settings.config is SECOND
+    assert harness.settings.config == SECOND
     assert (harness.figures(), harness.metric_value("hash")) == ((1, 0, 0), 0xB)
     assert (harness.metric_value("last_reload_timestamp_seconds") or 0) > started
     assert await harness.check_for_changes(SECOND) == []
@@ -170,7 +170,7 @@ async def test_partially_written_file_is_skipped_until_the_next_check(
     await harness.check_for_changes()
     assert harness.figures() == (0, 0, 0)
     await harness.check_for_changes(SECOND)
-    assert harness.settings.config is SECOND
+    assert harness.settings.config == SECOND
 
 
 async def test_comment_change_updates_the_hash_without_a_reload(
