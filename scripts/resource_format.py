@@ -14,7 +14,7 @@ _TYPE_NAMES = {
     ValueType.NUMBER: "Number",
     ValueType.BOOLEAN: "`true` or `false`",
     ValueType.LIST: "List",
-    ValueType.LABELS: "Mapping",
+    ValueType.MAPPING: "Mapping",
 }
 _INTRODUCTION = """\
 # Resource file
@@ -23,7 +23,7 @@ This page lists the keys of the YAML file for `acme-manager export`, `diff` and 
 [Configuration in Git](../operations/gitops.md). `acme-manager schema` prints the format as a JSON Schema.
 
 - A file has one or more YAML documents, separated by `---`. Each document begins with `version: 1`, and has up to
-  four sections. Each section is a list.
+  six sections. Each section is a list.
 - An omitted key is empty, 0 or `false`, also if the resource has another value on the server.
 - Text is read as it is written, including `no`, `1e3` and dates. Put a value that begins with `*` in quotes.
 - Variables are not expanded. A value such as `${NAME}` is refused, unless it is in quotes.

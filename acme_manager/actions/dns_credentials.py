@@ -75,9 +75,9 @@ def get_dns_credentials(name: str) -> DnsCredentialsSettingsResponse:
     )
 
 
-def validate_dns_credentials(name: str, params: DnsCredentialsParams) -> None:
-    """Raise InvalidRequest or Conflict if DNS credentials could not be saved."""
-    current_services().issuer_settings.validator.validate_dns_credentials(name, params)
+def validate_dns_credentials(name: str, params: DnsCredentialsParams) -> DnsCredentialsParams:
+    """Return DNS credentials as they would be saved, with their secrets. Raises InvalidRequest, Conflict."""
+    return current_services().issuer_settings.validator.validate_dns_credentials(name, params)
 
 
 async def save_dns_credentials_with_audit(

@@ -7,6 +7,7 @@ from typing import Literal
 
 import msgspec
 
+from acme_manager.config.model import ACME
 from acme_manager.domain.access.filter import CertificateAccessFilter
 from acme_manager.domain.certificates.certificate import SERVER_OWNER, is_server_certificate
 from acme_manager.errors import InvalidRequest
@@ -35,7 +36,7 @@ _TITLES_AND_DESCRIPTIONS = {
 
 
 class ChecklistStepResponse(msgspec.Struct, frozen=True, kw_only=True):
-    """A step of the checklist. DNS credentials are `not_needed` once a certificate was issued without them."""
+    """A step. DNS credentials are `not_needed` with only private CAs, or once a certificate was issued without them."""
 
     step: ChecklistStep
     title: str
@@ -62,6 +63,8 @@ async def build_setup_checklist() -> SetupChecklistResponse:
         ChecklistStep.HOST: await _has_verified_host(),
         ChecklistStep.NOTIFICATIONS: services.notifier.has_receiver_for_all_alerts,
     }
+    has_acme_issuer = any(issuer.type == ACME for issuer in services.settings.issuers.values())
+    works_without_dns = is_done[ChecklistStep.ISSUER] and (is_done[ChecklistStep.CERTIFICATE] or not has_acme_issuer)
     steps = []
     for step, (title, description) in _TITLES_AND_DESCRIPTIONS.items():
         status: StepStatus = "open"
@@ -69,7 +72,7 @@ async def build_setup_checklist() -> SetupChecklistResponse:
             status = "done"
         elif step in services.dismissed_checklist_steps:
             status = "dismissed"
-        elif step is ChecklistStep.DNS and is_done[ChecklistStep.ISSUER] and is_done[ChecklistStep.CERTIFICATE]:
+        elif step is ChecklistStep.DNS and works_without_dns:
             status = "not_needed"
         steps.append(ChecklistStepResponse(step=step, title=title, description=description, status=status))
     return SetupChecklistResponse(complete=all(step.status != "open" for step in steps), steps=steps)

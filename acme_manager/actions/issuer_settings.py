@@ -93,9 +93,11 @@ def get_issuer_settings(name: str) -> IssuerSettingsResponse:
 
 def validate_issuer(
     name: str, params: IssuerParams, *, planned_issuers: Collection[str] = (), planned_credentials: Collection[str] = ()
-) -> None:
-    """Raise InvalidRequest or Conflict if an issuer could not be saved once the planned entries exist."""
-    current_services().issuer_settings.validator.validate_issuer(name, params, planned_issuers, planned_credentials)
+) -> IssuerParams:
+    """Return an issuer as it would be saved once the planned entries exist. Raises InvalidRequest, Conflict."""
+    return current_services().issuer_settings.validator.validate_issuer(
+        name, params, planned_issuers, planned_credentials
+    )
 
 
 async def save_issuer_with_audit(name: str, params: IssuerParams) -> tuple[IssuerSettingsResponse, bool]:

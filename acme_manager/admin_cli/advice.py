@@ -32,9 +32,11 @@ COMMANDS_BY_PAGE = {
         },
     ),
     "Cluster": PageCommands("cluster show", {"remove": "cluster remove-node"}),
-    "DNS providers": PageCommands("dns show"),
+    "DNS providers": PageCommands("dns show", {"add": "dns create", "correct|edit": "dns update"}),
     "Hosts": PageCommands("host list", {"remove": "host remove", "lock": "host lock-out", "reason|error": "host show"}),
-    "Issuers": PageCommands("issuer list", {"revoke": "issuer revoke"}),
+    "Issuers": PageCommands(
+        "issuer list", {"revoke": "issuer revoke", "add": "issuer create", "edit|set": "issuer update"}
+    ),
     "Notifications": PageCommands("receiver list", {"test": "receiver test"}),
     "Overview": PageCommands("status", {"replace now": "operation replace"}),
     "Teams": PageCommands("team list", {"add|change|restrict": "team update"}),

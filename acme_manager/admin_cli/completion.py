@@ -72,6 +72,7 @@ def _list_tokens(client: ApiClient, _prefix: str) -> Iterator[str]:
 # An argument whose placeholder has several meanings has the name of its group before it.
 _SOURCE_BY_PLACEHOLDER: Mapping[str, _NameSource] = {
     "CERTIFICATE": _list_certificates,
+    "CREDENTIALS": _list_field("/dns/credentials", "name"),
     "ENDPOINT": _search_field("/endpoints", "address"),
     "HOST": _search_field("/hosts", "name"),
     "ISSUER": lambda client, _prefix: (issuer["name"] for issuer in client.get("/issuers")),

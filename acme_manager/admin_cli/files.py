@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import os
+import re
 import sys
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
@@ -42,6 +43,27 @@ def read_text_file(name: str) -> str:
         return content.decode(encoding)
     except UnicodeError:
         raise InvalidInput(f"can't read {name}: the file is not text in UTF-8") from None
+
+
+def read_pem_blocks(file_name: str, label: str) -> list[str]:
+    """Return the PEM blocks with this label. Anything else in the file, such as a private key, is never sent."""
+    blocks = re.findall(f"-----BEGIN {label}-----[^-]+-----END {label}-----", read_text_file(file_name))
+    if not blocks:
+        raise InvalidInput(f"{file_name} has no PEM block that starts with -----BEGIN {label}-----")
+    return blocks
+
+
+def read_multiline_secret(file_name: str, field: str) -> str:
+    """Return the secret for a field. Raises InvalidInput without the file's name, which may be the secret itself."""
+    try:
+        secret = read_text_file(file_name).strip()
+    except InvalidInput:
+        raise InvalidInput(
+            f"can't read the file for {field}", "Give the name of a text file with the secret."
+        ) from None
+    if not secret:
+        raise InvalidInput(f"the file for {field} is empty")
+    return secret
 
 
 def read_secret_file(name: str) -> str:

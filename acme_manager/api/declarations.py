@@ -10,6 +10,12 @@ import msgspec
 from quart import Blueprint, Response
 
 from acme_manager.actions.access.teams import API_FIELD_NAMES
+from acme_manager.actions.settings_declarations import (
+    DnsCredentialsDeclaration,
+    IssuerDeclaration,
+    check_dns_credentials_declarations,
+    check_issuer_declarations,
+)
 from acme_manager.domain.access.team import Team
 from acme_manager.domain.access.token import Token
 from acme_manager.domain.certificates.certificate import CertificateParams
@@ -74,6 +80,8 @@ class CertificateDeclaration(CertificateParams):
 class DeclarationsParams:
     """The body of POST `/api/v1/declarations/check`. Each token needs `username` and `token_name`."""
 
+    dns_credentials: tuple[DnsCredentialsDeclaration, ...] = ()
+    issuers: tuple[IssuerDeclaration, ...] = ()
     teams: tuple[TeamDeclaration, ...] = ()
     tokens: tuple[TokenDeclaration, ...] = ()
     certificates: tuple[CertificateDeclaration, ...] = ()
@@ -94,6 +102,7 @@ class DeclarationResultResponse(msgspec.Struct, frozen=True, kw_only=True):
     - `changed_fields`: the fields that differ from the existing object. Another spelling of a value is no difference.
     - `replaces`: the existing certificate would be reissued, or the existing token would need a new secret.
     - `moved_from`: the ID from which the object has yet to be renamed. The other fields then describe that object.
+    - `required_secrets`: the secret fields without which an issuer or DNS credentials can't be saved.
     - `warnings`: signs of a mistake that the server would accept, such as a new owner without a team.
     """
 
@@ -102,6 +111,7 @@ class DeclarationResultResponse(msgspec.Struct, frozen=True, kw_only=True):
     changed_fields: list[str]
     replaces: bool
     moved_from: str
+    required_secrets: list[str]
     warnings: list[str]
     errors: list[DeclarationErrorResponse]
 
@@ -113,6 +123,8 @@ class DeclarationsCheckResponse(msgspec.Struct, frozen=True, kw_only=True):
     """
 
     cluster_id: str
+    dns_credentials: list[DeclarationResultResponse]
+    issuers: list[DeclarationResultResponse]
     teams: list[DeclarationResultResponse]
     tokens: list[DeclarationResultResponse]
     certificates: list[DeclarationResultResponse]
@@ -128,7 +140,7 @@ class DeclarationsCheckResponse(msgspec.Struct, frozen=True, kw_only=True):
     is_dry_run=True,
 )
 async def check_declarations() -> Response:
-    """Compare teams, named tokens, certificates and endpoints with the server's state (dry run).
+    """Compare declared resources with the server's state (dry run).
 
     Returns what would change, and why the server would refuse a change. Tokens and certificates are checked against the
     limits of the teams in the request. Approvals and domain validation are not checked. Nothing is changed, so a
@@ -150,6 +162,9 @@ async def check_declarations() -> Response:
     checker = DeclarationChecker(
         services.access.teams, services.access.tokens, services.certificates.actions, services.certificate_moves, token
     )
+    credentials = await check_dns_credentials_declarations(params.dns_credentials)
+    issuers = await check_issuer_declarations(params.issuers, {result.id for result in credentials})
+    checker.expect_settings(issuers, credentials)
     teams = await checker.check_teams((team.owner, team.to_team()) for team in params.teams)
     tokens = await checker.check_tokens([(declared, declared.moved_from) for declared in params.tokens])
     certificates = await checker.check_certificates(
@@ -159,6 +174,8 @@ async def check_declarations() -> Response:
     return json_response(
         DeclarationsCheckResponse(
             cluster_id=await checker.read_cluster_id(),
+            dns_credentials=await _check_secrets_and_build_results(params.dns_credentials, credentials, {}),
+            issuers=await _check_secrets_and_build_results(params.issuers, issuers, {}),
             teams=await _check_secrets_and_build_results(params.teams, teams, {**API_FIELD_NAMES, "username": "owner"}),
             tokens=await _check_secrets_and_build_results(params.tokens, tokens, {"owner": "username"}),
             certificates=await _check_secrets_and_build_results(
@@ -204,6 +221,7 @@ async def _check_secrets_and_build_results(
                 changed_fields=[field_names.get(field, field) for field in result.changed_fields],
                 replaces=result.replaces,
                 moved_from=result.moved_from,
+                required_secrets=result.required_secrets,
                 warnings=result.warnings,
                 errors=errors,
             )

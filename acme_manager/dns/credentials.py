@@ -78,7 +78,7 @@ def select_provider_bindings(
             zones = ", ".join(named_set.zones)
             raise DnsFailed(
                 f"DNS credentials '{dns_challenge}' are limited to {zones}, which does not include {name}; choose "
-                f"another dns_challenge, or add the zone to dns_credentials.{dns_challenge}.zones",
+                "another dns_challenge, or edit their zones on the DNS providers page",
                 cause="zone",
             )
         return [DnsProviderBinding(named_set.provider, dns_challenge)]
@@ -104,9 +104,7 @@ def select_provider_bindings(
             if can_owner_use_credentials(credentials, owner, find_confusable_owners)
             for zone in credentials.zones
         ]
-        message = (
-            f"no DNS credentials are configured for the zone of {name}: add the zone to dns_credentials in config.yml"
-        )
+        message = f"no DNS credentials are configured for the zone of {name}: add credentials on the DNS providers page"
         raise DnsFailed(message + format_did_you_mean_domain([name], usable_zones), cause="zone")
     return [DnsProviderBinding(dns_challenge)]
 

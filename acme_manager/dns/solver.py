@@ -258,8 +258,8 @@ class DnsSolverFactory:
         credentials = self._credentials.get(binding.credentials)
         if credentials is None:
             raise DnsFailed(
-                f"the DNS credentials '{binding.credentials}' no longer exist; restore them under dns_credentials in "
-                "config.yml, or choose another dns_challenge",
+                f"the DNS credentials '{binding.credentials}' no longer exist; add them again on the DNS providers "
+                "page, or choose another dns_challenge",
                 cause="credentials",
             )
         variables = await self.secrets.read_variables(credentials)

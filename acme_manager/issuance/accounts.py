@@ -365,7 +365,7 @@ class CaAccountManager:
             # Checked in advance, because a rejected registration would use up the EAB credentials.
             raise IssuanceFailed(
                 f"issuer '{self._config.name}': this CA requires a contact email address for the account; set the "
-                "issuer's 'contact' in config.yml"
+                "issuer's 'contact' on the Issuers page"
             )
         registration = messages.NewRegistration(
             terms_of_service_agreed=True,
@@ -460,9 +460,12 @@ def _suggest_config_fix(config: IssuerConfig, problem: AcmeProblemDocument | Non
     code = problem.code if problem else ""
     detail = problem.detail.lower() if problem else ""
     if code == _EAB_REQUIRED and not config.eab:
-        return "get EAB credentials from the CA, and set the issuer's 'eab', 'kid' and 'hmac' in config.yml"
+        return (
+            "get EAB credentials from the CA, and edit the issuer on the Issuers page. For an issuer in config.yml, "
+            "set the issuer's 'eab', 'kid' and 'hmac'"
+        )
     if not config.contacts and (code == _EAB_REQUIRED or "contact" in detail or "email" in detail):
-        return "set the issuer's 'contact' in config.yml"  # without a contact, ZeroSSL reports an EAB error
+        return "set the issuer's 'contact' on the Issuers page"  # without a contact, ZeroSSL reports an EAB error
     if config.eab and code in {_EAB_REQUIRED, "unauthorized"}:
         return (
             "get new EAB credentials ('kid' and 'hmac') from the CA: most CAs accept them only once, and some only "

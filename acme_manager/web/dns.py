@@ -3,17 +3,18 @@
 from __future__ import annotations
 
 import msgspec
-import yaml
 from quart import Blueprint, Response
 
 from acme_manager.actions.access.permissions import Viewer
 from acme_manager.actions.certificates.details import get_effective_challenge
 from acme_manager.actions.dns import run_dns_provider_test, summarize_dns_setup
-from acme_manager.config.model import VAULT_PKI
+from acme_manager.actions.dns_credentials import list_dns_credentials
+from acme_manager.config.model import AUTO, VAULT_PKI
 from acme_manager.config.plugins import DNS
 from acme_manager.dns.challenge import split_challenge_type_and_provider
-from acme_manager.dns.providers import SUPPORT_TIER_LABELS, is_credential_variable
+from acme_manager.dns.providers import SUPPORT_TIER_LABELS
 from acme_manager.domain.certificates.names import guess_dns_zone
+from acme_manager.domain.certificates.titles import build_page_url
 from acme_manager.http_server.forwarding.forward import LEADER_TIMEOUT_SECONDS, serve_on_leader_or_locally
 from acme_manager.http_server.requests.query import parse_query
 from acme_manager.http_server.requests.request import current_services
@@ -24,9 +25,6 @@ from acme_manager.web.rendering.page import CommonPageQuery, render_page, render
 from acme_manager.web.rendering.paging import paginate
 
 routes = Blueprint("ui_dns", __name__, url_prefix="/ui")
-
-
-_PLACEHOLDER = "…"
 
 
 class DnsPageQuery(msgspec.Struct, frozen=True, kw_only=True):
@@ -71,7 +69,9 @@ async def _render_dns_page(viewer: Viewer, form: Form | None = None, error: Base
         page=await paginate(setup["known"], lambda provider: (provider["name"],)),
         test_options=[(name, name) for name in dict.fromkeys(testable_names)],
         get_problem_provider=_get_problem_provider,
-        build_credentials_snippet=build_zone_credentials_snippet,
+        build_credentials_link=_build_credentials_link,
+        credential_settings={entry.name: entry for entry in list_dns_credentials() if viewer.is_admin_or_auditor},
+        automatic_issuer_names={config.name for config in issuer_configs if config.selects_challenge},
     )
 
 
@@ -89,25 +89,16 @@ def _get_problem_provider(group: CertificateProblemGroup) -> str:
     return split_challenge_type_and_provider(challenge)[1]
 
 
-def build_zone_credentials_snippet(zone: str, provider: str) -> str:
-    """Return `config.yml` lines with credentials for a zone; empty if `provider` names a set of credentials."""
-    if provider in current_services().settings.config.dns_credentials:
-        return ""
-    info = next(
-        (
-            candidate
-            for candidate in current_services().certificates.request_choices.dns.list_providers()
-            if candidate.name == provider
-        ),
-        None,
-    )
-    variables = filter(is_credential_variable, info.specific_variables) if info else ()
-    entry = {
-        "provider": provider if info else _PLACEHOLDER,
-        "zones": [zone],
-        "env": dict.fromkeys(variables, _PLACEHOLDER),
-    }
-    return yaml.safe_dump({"dns_credentials": {zone: entry}}, sort_keys=False, allow_unicode=True)
+def _build_credentials_link(zone: str, provider: str) -> tuple[str, str] | None:
+    """Return the URL and text of a link to the form that corrects or adds the credentials for a zone, if any."""
+    config = current_services().settings.config
+    for credentials in config.dns_credentials.values():
+        if credentials.name == provider or (provider in {AUTO, credentials.provider} and zone in credentials.zones):
+            url = build_page_url("dns-credentials-edit", edited=credentials.name)
+            return (url, f"Edit the credentials {credentials.name}") if credentials.is_stored else None
+    if config.common.issuers_from_file_only:
+        return None
+    return build_page_url("dns-credentials-edit", provider=provider, zones=zone), "Add credentials for this zone"
 
 
 @form_handler(routes, "dns-test", "dns.test", _render_dns_page, admin=True)
@@ -121,5 +112,5 @@ async def submit_dns_provider_test(viewer: Viewer, form: Form) -> Response:
         result=result,
         zone=zone,
         owner=form.sent.get("owner", ""),
-        credentials_snippet=build_zone_credentials_snippet(zone, result.provider),
+        credentials_link=_build_credentials_link(zone, result.provider),
     )

@@ -25,6 +25,8 @@ from acme_manager.web.notifications import receivers
 from acme_manager.web.overview import dashboard, health, heatmap, silences
 from acme_manager.web.rendering import assets, live
 from acme_manager.web.reports import compliance, inventory
+from acme_manager.web.setup import dns_credentials
+from acme_manager.web.setup import issuers as issuer_setup
 
 UI_BLUEPRINTS: tuple[Blueprint, ...] = (
     assets.routes,
@@ -44,6 +46,8 @@ UI_BLUEPRINTS: tuple[Blueprint, ...] = (
     approvals.routes,
     acme_server.routes,
     issuers.routes,
+    issuer_setup.routes,
+    dns_credentials.routes,
     private_ca.routes,
     log.routes,
     dns.routes,

@@ -205,6 +205,7 @@ def test_every_page_is_covered(furniture: SampleData) -> None:
     in_tour = {"login", "certificate-pkcs12", "cluster-forget", "acme-client-refuse", "token-limit", "install-commands"}
     in_tour |= {"certificate-import", "certificate-automate", "csr-create", "csr", "csrs"}
     in_tour |= {"alert-silence", "offboarding", "user-offboard", "access-review", "restore-review"}
+    in_tour |= {"issuer-edit", "issuer-delete", "dns-credentials-edit", "dns-credentials-delete"}
     assert list_page_paths() - checked == {*in_tour, *private_ca}
 
 

@@ -305,6 +305,8 @@ def _choose_issuer(client: ApiClient, owner: str | None) -> str:
         return str(issuers[0]["name"])
     lines = [f"--issuer {issuer['name']}: {issuer['description']}" for issuer in issuers]
     advice = "\n  ".join(["Add one of these options:", *lines])
+    if not issuers and client.is_admin:
+        raise InvalidInput("there is no issuer", "To add one, see 'acme-manager issuer create --help'.")
     raise InvalidInput("no issuer was given", advice if issuers else "Ask an administrator to allow an issuer.")
 
 
@@ -325,7 +327,7 @@ def _choose_dns_challenge(client: ApiClient, issuer_name: str) -> str:
     ]
     if len(choices) == 1:
         return str(choices[0])
-    advice = "Ask an administrator to configure a DNS provider. 'acme-manager dns show' shows the current setup."
+    advice = "Ask an administrator to configure a DNS provider, with 'acme-manager dns create'."
     if choices:
         advice = f"Add --dns-challenge with one of: {', '.join(choices)}."
     raise InvalidInput("a wildcard needs DNS-01, but this issuer uses HTTP-01", advice)

@@ -5,21 +5,22 @@ from __future__ import annotations
 import click
 
 from acme_manager.admin_cli.command import Group
-from acme_manager.admin_cli.errors import ExitCode
+from acme_manager.admin_cli.commands import dns_credentials
+from acme_manager.admin_cli.commands.stored_settings import print_test_result, request_test
 from acme_manager.admin_cli.options import search_argument
-from acme_manager.admin_cli.output import print_json, print_section, show_progress
+from acme_manager.admin_cli.output import print_json, print_section
 from acme_manager.admin_cli.session import Session
-
-_TEST_TIMEOUT_SECONDS = 120.0
 
 group = Group(
     "dns",
-    help="Show and test the DNS providers, which wildcard certificates need (DNS-01).",
+    help="Add and test DNS credentials, which wildcard certificates need (DNS-01).",
     examples="""
-    acme-manager dns show
-    acme-manager dns test cloudflare example.com
+    acme-manager dns create corp --provider cloudflare --zone example.com
+    acme-manager dns list
     """,
 )
+for _command in dns_credentials.COMMANDS:
+    group.add_command(_command)
 
 
 @group.command(
@@ -47,16 +48,25 @@ def show_setup(session: Session, words: tuple[str, ...]) -> None:
     print_section("Problems", setup["problems"], {"Problem": "detail", "Fix": "remedy"})
 
 
-@group.command("test", examples="acme-manager dns test cloudflare example.com")
-@click.argument("provider")
-@click.argument("domain")
+@group.command(
+    "test",
+    examples="""
+    acme-manager dns test corp
+    acme-manager dns test cloudflare example.com
+    """,
+)
+@click.argument("provider", metavar="CREDENTIALS")
+@click.argument("domain", required=False)
 @click.option("--owner", default="", metavar="OWNER", help="Use the credentials that are reserved for this owner.")
 @click.pass_obj
-def check_provider(session: Session, provider: str, domain: str, owner: str) -> int:
-    """Test a provider: create a TXT record, wait until it is visible, and remove it. For administrators."""
-    body = {"provider": provider, "domain": domain, "owner": owner}
-    with show_progress(f"Testing {provider}"):
-        result = session.admin_client.post("/dns/test", body, timeout_seconds=_TEST_TIMEOUT_SECONDS)
-    outcome = "The test passed." if result["ok"] else f"The test failed: {result['error']}"
-    session.print_result(result, "\n".join([*result["steps"], outcome]))
-    return ExitCode.SUCCESS if result["ok"] else ExitCode.FAILED
+def check_provider(session: Session, provider: str, domain: str | None, owner: str) -> int:
+    """Create a TXT record, wait until it is visible, and remove it. For administrators.
+
+    Without DOMAIN, each zone of the credentials is tested. With DOMAIN, you can also name a provider or a plugin.
+    """
+    if domain is not None:
+        body = {"provider": provider, "domain": domain, "owner": owner}
+        return print_test_result(session, request_test(session, provider, "/dns/test", body))
+    if owner:
+        raise click.UsageError("--owner needs a DOMAIN")
+    return print_test_result(session, dns_credentials.CREDENTIALS.test(session, provider))

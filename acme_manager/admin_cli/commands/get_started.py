@@ -9,8 +9,8 @@ from acme_manager.admin_cli.output import Columns, print_json, print_note
 from acme_manager.admin_cli.session import Session
 
 _COMMANDS_BY_STEP = {
-    "issuer": "acme-manager-server init -ca=letsencrypt",
-    "dns": "acme-manager-server -dns.show PROVIDER",
+    "issuer": "acme-manager issuer create letsencrypt --ca letsencrypt --contact EMAIL",
+    "dns": "acme-manager dns create NAME --provider PROVIDER --zone DOMAIN",
     "certificate": "acme-manager certificate request DOMAIN --owner OWNER",
     "host": "acme-manager host add DOMAIN",
     "notifications": "acme-manager receiver create NAME --type slack",

@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-import re
-
 import click
 
 from acme_manager.admin_cli.client import JsonObject, build_path
 from acme_manager.admin_cli.command import Group
+from acme_manager.admin_cli.commands import issuer_settings
 from acme_manager.admin_cli.confirmation import (
     IRREVERSIBLE,
     confirm_action,
@@ -16,7 +15,7 @@ from acme_manager.admin_cli.confirmation import (
     require_existing,
 )
 from acme_manager.admin_cli.errors import CliError, InvalidInput
-from acme_manager.admin_cli.files import read_text_file
+from acme_manager.admin_cli.files import read_pem_blocks
 from acme_manager.admin_cli.options import limit_option, output_option, search_argument
 from acme_manager.admin_cli.output import (
     Colored,
@@ -41,8 +40,9 @@ _ROOT_COLUMNS: Columns = {
 
 group = Group(
     "issuer",
-    help="List the configured CAs, and manage a private CA. Issuers are defined in the server's config.yml.",
+    help="Add, test and list certificate authorities (CAs), and manage a private CA.",
     examples="""
+    acme-manager issuer create letsencrypt --ca letsencrypt --contact you@example.com
     acme-manager issuer list
     acme-manager issuer download private-client -o CA.pem
     """,
@@ -68,7 +68,11 @@ def _describe_type(issuer: JsonObject) -> str:
 def list_issuers(session: Session) -> None:
     """List the issuers with their health."""
     columns: Columns = {"Issuer": "name", "Type": _describe_type, "Health": _describe_health, "CA": "ca_dir_url"}
-    session.print_list(session.client.get("/issuers"), columns, empty="No issuers.")
+    session.print_list(
+        session.client.get("/issuers"),
+        columns,
+        empty="No issuers. To add one, see 'acme-manager issuer create --help'.",
+    )
 
 
 @group.command("show", examples="acme-manager issuer show letsencrypt")
@@ -92,11 +96,16 @@ def show_issuer(session: Session, name: str) -> None:
             ("Error", issuer.get("health", {}).get("error")),
             ("Warning", issuer.get("health", {}).get("warning")),
             ("Restricted", issuer.get("restricted", False)),
+            ("Source", issuer.get("source")),
             ("Fallback", issuer.get("fallback")),
         ]
     )
     print_section("Rate limits", issuer["budget"], {"Limit": "limit", "For": "about", "Left": "left", "Of": "count"})
     print_section("Paused", issuer["paused"], {"For": "about", "Until": lambda pause: format_time(pause["until"])})
+
+
+for _command in issuer_settings.COMMANDS:
+    group.add_command(_command)
 
 
 @group.command("rate-limits", examples="acme-manager issuer rate-limits example.com")
@@ -151,7 +160,7 @@ def revoke(session: Session, name: str, file_name: str | None, serial: str | Non
     """Revoke any certificate of a private CA, even if the server has no record of it."""
     if bool(file_name) == bool(serial):
         raise InvalidInput("give either --file or --serial")
-    body = {"certificate": _read_pem_blocks(file_name, "CERTIFICATE")[0]} if file_name else {"serial": serial}
+    body = {"certificate": read_pem_blocks(file_name, "CERTIFICATE")[0]} if file_name else {"serial": serial}
     serial = serial or _read_serial(str(body["certificate"]), str(file_name))
     impacts = request_impacts(session, session.admin_client, "revoke", issuer=name, serials=[serial])
     action = f"Revoke the certificate {file_name or serial} of {name}"
@@ -174,7 +183,7 @@ def revoke(session: Session, name: str, file_name: str | None, serial: str | Non
 def restore_revocations(session: Session, name: str, file_name: str) -> None:
     """Restore revocations that were lost with a backup, from a host's CRL file."""
     path = build_path("issuers", name, "revocations", "restore")
-    results = [session.client.post(path, {"crl": crl}) for crl in _read_pem_blocks(file_name, "X509 CRL")]
+    results = [session.client.post(path, {"crl": crl}) for crl in read_pem_blocks(file_name, "X509 CRL")]
     restored = sum(result["restored"] for result in results)
     session.print_result({"restored": restored}, f"Restored {format_count(restored, 'revocation')}.")
 
@@ -184,14 +193,6 @@ def _read_serial(certificate_pem: str, file_name: str) -> str:
         return f"{parse_certificate(decode_pem(certificate_pem.encode())).serial_number:x}"
     except ValueError:
         raise InvalidInput(f"the certificate in {file_name} is damaged", "Export the certificate again.") from None
-
-
-def _read_pem_blocks(file_name: str, label: str) -> list[str]:
-    """Return the PEM blocks with this label. Anything else in the file, such as a private key, is never sent."""
-    blocks = re.findall(f"-----BEGIN {label}-----[^-]+-----END {label}-----", read_text_file(file_name))
-    if not blocks:
-        raise InvalidInput(f"{file_name} has no PEM block that starts with -----BEGIN {label}-----")
-    return blocks
 
 
 @group.command("list-roots", examples="acme-manager issuer list-roots private-client")

@@ -27,6 +27,7 @@ class Change(NamedTuple):
     existing: ExistingResource | None = None
     note: str = ""
     impact: JsonObject | None = None  # the server's analysis, for a change that takes something away
+    required_secrets: Sequence[str] = ()  # the fields that `--secret-dir` must have
 
     @property
     def creates_secret(self) -> bool:

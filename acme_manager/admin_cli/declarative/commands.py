@@ -54,8 +54,9 @@ _plan_options = combine_options(
     click.option(
         "--prune",
         is_flag=True,
-        help="Also delete the teams, named tokens, endpoints and certificates with server-generated keys that no "
-        "file has. A section that all files omit is not pruned. Deleting a team revokes all its tokens.",
+        help="Also delete the issuers, DNS credentials, teams, named tokens, endpoints and certificates with "
+        "server-generated keys that no file has. A section that all files omit is not pruned. "
+        "Deleting a team revokes all its tokens.",
     ),
     _owner_option("Change and prune only this owner's resources, and refuse declarations for other owners."),
     click.option("--out", metavar="PLAN", help="Save the plan in this file, for 'apply --plan'."),
@@ -78,11 +79,11 @@ _plan_options = combine_options(
 @_owner_option("Export only this owner's resources.")
 @click.pass_obj
 def export(session: Session, output: str | None, owners: Sequence[str]) -> None:
-    """Print the teams, named tokens, certificates and endpoints as a file for 'apply'.
+    """Print the issuers, DNS credentials, teams, named tokens, certificates and endpoints as a file for 'apply'.
 
     The file has no secrets. It leaves out tokens without a name, and the certificates of agents, ACME clients and
     others that hold their own keys. A read-only API key is enough. An API token exports the certificates and
-    endpoints of its owner.
+    endpoints of its owner. Issuers and DNS credentials in config.yml are not exported.
     """
     import json
 
@@ -96,7 +97,9 @@ def export(session: Session, output: str | None, owners: Sequence[str]) -> None:
     from acme_manager.admin_cli.declarative.token_access import list_accessible_kinds
     from acme_manager.admin_cli.declarative.yaml_syntax import format_yaml
 
-    existing = {kind.section: fetch_resources(session.client, kind) for kind in list_accessible_kinds(session.client)}
+    existing = {
+        kind.section: fetch_resources(session.client, kind) for kind in list_accessible_kinds(session.client, owners)
+    }
     check_owners_exist(owners, existing)
     existing = {section: resources.select_owners(owners) for section, resources in existing.items()}
     document = build_export_document({section: resources.described for section, resources in existing.items()})
@@ -236,6 +239,12 @@ def diff(session: Session, /, **plan_options: Any) -> int:
     help="Write the secret of each new token to DIRECTORY/OWNER/NAME, readable only by you, instead of printing it.",
 )
 @click.option(
+    "--secret-dir",
+    metavar="DIRECTORY",
+    help="Read the secrets of new and changed issuers and DNS credentials from DIRECTORY/SECTION/NAME/FIELD. To "
+    "replace only a secret, use 'issuer update' or 'dns update'.",
+)
+@click.option(
     "--allow-in-use",
     is_flag=True,
     help="With --yes: also delete or rename what hosts or clients use.",
@@ -249,12 +258,13 @@ def apply(
     *,
     plan_file: str | None,
     token_dir: str | None,
+    secret_dir: str | None,
     allow_in_use: bool,
     dry_run: bool,
     yes: bool,
     **plan_options: Any,
 ) -> int:
-    """Create, rename and update teams, named tokens, certificates and endpoints as resource files describe them.
+    """Make issuers, DNS credentials, teams, named tokens, certificates and endpoints match resource files.
 
     The command shows its plan and asks for confirmation. If a file has a mistake, nothing is changed. The secret of a
     new token is shown only once. 'acme-manager export' prints a file to start from, and 'acme-manager schema' describes
@@ -263,6 +273,7 @@ def apply(
     from acme_manager.admin_cli.declarative.execution import PlanExecutor
     from acme_manager.admin_cli.declarative.impacts import list_disruptive_changes, reject_disruptive_changes
     from acme_manager.admin_cli.declarative.report import OutcomeReport, print_plan
+    from acme_manager.admin_cli.declarative.server_settings import read_secrets
     from acme_manager.admin_cli.declarative.token_access import require_scopes
     from acme_manager.admin_cli.declarative.token_secrets import TokenDirectory
 
@@ -280,6 +291,7 @@ def apply(
         return ExitCode.SUCCESS
     print_plan(plan, print_note if session.json else print_line)
     require_scopes(session.client, plan.changes)
+    secrets = read_secrets(secret_dir, plan.changes)
     if yes and not allow_in_use:
         try:
             reject_disruptive_changes(plan.changes)
@@ -294,7 +306,7 @@ def apply(
     report = OutcomeReport(plan, as_json=session.json)
     token_directory = TokenDirectory(Path(token_dir) if token_dir else None)
     token_directory.check_writable(change for change in plan.changes if change.creates_secret)
-    executor = PlanExecutor(session, token_directory, report.add_outcome)
+    executor = PlanExecutor(session, token_directory, secrets, report.add_outcome)
     try:
         executor.apply_changes(plan.changes)
     finally:

@@ -19,7 +19,7 @@ _SCHEMA_BY_TYPE: dict[ValueType, dict[str, Any]] = {
     ValueType.NUMBER: {"type": "integer", "minimum": 0, "maximum": MAX_NUMBER},
     ValueType.BOOLEAN: {"type": "boolean"},
     ValueType.LIST: {"type": "array", "items": {"type": "string", "minLength": 1}},
-    ValueType.LABELS: {"type": "object", "additionalProperties": {"type": "string", "pattern": "^[^,=]*$"}},
+    ValueType.MAPPING: {"type": "object", "additionalProperties": {"type": "string", "pattern": "^[^,=]*$"}},
 }
 _NON_EMPTY_BY_TYPE = {ValueType.TEXT: {"minLength": 1}, ValueType.LIST: {"minItems": 1}}
 

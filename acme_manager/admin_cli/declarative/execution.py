@@ -10,7 +10,8 @@ from typing import Literal, NamedTuple
 
 from acme_manager.admin_cli.client import ORDER_TIMEOUT_SECONDS, ApiClient, build_path
 from acme_manager.admin_cli.declarative.changes import Change
-from acme_manager.admin_cli.declarative.model import CERTIFICATE, ENDPOINT, TEAM, TOKEN, Kind
+from acme_manager.admin_cli.declarative.model import CERTIFICATE, ENDPOINT, ISSUER, TEAM, TOKEN, Kind
+from acme_manager.admin_cli.declarative.server_settings import Secrets, change_server_settings, sort_by_dependency
 from acme_manager.admin_cli.declarative.server_state import ExistingResource, build_request_body
 from acme_manager.admin_cli.declarative.token_secrets import TokenDirectory
 from acme_manager.admin_cli.errors import ApiError, CliError, ExitCode, NoAccess
@@ -37,14 +38,19 @@ class Outcome(NamedTuple):
 class PlanExecutor:
     """Applies changes, and passes each outcome to `report` as soon as it is known.
 
-    A failed change doesn't stop the changes that don't depend on it. The order is: teams, whose limits must apply
-    first; renames; certificates; tokens, whose secrets must not wait in memory for slow orders; endpoints; deletions.
+    A failed change doesn't stop the changes that don't depend on it. The order is: DNS credentials; issuers; teams,
+    whose limits must apply first; renames; certificates; tokens, whose secrets must not wait in memory for slow orders;
+    endpoints; deletions.
     """
 
-    def __init__(self, session: Session, token_directory: TokenDirectory, report: Callable[[Outcome], None]) -> None:
+    def __init__(
+        self, session: Session, token_directory: TokenDirectory, secrets: Secrets, report: Callable[[Outcome], None]
+    ) -> None:
         self._session = session
         self._token_directory = token_directory
+        self._secrets = secrets
         self._report = report
+        self._failed_issuers: set[str] = set()
         self._failed_teams: set[str] = set()
         self._failed_renames: set[tuple[str, str]] = set()  # by kind and new name
         self._version_after_rename: dict[str, str] = {}  # by the certificate's new name
@@ -57,12 +63,15 @@ class PlanExecutor:
         def select(kind: Kind) -> list[Change]:
             return [change for change in changes if change.kind is kind and change.action not in {"rename", "delete"}]
 
+        deletions = [change for change in changes if change.action == "delete"]
+        self._apply_in_order(sort_by_dependency([change for change in changes if change.action != "delete"]))
         self._apply_in_order(select(TEAM))
         self._apply_in_order([change for change in changes if change.action == "rename"])
         self._apply_concurrently(select(CERTIFICATE))
         self._apply_in_order(select(TOKEN))
         self._apply_in_order(select(ENDPOINT))
-        self._apply_in_order([change for change in changes if change.action == "delete"])
+        self._apply_in_order([change for change in deletions if change.kind.has_owner])
+        self._apply_in_order(sort_by_dependency(deletions)[::-1])
 
     def _apply_in_order(self, changes: Sequence[Change]) -> None:
         for change in changes:
@@ -98,6 +107,8 @@ class PlanExecutor:
     def _record(self, outcome: Outcome) -> None:
         if outcome.status != "applied":
             self._has_failures = True
+            if outcome.change.kind is ISSUER:
+                self._failed_issuers.add(outcome.change.name)
             if outcome.change.kind is TEAM:
                 self._failed_teams.add(outcome.change.name)
             if outcome.change.action == "rename":
@@ -121,7 +132,9 @@ class PlanExecutor:
             return "the server is no longer accessible"
         if change.action == "delete" and self._has_failures:
             return "nothing is deleted until all other changes have been applied"
-        if change.settings["owner"] in self._failed_teams:
+        if change.settings.get("issuer") in self._failed_issuers:
+            return "the issuer could not be saved"
+        if change.settings.get("owner") in self._failed_teams:
             return "the owner's team could not be saved"
         if (change.kind.noun, change.name) in self._failed_renames:
             return f"the {change.kind.noun} could not be renamed"
@@ -133,7 +146,9 @@ class PlanExecutor:
                 secret = _issue_token_secret(client, change)
                 file = write_secret(secret)
             return Outcome(change, "applied", secret="" if file else secret, secret_file=file)
-        if change.kind is TEAM:
+        if not change.kind.has_owner:
+            change_server_settings(client, change, self._secrets)
+        elif change.kind is TEAM:
             _change_team(client, change)
         elif change.kind is TOKEN:
             _change_token(client, change)

@@ -21,7 +21,7 @@ class ValueType(enum.Enum):
     NUMBER = int
     BOOLEAN = bool
     LIST = list
-    LABELS = dict
+    MAPPING = dict
 
 
 class Field(NamedTuple):
@@ -60,6 +60,11 @@ class Kind(NamedTuple):
     can_move: bool = False
 
     @property
+    def has_owner(self) -> bool:
+        """False for resources that belong to the whole server."""
+        return any(field.key == "owner" for field in self.fields)
+
+    @property
     def file_fields(self) -> tuple[Field, ...]:
         """All keys that a resource can have in a file."""
         return (*self.fields, MOVED_FROM) if self.can_move else self.fields
@@ -69,12 +74,57 @@ class Kind(NamedTuple):
         return next((field.key for field in self.file_fields if field.api_key == api_key), "")
 
     def format_name(self, settings: Settings) -> str:
-        """Return the name of a resource: `OWNER`, `OWNER/NAME`, `OWNER/ISSUER/DOMAIN` or `OWNER/ADDRESS`."""
+        """Return the name of a resource: `NAME`, `OWNER`, `OWNER/NAME`, `OWNER/ISSUER/DOMAIN` or `OWNER/ADDRESS`."""
         keys = ("owner", "name") if settings.get("name") else ("owner", "issuer", "domain", "address")
         return "/".join(settings[key] for key in keys if key in settings)
 
 
 _DURATION = {"pattern": "^([0-9]+(y|w|d|h|m|s|ms))*$"}
+
+DNS_CREDENTIALS = Kind(
+    "DNS credentials",
+    "dns_credentials",
+    "DNS credentials. Their secrets are not in the file: 'apply --secret-dir' reads dns_credentials/NAME/FIELD.",
+    (
+        Field("name", ValueType.TEXT, "Identifies the credentials.", required=True),
+        Field("provider", ValueType.TEXT, "A name from 'acme-manager dns providers'.", required=True),
+        Field("zones", ValueType.LIST, "The zones for which the credentials are used.", required=True),
+        Field("owners", ValueType.LIST, "Patterns of the owners that may use the credentials. Empty: all owners."),
+        Field(
+            "fields",
+            ValueType.MAPPING,
+            "The provider's fields that are not secrets, as FIELD: value.",
+            schema={"additionalProperties": {"type": "string"}},
+        ),
+    ),
+)
+
+ISSUER = Kind(
+    "issuer",
+    "issuers",
+    "Issuers. The HMAC key for EAB is not in the file: 'apply --secret-dir' reads issuers/NAME/hmac.",
+    (
+        Field("name", ValueType.TEXT, "The name by which certificates refer to the issuer.", required=True),
+        Field("type", ValueType.TEXT, "acme, or vault-pki for the built-in private CA. Empty: acme."),
+        Field("ca_dir_url", ValueType.TEXT, "The URL of the ACME directory."),
+        Field("contact", ValueType.TEXT, "The email address for the CA's notices."),
+        Field("kid", ValueType.TEXT, "The key ID for External Account Binding (EAB)."),
+        Field("ca_bundle", ValueType.TEXT, "The root certificate of the CA's HTTPS endpoint, as PEM text."),
+        Field("dns_challenge", ValueType.TEXT, "auto, or the name of DNS credentials. Without a challenge: automatic."),
+        Field("http_challenge", ValueType.TEXT, "builtin or tls-alpn-01."),
+        Field("role", ValueType.TEXT, "For the private CA: servers, clients or workloads."),
+        Field("description", ValueType.TEXT, "Shown to users who choose an issuer."),
+        Field(
+            "restricted",
+            ValueType.BOOLEAN,
+            "Allow only tokens and teams that list the issuer. Set this for the private CA.",
+        ),
+        Field("preferred_chain", ValueType.TEXT, "The common name of a root, if the CA offers several chains."),
+        Field("default_days", ValueType.NUMBER, "The default lifetime. 0: the CA decides."),
+        Field("max_days", ValueType.NUMBER, "The maximum lifetime. 0: no limit."),
+        Field("fallback", ValueType.LIST, "The issuers to use while this CA fails, in order."),
+    ),
+)
 
 TEAM = Kind(
     "team",
@@ -154,7 +204,7 @@ CERTIFICATE = Kind(
     (
         Field("owner", ValueType.TEXT, "The owner, whose tokens can download the certificate and key.", required=True),
         Field("name", ValueType.TEXT, "Identifies the certificate, so that its issuer and domain can change."),
-        Field("issuer", ValueType.TEXT, "The name of an issuer in the server's config.yml.", required=True),
+        Field("issuer", ValueType.TEXT, "The name of an issuer.", required=True),
         Field("domain", ValueType.TEXT, "The primary name: a DNS name, a wildcard or an IP address.", required=True),
         Field("san", ValueType.LIST, "Additional names."),
         Field("key_type", ValueType.TEXT, "ec256, ec384, rsa2048, rsa3072 or rsa4096. Empty: ec256."),
@@ -170,7 +220,7 @@ CERTIFICATE = Kind(
         Field("profile", ValueType.TEXT, "One of the CA's certificate profiles."),
         Field("dns_challenge", ValueType.TEXT, "Overrides the issuer's DNS provider or credentials."),
         Field("http_challenge", ValueType.TEXT, "Overrides the issuer's HTTP challenge."),
-        Field("labels", ValueType.LABELS, "Labels for searches and metrics, as name: value."),
+        Field("labels", ValueType.MAPPING, "Labels for searches and metrics, as name: value."),
     ),
     can_move=True,
 )
@@ -194,4 +244,4 @@ ENDPOINT = Kind(
     ),
 )
 
-KINDS = (TEAM, TOKEN, CERTIFICATE, ENDPOINT)
+KINDS = (DNS_CREDENTIALS, ISSUER, TEAM, TOKEN, CERTIFICATE, ENDPOINT)

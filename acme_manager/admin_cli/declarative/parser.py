@@ -150,7 +150,7 @@ class _NodeReader:
             ValueType.NUMBER: self._read_number,
             ValueType.BOOLEAN: self._read_boolean,
             ValueType.LIST: partial(self._read_text_list, allows_blank_items=field.allows_blank_items),
-            ValueType.LABELS: self._read_labels,
+            ValueType.MAPPING: partial(self._read_text_mapping, are_labels=field.key == "labels"),
         }
         value = reader_by_type[field.type](entry.value, path)
         if field.required and not value and len(self.mistakes) == mistake_count:
@@ -194,13 +194,13 @@ class _NodeReader:
                 self._report(_get_line(item), f"{path}[{position}]", "must not be empty: remove the entry")
         return texts
 
-    def _read_labels(self, node: yaml.Node, path: str) -> dict[str, str]:
-        labels = {}
+    def _read_text_mapping(self, node: yaml.Node, path: str, *, are_labels: bool) -> dict[str, str]:
+        texts = {}
         for name, entry in self._read_mapping(node, path).items():
-            labels[name] = self._read_text(entry.value, f"{path}.{name}")
-            if re.search("[,=]", name + labels[name]):
+            texts[name] = self._read_text(entry.value, f"{path}.{name}")
+            if are_labels and re.search("[,=]", name + texts[name]):
                 self._report(entry.line, f"{path}.{name}", "must not contain ',' or '='")
-        return labels
+        return texts
 
     def _read_sequence(self, node: yaml.Node, path: str) -> list[yaml.Node]:
         is_sequence = self._expect(node, yaml.SequenceNode, path, "a list, like [a, b], or [] for an empty list")

@@ -33,10 +33,12 @@ def compute_plan(client: ApiClient, request: PlanRequest) -> Plan:
     declarations = [declaration for kind in KINDS for declaration in request.sections.get(kind.section, ())]
     existing = {
         kind.section: fetch_resources(client, kind)
-        for kind in list_accessible_kinds(client)
+        for kind in list_accessible_kinds(client, request.owners)
         if kind.section in request.sections or request.owners or (kind is TOKEN and request.prune)
     }
-    check_owners_exist(request.owners, existing, {declaration.settings["owner"] for declaration in declarations})
+    check_owners_exist(
+        request.owners, existing, {declaration.settings.get("owner", "") for declaration in declarations}
+    )
     results = check_declarations(client, declarations)
     mistakes = [mistake for checked in results.checked for mistake in checked.list_mistakes()]
     mistakes += _find_owners_outside_limit(request, results.checked)
@@ -47,16 +49,18 @@ def compute_plan(client: ApiClient, request: PlanRequest) -> Plan:
     changes: list[Change] = []
     undeclared: list[tuple[Kind, ExistingResource]] = []
     for kind in KINDS:
-        if kind.section not in request.sections:
+        if kind.section not in request.sections or kind.section not in existing:
             continue
         unclaimed = {resource.name: resource for resource in existing[kind.section].described}
         for checked in results.checked:
             if checked.declaration.kind is kind:
-                changes += _plan_declaration(checked, unclaimed)
+                changes += (_add_required_secrets(change, checked) for change in _plan_declaration(checked, unclaimed))
                 unclaimed.pop(_get_name(checked), None)
                 unclaimed.pop(_get_pending_source(checked), None)
         undeclared += [
-            (kind, resource) for resource in unclaimed.values() if request.includes_owner(resource.settings["owner"])
+            (kind, resource)
+            for resource in unclaimed.values()
+            if request.includes_owner(resource.settings.get("owner", ""))
         ]
     if request.prune:
         tokens = existing.get(TOKEN.section, ExistingResources((), ()))
@@ -82,6 +86,11 @@ def _get_pending_source(checked: CheckedDeclaration) -> str:
 
 def _find_owners_outside_limit(request: PlanRequest, declarations: Sequence[CheckedDeclaration]) -> Iterator[Mistake]:
     for checked in declarations:
+        if not checked.declaration.kind.has_owner:
+            if request.owners:
+                message = "belongs to no owner, so it is outside the limit of --owner: apply it without --owner"
+                yield checked.declaration.describe_mistake("", message)
+            continue
         source_owner = _get_pending_source(checked).partition("/")[0]
         for key, owner in (("owner", checked.declaration.settings["owner"]), (MOVED_FROM.key, source_owner)):
             if owner and not request.includes_owner(owner):
@@ -150,6 +159,11 @@ def _plan_declaration(
     else:
         note = "has expired, and gets a new secret"
     yield Change("replace", kind, name, declaration.settings, changed_keys, existing, note)
+
+
+def _add_required_secrets(change: Change, checked: CheckedDeclaration) -> Change:
+    fields = checked.result.get("required_secrets")
+    return change._replace(required_secrets=fields, note=f"needs {', '.join(fields)}") if fields else change
 
 
 def _describe_rename(declaration: Declaration, existing: ExistingResource) -> str:

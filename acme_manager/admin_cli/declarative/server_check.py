@@ -47,7 +47,9 @@ def check_declarations(client: ApiClient, declarations: Sequence[Declaration]) -
         raise InvalidFile(map(_describe_size_mistake, too_large))
     result_by_identity: dict[int, JsonObject] = {}
     cluster_id = ""
-    for batch in _split_into_batches(declarations):
+    shared = [declaration for declaration in declarations if not declaration.kind.has_owner]
+    for owned in _split_into_batches([declaration for declaration in declarations if declaration.kind.has_owner]):
+        batch = [*shared, *owned]  # any team or certificate can refer to a new issuer
         sent = {kind.section: [declaration for declaration in batch if declaration.kind is kind] for kind in KINDS}
         sent = {section: members for section, members in sent.items() if members}  # older servers know fewer sections
         response = _send_check_request(client, sent)

@@ -10,25 +10,29 @@ from typing import Any, NamedTuple
 from acme_manager.admin_cli.client import ApiClient, JsonObject
 from acme_manager.admin_cli.declarative.model import (
     CERTIFICATE,
+    DNS_CREDENTIALS,
     ENDPOINT,
     FORMAT_VERSION,
+    ISSUER,
     KINDS,
     TEAM,
     TOKEN,
     Field,
     Kind,
     Settings,
-    ValueType,
 )
 from acme_manager.admin_cli.errors import ApiError, InvalidInput
 from acme_manager.admin_cli.labels import split_labels
 
 _LIST_PATH_BY_SECTION = {
+    DNS_CREDENTIALS.section: "/dns/credentials",
+    ISSUER.section: "/issuer-settings",
     TEAM.section: "/team",
     TOKEN.section: "/token",
     CERTIFICATE.section: "/certificate/metadata",
     ENDPOINT.section: "/endpoints",
 }
+_NEWER_KINDS = (DNS_CREDENTIALS, ISSUER, ENDPOINT)  # older releases have neither their routes nor their sections
 _SERVER_OWNER = "acme-server"  # of the server's own certificates, which config.yml describes
 _DISPLAY_NAME_BY_HTTP_CHALLENGE = {"kvring": "builtin"}
 
@@ -66,9 +70,11 @@ def _get_record_owner(record: JsonObject) -> str:
 
 
 def check_owners_exist(
-    owners: Iterable[str], existing: Mapping[str, ExistingResources], declared_owners: Collection[str] = ()
+    owners: Collection[str], existing: Mapping[str, ExistingResources], declared_owners: Collection[str] = ()
 ) -> None:
     """Raise InvalidInput for a value of `--owner` that is neither on the server nor declared."""
+    if not owners:
+        return
     known_owners = set(declared_owners).union(*(resources.list_owners() for resources in existing.values()))
     for owner in owners:
         if owner not in known_owners:
@@ -97,13 +103,15 @@ def _fetch_records(client: ApiClient, kind: Kind) -> list[JsonObject]:
     try:
         return client.get_all(_LIST_PATH_BY_SECTION[kind.section])
     except ApiError as error:
-        if kind is ENDPOINT and error.status == HTTPStatus.NOT_FOUND:  # an older server
+        if kind in _NEWER_KINDS and error.status == HTTPStatus.NOT_FOUND:
             return []
         raise
 
 
 def _can_describe(kind: Kind, record: JsonObject) -> bool:
     """Return False for unnamed tokens, tokens of hosts, and certificates whose key or renewal is not the server's."""
+    if not kind.has_owner:
+        return bool(record["source"] == "storage")  # not in config.yml
     if kind is TOKEN:
         return bool(record.get("token_name")) and not record.get("certificates")
     if kind is CERTIFICATE:
@@ -115,7 +123,7 @@ def _read_api_value(field: Field, record: JsonObject) -> Any:
     value = record.get(field.response_name or field.api_key)
     if not value:
         return field.type.value()
-    if field.type is ValueType.LABELS:
+    if field.key == "labels":
         return split_labels(value)
     if field.key == "san":
         return [name.strip() for name in value.split(",") if name.strip()]
@@ -131,7 +139,7 @@ def build_request_body(kind: Kind, settings: Settings) -> JsonObject:
         if field.key not in settings:
             continue
         value = settings[field.key]
-        if field.type is ValueType.LABELS:
+        if field.key == "labels":
             value = ",".join(f"{name}={text}" for name, text in value.items())
         elif field.key == "san":
             value = ",".join(value)
@@ -151,6 +159,7 @@ def build_export_document(resources_by_section: Mapping[str, Iterable[ExistingRe
         for kind in KINDS
         if kind.section in resources_by_section
     }
-    if not sections[ENDPOINT.section]:  # older releases refuse the section
-        del sections[ENDPOINT.section]
+    for kind in _NEWER_KINDS:
+        if not sections.get(kind.section):
+            sections.pop(kind.section, None)
     return {"version": FORMAT_VERSION, **sections}

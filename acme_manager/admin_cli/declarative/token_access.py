@@ -12,9 +12,10 @@ from acme_manager.admin_cli.errors import CliError, NoAccess
 _SCOPE_BY_ACTION = {"create": "create", "update": "update", "replace": "update", "rename": "update", "delete": "delete"}
 
 
-def list_accessible_kinds(client: ApiClient) -> Sequence[Kind]:
-    """Return the kinds of resources that the client's credentials can manage."""
-    return KINDS if client.is_admin else (CERTIFICATE, ENDPOINT)
+def list_accessible_kinds(client: ApiClient, owners: Collection[str] = ()) -> Sequence[Kind]:
+    """Return the kinds of resources that the client's credentials can manage, within the limit of `--owner`."""
+    kinds = KINDS if client.is_admin else (CERTIFICATE, ENDPOINT)
+    return [kind for kind in kinds if kind.has_owner or not owners]
 
 
 def require_accessible_sections(client: ApiClient, sections: Collection[str]) -> None:

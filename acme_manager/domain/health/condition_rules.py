@@ -157,7 +157,7 @@ def _check_issuer_missing(inputs: ConditionInputs, now: datetime) -> Certificate
         severity=Severity.BAD if due else Severity.WARN,
         sentence=f"The issuer '{inputs.issuer}' is not configured, so the certificate will not be renewed.",
         remedy=ConditionRemedy.ISSUER,
-        advice="Ask an administrator to add the issuer to `config.yml` on all nodes, or to move its certificates to "
+        advice="Ask an administrator to add the issuer on the Issuers page, or to move its certificates to "
         "another issuer on the Bulk operations page.",
     )
 

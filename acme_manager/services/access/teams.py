@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager
 
 import attrs
@@ -120,7 +120,7 @@ class TeamStore:
         path = keys.TEAM.build_path(self.deps.certificate_prefix, owner)
         return self.deps.access_changes.record_change(TEAM_PREFIX + owner, path)
 
-    def validate_team(self, owner: str, team: Team) -> None:
+    def validate_team(self, owner: str, team: Team, planned_issuers: Collection[str] = ()) -> None:
         """Check that a normalized team can be stored for an owner. Raises InvalidRequest, Conflict."""
         if self.deps.ring.get_data_format() < formats.TEAMS:
             raise Conflict("teams can't be used while some nodes run an older release: upgrade all nodes first")
@@ -130,12 +130,14 @@ class TeamStore:
                 "'max_token_days' can't be set while some nodes run an older release: upgrade all nodes first"
             )
         current = self.deps.state.get_team(owner)
-        self._check_issuers_exist([pattern for pattern in team.issuers if pattern not in current.issuers])
+        self._check_issuers_exist(
+            [pattern for pattern in team.issuers if pattern not in current.issuers], planned_issuers
+        )
         if owner not in self.owners.list_owners():
             self.owners.check_new_owner_name(owner, "owner")
 
-    def _check_issuers_exist(self, patterns: Sequence[str]) -> None:
-        configured = [*self.deps.context.settings.issuers, IMPORTED_ISSUER]
+    def _check_issuers_exist(self, patterns: Sequence[str], planned_issuers: Collection[str]) -> None:
+        configured = [*self.deps.context.settings.issuers, *planned_issuers, IMPORTED_ISSUER]
         for pattern in patterns:
             if not any(matches_any_pattern(issuer, (pattern,)) for issuer in configured):
                 raise InvalidRequest(

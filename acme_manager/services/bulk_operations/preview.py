@@ -341,7 +341,7 @@ class BulkOperationPreviewer:
                 yield f"certificates that can't be processed until issuer '{name}' is configured: {number}"
         if operation.kind is BulkOperationKind.MOVE and issuers:
             yield (
-                "new requests that name the old issuer still go to the old CA. Keep the old issuer in config.yml while"
+                "new requests that name the old issuer still go to the old CA. Keep the old issuer while"
                 " agents or ACME clients use its name, and until its certificates have expired: they can't be revoked"
                 " without it"
             )

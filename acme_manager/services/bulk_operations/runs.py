@@ -176,7 +176,7 @@ class BulkOperationRunner:
         if is_target_missing and operation.state is BulkOperationState.RUNNING:
             operation = await self._operations.change_state(operation.id, BulkOperationState.PAUSED)
             _log.error(
-                "bulk operation paused: its target issuer is not configured; add the issuer to config.yml, then resume",
+                "bulk operation paused: its target issuer is not configured; add the issuer again, then resume",
                 id=operation.id,
                 issuer=operation.to,
             )

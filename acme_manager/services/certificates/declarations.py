@@ -13,6 +13,7 @@ import attrs
 import trio
 from msgspec.structs import replace
 
+from acme_manager.config.model import AUTO
 from acme_manager.domain.access.restrictions import build_administrator_token
 from acme_manager.domain.access.team import Team
 from acme_manager.domain.access.token import Token, format_token_expiry, has_token_expired, set_token_renewal_period
@@ -55,6 +56,7 @@ class DeclarationResult:
     changed_fields: Sequence[str] = ()
     replaces: bool = False
     moved_from: str = ""  # the ID from which the resource has yet to be moved
+    required_secrets: list[str] = attrs.field(factory=list)
     warnings: list[str] = attrs.field(factory=list)
     errors: list[ValidationError] = attrs.field(factory=list)
 
@@ -95,6 +97,8 @@ class DeclarationChecker:
         self._new_owners: dict[str, str] = {}  # by the form in which similar names are equal
         self._owner_suggestions: dict[str, str] = {}
         self._issuer_metadata: dict[str, IssuerMetadataCache] = {}
+        self._planned_issuers: set[str] = set()
+        self._planned_credentials: set[str] = set()
 
     def _get_caller(self, owner: str) -> Token:
         return self.token or build_administrator_token(owner)
@@ -105,6 +109,11 @@ class DeclarationChecker:
             raise InvalidRequest(
                 f"the API token belongs to '{self.token.username}': correct the owner, or use an admin API key", "owner"
             )
+
+    def expect_settings(self, issuers: Iterable[DeclarationResult], credentials: Iterable[DeclarationResult]) -> None:
+        """Let teams and certificates rely on the issuers and DNS credentials that would be saved first."""
+        self._planned_issuers = {result.id for result in issuers if result.changed_fields or not result.exists}
+        self._planned_credentials = {result.id for result in credentials if result.changed_fields or not result.exists}
 
     async def read_cluster_id(self) -> str:
         """Return the ID of the cluster's storage, which is the same on all nodes; empty if the ID can't be read."""
@@ -127,7 +136,7 @@ class DeclarationChecker:
             if result.changed_fields or not result.exists:
                 with result.collect_errors():
                     self.check_owner(owner)
-                    self._teams.validate_team(owner, team)
+                    self._teams.validate_team(owner, team, self._planned_issuers)
             if not result.errors:
                 self._declared_teams[owner] = team
             results.append(result)
@@ -200,8 +209,32 @@ class DeclarationChecker:
                         authorizer.check_limits(self._get_caller(owner), ordered)
                         reservations.enter_context(authorizer.reserve_quota(ordered))
                         await self._check_profile(owner, params, ordered.next_issuer)
+                self._defer_errors_about_planned_settings(params, result)
                 results.append(result)
         return results
+
+    def _defer_errors_about_planned_settings(self, params: CertificateParams, result: DeclarationResult) -> None:
+        """Drop the errors that a planned issuer or planned DNS credentials may resolve. The order checks them again."""
+        deferred_fields = set[str]()
+        if params.issuer in self._planned_issuers:
+            deferred_fields.add("issuer")
+            if not (params.dns_challenge or params.http_challenge):
+                deferred_fields |= {"dns_challenge", "http_challenge"}
+        uses_zones = params.dns_challenge in {"", AUTO}
+        if params.dns_challenge in self._planned_credentials or (uses_zones and self._planned_credentials):
+            deferred_fields.add("dns_challenge")
+        errors = [error for error in result.errors if error.where not in deferred_fields]
+        if errors == result.errors:
+            return
+        result.errors = errors
+        result.warnings.append("its challenge and limits are checked when it is ordered")
+        current = self._deps.state.certificates.get(result.moved_from or result.id)
+        if current is not None:
+            current_settings = _get_comparable_settings(current)
+            result.changed_fields = [
+                field for field, value in _get_comparable_settings(params).items() if value != current_settings[field]
+            ]
+            result.replaces = True
 
     def _compare_certificate(
         self, owner: str, params: CertificateParams, moved_from: str, result: DeclarationResult

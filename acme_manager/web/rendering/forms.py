@@ -51,6 +51,7 @@ from acme_manager.web.access.viewer import get_current_viewer, reauthenticate_vi
 from acme_manager.web.rendering.templates import IN_PROGRESS_FLASH_KEYS
 
 CSRF_TOKEN_FIELD = "form_token"  # noqa: S105 a field's name
+SECRET_FIELD_PREFIX = "secret."  # noqa: S105 the start of a field's name
 _MAX_FIELDS = 2000
 _MAX_INLINE_PARSE_BYTES = 64 * 1024  # larger bodies are parsed in a thread
 _MAX_URL_LENGTH = 2500  # for a redirect's header; nginx allows 4 kB for all headers
@@ -67,11 +68,14 @@ class Form(Mapping[str, str]):
     """The fields of a submitted form. Values are stripped, a missing field is empty, and a checked box is `on`.
 
     Private keys have been removed from the values, with a validation error for each field that had one.
+    Fields whose names begin with `SECRET_FIELD_PREFIX` may contain keys. They are only in `secrets`, without the
+    prefix, so that no page or URL repeats them.
     """
 
     fields: Mapping[str, tuple[str, ...]]
     validation_errors: tuple[ValidationError, ...] = ()
     files: tuple[tuple[str, bytes], ...] = attrs.field(default=(), repr=False)  # names and contents, with their keys
+    secrets: Mapping[str, str] = attrs.field(factory=dict, repr=False)
 
     @classmethod
     def from_urlencoded(cls, body: bytes) -> Form:
@@ -101,12 +105,16 @@ class Form(Mapping[str, str]):
     def _from_pairs(cls, pairs: Iterable[tuple[str, str]]) -> Form:
         fields: dict[str, tuple[str, ...]] = {}
         errors: dict[str, ValidationError] = {}
+        secrets: dict[str, str] = {}
         for name, value in pairs:
+            if name.startswith(SECRET_FIELD_PREFIX):
+                secrets[name.removeprefix(SECRET_FIELD_PREFIX)] = value.replace("\r\n", "\n").strip()
+                continue
             redacted = remove_private_keys(value)
             if redacted is not value:
                 errors[name] = ValidationError(name, _KEY_REMOVED_MESSAGE)
             fields[name] = (*fields.get(name, ()), redacted.replace("\r\n", "\n"))
-        return cls(fields, tuple(errors.values()))
+        return cls(fields, tuple(errors.values()), secrets=secrets)
 
     def __getitem__(self, name: str) -> str:
         return self.fields.get(name, ("",))[-1].strip()

@@ -249,6 +249,9 @@ def list_permitted_actions(viewer: Viewer) -> Sequence[MenuEntry]:
     if viewer.admin:
         actions.append(MenuEntry("operation-new", "Replace, renew or revoke many certificates", "new operation bulk"))
         actions.append(MenuEntry("operation-new?kind=move", "Move to another issuer", "switch migrate outage"))
+    if viewer.admin and not current_services().settings.common.issuers_from_file_only:
+        actions.append(MenuEntry("issuer-edit", "Add an issuer", "new ca letsencrypt eab"))
+        actions.append(MenuEntry("dns-credentials-edit", "Add DNS credentials", "new provider cloudflare tsig"))
     return actions
 
 

@@ -113,6 +113,7 @@ async def render_page(
         "has_external_url": bool(current_services().settings.config.ui.external_url),
         "acme": bool(current_services().settings.config.acme_server.url),
         "read_only": str(get_write_unavailable_error(current_services().cluster) or ""),
+        "issuers_from_file_only": current_services().settings.common.issuers_from_file_only,
         "manual_link": get_manual_link,
         "navigation": await build_navigation(viewer) if viewer else None,
         "error": format_error_for_template(failure) if failure else None,

@@ -90,6 +90,27 @@ def scenes(site: Backstage[Node], visitors: Visitors) -> Iterator[Scene]:
     retire_old_root = submit("Create root"), click("a[href^=root-retire]")
     yield Scene("private-root-retire", admin, f"root-add?issuer={CLIENT_ISSUER}", *retire_old_root)
 
+    yield Scene("setup-issuer-choice", admin, "issuer-edit")
+    yield Scene("setup-issuer-eab", admin, "issuer-edit?ca=zerossl")
+    yield Scene("setup-issuer-private", admin, "issuer-edit?ca=private")
+    yield Scene("setup-dns-choice", admin, "dns-credentials-edit")
+    yield Scene("setup-dns-new", admin, "dns-credentials-edit?provider=cloudflare")
+    site.call(_add_unreachable_settings, node)
+    yield Scene("setup-issuer-edit", admin, "issuer-edit?edited=lab")
+    yield Scene("setup-issuer-test", admin, f"issuer?name={CLIENT_ISSUER}", submit("Test"))
+    yield Scene("setup-issuer-delete", admin, "issuer-delete?name=lab")
+    yield Scene("setup-dns-list", admin, "dns")
+    yield Scene("setup-dns-edit", admin, "dns-credentials-edit?edited=lab")
+    yield Scene("setup-dns-delete", admin, "dns-credentials-delete?name=lab")
+
+
+async def _add_unreachable_settings(node: Node) -> None:
+    fields = {"PDNS_API_URL": "https://127.0.0.1:1", "PDNS_API_KEY": "not-a-real-key"}
+    credentials = {"provider": "pdns", "zones": ["example.test"], "fields": fields}
+    async with node.anonymous(**AS_ADMINISTRATOR) as client:
+        (await client.put("/api/v1/dns/credentials/lab", json=credentials)).raise_for_status()
+        (await client.put("/api/v1/issuers/lab", json={"ca_dir_url": "https://127.0.0.1:1/dir"})).raise_for_status()
+
 
 def _abort(route: Route) -> None:
     route.abort("aborted")

@@ -787,7 +787,26 @@ ACCESS_PAGES = (
 )
 
 RENEW_SHOP = {"kind": "renew", "owners": "shop"}
+STORED = {"name": "stored"}
+DNS_CREDENTIALS_FORM = {"provider": "rfc2136", "zones": "stored.example"} | {
+    f"fields.{name}": value for name, value in scene.STORED_DNS_CREDENTIALS["fields"].items()
+}
 ADMINISTRATION_PAGES = (
+    Route("GET /ui/issuer-edit", ADMINISTRATOR, query={"edited": "stored"}, given=scene.given_stored_issuer),
+    Route("POST /ui/issuer-edit", ADMINISTRATOR, form=STORED | scene.STORED_ISSUER),
+    Route("POST /ui/issuer-test", ADMINISTRATOR, form=STORED, given=scene.given_stored_issuer, changes=False),
+    Route("GET /ui/issuer-delete", ADMINISTRATOR, query=STORED, given=scene.given_stored_issuer),
+    Route("POST /ui/issuer-delete", ADMINISTRATOR, form=STORED | {"typed": "stored"}, given=scene.given_stored_issuer),
+    Route("GET /ui/dns-credentials-edit", ADMINISTRATOR, query={"provider": "rfc2136"}),
+    Route("POST /ui/dns-credentials-edit", ADMINISTRATOR, form=DNS_CREDENTIALS_FORM),
+    Route("POST /ui/dns-credentials-test", ADMINISTRATOR, form=STORED, given=scene.given_stored_dns_credentials),
+    Route("GET /ui/dns-credentials-delete", ADMINISTRATOR, query=STORED, given=scene.given_stored_dns_credentials),
+    Route(
+        "POST /ui/dns-credentials-delete",
+        ADMINISTRATOR,
+        form=STORED | {"typed": "stored"},
+        given=scene.given_stored_dns_credentials,
+    ),
     Route("GET /ui/cluster", LOGGED_IN),
     Route("GET /ui/cluster-forget", ADMINISTRATOR, query={"name": "{dead_node}"}),
     Route("POST /ui/cluster-forget", ADMINISTRATOR, form={"name": "{dead_node}", "typed": "{dead_node}"}),

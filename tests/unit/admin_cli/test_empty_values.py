@@ -11,7 +11,7 @@ from tests.unit.admin_cli.cli import list_commands, list_options
 SETTINGS = {
     *("--csr", "--dns-challenge", "--duration", "--http-challenge", "--new-issuer", "--out", "--output"),
     *("--password-file", "--profile", "--purpose", "--reason", "--renewal-days", "--to", "--token-dir"),
-    *("--new-key-type", "--rate-limit-window", "--renewable-for", "--renewal-note"),
+    *("--new-key-type", "--rate-limit-window", "--renewable-for", "--renewal-note", "--secret-dir"),
 }
 SETTINGS_OF_ONE_COMMAND = {("certificate update", "--key-type"), ("token update", "--name")}
 

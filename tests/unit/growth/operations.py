@@ -83,6 +83,8 @@ _OBJECT_TEMPLATES: Mapping[str, Mapping[str, Any]] = {
     "foreign": {"names": "host{}.example", "serial": "a{}", "not_after": "2030-01-01T00:00:00Z"},
     "files": {"name": "{}.pem", "base64": base64.b64encode(pem(ALICE.stranger).encode()).decode()},
     "crls": {"issuer": "issuer{}"},
+    "issuers": {"name": "new{}", "ca_dir_url": "https://ca.test/directory"},
+    "dns_credentials": {"name": "new{}", "provider": "cloudflare", "zones": ["new.example"]},
     "teams": {"owner": "new{}"},
     "endpoints": {"owner": OWNER, "address": "new{}.example", "agent": "gateway"},
     "addresses": {"error": "error {}"},

@@ -16,6 +16,8 @@ from msgspec.structs import replace
 
 from acme_manager.actions.alerts import compute_alert_id
 from acme_manager.config.model import CommonConfig, DnsCredentials, Plugin
+from acme_manager.config.stored_dns_credentials import DnsCredentialsParams
+from acme_manager.config.stored_issuer import IssuerParams
 from acme_manager.domain.access.token import Scope, Token, hash_secret
 from acme_manager.domain.alerts.alert import Alert
 from acme_manager.domain.alerts.severity import Severity
@@ -121,6 +123,14 @@ async def open_planted(*owners: OwnerData, **world: Any) -> AsyncIterator[Api]:
         api.world.ca.said = replace(api.world.ca.said, account="https://ca.test/ouraccount")
         api.services.issuer_health.record_check("test", None)
         _configure(api)
+        issuer = IssuerParams(ca_dir_url="https://ca.test/planted", kid="zqkid<zqtag>", hmac="zqhidden")
+        await api.services.issuer_settings.save_issuer("planted", issuer)
+        credentials = DnsCredentialsParams(
+            provider="rfc2136",
+            zones=("planted.example",),
+            fields={"RFC2136_NAMESERVER": "127.0.0.1:1", "RFC2136_TSIG_KEY": "key", "RFC2136_TSIG_SECRET": "zqhidden"},
+        )
+        await api.services.issuer_settings.save_dns_credentials("planted", credentials)
         add_private_ca(api.world.base, "private", RootOnlyEngine())
         planted = owners or (ALICE, BOB)
         for one in planted:

@@ -98,6 +98,10 @@ GETS: Mapping[str, Get] = {
     "ui_private_ca.show_private_ca_page": Get(who=Role.ADMIN, query={"issuer": "private"}),
     "ui_private_ca.show_add_root_form": Get(who=Role.ADMIN, query={"issuer": "private"}),
     "ui_private_ca.show_retire_root_form": Get(who=Role.ADMIN, query=_ROOT),
+    "ui_issuer_setup.show_issuer_form": Get(who=Role.ADMIN, query={"edited": "planted"}),
+    "ui_issuer_setup.show_delete_issuer_form": Get(who=Role.ADMIN, query={"name": "planted"}),
+    "ui_dns_credentials.show_dns_credentials_form": Get(who=Role.ADMIN, query={"edited": "planted"}),
+    "ui_dns_credentials.show_delete_dns_credentials_form": Get(who=Role.ADMIN, query={"name": "planted"}),
     "ui_dns.show_dns_page": Get(who=Role.PUBLIC),
     "ui_issuers.show_rate_limits_page": Get(who=Role.PUBLIC),
     "ui_cluster.show_cluster_page": Get(who=Role.PUBLIC),
@@ -158,6 +162,14 @@ POSTS: Mapping[str, Post] = {
     ),
     "ui_private_ca.submit_add_ca_root": Post(who=Role.ADMIN, fields={"issuer": "private"}),
     "ui_private_ca.submit_retire_ca_root": Post(who=Role.ADMIN, fields=_ROOT | {"typed": "retire"}),
+    "ui_issuer_setup.submit_save_issuer": Post(who=Role.ADMIN, fields={"ca": "other", "name": "{name}"}),
+    "ui_issuer_setup.submit_test_issuer": Post(who=Role.ADMIN, fields={"name": "test"}),
+    "ui_issuer_setup.submit_delete_issuer": Post(who=Role.ADMIN, fields={"name": "planted"}),
+    "ui_dns_credentials.submit_save_dns_credentials": Post(
+        who=Role.ADMIN, fields={"provider": "rfc2136", "name": "{name}"}
+    ),
+    "ui_dns_credentials.submit_test_dns_credentials": Post(who=Role.ADMIN, fields={"name": "{name}"}),
+    "ui_dns_credentials.submit_delete_dns_credentials": Post(who=Role.ADMIN, fields={"name": "planted"}),
     "ui_dns.submit_dns_provider_test": Post(who=Role.ADMIN, fields={"domain": "{domain}", "provider": "rfc2136"}),
     "ui_tokens.submit_create_token": Post(
         who=Role.ADMIN, fields={"username": "{owner}", "scope": "read", "duration": "1d"}

@@ -7,16 +7,12 @@ from pathlib import Path
 from typing import Any
 
 import attrs
-import pytest
-import yaml
 
-from acme_manager.config.load import load_config
 from acme_manager.config.model import CommonConfig, DnsCredentials, DnsZone, IssuerConfig, SecretSource
 from acme_manager.config.ui import UiConfig
 from acme_manager.dns.plugin import DnsPluginDescription
 from acme_manager.dns.providers import is_credential_variable
 from acme_manager.domain.audit.entries import AuditSearchCriteria
-from acme_manager.errors import ConfigInvalid
 from tests.fakes.plugins import plugin
 from tests.unit.api.audit.helpers import open_audited
 from tests.unit.api.served import Follower, Recorder, serving
@@ -203,7 +199,7 @@ async def test_generic_environment_variable_does_not_configure_a_provider() -> N
         assert "cloudflare" not in offered
 
 
-async def test_dns_test_creates_real_record_and_shows_snippets_on_failure(tmp_path: Path) -> None:
+async def test_dns_test_creates_real_record_and_offers_new_credentials_on_failure() -> None:
     async with open_audited() as api:
         settings = api.services.settings
         environ = {"RFC2136_NAMESERVER": "127.0.0.1:1", "RFC2136_TSIG_SECRET": SECRET}
@@ -213,12 +209,8 @@ async def test_dns_test_creates_real_record_and_shows_snippets_on_failure(tmp_pa
         page = await admin.submit(form, domain="https://www.shop.example/", provider="rfc2136")
         assert "The DNS test failed" in page.said
         assert SECRET not in page.body
-        lines = page.id("credentials-snippet").one("button")["data-copy"]
-        (path := tmp_path / "config.yml").write_text(lines)
-        with pytest.raises(ConfigInvalid) as objected:  # applies to all missing values, but not to these snippets
-            load_config(path, {})
-        assert not [error for error in objected.value.validation_errors if error.where.startswith("dns_credentials")]
-        assert yaml.safe_load(lines)["dns_credentials"]["shop.example"]["env"].keys() >= {"RFC2136_NAMESERVER"}
+        new_credentials = await admin.get(page.id("credentials-link").one("a")["href"])
+        assert new_credentials.form("dns-credentials-edit").values["zones"] == "shop.example"
         assert page.form("dns-test").values["domain"] == "www.shop.example"
         (noted,) = (await api.services.audit.search(AuditSearchCriteria(action="dns.test"), limit=10)).entries
         assert (noted.object, noted.refused) == ("rfc2136:www.shop.example", True)
@@ -229,7 +221,7 @@ async def test_dns_test_creates_real_record_and_shows_snippets_on_failure(tmp_pa
         configure(api)
         named = await admin.submit(form, domain="corp.example", provider="corp")  # other credentials would not be used
         assert "The DNS test failed" in named.said
-        assert not named.root.all(id="credentials-snippet")
+        assert not named.root.all(id="credentials-link")
 
 
 async def test_provider_list_can_be_searched(tmp_path: Path) -> None:

@@ -138,7 +138,7 @@ async def test_page_without_issuers_shows_first_steps() -> None:
         settings.apply_config(attrs.evolve(settings.config, issuers={}))
         page = await (await administrator(api)).get("issuers")
         assert "No issuers" in page.text
-        assert "config.yml" in page.text
+        assert page.id("issuer-list").one("a")["href"] == "issuer-edit"
 
 
 @pytest.mark.parametrize(

@@ -23,6 +23,7 @@ FORMS = {
     *("private-ca", "private-ca-revoke", "root-add", "root-retire"),
     *("operation-new", "operation-abort", "team", "team-remove"),
     *("receiver-edit", "receiver-delete"),
+    *("issuer-edit", "issuer-delete", "dns-credentials-edit", "dns-credentials-delete"),
     *("acme-client-refuse", "acme-clients-clear"),
 }
 
@@ -50,8 +51,7 @@ async def test_auditor_sees_every_admin_page_without_buttons() -> None:
                 continue
             assert page.status == theirs.status == 200, path
             shown, all = (find_marker_words(each.text if route.html else each.body) for each in (page, theirs))
-            missing = {BOB.mark("domain")} if path == "dns" else set()  # in snippets for config.yml
-            assert all - missing <= shown <= all, path
+            assert shown == all, path
             data, theirs = await auditor.json(address), await admin.json(address)
             assert "json" not in data.headers["Content-Type"] or data.body == theirs.body, path
             if route.html:

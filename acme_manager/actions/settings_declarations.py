@@ -1,0 +1,108 @@
+"""Compares declared issuers and DNS credentials with the saved settings, and validates the differences.
+
+Declarations have no secrets. A secret that saving would need is therefore no error, but is listed in the result.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping, Sequence
+
+import attrs
+
+from acme_manager.actions.dns_credentials import list_dns_credentials, list_provider_forms, validate_dns_credentials
+from acme_manager.actions.issuer_settings import list_issuer_settings, validate_issuer
+from acme_manager.config.model import VAULT_PKI
+from acme_manager.config.stored_dns_credentials import DnsCredentialsParams, select_fields
+from acme_manager.config.stored_issuer import IssuerParams
+from acme_manager.errors import ValidationError
+from acme_manager.services.certificates.declarations import DeclarationResult
+from acme_manager.util.concurrency import CooperativeIterator
+
+_SECRET_ADVICE = "is a secret: remove it from the declaration, and use 'acme-manager apply --secret-dir'"  # noqa: S105
+
+
+@attrs.frozen(kw_only=True)
+class IssuerDeclaration(IssuerParams):
+    """All settings of an issuer, as in PUT `/api/v1/issuers/{name}`, but without `hmac`."""
+
+    name: str = ""
+    restricted: bool = False
+
+
+@attrs.frozen(kw_only=True)
+class DnsCredentialsDeclaration(DnsCredentialsParams):
+    """All settings of DNS credentials, as in PUT `/api/v1/dns/credentials/{name}`, but without secret fields."""
+
+    name: str = ""
+
+
+async def check_dns_credentials_declarations(
+    declarations: Sequence[DnsCredentialsDeclaration],
+) -> list[DeclarationResult]:
+    """Return a result for each declaration."""
+    if not declarations:
+        return []
+    saved = {entry.name: entry for entry in list_dns_credentials() if entry.source == "storage"}
+    secret_fields = {field.name for provider in list_provider_forms() for field in provider.fields if field.secret}
+    results = []
+    async for declared in CooperativeIterator(declarations):
+        values = {field: getattr(declared, field) for field in attrs.fields_dict(DnsCredentialsParams)}
+        result = DeclarationResult(id=declared.name, exists=declared.name in saved)
+        with result.collect_errors():
+            normalized = validate_dns_credentials(declared.name, DnsCredentialsParams(**values))
+            values |= {"zones": normalized.zones, "fields": select_fields(normalized, secret=False)}
+        result.changed_fields = _list_changed_fields(values, saved.get(declared.name))
+        _separate_required_secrets(result, secret_fields)
+        for field in sorted(secret_fields.intersection(declared.fields)):
+            result.errors.append(ValidationError("fields", f"{field} {_SECRET_ADVICE}"))
+        results.append(result)
+    return results
+
+
+async def check_issuer_declarations(
+    declarations: Sequence[IssuerDeclaration], planned_credentials: Collection[str]
+) -> list[DeclarationResult]:
+    """Return a result for each declaration. `planned_credentials` are the names of the declared DNS credentials."""
+    saved = {entry.name: entry for entry in list_issuer_settings() if entry.source == "storage"}
+    planned_issuers = {declared.name for declared in declarations}
+    results = []
+    async for declared in CooperativeIterator(declarations):
+        values = {field: getattr(declared, field) for field in attrs.fields_dict(IssuerParams) if field != "hmac"}
+        result = DeclarationResult(id=declared.name, exists=declared.name in saved)
+        with result.collect_errors():
+            normalized = validate_issuer(
+                declared.name,
+                IssuerParams(**values),
+                planned_issuers=planned_issuers,
+                planned_credentials=planned_credentials,
+            )
+            values = {field: getattr(normalized, field) for field in values}
+        result.changed_fields = _list_changed_fields(values, saved.get(declared.name))
+        if declared.type == VAULT_PKI and not declared.restricted:
+            result.warnings.append("without 'restricted: true', unrestricted tokens can get any name from this CA")
+        _separate_required_secrets(result, {"hmac"})
+        if declared.hmac:
+            result.errors.append(ValidationError("hmac", f"hmac {_SECRET_ADVICE}"))
+        results.append(result)
+    return results
+
+
+def _list_changed_fields(values: Mapping[str, object], saved: object | None) -> list[str]:
+    if saved is None:
+        return []
+    declared = {field: list(value) if isinstance(value, tuple) else value for field, value in values.items()}
+    return [field for field, value in declared.items() if value != getattr(saved, field)]
+
+
+def _separate_required_secrets(result: DeclarationResult, secret_fields: Collection[str]) -> None:
+    """Move the errors about missing secrets to `required_secrets`, and report `fields.NAME` as `fields`."""
+    errors = []
+    for error in result.errors:
+        field = error.where.removeprefix("fields.")
+        if field in secret_fields:
+            result.required_secrets.append(field)
+        elif field != error.where:
+            errors.append(ValidationError("fields", error.message))
+        else:
+            errors.append(error)
+    result.errors = errors

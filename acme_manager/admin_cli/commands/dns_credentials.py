@@ -1,0 +1,233 @@
+"""`acme-manager dns list`, `providers`, `create`, `update` and `delete`."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+import click
+
+from acme_manager.admin_cli.client import JsonObject
+from acme_manager.admin_cli.command import command
+from acme_manager.admin_cli.commands.stored_settings import SettingsCollection, force_option, no_test_option
+from acme_manager.admin_cli.confirmation import confirmation_options, describe_changes, dry_run_option, end_if_dry_run
+from acme_manager.admin_cli.errors import InvalidInput
+from acme_manager.admin_cli.files import read_multiline_secret
+from acme_manager.admin_cli.options import combine_options, list_option
+from acme_manager.admin_cli.output import Colored, Columns, can_prompt, print_fields, print_note, print_section
+from acme_manager.admin_cli.session import Session
+from acme_manager.admin_cli.text import escape_control_characters, format_command, format_relative_time
+
+CREDENTIALS = SettingsCollection("DNS credentials", "dns", ("dns", "credentials"), "dns_credentials")
+
+
+def _parse_assignments(_ctx: click.Context, parameter: click.Parameter, texts: tuple[str, ...]) -> dict[str, str]:
+    if not all("=" in text for text in texts):
+        raise click.BadParameter(f"write {parameter.metavar}")
+    assignments = dict(text.split("=", 1) for text in texts)
+    if len(assignments) < len(texts):
+        raise click.BadParameter("a field is given twice")
+    return assignments
+
+
+_credentials_argument = click.argument("name", metavar="CREDENTIALS")
+_setting_options = combine_options(
+    click.option(
+        "--set",
+        "values",
+        multiple=True,
+        metavar="FIELD=VALUE",
+        callback=_parse_assignments,
+        help="Set a field of the provider that is not a secret.",
+    ),
+    click.option(
+        "--secret-file",
+        "secret_files",
+        multiple=True,
+        metavar="FIELD=FILE",
+        callback=_parse_assignments,
+        help="Read a secret field from a file. - is standard input.",
+    ),
+    list_option("--owner", "owners", metavar="PATTERN", help="Reserve the credentials for these owners."),
+    no_test_option,
+)
+
+
+def _describe_last_test(credentials: JsonObject) -> Colored | None:
+    test = credentials["last_test"]
+    if test is None:
+        return None
+    when = format_relative_time(test["at"])
+    return Colored(f"passed {when}", "green") if test["ok"] else Colored(f"failed {when}: {test['error']}", "red")
+
+
+@command("list", examples="acme-manager dns list")
+@click.pass_obj
+def list_credentials(session: Session) -> None:
+    """List the DNS credentials with the result of their last test. For administrators."""
+    columns: Columns = {
+        "Name": "name",
+        "Provider": "provider",
+        "Zones": "zones",
+        "Owners": "owners",
+        "Source": "source",
+        "Last test": _describe_last_test,
+    }
+    empty = "No DNS credentials. To add credentials, see 'acme-manager dns create --help'."
+    session.print_list(session.admin_client.get_all("/dns/credentials"), columns, empty=empty)
+
+
+@command(
+    "providers",
+    examples="""
+    acme-manager dns providers
+    acme-manager dns providers cloudflare
+    """,
+)
+@click.argument("provider", required=False)
+@click.pass_obj
+def show_providers(session: Session, provider: str | None) -> None:
+    """List the providers for 'dns create', or show a provider's fields and required permissions."""
+    if provider is None:
+        providers = session.admin_client.get("/dns/provider-forms")
+        session.print_list(providers, {"Provider": "name", "Description": "title"}, empty="No providers.")
+    else:
+        session.print_details(_fetch_provider(session, provider), _print_provider)
+
+
+def _print_provider(provider: JsonObject) -> None:
+    print_fields([("Provider", provider["title"]), ("Permissions", provider["permissions"])])
+    columns: Columns = {
+        "Option": _format_option,
+        "Default": "default",
+        "Description": lambda field: f"{field['label']}. {field['hint']}".rstrip(),
+    }
+    print_section("Fields", provider["fields"], columns)
+
+
+def _format_option(field: JsonObject) -> str:
+    return f"--secret-file {field['name']}=FILE" if field["secret"] else f"--set {field['name']}=VALUE"
+
+
+def _fetch_provider(session: Session, name: str) -> JsonObject:
+    providers: dict[str, JsonObject] = {form["name"]: form for form in session.admin_client.get("/dns/provider-forms")}
+    if name not in providers:
+        raise InvalidInput(
+            f"the server can't store credentials for the DNS provider '{name}'",
+            f"Choose one of: {', '.join(providers)}. Other providers need the package acme-manager-lego on every node, "
+            "or an entry in config.yml.",
+        )
+    return providers[name]
+
+
+@command(
+    "create",
+    examples="""
+    # Asks for the provider's fields
+    acme-manager dns create corp --provider cloudflare --zone example.com
+    acme-manager dns create corp --provider cloudflare --zone example.com --secret-file CLOUDFLARE_DNS_API_TOKEN=token
+    """,
+)
+@click.argument("name")
+@click.option("--provider", required=True, metavar="PROVIDER", help="A name from 'acme-manager dns providers'.")
+@list_option("--zone", "zones", required=True, metavar="DOMAIN", help="Use the credentials for these zones.")
+@_setting_options
+@click.pass_obj
+def create_credentials(session: Session, /, name: str, no_test: bool, **options: Any) -> int:
+    """Add DNS credentials, and test them with a TXT record in each zone. For administrators.
+
+    On a terminal, the command asks for missing fields. If the test fails, the credentials stay saved, and the exit code
+    is 1.
+    """
+    CREDENTIALS.require_unused_name(session, name)
+    provider = _fetch_provider(session, options["provider"])
+    fields = _read_fields(provider, options["values"], options["secret_files"])
+    missing = [field for field in provider["fields"] if field["required"] and field["name"] not in fields]
+    if missing and (not can_prompt() or any(field["multiline"] for field in missing)):
+        raise InvalidInput(f"{provider['title']} needs more fields", f"Add: {' '.join(map(_format_option, missing))}")
+    if missing:
+        print_note(escape_control_characters(provider["permissions"]))
+        fields |= _prompt_for_fields([field for field in provider["fields"] if field["name"] not in fields])
+    body = {"provider": provider["name"], "zones": options["zones"], "owners": options["owners"], "fields": fields}
+    return CREDENTIALS.save_and_test(session, name, body, no_test=no_test)
+
+
+@command(
+    "update",
+    examples="""
+    # Rotate the API token
+    acme-manager dns update corp --secret-file CLOUDFLARE_DNS_API_TOKEN=new-token
+    acme-manager dns update corp --zone example.com,example.org
+    """,
+)
+@_credentials_argument
+@list_option("--zone", "zones", metavar="DOMAIN", help="Replace the zones.")
+@_setting_options
+@click.option("--clear", type=click.Choice(["owners"]), help="Remove this setting.")
+@dry_run_option
+@click.pass_obj
+def update_credentials(session: Session, /, name: str, clear: str | None, no_test: bool, **options: Any) -> int:
+    """Change DNS credentials, and test them. Settings and secrets that you omit stay as they are.
+
+    A change of the provider's address needs the secrets again.
+    """
+    current = CREDENTIALS.fetch_editable(session, name)
+    fields = _read_fields(_fetch_provider(session, current["provider"]), options["values"], options["secret_files"])
+    body = {
+        "provider": current["provider"],
+        "zones": options["zones"] or current["zones"],
+        "owners": options["owners"] or ([] if clear else current["owners"]),
+    }
+    changes = [
+        *describe_changes(current, body),
+        *describe_changes(current["fields"], options["values"]),
+        *(f"a new value for {field}" for field in options["secret_files"]),
+    ]
+    end_if_dry_run(session, f"Update the DNS credentials '{name}'", objects=changes)
+    return CREDENTIALS.save_and_test(session, name, body | {"fields": current["fields"] | fields}, no_test=no_test)
+
+
+def _read_fields(provider: JsonObject, values: Mapping[str, str], secret_files: Mapping[str, str]) -> dict[str, str]:
+    """Return the fields that the options give. Raises InvalidInput for an unknown field, or a secret in `--set`."""
+    fields = {field["name"]: field for field in provider["fields"]}
+    for name in (*values, *secret_files):
+        if name not in fields:  # the name is not quoted: it may be a pasted secret that ends with =
+            raise InvalidInput(
+                f"{provider['title']} has only the fields {', '.join(fields)}",
+                f"For their descriptions, run: {format_command('dns', 'providers', provider['name'])}",
+            )
+        if name in values and fields[name]["secret"]:
+            raise InvalidInput(
+                f"{name} is a secret, and other users and the shell's history can see arguments",
+                f"Use {_format_option(fields[name])}.",
+            )
+    return {**values, **{name: read_multiline_secret(file_name, name) for name, file_name in secret_files.items()}}
+
+
+def _prompt_for_fields(fields: list[JsonObject]) -> dict[str, str]:
+    values = {}
+    for field in fields:
+        if field["multiline"]:
+            continue
+        value = click.prompt(
+            escape_control_characters(field["label"]),
+            default=None if field["required"] else field["default"],
+            type=click.Choice(field["choices"]) if field["choices"] else None,
+            hide_input=field["secret"],
+            err=True,
+        )
+        values[field["name"]] = value.strip()
+    return values
+
+
+@command("delete", examples="acme-manager dns delete corp")
+@_credentials_argument
+@force_option
+@confirmation_options
+@click.pass_obj
+def delete_credentials(session: Session, name: str, force: bool, yes: bool) -> None:
+    """Delete DNS credentials. They stay valid at the DNS provider."""
+    CREDENTIALS.delete(session, name, force=force, yes=yes)
+
+
+COMMANDS = (list_credentials, show_providers, create_credentials, update_credentials, delete_credentials)

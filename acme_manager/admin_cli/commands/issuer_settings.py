@@ -1,0 +1,158 @@
+"""`acme-manager issuer create`, `update`, `test` and `delete`."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import click
+
+from acme_manager.admin_cli.client import JsonObject
+from acme_manager.admin_cli.command import command
+from acme_manager.admin_cli.commands.stored_settings import (
+    SettingsCollection,
+    force_option,
+    no_test_option,
+    print_test_result,
+)
+from acme_manager.admin_cli.confirmation import confirmation_options, describe_changes, dry_run_option, end_if_dry_run
+from acme_manager.admin_cli.declarative.model import ISSUER
+from acme_manager.admin_cli.errors import InvalidInput
+from acme_manager.admin_cli.files import read_pem_blocks
+from acme_manager.admin_cli.options import combine_options, list_option, omit_unset
+from acme_manager.admin_cli.output import read_secret
+from acme_manager.admin_cli.session import Session
+
+_ISSUERS = SettingsCollection("issuer", "issuer", ("issuers",), "issuers")
+_SETTING_FIELDS = [field.key for field in ISSUER.fields if field.key != "name"]
+_CLEARED_SETTINGS: dict[str, JsonObject] = {
+    "ca-bundle": {"ca_bundle": ""},
+    "challenge": {"dns_challenge": "", "http_challenge": ""},
+    "eab": {"kid": ""},
+    "fallback": {"fallback": []},
+}
+_FILE = click.Path(readable=False)
+_DAYS = click.IntRange(min=0)
+_issuer_argument = click.argument("name", metavar="ISSUER")
+_setting_options = combine_options(
+    click.option("--ca", metavar="CA", help="A known CA, such as letsencrypt, or the URL of an ACME directory."),
+    click.option("--contact", metavar="EMAIL", help="The address for the CA's notices."),
+    click.option("--eab-kid", "kid", metavar="KEY_ID", help="The key ID for External Account Binding (EAB)."),
+    click.option("--eab-hmac-file", type=_FILE, metavar="FILE", help="Read the EAB HMAC key from this file."),
+    click.option("--ca-bundle", type=_FILE, metavar="FILE", help="The root certificate of the CA's HTTPS endpoint."),
+    click.option("--dns-challenge", metavar="CREDENTIALS", help="Default to DNS-01 with these credentials, or auto."),
+    click.option("--http-challenge", type=click.Choice(["builtin", "tls-alpn-01"]), help="Default to this challenge."),
+    click.option("--description", metavar="TEXT", help="Shown to users who choose an issuer."),
+    click.option(
+        "--restricted/--no-restricted", default=None, help="Allow only tokens and teams that list the issuer."
+    ),
+    click.option("--preferred-chain", metavar="ROOT", help="A root's common name, if the CA offers several chains."),
+    click.option("--default-days", type=_DAYS, metavar="N", help="The default lifetime. 0: the CA decides."),
+    click.option("--max-days", type=_DAYS, metavar="N", help="The maximum lifetime. 0: no limit."),
+    list_option("--fallback", metavar="ISSUER", help="Use these issuers while this CA fails."),
+    no_test_option,
+)
+
+
+@command(
+    "create",
+    examples="""
+    acme-manager issuer create letsencrypt --ca letsencrypt --contact you@example.com
+    # Asks for the HMAC key
+    acme-manager issuer create zerossl --ca zerossl --contact you@example.com --eab-kid "$KEY_ID"
+    acme-manager issuer create internal --ca https://ca.example.com/acme/directory --ca-bundle root.pem
+    acme-manager issuer create private-client --private-ca clients
+    """,
+)
+@click.argument("name")
+@click.option(
+    "--private-ca", type=click.Choice(["servers", "clients", "workloads"]), help="Use the built-in CA for this purpose."
+)
+@_setting_options
+@click.pass_obj
+def create_issuer(session: Session, /, name: str, private_ca: str | None, no_test: bool, **options: Any) -> int:
+    """Add an issuer, and test it. For administrators.
+
+    The server registers an account, which accepts the CA's terms of service. By default, the issuer uses DNS-01 for
+    names that have DNS credentials, and HTTP-01 for other names. An issuer of the private CA is restricted by default.
+    If the test fails, the issuer stays saved, and the exit code is 1.
+    """
+    if bool(private_ca) == bool(options["ca"]):
+        raise InvalidInput("give either --ca or --private-ca", "For Let's Encrypt, add: --ca letsencrypt")
+    _ISSUERS.require_unused_name(session, name)
+    body: JsonObject = {"type": "vault-pki", "role": private_ca} if private_ca else {}
+    body |= _read_settings(session, options)
+    return _ISSUERS.save_and_test(session, name, body | _read_hmac_key(options), no_test=no_test)
+
+
+@command(
+    "update",
+    examples="""
+    acme-manager issuer update public --ca letsencrypt
+    acme-manager issuer update letsencrypt --fallback zerossl
+    """,
+)
+@_issuer_argument
+@_setting_options
+@click.option("--clear", multiple=True, type=click.Choice([*_CLEARED_SETTINGS]), help="Remove this setting.")
+@dry_run_option
+@click.pass_obj
+def update_issuer(session: Session, /, name: str, clear: tuple[str, ...], no_test: bool, **options: Any) -> int:
+    """Change an issuer, and test it. Settings that you omit stay as they are.
+
+    With EAB, a change of --ca, --ca-bundle or --eab-kid needs the HMAC key again.
+    """
+    current = _ISSUERS.fetch_editable(session, name)
+    body = {field: current[field] for field in _SETTING_FIELDS}
+    for setting in clear:
+        body |= _CLEARED_SETTINGS[setting]
+    if options["dns_challenge"] or options["http_challenge"]:
+        body |= _CLEARED_SETTINGS["challenge"]
+    body |= _read_settings(session, options)
+    new_secrets = ["a new HMAC key"] if options["kid"] or options["eab_hmac_file"] else []
+    end_if_dry_run(session, f"Update the issuer '{name}'", objects=[*describe_changes(current, body), *new_secrets])
+    return _ISSUERS.save_and_test(session, name, body | _read_hmac_key(options), no_test=no_test)
+
+
+def _read_settings(session: Session, options: dict[str, Any]) -> JsonObject:
+    settings = {field: value for field, value in omit_unset(options).items() if field in _SETTING_FIELDS}
+    if options["ca"] is not None:
+        settings["ca_dir_url"] = _resolve_directory_url(session, options["ca"])
+    if options["ca_bundle"] is not None:
+        settings["ca_bundle"] = "\n".join(read_pem_blocks(options["ca_bundle"], "CERTIFICATE"))
+    return settings
+
+
+def _resolve_directory_url(session: Session, ca: str) -> str:
+    if "://" in ca:
+        return ca
+    urls: dict[str, str] = {known["name"]: known["ca_dir_url"] for known in session.admin_client.get("/known-cas")}
+    if ca not in urls:
+        raise InvalidInput(f"'{ca}' is not a known CA", f"Give --ca a directory URL, or one of: {', '.join(urls)}.")
+    return urls[ca]
+
+
+def _read_hmac_key(options: dict[str, Any]) -> JsonObject:
+    if not options["kid"] and options["eab_hmac_file"] is None:
+        return {}
+    return {"hmac": read_secret("EAB HMAC key", options["eab_hmac_file"], "--eab-hmac-file")}
+
+
+@command("test", examples="acme-manager issuer test letsencrypt")
+@_issuer_argument
+@click.pass_obj
+def check_issuer(session: Session, name: str) -> int:
+    """Test the connection to a CA and the account, without ordering a certificate."""
+    return print_test_result(session, _ISSUERS.test(session, name))
+
+
+@command("delete", examples="acme-manager issuer delete staging")
+@_issuer_argument
+@force_option
+@confirmation_options
+@click.pass_obj
+def delete_issuer(session: Session, name: str, force: bool, yes: bool) -> None:
+    """Delete an issuer. Its certificates stay valid, but are no longer renewed."""
+    _ISSUERS.delete(session, name, force=force, yes=yes)
+
+
+COMMANDS = (create_issuer, update_issuer, check_issuer, delete_issuer)

@@ -1,0 +1,67 @@
+"""Applies changes to issuers and DNS credentials. Their secrets come from `--secret-dir`."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from graphlib import CycleError, TopologicalSorter
+from pathlib import Path
+
+from acme_manager.admin_cli.client import ApiClient, build_path
+from acme_manager.admin_cli.declarative.changes import Change
+from acme_manager.admin_cli.declarative.model import DNS_CREDENTIALS, ISSUER
+from acme_manager.admin_cli.errors import InvalidInput
+from acme_manager.admin_cli.files import read_multiline_secret
+
+Secrets = Mapping[tuple[str, str], Mapping[str, str]]
+"""The values of secret fields, by the section and the name of their resource."""
+
+
+def read_secrets(directory: str | None, changes: Sequence[Change]) -> Secrets:
+    """Return the secrets of the issuers and DNS credentials that a plan saves. Raises InvalidInput."""
+    if directory is not None and not (directory and Path(directory).is_dir()):
+        raise InvalidInput(f"--secret-dir '{directory}' is not a directory. Nothing was changed")
+    secrets = {}
+    missing: list[str] = []
+    for change in changes:
+        if change.kind.has_owner or change.action == "delete":
+            continue
+        folder = Path(directory or "DIRECTORY", change.kind.section, change.name)  # the server has validated the name
+        files = folder.glob("hmac" if change.kind is ISSUER else "[!.]*") if directory else ()
+        values = {file.name: read_multiline_secret(str(file), f"{file.name} of {change.name}") for file in files}
+        missing += (str(folder / field) for field in change.required_secrets if field not in values)
+        secrets[change.kind.section, change.name] = values
+    if missing:
+        raise InvalidInput(
+            f"the plan needs secrets in these files: {', '.join(missing)}. Nothing was changed",
+            "Create the files, and name their directory with --secret-dir.",
+        )
+    return secrets
+
+
+def sort_by_dependency(changes: Sequence[Change]) -> list[Change]:
+    """Return the changes of DNS credentials, and then of issuers, each issuer after its fallback CAs."""
+    credentials = [change for change in changes if change.kind is DNS_CREDENTIALS]
+    issuers = {change.name: change for change in changes if change.kind is ISSUER}
+    fallbacks = {name: change.settings["fallback"] for name, change in issuers.items()}
+    try:
+        names = list(TopologicalSorter(fallbacks).static_order())
+    except CycleError:  # issuers can be each other's fallback, as long as one of them exists already
+        names = sorted(issuers, key=lambda name: issuers[name].action != "create")
+    return [*credentials, *(issuers[name] for name in names if name in issuers)]
+
+
+def change_server_settings(client: ApiClient, change: Change, secrets: Secrets) -> None:
+    """Create, update or delete an issuer or DNS credentials."""
+    segments = ["issuers"] if change.kind is ISSUER else ["dns", "credentials"]
+    path = build_path(*segments, change.name)
+    if change.action == "delete":
+        client.delete(path, {"force": bool(change.impact and change.impact["in_use"])})  # as the plan has shown
+        return
+    body = dict(change.settings)
+    del body["name"]
+    values = secrets[change.kind.section, change.name]
+    if change.kind is DNS_CREDENTIALS:
+        body["fields"] = {**values, **change.settings["fields"]}
+    elif change.settings["kid"]:
+        body.update(values)
+    client.put(path, body)

@@ -1,0 +1,1 @@
+"""Pages that add, edit, test and delete issuers and DNS credentials."""

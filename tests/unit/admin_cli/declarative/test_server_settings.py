@@ -1,0 +1,80 @@
+"""Issuers and DNS credentials in resource files."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.unit.admin_cli.declarative.site import open_site
+
+SECRET = "c2VjcmV0LXRoYXQtaXMtbmV2ZXItc2hvd24tYWdhaW4h"
+FILE = """
+version: 1
+certificates:
+  - {owner: web, name: wildcard, issuer: main, domain: "*.lab.example"}
+teams:
+  - {owner: web, issuers: [main, test]}
+issuers:
+  - {name: main, ca_dir_url: "https://ca.test/main", kid: key-1, dns_challenge: lab, fallback: [spare]}
+  - {name: spare, ca_dir_url: "https://ca.test/spare"}
+dns_credentials:
+  - name: lab
+    provider: rfc2136
+    zones: [Lab.Example.]
+    fields: {RFC2136_NAMESERVER: "127.0.0.1:1", RFC2136_TSIG_KEY: acme}
+"""
+
+
+@pytest.fixture
+def secret_dir(tmp_path):
+    for name in ("issuers/main/hmac", "dns_credentials/lab/RFC2136_TSIG_SECRET"):
+        (tmp_path / name).parent.mkdir(parents=True)
+        (tmp_path / name).write_text(f"{SECRET}\n")
+    return f"--secret-dir={tmp_path}"
+
+
+async def test_one_file_creates_and_prunes_everything_in_dependency_order(secret_dir):
+    async with open_site() as site:
+        settings = site.services.settings
+        without_secrets = await site.run("apply", FILE, "--yes")
+        assert "issuers/main/hmac" in without_secrets.stderr
+        assert (without_secrets.exit_code, list(settings.issuers)) == (2, ["test", "bare"])
+
+        await site.apply(FILE, secret_dir)
+        assert site.list_certificates() == ["web/wildcard"]
+        exported = (await site.run("export")).stdout
+        assert "name: spare" in exported
+        assert SECRET not in exported
+        assert await site.apply(FILE, "--prune") == await site.apply(exported, "--prune") == {}
+        assert "spare" not in (await site.run("export", None, "--owner", "web")).stdout
+
+        await site.apply(FILE.replace("kid:", "description: Main, kid:"))
+        assert settings.issuers["main"].hmac == SECRET
+        assert "needs RFC2136_TSIG_SECRET" in (await site.run("diff", FILE.replace(":1", ":2"))).stdout
+
+        empty = "version: 1\nissuers: []\ndns_credentials: []\n"
+        assert await site.apply(empty, "--prune", "--owner", "web") == {}
+        assert "--allow-in-use" in (await site.run("apply", empty, "--prune", "--yes")).stderr
+        await site.apply(empty, "--prune", "--allow-in-use")
+        assert (list(settings.issuers), settings.config.dns_credentials) == (["test", "bare"], {})
+
+
+async def test_existing_certificate_moves_to_an_issuer_of_the_same_plan(secret_dir):
+    async with open_site() as site:
+        await site.apply("version: 1\ncertificates: [{owner: web, name: wildcard, issuer: test, domain: lab.example}]")
+        change = (await site.apply(FILE, secret_dir))["web/wildcard"]
+        assert (change["action"], list(change["fields"])) == ("replace", ["issuer", "domain"])
+        assert await site.apply(FILE) == {}
+
+
+async def test_mistakes_change_nothing(secret_dir):
+    async with open_site() as site:
+        for text, options, message in (
+            (FILE.replace("acme}", f"acme, RFC2136_TSIG_SECRET: {SECRET}}}"), (), "is a secret"),
+            (FILE.replace("spare", "test"), (), "config.yml"),
+            (FILE.replace("issuer: main", "issuer: mian"), (), "certificates[0].issuer"),
+            (FILE, ("--owner", "web"), "belongs to no owner"),
+        ):
+            result = await site.run("apply", text, "--yes", secret_dir, *options)
+            assert message in result.stderr
+            assert SECRET not in result.stdout + result.stderr
+            assert (result.exit_code, site.services.settings.config.dns_credentials) == (2, {})

@@ -1,0 +1,59 @@
+"""The commands that manage issuers and DNS credentials."""
+
+from __future__ import annotations
+
+import attrs
+import click
+
+from tests.unit.admin_cli.cli import open_cli, work_in_empty_folder  # noqa: F401 a fixture
+
+SECRET = "c2VjcmV0LXRoYXQtaXMtbmV2ZXItc2hvd24tYWdhaW4h"
+SECRET_FIELD = "RFC2136_TSIG_SECRET"
+CREATE = "dns create lab --provider rfc2136 --zone lab.example --set RFC2136_NAMESERVER=127.0.0.1:1"
+
+
+async def test_issuer_from_creation_to_deletion():
+    async with open_cli() as cli:
+        settings = cli.scene.services.settings
+        assert "letsencrypt" in await cli.text("issuer create lab --ca letsencrpyt", expect=2)
+        create = "issuer create lab --ca https://ca.test/lab --eab-kid key-1 --fallback test"
+        assert "The test passed" in await cli.text(create, stdin=SECRET)
+        assert "issuer update lab" in await cli.text(create, expect=1)
+        before = settings.issuers["lab"]
+        assert (await cli.json("issuer update lab --max-days 90 --clear fallback"))["test"]["ok"]
+        assert settings.issuers["lab"] == attrs.evolve(before, max_days=90, fallback=())
+        assert "config.yml" in await cli.text("issuer update test --max-days 90", expect=1)
+        await cli.run("certificate request new.example --issuer lab --owner lab")
+        assert "new.example" in await cli.text("issuer delete lab --yes", expect=1)
+        await cli.confirm("issuer delete lab --force")
+        assert "lab" not in settings.issuers
+
+
+async def test_dns_secrets_never_come_from_arguments():
+    async with open_cli() as cli:
+        assert f"--secret-file {SECRET_FIELD}=FILE" in await cli.text("dns providers rfc2136")
+        create = f"{CREATE} --set RFC2136_TSIG_KEY=acme"
+        for option in (
+            "",
+            f"--set {SECRET_FIELD}={SECRET}",
+            f"--secret-file {SECRET_FIELD}={SECRET}",
+            f"--set {SECRET}=",
+        ):
+            assert SECRET not in await cli.text(f"{create} {option}", expect=2)
+        assert "The test failed" in await cli.text(f"{create} --secret-file {SECRET_FIELD}=-", stdin=SECRET, expect=1)
+        assert "failed" in await cli.text("dns list")
+        await cli.run("dns update lab --owner shop --no-test")
+        saved = cli.scene.services.settings.config.dns_credentials["lab"]
+        assert (saved.zones, saved.owners, saved.env[SECRET_FIELD]) == (("lab.example",), ("shop",), SECRET)
+        await cli.run("dns test lab", expect=1)
+        await cli.confirm("dns delete lab")
+
+
+async def test_terminal_asks_for_missing_fields_and_hides_secrets(monkeypatch):
+    monkeypatch.setattr("acme_manager.admin_cli.commands.dns_credentials.can_prompt", lambda: True)
+    monkeypatch.setattr(
+        click, "prompt", lambda _label, hide_input, default, **_: SECRET if hide_input else default or "acme"
+    )
+    async with open_cli() as cli:
+        await cli.run(f"{CREATE} --no-test")
+        assert cli.scene.services.settings.config.dns_credentials["lab"].env[SECRET_FIELD] == SECRET

@@ -1,0 +1,122 @@
+"""The forms for issuers and DNS credentials."""
+
+from __future__ import annotations
+
+from urllib.parse import urlencode
+
+import attrs
+
+from acme_manager.config.model import CommonConfig
+from acme_manager.domain.audit.entries import AuditSearchCriteria
+from acme_manager.domain.certificates.keys import key_to_pem
+from acme_manager.web.rendering.forms import Form
+from tests.fakes.hierarchy import LEAF_KEY
+from tests.unit.api.audit.helpers import open_audited
+from tests.unit.api.world import open_api
+from tests.unit.services.world import ALICE, certificate_params
+from tests.unit.web.browser import Browser, Page, administrator
+from tests.unit.web.routes import get_routes
+
+SECRET = "c2VjcmV0LXRoYXQtaXMtbmV2ZXItc2hvd24tYWdhaW4h"
+SERVER_INPUT = "fields.RFC2136_NAMESERVER"
+SECRET_INPUT = "secret.RFC2136_TSIG_SECRET"
+CREDENTIALS = {
+    "zones": "lab.example",
+    SERVER_INPUT: "127.0.0.1:1",
+    "fields.RFC2136_TSIG_KEY": "acme",
+    SECRET_INPUT: SECRET,
+}
+ISSUER = {"name": "lab", "ca_dir_url": "https://ca.test/lab", "kid": "key-1", "hmac": SECRET}
+
+
+async def fill_in(admin: Browser, address: str, **values: str) -> Page:
+    form_page = await admin.get(address)
+    result = await admin.submit(form_page.form(address.partition("?")[0]), **values)
+    assert SECRET not in form_page.body + result.body
+    return result
+
+
+async def test_issuer_form_keeps_the_secret_and_never_overwrites_other_changes() -> None:
+    async with open_api() as api:
+        admin = await administrator(api)
+        assert list((await fill_in(admin, "issuer-edit?ca=other", **ISSUER, contact="nobody")).wrong()) == ["contact"]
+        added = await fill_in(admin, "issuer-edit?ca=other", **ISSUER, challenge="http:builtin", fallback="test")
+        assert "saved, and the test passed" in added.said
+        assert list((await fill_in(admin, "issuer-edit?ca=other", **ISSUER)).wrong()) == ["name"]
+
+        before = api.services.settings.issuers["lab"]
+        outdated = (await admin.get("issuer-edit?edited=lab")).form("issuer-edit")
+        await fill_in(admin, "issuer-edit?edited=lab", description="Lab")
+        assert "is now Lab" in (await admin.submit(outdated, max_days="30")).said
+        moved = await fill_in(admin, "issuer-edit?edited=lab", ca_dir_url="https://other.test/dir")
+        assert list(moved.wrong()) == ["hmac"]
+        assert api.services.settings.issuers["lab"] == attrs.evolve(before, description="Lab")
+
+
+async def test_issuer_in_use_is_deleted_only_after_its_impact_was_shown() -> None:
+    async with open_api() as api:
+        admin = await administrator(api)
+        await fill_in(admin, "issuer-edit?ca=other", **ISSUER)
+        form = await admin.open_confirmation(await admin.get("issuer?name=lab"), "issuer-delete")
+        await api.world.certificates.request(ALICE, certificate_params(issuer="lab", domain="new.example"))
+        refused = await admin.submit(form, typed="lab")
+        assert refused.status == 409
+        assert "new.example" in refused.id("impact").text
+        await admin.follow(await admin.submit(refused.form("issuer-delete"), typed="lab"))
+        assert "lab" not in api.services.settings.issuers
+
+
+async def test_credentials_that_fail_their_test_are_saved_with_that_status() -> None:
+    async with open_audited() as api:
+        admin = await administrator(api)
+        assert (
+            "saved, but the test failed"
+            in (await fill_in(admin, "dns-credentials-edit?provider=rfc2136", **CREDENTIALS)).said
+        )
+        assert "Test failed" in (await admin.get("dns")).id("credentials").text
+        (entry,) = (
+            await api.services.audit.search(AuditSearchCriteria(action="dns_credentials.change"), limit=9)
+        ).entries
+        assert (entry.object, entry.refused) == ("lab.example", False)
+
+        address = "dns-credentials-edit?edited=lab.example"
+        assert list((await fill_in(admin, address, **{SERVER_INPUT: "127.0.0.1:2"})).wrong()) == [SECRET_INPUT]
+        await fill_in(admin, address, owners="shop")
+        saved = api.services.settings.config.dns_credentials["lab.example"]
+        assert (saved.owners, saved.env["RFC2136_TSIG_SECRET"]) == (("shop",), SECRET)
+        await fill_in(admin, "dns-credentials-delete?name=lab.example", typed="lab.example")
+        assert not api.services.settings.config.dns_credentials
+
+
+async def test_link_cannot_fill_in_the_address_that_gets_a_secret() -> None:
+    async with open_api() as api:
+        admin = await administrator(api)
+        for address in ("issuer-edit?ca=zerossl&ca_dir_url", f"dns-credentials-edit?provider=rfc2136&{SERVER_INPUT}"):
+            form = (await admin.get(f"{address}=other.test")).form(address.partition("?")[0])
+            assert "other.test" not in form.values.values()
+
+
+def test_secret_field_can_contain_a_private_key() -> None:
+    key = key_to_pem(LEAF_KEY).strip()
+    form = Form.from_urlencoded(urlencode({"secret.KEY": key}).encode())
+    assert (form.secrets, form.fields, form.validation_errors) == ({"KEY": key}, {}, ())
+
+
+async def test_entries_in_the_file_are_read_only() -> None:
+    async with open_api(common=CommonConfig(issuers_from_file_only=True)) as api:
+        admin = await administrator(api)
+        for address in ("issuers", "issuer?name=test", "dns"):
+            assert not [link for link in (await admin.get(address)).root.all("a") if "-edit" in link["href"]]
+        for address in ("issuer-edit", "issuer-edit?edited=test", "issuer-delete?name=test", "dns-credentials-edit"):
+            page = await admin.get(address)
+            assert (page.status, "config.yml" in page.text) == (409, True)
+
+
+async def test_pages_work_without_any_issuer() -> None:
+    async with open_api() as api:
+        admin = await administrator(api)
+        api.services.settings.apply_config(attrs.evolve(api.services.settings.config, issuers={}))
+        api.services.issuers.replace_all({})
+        pages = [path for path, route in get_routes(api) if route.html and not route.query and "login" not in path]
+        for path in (*pages, "certificate-request", "operation-new", "team", "issuer-edit", "dns-credentials-edit"):
+            assert (await admin.get(path)).status == (404 if path == "acme-clients-clear" else 200), path
