@@ -13,8 +13,9 @@ from urllib.parse import quote, urlencode, urlsplit
 
 from acme_manager import __version__
 from acme_manager.admin_cli.connection import Connection, UntrustedServer, describe_network_error
-from acme_manager.admin_cli.contexts import API_PATH, Context
+from acme_manager.admin_cli.contexts import Context
 from acme_manager.admin_cli.errors import ApiError, CliError, InvalidInput, NoAccess
+from acme_manager.server_url import API_PATH
 
 JsonObject = dict[str, Any]
 Query = Mapping[str, Any]

@@ -9,16 +9,14 @@ import sys
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any, NamedTuple
-from urllib.parse import urlsplit
 
 from acme_manager.admin_cli.errors import InvalidInput, NoAccess
 from acme_manager.admin_cli.files import write_file
+from acme_manager.server_url import normalize_server_url
 
-API_PATH = "/api/v1"
 PIN_PREFIX = "sha256//"
 CONTEXT_VARIABLE = "ACME_MANAGER_CONTEXT"
 DEFAULT_SERVER_PORT = 8989
-_DEFAULT_PORTS = {"http": 80, "https": 443}
 
 
 class Context(NamedTuple):
@@ -168,28 +166,12 @@ def _get_variable(name: str) -> str:
 def parse_server_urls(text: str, source: str) -> tuple[str, ...]:
     """Return the normalized URLs in a comma-separated list. Raises InvalidInput, which never quotes the text."""
     try:
-        return tuple(_normalize_server_url(url.strip()) for url in text.strip(", ").split(","))
+        return tuple(normalize_server_url(url.strip()) for url in text.strip(", ").split(","))
     except ValueError:
         raise InvalidInput(
             f"{source} is not a valid server URL",
             "Use a URL like https://acme.example.com:8989, without a user name, password or query.",
         ) from None
-
-
-def _normalize_server_url(url: str) -> str:
-    """Return a URL without its default port and without `/api/v1` or `/ui` at the end. Raises ValueError."""
-    parts = urlsplit(url if "://" in url else f"https://{url}")
-    host = parts.hostname or ""
-    if not host.isascii():
-        host = host.encode("idna").decode()
-    has_extra_parts = "@" in parts.netloc or parts.query or parts.fragment
-    if parts.scheme not in _DEFAULT_PORTS or not host or has_extra_parts or re.search("[^!-~]", host + parts.path):
-        raise ValueError("not a server URL")
-    address = f"[{host}]" if ":" in host else host
-    if parts.port not in {None, _DEFAULT_PORTS[parts.scheme]}:
-        address = f"{address}:{parts.port}"
-    path = parts.path.rstrip("/").removesuffix(API_PATH).removesuffix("/ui")
-    return f"{parts.scheme}://{address}{path}"
 
 
 def parse_pins(text: str, source: str) -> tuple[str, ...]:

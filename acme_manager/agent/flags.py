@@ -44,7 +44,7 @@ class AgentFlags:
     manager_url: str = flag(
         "client.manager-url",
         DEFAULT_URL,
-        "URL of the server's API, ending in /api/v1. Separate several with commas. Or set ACME_MANAGER_URL.",
+        "URL of the server, with or without /api/v1. Separate several with commas. Or set ACME_MANAGER_URL.",
     )
     manager_token: str = flag(
         "client.manager-token",
@@ -55,18 +55,26 @@ class AgentFlags:
         "client.token-file", "", "File with the API token for the server. The agent rereads the file before each check."
     )
     tls_ca_file: str = flag(
-        "client.tls-ca-file", "", "File with the CA certificates used to verify the server's TLS certificate."
+        "client.tls-ca-file",
+        "",
+        "File with the CA certificates used to verify the server's TLS certificate. Or set ACME_MANAGER_CA_FILE.",
     )
     tls_pinned_key: str = flag(
         "client.tls-pinned-key",
         "",
         "Trust the server by its public key pin (sha256//…, printed by the server's init) instead of by a CA. "
-        "Separate several with commas.",
+        "Separate several with commas. Or set ACME_MANAGER_PINNED_KEY.",
     )
     client_cert_file: str = flag(
-        "client.tls-cert-file", "", "File with a TLS client certificate, if the server requires one."
+        "client.tls-cert-file",
+        "",
+        "File with a TLS client certificate, if the server requires one. Or set ACME_MANAGER_CLIENT_CERT_FILE.",
     )
-    client_key_file: str = flag("client.tls-key-file", "", "File with the private key of the TLS client certificate.")
+    client_key_file: str = flag(
+        "client.tls-key-file",
+        "",
+        "File with the private key of the TLS client certificate. Or set ACME_MANAGER_CLIENT_KEY_FILE.",
+    )
     tls_skip_verify: bool = flag(
         "client.tls-skip-verify", False, "Do not verify the server's certificate. For tests only."
     )

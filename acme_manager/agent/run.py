@@ -67,6 +67,7 @@ from acme_manager.agent.server.connection import PreferredServerSelector, Server
 from acme_manager.agent.server.credentials import (
     RenewedTokenStore,
     add_saved_node_urls,
+    apply_tls_variables,
     build_connection_settings,
     save_node_urls,
 )
@@ -160,7 +161,8 @@ class AgentRunner:
 
     @classmethod
     def from_flags(cls, flags: AgentFlags, environ: Mapping[str, str], registry: CollectorRegistry) -> AgentRunner:
-        """Create a runner that uses this host's clock, and registers its metrics in `registry`."""
+        """Create a runner that uses this host's clock, with its metrics in `registry`. Raises ConfigInvalid."""
+        flags = apply_tls_variables(flags, environ)
         clock = SystemClock()
         state_directory = environ.get("STATE_DIRECTORY", "").partition(":")[0]  # created by systemd
         last_configuration = LastValidConfigCache(Path(state_directory) if state_directory else None)

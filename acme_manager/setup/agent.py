@@ -30,6 +30,7 @@ from acme_manager.domain.hosts.service_snippets import (
 from acme_manager.domain.text.sanitize import clean_pasted_secret
 from acme_manager.errors import Conflict, InvalidRequest
 from acme_manager.net.proxy_config import get_proxy_variables, select_proxy_for_url
+from acme_manager.server_url import normalize_server_url
 from acme_manager.setup.files import (
     FLAGS_VARIABLE,
     NOT_WRITABLE_MESSAGE,
@@ -136,7 +137,12 @@ class AgentInstallation:
 
     def is_configured_for_server(self, url: str) -> bool:
         """Return True if the agent is configured for the server at this URL."""
-        return self.defaults.exists() and f"{url}/api/v1" in read_text_file(self.defaults)
+        text = read_text_file(self.defaults) if self.defaults.exists() else ""
+        for word in re.split(r"""[\s=,"']+""", text):  # the URL can be in a variable or in a flag
+            with suppress(ValueError):
+                if normalize_server_url(word) == normalize_server_url(url):
+                    return True
+        return False
 
     def get_certificate_dir(self) -> Path:
         """Return the agent's certificate directory, or the default.

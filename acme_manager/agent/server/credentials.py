@@ -42,13 +42,40 @@ from acme_manager.errors import ConfigInvalid, ValidationError, make_setting_err
 from acme_manager.net.proxy_config import ProxyUnusable, select_proxy_for_url
 from acme_manager.net.tls import create_client_tls_context, create_unverified_tls_context, get_trust_store_fingerprint
 from acme_manager.net.tls_files import UnusableTlsFile, load_certificate_and_key
+from acme_manager.server_url import API_PATH, normalize_server_url
 from acme_manager.util.files import read_single_value_file
 
 _log = structlog.get_logger(__name__)
 TOKEN_CREDENTIAL_NAME = "acme-manager-token"  # the systemd credential with the token (`LoadCredential=`)  # noqa: S105 not a secret
 
 _PINNED_KEY_FLAG = "-client.tls-pinned-key"
+_PINNED_KEY_VARIABLE = "ACME_MANAGER_PINNED_KEY"
 _BASE64 = re.compile(r"[A-Za-z0-9+/]+={0,2}")
+
+
+def apply_tls_variables(flags: AgentFlags, environ: Mapping[str, str]) -> AgentFlags:
+    """Return the flags with the TLS variables of `acme-manager` as their defaults. Raises ConfigInvalid.
+
+    A flag that says how to verify the server replaces both the pin and the CA file of the environment.
+    """
+    pin = environ.get(_PINNED_KEY_VARIABLE, "").strip()
+    ca_file = environ.get("ACME_MANAGER_CA_FILE", "").strip()
+    client_cert_file = environ.get("ACME_MANAGER_CLIENT_CERT_FILE", "").strip()
+    if client_cert_file and not (flags.client_cert_file or flags.client_key_file):
+        client_key_file = environ.get("ACME_MANAGER_CLIENT_KEY_FILE", "").strip() or client_cert_file
+        flags = attrs.evolve(flags, client_cert_file=client_cert_file, client_key_file=client_key_file)
+    if flags.tls_pinned_key or flags.tls_ca_file or flags.tls_skip_verify:
+        return flags
+    if pin and any(url.startswith("http:") for url in _resolve_server_urls(flags, environ)):
+        # Unlike the flag, this is no error: earlier releases ignored the variable, and such an agent must still start.
+        _log.warning("ACME_MANAGER_PINNED_KEY has no effect, because a server URL starts with http://. Use https://")
+    elif pin:
+        try:
+            parse_pinned_keys(pin)
+        except ValueError as error:
+            raise _build_setting_error(_PINNED_KEY_VARIABLE, str(error)) from None
+        return attrs.evolve(flags, tls_pinned_key=pin)
+    return attrs.evolve(flags, tls_ca_file=ca_file)
 
 
 def build_connection_settings(flags: AgentFlags, environ: Mapping[str, str]) -> ServerConnectionSettings:
@@ -96,14 +123,22 @@ def _resolve_server_urls(flags: AgentFlags, environ: Mapping[str, str]) -> tuple
             setting = "ACME_MANAGER_URL"
             url_list = from_environment
     try:
-        urls = tuple(readers.read_http_url(url) for url in split_comma_list(url_list))
+        urls = tuple(_parse_api_url(url) for url in split_comma_list(url_list))
     except ValueError as error:
         raise _build_setting_error(setting, str(error)) from None
     if not urls:
         raise _build_setting_error(setting, f"is empty: it must be a URL like {DEFAULT_URL}")
-    if not all(url.endswith("/api/v1") for url in urls):
-        raise _build_setting_error(setting, "must end with /api/v1")  # don't quote the URL: its end may be secret
     return urls
+
+
+def _parse_api_url(text: str) -> str:
+    """Return the API's URL for any form of the server's URL. Raises ValueError, which never quotes the text."""
+    if "://" in text and text.rstrip("/").endswith(API_PATH):  # not normalized, because saved node URLs refer to it
+        return readers.read_http_url(text)
+    try:
+        return normalize_server_url(text) + API_PATH
+    except ValueError:
+        raise ValueError("must be a URL like https://HOST:8989, without a user name, password or query") from None
 
 
 def _require_usable_proxy(urls: tuple[str, ...], environ: Mapping[str, str]) -> tuple[str, ...]:

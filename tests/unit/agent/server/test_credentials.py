@@ -14,8 +14,12 @@ import httpx
 import pytest
 import trio
 import trustme
+from prometheus_client import CollectorRegistry
+from structlog.testing import capture_logs
 
+from acme_manager.admin_cli.contexts import parse_server_urls
 from acme_manager.agent.flags import AgentFlags
+from acme_manager.agent.run import AgentRunner
 from acme_manager.agent.server.connection import ServerConnectionSettings
 from acme_manager.agent.server.credentials import TOKEN_CREDENTIAL_NAME, build_connection_settings
 from acme_manager.agent.server.errors import describe_connection_error
@@ -146,7 +150,7 @@ def test_tls_context_is_cached_until_a_file_changes(tmp_path: Path) -> None:
         ({"token_file": "/nowhere"}, "-client.token-file"),
         ({"manager_url": "ftp://x/api/v1"}, "-client.manager-url"),
         ({"manager_url": ","}, "-client.manager-url"),
-        ({"manager_url": "https://x"}, "-client.manager-url"),
+        ({"manager_url": "https://me:hush@x"}, "-client.manager-url"),
         ({"manager_url": "https://x/api/v1?token=hush"}, "-client.manager-url"),
         ({"tls_ca_file": "/nowhere"}, "-client.tls-ca-file"),
         ({"client_cert_file": "/nowhere"}, "-client.tls-cert-file"),
@@ -162,8 +166,34 @@ def test_invalid_setting_error_names_the_flag(flags: dict[str, Any], where: str)
 
 
 def test_invalid_setting_error_names_the_variable() -> None:
-    with pytest.raises(ConfigInvalid, match="ACME_MANAGER_URL: must end with /api/v1"):
-        read({"ACME_MANAGER_URL": "https://x"}, manager_token=TOKEN)
+    with pytest.raises(ConfigInvalid, match="ACME_MANAGER_URL: must be a URL like"):
+        read({"ACME_MANAGER_URL": "ftp://x"}, manager_token=TOKEN)
+    with pytest.raises(ConfigInvalid, match="ACME_MANAGER_PINNED_KEY: must be sha256//"):
+        resolve_flags({"ACME_MANAGER_PINNED_KEY": "sha256//short"})
+
+
+@pytest.mark.parametrize("text", ["https://a:8989", "a:8989/api/v1", "https://a/acme/ui/, [::1]:8989", "http://a/"])
+def test_agent_accepts_the_urls_of_the_cli(text: str) -> None:
+    expected = tuple(f"{url}/api/v1" for url in parse_server_urls(text, "URL"))
+    assert read({"ACME_MANAGER_URL": text}, manager_token=TOKEN).urls == expected
+
+
+def resolve_flags(environ: dict[str, str], **flags: Any) -> AgentFlags:
+    environ = {"ACME_MANAGER_URL": "https://a", **environ}
+    return AgentRunner.from_flags(AgentFlags(**flags), environ, CollectorRegistry()).flags
+
+
+def test_tls_variables_of_the_cli_apply_unless_a_flag_replaces_them() -> None:
+    pin = ServerIdentity(bytes(32)).pin
+    pinned = {"ACME_MANAGER_PINNED_KEY": pin}
+    assert resolve_flags(pinned) == AgentFlags(tls_pinned_key=pin)
+    assert resolve_flags(pinned, tls_ca_file="ca") == AgentFlags(tls_ca_file="ca")
+    assert resolve_flags({"ACME_MANAGER_CA_FILE": "ca"}) == AgentFlags(tls_ca_file="ca")
+    combined = resolve_flags({"ACME_MANAGER_CLIENT_CERT_FILE": "both"})
+    assert combined == AgentFlags(client_cert_file="both", client_key_file="both")
+    with capture_logs() as logs:
+        assert resolve_flags({**pinned, "ACME_MANAGER_URL": "http://a"}) == AgentFlags()
+    assert "has no effect" in logs[0]["event"]
 
 
 async def ask(url: str, pins: str) -> int:
