@@ -47,7 +47,7 @@ from acme_manager.domain.limits.ca_rate_limits import CaRateLimits
 from acme_manager.http_server.responses.problem_kinds import ALL_PROBLEM_KINDS
 from acme_manager.plugin_runner import PluginMetrics, PluginRunner
 from acme_manager.util.clock import SystemClock
-from scripts import acme_client_table, architecture
+from scripts import acme_client_table, ansible_tables, architecture
 from scripts.manual import ROOT, Rows, Table, escape_cell, with_tables
 
 _DURATION = re.compile(r"([0-9.]+[a-z]+)+")
@@ -263,6 +263,7 @@ TABLES: Mapping[str, Mapping[str, Table]] = {
     "docs/reference/api-errors.md": {"Error types": _build_error_rows},
     "docs/reference/audit-events.md": {"Events": _build_audit_event_rows},
     **acme_client_table.TABLES,
+    **ansible_tables.TABLES,
     **architecture.TABLES,
 }
 """By page, and by the heading above the table."""

@@ -18,7 +18,7 @@ from tempfile import TemporaryDirectory, mkdtemp
 
 import msgspec
 
-from scripts.packages import containers, debian, images, repository, rpm, wheels
+from scripts.packages import collection, containers, debian, images, repository, rpm, wheels
 from scripts.packages.builder import AGENT, DEBIAN, FORMATS, PROGRAMS, SERVER, PackageBuilder, Program
 from scripts.packages.wheels import MACHINES, WheelConflictError
 
@@ -85,6 +85,24 @@ def build_agent(out: Path, commit: str, work: Path, key: str | None) -> None:
     create_package_repository(out, commit, key)
     for path in sorted(out.glob(f"{AGENT.package}*")):
         print(path.relative_to(ROOT))
+
+
+def build_debian_packages(out: Path, commit: str) -> None:
+    """Build a repository with a commit's Debian packages for this architecture: uncompressed, and without lego."""
+    print_build_step(f"build the Debian packages of {commit[:8]}")
+    architecture = images.get_native_architecture()
+    shutil.rmtree(out, ignore_errors=True)
+    out.mkdir(parents=True)
+    with TemporaryDirectory() as folder:
+        work = Path(folder)
+        (work / "libraries").mkdir()
+        builder = prepare_package_builder(work / "wheel", commit, work, compressed=False)
+        builder = msgspec.structs.replace(builder, out=out, formats=DEBIAN)
+        for program in PROGRAMS:
+            builder.program(program, architecture)
+        builder.build_openbao_package(architecture)
+        bundle_agent_packages(builder, work / "agent", commit, key=None)
+    create_package_repository(out, commit, key=None)
 
 
 def build_containers(out: Path, commit: str, work: Path, key: str | None) -> None:
@@ -178,6 +196,7 @@ def build_artifacts(
         print_build_step(f"build the packages for {architecture}")
         builder.build(architecture)
     containers.write_deployment_files(builder.source, builder.version, builder.epoch, out)
+    collection.write_collection(builder.source, builder.version, builder.epoch, out)
     if base is None:
         return builder, {}
     print_build_step("build the images")

@@ -1,0 +1,96 @@
+"""Polls `acme-manager-client status` until the certificates are installed or verified."""
+
+from __future__ import annotations
+
+import json
+import time
+from collections.abc import Mapping
+from typing import Any
+
+from ansible.module_utils.basic import AnsibleModule
+from ansible_collections.acme_manager.deploy.plugins.module_utils.service import run_command
+
+DOCUMENTATION = """
+module: agent_status
+short_description: Wait for the agent's certificates (internal)
+description: Waits until certificates reach a state, and otherwise fails with the agent's reasons.
+author: The developers of ACME Manager
+options:
+  certificates: {description: "Names, or C(ISSUER/DOMAIN).", type: list, elements: str, required: true}
+  state:
+    description: C(healthy) also requires that the agent has no error, and C(served) that every certificate is in use.
+    type: str
+    choices: [installed, healthy, served]
+    required: true
+  retry: {description: Whether to make the agent retry failed orders and hooks once., type: bool, required: true}
+  timeout: {description: The longest wait in seconds., type: int, required: true}
+"""
+
+_POLL_INTERVAL_SECONDS = 3
+_EXIT_UNREACHABLE = 3
+_PENDING_STEPS = ("create:", "remake:", "change:", "fetch:", "restore:", "repair:")
+_DELETION_STEPS = ("delete:", "remove:")
+
+
+def explain_unfinished_certificate(row: Mapping[str, Any], state: str) -> str:
+    """Return why a certificate has not reached a state; empty if it has."""
+    to_do = row.get("to_do") or ""
+    is_delivered = row.get("delivered") == "yes"
+    if not (row.get("installed") == "yes" or is_delivered) or to_do.startswith(_PENDING_STEPS):
+        return to_do or "the certificate is not installed"
+    if state == "served" and row.get("verification") != "current" and not is_delivered:
+        return row.get("served") or (
+            "no service serves the certificate. Configure a service to use it, add 'check' to its entry, or set "
+            "agent_require_served to false"
+        )
+    return ""
+
+
+def read_status(module: AnsibleModule) -> tuple[dict[str, Any], list[str]]:
+    """Return the rows of the status by certificate, and the reasons to keep waiting."""
+    state = module.params["state"]
+    exit_code, output, error = run_command(module, ["acme-manager-client", "status", "-json"])
+    if not output:
+        return {}, [error.strip()]
+    rows = {row["certificate"]: row for row in json.loads(output)}
+    reasons = []
+    for identity in module.params["certificates"]:
+        reason = explain_unfinished_certificate(rows.get(identity, {}), state)
+        if reason:
+            reasons.append(f"{identity}: {reason}")
+    if state != "installed":
+        deleted = [name for name, row in rows.items() if (row.get("to_do") or "").startswith(_DELETION_STEPS)]
+        reasons += [f"{name}: the certificate is not deleted yet" for name in deleted]
+    if exit_code == _EXIT_UNREACHABLE:
+        reasons.append("No server responds, or the token is refused. For a new token, add '-e agent_reenroll=true'")
+    elif exit_code != 0 and state != "installed":
+        reasons.append(f"'acme-manager-client status' exits with code {exit_code}")
+    return rows, reasons
+
+
+def main() -> None:
+    """Run the module."""
+    arguments = {
+        "certificates": {"type": "list", "elements": "str", "required": True},
+        "state": {"type": "str", "choices": ["installed", "healthy", "served"], "required": True},
+        "retry": {"type": "bool", "required": True},
+        "timeout": {"type": "int", "required": True},
+    }
+    module = AnsibleModule(arguments)
+    deadline = time.monotonic() + module.params["timeout"]
+    rows, reasons = read_status(module)
+    is_retrying = bool(reasons) and module.params["retry"]
+    if is_retrying:  # the status shows whether the reload has worked
+        run_command(module, ["systemctl", "reload", "acme-manager-client"])
+    while reasons:
+        if time.monotonic() > deadline:
+            _, output, error = run_command(module, ["acme-manager-client", "status"])
+            module.fail_json(msg=f"{'. '.join(reasons)}.", stdout=output, stderr=error)
+        time.sleep(_POLL_INTERVAL_SECONDS)
+        rows, reasons = read_status(module)
+    undeclared = [name for name, row in rows.items() if row.get("names") and name not in module.params["certificates"]]
+    module.exit_json(changed=is_retrying, undeclared=undeclared)
+
+
+if __name__ == "__main__":
+    main()

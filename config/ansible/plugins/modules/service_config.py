@@ -1,0 +1,122 @@
+"""Validates the configuration, variables and flags of a service together, and then writes them."""
+
+from __future__ import annotations
+
+import os
+import re
+import shlex
+import shutil
+from collections.abc import Mapping
+from pathlib import Path
+from tempfile import mkstemp
+
+from ansible.module_utils.basic import AnsibleModule
+from ansible_collections.acme_manager.deploy.plugins.module_utils.service import read_unit_property, run_command
+
+DOCUMENTATION = """
+module: service_config
+short_description: Configure the server or the agent (internal)
+description: Writes the files of a service if the program's C(-config-check) accepts them.
+author: The developers of ACME Manager
+options:
+  service: {description: The systemd service., type: str, choices: [acme-manager, acme-manager-client], required: true}
+  config: {description: The text of the configuration file., type: str, required: true}
+  variables: {description: Environment variables in the format of C(.env)., type: str, required: true}
+  flags: {description: The service's flags., type: list, elements: str, required: true}
+  backup: {description: Whether to keep a copy of each replaced file., type: bool, default: false}
+  validate: {description: Whether to run C(-config-check)., type: bool, default: true}
+"""
+
+_SERVER = "acme-manager"
+_AGENT = "acme-manager-client"
+_CONFIG_DIR = Path("/etc/acme-manager")
+_SERVER_CONFIG = _CONFIG_DIR / "config.yml"
+_SERVER_VARIABLES = _CONFIG_DIR / ".env"
+_AGENT_CONFIG = _CONFIG_DIR / "client-config.yml"
+_DEFAULTS_DIR = Path("/etc/default")
+
+
+def render_files(module: AnsibleModule) -> dict[Path, str]:
+    """Return the text of each file. The configuration is last, because the service can start once it exists."""
+    escaped_flags = re.sub(r'([\\"$`])', r"\\\1", shlex.join(module.params["flags"]))
+    flags_line = f'FLAGS="{escaped_flags}"\n'
+    variables = module.params["variables"]
+    config = module.params["config"]
+    if module.params["service"] == _SERVER:
+        return {_DEFAULTS_DIR / _SERVER: flags_line, _SERVER_VARIABLES: variables, _SERVER_CONFIG: config}
+    return {_DEFAULTS_DIR / _AGENT: variables + flags_line, _AGENT_CONFIG: config}
+
+
+def stage_file(module: AnsibleModule, path: Path, text: str) -> Path:
+    """Write a temporary file beside its destination, where relative paths in the file have the same meaning."""
+    descriptor, name = mkstemp(dir=path.parent, prefix=".ansible-")
+    module.add_cleanup_file(name)
+    with os.fdopen(descriptor, "w", encoding="utf-8") as file:
+        file.write(text)
+        file.flush()
+        os.fsync(descriptor)
+        if module.params["service"] == _SERVER:
+            shutil.chown(name, group="acme-manager")
+            os.fchmod(descriptor, 0o640)
+    return Path(name)
+
+
+def validate_files(module: AnsibleModule, staged: Mapping[Path, Path]) -> None:
+    """Fail with the program's validation errors, which never quote a secret."""
+    if module.params["service"] == _SERVER:
+        command = ["acme-manager-server", f"-config-path={staged[_SERVER_CONFIG]}"]
+        command.append(f"-env-config-path={staged[_SERVER_VARIABLES]}")
+    else:
+        command = ["sh", "-aec", '. "$0"; exec "$@"', str(staged[_DEFAULTS_DIR / _AGENT])]  # loads the variables
+        command += [_AGENT, f"-client.config-path={staged[_AGENT_CONFIG]}"]
+    exit_code, output, error = run_command(module, [*command, "-config-check", *module.params["flags"]])
+    report = output + error
+    for path, staged_path in staged.items():
+        report = report.replace(staged_path.name, path.name)
+    if exit_code != 0:
+        module.fail_json(msg=f"The new configuration is invalid, and was not installed: {report.strip()}")
+    for warning in re.findall(r"(?m)^warning: (.*)", report):
+        module.warn(warning)
+
+
+def runs_with_other_flags(module: AnsibleModule) -> bool:
+    """Return True if the running service has outdated flags, as after a play that was interrupted."""
+    process_id = read_unit_property(module, module.params["service"], "MainPID")
+    try:
+        variables = Path("/proc", process_id, "environ").read_bytes().split(b"\0")
+    except (FileNotFoundError, ProcessLookupError):
+        return False
+    return f"FLAGS={shlex.join(module.params['flags'])}".encode() not in variables
+
+
+def main() -> None:
+    """Run the module."""
+    arguments = {
+        "service": {"type": "str", "choices": [_SERVER, _AGENT], "required": True},
+        "config": {"type": "str", "required": True, "no_log": True},
+        "variables": {"type": "str", "required": True, "no_log": True},
+        "flags": {"type": "list", "elements": "str", "required": True},
+        "backup": {"type": "bool", "default": False},
+        "validate": {"type": "bool", "default": True},
+    }
+    module = AnsibleModule(arguments, supports_check_mode=True)
+    files = render_files(module)
+    changed_paths = [path for path, text in files.items() if not path.exists() or path.read_bytes() != text.encode()]
+    if changed_paths and (module.params["validate"] or not module.check_mode):
+        staged = {path: stage_file(module, path, text) for path, text in files.items()}
+        if module.params["validate"]:
+            validate_files(module, staged)
+        if not module.check_mode:
+            for path in changed_paths:
+                if module.params["backup"]:
+                    module.backup_local(str(path))
+                staged[path].replace(path)
+    module.exit_json(
+        changed=bool(changed_paths),
+        restart_required=_DEFAULTS_DIR / module.params["service"] in changed_paths or runs_with_other_flags(module),
+        diff={"prepared": "".join(f"changed: {path}\n" for path in changed_paths)},
+    )
+
+
+if __name__ == "__main__":
+    main()

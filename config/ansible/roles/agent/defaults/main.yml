@@ -1,0 +1,14 @@
+---
+# meta/argument_specs.yml describes all variables.
+agent_config: {}
+agent_pull_only: false
+agent_require_served: true
+agent_url: ""
+agent_pinned_key: ""
+agent_flags: []
+agent_variables: {}
+agent_token_duration: 90d
+agent_token_renewable_for: 10y
+agent_timeout: 300
+agent_reenroll: false
+agent_adopt: false

@@ -1,0 +1,92 @@
+---
+argument_specs:
+  main:
+    short_description: Install the agent and its certificates, and wait until the certificates are verified
+    description: Runs the entry points C(install) and C(verify). Call them separately to configure a service in between.
+    options: &options
+      acme_manager_api_key:
+        description: The admin API key with which Ansible manages the tokens of hosts. Hosts with agents never get the key.
+        type: str
+        required: true
+        no_log: true
+      acme_manager_release_dir:
+        description: The absolute path of a release on the control node. If unset, the package repositories of the host are used.
+        type: str
+      acme_manager_version:
+        description: The version to install. Required unless C(acme_manager_release_dir) has exactly one version.
+        type: str
+      acme_manager_nodes:
+        description: The inventory names of all nodes of the cluster. If unset, the group C(acme_manager_servers).
+        type: list
+        elements: str
+      acme_manager_address:
+        description: An inventory variable of each node, with the IP address that nodes and agents connect to. If unset, C(ansible_host).
+        type: str
+      acme_manager_port:
+        description: The HTTPS port of all nodes. If unset, 8989.
+        type: int
+      agent_owner:
+        description: The team or service that owns the host's token and certificates.
+        type: str
+        required: true
+      agent_certificates:
+        description: The list C(certificate) of the agent's configuration, with hooks in C(post_cmd_run). The token allows only these names and issuers.
+        type: list
+        elements: dict
+        required: true
+      agent_config:
+        description: The other sections of the agent's configuration, such as C(common) and C(destinations).
+        type: dict
+        default: {}
+      agent_pull_only:
+        description: Only install certificates that exist on the server, with a read-only token.
+        type: bool
+        default: false
+      agent_require_served:
+        description: Fail unless a service serves each certificate. Turn this off for client certificates.
+        type: bool
+        default: true
+      agent_url:
+        description: The server's URL, such as that of a load balancer. If empty, the agent gets the addresses and the pin of the nodes.
+        type: str
+        default: ""
+      agent_pinned_key:
+        description: The public key pin for C(agent_url), if the host does not trust the server's certificate.
+        type: str
+        default: ""
+      agent_flags:
+        description: Additional flags of the service.
+        type: list
+        elements: str
+        default: []
+      agent_variables:
+        description: Environment variables of the service, such as C(HTTPS_PROXY).
+        type: dict
+        default: {}
+        no_log: true
+      agent_token_duration:
+        description: The lifetime of the token. A change applies at the next enrollment.
+        type: str
+        default: 90d
+      agent_token_renewable_for:
+        description: How long the agent can renew its token. A change applies at the next enrollment.
+        type: str
+        default: 10y
+      agent_timeout:
+        description: Seconds to wait for the installation, and again for the verification.
+        type: int
+        default: 300
+      agent_reenroll:
+        description: Give the host a new token secret in this run, also if its token was revoked.
+        type: bool
+        default: false
+      agent_adopt:
+        description: Replace a configuration and a token that the role has not written.
+        type: bool
+        default: false
+  install:
+    short_description: Install and enroll the agent, and wait until the certificate files exist
+    options: *options
+  verify:
+    short_description: After the entry point install, wait until the certificates are served
+    options: *options

@@ -1,0 +1,73 @@
+---
+# An include, so that `run_once` chooses among the hosts that the role applies to.
+- name: Check the variables against the host and the cluster
+  ansible.builtin.include_tasks: preflight.yml
+
+- name: Plan the package
+  ansible.builtin.import_role:
+    name: acme_manager.deploy.packages
+    tasks_from: plan
+  vars:
+    packages_names: [acme-manager-client]
+
+- name: Install the package
+  ansible.builtin.include_role:
+    name: acme_manager.deploy.packages
+  vars:
+    packages_names: [acme-manager-client]
+  when: packages_plan.file_patterns | length > 0
+
+- name: Validate the configuration
+  acme_manager.deploy.service_config:
+    service: acme-manager-client
+    config: "{{ _agent_config_text }}"
+    variables: "{{ _agent_variables_text }}"
+    flags: "{{ _agent_flags }}"
+  check_mode: true
+  changed_when: false
+  when: not (ansible_check_mode and packages_plan is changed)
+
+# The token keeps its earlier names until the agent has reissued or deleted the certificates that have these names.
+- name: Enroll the host
+  ansible.builtin.import_tasks: token.yml
+  vars:
+    _agent_exclusive: false
+  when: _agent_has_server
+
+- name: Write the token
+  ansible.builtin.copy:
+    content: "{{ _agent_token.secret }}\n"
+    dest: /etc/acme-manager/token
+    owner: root
+    group: root
+    mode: "0600"
+    backup: "{{ _agent_is_unmanaged }}"
+  when: _agent_token.secret | default('') | length > 0
+  diff: false
+  no_log: true
+
+- name: Write the configuration
+  acme_manager.deploy.service_config:
+    service: acme-manager-client
+    config: "{{ _agent_config_text }}"
+    variables: "{{ _agent_variables_text }}"
+    flags: "{{ _agent_flags }}"
+    backup: "{{ _agent_is_unmanaged }}"
+    validate: false
+  register: _agent_written_config
+
+- name: Start the agent
+  ansible.builtin.systemd:
+    name: acme-manager-client
+    state: "{{ 'restarted' if _agent_written_config.restart_required else 'started' }}"
+    enabled: true
+  register: _agent_service
+  when: not (ansible_check_mode and packages_plan is changed)
+
+- name: Wait until the certificates are installed
+  acme_manager.deploy.agent_status:
+    certificates: "{{ _agent_identities }}"
+    state: installed
+    retry: "{{ _agent_service is not changed }}"
+    timeout: "{{ agent_timeout }}"
+  when: not ansible_check_mode

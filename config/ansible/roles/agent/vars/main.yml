@@ -1,0 +1,34 @@
+---
+_agent_nodes: "{{ acme_manager_nodes | default(groups['acme_manager_servers']) | default([]) }}"
+_agent_port: "{{ acme_manager_port | default(8989) }}"
+# The node on which `acme-manager` manages the token. Without nodes in the inventory, the control node runs the command.
+_agent_node: >-
+  {{ _agent_node_states.results | default([]) | selectattr('ready', 'defined') | selectattr('ready') | first | default({}) }}
+_agent_has_server: "{{ _agent_node | length > 0 or _agent_nodes | length == 0 }}"
+
+_agent_urls: >-
+  {{ agent_url.split(',') | map('trim') if agent_url else
+     _agent_nodes | acme_manager.deploy.node_addresses(hostvars) | sort
+     | map('acme_manager.deploy.host_port', _agent_port) | map('regex_replace', '^', 'https://') }}
+_agent_pin: "{{ agent_pinned_key if agent_url or agent_pinned_key else _agent_node.pin | default('') }}"
+# Earlier releases need /api/v1 in the URL, and the pin as a flag.
+_agent_url_variable:
+  ACME_MANAGER_URL: "{{ _agent_urls | map('regex_replace', '^(.*?)(/api/v1)?/?$', '\\1/api/v1') | join(',') }}"
+_agent_variables_text: "{{ agent_variables | combine(_agent_url_variable) | acme_manager.deploy.variables_file }}"
+_agent_flags: >-
+  {{ (['-client.tls-pinned-key=' ~ _agent_pin] if _agent_pin else [])
+     + (['-client.pull-only'] if agent_pull_only | bool else []) + agent_flags }}
+
+_agent_base_config:
+  common:
+    certificate_deploy: true
+    certificate_dir: /var/lib/acme-manager-client/certificates/
+    cmd_enabled: true
+  certificate: "{{ agent_certificates }}"
+_agent_config_text: "{{ _agent_base_config | combine(agent_config, recursive=true) | acme_manager.deploy.config_file }}"
+_agent_identities: "{{ agent_certificates | acme_manager.deploy.certificate_identities }}"
+_agent_shares_keys: "{{ agent_pull_only | bool or agent_config.common.certificate_backup | default(false) | bool }}"
+
+_agent_old_config_text: "{{ _agent_old_files.results[0].content | default('') | b64decode }}"
+_agent_old_token_id: "{{ _agent_old_files.results[1].content | default('') | b64decode | acme_manager.deploy.token_id }}"
+_agent_is_unmanaged: "{{ _agent_old_config_text | acme_manager.deploy.is_unmanaged }}"

@@ -1,0 +1,9 @@
+---
+# meta/argument_specs.yml describes all variables.
+server_variables: {}
+server_files: {}
+server_flags: []
+server_extra_packages: []
+server_timeout: 300
+server_adopt: false
+server_allow_new_tls_secret: false

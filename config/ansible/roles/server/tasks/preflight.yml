@@ -1,0 +1,95 @@
+---
+- name: Require one, three or five nodes
+  ansible.builtin.assert:
+    that:
+      - inventory_hostname in _server_nodes
+      - _server_nodes | length in [1, 3, 5]
+    fail_msg: List one, three or five hosts, including this host, in the group acme_manager_servers or in acme_manager_nodes.
+    quiet: true
+
+- name: Require strong secrets
+  ansible.builtin.assert:
+    that:
+      - acme_manager_api_key | length >= 32
+      - server_tls_secret is match(_server_secret_pattern)
+      - server_ring_keys is not string and server_ring_keys | length > 0
+      - server_storage_secret is defined or 'storage' in server_config
+      - server_storage_secret is undefined or server_storage_secret is match(_server_secret_pattern)
+    fail_msg: Generate the secret that the assertion names with 'openssl rand -base64 32'. server_ring_keys is a list.
+    quiet: true
+  vars:
+    _server_secret_pattern: "[A-Za-z0-9+/]{43}=$"
+
+- name: Require a listener that the role can reach
+  ansible.builtin.assert:
+    that:
+      - server_config.tls.client_ca_file is undefined
+      - server_flags | select('search', 'server.listen-address|server.tls-client-ca-file') | length == 0
+    fail_msg: The role supports neither mutual TLS nor -server.listen-address. To change the port, set acme_manager_port.
+    quiet: true
+
+- name: Read the node's addresses
+  ansible.builtin.setup:
+    gather_subset: ["!all", "!min", network]
+  when: ansible_facts.all_ipv4_addresses is undefined
+
+- name: Require an address that belongs to the node
+  ansible.builtin.assert:
+    that: _server_address in _server_own_addresses
+    fail_msg: >-
+      {{ _server_address }} is not an IP address of this host. In the inventory, set the host's acme_manager_address to
+      one of: {{ _server_own_addresses | join(', ') }}.
+    quiet: true
+  vars:
+    _server_own_addresses: "{{ ansible_facts.all_ipv4_addresses + ansible_facts.all_ipv6_addresses }}"
+
+- name: Read the installed configuration
+  ansible.builtin.slurp:
+    src: /etc/acme-manager/{{ item }}
+  loop: [config.yml, storage.secret]
+  register: _server_old_files
+  failed_when: false # a new node has no files
+  no_log: true
+
+- name: Protect a manual installation
+  ansible.builtin.assert:
+    that: server_adopt | bool or not _server_old_config_text | acme_manager.deploy.is_unmanaged
+    fail_msg: >-
+      The role has not written /etc/acme-manager/config.yml. Copy that file's settings and secrets, .env and the
+      service's flags into the role's variables, and run the playbook once with '-e server_adopt=true'.
+    quiet: true
+
+- name: Protect the storage secret
+  ansible.builtin.assert:
+    that: _server_old_storage_secret in ['', _server_files['storage.secret'] | trim]
+    fail_msg: >-
+      server_storage_secret differs from /etc/acme-manager/storage.secret, without which the data can't be decrypted.
+      Set the variable to the content of that file.
+    quiet: true
+  when: "'storage.secret' in _server_files"
+
+- name: Refuse changes that would cut the node off
+  ansible.builtin.fail:
+    msg: "{{ _server_errors | join(' ') }}"
+  when: _server_errors | length > 0
+  vars:
+    _server_errors: >-
+      {{ _server_old_config_text | from_yaml
+         | acme_manager.deploy.unsafe_server_changes(_server_config_text | from_yaml, server_allow_new_tls_secret | bool) }}
+
+- name: List the settings that change
+  ansible.builtin.debug:
+    msg: "{{ _server_old_config_text | from_yaml | acme_manager.deploy.changed_settings(_server_config_text | from_yaml) }}"
+  when: _server_old_config_text not in ['', _server_config_text]
+
+- name: Plan the packages
+  ansible.builtin.import_role:
+    name: acme_manager.deploy.packages
+    tasks_from: plan
+  vars:
+    packages_names: "{{ _server_packages }}"
+
+- name: Read the node's state
+  acme_manager.deploy.node_info:
+    port: "{{ _server_port }}"
+  register: _server_state

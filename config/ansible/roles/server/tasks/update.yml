@@ -1,0 +1,39 @@
+---
+- name: Read the node's current state
+  acme_manager.deploy.node_info:
+    port: "{{ _server_port }}"
+  register: _server_current_state
+
+# The packages come first, because only the new release can validate new settings.
+- name: Upgrade the node
+  when: packages_plan.file_patterns | length > 0
+  block:
+    - name: Wait for the other nodes before the upgrade
+      ansible.builtin.import_tasks: wait_for_cluster.yml
+
+    - name: Install the packages, which restart the server
+      ansible.builtin.include_role:
+        name: acme_manager.deploy.packages
+      vars:
+        packages_names: "{{ _server_packages }}"
+
+    - name: Wait for the upgraded node
+      ansible.builtin.import_tasks: wait_for_node.yml
+      when: _server_current_state.ready
+
+- name: Configure the node
+  ansible.builtin.import_tasks: configure.yml
+
+- name: Apply the configuration
+  ansible.builtin.include_tasks: apply.yml
+  when: >-
+    _server_written_files is changed or _server_written_config is changed or _server_written_config.restart_required
+    or _server_current_state.config_rejected or _server_current_state.restart_required
+
+- name: Start the server at boot
+  ansible.builtin.systemd:
+    name: acme-manager
+    enabled: true
+
+- name: Wait for the updated node
+  ansible.builtin.import_tasks: wait_for_node.yml

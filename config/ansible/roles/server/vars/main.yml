@@ -1,0 +1,31 @@
+---
+_server_nodes: "{{ acme_manager_nodes | default(groups['acme_manager_servers']) | default([]) }}"
+_server_addresses: "{{ _server_nodes | acme_manager.deploy.node_addresses(hostvars) }}"
+_server_address: "{{ [inventory_hostname] | acme_manager.deploy.node_addresses(hostvars) | first }}"
+_server_port: "{{ acme_manager_port | default(8989) }}"
+_server_flags: "{{ ['-server.listen-address=:' ~ _server_port] + server_flags }}"
+_server_is_embedded: "{{ 'storage' not in server_config or 'embedded' in server_config.storage }}"
+_server_packages: >-
+  {{ ['acme-manager-server', 'acme-manager-client-packages']
+     + (['acme-manager-openbao'] if _server_is_embedded else []) + server_extra_packages }}
+_server_files: >-
+  {{ server_files | combine({'storage.secret': server_storage_secret} if server_storage_secret is defined else {}) }}
+
+_server_base_config:
+  common:
+    api_keys:
+      - hash: "{{ acme_manager_api_key | trim | hash('sha256') }}"
+        purpose: Ansible
+    ring_keys: "{{ server_ring_keys }}"
+    ring_members: "{{ _server_addresses | sort | map('acme_manager.deploy.host_port', 7946) }}"
+    rootpath_certificate: /var/lib/acme-manager/certificates
+  storage: "{{ {'embedded': {'secret_file': '/etc/acme-manager/storage.secret'}} if _server_is_embedded else {} }}"
+  tls:
+    secret: "{{ server_tls_secret }}"
+_server_config_text: >-
+  {{ _server_base_config | combine(server_config, recursive=true, list_merge='append_rp')
+     | acme_manager.deploy.config_file }}
+
+_server_old_config_text: "{{ _server_old_files.results[0].content | default('') | b64decode }}"
+_server_old_storage_secret: "{{ _server_old_files.results[1].content | default('') | b64decode | trim }}"
+_server_needs_restart: "{{ _server_written_config.restart_required or _server_reloaded_state.restart_required }}"

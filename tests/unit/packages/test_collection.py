@@ -1,0 +1,169 @@
+"""Checks the Ansible collection without hosts. `scripts/release --check ansible` lints the roles and runs them."""
+
+from __future__ import annotations
+
+import json
+import os
+import subprocess
+import sys
+from pathlib import Path
+from typing import Any
+
+import pytest
+import trio
+import yaml
+
+from acme_manager.agent.config.load import load_agent_config
+from acme_manager.config.dotenv import parse_dotenv
+from acme_manager.domain.access.token import encode_bearer_token
+from config.ansible.plugins.filter import settings
+from scripts.ansible_tables import read_role_options
+from scripts.manual import ROOT, blocks
+from scripts.packages import collection
+from tests.parts.program import find_program
+from tests.unit.admin_cli.cli import open_cli
+
+SOURCE = ROOT / collection.SOURCE
+TIMEOUT_SECONDS = 300
+CERTIFICATES = [
+    {"domain": "Bücher.Example.com", "issuer": "public", "san": "a.example.com; b.example.com"},
+    {"name": "wildcard", "domain": "*.example.com", "issuer": "dns"},
+]
+SERVER_CONFIG = {"storage": {"embedded": {}}, "tls": {"secret": "old"}, "common": {"ring_keys": ["old"]}}
+
+
+def read_yaml(path: str) -> Any:
+    return yaml.safe_load((SOURCE / path).read_text())
+
+
+def run_ansible(home: Path, program: str, *arguments: str | Path) -> str:
+    environ = {"HOME": str(home), "PATH": f"{os.environ['PATH']}:{sys.prefix}/bin", "LC_ALL": "C.UTF-8"}
+    environ["ANSIBLE_REMOTE_TMP"] = str(home / "remote")
+    command = [Path(find_program("ansible-playbook")).with_name(program), *arguments]
+    process = subprocess.run(
+        command, env=environ, cwd=home, input="", capture_output=True, text=True, timeout=TIMEOUT_SECONDS, check=False
+    )
+    assert process.returncode == 0, process.stdout + process.stderr
+    return process.stdout
+
+
+@pytest.fixture(scope="module")
+def home(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """A home directory in which the collection's archive is installed."""
+    folder = tmp_path_factory.mktemp("ansible")
+    archive = collection.write_collection(ROOT, "1.2.0+3.gabcdef12", 0, folder)
+    run_ansible(folder, "ansible-galaxy", "collection", "install", "--offline", archive)
+    return folder
+
+
+def test_example_and_all_task_files_pass_the_syntax_check(home: Path) -> None:
+    tasks = [
+        {"import_role": {"name": f"acme_manager.deploy.{path.parts[-3]}", "tasks_from": path.stem}}
+        for path in SOURCE.glob("roles/*/tasks/*.yml")
+    ]
+    (home / "all.yml").write_text(json.dumps([{"hosts": "all", "tasks": tasks}]))
+    inventory = f"--inventory={SOURCE}/examples/inventory.yml"
+    run_ansible(home, "ansible-playbook", "--syntax-check", inventory, "all.yml", SOURCE / "examples/site.yml")
+
+
+async def test_token_module_enrolls_once_and_does_not_undo_a_revocation(
+    home: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    rights = settings.derive_token_rights(CERTIFICATES, pull_only=False)
+    fewer_rights = settings.derive_token_rights(CERTIFICATES[1:], pull_only=True)
+    async with open_cli() as cli:
+
+        def build_task(name: str, **arguments: object) -> dict[str, object]:
+            defaults = {"url": cli.url, "api_key": "admin", "owner": "web", "host": "web1", "rights": rights}
+            defaults |= {"duration": "90d", "renewable_for": "1y", "installed_id": "{{ created.id }}"}
+            return {"acme_manager.deploy.host_token": defaults | arguments, "register": name}
+
+        expectations = [
+            "preview is changed and preview.id == ''",
+            "created.secret | acme_manager.deploy.token_id == created.id",
+            "repeated is not changed and repeated.has_other_rights and repeated.secret == ''",
+            "narrowed is changed and narrowed.secret == ''",
+            "'agent_reenroll' in revoked.msg",
+        ]
+        tasks = [
+            build_task("preview", installed_id="") | {"check_mode": True},
+            build_task("created", installed_id=""),
+            build_task("repeated", rights=fewer_rights),
+            build_task("narrowed", rights=fewer_rights, exclusive=True),
+            build_task("revoked", host="web2") | {"ignore_errors": True},
+            {"assert": {"that": expectations}},
+        ]
+        (home / "token.yml").write_text(json.dumps([{"hosts": "localhost", "gather_facts": False, "tasks": tasks}]))
+        await trio.to_thread.run_sync(run_ansible, home, "ansible-playbook", "token.yml")
+        (token,) = await cli.json("token list --owner web")
+    assert {right: token[right] for right in rights} == fewer_rights
+    assert not token.get("token_name"), "`apply --prune` would revoke a named token"
+
+
+@pytest.mark.parametrize("role", ["server", "agent"])
+def test_defaults_match_the_argument_specification(role: str) -> None:
+    specified = {name: option["default"] for name, option in read_role_options(role).items() if "default" in option}
+    assert read_yaml(f"roles/{role}/defaults/main.yml") == specified
+
+
+def test_both_roles_specify_the_shared_variables_alike() -> None:
+    agent_options = read_role_options("agent")
+    for name, option in read_role_options("server").items():
+        assert name.startswith("server_") or agent_options[name] == option
+
+
+def test_guide_shows_the_example_inventory() -> None:
+    (inventory,) = (block.text for block in blocks("docs/installation/ansible.md") if block.language == "yaml")
+    assert yaml.safe_load(inventory) == read_yaml("examples/inventory.yml")
+
+
+def test_agent_loads_the_generated_configuration_with_the_expected_identities(tmp_path: Path) -> None:
+    common = read_yaml("roles/agent/vars/main.yml")["_agent_base_config"]["common"]
+    common |= {"certificate_dir": str(tmp_path / "certificates"), "certificate_dir_perm": 0o711}
+    text = settings.format_config_file({"common": common, "certificate": CERTIFICATES})
+    (tmp_path / "config.yml").write_text(text)
+    config = load_agent_config(tmp_path / "config.yml", {}).config
+    assert list(config.certificates_by_identity) == settings.list_certificate_identities(CERTIFICATES)
+    assert config.common.certificate_dir_perm == 0o711
+    assert [settings.is_unmanaged_file(file) for file in (text, "", "common: {}")] == [False, False, True]
+
+
+def test_token_allows_only_the_literal_names() -> None:
+    domains = settings.derive_token_rights(CERTIFICATES, pull_only=False)["domains"]
+    assert domains == ["[*].example.com", "a.example.com", "b.example.com", "xn--bcher-kva.example.com"]
+
+
+def test_damaged_token_file_does_not_count_as_a_new_host() -> None:
+    files = [f"{encode_bearer_token('id', 'secret')}\n", "\n", "damaged"]
+    assert list(map(settings.parse_token_id, files)) == ["id", "", "unknown"]
+
+
+@pytest.mark.parametrize("value", ['it\'s "quoted" # text', "$HOME ${HOME} `id`", "a\\nb\\", "\\$HOME", "two\nlines"])
+def test_server_and_shell_read_variables_literally(value: str) -> None:
+    text = settings.format_variables_file({"NAME": value})
+    assert parse_dotenv(text) == {"NAME": value}
+    assert subprocess.check_output(["sh", "-c", f'{text}printf %s "$NAME"'], text=True) == value
+
+
+@pytest.mark.parametrize(
+    ("change", "variable"),
+    [
+        ({"storage": {"vault": {}}}, "server_config.storage"),
+        ({"tls": {"secret": "hush"}}, "server_tls_secret"),
+        ({"common": {"ring_keys": ["hush"]}}, "server_ring_keys"),
+        ({"common": {"ring_keys": ["hush", "old"]}}, "server_ring_keys"),
+    ],
+)
+def test_change_that_cuts_a_node_off_is_refused_without_quoting_a_secret(change: dict, variable: str) -> None:
+    (error,) = settings.list_unsafe_server_changes(SERVER_CONFIG, SERVER_CONFIG | change, allow_new_tls_secret=False)
+    assert variable in error
+    assert "hush" not in f"{error} {settings.list_changed_settings(SERVER_CONFIG, SERVER_CONFIG | change)}"
+
+
+def test_documented_ring_key_rotation_is_accepted() -> None:
+    old_config = SERVER_CONFIG
+    for keys in (["old", "new"], ["new", "old"], ["new"]):
+        new_config = SERVER_CONFIG | {"common": {"ring_keys": keys}}
+        assert settings.list_unsafe_server_changes(old_config, new_config, allow_new_tls_secret=False) == []
+        old_config = new_config
