@@ -14,14 +14,13 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 
 from scripts.manual import blocks
-from scripts.packages import check_programs, check_restore, images
+from scripts.packages import check_glibc, check_programs, check_restore, images
 from scripts.packages.release import print_build_step
-from scripts.packages.system import DebianContainer, Failed, boot_container
+from scripts.packages.system import SUITES, DebianContainer, Failed, boot_container
 
 ROOT = Path(__file__).parents[2]
 DIST = ROOT / "dist"
 VENV_BIN_DIR = Path(sys.prefix, "bin")
-SUITES = ("bookworm", "trixie")
 INCLUDED = "python3,systemd,dbus,ca-certificates,openssl,pebble,curl,nginx-light"
 
 # Two CAs: the first accepts every challenge, as few names resolve here. The second, at 14100, validates on port 80.
@@ -121,7 +120,7 @@ wait $!
 def main() -> None:
     """Check one suite, or all."""
     parser = argparse.ArgumentParser(prog="scripts/release --check", description=__doc__)
-    parser.add_argument("suite", nargs="*", default=["bookworm"], help=f"{' or '.join(SUITES)}; default: the first")
+    parser.add_argument("suite", nargs="*", default=SUITES, help=f"{' or '.join(SUITES)}; default: both")
     suites = parser.parse_args().suite
     subprocess.run([VENV_BIN_DIR / "hadolint", ROOT / "config/containers/Containerfile"], check=True)
     with TemporaryDirectory() as folder, ThreadPoolExecutor() as pool:
@@ -185,13 +184,15 @@ def check_package_lifecycle(root: Path) -> None:
     (root / "etc/hosts").write_text("127.0.0.1 localhost www.example.com\n::1 www.example.com\n")
     (root / "etc/resolv.conf").write_text("nameserver 127.0.0.1\n")
     install, init, *production_ca_commands = read_tutorial_commands()
-    with boot_container(root) as system:
+    with boot_container(root, check_glibc.MOUNT_OPTION) as system:
         print_build_step("install")
         if init.partition(" -")[0] not in system.type(install, ""):
             raise Failed("a new installation does not say what comes next")
         check_fresh_installation(system, "acme-manager-server", "acme-manager")
         print_build_step("configure")
         key = check_initial_setup(system, init, production_ca_commands)
+        print_build_step("run the agent on the oldest glibc")
+        check_glibc.check_agent_on_oldest_glibc(system)
         print_build_step("use the programs that ship with it")
         check_programs.check_shipped_plugins(system, f"python3 -c {shlex.quote(_WEB_UI_SCRIPT)} {key}")
         print_build_step("upgrade")

@@ -10,6 +10,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 
+SUITES = ("bookworm", "trixie")  # Debian 12 and 13
 _BOOT_TIMEOUT_SECONDS = 180.0  # booting normally takes 1 second
 # Kernel arguments for hosts with cgroup v1.
 _CGROUP_V1_ARGUMENTS = ("systemd.unified_cgroup_hierarchy=0", "SYSTEMD_CGROUP_ENABLE_LEGACY_FORCE=1")
@@ -87,26 +88,23 @@ class DebianContainer:
             raise Failed(f"{missing} is not in the output of: {script.strip()}\n{output}")
 
 
+def build_boot_command(root: Path, cgroup: str, *more: str, via: Sequence[str] = ()) -> list[str]:
+    """Return the command that boots a Debian root directory in a new cgroup. See `boot_container`."""
+    command = [*via, "systemd-nspawn", "--quiet", f"--directory={root}", "--register=no", "--keep-unit"]
+    command += ["--private-network", "--boot", "--console=pipe", *more]
+    if not Path("/sys/fs/cgroup/cgroup.controllers").exists():
+        command += _CGROUP_V1_ARGUMENTS
+    return ["sh", "-ec", _ISOLATE_CGROUP_SCRIPT, cgroup, *command]
+
+
 @contextmanager
 def boot_container(root: Path, *more: str, via: Sequence[str] = ()) -> Iterator[DebianContainer]:
     """Boot a Debian root directory, and shut the container down after the block.
 
-    `extra_arguments` holds options of systemd-nspawn, then kernel arguments. `wrapper_command` must exec its arguments.
+    `more` holds options of systemd-nspawn, then kernel arguments. The command `via` must exec its arguments.
     """
-    command = [
-        *via,
-        "systemd-nspawn",
-        "--quiet",
-        f"--directory={root}",
-        "--register=no",
-        "--keep-unit",
-        "--private-network",
-    ]
-    command += ["--boot", "--console=pipe", *more]
-    if not Path("/sys/fs/cgroup/cgroup.controllers").exists():
-        command += _CGROUP_V1_ARGUMENTS
     group = f"booted-{os.getpid()}-{root.parent.name}"
-    command = ["sh", "-ec", _ISOLATE_CGROUP_SCRIPT, group, *command]
+    command = build_boot_command(root, group, *more, via=via)
     with (root.parent / "console").open("wb") as console:
         process = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=console, stderr=console)
     try:

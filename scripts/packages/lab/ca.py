@@ -3,16 +3,31 @@
 from __future__ import annotations
 
 import json
+from functools import cache
 from pathlib import Path
 
 from scripts.packages.lab.processes import HOST_ADDRESS, make_lab_subfolder, run, start_daemon, wait_until
 
 DIRECTORY_URL = f"https://{HOST_ADDRESS}:14000/dir"
+_MANAGEMENT_ADDRESS = f"{HOST_ADDRESS}:15000"
+_DNS_MANAGEMENT_ADDRESS = "127.0.0.1:8055"
 
 
 def locate_https_certificate() -> Path:
     """Return the file with the self-signed certificate of the CA's HTTPS endpoint."""
     return make_lab_subfolder("ca") / "pebble.pem"
+
+
+@cache
+def fetch_root_certificate() -> str:
+    """Return the root of the certificates that the CA issues, in PEM."""
+    return run("curl", "--fail", "--cacert", locate_https_certificate(), f"https://{_MANAGEMENT_ADDRESS}/roots/0")
+
+
+def add_address_record(name: str, address: str) -> None:
+    """Make a name resolve to another address than the lab's."""
+    record = json.dumps({"host": name, "addresses": [address]})
+    run("curl", "--fail", "--data", record, f"http://{_DNS_MANAGEMENT_ADDRESS}/add-a")
 
 
 def start_ca() -> None:
@@ -25,6 +40,7 @@ def start_ca() -> None:
     )
     settings = {
         "listenAddress": f"{HOST_ADDRESS}:14000",
+        "managementListenAddress": _MANAGEMENT_ADDRESS,
         "certificate": str(certificate),
         "privateKey": str(key),
         "httpPort": 80,
@@ -35,7 +51,7 @@ def start_ca() -> None:
     start_daemon(
         "dns",
         *("pebble-challtestsrv", f"-dns01={HOST_ADDRESS}:53", f"-defaultIPv4={HOST_ADDRESS}", "-defaultIPv6="),
-        *("-http01=", "-https01=", "-tlsalpn01=", "-management=127.0.0.1:8055"),
+        *("-http01=", "-https01=", "-tlsalpn01=", f"-management={_DNS_MANAGEMENT_ADDRESS}"),
     )
     start_daemon(
         "pebble",

@@ -24,6 +24,7 @@ _CONNECT_TIMEOUT_SECONDS = 5.0
 _RESPONSE_TIMEOUT_SECONDS = 30.0  # a node holds a write for up to 25 s during an election
 _ORDER_TIMEOUT_SECONDS = 120.0
 _REQUEST_PAUSE_SECONDS = 0.3
+_HANDSHAKE_PAUSE_SECONDS = 1.0
 _TRAFFIC_AFTER_DISRUPTION_SECONDS = 5.0
 _REPLICATION_SECONDS = 3.0  # only the node that answered a write is certain to have its result at once
 
@@ -107,7 +108,9 @@ class _RequestStatistics(msgspec.Struct):
 
 
 @contextmanager
-def require_no_failed_request(client: ApiClient, domain: str) -> Iterator[None]:
+def require_no_failed_request(
+    client: ApiClient, domain: str, pause_seconds: float = _REQUEST_PAUSE_SECONDS
+) -> Iterator[None]:
     """Read and change a certificate continuously during the block. Raises Failed if a request or a write is lost."""
     stop = threading.Event()
     acknowledged_labels = []
@@ -118,8 +121,8 @@ def require_no_failed_request(client: ApiClient, domain: str) -> Iterator[None]:
         acknowledged_labels.append(labels)
 
     with ThreadPoolExecutor() as pool:
-        readers = pool.submit(_repeat_request, lambda: client.read_certificate(domain), stop)
-        writers = pool.submit(_repeat_request, write, stop)
+        readers = pool.submit(_repeat_request, lambda: client.read_certificate(domain), stop, pause_seconds)
+        writers = pool.submit(_repeat_request, write, stop, pause_seconds)
         try:
             yield
             time.sleep(_TRAFFIC_AFTER_DISRUPTION_SECONDS)
@@ -138,7 +141,22 @@ def require_no_failed_request(client: ApiClient, domain: str) -> Iterator[None]:
     require(stored_labels == acknowledged_labels[-1], f"the last write was lost: the labels are {stored_labels}")
 
 
-def _repeat_request(send: Callable[[], object], stop: threading.Event) -> _RequestStatistics:
+@contextmanager
+def require_no_failed_handshake(handshakes: Sequence[Callable[[], object]]) -> Iterator[None]:
+    """Repeat each handshake continuously during the block. Raises Failed if any handshake has raised Failed."""
+    stop = threading.Event()
+    with ThreadPoolExecutor(len(handshakes)) as pool:
+        clients = [pool.submit(_repeat_request, handshake, stop, _HANDSHAKE_PAUSE_SECONDS) for handshake in handshakes]
+        try:
+            yield
+        finally:
+            stop.set()
+    errors = sorted(error for client in clients for error in client.result().errors)
+    print_build_step(f"  {sum(client.result().sent for client in clients)} handshakes, {len(errors)} failed")
+    require(not errors, "\n".join(["handshakes have failed:", *errors]))
+
+
+def _repeat_request(send: Callable[[], object], stop: threading.Event, pause_seconds: float) -> _RequestStatistics:
     statistics = _RequestStatistics()
     while not stop.is_set():
         start = time.monotonic()
@@ -148,5 +166,5 @@ def _repeat_request(send: Callable[[], object], stop: threading.Event) -> _Reque
             statistics.errors.append(f"{time.strftime('%H:%M:%S')} after {time.monotonic() - start:.1f} s: {error}")
         statistics.sent += 1
         statistics.slowest_seconds = max(statistics.slowest_seconds, time.monotonic() - start)
-        stop.wait(_REQUEST_PAUSE_SECONDS)
+        stop.wait(pause_seconds)
     return statistics

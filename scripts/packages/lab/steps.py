@@ -19,13 +19,20 @@ from scripts.packages.system import Failed
 Steps = Mapping[str, Callable[[], None]]
 
 
-def run_check(name: str, steps: Steps, print_diagnostics: Callable[[], None]) -> None:
-    """Run the steps of the module `check_NAME` in a new lab. The first line of a step's docstring is its title."""
+def run_check(
+    name: str, steps: Steps, print_diagnostics: Callable[[], None], prepare: Callable[[Path], None] | None = None
+) -> None:
+    """Run the steps of the module `check_NAME` in a new lab. The first line of a step's docstring is its title.
+
+    `prepare` gets the folder of the release before the lab starts, and can use the network.
+    """
     parser = argparse.ArgumentParser(prog=f"scripts/release --check {name}")
     parser.add_argument("steps", nargs="*", metavar="STEP", help=f"default: {' '.join(steps)}")
-    parser.add_argument("--release", type=Path, help="the folder with the images and the chart")
+    parser.add_argument("--release", type=Path, help="the folder with the files under test")
     parser.add_argument("--keep", action="store_true", help="keep the lab after the last step, until Ctrl-C")
     parser.add_argument("--in-lab", action="store_true", help="run steps in the lab that this process has entered")
+    if prepare:
+        parser.add_argument("--no-build", action="store_true", help="use the packages of an earlier run")
     arguments = parser.parse_args()
     if unknown := set(arguments.steps) - set(steps):
         parser.error(f"unknown steps: {', '.join(sorted(unknown))}")
@@ -36,6 +43,8 @@ def run_check(name: str, steps: Steps, print_diagnostics: Callable[[], None]) ->
         if arguments.in_lab:
             _run_steps([steps[step] for step in arguments.steps or steps], print_diagnostics)
         else:
+            if prepare and not arguments.no_build:
+                prepare(arguments.release.absolute())
             sys.exit(_run_in_new_lab(name, arguments.release, arguments.steps, keep=arguments.keep))
     except Failed as error:
         sys.exit(f"failed: {error}")

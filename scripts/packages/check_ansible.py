@@ -1,0 +1,341 @@
+"""Runs the Ansible collection's example on three nodes and five nginx hosts in a lab. See scripts/release."""
+
+from __future__ import annotations
+
+import json
+import shlex
+import shutil
+import socket
+import ssl
+import sys
+from base64 import b64encode
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from functools import partial
+from pathlib import Path
+from secrets import token_bytes
+from typing import Any
+
+import yaml
+
+from scripts.manual import blocks
+from scripts.packages import collection, release
+from scripts.packages.lab import ca
+from scripts.packages.lab.client import ISSUER, ApiClient, require_no_failed_handshake, require_no_failed_request
+from scripts.packages.lab.machines import Machine, boot_machines, prepare_base_systems
+from scripts.packages.lab.playbooks import (
+    SECRETS_FILE,
+    locate_project,
+    read_secrets,
+    require_no_secret,
+    run_playbook,
+    write_variables,
+)
+from scripts.packages.lab.processes import (
+    HOST_ADDRESS,
+    expect_failure,
+    get_lab_folder,
+    require,
+    run,
+    start_daemon,
+    wait_until,
+)
+from scripts.packages.lab.steps import locate_release_file, run_check
+from scripts.packages.system import SUITES, Failed
+
+_COMMITS = {"earlier": "7dfa86b3", "current": "HEAD"}
+_NODES = [Machine(f"node{number}", f"10.99.0.1{number}", SUITES[number % 2]) for number in range(1, 4)]
+_WEB_HOSTS = [Machine(f"web{number}", f"10.99.0.2{number}", SUITES[number % 2]) for number in range(1, 6)]
+_MACHINES = [*_NODES, *_WEB_HOSTS]
+_ONLY_NODES = "--limit=acme_manager_servers"
+_TRAFFIC_DOMAIN = "traffic.web1.example.com"
+_ISSUER_SETTINGS = {
+    "ca_dir_url": ca.DIRECTORY_URL,
+    "ca_bundle": "/etc/acme-manager/pebble.pem",
+    "contact": "you@example.com",
+    "http_challenge": "builtin",
+}
+_SERVER_CONFIG = {"issuer": {ISSUER: _ISSUER_SETTINGS}}
+_ANSIBLE_CONFIG = """\
+[defaults]
+inventory = {project}/inventory.yml
+vault_password_file = {project}/vault-password
+interpreter_python = /usr/bin/python3
+timeout = 60
+[connection]
+pipelining = true
+"""
+
+
+def prepare_releases(folder: Path) -> None:
+    """Build the packages of both commits and the base systems, unless they exist. The lab has no network for that."""
+    for name, revision in _COMMITS.items():
+        commit = release.run_git("rev-parse", revision)
+        index = folder / name / "Release"
+        if not index.exists() or commit not in index.read_text():
+            release.build_debian_packages(folder / name, commit)
+    prepare_base_systems()
+
+
+def install_collection() -> None:
+    """Build the collection from the working tree, and install it."""
+    archive = collection.write_collection(release.ROOT, _read_version("current"), 0, get_lab_folder())
+    run("ansible-galaxy", "collection", "install", "--force", archive)
+
+
+def lint() -> None:
+    """Run ansible-lint with the production profile."""
+    copy = shutil.copytree(release.ROOT / collection.SOURCE, get_lab_folder() / "lint", dirs_exist_ok=True)
+    run("env", f"--chdir={copy}", "ansible-lint", "--offline", "--strict", "--profile=production")
+
+
+def start_machines() -> None:
+    """Start a CA and eight fresh machines with Debian 12 and 13, and adapt the example to them."""
+    ca.start_ca()
+    boot_machines(_MACHINES)
+    for host in _WEB_HOSTS:
+        for prefix in ("", "www.", "traffic."):
+            ca.add_address_record(f"{prefix}{host.name}.example.com", host.address)
+    project = locate_project()
+    shutil.copytree(release.ROOT / collection.SOURCE / "examples", project, dirs_exist_ok=True)
+    inventory = project / "inventory.yml"
+    text = inventory.read_text().replace("192.0.2.", "10.99.0.")
+    inventory.write_text(text.replace("issuer: letsencrypt", f"issuer: {ISSUER}"))
+    (Path.home() / ".ansible.cfg").write_text(_ANSIBLE_CONFIG.format(project=project))
+    (project / "vault-password").write_text(_generate_secret())
+    (create_secrets,) = (block.text for block in blocks("docs/installation/ansible.md") if SECRETS_FILE in block.text)
+    run("env", f"--chdir={project}", "bash", "-ec", create_secrets)
+    _configure_nodes(_SERVER_CONFIG)
+    _select_release("current")
+
+
+def preview() -> None:
+    """Run the playbook in check mode on the fresh machines."""
+    result = run_playbook("--check")
+    require(len(result.changed_hosts) == len(_MACHINES), f"check mode misses changes: {result.log}")
+    for machine in _MACHINES:
+        machine.run("test ! -e /etc/acme-manager")
+
+
+def install() -> None:
+    """Build the cluster and the web hosts with the earlier release."""
+    _select_release("earlier")
+    run_playbook()
+    _require_deployment("earlier")
+    for host in _WEB_HOSTS:
+        readable = [row["certificate"] for row in json.loads(host.run("acme-manager-client list -json"))]
+        require(readable == [host.name], f"the token of {host.name} can read {readable}")
+
+
+def repeat() -> None:
+    """Run the playbook again, which must change nothing."""
+    before = _read_state(_MACHINES)
+    result = run_playbook()
+    require(not result.changed_hosts, f"the run has changed {result.changed_hosts}: {result.log}")
+    require(_read_state(_MACHINES) == before, "the run has changed a file or restarted a service")
+
+
+def upgrade() -> None:
+    """Upgrade everything under continuous handshakes, reads and writes, and then renew a certificate."""
+    client = ApiClient([node.address for node in _NODES], read_secrets()["acme_manager_api_key"])
+    client.token = client.create_token("traffic")
+    client.order_certificate(_TRAFFIC_DOMAIN)
+    _select_release("current")
+    handshakes = [partial(_fetch_certificate, host) for host in _WEB_HOSTS]
+    with require_no_failed_handshake(handshakes), require_no_failed_request(client, _TRAFFIC_DOMAIN, pause_seconds=3):
+        run_playbook()
+        host = _WEB_HOSTS[0]
+        old_certificate = _fetch_certificate(host)
+        host.run(f"acme-manager-client renew {host.name} -yes")
+        wait_until("nginx serves the renewed certificate", lambda: _fetch_certificate(host) != old_certificate)
+    _require_deployment("current")
+
+
+def make_server_mistakes() -> None:
+    """Try a typo, a wrong storage secret, a downgrade and the free strategy, which must change nothing."""
+    before = _read_state(_NODES)
+    typo = {**_SERVER_CONFIG, "common": {"cert_timeuot": 100}}
+    run_playbook(_ONLY_NODES, server_config=typo, expected_error="cert_timeuot")
+    run_playbook(_ONLY_NODES, server_storage_secret=_generate_secret(), expected_error="server_storage_secret differs")
+    run_playbook(_ONLY_NODES, acme_manager_release_dir=str(locate_release_file("earlier")), expected_error="downgrade")
+    expect_failure("free strategy", "env", "ANSIBLE_STRATEGY=free", "ansible-playbook", locate_project() / "site.yml")
+    require(_read_state(_NODES) == before, "a refused run has changed a file or restarted a node")
+
+
+def reconfigure() -> None:
+    """Try a wrong CA, and then a setting that needs a restart, which must wait while another node is down."""
+    unreachable_ca = {"issuer": {ISSUER: {**_ISSUER_SETTINGS, "ca_dir_url": f"{ca.DIRECTORY_URL}-typo"}}}
+    result = run_playbook(_ONLY_NODES, server_config=unreachable_ca, expected_error="keeps its previous configuration")
+    require(len(result.changed_hosts) == 1, f"a rejected configuration has reached {result.changed_hosts}")
+    config = {**_SERVER_CONFIG, "common": {"rootpath_certificate": "/var/lib/acme-manager/buffer"}}
+    read_start_id = "systemctl show --property=InvocationID acme-manager"
+    start_ids = [node.run(read_start_id) for node in _NODES]
+    _NODES[2].run("systemctl stop acme-manager")
+    run_playbook("--limit=node1,node2", server_config=config, server_timeout=5, expected_error="does not respond")
+    require([node.run(read_start_id) for node in _NODES[:2]] == start_ids[:2], "a second node was stopped")
+    run_playbook(_ONLY_NODES, server_config=config)
+    require(not any(node.run(read_start_id) in start_ids for node in _NODES), "a node was not restarted")
+    _configure_nodes(config)
+
+
+def change_hosts() -> None:
+    """Add and remove a name, declare another host's certificate, and revoke a token."""
+    entry = {"name": "web2", "domain": "web2.example.com", "issuer": ISSUER, "bundle": True}
+    entry["post_cmd_run"] = "systemctl reload nginx"
+    run_playbook("--limit=web2", agent_certificates=[{**entry, "san": "www.web2.example.com"}])
+    require(len(_fetch_certificate(_WEB_HOSTS[1])["subjectAltName"]) == 2, "nginx does not serve the added name")
+    run_playbook("--limit=web2")
+    (token,) = _run_cli("token list web2")
+    require(token["domains"] == [entry["domain"]], f"the token still allows {token['domains']}")
+    run_playbook("--limit=web3", agent_certificates=[entry], expected_error="web2 already uses")
+    run_playbook("--limit=web2,web3", agent_certificates=[entry], expected_error="Another host also declares")
+    _run_cli(f"token revoke {token['id']} --yes")
+    run_playbook("--limit=web2", expected_error="agent_reenroll")
+    run_playbook("--limit=web2", agent_reenroll=True)
+
+
+def enroll_and_adopt() -> None:
+    """Apply the files and commands of the manual's cloud-init example to a new host, and let the role adopt it."""
+    host = Machine("www", "10.99.0.30", SUITES[0])
+    boot_machines([host])
+    ca.add_address_record("www.example.com", _WEB_HOSTS[0].address)
+    _WEB_HOSTS[0].run("rm -f /etc/nginx/sites-enabled/default; systemctl reload nginx")  # forwards all challenges now
+    _run_cli(f"certificate request www.example.com --owner web --name www --issuer {ISSUER}")
+    (example,) = blocks("docs/deployment/cloud-init.md")
+    user_data = yaml.safe_load(_run_as_administrator(f"{example.text}cat user-data"))
+    for file in user_data["write_files"]:
+        host.run(f"printf %s {shlex.quote(file['content'])} >{file['path']}")
+    host.run("\n".join(user_data["runcmd"]))
+    certificate = _fetch_certificate(host)
+    inventory = locate_project() / "inventory.yml"
+    options = (f"--inventory={inventory}", _write_inventory("web", [host]), f"--limit={host.name}")
+    run_playbook(*options, expected_error="agent_adopt")
+    run_playbook(*options, agent_adopt=True, agent_pull_only=True)
+    require(_fetch_certificate(host) == certificate, "the adoption has replaced the certificate")
+
+
+def grow() -> None:
+    """Set up a single node from a package repository, and grow it to three nodes."""
+    nodes = [Machine(f"second{number}", f"10.99.0.4{number}", SUITES[0]) for number in range(1, 4)]
+    boot_machines(nodes)
+    start_daemon("repository", sys.executable, "-m", "http.server", "-d", locate_release_file("current"), "8000")
+    for node in nodes:
+        node.run(f"echo 'deb [trusted=yes] http://{HOST_ADDRESS}:8000 ./' >/etc/apt/sources.list")
+    write_variables("all", {"acme_manager_version": _read_version("current")})
+    api_key = read_secrets()["acme_manager_api_key"]
+    run_playbook(_write_inventory("acme_manager_servers", nodes[:1]))
+    token = ApiClient([nodes[0].address], api_key).create_token("first")
+    run_playbook(_write_inventory("acme_manager_servers", nodes))
+    _select_release("current")
+    url = f"https://{nodes[2].address}:8989/api/v1/token/self"
+    run("curl", "--fail", "--insecure", "--header", "@-", url, stdin=f"Authorization: Bearer {token}")
+    wait_until(
+        "the storage tolerates the loss of a node",
+        lambda: json.loads(nodes[0].run("acme-manager-server storage status -json"))["failure_tolerance"] == 1,
+    )
+
+
+def check_journals() -> None:
+    """Search the machines' logs, which have the arguments of sudo and of Ansible's modules, for secrets."""
+    for machine in _MACHINES:
+        require_no_secret(machine.run("journalctl --output=export | tr -cd '[:print:]'"), f"{machine.name}'s journal")
+
+
+def _write_inventory(group: str, machines: Sequence[Machine]) -> str:
+    """Write a second inventory, and return the option that selects it."""
+    path = locate_project() / "second-inventory.yml"
+    hosts = {machine.name: {"ansible_host": machine.address} for machine in machines}
+    path.write_text(yaml.safe_dump({group: {"hosts": hosts}}))
+    return f"--inventory={path}"
+
+
+def _generate_secret() -> str:
+    return b64encode(token_bytes(32)).decode()
+
+
+def _configure_nodes(config: Mapping[str, object]) -> None:
+    files = {"pebble.pem": ca.locate_https_certificate().read_text()}
+    write_variables("acme_manager_servers", {"server_config": config, "server_files": files})
+
+
+def _select_release(name: str) -> None:
+    write_variables("all", {"acme_manager_release_dir": str(locate_release_file(name))})
+
+
+def _read_version(name: str) -> str:
+    return locate_release_file(f"{name}/acme-manager-server_*.deb").name.split("_")[1]
+
+
+def _run_cli(arguments: str) -> Any:
+    return json.loads(_run_as_administrator(f"acme-manager {arguments} --json"))
+
+
+def _run_as_administrator(script: str) -> str:
+    variables = f"""
+        export ACME_MANAGER_URL=https://{_NODES[0].address}:8989
+        export ACME_MANAGER_API_KEY={shlex.quote(read_secrets()["acme_manager_api_key"])}
+        export ACME_MANAGER_PINNED_KEY=$(journalctl -u acme-manager | grep -o 'sha256//[^=]*=' | tail -n 1)
+    """
+    return _NODES[0].run(variables + script)
+
+
+def _fetch_certificate(host: Machine) -> dict[str, Any]:
+    """Make a handshake that verifies the chain and the name, and return the certificate. Raises Failed."""
+    context = ssl.create_default_context(cadata=ca.fetch_root_certificate())
+    try:
+        with (
+            socket.create_connection((host.address, 443), timeout=30) as connection,
+            context.wrap_socket(connection, server_hostname=f"{host.name}.example.com") as stream,
+        ):
+            return stream.getpeercert()
+    except OSError as error:
+        raise Failed(f"handshake with {host.name}: {error!r}") from None
+
+
+def _require_deployment(release_name: str) -> None:
+    version = _read_version(release_name)
+    nodes = [(node["state"], node["voter"], node["version"]) for node in _run_cli("cluster show")["nodes"]]
+    require(nodes == [("alive", True, version)] * len(_NODES), f"the cluster has these nodes: {nodes}")
+    for host in _WEB_HOSTS:
+        _fetch_certificate(host)
+    expected = [("ok", version)] * len(_WEB_HOSTS)
+    wait_until(
+        f"all hosts report the version {version} and no error",
+        lambda: [(host["status"], host["agent_version"]) for host in _run_cli("host list")] == expected,
+    )
+
+
+def _read_state(machines: Sequence[Machine]) -> list[str]:
+    """Return each machine's configuration files with their times, and the start of its services."""
+    script = """
+        find /etc/acme-manager /etc/default -maxdepth 1 -type f -printf '%p %C@\\n' | sort
+        systemctl show --property=InvocationID acme-manager acme-manager-client nginx
+    """
+    return [machine.run(script) for machine in machines]
+
+
+def print_diagnostics() -> None:
+    """Print the last log lines of the servers and agents."""
+    for machine in _MACHINES:
+        with suppress(Failed):
+            print(machine.run("journalctl --unit='acme-manager*' --lines=5"), file=sys.stderr)
+
+
+STEPS = {
+    "collection": install_collection,
+    "lint": lint,
+    "machines": start_machines,
+    "preview": preview,
+    "install": install,
+    "repeat": repeat,
+    "upgrade": upgrade,
+    "mistakes": make_server_mistakes,
+    "reconfigure": reconfigure,
+    "hosts": change_hosts,
+    "adopt": enroll_and_adopt,
+    "grow": grow,
+    "journals": check_journals,
+}
+
+if __name__ == "__main__":
+    run_check("ansible", STEPS, print_diagnostics, prepare_releases)
