@@ -128,7 +128,9 @@ async def find_visible_alert(visible: VisibleAlerts, alert_id: str) -> VisibleAl
     async for alert in CooperativeIterator(visible.list_all()):
         if compute_alert_id(alert) == alert_id:
             return alert
-    raise NotFound(f"there is no active alert '{alert_id[:40]}': it may have ended. GET /api/v1/alerts lists the current alerts")
+    raise NotFound(
+        f"there is no active alert '{alert_id[:40]}': it may have ended. GET /api/v1/alerts lists the current alerts"
+    )
 
 
 def compute_alert_id(alert: VisibleAlert) -> str:

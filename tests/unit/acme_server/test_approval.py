@@ -216,7 +216,7 @@ async def test_administrator_approves_and_denies_clients_in_web_ui() -> None:
         client = await register_pending(server, **{"User-Agent": "truenas/1"})
         home = await admin.get()
         assert "1 ACME client is pending approval" in home.text
-        assert not home.id("alerts").all("details")  # there is nothing to expand
+        assert home.id("alerts").one("details").text.endswith("Silence…")
         assert "Approvals 1" in home.id("navigation").text
         figure = home.id("key-figures").one("a", href="acme-clients")
         assert figure.text == "Pending approval 1 1 ACME client"

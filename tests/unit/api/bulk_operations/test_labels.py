@@ -94,7 +94,8 @@ async def test_all_matches_are_selected_without_script_and_forms_lead_back_to_th
     async with open_api() as api:
         await create_certificates(api, web1="env=prod", web2="env=prod", db="env=test")
         admin = await administrator(api)
-        page = await admin.get(address)
+        link = (await admin.get(address)).root.one("p", **{"class": "all-matches"}).one("a")
+        page = await admin.get(link["href"].partition("#")[0])
         all_matches = page.form("operation-new").values
         assert all_matches.get("list_query") == page.form("operation-preview").values.get("list_query")
         transfer_page = await admin.post("certificates-owner", all_matches)

@@ -166,7 +166,7 @@ async def test_existing_data_is_removed_only_on_request(storage: MemoryStorage) 
     content = await create_backup_bytes(storage)
     await fill(storage, {"tokens/eve/2": [{"hash": "later"}]})
     before = await everything(storage)
-    with pytest.raises(Conflict, match=r"secrets \(9\) below certificates and tokens, such as .*-backup\.replace"):
+    with pytest.raises(Conflict, match=r"secrets \(10\) below certificates and tokens, such as .*-backup\.replace"):
         await restore(content, storage)
     assert await everything(storage) == before
     await restore(content, storage, replacing=True)
