@@ -26,6 +26,7 @@ class ServedChain(msgspec.Struct, frozen=True, kw_only=True):
     managed: Certificate | None = None  # the record of which the certificate is a version
     expected: Certificate | None = None  # the record that the endpoint must serve
     is_revoked: bool = False  # through this server
+    has_leaked_key: bool = False
 
     @property
     def serial(self) -> str:
@@ -114,6 +115,13 @@ def _check_trust(served: ServedChain) -> Iterator[EndpointProblem]:
 def _check_version(served: ServedChain, now: datetime) -> Iterator[EndpointProblem]:
     record = served.record
     if record is None or served.is_current:
+        return
+    if served.has_leaked_key and not served.is_revoked:  # only its CA can revoke an imported version
+        yield EndpointProblem(
+            code=EndpointProblemCode.OUTDATED,
+            reason=f"the key of the served certificate (serial {served.serial}) was reported as compromised",
+            certificate=record.key,
+        )
         return
     if record.acme_account and served.serial in find_previous_serials_in_use(record, to_unix_milliseconds(now)):
         return  # several ACME clients can share a record, and each client renews its own certificate

@@ -13,7 +13,8 @@ from prometheus_client import Counter
 
 from acme_manager.domain.audit.entries import sanitize_audit_text
 from acme_manager.domain.certificates.certificate import Certificate
-from acme_manager.domain.certificates.keys import UNREADABLE_X509, compute_ari_certificate_id
+from acme_manager.domain.certificates.disclosure import hash_public_key
+from acme_manager.domain.certificates.keys import UNREADABLE_X509, compute_ari_certificate_id, extract_leaf_public_key
 from acme_manager.domain.certificates.names import collect_certificate_names, parse_identifier
 from acme_manager.domain.discovery.discovered import (
     ENDPOINT_REPORTER,
@@ -121,6 +122,7 @@ class EndpointCheckRecorder:
             managed=managed,
             expected=self._deps.state.certificates.get(endpoint.certificate),
             is_revoked=self._is_revoked(pem, fields["serial"], issuers),
+            has_leaked_key=managed is not None and self._has_leaked_key(pem),
         )
         certificate = ServedCertificate(
             names=sanitize_audit_text(format_truncated_name_list(fields["names"].split(","))),
@@ -132,6 +134,9 @@ class EndpointCheckRecorder:
         )
         allow_untrusted = endpoint.allow_untrusted or not issuers.isdisjoint(trust.unreadable_issuers)
         return certificate, find_certificate_problems(served, now, allow_untrusted=allow_untrusted)
+
+    def _has_leaked_key(self, pem: str) -> bool:
+        return self._revoked.is_key_hash_leaked(hash_public_key(extract_leaf_public_key(pem)))
 
     def _is_revoked(self, pem: str, serial: str, record_issuers: set[str]) -> bool:
         """Return True if this server has revoked a certificate, even if the certificate's record is deleted."""

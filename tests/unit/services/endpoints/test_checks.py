@@ -14,9 +14,12 @@ import trio
 from acme_manager.config.model import Flags
 from acme_manager.domain.access.token import Scope
 from acme_manager.domain.certificates.client_validation import TrustStore
+from acme_manager.domain.certificates.disclosure import hash_public_key
+from acme_manager.domain.certificates.keys import extract_leaf_public_key
 from acme_manager.domain.endpoints.address_policy import LOOPBACK_ONLY
 from acme_manager.domain.endpoints.endpoint import MonitoredEndpoint
 from acme_manager.domain.endpoints.probe_report import AddressProbeReport, EndpointProbeReport
+from acme_manager.services.certificate_store.versions import RevokedSerials
 from acme_manager.tls_probe.starttls import TlsUnavailable
 from tests.fakes.hierarchy import make_ca, to_pem
 from tests.unit.services.endpoints.monitoring import HANGS, INTERMEDIATE, SHOP, Monitor, issue_chain, open_monitor
@@ -273,6 +276,18 @@ async def test_revoked_certificate_is_an_outage_although_its_record_is_deleted()
         monitor.network.connections.clear()
         await monitor.run_checks(minutes=10)
         assert monitor.network.connections == [], "a revocation causes only one early check"
+
+
+async def test_earlier_version_with_a_leaked_key_gets_no_deployment_period() -> None:
+    async with open_monitor() as monitor:
+        await serve_managed_certificate(monitor)
+        await monitor.add(allow_untrusted=True)
+        await monitor.send("POST", "certificate/renew", {"name": "shop"}, headers=monitor.api.token())
+        assert await monitor.run_checks() == HEALTHY
+        served_key = extract_leaf_public_key(str(monitor.network.servers["127.0.0.1"]))
+        services = monitor.api.services
+        RevokedSerials(services.cluster, services.clock).record_leaked_key_hash(hash_public_key(served_key))
+        assert await monitor.run_checks(hours=1) == ("at_risk", ["endpoint_outdated"])
 
 
 async def test_wrong_name_does_not_count_against_the_default_certificate_of_a_service() -> None:
