@@ -48,8 +48,8 @@ common:
   # repeated downloads, and false records no downloads from the API.
   # audit_key_reads: true
 
-  # Neither use nor accept issuers and DNS credentials in storage (docs/reference/stored-issuers.md). Default: false.
-  # issuers_from_file_only: true
+  # If true, neither use nor accept issuers and DNS credentials in storage (docs/reference/stored-issuers.md).
+  # issuers_from_file_only: false
 
   # Compare TLSA records (DANE) in DNS with certificates, and raise an alert if they differ (docs/certificates/dane.md). Default: true.
   # tlsa_check: true

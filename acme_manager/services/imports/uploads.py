@@ -155,8 +155,8 @@ def _run_key_reader(files: Sequence[UploadedFile], password: str) -> list[FileCo
         )
     except subprocess.SubprocessError:  # the exception has the program's output, which may contain keys
         raise InvalidRequest(
-            "the private key can't be read within the limits for time and memory. Export the key again with the "
-            "default encryption settings, or without a password",
+            "the private key can't be read within the limits for time and memory. Upload only the key of this "
+            "certificate, exported with the default encryption settings or without a password",
             "files",
         ) from None
     return msgspec.json.decode(completed.stdout, type=list[FileContents])
