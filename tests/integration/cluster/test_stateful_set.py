@@ -14,6 +14,7 @@ from tests.integration.site import eventually
 from tests.parts.kubernetes_api import SERVICE
 from tests.parts.mounts import MOUNTS
 from tests.parts.stateful_set import Pods, open_pods
+from tests.parts.zygote import completed
 
 pytestmark = MOUNTS
 
@@ -123,6 +124,39 @@ async def test_pods_without_their_volumes_wait_until_an_empty_start_is_allowed(t
         await pods.wait_until_ready(0)
         await eventually(is_recorded)
         await pods.terminate(0)
+
+
+@pytest.mark.parametrize(("replicas", "lost"), [(2, (0,)), pytest.param(5, (0, 2, 4), marks=pytest.mark.long)])
+async def test_storage_recovers_after_most_volumes_are_lost(
+    tmp_path: Path, replicas: int, lost: tuple[int, ...]
+) -> None:
+    async with open_pods(tmp_path) as pods:
+        await pods.scale(1)
+        token = await pods.nodes[0].new_token()
+        await pods.scale(replicas)  # a ready pod has all earlier writes
+        survivor = pods.nodes[1]
+
+        async def run_storage_command(*words: str) -> str:
+            flags = [word for word in survivor.program.argv if word.startswith("-ring.")]
+            result = await completed(["storage", *words, *flags], folder=survivor.folder, env=survivor.program.env)
+            return (result.stdout + result.stderr).decode()
+
+        async def try_recovery() -> bool:
+            return "accepts writes again" in await run_storage_command("recover")
+
+        async def is_token_accepted() -> bool:
+            async with pods.nodes[0].client(token) as client:
+                return (await client.get("/api/v1/certificate/metadata")).is_success
+
+        await pods.terminate(*lost)
+        assert "recovery refused" in await run_storage_command("recover")
+        for ordinal in lost:
+            pods.delete_volume(ordinal)
+        pods.start(*lost)
+        await eventually(try_recovery, within=180)
+        await pods.wait_until_ready(*range(replicas))
+        await eventually(is_token_accepted, within=120)
+        await pods.terminate(*range(replicas))
 
 
 async def scale_and_verify(pods: Pods, replicas: int) -> None:
