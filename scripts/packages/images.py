@@ -32,6 +32,7 @@ _SYSTEM_PROGRAMS = ("prlimit", "python3")  # kept in /usr/bin; prlimit starts pl
 _SERVER_INSTALL_HINTS = {
     "agent": "mount a folder with those of a release, and name it: -server.agent-packages",
     "embedded": "use the image acme-manager-with-openbao",
+    "lego": "use an unmodified image of the server, which includes lego",
 }
 
 # Files that the Debian packages install but the image does not use.

@@ -74,3 +74,8 @@ def test_three_containers_find_each_other() -> None:
         flags = parse_flags_or_exit(Flags, "acme-manager-server", service["command"])
         assert flags.ring_join_members.split(",") == [f"{address}:7946" for address in addresses]
         assert parse_flags_or_exit(Flags, "acme-manager-server", service["healthcheck"]["test"][2:]).health_rollout
+
+
+def test_image_has_an_install_hint_for_every_optional_part() -> None:
+    hints = Path(__file__).parents[3] / "config/packages/files/acme-manager-server/usr/share/acme-manager-server"
+    assert images.SERVER.install_hints.keys() == json.loads((hints / "parts.json").read_text()).keys()
