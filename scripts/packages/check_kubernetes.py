@@ -315,7 +315,8 @@ def restore() -> None:
     client.token = old_client.token
     restored_certificate = client.read_certificate(DOMAIN)
     for field in ("cert", "private_key", "labels"):
-        require(restored_certificate[field] == certificate[field], f"the restored certificate has another {field}")
+        is_restored = restored_certificate.get(field) == certificate.get(field)  # only steps with traffic set labels
+        require(is_restored, f"the restored certificate has another {field}")
     client.order_certificate("after-restore.example.com")
     restored.uninstall()
 

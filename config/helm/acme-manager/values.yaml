@@ -27,7 +27,7 @@ clusterDomain: cluster.local
 # Default: a Job generates the Secret at the first installation, and never changes it afterwards.
 existingSecret: ""
 
-# The CAs to order from, with the keys of the section `issuer` in config.yml.
+# The CAs to order from, with the keys of the section `issuer` in config.yml. You can also add CAs in the web UI.
 issuers: {}
 #  letsencrypt:
 #    ca_dir_url: https://acme-v02.api.letsencrypt.org/directory

@@ -177,6 +177,10 @@ def test_server_accepts_the_configuration_for_embedded_storage(tmp_path) -> None
     assert plugin.checksum == hashlib.sha256(plugin.path.read_bytes()).hexdigest()
 
 
+def test_server_needs_no_issuer_in_the_values(tmp_path) -> None:
+    assert not load_mounted_config(render("privateCA: {enabled: false}"), tmp_path).issuers
+
+
 def test_vault_and_an_existing_secret_need_no_kubernetes_permissions(tmp_path) -> None:
     objects = render(VALUES["vault"])
     config = load_mounted_config(objects, tmp_path)
@@ -262,7 +266,6 @@ def test_monitoring_objects_contain_the_shipped_rules_and_dashboard() -> None:
     ("values", "error"),
     [
         ("{replicas: 5, ingress: {enabled: true}, backup: {enabled: true}}", ("replicas", "host", "recipients")),
-        ("privateCA: {enabled: false}", ("no issuer is configured",)),
         ("storage: {type: vault, vault: {url: 'https://vault'}}", ("Vault needs one login method",)),
         ("service: {port: 80}", ("duplicate port",)),
         ("image: {registry: ''}", ("the image has no registry",)),

@@ -1,9 +1,6 @@
 {{/* The server's config.yml. It only refers to secrets, and omits replicaCount so that scaling restarts no pod. */}}
 {{- define "acme-manager.config" -}}
 {{- $config := mergeOverwrite (include "acme-manager.generatedConfig" . | fromYaml) (.Values.config | default dict | deepCopy) -}}
-{{- if not $config.issuer -}}
-{{- fail "no issuer is configured: add a CA to `issuers`, or use embedded storage with privateCA.enabled=true" -}}
-{{- end -}}
 {{- range $name, $plugin := .Values.plugins -}}
 {{- $entry := dict "name" $name "path" (printf "/etc/acme-manager/plugin-%s" $name) "checksum" (sha256sum $plugin.script) -}}
 {{- $entries := append ($config.common.plugins | default list) (merge $entry (omit $plugin "script")) -}}
