@@ -27,10 +27,11 @@ from acme_manager.domain.audit.entries import (
     parse_approval_decision,
 )
 from acme_manager.domain.audit.text import AuditTextFilter, format_audit_actor, format_audit_title, get_audit_result
-from acme_manager.domain.bulk_operations.operation import parse_rfc3339_to_milliseconds
+from acme_manager.domain.bulk_operations.operation import normalize_serial, parse_rfc3339_to_milliseconds
 from acme_manager.domain.certificates.certificate import SERVER_OWNER, Certificate
 from acme_manager.domain.text.csv_text import encode_csv_rows, escape_csv_cell
 from acme_manager.domain.text.go_json import encode_go_json
+from acme_manager.domain.text.search import parse_pasted_identifiers
 from acme_manager.domain.times import from_unix_milliseconds
 from acme_manager.errors import StillStarting, StorageUnavailable, Unavailable
 from acme_manager.http_server.requests.request import current_request, current_services
@@ -210,20 +211,31 @@ async def build_audit_search_with_history(
     return await restrict_to_history(current_services().audit, criteria, visible, query.history)
 
 
-def explain_missing_entries(access: CertificateAccessFilter, action: str, history: str) -> str:
+def explain_missing_entries(
+    access: CertificateAccessFilter, query: AuditFilterQuery, criteria: AuditSearchCriteria, page: AuditPage
+) -> str:
     """Return why a search may miss entries; empty if there is no reason.
 
     An unknown action is no error, because another release may have recorded the action.
     """
     sentences = []
+    action = criteria.action
     known_actions = {*AUDIT_ACTIONS, *(name.partition(".")[0] for name in AUDIT_ACTIONS)}
     if action and action not in known_actions:
         sentences.append('The action is unknown: "Audit events" in the manual lists all actions.')
         similar = difflib.get_close_matches(action[:MAX_AUDIT_TEXT_CHARACTERS].lower(), known_actions, n=1)
         if similar:
             sentences.append(f"Did you mean '{similar[0]}'?")
-    if history and "/" not in history:
+    if query.history and "/" not in query.history:
         sentences.append("A history needs the certificate's full ID: OWNER/NAME or OWNER/ISSUER/DOMAIN.")
+    if criteria.until and criteria.since > criteria.until:
+        sentences.append("The period ends before it begins: swap its start and its end.")
+    identifiers = parse_pasted_identifiers(query.q)
+    serials = [entry.serial for entry in page.entries if entry.sha1 and normalize_serial(entry.sha1) in identifiers]
+    if serials:
+        sentences.append(
+            f"Not every entry has the SHA-1 fingerprint. To see all entries, search for serial={serials[0]}."
+        )
     if access.is_restricted:
         sentences.append("This token is restricted. To see all entries of its owner, use an unrestricted token.")
     return " ".join(sentences)

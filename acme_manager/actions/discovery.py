@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from datetime import UTC, datetime, timedelta
 
+from cryptography import x509
 from quart import Response
 
 from acme_manager.actions.access.permissions import Viewer
@@ -17,7 +18,12 @@ from acme_manager.domain.bulk_operations.operation import normalize_serial
 from acme_manager.domain.certificates.key_labels import build_key_search_text
 from acme_manager.domain.certificates.keys import format_exported_fingerprint
 from acme_manager.domain.certificates.names import normalize_for_search
-from acme_manager.domain.discovery.discovered import DiscoveredCertificateStatus, build_discovery_report_from_file
+from acme_manager.domain.discovery.discovered import (
+    DiscoveredCertificateStatus,
+    DiscoveryReport,
+    build_discovery_report_from_file,
+    extract_discovery_fields,
+)
 from acme_manager.domain.hosts.verification import get_covering_wildcard
 from acme_manager.domain.text.search import GlobalQuery, matches_search_terms, parse_global_query
 from acme_manager.domain.times import SECONDS_PER_DAY, format_rfc3339, parse_timestamp
@@ -30,6 +36,7 @@ from acme_manager.util.concurrency import CooperativeIterator
 from acme_manager.util.pki_files import PkiFile
 
 DEFAULT_IGNORE_PERIOD = timedelta(days=365)
+_MAX_AUDITED_CERTIFICATES = 40  # so many serial numbers fit into the detail of an entry
 _CSV_COLUMNS = (
     "names",
     "state",
@@ -137,7 +144,12 @@ async def _find_certificate_to_change(viewer: Viewer, scope: Scope, certificate_
     discovered = await current_services().activity.discovery.get_discovered_certificate(access, certificate_id)
     current_request().audit_object = discovered.about.names
     viewer.require_scope(scope, viewer.owner, discovered.about.names)
-    current_request().audit_fields = {"serial": discovered.about.serial, "names": format_audit_names(*discovered.names)}
+    current_request().audit_fields = {
+        "serial": discovered.about.serial,
+        "names": format_audit_names(*discovered.names),
+        "sha256": discovered.about.sha256,
+        "sha1": discovered.about.sha1,
+    }
     return discovered
 
 
@@ -194,5 +206,22 @@ async def import_discovered_certificates(
     report = build_discovery_report_from_file(
         PkiFile(content, decrypt=False), current_services().clock.now(), subject=subject
     )
+    _audit_import(report)
     await current_services().activity.discovery.record_submission(viewer.owner, report, reporter=reporter)
     return len(report.found)
+
+
+def _audit_import(report: DiscoveryReport) -> None:
+    """Name the imported certificates in the request's audit entry."""
+    certificates = [
+        extract_discovery_fields(x509.load_pem_x509_certificate(item.certificate.encode()))
+        for item in report.found[:_MAX_AUDITED_CERTIFICATES]
+    ]
+    names = format_audit_names(*(certificate["names"] for certificate in certificates))
+    serials = {certificate["serial"] for certificate in certificates}
+    fields = {"object": names, "names": names}
+    if len(certificates) == 1:
+        fields |= {name: certificates[0][name] for name in ("serial", "sha256", "sha1")}
+    request = current_request()
+    request.audit_fields = fields
+    request.set_audit_detail(describe_field_changes(None, {"certificates": str(len(report.found)), "serial": serials}))

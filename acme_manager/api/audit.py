@@ -103,7 +103,7 @@ async def search_audit() -> Response:
     query = parse_query(AuditQuery)
     page = await current_services().audit.search(criteria, limit=query.limit, before=query.cursor)
     return json_response(
-        build_audit_page_response(page, explain_missing_entries(viewer.read_access, query.action, query.history))
+        build_audit_page_response(page, explain_missing_entries(viewer.read_access, query, criteria, page))
     )
 
 

@@ -12,6 +12,7 @@ from quart import Response
 from acme_manager.actions.access.permissions import Viewer
 from acme_manager.domain.access.session import describe_invalid_owner_name
 from acme_manager.domain.access.token import Scope
+from acme_manager.domain.audit.certificates import build_fingerprint_fields
 from acme_manager.domain.certificates.certificate import (
     Certificate,
     CertificateId,
@@ -147,6 +148,7 @@ async def fetch_certificate_with_private_key(viewer: Viewer, certificate_id: Cer
     stored = await fetch_certificate_for_download(viewer, certificate_id)
     await confirm_private_key_access(viewer, stored.certificate)
     current_request().audit_certificate = stored.certificate
+    current_request().audit_fields = build_fingerprint_fields(stored)
     return stored
 
 

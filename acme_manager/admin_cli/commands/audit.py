@@ -121,7 +121,11 @@ def list_entries(session: Session, /, words: tuple[str, ...], limit: int, detail
 @click.pass_obj
 def export_entries(session: Session, /, words: tuple[str, ...], output: str, **filters: Any) -> None:
     """Export all matching entries. A file is written only if the export is complete."""
-    print_or_save(session.client.stream("/audit/export", {**filters, "q": " ".join(words)}), output)
+    query = {**filters, "q": " ".join(words)}
+    notice = session.client.get("/audit", {**query, "limit": 1}).get("notice") if any(query.values()) else ""
+    print_or_save(session.client.stream("/audit/export", query), output)
+    if notice:  # the file has no place for a warning about a mistyped filter
+        print_note(notice, "yellow")
 
 
 @group.command("verify", examples="acme-manager audit verify")

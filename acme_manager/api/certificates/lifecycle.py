@@ -499,7 +499,7 @@ async def _authorize_private_key(stored: StoredCertificate, viewer: Viewer) -> S
     request = current_request()
     if request.method != "HEAD":
         services = current_services()
-        services.certificate_audit.record_key_read(stored.certificate, build_audit_origin(request, services))
+        services.certificate_audit.record_key_read(stored, build_audit_origin(request, services))
     return stored
 
 

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from cryptography import x509
+
 from acme_manager.domain.audit.entries import (
     DELETE_ACTION,
     MAX_NAMES_CHARACTERS,
@@ -14,7 +16,8 @@ from acme_manager.domain.audit.entries import (
     TRANSFER_TARGET_PREFIX,
     AuditRecord,
 )
-from acme_manager.domain.certificates.certificate import Certificate, CertificateId
+from acme_manager.domain.certificates.certificate import Certificate, CertificateId, StoredCertificate
+from acme_manager.domain.certificates.keys import compute_leaf_fingerprints
 
 REMOVAL_ACTIONS = frozenset({DELETE_ACTION, RENAME_ACTION, TRANSFER_ACTION})
 """The actions whose entry is written when the certificate no longer has the entry's ID."""
@@ -26,6 +29,14 @@ _VERSION_ACTIONS = ORDER_ACTIONS | {REVOKE_ACTION, "certificate.clean_up"}
 def build_version_fields(certificate: Certificate) -> dict[str, str]:
     """Return the fields with which an entry identifies a version of a certificate."""
     return {"serial": certificate.serial, "sha256": certificate.leaf_sha256, **_build_name_fields(certificate)}
+
+
+def build_fingerprint_fields(stored: StoredCertificate) -> dict[str, str]:
+    """Return the fields `sha256` and `sha1`; no fields if the stored certificate can't be parsed."""
+    try:
+        return compute_leaf_fingerprints(x509.load_pem_x509_certificate(stored.cert.encode()))
+    except ValueError:
+        return {}
 
 
 def build_default_certificate_fields(action: str, certificate: Certificate) -> dict[str, str]:

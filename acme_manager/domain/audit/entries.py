@@ -124,7 +124,7 @@ class AuditRecord:
     names: str = attrs.field(default="", converter=_sanitize_names)  # of that certificate, separated by spaces
     id: str = _sanitized_text_field()  # the same in all copies of an entry; earlier releases drop it
     sha256: str = _sanitized_text_field()  # the fingerprint of that certificate
-    sha1: str = _sanitized_text_field()  # only for an issuance or a revocation
+    sha1: str = _sanitized_text_field()  # only for issuances, revocations, key downloads and discovered certificates
     actor_token_name: str = _sanitized_text_field()  # `owner/name` at that time, if the actor uses a named token
     object_token_name: str = _sanitized_text_field()  # the same for the object
     on_behalf_of: str = _sanitized_text_field()  # who started the bulk operation that the server carries out
@@ -615,7 +615,11 @@ AUDIT_ACTIONS: Mapping[str, AuditActionDescription] = {
     "host.dismiss": AuditActionDescription(
         "Removed a host from the list", "owner and name of the host, or `silent hosts`"
     ),
-    "finding.add": AuditActionDescription("Imported discovered certificates from a file"),
+    "finding.add": AuditActionDescription(
+        "Imported discovered certificates from a file",
+        "the certificates' names",
+        "the number of certificates, and the first 40 serial numbers",
+    ),
     "finding.leave": AuditActionDescription(
         "Ignored a discovered certificate", "the certificate's names", "the reason and the end date"
     ),

@@ -21,7 +21,7 @@ from acme_manager.domain.audit.entries import (
 )
 from acme_manager.domain.bulk_operations.operation import normalize_serial
 from acme_manager.domain.certificates.names import normalize_for_search
-from acme_manager.domain.text.search import parse_pasted_identifiers
+from acme_manager.domain.text.search import parse_pasted_host_names, parse_pasted_identifiers
 
 _INFINITIVES: Mapping[str, str] = {
     "Aborted": "abort",
@@ -173,6 +173,7 @@ class AuditTextFilter:
         self._object = object.casefold()
         self._token_names = token_names
         self._identifiers = parse_pasted_identifiers(text)
+        self._host_names = parse_pasted_host_names(text)
         self._field_search = AuditSearchCriteria(q=text)
 
     def matches(self, entry: AuditRecord) -> bool:
@@ -204,6 +205,7 @@ class AuditTextFilter:
             self._text in displayed.casefold()
             or self._field_search.matches(entry)
             or self._names_identifier(entry)
+            or not self._host_names.isdisjoint(entry.names.split())
             or _matches_actor(entry, self._text)
             or self._matches_object(entry, self._text)
         )

@@ -31,6 +31,7 @@ _SPACED_HEX_PAIRS = re.compile(r"(?<!\w)[0-9a-f]{2}(?:[\s-][0-9a-f]{2}){7,}(?!\w
 _HEX = re.compile(r"0x[0-9a-f]+|[0-9a-f]{2}(?::[0-9a-f]{2})+|0[0-9a-f]{15,}")
 _DECIMAL = re.compile(r"\d{30,49}")  # so many digits are hardly hexadecimal; serial numbers have up to 20 bytes
 _HOST_WITH_PORT_OR_PATH = re.compile(r"([^/:]+\.[^/:]+)(?::\d+)?(?:/.*)?")
+_IPV6_WITH_PORT = re.compile(r"\[([0-9a-f:.]+)\]:\d+")
 _WORD = re.compile(rf"(?:{KEY_TYPE_PATTERN})(?!\S)|\S+")  # a key type, such as "rsa 2048", is one word
 _INVISIBLE_MARKS = re.compile(r"[\u200b\u200e\u200f\u202a-\u202e\ufeff]")  # Windows copies one with each thumbprint
 _WHOLE_NUMBER = re.compile(r"(?:0x)?[0-9a-f]+|[0-9a-f]{2}(?:[\s:-]+[0-9a-f]{2})+")
@@ -110,6 +111,17 @@ def parse_pasted_identifiers(text: str) -> AbstractSet[str]:
     return identifiers - {""}
 
 
+def parse_pasted_host_names(text: str) -> AbstractSet[str]:
+    """Return the spellings of the one DNS name or IP address in a text such as a URL, an endpoint or a subject."""
+    try:
+        query = parse_global_query(text)
+    except InvalidRequest:
+        return frozenset()
+    if query.dns_name:
+        return {query.dns_name}
+    return set(query.terms[0]) if len(query.terms) == 1 else frozenset()
+
+
 def is_unique_identifier(identifiers: AbstractSet[str]) -> bool:
     """Return True if a pasted number is too long for two CAs to have assigned it."""
     return any(len(identifier) >= _MIN_UNIQUE_HEX_DIGITS for identifier in identifiers)
@@ -146,6 +158,8 @@ def _list_search_spellings(word: str) -> Sequence[str]:
     if key_type:
         return [*dict.fromkeys((word, key_type))]
     name = clean_pasted_name(word.strip(",;"))
+    if endpoint := _IPV6_WITH_PORT.fullmatch(name):
+        name = endpoint[1]
     spellings = [word]
     if _HEX.fullmatch(name):  # eight pairs could be an IPv6 address, too, which is written without zeros
         return [*dict.fromkeys((word, normalize_serial(name)))]

@@ -11,10 +11,9 @@ from contextlib import asynccontextmanager
 from http import HTTPStatus
 
 import attrs
-from cryptography import x509
 from msgspec.structs import replace
 
-from acme_manager.domain.audit.certificates import build_version_fields
+from acme_manager.domain.audit.certificates import build_fingerprint_fields, build_version_fields
 from acme_manager.domain.audit.entries import (
     ACME_ACCOUNT_ACTOR_PREFIX,
     ISSUE_ACTION,
@@ -30,7 +29,7 @@ from acme_manager.domain.audit.entries import (
 )
 from acme_manager.domain.bulk_operations.operation import BulkOperation
 from acme_manager.domain.certificates.certificate import Certificate, StoredCertificate
-from acme_manager.domain.certificates.keys import compute_leaf_fingerprints, parse_leaf_certificate
+from acme_manager.domain.certificates.keys import parse_leaf_certificate
 from acme_manager.domain.request_bodies import RevocationReason
 from acme_manager.domain.times import to_unix_milliseconds
 from acme_manager.errors import InputRejected, InvalidRequest, IssuanceFailed
@@ -130,16 +129,17 @@ class CertificateAudit:
                 status = HTTPStatus.SERVICE_UNAVAILABLE.value
                 self.log.record_once(attrs.evolve(entry, id=generate_entry_id(), status=status, error=error))
 
-    def record_key_read(self, certificate: Certificate, origin: AuditOrigin) -> None:
+    def record_key_read(self, stored: StoredCertificate, origin: AuditOrigin) -> None:
         """Record that a response of the API contains a certificate's private key."""
         setting = self._deps.context.settings.common.audit_key_reads
         if setting is False:
             return
         count_every_read = setting is True  # by default, only each credential's first read is recorded
+        certificate = stored.certificate
         entry_id = derive_key_read_id(certificate.key, certificate.serial, origin.actor)
         if not count_every_read and self._key_reads.get(entry_id):
             return
-        entry = self._build_entry(KEY_READ_ACTION, certificate, origin)
+        entry = _add_fingerprints(self._build_entry(KEY_READ_ACTION, certificate, origin), stored)
         if count_every_read:
             self.log.record_entry(attrs.evolve(entry, id=generate_entry_id(), status=HTTPStatus.OK.value))
         else:
@@ -157,11 +157,9 @@ class CertificateAudit:
         """Return an entry with the serial number and fingerprints of the certificate itself, which old records lack."""
         try:
             certificate = replace(stored.certificate, serial=parse_leaf_certificate(stored.cert).serial)
-            fingerprints = compute_leaf_fingerprints(x509.load_pem_x509_certificate(stored.cert.encode()))
         except (ValueError, InvalidRequest):
             return self._build_entry(action, stored.certificate, origin, reason)
-        entry = self._build_entry(action, certificate, origin, reason)
-        return attrs.evolve(entry, sha256=fingerprints["sha256"], sha1=fingerprints["sha1"])
+        return _add_fingerprints(self._build_entry(action, certificate, origin, reason), stored)
 
     def _build_entry(self, action: str, certificate: Certificate, origin: AuditOrigin, reason: str = "") -> AuditRecord:
         # Releases without the field `serial` keep only the detail.
@@ -179,6 +177,11 @@ class CertificateAudit:
             **build_version_fields(certificate),
             **origin.to_entry_fields(),
         )
+
+
+def _add_fingerprints(entry: AuditRecord, stored: StoredCertificate) -> AuditRecord:
+    fields = build_fingerprint_fields(stored)
+    return attrs.evolve(entry, sha256=fields["sha256"], sha1=fields["sha1"]) if fields else entry
 
 
 def _identify_version(certificate: Certificate) -> tuple[str, ...]:

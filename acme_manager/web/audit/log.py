@@ -142,6 +142,7 @@ async def show_audit_log_page() -> Response:
     page_query = parse_query(AuditPageQuery)
     token_names = await collect_token_names(viewer)
     error = None
+    notice = ""
     try:
         try:
             criteria = await build_audit_search_with_history(viewer.read_access, page_query, token_names)
@@ -154,13 +155,12 @@ async def show_audit_log_page() -> Response:
             )
         query = _apply_ui_audit_filters(criteria)
         audit_page = await current_services().audit.search(query, limit=_ENTRIES_PER_PAGE, before=page_query.cursor)
+        notice = explain_missing_entries(viewer.read_access, page_query, query, audit_page)
     except InvalidRequest as query_error:
         if wants_json():
             raise
         error = format_error_for_template(query_error)
         audit_page = AuditPage(entries=(), cursor="", complete=True, back_to=0)
-    action = "" if page_query.action in dict(_EVENT_FILTER_OPTIONS) else page_query.action
-    notice = explain_missing_entries(viewer.read_access, action, page_query.history)
     filters = {
         "q": page_query.q,
         "action": page_query.action,

@@ -331,3 +331,4 @@ async def test_audit_entry_is_one_line_with_details_on_request():
         _heading, line = (await cli.run("audit list --actor ben")).stdout.splitlines()
         assert line.endswith("ben (API key)  Denied")
         assert "read-only key" in await cli.text("audit list --actor 'ben (API key)' --details")
+        assert "Did you mean 'token.revoke'?" in (await cli.run("audit export --action token.revoked")).stderr
