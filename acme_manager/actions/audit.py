@@ -212,7 +212,10 @@ async def build_audit_search_with_history(
 
 
 def explain_missing_entries(
-    access: CertificateAccessFilter, query: AuditFilterQuery, criteria: AuditSearchCriteria, page: AuditPage
+    access: CertificateAccessFilter,
+    query: AuditFilterQuery,
+    criteria: AuditSearchCriteria,
+    entries: Sequence[AuditRecord],
 ) -> str:
     """Return why a search may miss entries; empty if there is no reason.
 
@@ -231,7 +234,7 @@ def explain_missing_entries(
     if criteria.until and criteria.since > criteria.until:
         sentences.append("The period ends before it begins: swap its start and its end.")
     identifiers = parse_pasted_identifiers(query.q)
-    serials = [entry.serial for entry in page.entries if entry.sha1 and normalize_serial(entry.sha1) in identifiers]
+    serials = [entry.serial for entry in entries if entry.sha1 and normalize_serial(entry.sha1) in identifiers]
     if serials:
         sentences.append(
             f"Not every entry has the SHA-1 fingerprint. To see all entries, search for serial={serials[0]}."

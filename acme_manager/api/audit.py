@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import Annotated, Literal
 
 import msgspec
@@ -21,7 +22,7 @@ from acme_manager.actions.audit import (
 )
 from acme_manager.domain.access.token import Scope
 from acme_manager.domain.audit.chain import AuditChainBreak
-from acme_manager.domain.audit.entries import AuditGap, AuditSearchCriteria
+from acme_manager.domain.audit.entries import AuditGap, AuditRecord, AuditSearchCriteria
 from acme_manager.http_server.openapi import API_KEY_SCHEME, BEARER_SCHEME, Csv, Lines, describe_route
 from acme_manager.http_server.requests.auth import (
     describe_admin_route,
@@ -29,7 +30,7 @@ from acme_manager.http_server.requests.auth import (
     require_api_key,
     require_token,
 )
-from acme_manager.http_server.requests.query import parse_query
+from acme_manager.http_server.requests.query import has_other_parameters, parse_query
 from acme_manager.http_server.requests.request import current_services
 from acme_manager.http_server.responses.json import build_struct_from_attributes, json_response
 
@@ -102,9 +103,7 @@ async def search_audit() -> Response:
     criteria = await _build_search(viewer)
     query = parse_query(AuditQuery)
     page = await current_services().audit.search(criteria, limit=query.limit, before=query.cursor)
-    return json_response(
-        build_audit_page_response(page, explain_missing_entries(viewer.read_access, query, criteria, page))
-    )
+    return json_response(build_audit_page_response(page, _build_notice(viewer, query, criteria, page.entries)))
 
 
 @routes.get("/export")
@@ -115,11 +114,17 @@ async def export_audit() -> Response:
     """Export the audit log.
 
     Returns all matching entries, newest first, as JSON Lines or CSV. If storage fails during the export, the server
-    aborts the connection, so that a partial file is not mistaken for a complete export.
+    aborts the connection, so that a partial file is not mistaken for a complete export. The response header
+    `Audit-Notice` warns of a filter that is probably a mistake.
     """
     viewer = _require_audit_reader()
     criteria = await _build_search(viewer)
-    return await build_audit_export_response(criteria, AuditExportFormat(parse_query(AuditExportQuery).format))
+    query = parse_query(AuditExportQuery)
+    response = await build_audit_export_response(criteria, AuditExportFormat(query.format))
+    notice = _build_notice(viewer, query, criteria, ())
+    if notice:
+        response.headers["Audit-Notice"] = notice
+    return response
 
 
 @routes.get("/verify")
@@ -132,6 +137,17 @@ async def verify_audit() -> Response:
     """
     result = await current_services().audit.verify_hash_chain(parse_query(AuditVerifyQuery).begin)
     return json_response(build_struct_from_attributes(AuditVerificationResponse, result, ok=not result.breaks))
+
+
+def _build_notice(
+    viewer: Viewer, query: AuditFilterQuery, criteria: AuditSearchCriteria, entries: Sequence[AuditRecord]
+) -> str:
+    """Return why the result may differ from what the caller has meant; empty if there is no reason."""
+    notice = explain_missing_entries(viewer.read_access, query, criteria, entries)
+    known_names = [field.encode_name for field in msgspec.structs.fields(query)]
+    if has_other_parameters(known_names):
+        notice += f" An unknown query parameter was ignored. The parameters are: {', '.join(known_names)}."
+    return notice.strip()
 
 
 def _require_audit_reader() -> Viewer:

@@ -119,11 +119,11 @@ def list_entries(session: Session, /, words: tuple[str, ...], limit: int, detail
 @click.option("--format", type=click.Choice(["jsonl", "csv"]), default="jsonl", show_default=True, help="File format.")
 @output_option
 @click.pass_obj
-def export_entries(session: Session, /, words: tuple[str, ...], output: str, **filters: Any) -> None:
+def export_entries(session: Session, /, words: tuple[str, ...], output: str, format: str, **filters: Any) -> None:
     """Export all matching entries. A file is written only if the export is complete."""
     query = {**filters, "q": " ".join(words)}
     notice = session.client.get("/audit", {**query, "limit": 1}).get("notice") if any(query.values()) else ""
-    print_or_save(session.client.stream("/audit/export", query), output)
+    print_or_save(session.client.stream("/audit/export", {**query, "format": format}), output)
     if notice:  # the file has no place for a warning about a mistyped filter
         print_note(notice, "yellow")
 

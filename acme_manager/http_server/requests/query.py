@@ -69,6 +69,11 @@ def parse_query(query_class: type[Q]) -> Q:
     return query_class(**values)
 
 
+def has_other_parameters(names: Iterable[str]) -> bool:
+    """Return True if the current request has a query parameter with none of these names."""
+    return not set(names).issuperset(current_request().args)
+
+
 def list_sent_parameters() -> list[tuple[str, str]]:
     """Return the names and values in the current request's query string, for links that repeat the request."""
     return list(current_request().args.items(multi=True))

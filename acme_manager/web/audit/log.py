@@ -155,7 +155,7 @@ async def show_audit_log_page() -> Response:
             )
         query = _apply_ui_audit_filters(criteria)
         audit_page = await current_services().audit.search(query, limit=_ENTRIES_PER_PAGE, before=page_query.cursor)
-        notice = explain_missing_entries(viewer.read_access, page_query, query, audit_page)
+        notice = explain_missing_entries(viewer.read_access, page_query, query, audit_page.entries)
     except InvalidRequest as query_error:
         if wants_json():
             raise

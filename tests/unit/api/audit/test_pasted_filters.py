@@ -66,3 +66,18 @@ async def test_inverted_period_is_explained() -> None:
         assert not await fetch_notice(api, "since=2026-02-01T00:00:00Z")
         admin = await administrator(api)
         assert "ends before" in (await admin.get("audit?from=2026-02-01&to=2026-01-01")).text
+
+
+async def test_export_warns_of_mistyped_filters() -> None:
+    notices = {
+        "since=2026-02-01T00:00:00Z&until=2026-01-01T00:00:00Z": "ends before",
+        "action=certificate.revoked": "Did you mean 'certificate.revoke'?",
+        "actr=anna": "unknown query parameter",
+    }
+    async with open_audited() as api:
+        for query, notice in notices.items():
+            assert notice in await fetch_notice(api, query)
+            export = await api.client.get(f"/api/v1/audit/export?{query}", headers=ADMIN)
+            assert notice in export.headers["Audit-Notice"]
+        export = await api.client.get("/api/v1/audit/export?actor=anna&format=csv", headers=ADMIN)
+        assert "Audit-Notice" not in export.headers

@@ -23,6 +23,7 @@ PACKAGE = Path(acme_manager.__file__).parent
 
 RAW_QUERY_READERS = {
     "http_server/requests/query.py: parse_query",
+    "http_server/requests/query.py: has_other_parameters",
     "http_server/requests/query.py: list_sent_parameters",
     # These functions check, redact or pass on all parameters, and interpret none.
     "http_server/app.py: dispatch_request",
