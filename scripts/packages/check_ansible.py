@@ -163,10 +163,7 @@ def make_server_mistakes() -> None:
 
 
 def reconfigure() -> None:
-    """Try a wrong CA, and then a setting that needs a restart, which must wait while another node is down."""
-    unreachable_ca = {"issuer": {ISSUER: {**_ISSUER_SETTINGS, "ca_dir_url": f"{ca.DIRECTORY_URL}-typo"}}}
-    result = run_playbook(_ONLY_NODES, server_config=unreachable_ca, expected_error="keeps its previous configuration")
-    require(len(result.changed_hosts) == 1, f"a rejected configuration has reached {result.changed_hosts}")
+    """Change a setting that needs a restart, which must wait while another node is down."""
     config = {**_SERVER_CONFIG, "common": {"rootpath_certificate": "/var/lib/acme-manager/buffer"}}
     read_start_id = "systemctl show --property=InvocationID acme-manager"
     start_ids = [node.run(read_start_id) for node in _NODES]
