@@ -29,6 +29,7 @@ from tests.parts.program import GO_VARIABLES, PACKAGES, PATH, NotInstalled
 from tests.parts.zygote import NO_SERVICE_CONFIGS, forked_servers
 
 _MAX_TEMP_DIR_LENGTH = 32  # a socket path can have at most 107 bytes
+_KILLED_PROCESS_EXIT_SECONDS = 10.0  # a killed process exits only when it gets the CPU
 _CHARACTERS_THAT_NEED_QUOTES = frozenset(" \t\r\n=\"'")  # in a value of a log line
 _DESELECTED_LONG_CASES = pytest.StashKey[int]()
 
@@ -277,6 +278,9 @@ def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter, exitstatu
 @pytest.hookimpl(trylast=True)
 def pytest_sessionfinish(session: pytest.Session) -> None:
     """Fail the run when a test has left a process behind."""
+    deadline = time.monotonic() + _KILLED_PROCESS_EXIT_SECONDS
+    while any(map(_command, _children())) and time.monotonic() < deadline:
+        time.sleep(0.1)
     # Once a plugin has run here, this process adopts the orphans of killed programs. Zombies among them don't count.
     leaked = {pid: command for pid in _children() if (command := _command(pid))}
     if leaked:
