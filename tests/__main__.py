@@ -71,7 +71,7 @@ SELECTIONS = {
         Group(_NODE_INTERNALS, processes=2),  # the longest group, which would otherwise finish alone
         Group(_AGENT),
         Group(_WEB),
-        Group(_OTHERS, late_processes=1),
+        Group((*_OTHERS, *_without("tests/unit/growth")), late_processes=1),  # `all` has the growth tests
     ),
     # This group needs only Python, so CI starts it while it installs the programs for the other groups. The short unit
     # tests come last, so that its processes finish together.
