@@ -81,6 +81,12 @@ def normalize_issuer(params: IssuerParams, current: IssuerParams | None) -> Issu
     problems = list(_check_acme_fields(params, current) if params.type == ACME else _check_private_ca_fields(params))
     if current is not None and params.type != current.type:
         problems.insert(0, ("type", "can't be changed: add another issuer, and move the certificates to that issuer"))
+    elif current is not None and current.type == VAULT_PKI and params.role != current.role:
+        problem = (
+            f"must stay '{current.role}', because renewals would change the purpose of the issuer's certificates: "
+            "add another issuer for the new purpose"
+        )
+        problems.append(("role", problem))
     if not config.has_valid_contacts:
         problems.append(("contact", "must be an email address, like admin@example.com"))
     if params.default_days > params.max_days > 0:

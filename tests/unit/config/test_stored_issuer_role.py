@@ -1,0 +1,19 @@
+"""The role of a stored issuer of the private CA."""
+
+from __future__ import annotations
+
+import attrs
+import pytest
+
+from acme_manager.config.model import VAULT_PKI
+from acme_manager.config.stored_issuer import IssuerParams, normalize_issuer
+from acme_manager.errors import InvalidRequest
+
+
+@pytest.mark.parametrize("role", ["servers", "workloads"])
+def test_edit_cannot_change_the_purpose_of_renewed_certificates(role):
+    current = normalize_issuer(IssuerParams(type=VAULT_PKI, role="clients"), None)
+
+    assert normalize_issuer(attrs.evolve(current, description="Mutual TLS"), current).description == "Mutual TLS"
+    with pytest.raises(InvalidRequest, match="'role' must stay 'clients'"):
+        normalize_issuer(attrs.evolve(current, role=role), current)
