@@ -23,7 +23,7 @@ from acme_manager.storage import keys
 MAX_SILENCES_PER_OWNER = 50  # the administrators count as one owner
 MAX_SUBJECTS_PER_OWNER = 2000
 _MAX_BYTES_OF_ALL_OWNERS = 300_000  # does not apply to administrators, so that owners can't use up their share
-_SYNC_INTERVAL_SECONDS = 600.0  # finds changes that the leader has not made, such as a restore
+SYNC_INTERVAL_SECONDS = 600.0  # finds changes that the leader has not made, such as a restore
 
 
 class StoredSilences(msgspec.Struct, frozen=True):
@@ -75,7 +75,7 @@ class SilenceStore:
 
     async def sync_if_outdated(self) -> None:
         """Make the shared map equal to storage in a new term, after a failed write, and periodically."""
-        is_recent = trio.current_time() - self._synced_at < _SYNC_INTERVAL_SECONDS
+        is_recent = trio.current_time() - self._synced_at < SYNC_INTERVAL_SECONDS
         if self.is_supported and not (is_recent and self._synced_in_term == self._deps.ring.leader_term()):
             async with self._edit_record():
                 pass
