@@ -184,7 +184,7 @@ tests:
           - exp_labels: {severity: warning, job: acme-manager, issuer: le, owner: o, domain: x}
             exp_annotations:
               summary: "The private key of x was exposed"
-              description: "The key was pasted into a certificate request, where anyone who may list the certificates of o could read it."
+              description: "The key was reported as compromised, or was pasted into a certificate request, where anyone who may list the certificates of o could read it."
       - alertname: PrivateKeyDisclosed
         eval_time: 2h
 

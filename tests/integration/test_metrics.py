@@ -188,9 +188,11 @@ def test_text_and_openmetrics_formats_have_the_same_samples(scraped: Scrape) -> 
     assert modern == set(scraped.samples)
 
 
-@pytest.mark.parametrize(
-    "file", ["config/alerts.yml", "config/dashboard.json", *sorted(ROOT.glob("docs/**/*.md"))], ids=str
-)
+# The variables of the Ansible roles have the same prefix as metrics.
+PAGES = sorted(page for page in ROOT.glob("docs/**/*.md") if page.name != "ansible.md")
+
+
+@pytest.mark.parametrize("file", ["config/alerts.yml", "config/dashboard.json", *PAGES], ids=str)
 def test_every_referenced_metric_exists(scraped: Scrape, file: str) -> None:
     referenced = set(re.findall(r"\bacme_manager_[a-z_]+", (ROOT / file).read_text()))
     families = "".join(f"{name}\n" for name in {**scraped.samples, **scraped.families})
