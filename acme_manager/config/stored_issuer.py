@@ -43,7 +43,7 @@ class IssuerParams:
     - `http_challenge`: `builtin` or `tls-alpn-01`. Without either challenge, DNS-01 is used for wildcards and if DNS
       credentials cover all names, and otherwise HTTP-01.
     - `role`: for the private CA, `servers`, `clients` or `workloads`.
-    - `restricted`: by default true for the private CA, and otherwise false.
+    - `restricted`: by default true for the private CA and for an issuer that is already restricted.
     """
 
     type: str = ACME
@@ -66,6 +66,7 @@ class IssuerParams:
 def normalize_issuer(params: IssuerParams, current: IssuerParams | None) -> IssuerParams:
     """Return the issuer to store, with the secret that is kept from `current`. Raises InvalidRequest."""
     validate_field_sizes(params)
+    is_restricted_by_default = params.type == VAULT_PKI or bool(current and current.restricted)
     params = attrs.evolve(
         params,
         type=params.type or ACME,
@@ -73,7 +74,7 @@ def normalize_issuer(params: IssuerParams, current: IssuerParams | None) -> Issu
         hmac=params.hmac.strip(),
         ca_bundle=_normalize_ca_bundle(params.ca_bundle),
         http_challenge=to_display_challenge_name(params.http_challenge),
-        restricted=params.type == VAULT_PKI if params.restricted is None else params.restricted,
+        restricted=is_restricted_by_default if params.restricted is None else params.restricted,
     )
     if current is not None and not params.hmac and _get_eab_destination(params) == _get_eab_destination(current):
         params = attrs.evolve(params, hmac=current.hmac)
