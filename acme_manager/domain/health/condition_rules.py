@@ -43,6 +43,9 @@ def select_condition(
 ) -> CertificateCondition:
     """Return the condition that represents a certificate, given the result of `list_conditions`."""
     result = conditions[0]
+    revocation = next((condition for condition in conditions if condition.code is ConditionCode.REVOKED), None)
+    if revocation is not None and result.code is ConditionCode.FAILING:
+        result = _add_revocation(result, revocation)
     if inputs.validity is not None and inputs.validity.end <= now:
         result = _build_expired_condition(result, inputs)
     until = min((at for at in inputs.iter_transition_times() if at is not None and at > now), default=None)
@@ -120,6 +123,18 @@ def _build_expired_condition(underlying: CertificateCondition, inputs: Condition
     expired = describe_expiry(inputs)
     sentence = expired if is_unexplained else f"{expired} {underlying.sentence}"
     return replace(underlying, code=ConditionCode.EXPIRED, severity=Severity.BAD, sentence=sentence)
+
+
+def _add_revocation(failure: CertificateCondition, revocation: CertificateCondition) -> CertificateCondition:
+    """Return the revocation, with the cause and the advice of the failure that prevents the replacement."""
+    return replace(
+        failure,
+        code=revocation.code,
+        severity=revocation.severity,
+        sentence=f"{revocation.sentence} {failure.sentence}",
+        outage_at=revocation.outage_at,
+        is_outage=True,
+    )
 
 
 def _check_renewal_failing(inputs: ConditionInputs, now: datetime) -> CertificateCondition | None:

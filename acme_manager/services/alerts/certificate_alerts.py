@@ -54,7 +54,7 @@ async def group_notified_problems(
 
     Alerts are not keyed by cause, because a certificate can fail for a different reason in each attempt, and expire
     meanwhile. Alerts that share a single cause are sent together. Failures that the alerts of the
-    `alerted_issuers` explain are left out, until a certificate expires.
+    `alerted_issuers` explain are left out, until a certificate expires or is revoked.
     """
     groups: dict[tuple[str, ...], list[CertificateProblem]] = defaultdict(list)
     async for entry in CooperativeIterator(problem_entries):
@@ -68,10 +68,12 @@ async def group_notified_problems(
             continue
         issuer = entry.certificate.next_issuer
         is_explained = issuer in alerted_issuers and is_caused_by_issuer(condition)
-        if is_explained and condition.code is not ConditionCode.EXPIRED:
+        if is_explained and condition.code not in {ConditionCode.EXPIRED, ConditionCode.REVOKED}:
             continue
         kind = get_problem_kind(condition)
         group_key = issuer_wide_cause(condition, issuer) or (kind, issuer, guess_dns_zone(entry.certificate.domain))
+        if condition.code is ConditionCode.REVOKED:  # a failed replacement must not resolve the revocation's alert
+            group_key = (kind, issuer, guess_dns_zone(entry.certificate.domain))
         if entry.certificate.imported:  # each purchase needs its own reminder, with its own note
             group_key = ("renewal", issuer, entry.certificate.key)
         groups[group_key].append(problem_from_catalogue_entry(entry))

@@ -73,6 +73,8 @@ class CertificateProblem(msgspec.Struct, frozen=True, kw_only=True):
         issuer = self.issuer
         if self.about.imported:  # the advice has the certificate's own renewal note
             return condition.code, self.id.key
+        if condition.code is ConditionCode.REVOKED and condition.cause:  # apart from failing but valid certificates
+            return condition.code, condition.cause, issuer
         if condition.cause in _ZONE_CAUSES:
             return condition.cause, guess_dns_zone(self.domain)
         names = (self.id.domain, self.about.domain, self.id.name, *split_comma_list(self.about.san))

@@ -9,7 +9,7 @@ import attrs
 from msgspec.structs import replace
 
 from acme_manager.domain.bulk_operations.operation import BulkOperationKind, BulkOperationState
-from acme_manager.domain.renewal.plan import RenewalState
+from acme_manager.domain.renewal.plan import AriRenewalWindow, RenewalState
 from acme_manager.domain.request_bodies import OperationParams
 from acme_manager.domain.times import format_go_time, to_unix_milliseconds
 from acme_manager.errors import IssuerUnavailable
@@ -51,6 +51,20 @@ async def test_failed_renewals_are_grouped_by_zone_or_issuer() -> None:
             }
             assert await alert_titles(world, "alice") == await alert_titles(world)
             assert await alert_titles(world, "bob") == {}
+
+
+async def test_revoked_certificate_is_reported_as_revoked_while_its_renewal_fails() -> None:
+    revocation = AriRenewalWindow(start=NOW, end=NOW, revoked=True)
+    async with open_world() as world:
+        with world.services.catalogue.certificates.watch_state(), world.services.activity.reports.subscribed():
+            await failing(world, "a.shop.test", ari=revocation, cause="credentials")
+            await failing(world, "b.shop.test", cause="credentials")
+            await failing(world, "c.other.test", ari=revocation, cause="ca_unavailable", cure="another_ca")
+            assert await alert_titles(world) == {
+                "certificates revoked test shop.test": "a.shop.test: revoked",
+                "certificates credentials test": "b.shop.test: the renewal is failing",
+                "certificates revoked test other.test": "c.other.test: revoked",
+            }
 
 
 async def test_only_expired_certificates_are_reported_as_expired() -> None:
