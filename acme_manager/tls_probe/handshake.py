@@ -25,7 +25,7 @@ from msgspec.structs import replace
 
 from acme_manager.net.errors import describe_connection_error
 from acme_manager.net.tls import create_unverified_tls_context
-from acme_manager.tls_probe.leaf import ECDSA, RSA, LeafCertificate
+from acme_manager.tls_probe.leaf import ECDSA, RSA, LeafCertificate, read_issuer_expiry
 from acme_manager.tls_probe.starttls import (
     ProbeInconclusive,
     TlsHandshakeRefused,
@@ -72,10 +72,12 @@ async def fetch_leaf_by_handshake(
         await close_session_gracefully(tls, protocol)
     der, *chain = (certificate.public_bytes(ENCODING_DER) for certificate in get_chain())
     leaf = x509.load_der_x509_certificate(der)
+    chain_pem = "".join(map(ssl.DER_cert_to_PEM_cert, chain))
     return replace(
         LeafCertificate.from_certificate(leaf),
         lacks_intermediate=not any(leaf.issuer.public_bytes() in chain_der for chain_der in chain),
-        chain_pem="".join(map(ssl.DER_cert_to_PEM_cert, chain)),
+        chain_pem=chain_pem,
+        issuer_ends=read_issuer_expiry(ssl.DER_cert_to_PEM_cert(der) + chain_pem),
     )
 
 

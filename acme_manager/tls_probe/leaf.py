@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from datetime import datetime
+
 from cryptography import x509
 from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.serialization import Encoding
@@ -9,6 +11,7 @@ from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 from cryptography.x509.oid import PublicKeyAlgorithmOID as Key
 from msgspec.structs import replace
 
+from acme_manager.domain.certificates.keys import UNREADABLE_X509, find_limiting_issuer_expiry
 from acme_manager.domain.discovery.pem_files import EXTENSION_PARSE_ERRORS
 from acme_manager.domain.hosts.host_report import MISSING_CHAIN_WARNING
 from acme_manager.domain.hosts.verification import (
@@ -22,6 +25,10 @@ _MISSING_CHAIN_MESSAGE = (
     f"{MISSING_CHAIN_WARNING}, so many clients reject the connection. Set "
     "`bundle: true` on the certificate to get both in one file"
 )
+_EXPIRED_CHAIN_MESSAGE = (
+    f"{MISSING_CHAIN_WARNING}, and sends an expired version of that CA certificate instead. Reload the service, and "
+    "check that the service uses the chain in certificate_dir"
+)
 
 
 class LeafCertificate(CertificateProperties, frozen=True):
@@ -30,6 +37,7 @@ class LeafCertificate(CertificateProperties, frozen=True):
     pem: str = ""
     chain_pem: str = ""  # the certificates that a server has sent after the leaf
     lacks_intermediate: bool = False  # served without its issuer's certificate; if installed: needs none
+    issuer_ends: datetime | None = None  # set if the issuer in the chain does not outlive the leaf
     client_only: bool = False  # its extended key usage excludes servers
 
     @classmethod
@@ -55,11 +63,26 @@ class LeafCertificate(CertificateProperties, frozen=True):
         return replace(
             cls.from_certificate(leaf),
             lacks_intermediate=all(ca_certificate.issuer == ca_certificate.subject for ca_certificate in chain),
+            issuer_ends=read_issuer_expiry(pem),
         )
 
-    def describe_missing_chain(self, served: LeafCertificate, server: object) -> str:
+    def describe_missing_chain(self, served: LeafCertificate, server: object, now: datetime) -> str:
         """Return a warning if `server` serves this installed certificate without its intermediate; otherwise ""."""
-        return f"{server} {_MISSING_CHAIN_MESSAGE}" if served.lacks_intermediate and not self.lacks_intermediate else ""
+        if self.lacks_intermediate:
+            return ""
+        if served.lacks_intermediate:
+            return f"{server} {_MISSING_CHAIN_MESSAGE}"
+        if served.issuer_ends and served.issuer_ends <= now < (self.issuer_ends or self.ends):
+            return f"{server} {_EXPIRED_CHAIN_MESSAGE}"
+        return ""
+
+
+def read_issuer_expiry(pem: str) -> datetime | None:
+    """Return when the issuer in a PEM chain expires; None if the issuer outlives the leaf, or can't be read."""
+    try:
+        return find_limiting_issuer_expiry(pem)
+    except UNREADABLE_X509:
+        return None
 
 
 def _extract_certificate_names(certificate: x509.Certificate) -> frozenset[str]:

@@ -73,7 +73,8 @@ from acme_manager.agent.state.model import CertificateStateEntry
 from acme_manager.agent.verification.service_config import find_config_file_referencing
 from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.certificates.chain import PemBundle
-from acme_manager.domain.certificates.keys import hash_pem_text, parse_leaf_certificate
+from acme_manager.domain.certificates.keys import find_limiting_issuer_expiry, hash_pem_text, parse_leaf_certificate
+from acme_manager.domain.times import parse_go_time
 
 _log = structlog.get_logger(__name__)
 
@@ -304,7 +305,7 @@ def _read_state_on_disk(common: CommonSection, subject: CertificatePlanInput) ->
 
     certificate, certificate_text = read(paths.certificate)
     key, key_text = read(paths.key)
-    chain, _ = read(paths.chain)
+    chain, chain_text = read(paths.chain)
     installed_key_type = ""
     if key is FileState.PRESENT:
         try:
@@ -343,6 +344,7 @@ def _read_state_on_disk(common: CommonSection, subject: CertificatePlanInput) ->
         renewed_on_server=_is_other_version_of_server_certificate(
             subject.server_certificate, installed_fingerprint, certificate_text, key_text
         ),
+        has_outdated_chain=_is_chain_outdated(subject.server_certificate, certificate_text + chain_text),
         stored_key_matches=key is FileState.MISSING and _has_stored_key_for(paths, subject.server_certificate),
         link_damage=str(damage or ""),
         unrecorded=has_pending_key
@@ -358,6 +360,17 @@ def _read_state_on_disk(common: CommonSection, subject: CertificatePlanInput) ->
         permission_problem=next(_describe_config_drift(common, paths, subject.configured, certificate_text), ""),
         read_error="; ".join(errors),
     )
+
+
+def _is_chain_outdated(server_certificate: Certificate | None, installed_pem: str) -> bool:
+    """Return True if the certificate was imported again with a renewed CA certificate, which keeps its fingerprint."""
+    if server_certificate is None or not server_certificate.imported:
+        return False
+    try:
+        issuer_expiry = find_limiting_issuer_expiry(installed_pem)
+        return issuer_expiry is not None and issuer_expiry < parse_go_time(server_certificate.expires)
+    except ValueError:  # missing or damaged files have their own steps
+        return False
 
 
 def _list_stored_key_files(paths: CertificatePaths) -> list[Path]:

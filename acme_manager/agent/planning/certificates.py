@@ -313,6 +313,8 @@ def plan_file_update(
         )
     if disk.chain is FileState.MISSING and not server_certificate.bundle:
         return subject.make_step(StepAction.FETCH, "the chain file is missing")
+    if disk.has_outdated_chain:
+        return subject.make_step(StepAction.FETCH, "the server has a renewed CA certificate")
     defect = _describe_file_defect(subject)
     return subject.make_step(StepAction.REPAIR, defect) if defect else subject.make_keep_step("up to date")
 

@@ -94,6 +94,7 @@ class InstalledFilesState(msgspec.Struct, frozen=True, kw_only=True):
     link_damage: str = ""  # damaged paths, which are rebuilt before any step; other fields show the repaired files
     reusable_key_type: str = ""  # of the key that was retained when the certificate was removed; empty: none
     renewed_on_server: bool = False  # the server has another version for the same key and names
+    has_outdated_chain: bool = False  # the installed CA certificate expires sooner than the imported CA certificate
     unrecorded: bool = False  # requested with this host's key, by the Go original or by an interrupted run
     formats: frozenset[CertificateFileFormat] = frozenset()  # that exist and belong to the installed version
     permission_problem: str = ""  # a wrong mode, owner or group; empty: none

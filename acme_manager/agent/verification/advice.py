@@ -23,13 +23,14 @@ _USE_INSTALLED_FILES = "configure it to use the files in certificate_dir"
 
 
 async def combine_observations_into_result(
-    observations: Sequence[ServedCertificateObservation], installed: LeafCertificate
+    observations: Sequence[ServedCertificateObservation], installed: LeafCertificate, now: datetime
 ) -> TlsProbeResult:
     """Combine the observations for the names of one certificate, with one message for each faulty service."""
     faults = sorted((observation for observation in observations if not observation.is_current), key=_fault_sort_key)
     if not faults:
         warnings = dict.fromkeys(
-            installed.describe_missing_chain(observation.leaf, observation.listener) for observation in observations
+            installed.describe_missing_chain(observation.leaf, observation.listener, now)
+            for observation in observations
         )
         message = "; ".join(filter(None, warnings))
         return TlsProbeResult(

@@ -58,7 +58,7 @@ class InstalledCertificateIndex:
                     self.known_ports[endpoint][identity] = port
         # With few certificates, every service can be probed for each certificate.
         self.has_few_certificates = len(leaves) <= _MAX_CERTIFICATES_TO_PROBE_EVERYWHERE
-        self._now = now or SystemClock().now()
+        self.now = now or SystemClock().now()
         self._by_fingerprint = {leaf.fingerprint: identity for identity, leaf in reversed([*leaves.items()])}
         # Some of the files may have been imported.
         self.unmanaged = {file: leaf for file, leaf in unmanaged.items() if not self.is_installed(leaf)}
@@ -125,7 +125,7 @@ class InstalledCertificateIndex:
         identity = self._by_fingerprint.get(served.fingerprint)
         if identity is not None:
             name = min(served.names, default="") if is_default else requested_name
-            status = classify_served_certificate(name, served, self.leaves[identity], self._now)
+            status = classify_served_certificate(name, served, self.leaves[identity], self.now)
             return ServedCertificateMatch(identity=identity, name=name, leaf=served, status=status, is_current=True)
         names = (
             [name for name in self._list_names_covered_by(served) if name not in probed_names]
@@ -136,7 +136,7 @@ class InstalledCertificateIndex:
             candidates = {identity: self.leaves[identity] for identity in self.find_certificates_covering(name)}
             if candidates:
                 identity = find_closest_managed_certificate(served, candidates)
-                status = classify_served_certificate(name, served, candidates[identity], self._now)
+                status = classify_served_certificate(name, served, candidates[identity], self.now)
                 return ServedCertificateMatch(identity=identity, name=name, leaf=served, status=status)
         return None
 

@@ -251,7 +251,7 @@ def _evaluate_served_certificate(
     expected = expectation.leaf
     status = classify_served_certificate(name, served, expected, expectation.now)
     if served.fingerprint == expected.fingerprint:
-        message = expected.describe_missing_chain(served, check)
+        message = expected.describe_missing_chain(served, check, expectation.now)
         return TlsProbeResult(ok=True, status=status, message=message, serial=served.serial, not_after=served.ends)
     foreign = not is_name_covered(served.names, name)
     issued_for = f" (issued for {format_truncated_name_list(sorted(served.names))})" if foreign else ""

@@ -529,7 +529,7 @@ def _is_served_correctly(match: ServedCertificateMatch, name: str, installed: In
     return (
         match.is_current
         and match.name == name
-        and not installed.leaves[match.identity].describe_missing_chain(match.leaf, name)
+        and not installed.leaves[match.identity].describe_missing_chain(match.leaf, name, installed.now)
     )
 
 

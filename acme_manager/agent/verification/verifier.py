@@ -187,7 +187,7 @@ class DeploymentVerifier:
                     leaves, self._unmanaged, now, folder=common.certificate_dir, evidence=stored
                 )
                 observations = await self._observe_local_services(common, installed, changed, verified, reload=reload)
-                on_host = await self._conclude_from_observations(leaves, observations, evidence, now.timestamp())
+                on_host = await self._conclude_from_observations(leaves, observations, evidence, now)
                 not_revocable |= self.prober.outdated_identities
                 not_revocable |= {
                     identity for identity in identities if evidence[identity].find_unconfirmed_ports(now.timestamp())
@@ -371,16 +371,16 @@ class DeploymentVerifier:
         leaves: Mapping[str, LeafCertificate],
         observations: ObservationsByIdentity,
         evidence: _Evidence,
-        unix_now: float,
+        now: datetime,
     ) -> Mapping[str, TlsProbeResult]:
         """Add the observations to the `evidence`, and return the results for this host by identity."""
         results = {}
         for identity, leaf in leaves.items():
             observed = observations.get(identity, ())
             known = evidence[identity]
-            known = known.with_survey(self.prober.survey_ports(known.ports, observed), unix_now)
-            observed_result = await combine_observations_into_result(observed, leaf) if observed else None
-            result = known.conclude(observed_result, unix_now)
+            known = known.with_survey(self.prober.survey_ports(known.ports, observed), now.timestamp())
+            observed_result = await combine_observations_into_result(observed, leaf, now) if observed else None
+            result = known.conclude(observed_result, now.timestamp())
             evidence[identity] = replace(known, host_failure=result if result and result.is_failure else None)
             if result is not None:
                 results[identity] = result

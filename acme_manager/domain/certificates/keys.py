@@ -577,6 +577,12 @@ def encode_der_integer(number: int) -> bytes:
     return number.to_bytes(size, "big", signed=True)
 
 
+def has_purpose(certificate: x509.Certificate, purpose: x509.ObjectIdentifier) -> bool:
+    """Return True if a certificate's extended key usage lists a purpose, or if the certificate has no such limit."""
+    usages = find_x509_extension(certificate, x509.ExtendedKeyUsage)
+    return usages is None or purpose in usages
+
+
 def split_chain(chain: str) -> tuple[str, str]:
     """Split a chain into the leaf and the rest; joined, they are the chain again. Raises ValueError."""
     match = _CERTIFICATE_BLOCK.match(chain)

@@ -6,11 +6,13 @@ from collections.abc import Iterator
 from datetime import datetime, timedelta
 
 import msgspec
+from cryptography.x509.oid import ExtendedKeyUsageOID
 
 from acme_manager.domain.audit.entries import sanitize_audit_text
 from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.certificates.client_validation import ClientVerdict, DefectKind
 from acme_manager.domain.certificates.issued import find_previous_serials_in_use
+from acme_manager.domain.certificates.keys import has_purpose
 from acme_manager.domain.endpoints.state import EndpointProblem, EndpointProblemCode
 from acme_manager.domain.health.reasons import compute_expiry_warning_time
 from acme_manager.domain.times import format_utc_time, from_unix_milliseconds, to_unix_milliseconds
@@ -54,6 +56,7 @@ def find_certificate_problems(served: ServedChain, now: datetime, *, allow_untru
     problems = [*_check_expiry(served, now), *_check_rejection(served), *_check_version(served, now)]
     if not allow_untrusted:
         problems += _check_trust(served)
+        problems += _check_purpose(served)
     return problems
 
 
@@ -109,6 +112,16 @@ def _check_trust(served: ServedChain) -> Iterator[EndpointProblem]:
             reason=sanitize_audit_text(reason),
             is_outage=is_root_retired or len(served.verdict.path) == 1,
             certificate=_get_record_key(served),
+        )
+
+
+def _check_purpose(served: ServedChain) -> Iterator[EndpointProblem]:
+    if not has_purpose(served.verdict.path[0], ExtendedKeyUsageOID.SERVER_AUTH):
+        yield EndpointProblem(
+            code=EndpointProblemCode.REJECTED,
+            reason="the certificate is not valid for TLS servers: its extended key usage lacks serverAuth",
+            is_outage=True,
+            certificate=served.expected.key if served.expected else "",
         )
 
 

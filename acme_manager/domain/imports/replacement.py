@@ -9,7 +9,7 @@ from cryptography import x509
 from cryptography.x509.oid import ExtendedKeyUsageOID
 
 from acme_manager.domain.certificates.certificate import StoredCertificate
-from acme_manager.domain.certificates.keys import find_x509_extension
+from acme_manager.domain.certificates.keys import has_purpose
 from acme_manager.domain.certificates.names import Identifier
 from acme_manager.domain.hosts.verification import is_name_covered
 from acme_manager.domain.imports.chain import ImportedLeaf
@@ -31,7 +31,7 @@ def iter_leaf_warnings(leaf: ImportedLeaf, expected: Iterable[Identifier]) -> It
     missing = list_missing_names(leaf, dict.fromkeys(expected))
     if missing:
         yield f"the new certificate does not cover {format_truncated_name_list(missing)}"
-    if not leaf.has_alternative_names and _has_purpose(leaf.certificate, ExtendedKeyUsageOID.SERVER_AUTH):
+    if not leaf.has_alternative_names and has_purpose(leaf.certificate, ExtendedKeyUsageOID.SERVER_AUTH):
         yield "the certificate has no subject alternative names (SANs), so browsers reject it on a server"
 
 
@@ -45,12 +45,7 @@ def iter_replacement_warnings(leaf: ImportedLeaf, expires: datetime, current: St
         )
     current_leaf = x509.load_pem_x509_certificate(current.cert.encode())
     for purpose, users in _PURPOSES.items():
-        if _has_purpose(current_leaf, purpose) and not _has_purpose(leaf.certificate, purpose):
+        if has_purpose(current_leaf, purpose) and not has_purpose(leaf.certificate, purpose):
             yield f"the new certificate is no longer valid for {users} (extended key usage)"
     if not current.certificate.imported:
         yield f"automatic renewal by the issuer '{current.certificate.next_issuer}' stops"
-
-
-def _has_purpose(certificate: x509.Certificate, purpose: x509.ObjectIdentifier) -> bool:
-    usages = find_x509_extension(certificate, x509.ExtendedKeyUsage)
-    return usages is None or purpose in usages

@@ -261,5 +261,10 @@ def _iter_notices(upload: Upload, chain: ImportedChain, key: _KeySource, target:
         yield "the private key was not stored, because the host that generated the key keeps it"
     if target.current is not None and _has_same_leaf(target.current, chain):
         yield "this certificate is already the current version, so the import does not renew it"
+        if not target.current.certificate.bundle and target.current.ca_issuer != split_chain(chain.pem)[1]:
+            yield (
+                "only the chain has changed. Without 'bundle', only current agents install the chain, and only if it "
+                "extends the certificate's validity. With 'bundle', all agents and destinations get the chain"
+            )
     if target.pending is not None and not key.is_pending_csr:
         yield "the certificate does not answer the pending CSR, which stays pending"

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Hashable, Mapping, Sequence
 from contextlib import suppress
+from datetime import datetime
 from functools import partial
 
 import attrs
@@ -58,6 +59,8 @@ class CertificateRevalidator:
     check_now: WakeupEvent = attrs.field(factory=WakeupEvent, init=False)
     _results: dict[str, tuple[Hashable, dict[_VersionsInUse, str]]] = attrs.field(factory=dict, init=False)
     """By engine: the state of the hierarchy, and the defects (or an empty text) of the current versions."""
+    _import_results: dict[Hashable, str] = attrs.field(factory=dict, init=False)
+    """The defects (or an empty text) of imported certificates, by their version and the state of all CAs."""
     _is_revocation_expected: bool = attrs.field(default=False, init=False)
 
     def replace_revoked_now(self) -> None:
@@ -70,7 +73,9 @@ class CertificateRevalidator:
         delay_seconds = 0.0 if self._is_revocation_expected else _OWN_REVOCATION_SECONDS
         self._is_revocation_expected = False
         validated_count = 0
-        for ca in dict.fromkeys(cas_by_issuer.values()):
+        cas = dict.fromkeys(cas_by_issuer.values())
+        ca_states: list[PublishedCaState] = []
+        for ca in cas:
             certificates = [
                 certificate
                 async for certificate in self._deps.state.certificates.iter_records_cooperatively()
@@ -83,7 +88,34 @@ class CertificateRevalidator:
             if self._deps.ring.get_data_format() >= formats.CHAIN_DEFECTS:
                 validated_count += await self._validate_chains(ca, published, certificates)
             await self._apply_revocations(published, certificates, delay_seconds)
+            ca_states.append(published)
+        if cas and len(ca_states) == len(cas):
+            validated_count += await self._validate_imports(ca_states)
         return {"certificates checked": validated_count}
+
+    async def _validate_imports(self, ca_states: Sequence[PublishedCaState]) -> int:
+        """Publish the defects of imported certificates below a private CA's root, and return the number of reads."""
+        now = self._deps.clock.now()
+        hierarchies = tuple(published.summarize_hierarchy(now) for published in ca_states)
+        records = self._deps.state.certificates.iter_records_cooperatively()
+        imports = [certificate async for certificate in records if certificate.imported]
+        results: dict[Hashable, str] = {}
+        read_count = 0
+        async for certificate in CooperativeIterator(imports):
+            is_listed = any(_is_listed(published, certificate.serial) for published in ca_states)
+            inputs = (certificate.fingerprint, certificate.updated_at, is_listed, hierarchies)
+            if inputs in self._import_results:
+                results[inputs] = self._import_results[inputs]
+            elif read_count < _MAX_READS_PER_RUN:
+                read_count += 1
+                stored, _ = await self._store.read_version(certificate.id)
+                results[inputs] = _describe_import_defects(ca_states, stored, now) if stored else ""
+            else:
+                self.check_now.notify()
+                continue
+            self._publish_defect(certificate, results[inputs])
+        self._import_results = results
+        return read_count
 
     async def _validate_chains(
         self, ca: EnginePrivateCa, published: PublishedCaState, certificates: Sequence[Certificate]
@@ -191,6 +223,18 @@ class CertificateRevalidator:
     def _is_current(self, certificate: Certificate) -> bool:
         current = self._deps.state.certificates.get(certificate.key)
         return current is not None and current.fingerprint == certificate.fingerprint
+
+
+def _describe_import_defects(ca_states: Sequence[PublishedCaState], stored: StoredCertificate, now: datetime) -> str:
+    """Return why clients reject an imported certificate; empty if its chain leads to no private CA's root."""
+    with suppress(*UNREADABLE_X509):
+        chain = x509.load_pem_x509_certificates(f"{stored.cert}\n{stored.ca_issuer}".encode())
+        for published in ca_states:
+            trust = published.trust_store
+            verdict = validate_as_client(chain, now, trust=trust)
+            if verdict.path[-1] in trust.roots | trust.retired_roots:
+                return verdict.describe_defects(_CHAIN_DEFECTS | {DefectKind.REVOKED})
+    return ""
 
 
 def _is_listed(published: PublishedCaState, serial: str) -> bool:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import shlex
+from datetime import timedelta
 from pathlib import Path
 
 import pytest
@@ -12,6 +13,9 @@ from cryptography import x509
 
 from acme_manager.agent.config.model import CommonSection
 from acme_manager.agent.files.layout import get_certificate_paths
+from acme_manager.agent.planning.model import StepAction
+from tests.fakes.hierarchy import make_ca, to_pem
+from tests.fakes.offline_ca import EXPIRY, INTERMEDIATE, ROOT, sign_csr
 from tests.integration.agent.web_host import ADDRESS, served_certificate, web_host
 from tests.integration.site import case, eventually, open_site
 from tests.parts.admin_cli import run_cli
@@ -97,3 +101,25 @@ async def test_certificate_of_an_offline_ca_is_deployed_renewed_and_automated(tm
             details = await get_details()
             assert (details["issued_by"], details["key_source"]) == ("pebble", key_holder)
             assert details["settings"]["renewal_count"] == 2
+
+        with case("the CA renews its own certificate, and the host has a separate chain file"):
+            await check_chain_renewal(agent, flags, run_command, tmp_path)
+
+
+async def check_chain_renewal(agent, flags, run_command, tmp_path: Path) -> None:
+    """Import one leaf with two versions of its CA certificate, and check that the agent fetches each version once."""
+    agent.configure({"name": "ov", "issuer": "imported", "domain": "ov.example.test", "bundle": False})
+    chain_file = get_certificate_paths(CommonSection(certificate_dir=agent.certificates), "ov").chain
+    if "-client.pull-only" not in flags:
+        await agent.once()
+    else:
+        await run_command("csr alice/ov --domain ov.example.test")
+    leaf = sign_csr(await run_command("csr alice/ov")).decode()
+    expiring = make_ca("Offline Issuing CA", ROOT, key=INTERMEDIATE.key, end=EXPIRY - timedelta(days=1))
+    for ca in (expiring, INTERMEDIATE):
+        (tmp_path / "ov.pem").write_text(leaf + to_pem(ca.certificate, ROOT.certificate))
+        await run_command(f"import {tmp_path}/ov.pem --name ov --yes")
+        await agent.once(*flags, forced=True)
+        assert to_pem(ca.certificate) in chain_file.read_text()
+        steps = [result.step for result in (await agent.once(*flags)).step_results]
+        assert [step.action for step in steps if step.identity == "ov"] == [StepAction.KEEP]

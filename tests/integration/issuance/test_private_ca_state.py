@@ -32,6 +32,7 @@ from tests.integration.storage.roles import make_role, set_policy
 from tests.parts.mutual_tls import CLIENT_ISSUER
 from tests.parts.openbao import openbao
 from tests.unit.api.world import ADMIN
+from tests.unit.services.imports.buyer import OWN_CSR, OWN_KEY, Buyer
 
 POLICY = """
 path "pki/*" { capabilities = ["create", "read", "update", "list"] }
@@ -116,6 +117,21 @@ async def test_changes_made_directly_in_the_engine_are_noticed(tmp_path, monkeyp
             await node.ca.records.announce_change()  # instead of waiting a minute for the cached CRL to age
             assert await node.api.services.private_cas.revalidate() == {"certificates checked": 0}
             assert get_renewal_state(node).is_revoked
+
+        with case("the revocation of a certificate that was issued directly by the engine, and then imported"):
+            issued = await bao.api("POST", "pki/sign/clients", {"csr": OWN_CSR, "common_name": "shop.example.com"})
+            pem = issued["data"]["certificate"]
+            buyer = Buyer(node.api, node.api.token())
+            await buyer.upload("\n".join([pem, *issued["data"]["ca_chain"]]).encode(), OWN_KEY, name="own")
+            await buyer.buy()
+            state = node.api.world.state
+            imports = [state.certificates.get(key) for key in ("alice/own", "alice/shop")]
+            await run_checks(node)
+            assert [state.get_renewal_state(record).defect for record in imports] == ["", ""]
+            await bao.api("POST", "pki/revoke", {"certificate": pem})
+            await node.ca.records.announce_change()
+            assert await node.api.services.private_cas.revalidate() == {"certificates checked": 1}
+            assert ["revoked" in state.get_renewal_state(record).defect for record in imports] == [True, False]
 
 
 async def sign_offline(node, name, *cas, **dates):

@@ -5,10 +5,14 @@ from __future__ import annotations
 from datetime import UTC, datetime
 
 import pytest
+from cryptography import x509
+from cryptography.x509.oid import ExtendedKeyUsageOID
 
 from acme_manager.domain.certificates.client_validation import TrustStore, validate_as_client
 from acme_manager.domain.endpoints.certificate_rules import ServedChain, find_certificate_problems
 from tests.fakes.hierarchy import make_ca
+from tests.fakes.offline_ca import ROOT, sign_csr
+from tests.unit.services.imports.buyer import OWN_CSR
 
 NOW = datetime(2026, 6, 1, tzinfo=UTC)
 
@@ -21,3 +25,13 @@ def test_retired_root_is_an_outage_and_unknown_root_is_a_risk(is_retired: bool, 
     verdict = validate_as_client([issuing.issue("www.example.com"), issuing.certificate], NOW, trust=trust)
     (problem,) = find_certificate_problems(ServedChain(verdict=verdict), NOW, allow_untrusted=False)
     assert (problem.code, problem.is_outage) == (code, is_retired)
+
+
+@pytest.mark.parametrize(
+    ("usage", "outages"), [(None, []), (ExtendedKeyUsageOID.SERVER_AUTH, []), (ExtendedKeyUsageOID.CLIENT_AUTH, [True])]
+)
+def test_client_certificate_on_a_server_is_an_outage(usage: x509.ObjectIdentifier | None, outages: list[bool]) -> None:
+    chain = x509.load_pem_x509_certificates(sign_csr(OWN_CSR, ca=ROOT, usage=usage))
+    verdict = validate_as_client(chain, NOW, trust=TrustStore([ROOT.certificate]))
+    problems = find_certificate_problems(ServedChain(verdict=verdict), NOW, allow_untrusted=False)
+    assert [problem.is_outage for problem in problems] == outages
