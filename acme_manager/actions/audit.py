@@ -239,6 +239,12 @@ def explain_missing_entries(
         sentences.append(
             f"Not every entry has the SHA-1 fingerprint. To see all entries, search for serial={serials[0]}."
         )
+    if identifiers and action.partition(".")[0] == "key":
+        sentences.append(
+            "Only this version was searched. With key reuse, or after an import, other versions can have the same "
+            "private key: to include their downloads, search the certificate's history instead "
+            "(acme-manager audit list --history ID --action key)."
+        )
     if access.is_restricted:
         sentences.append("This token is restricted. To see all entries of its owner, use an unrestricted token.")
     return " ".join(sentences)

@@ -151,7 +151,7 @@ class AuditRecord:
     def is_denied_credential(self) -> bool:
         """Whether the caller's credential is invalid, or lacks a permission."""
         lacks_permission = bool(self.actor) and self.status == 403
-        return lacks_permission or self.has_invalid_token or self.action == WRONG_API_KEY_ACTION
+        return lacks_permission or self.has_invalid_token or self.action in {WRONG_API_KEY_ACTION, DENIED_READ_ACTION}
 
     def has_action(self, action_or_group: str) -> bool:
         """Return True if the entry records this action. A request also stands for its issuance and key download."""
@@ -421,7 +421,8 @@ class AuditRepeatThrottle:
     entries pass.
 
     A forgotten client sends its invalid token forever, so such refusals are combined for an hour. Anyone can invent
-    token IDs, so beyond a limit, these callers count as unknown.
+    token IDs, so beyond a limit, these callers count as unknown. Up to another limit, each target of a token whose
+    owner is known has its own group.
 
     Up to a limit, each target of an authenticated caller's refusals has its own group. Clients poll, so denied reads
     are combined for an hour.
@@ -430,6 +431,7 @@ class AuditRepeatThrottle:
     def __init__(self) -> None:
         self._refusals = _RepeatedEntryCounter(_MINUTE_MS)
         self._invalid_tokens = _RepeatedEntryCounter(_HOUR_MS)
+        self._invalid_token_targets = _RepeatedEntryCounter(_HOUR_MS)
         self._refused_targets = _RepeatedEntryCounter(_MINUTE_MS)
         self._denied_reads = _RepeatedEntryCounter(_HOUR_MS)
         self._reads = _RepeatedEntryCounter(_DAY_MS)
@@ -442,7 +444,10 @@ class AuditRepeatThrottle:
                 return True
             return self._reads.admit_or_count(key, entry)
         key = (entry.source, entry.actor, entry.action, entry.status) if entry.actor else entry.source
+        target_key = key, entry.object, entry.names, entry.detail
         if entry.has_invalid_token:
+            if entry.owner and self._invalid_token_targets.can_track_group(target_key, _MAX_REFUSED_TARGET_GROUPS):
+                return self._invalid_token_targets.admit_or_count(target_key, entry)
             if self._invalid_tokens.can_track_group(key, _MAX_INVALID_TOKEN_GROUPS):
                 return self._invalid_tokens.admit_or_count(key, entry)
             key = entry.source
@@ -451,7 +456,6 @@ class AuditRepeatThrottle:
             key = entry.source, entry.action
         elif entry.actor:
             counter = self._denied_reads if entry.action == DENIED_READ_ACTION else self._refused_targets
-            target_key = key, entry.object, entry.names, entry.detail
             if counter.can_track_group(target_key, _MAX_REFUSED_TARGET_GROUPS):
                 return counter.admit_or_count(target_key, entry)
         if not self._refusals.can_track_group(key, _MAX_REFUSAL_GROUPS):
@@ -461,7 +465,14 @@ class AuditRepeatThrottle:
 
     def pop_due_summaries(self, now: int) -> list[AuditRecord]:
         """Return a summary entry, with the number of suppressed entries, for each group whose period has ended."""
-        counters = (self._refusals, self._refused_targets, self._denied_reads, self._invalid_tokens, self._reads)
+        counters = (
+            self._refusals,
+            self._refused_targets,
+            self._denied_reads,
+            self._invalid_tokens,
+            self._invalid_token_targets,
+            self._reads,
+        )
         return [summary for counter in counters for summary in counter.pop_due_summaries(now)]
 
 

@@ -21,6 +21,7 @@ from acme_manager.domain.audit.entries import (
 )
 from acme_manager.domain.bulk_operations.operation import normalize_serial
 from acme_manager.domain.certificates.names import normalize_for_search
+from acme_manager.domain.hosts.verification import is_name_covered
 from acme_manager.domain.text.search import parse_pasted_host_names, parse_pasted_identifiers
 
 _INFINITIVES: Mapping[str, str] = {
@@ -205,7 +206,7 @@ class AuditTextFilter:
             self._text in displayed.casefold()
             or self._field_search.matches(entry)
             or self._names_identifier(entry)
-            or not self._host_names.isdisjoint(entry.names.split())
+            or any(is_name_covered(entry.names.split(), name) for name in self._host_names)
             or _matches_actor(entry, self._text)
             or self._matches_object(entry, self._text)
         )

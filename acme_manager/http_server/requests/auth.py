@@ -14,7 +14,7 @@ from quart import Response
 
 from acme_manager.config.model import ApiKey
 from acme_manager.domain.access.token import Scope, Token, decode_bearer_token
-from acme_manager.domain.audit.entries import WRONG_API_KEY_ACTION
+from acme_manager.domain.audit.entries import DENIED_READ_ACTION, WRONG_API_KEY_ACTION
 from acme_manager.errors import Conflict, MissingScope, NotAuthenticated, RateLimited, ReadOnlyRole, Unavailable
 from acme_manager.http_server.listener.capacity import acquire_request_slot
 from acme_manager.http_server.openapi import API_KEY_SCHEME, describe_route
@@ -68,11 +68,27 @@ def require_any_token() -> Token:
     request.token = token
     current_services().activity.fetches.record_token_use(token.id)
     request.is_token_renewal_due = current_services().access.tokens.is_renewal_due(token, bearer)
+    _set_token_as_actor(token)
+    acquire_request_slot(token.username)
+    return token
+
+
+def _set_token_as_actor(token: Token) -> None:
+    request = current_request()
     request.owner = token.username
     request.actor = f"token {token.id}"
     request.purpose = token.actor_label
-    acquire_request_slot(token.username)
-    return token
+
+
+def _note_token_on_admin_route(header: str) -> None:
+    """Have the audit log name the token in the `Authorization` header of a request that lacks the admin API key."""
+    try:
+        token = authenticate_bearer(parse_bearer_token(header))
+    except (NotAuthenticated, Unavailable):
+        return
+    _set_token_as_actor(token)
+    if current_request().method in _READ_METHODS:  # writes are recorded in the audit log anyway
+        current_request().audit_action = DENIED_READ_ACTION
 
 
 async def confirm_bearer_token() -> None:
@@ -172,6 +188,7 @@ def require_api_key(*, is_dry_run: bool = False) -> ApiKey:
     sent_key = request.headers.get("X-API-Key", "")
     if not sent_key:
         header = request.headers.get("Authorization", "")
+        _note_token_on_admin_route(header)
         hint = ": a token in Authorization needs 'Bearer ' before it" if header and " " not in header else ""
         raise NotAuthenticated(f"X-API-Key Header is missing or empty{hint}")
     api_key = authenticate_api_key(sent_key)

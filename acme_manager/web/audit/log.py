@@ -170,6 +170,8 @@ async def show_audit_log_page() -> Response:
         "history": page_query.history,
         "from": page_query.first_day,
         "to": page_query.last_day,
+        "since": page_query.since or "",
+        "until": page_query.until or "",
     }
     return await render_page_or_json(
         "audit/log.html",

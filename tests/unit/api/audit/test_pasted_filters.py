@@ -81,3 +81,17 @@ async def test_export_warns_of_mistyped_filters() -> None:
             assert notice in export.headers["Audit-Notice"]
         export = await api.client.get("/api/v1/audit/export?actor=anna&format=csv", headers=ADMIN)
         assert "Audit-Notice" not in export.headers
+
+
+async def test_host_name_finds_the_covering_wildcard() -> None:
+    async with open_audited() as api:
+        api.world.audit.record_action(action="certificate.issue", actor="system", names="*.a.test")
+        assert await find_actions(api, "db.a.test") == {"certificate.issue"}
+        assert not await find_actions(api, "x.db.a.test")
+
+
+async def test_search_for_downloads_of_one_version_warns_of_key_reuse() -> None:
+    async with open_audited() as api:
+        for action in ("key", "key.read", "key.download"):
+            assert "same private key" in await fetch_notice(api, f"q=4771eef16e71e3ca&action={action}")
+        assert not await fetch_notice(api, "history=alice/web&action=key")

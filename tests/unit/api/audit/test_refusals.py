@@ -62,3 +62,30 @@ def test_invented_targets_cannot_flood_the_log() -> None:
     refusals = [AuditRecord(at=0, actor="token 1", object=str(number), status=403) for number in range(1000)]
     assert sum(map(throttle.admit_or_count, refusals)) == 101
     assert [summary.count for summary in throttle.pop_due_summaries(60_000)] == [899]
+
+
+@pytest.mark.parametrize(
+    ("method", "leads", "action"),
+    [("POST", True, "token.create"), ("GET", True, "access.denied"), ("GET", False, "access.denied")],
+)
+async def test_token_on_an_admin_route_is_named(method: str, leads: bool, action: str, autojump_clock: object) -> None:
+    async with open_audited() as api, run_in_background(api.world.audit.run_outbox_and_throttle):
+        token = api.token()
+        api.world.cluster.leading = leads
+        response = await api.client.open("/api/v1/token", method=method, headers=token)
+        assert response.status_code == 401
+        api.world.cluster.leading = True
+        await trio.sleep(60)
+        (entry,) = await entries(api)
+        assert (entry["action"], entry["actor"], entry["result"]) == (action, "token t-alice-", "Denied")
+
+
+@pytest.mark.parametrize(("owner", "expected_entries"), [("alice", 101), ("", 1)])
+def test_targets_of_a_known_invalid_token_are_recorded_up_to_a_limit(owner: str, expected_entries: int) -> None:
+    throttle = AuditRepeatThrottle()
+    refusals = 2 * [
+        AuditRecord(at=0, actor="invalid token 1", owner=owner, detail=f"GET /{number}", status=401)
+        for number in range(200)
+    ]
+    assert sum(map(throttle.admit_or_count, refusals)) == expected_entries
+    assert sum(summary.count for summary in throttle.pop_due_summaries(3_600_000)) == 400 - expected_entries

@@ -74,3 +74,15 @@ async def test_history_page_and_export_follow_a_rename() -> None:
         assert len((await admin.get("audit?history=alice/new")).root.one("tbody").all("tr")) == 2
         *rows, _verification = csv.DictReader(io.StringIO((await admin.get("audit-csv?history=alice/new")).body))
         assert [row["object"] for row in rows] == ["alice/new", "alice/old"]
+
+
+async def test_export_link_keeps_the_exact_period_of_the_page() -> None:
+    async with open_api() as api, audited(api):
+        api.world.audit.record_action(action="token.create", actor="system")
+        admin = await administrator(api)
+        for period in ("since=2100-01-01T00:00:00Z&until=", "since=&until=2000-01-01T00:00:00Z"):
+            page = await admin.get(f"audit?{period}")
+            assert "No matching entries" in page.text
+            export = next(link["href"] for link in page.root.all("a") if link["href"].startswith("audit-csv"))
+            rows = csv.DictReader(io.StringIO((await admin.get(export)).body))
+            assert [row["action"] for row in rows] == ["audit.verify"]
