@@ -147,6 +147,8 @@ def _read_environment_overrides() -> dict[str, Any]:
     token = _get_variable("ACME_MANAGER_TOKEN")
     if api_key or token:
         overrides.update(api_key=api_key, token=token)
+    else:
+        _reject_empty_credentials()
     pins = _get_variable("ACME_MANAGER_PINNED_KEY")
     ca_file = _get_variable("ACME_MANAGER_CA_FILE")
     if pins or ca_file:
@@ -157,6 +159,15 @@ def _read_environment_overrides() -> dict[str, Any]:
             client_cert_file=client_cert_file, client_key_file=_get_variable("ACME_MANAGER_CLIENT_KEY_FILE")
         )
     return overrides
+
+
+def _reject_empty_credentials() -> None:
+    """Raise NoAccess if a script's secret is missing. The saved credentials may have more rights than that secret."""
+    for name in ("ACME_MANAGER_API_KEY", "ACME_MANAGER_TOKEN"):
+        if name in os.environ:
+            raise NoAccess(
+                f"{name} is set, but empty", "Set the secret, or unset the variable to use your saved login."
+            )
 
 
 def _get_variable(name: str) -> str:

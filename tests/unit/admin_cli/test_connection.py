@@ -137,6 +137,9 @@ async def test_login_verifies_the_server_and_keeps_credentials_to_their_context(
         with case("a token in a variable replaces both saved credentials"):
             result = await run_cli("team", "list", environ={**home, "ACME_MANAGER_TOKEN": token})
             assert (result.exit_code, "needs an admin API key" in result.stderr) == (3, True)
+        with case("an empty variable does not fall back to the saved admin API key"):
+            for variable in ("ACME_MANAGER_API_KEY", "ACME_MANAGER_TOKEN"):
+                assert "is set, but empty" in (await run_cli("team", "list", environ={**home, variable: ""})).stderr
         with case("saved credentials go to their own URL only"):
             assert (await run_cli("team", "list", environ={**home, "ACME_MANAGER_URL": server.url})).exit_code == 0
             async with open_scripted_server() as (other, requests):
