@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from typing import Any, Literal
 
 import msgspec
@@ -11,7 +11,12 @@ from msgspec.structs import replace
 from acme_manager.actions.dns import DnsTestResult, record_dns_test, write_test_record
 from acme_manager.config.dns_provider_forms import DnsProviderForm
 from acme_manager.config.model import DnsCredentials
-from acme_manager.config.stored_dns_credentials import DnsCredentialsParams, select_fields
+from acme_manager.config.stored_dns_credentials import (
+    DnsCredentialsParams,
+    DnsCredentialsUpdateParams,
+    normalize_dns_credentials_update,
+    select_fields,
+)
 from acme_manager.domain.audit.entries import describe_field_changes, describe_save
 from acme_manager.errors import InvalidRequest, NotFound
 from acme_manager.http_server.requests.request import current_request, current_services
@@ -108,9 +113,15 @@ async def run_dns_credentials_test(name: str) -> DnsTestResult:
     return replace(reported, steps=steps)
 
 
-async def analyze_dns_credentials_deletion(name: str) -> Impact:
-    """Return what stops working if DNS credentials are deleted."""
-    return await current_services().issuer_settings.deletion_impact.analyze_dns_credentials(name)
+async def analyze_dns_credentials_deletion(name: str, deleted_keys: Collection[str] = ()) -> Impact:
+    """Return what stops working if DNS credentials are deleted, after the certificates with `deleted_keys`."""
+    return await current_services().issuer_settings.deletion_impact.analyze_dns_credentials(name, deleted_keys)
+
+
+async def analyze_dns_credentials_update(update: DnsCredentialsUpdateParams) -> Impact:
+    """Return what stops working if DNS credentials get other zones or owners. Raises InvalidRequest."""
+    analyzer = current_services().issuer_settings.deletion_impact
+    return await analyzer.analyze_dns_credentials_update(normalize_dns_credentials_update(update))
 
 
 async def delete_dns_credentials_with_audit(name: str, *, force: bool = False) -> None:

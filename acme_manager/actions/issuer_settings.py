@@ -129,9 +129,9 @@ async def run_issuer_test(name: str) -> IssuerTestResult:
     return IssuerTestResult(ok=not error, steps=steps, error=error)
 
 
-async def analyze_issuer_deletion(name: str) -> Impact:
-    """Return what stops working if an issuer is deleted."""
-    return await current_services().issuer_settings.deletion_impact.analyze_issuer(name)
+async def analyze_issuer_deletion(name: str, deleted_keys: Collection[str] = ()) -> Impact:
+    """Return what stops working if an issuer is deleted, after the certificates with `deleted_keys`."""
+    return await current_services().issuer_settings.deletion_impact.analyze_issuer(name, deleted_keys)
 
 
 async def delete_issuer_with_audit(name: str, *, force: bool = False) -> None:

@@ -24,6 +24,17 @@ def fetch_impacts(client: ApiClient, action: str, **objects_by_field: Sequence[o
     return impacts
 
 
+def fetch_impacts_after_deletions(
+    client: ApiClient, field: str, names: Sequence[str], certificate_ids: Sequence[str]
+) -> list[JsonObject]:
+    """Return the impact of deleting issuers or DNS credentials, once these certificates are deleted. Raises ApiError.
+
+    Certificates that don't fit into the request still count as dependents.
+    """
+    body = {"action": "delete", field: names, "certificates": certificate_ids[: _MAX_OBJECTS_PER_REQUEST - len(names)]}
+    return [impact for impact in client.post("/impact", body)["impacts"] if impact["kind"] != "certificate"]
+
+
 def is_noteworthy(impact: JsonObject) -> bool:
     """Return True if an impact has dependents or warnings."""
     return bool(impact["in_use"] or impact.get("warnings"))

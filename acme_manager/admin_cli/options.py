@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from datetime import UTC, timedelta
 from typing import Any, TypeVar
 
@@ -103,3 +103,20 @@ def reason_option(default: str | None = None) -> Callable[[Function], Function]:
         help="The revocation reason (RFC 5280), such as keyCompromise, superseded or cessationOfOperation. With "
         "keyCompromise, the CA may revoke every certificate that has the key.",
     )
+
+
+def edit_domains(current: Sequence[str], added: Sequence[str], removed: Sequence[str]) -> list[str]:
+    """Return a list of domains with additions and removals. Raises UsageError for an unknown or the last domain."""
+    domains = {_normalize_domain(domain): domain for domain in current}
+    for domain in removed:
+        if domains.pop(_normalize_domain(domain), None) is None:
+            raise click.UsageError(f"can't remove '{domain}', because the current names are: {', '.join(current)}")
+    for domain in added:
+        domains.setdefault(_normalize_domain(domain), domain)
+    if not domains:
+        raise click.UsageError("can't remove all names: keep or add at least one")
+    return list(domains.values())
+
+
+def _normalize_domain(domain: str) -> str:
+    return domain.lower().removesuffix(".")

@@ -11,8 +11,9 @@ from quart import Blueprint, Response
 
 from acme_manager.actions.access.permissions import Viewer, require_viewer
 from acme_manager.actions.access.tokens import TokenUpdateParams, analyze_token_update
-from acme_manager.actions.dns_credentials import analyze_dns_credentials_deletion
+from acme_manager.actions.dns_credentials import analyze_dns_credentials_deletion, analyze_dns_credentials_update
 from acme_manager.actions.issuer_settings import analyze_issuer_deletion
+from acme_manager.config.stored_dns_credentials import DnsCredentialsUpdateParams
 from acme_manager.domain.certificates.certificate import CertificateId, CertificateParams
 from acme_manager.domain.certificates.keys import parse_key_type
 from acme_manager.domain.limits.sizes import MAX_CSR_BYTES, limited_text_field, validate_field_sizes
@@ -35,7 +36,7 @@ _FIELDS_BY_ACTION = {
     ImpactAction.REVOKE_EARLIER: ("certificates",),
     ImpactAction.REPLACE: ("certificates", "tokens"),
     ImpactAction.RETIRE: ("root",),
-    ImpactAction.UPDATE: ("certificate_updates", "token_updates"),
+    ImpactAction.UPDATE: ("certificate_updates", "token_updates", "dns_credentials_updates"),
 }
 
 
@@ -65,10 +66,12 @@ class ImpactParams:
       the old certificate.
     - `tokens`: token IDs. `replace` gives the token a new secret.
     - `teams`: the owners of teams that are deleted together with their tokens.
-    - `issuers`, `dns_credentials`: for `delete`, the names of issuers and of DNS credentials.
+    - `issuers`, `dns_credentials`: for `delete`, the names of issuers and of DNS credentials. Their impact leaves out
+      the `certificates` of the same request.
     - `serials`: for `revoke`, serial numbers of the private CA `issuer`.
     - `root`: for `retire`, the SHA-256 fingerprint of a root of the private CA `issuer`.
     - `certificate_updates`, `token_updates`: for `update`, the new names of certificates and new rights of tokens.
+    - `dns_credentials_updates`: for `update`, the new zones and owners of DNS credentials.
     """
 
     action: str = ""
@@ -82,6 +85,7 @@ class ImpactParams:
     root: str = ""
     certificate_updates: tuple[CertificateUpdateParams, ...] = ()
     token_updates: tuple[TokenUpdateParams, ...] = ()
+    dns_credentials_updates: tuple[DnsCredentialsUpdateParams, ...] = ()
 
 
 class ImpactResponse(msgspec.Struct, frozen=True, kw_only=True):
@@ -108,7 +112,8 @@ async def analyze_impact() -> Response:
     viewer = await require_viewer(is_dry_run=True)
     params = await read_json_body(ImpactParams, strict=True)
     action = _validate_params(params)
-    if any((params.tokens, params.token_updates, params.teams, params.issuer, params.issuers, params.dns_credentials)):
+    server_settings = (params.issuer, params.issuers, params.dns_credentials, params.dns_credentials_updates)
+    if any((params.tokens, params.token_updates, params.teams, *server_settings)):
         viewer.require_admin_or_auditor()
     private_cas = current_services().private_cas
     impacts = await _analyze_certificates(viewer, params.certificates, action)
@@ -116,8 +121,10 @@ async def analyze_impact() -> Response:
     impacts += [await analyze_token_update(update) for update in params.token_updates]
     impacts += await _analyze_tokens(params.tokens, action)
     impacts += await _analyze_teams(params.teams)
-    impacts += [await analyze_issuer_deletion(name) for name in params.issuers]
-    impacts += [await analyze_dns_credentials_deletion(name) for name in params.dns_credentials]
+    deleted_keys = frozenset(params.certificates)
+    impacts += [await analyze_issuer_deletion(name, deleted_keys) for name in params.issuers]
+    impacts += [await analyze_dns_credentials_deletion(name, deleted_keys) for name in params.dns_credentials]
+    impacts += [await analyze_dns_credentials_update(update) for update in params.dns_credentials_updates]
     if params.serials:
         impacts += await private_cas.analyze_revocations(params.issuer, params.serials)
     if params.root:
@@ -141,7 +148,7 @@ def _validate_params(params: ImpactParams) -> ImpactAction:
         "tokens": [*params.tokens, *(update.id for update in params.token_updates)],
         "teams": params.teams,
         "issuers": params.issuers,
-        "dns_credentials": params.dns_credentials,
+        "dns_credentials": [*params.dns_credentials, *(update.id for update in params.dns_credentials_updates)],
         "serials": params.serials,
     }
     if sum(map(len, object_ids.values())) > _MAX_OBJECTS_PER_REQUEST:

@@ -48,6 +48,24 @@ class DnsCredentialsParams:
     fields: dict[str, str] = attrs.field(factory=dict, repr=False)
 
 
+@attrs.frozen(kw_only=True)
+class DnsCredentialsUpdateParams:
+    """The name of DNS credentials, and all zones and owners that the credentials would have."""
+
+    id: str = ""
+    zones: tuple[str, ...] = limited_list_field(16 * KIB, 500)
+    owners: tuple[str, ...] = limited_list_field(4 * KIB, 100)
+
+
+def normalize_dns_credentials_update(update: DnsCredentialsUpdateParams) -> DnsCredentialsUpdateParams:
+    """Return an update with its zones as they would be stored. Raises InvalidRequest."""
+    validate_field_sizes(update)
+    errors: list[ValidationError] = []
+    zones = _read_zones(update.zones, errors)
+    raise_validation_errors(errors)
+    return attrs.evolve(update, zones=zones)
+
+
 def normalize_dns_credentials(
     params: DnsCredentialsParams, current: DnsCredentialsParams | None
 ) -> DnsCredentialsParams:

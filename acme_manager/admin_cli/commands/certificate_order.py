@@ -29,7 +29,14 @@ from acme_manager.admin_cli.errors import CliError, ExitCode, InvalidInput
 from acme_manager.admin_cli.files import read_input_file
 from acme_manager.admin_cli.impact import DEFAULT_KEY_TYPE
 from acme_manager.admin_cli.labels import edit_labels, split_labels
-from acme_manager.admin_cli.options import KEY_TYPES, combine_options, list_option, normalize_key_type, omit_unset
+from acme_manager.admin_cli.options import (
+    KEY_TYPES,
+    combine_options,
+    edit_domains,
+    list_option,
+    normalize_key_type,
+    omit_unset,
+)
 from acme_manager.admin_cli.output import (
     Colored,
     Columns,
@@ -139,13 +146,15 @@ def request_certificate(
 @command(
     "update",
     examples="""
-    acme-manager certificate update www.example.com --domain www.example.com,example.com,shop.example.com
+    acme-manager certificate update www.example.com --add-domain shop.example.com
     acme-manager certificate update www.example.com --key-type ec384 --revoke-old
     acme-manager certificate update www.example.com --add-label env=prod --remove-label stage
     """,
 )
 @certificate_argument
 @list_option("--domain", "domains", metavar="DOMAIN", help="The complete new list of names, the primary name first.")
+@list_option("--add-domain", "added_domains", metavar="DOMAIN", help="Add this name, and keep the other names.")
+@list_option("--remove-domain", "removed_domains", metavar="DOMAIN", help="Remove this name.")
 @click.option("--new-issuer", metavar="ISSUER", help="Order from another CA. Only for a certificate with a name.")
 @_setting_options
 @list_option("--add-label", "added_labels", metavar="KEY=VALUE", help="Set this label, and keep the other labels.")
@@ -170,8 +179,7 @@ def update_certificate(
         raise CliError(f"the certificate {reference.id} does not exist")
     changes = _encode_settings({**options, "issuer": options["new_issuer"]})
     changes.update(_encode_label_changes(stored[0].get("labels", ""), options))
-    if options["domains"]:
-        changes.update(_encode_names(options["domains"]))
+    changes.update(_encode_name_changes(stored[0], options))
     cleared = {name.replace("-", "_") for name in options["clear"]}
     if not changes and not cleared:
         raise InvalidInput("no change was given", "Run 'acme-manager certificate update --help' to see the settings.")
@@ -235,6 +243,16 @@ def renew_certificate(session: Session, /, **selection: Any) -> int:
             timeout_seconds=ORDER_TIMEOUT_SECONDS,
         )
     return _print_order_result(session, response, "Renewed")
+
+
+def _encode_name_changes(stored: JsonObject, options: dict[str, Any]) -> JsonObject:
+    """Return the request fields for --domain, --add-domain and --remove-domain."""
+    if not (options["added_domains"] or options["removed_domains"]):
+        return _encode_names(options["domains"]) if options["domains"] else {}
+    if options["domains"]:
+        raise click.UsageError("use --add-domain and --remove-domain without --domain")
+    current = [stored["domain"], *stored.get("san", "").replace(",", " ").split()]
+    return _encode_names(tuple(edit_domains(current, options["added_domains"], options["removed_domains"])))
 
 
 def _encode_label_changes(current: str, options: dict[str, Any]) -> JsonObject:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import click
 
+from acme_manager.admin_cli.client import build_path
 from acme_manager.admin_cli.command import Group
 from acme_manager.admin_cli.commands import dns_credentials
 from acme_manager.admin_cli.commands.stored_settings import print_test_result, request_test
@@ -27,6 +28,8 @@ for _command in dns_credentials.COMMANDS:
     "show",
     examples="""
     acme-manager dns show
+    # For administrators: also the settings of these credentials
+    acme-manager dns show corp
     # Also providers that have no credentials yet
     acme-manager dns show hetzner
     """,
@@ -39,6 +42,10 @@ def show_setup(session: Session, words: tuple[str, ...]) -> None:
     if session.json:
         print_json(setup)
         return
+    for credentials in setup["credentials"]:
+        path = build_path("dns", "credentials", credentials["name"])
+        if credentials["name"] in words and session.client.is_admin and session.client.exists(path):
+            dns_credentials.print_credentials(session.client.get(path))
     providers = [provider for provider in setup["providers"] if words or provider["ready"]]
     issuer_columns = {"Issuer": "name", "DNS-01": "dns_challenge", "HTTP-01": "http_challenge", "Error": "error"}
     print_section("Default challenges", setup["issuers"], issuer_columns)

@@ -10,10 +10,10 @@ import click
 from acme_manager.admin_cli.client import JsonObject
 from acme_manager.admin_cli.command import command
 from acme_manager.admin_cli.commands.stored_settings import SettingsCollection, force_option, no_test_option
-from acme_manager.admin_cli.confirmation import confirmation_options, describe_changes, dry_run_option, end_if_dry_run
+from acme_manager.admin_cli.confirmation import confirm_action, confirmation_options, describe_changes, request_impacts
 from acme_manager.admin_cli.errors import InvalidInput
 from acme_manager.admin_cli.files import read_multiline_secret
-from acme_manager.admin_cli.options import combine_options, list_option
+from acme_manager.admin_cli.options import combine_options, edit_domains, list_option
 from acme_manager.admin_cli.output import Colored, Columns, can_prompt, print_fields, print_note, print_section
 from acme_manager.admin_cli.session import Session
 from acme_manager.admin_cli.text import escape_control_characters, format_command, format_relative_time
@@ -75,6 +75,22 @@ def list_credentials(session: Session) -> None:
     }
     empty = "No DNS credentials. To add credentials, see 'acme-manager dns create --help'."
     session.print_list(session.admin_client.get_all("/dns/credentials"), columns, empty=empty)
+
+
+def print_credentials(credentials: JsonObject) -> None:
+    """Print the settings of DNS credentials, and the result of their last test."""
+    print_fields(
+        [
+            ("Credentials", credentials["name"]),
+            ("Provider", credentials["provider"]),
+            ("Zones", credentials["zones"]),
+            ("Owners", credentials["owners"] or "all"),
+            *credentials["fields"].items(),
+            ("Secrets", credentials["secrets_set"]),
+            ("Source", credentials["source"]),
+            ("Last test", _describe_last_test(credentials)),
+        ]
+    )
 
 
 @command(
@@ -157,25 +173,28 @@ def create_credentials(session: Session, /, name: str, no_test: bool, **options:
     examples="""
     # Rotate the API token
     acme-manager dns update corp --secret-file CLOUDFLARE_DNS_API_TOKEN=new-token
-    acme-manager dns update corp --zone example.com,example.org
+    acme-manager dns update corp --add-zone example.org
     """,
 )
 @_credentials_argument
 @list_option("--zone", "zones", metavar="DOMAIN", help="Replace the zones.")
+@list_option("--add-zone", "added_zones", metavar="DOMAIN", help="Add this zone, and keep the other zones.")
+@list_option("--remove-zone", "removed_zones", metavar="DOMAIN", help="Remove this zone.")
 @_setting_options
 @click.option("--clear", type=click.Choice(["owners"]), help="Remove this setting.")
-@dry_run_option
+@confirmation_options
 @click.pass_obj
 def update_credentials(session: Session, /, name: str, clear: str | None, no_test: bool, **options: Any) -> int:
     """Change DNS credentials, and test them. Settings and secrets that you omit stay as they are.
 
-    A change of the provider's address needs the secrets again.
+    A change of the provider's address needs the secrets again. A change of the zones or owners needs confirmation if it
+    takes the credentials away from a certificate.
     """
     current = CREDENTIALS.fetch_editable(session, name)
     fields = _read_fields(_fetch_provider(session, current["provider"]), options["values"], options["secret_files"])
     body = {
         "provider": current["provider"],
-        "zones": options["zones"] or current["zones"],
+        "zones": edit_domains(options["zones"] or current["zones"], options["added_zones"], options["removed_zones"]),
         "owners": options["owners"] or ([] if clear else current["owners"]),
     }
     changes = [
@@ -183,7 +202,12 @@ def update_credentials(session: Session, /, name: str, clear: str | None, no_tes
         *describe_changes(current["fields"], options["values"]),
         *(f"a new value for {field}" for field in options["secret_files"]),
     ]
-    end_if_dry_run(session, f"Update the DNS credentials '{name}'", objects=changes)
+    impacts = []
+    if describe_changes(current, body):
+        update = {"id": name, "zones": body["zones"], "owners": body["owners"]}
+        impacts = request_impacts(session, session.admin_client, "update", dns_credentials_updates=[update])
+    is_confirmed = options["yes"] or not any(impact["in_use"] for impact in impacts)
+    confirm_action(session, f"Update the DNS credentials '{name}'", yes=is_confirmed, objects=changes, impacts=impacts)
     return CREDENTIALS.save_and_test(session, name, body | {"fields": current["fields"] | fields}, no_test=no_test)
 
 

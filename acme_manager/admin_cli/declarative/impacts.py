@@ -8,9 +8,9 @@ from http import HTTPStatus
 
 from acme_manager.admin_cli.client import ApiClient, JsonObject
 from acme_manager.admin_cli.declarative.changes import Change
-from acme_manager.admin_cli.declarative.model import CERTIFICATE, ENDPOINT, TOKEN
+from acme_manager.admin_cli.declarative.model import CERTIFICATE, DNS_CREDENTIALS, ENDPOINT, ISSUER, TOKEN
 from acme_manager.admin_cli.errors import ApiError, CliError
-from acme_manager.admin_cli.impact import DEFAULT_KEY_TYPE, fetch_impacts
+from acme_manager.admin_cli.impact import DEFAULT_KEY_TYPE, fetch_impacts, fetch_impacts_after_deletions
 from acme_manager.admin_cli.output import print_note
 from acme_manager.admin_cli.text import format_count
 
@@ -18,6 +18,12 @@ _STATUSES_OF_OLDER_SERVERS = {HTTPStatus.NOT_FOUND, HTTPStatus.METHOD_NOT_ALLOWE
 _NARROWING_KEYS = {
     CERTIFICATE.noun: {"domain", "san", "key_type", "reuse_key"},
     TOKEN.noun: {"scope", "domains", "issuers"},
+    DNS_CREDENTIALS.noun: {"zones", "owners"},
+}
+_UPDATE_FIELDS = {
+    CERTIFICATE.noun: "certificate_updates",
+    TOKEN.noun: "token_updates",
+    DNS_CREDENTIALS.noun: "dns_credentials_updates",
 }
 
 
@@ -28,13 +34,18 @@ def add_impacts(client: ApiClient, changes: Sequence[Change]) -> list[Change]:
         action = _get_analyzed_action(change)
         object_id = _get_object_id(change)
         if action == "update":
-            objects_by_request[action, f"{change.kind.noun}_updates"][object_id] = _describe_update(change)
+            objects_by_request[action, _UPDATE_FIELDS[change.kind.noun]][object_id] = _describe_update(change)
         elif action:
             objects_by_request[action, change.kind.section][object_id] = object_id
     impacts: dict[tuple[str, str, str], JsonObject] = {}
+    deleted_ids = [change.name for change in changes if change.kind is CERTIFICATE and change.action == "delete"]
     try:
         for (action, field), objects in objects_by_request.items():
-            for impact in fetch_impacts(client, action, **{field: list(objects.values())}):
+            if field in {ISSUER.section, DNS_CREDENTIALS.section}:
+                fetched = fetch_impacts_after_deletions(client, field, list(objects), deleted_ids)
+            else:
+                fetched = fetch_impacts(client, action, **{field: list(objects.values())})
+            for impact in fetched:
                 impacts[action, impact["kind"], impact["id"]] = impact
     except ApiError as error:
         if error.status not in _STATUSES_OF_OLDER_SERVERS:
@@ -56,9 +67,13 @@ def list_disruptive_changes(changes: Sequence[Change]) -> list[Change]:
 def reject_disruptive_changes(changes: Sequence[Change]) -> None:
     """Raise CliError if a change deletes or renames something that is in use, or whose use is unknown.
 
-    Updates are no reason: existing jobs rely on them, for example to narrow a token or to get its new secret.
+    Updates count only for DNS credentials. Existing jobs rely on other updates, for example to narrow a token.
     """
-    disruptive = [change for change in list_disruptive_changes(changes) if change.action in {"delete", "rename"}]
+    disruptive = [
+        change
+        for change in list_disruptive_changes(changes)
+        if change.action in {"delete", "rename"} or change.kind is DNS_CREDENTIALS
+    ]
     if not disruptive:
         return
     lines = [f"the plan has {format_count(len(disruptive), 'change')} to resources in use. Nothing was changed."]
@@ -96,7 +111,7 @@ def _describe_update(change: Change) -> JsonObject:
         if "reuse_key" in change.changed_keys and not settings.get("reuse_key"):
             update["reuse_key"] = False
         return update
-    return {"id": _get_object_id(change), **{key: settings.get(key, []) for key in _NARROWING_KEYS[TOKEN.noun]}}
+    return {"id": _get_object_id(change), **{key: settings.get(key, []) for key in _NARROWING_KEYS[change.kind.noun]}}
 
 
 def _get_object_id(change: Change) -> str:

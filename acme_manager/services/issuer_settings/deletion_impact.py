@@ -1,15 +1,16 @@
-"""Predicts what stops working if an issuer or a set of DNS credentials is deleted."""
+"""Predicts what stops working if an issuer or a set of DNS credentials is deleted, or loses zones or owners."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from functools import partial
 
 import attrs
 from msgspec.structs import replace
 
 from acme_manager.config.model import AUTO, Config, DnsCredentials
-from acme_manager.dns.challenge import build_txt_record_name, split_challenge_type_and_provider
+from acme_manager.config.stored_dns_credentials import DnsCredentialsUpdateParams
+from acme_manager.dns.challenge import build_txt_record_name, is_within_zone, split_challenge_type_and_provider
 from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.text.name_lists import format_truncated_name_list
 from acme_manager.errors import DnsFailed, InvalidRequest
@@ -56,13 +57,13 @@ class DeletionImpactAnalyzer:
     _deps: NodeDeps
     _impact: ImpactAnalyzer
 
-    async def analyze_issuer(self, name: str) -> Impact:
-        """Return the impact of deleting an issuer."""
+    async def analyze_issuer(self, name: str, deleted_keys: Collection[str] = ()) -> Impact:
+        """Return the impact of deleting an issuer, after the certificates with `deleted_keys`."""
         settings = self._deps.context.settings
         if name not in settings.issuers:
             return build_missing_impact("issuer", name)
-        renewed = await self._find_certificates(lambda certificate: certificate.next_issuer == name)
-        signed = await self._find_certificates(lambda certificate: certificate.actual_issuer == name)
+        renewed = await self._find_certificates(lambda certificate: certificate.next_issuer == name, deleted_keys)
+        signed = await self._find_certificates(lambda certificate: certificate.actual_issuer == name, deleted_keys)
         references = list_issuer_references(settings.config, name)
         impact = await self._build_impact("issuer", name, renewed, references, _ISSUER_EFFECT)
         warnings = list(impact.warnings)
@@ -78,14 +79,42 @@ class DeletionImpactAnalyzer:
             warnings.append("This is the ACME server's default issuer. The next issuer, if any, becomes the default.")
         return replace(impact, in_use=impact.in_use or bool(signed), warnings=warnings)
 
-    async def analyze_dns_credentials(self, name: str) -> Impact:
-        """Return the impact of deleting a set of DNS credentials."""
+    async def analyze_dns_credentials(self, name: str, deleted_keys: Collection[str] = ()) -> Impact:
+        """Return the impact of deleting a set of DNS credentials, after the certificates with `deleted_keys`."""
         config = self._deps.context.settings.config
         if name not in config.dns_credentials:
             return build_missing_impact("DNS credentials", name)
-        certificates = await self._find_certificates(partial(self._may_use_credentials, config.dns_credentials[name]))
+        certificates = await self._find_certificates(
+            partial(self._may_use_credentials, config.dns_credentials[name]), deleted_keys
+        )
         references = list_credentials_references(config, name)
         return await self._build_impact("DNS credentials", name, certificates, references, _CREDENTIALS_EFFECT)
+
+    async def analyze_dns_credentials_update(self, update: DnsCredentialsUpdateParams) -> Impact:
+        """Return the impact on the certificates that DNS credentials would no longer cover."""
+        current = self._deps.context.settings.config.dns_credentials.get(update.id)
+        if current is None:
+            return build_missing_impact("DNS credentials", update.id)
+        updated = attrs.evolve(current, zones=update.zones, owners=update.owners)
+        removed_zones = [zone async for zone in CooperativeIterator(current.zones) if not _covers(updated, zone)]
+
+        def loses_zone(record_name: str) -> bool:
+            if _covers(current, record_name):
+                return not _covers(updated, record_name)
+            # A name outside the zones may have a CNAME record that leads into a removed zone.
+            return bool(removed_zones)
+
+        def loses_credentials(certificate: Certificate) -> bool:
+            if not self._may_use_credentials(current, certificate):
+                return False
+            if not self._deps.solvers.can_owner_use_credentials(updated, certificate.owner):
+                return True
+            return any(loses_zone(build_txt_record_name(identifier)) for identifier in certificate.identifiers)
+
+        certificates = await self._find_certificates(loses_credentials)
+        return await self._build_impact(
+            "DNS credentials", update.id, certificates, (), _CREDENTIALS_EFFECT, is_update=True
+        )
 
     def _may_use_credentials(self, credentials: DnsCredentials, certificate: Certificate) -> bool:
         solvers = self._deps.solvers
@@ -106,13 +135,26 @@ class DeletionImpactAnalyzer:
         except DnsFailed:  # no credentials cover a name, so a CNAME record may lead into a zone of these credentials
             return solvers.can_owner_use_credentials(credentials, certificate.owner)
 
-    async def _find_certificates(self, matches: Callable[[Certificate], bool]) -> list[Certificate]:
+    async def _find_certificates(
+        self, matches: Callable[[Certificate], bool], deleted_keys: Collection[str] = ()
+    ) -> list[Certificate]:
         self._deps.state.require_loaded()
         certificates = self._deps.state.certificates.iter_records_cooperatively()
-        return [certificate async for certificate in certificates if matches(certificate)]
+        return [
+            certificate
+            async for certificate in certificates
+            if certificate.key not in deleted_keys and matches(certificate)
+        ]
 
     async def _build_impact(
-        self, kind: str, name: str, certificates: Sequence[Certificate], references: Sequence[str], effect: str
+        self,
+        kind: str,
+        name: str,
+        certificates: Sequence[Certificate],
+        references: Sequence[str],
+        effect: str,
+        *,
+        is_update: bool = False,
     ) -> Impact:
         now = self._deps.clock.now()
         dependents: list[Dependent] = []
@@ -120,15 +162,20 @@ class DeletionImpactAnalyzer:
             holders = await self._impact.list_holders(certificate)
             dependents += (holder.to_dependent(effect, holder.get_earliest_expiry(now)) for holder in holders)
         impact = self._impact.summarize(kind, name, dependents)
-        summary = f"No certificate is renewed with '{name}'."
+        relation = "no longer covered by" if is_update else "renewed with"
+        summary = "No certificate is affected." if is_update else f"No certificate is renewed with '{name}'."
         if certificates:
-            summary = f"Certificates that are renewed with '{name}': {_format_keys(certificates)}."
+            summary = f"Certificates that are {relation} '{name}': {_format_keys(certificates)}."
         return replace(
             impact,
             in_use=bool(certificates or references),
             summary=f"{impact.summary} {summary}" if dependents else summary,
             warnings=[f"{describe_references(name, references)}."] if references else [],
         )
+
+
+def _covers(credentials: DnsCredentials, name: str) -> bool:
+    return any(is_within_zone(name, zone) for zone in credentials.zones)
 
 
 def _format_keys(certificates: Sequence[Certificate]) -> str:

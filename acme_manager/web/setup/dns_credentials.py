@@ -8,6 +8,7 @@ from acme_manager.actions.access.permissions import Viewer
 from acme_manager.actions.dns_credentials import (
     DnsCredentialsSettingsResponse,
     analyze_dns_credentials_deletion,
+    analyze_dns_credentials_update,
     delete_dns_credentials_with_audit,
     get_dns_credentials,
     list_provider_forms,
@@ -17,7 +18,7 @@ from acme_manager.actions.dns_credentials import (
 from acme_manager.actions.get_started import has_user_certificates
 from acme_manager.build import format_install_command
 from acme_manager.config.dns_provider_forms import DNS_PROVIDER_FORMS
-from acme_manager.config.stored_dns_credentials import DnsCredentialsParams
+from acme_manager.config.stored_dns_credentials import DnsCredentialsParams, DnsCredentialsUpdateParams
 from acme_manager.errors import Conflict, InvalidRequest, ValidationError, raise_validation_errors
 from acme_manager.http_server.requests.request import current_services
 from acme_manager.web.rendering.forms import (
@@ -28,6 +29,7 @@ from acme_manager.web.rendering.forms import (
     form_page,
     rebase_form,
 )
+from acme_manager.web.rendering.impact_confirmation import get_unconfirmed_impact, require_confirmed_impact
 from acme_manager.web.rendering.page import redirect_to, render_page
 from acme_manager.web.setup.saving import keep_audit_entry, require_editable
 
@@ -72,6 +74,7 @@ async def show_dns_credentials_form(viewer: Viewer, form: Form, error: BaseExcep
         },
         form=form,
         owners=sorted(current_services().access.owners.list_owners()),
+        unconfirmed=get_unconfirmed_impact(error),
         failure=error,
     )
 
@@ -83,6 +86,8 @@ async def submit_save_dns_credentials(viewer: Viewer, form: Form) -> Response:
     name = form["edited"] or form["name"] or "".join(params.zones[:1])
     if form["edited"]:
         check_no_concurrent_edit(form, _credentials_to_form(get_dns_credentials(name)))
+        update = DnsCredentialsUpdateParams(id=name, zones=params.zones, owners=params.owners)
+        require_confirmed_impact(form, await analyze_dns_credentials_update(update))
     elif name in current_services().settings.config.dns_credentials:
         raise InvalidRequest(f"The DNS credentials '{name}' exist. Edit them, or choose another name.", "name")
     try:

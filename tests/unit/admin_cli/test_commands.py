@@ -332,3 +332,18 @@ async def test_audit_entry_is_one_line_with_details_on_request():
         assert line.endswith("ben (API key)  Denied")
         assert "read-only key" in await cli.text("audit list --actor 'ben (API key)' --details")
         assert "Did you mean 'token.revoke'?" in (await cli.run("audit export --action token.revoked")).stderr
+
+
+async def test_single_names_are_added_and_removed():
+    async with open_cli() as cli:
+        await cli.run("certificate request a.example b.example c.example --issuer test --owner lab --name www")
+        update = "certificate update lab/www"
+        await cli.run(f"{update} --add-domain d.example,A.example --remove-domain b.example")
+        for mistake in (
+            "--remove-domain b.example",
+            "--remove-domain a.example,c.example,d.example",
+            "--add-domain e.example --domain a.example",
+        ):
+            await cli.run(f"{update} {mistake}", expect=2)
+        (certificate,) = await cli.json("certificate list --owner lab")
+        assert certificate["names"] == ["a.example", "c.example", "d.example"]

@@ -5,6 +5,7 @@ from __future__ import annotations
 import attrs
 import click
 
+from tests.unit.access.scene import given_stored_dns_credentials
 from tests.unit.admin_cli.cli import open_cli, work_in_empty_folder  # noqa: F401 a fixture
 
 SECRET = "c2VjcmV0LXRoYXQtaXMtbmV2ZXItc2hvd24tYWdhaW4h"
@@ -57,3 +58,18 @@ async def test_terminal_asks_for_missing_fields_and_hides_secrets(monkeypatch):
     async with open_cli() as cli:
         await cli.run(f"{CREATE} --no-test")
         assert cli.scene.services.settings.config.dns_credentials["lab"].env[SECRET_FIELD] == SECRET
+
+
+async def test_taking_dns_credentials_from_a_certificate_needs_confirmation():
+    async with open_cli() as cli:
+        await given_stored_dns_credentials(cli.scene)
+        await cli.run("certificate request a.stored.example --issuer test --owner lab --name www --dns-challenge auto")
+        update = "dns update stored --no-test"
+        for harmless in ("--add-zone b.example,c.example", "--remove-zone B.example.", "--owner 'la*'"):
+            await cli.run(f"{update} {harmless}")
+        for harmful in ("--zone c.example", "--remove-zone stored.example", "--owner shop"):
+            assert "no longer covered by 'stored': lab/www" in await cli.text(f"{update} {harmful}", expect=2)
+        shown = await cli.text("dns show stored")
+        assert "stored.example, c.example" in shown
+        assert "127.0.0.1:1" in shown
+        await cli.confirm(f"{update} --zone c.example")

@@ -73,6 +73,7 @@ _VALID_VALUES: Mapping[str, Mapping[str, Any]] = {
 }
 _VALUES_BY_PARAMETER = {
     "tokens": {"action": "revoke"},
+    "dns_credentials_updates": {"action": "update"},
     "token_updates": {"action": "update"},
     "certificate_updates": {"action": "update"},
 }
@@ -90,6 +91,7 @@ _OBJECT_TEMPLATES: Mapping[str, Mapping[str, Any]] = {
     "addresses": {"error": "error {}"},
     "tokens": _TOKEN | {"token_name": "name{}"},
     "certificate_updates": {"id": OWNER + "/test/host{}.example", "names": ["new.example"]},
+    "dns_credentials_updates": {"id": "new{}", "zones": ["new.example"]},
     "token_updates": {"id": "host{}", "scope": ["read"], "domains": ["new.example"]},
 }
 

@@ -88,6 +88,18 @@ async def test_credentials_that_fail_their_test_are_saved_with_that_status() -> 
         assert not api.services.settings.config.dns_credentials
 
 
+async def test_zone_in_use_is_removed_only_after_its_impact_was_shown() -> None:
+    async with open_api() as api:
+        admin = await administrator(api)
+        await fill_in(admin, "dns-credentials-edit?provider=rfc2136", **CREDENTIALS)
+        await api.world.certificates.request(ALICE, certificate_params(domain="www.lab.example", dns_challenge="auto"))
+        refused = await fill_in(admin, "dns-credentials-edit?edited=lab.example", zones="other.example")
+        assert "www.lab.example" in refused.id("impact").text
+        assert api.services.settings.config.dns_credentials["lab.example"].zones == ("lab.example",)
+        await admin.submit(refused.form("dns-credentials-edit"))
+        assert api.services.settings.config.dns_credentials["lab.example"].zones == ("other.example",)
+
+
 async def test_link_cannot_fill_in_the_address_that_gets_a_secret() -> None:
     async with open_api() as api:
         admin = await administrator(api)

@@ -78,3 +78,13 @@ async def test_mistakes_change_nothing(secret_dir):
             assert message in result.stderr
             assert SECRET not in result.stdout + result.stderr
             assert (result.exit_code, site.services.settings.config.dns_credentials) == (2, {})
+
+
+async def test_credentials_are_in_use_unless_the_plan_deletes_their_certificates(secret_dir):
+    text = FILE.replace(", dns_challenge: lab, fallback: [spare]", "")
+    async with open_site() as site:
+        await site.apply(text, secret_dir)
+        mistyped = await site.run("apply", text.replace("Lab.Example.", "lba.example"), "--yes")
+        assert (mistyped.exit_code, "no longer covered by 'lab': web/wildcard" in mistyped.stderr) == (1, True)
+        await site.apply("version: 1\nissuers: []\ndns_credentials: []\ncertificates: []\n", "--prune")
+        assert not site.services.settings.config.dns_credentials
