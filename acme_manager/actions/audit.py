@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import difflib
 import enum
-from collections.abc import AsyncIterator, Mapping, Sequence
-from contextlib import suppress
+import hashlib
+from collections.abc import AsyncGenerator, Callable, Mapping, Sequence
+from contextlib import aclosing, suppress
+from functools import partial
 from typing import Annotated, Any
 
 import attrs
@@ -34,7 +36,7 @@ from acme_manager.domain.text.go_json import encode_go_json
 from acme_manager.domain.text.search import parse_pasted_identifiers
 from acme_manager.domain.times import from_unix_milliseconds
 from acme_manager.errors import StillStarting, StorageUnavailable, Unavailable
-from acme_manager.http_server.requests.request import current_request, current_services
+from acme_manager.http_server.requests.request import build_audit_origin, current_request, current_services
 from acme_manager.http_server.responses.json import build_struct_from_attributes
 from acme_manager.services.audit.history import restrict_to_history
 from acme_manager.services.audit.log import AuditLog
@@ -282,27 +284,45 @@ async def build_audit_export_response(
     query: AuditSearchCriteria,
     format: AuditExportFormat,
     *,
+    is_audited: bool,
     csv_prefix: str = "",
     trailing_entries: Sequence[AuditRecord] = (),
 ) -> Response:
     """Return the matching entries as a streamed file download. Raises Unavailable.
 
-    A CSV file begins with `csv_prefix`. In both formats, `trailing_entries` follow the search results.
+    A CSV file begins with `csv_prefix`. In both formats, `trailing_entries` follow the search results. With
+    `is_audited`, the export gets an entry. Tokens must not cause these entries, because they could flood the log.
     """
     if _export_limiter.available_tokens < 1:
         raise Unavailable("too many exports of the audit log are running on this node: retry in a minute", 60.0)
     audit = current_services().audit  # the request context is gone while the response is streamed
     first_page = await _fetch_page_with_retries(audit, query, "")
-    body = (
-        b""
-        if current_request().method == "HEAD"
-        else _stream_export_chunks(audit, query, first_page, format, csv_prefix, trailing_entries)
-    )
+    chunks = _stream_export_chunks(audit, query, first_page, format, csv_prefix, trailing_entries)
+    if is_audited:
+        origin = build_audit_origin(current_request(), current_services()).to_entry_fields()
+        chunks = _record_checksum(chunks, partial(audit.record_action, action="audit.export", status=200, **origin))
+    body = b"" if current_request().method == "HEAD" else chunks
     content_type = "text/csv; charset=utf-8" if format is AuditExportFormat.CSV else "application/jsonl"
     headers = {"Content-Disposition": f'attachment; filename="audit.{format}"', "Cache-Control": "no-store"}
     response = Response(body, headers=headers, content_type=content_type)
     response.timeout = _EXPORT_TIMEOUT_SECONDS
     return response
+
+
+async def _record_checksum(
+    chunks: AsyncGenerator[bytes, None], record_entry: Callable[..., None]
+) -> AsyncGenerator[bytes, None]:
+    """Pass on an export, and record its SHA-256 checksum, with which an auditor can show that the file is unchanged."""
+    checksum = hashlib.sha256()
+    detail = "interrupted"
+    try:
+        async with aclosing(chunks):
+            async for chunk in chunks:
+                checksum.update(chunk)
+                yield chunk
+        detail = f"SHA-256 of the file: {checksum.hexdigest()}"
+    finally:
+        record_entry(detail=detail)
 
 
 async def _stream_export_chunks(
@@ -312,7 +332,7 @@ async def _stream_export_chunks(
     format: AuditExportFormat,
     csv_prefix: str,
     trailing_entries: Sequence[AuditRecord],
-) -> AsyncIterator[bytes]:
+) -> AsyncGenerator[bytes, None]:
     borrower = object()  # not the task: one task may start reading the stream, and another may close it
     _export_limiter.acquire_on_behalf_of_nowait(borrower)
     try:

@@ -120,7 +120,9 @@ async def export_audit() -> Response:
     viewer = _require_audit_reader()
     criteria = await _build_search(viewer)
     query = parse_query(AuditExportQuery)
-    response = await build_audit_export_response(criteria, AuditExportFormat(query.format))
+    response = await build_audit_export_response(
+        criteria, AuditExportFormat(query.format), is_audited=viewer.is_admin_or_auditor
+    )
     notice = _build_notice(viewer, query, criteria, ())
     if notice:
         response.headers["Audit-Notice"] = notice

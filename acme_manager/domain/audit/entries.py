@@ -694,6 +694,7 @@ AUDIT_ACTIONS: Mapping[str, AuditActionDescription] = {
     DENIED_READ_ACTION: AuditActionDescription(
         "Tried to read without permission", "the requested object or page", "the method and the path"
     ),
+    "audit.export": AuditActionDescription("Exported the audit log", "", "the file's checksum, or `interrupted`"),
     GAP_ACTION: AuditActionDescription("Detected a gap in the audit log", "the period", "the cause"),
     "login": AuditActionDescription("Logged in"),
     "login.refused": AuditActionDescription("Failed to log in"),

@@ -48,6 +48,7 @@ _INFINITIVES: Mapping[str, str] = {
     "Downloaded": "download",
     "Edited": "edit",
     "Ended": "end",
+    "Exported": "export",
     "Enrolled": "enroll",
     "Finalized": "finalize",
     "Handed": "hand",

@@ -212,7 +212,11 @@ async def export_audit_csv() -> Response:
             )
         )
     return await build_audit_export_response(
-        query, AuditExportFormat.CSV, csv_prefix=get_csv_byte_order_mark(), trailing_entries=trailer
+        query,
+        AuditExportFormat.CSV,
+        is_audited=viewer.is_admin_or_auditor,
+        csv_prefix=get_csv_byte_order_mark(),
+        trailing_entries=trailer,
     )
 
 

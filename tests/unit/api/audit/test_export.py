@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import csv
+import hashlib
 import io
 import json
 
@@ -39,7 +40,7 @@ async def test_export_includes_entries_that_are_only_in_storage(autojump_clock: 
         assert response.headers["Content-Disposition"] == 'attachment; filename="audit.jsonl"'
         exported = [json.loads(line) for line in (await response.get_data(as_text=True)).splitlines()]
         assert [entry["object"] for entry in exported] == [f"{number}" for number in reversed(range(2500))]
-        assert exported[:1000] == await entries(api, "?limit=1000")
+        assert exported[:1000] == await entries(api, "?limit=1000&action=token")
         csv_response = await api.client.get(f"{EXPORT}?format=csv&object=7&action=token", headers=ADMIN)
         rows = list(csv.DictReader(io.StringIO(await csv_response.get_data(as_text=True))))
         assert [row["object"] for row in rows] == [
@@ -103,3 +104,14 @@ async def test_interrupted_export_fails_on_client(version: dict[str, bool]) -> N
             with pytest.raises(httpx.RemoteProtocolError):
                 await client.get(EXPORT, headers=ADMIN)
             assert (await client.get("/health")).status_code == 200
+
+
+async def test_export_is_recorded_with_the_checksum_of_its_file() -> None:
+    async with open_api() as api, audited(api):
+        file = await (await api.client.get(f"{EXPORT}?format=csv", headers=ADMIN)).get_data()
+        await api.client.head(EXPORT, headers=ADMIN)
+        await api.client.get(EXPORT, headers=api.token())
+
+        (entry,) = await entries(api, "?action=audit.export")
+        assert entry["actor"]
+        assert entry["detail"].endswith(hashlib.sha256(file).hexdigest())
