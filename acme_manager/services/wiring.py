@@ -233,6 +233,7 @@ def make_services(
         reports=activity.reports,
         enrollment=access.host_enrollment,
         revocations=revocations,
+        csrs=lifecycle.actions.manual_orders.csrs,
         audit=audit,
         acme_clients=acme_clients,
     )

@@ -10,9 +10,9 @@ from acme_manager.domain.access.token import Scope, Token
 from acme_manager.domain.imports.requests import CsrParams, ImportedCertificateParams, ImportOptions
 from acme_manager.errors import MissingScope
 from acme_manager.http_server.requests.request import current_request, current_services
+from acme_manager.services.certificate_store.pending_csrs import PendingCsr
 from acme_manager.services.imports.importer import ImportResult
 from acme_manager.services.imports.uploads import UploadedFile
-from acme_manager.services.orders.pending_csrs import PendingCsr
 
 
 def require_import_scope(viewer: Viewer, owner: str) -> None:

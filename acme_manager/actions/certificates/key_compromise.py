@@ -92,9 +92,13 @@ async def execute_host_lock_out(plan: LockOutPlan, reason: RevocationReason) -> 
         if used.is_deleted:  # bulk operations select only existing certificates
             with suppress(CertificateNotFound):  # revoked by another request
                 await current_services().certificates.deletion.delete(used.certificate.id, revoke=True, reason=reason)
+    for id in plan.pending_csrs:  # otherwise, a person would buy a certificate for the host's key
+        await current_services().certificates.actions.manual_orders.csrs.delete_host_csr(id)
     await current_services().activity.host_records.remove_hosts([plan.report])
     tokens = format_truncated_name_list(used.token.id for used in plan.tokens) or "none"
     certificates = format_truncated_name_list(used.certificate.key for used in plan.certificates) or "none"
     request.owner = plan.report.owner
     request.audit_detail = f"reason: {reason.name}; tokens: {tokens}; certificates: {certificates}"
+    if plan.pending_csrs:
+        request.audit_detail += f"; canceled CSRs: {format_truncated_name_list(id.key for id in plan.pending_csrs)}"
     return operations

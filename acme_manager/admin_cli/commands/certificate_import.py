@@ -215,6 +215,7 @@ def automate_renewal(session: Session, /, certificate: str, owner: str | None, y
         {"id": reference.id, **record},
         f"{reference.id} is now renewed automatically by {issuer}, and valid until {format_time(record['expires'])}.",
     )
+    print_note("The imported version stays valid. If its key has leaked, revoke that version at its CA.")
 
 
 def _identify(reference: CertificateRef) -> JsonObject:

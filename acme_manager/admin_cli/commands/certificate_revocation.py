@@ -87,6 +87,7 @@ def replace_key(
             "the new certificate, and revoke the old certificate at its CA.",
         )
         return ExitCode.NEEDS_ATTENTION
+    _warn_about_imported_versions(session, reference)
     if no_wait or result["key_generated_by"] != "server":
         session.print_result(
             result,
@@ -105,6 +106,16 @@ def replace_key(
     print_note(f"These hosts still have the revoked certificate and its key: {', '.join(hosts)}.")
     print_note(f"Run or repair their agents, then check: {format_command('certificate', 'show', reference.id)}")
     return ExitCode.NEEDS_ATTENTION
+
+
+def _warn_about_imported_versions(session: Session, reference: CertificateRef) -> None:
+    """Name the valid versions from before a switch to automatic renewal, which the server can't revoke."""
+    versions = session.client.get("/certificates/details", reference.query)["versions"]
+    serials = {
+        version["serial"] for version in versions if version.get("valid") and version.get("issuer") == "imported"
+    }
+    for serial in sorted(serials):
+        print_note(f"Warning: the imported version {serial} stays valid until you revoke it at its CA.", "yellow")
 
 
 def _wait_for_hosts(session: Session, reference: CertificateRef, old_serial: str) -> list[str]:

@@ -310,4 +310,8 @@ def _describe_lock_out(plan: JsonObject) -> str:
         f"Not revoked: {key}, which the host's token has requested, but no host reports"
         for key in plan.get("not_revoked", ())
     ]
+    lines += [
+        f"Cancel the pending CSR of {key}. If a CA has received the CSR, cancel that order yourself"
+        for key in plan.get("canceled_csrs", ())
+    ]
     return "\n".join(lines)

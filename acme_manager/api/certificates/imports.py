@@ -26,8 +26,8 @@ from acme_manager.http_server.requests.bodies import read_json_body
 from acme_manager.http_server.requests.request import current_request, current_services
 from acme_manager.http_server.responses.json import json_response
 from acme_manager.http_server.responses.paging import PageQuery, paginate_as_json
+from acme_manager.services.certificate_store.pending_csrs import PendingCsr
 from acme_manager.services.imports.uploads import UploadedFile
-from acme_manager.services.orders.pending_csrs import PendingCsr
 
 routes = Blueprint("imported_certificates", __name__, url_prefix="/api/v1")
 

@@ -87,13 +87,15 @@ class HostLockOutResponse(msgspec.Struct, frozen=True, kw_only=True):
     """The tokens and certificates that the lock-out of a host revokes.
 
     `operations` are the IDs of the bulk operations that revoke the certificates. `not_revoked` has the keys of other
-    valid certificates that the tokens have requested, and that no host reports.
+    valid certificates that the tokens have requested, and that no host reports. `canceled_csrs` has the keys of the
+    imported certificates whose pending CSRs are canceled, because the host may have their private keys.
     """
 
     tokens: list[LockedOutToken]
     certificates: list[LockedOutCertificate]
     operations: list[str]
     not_revoked: list[str]
+    canceled_csrs: list[str]
 
 
 @routes.post("/certificate/replace-key")
@@ -205,4 +207,5 @@ async def _build_lock_out_response(plan: LockOutPlan, operations: Sequence[BulkO
         certificates=certificates,
         operations=[operation.id for operation in operations],
         not_revoked=[certificate.key for certificate in not_revoked],
+        canceled_csrs=[id.key for id in plan.pending_csrs],
     )

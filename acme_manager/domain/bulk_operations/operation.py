@@ -367,7 +367,9 @@ def compute_bulk_requirements(
     awaiting_key = next((operation for operation in pending if operation.requires_new_keys and certificate.csr), None)
     revoking = next((operation for operation in pending if operation.kind is BulkOperationKind.REVOKE), None)
     hold_reason = ""
-    if revoking is not None:
+    if revoking is not None and certificate.imported:
+        hold_reason = f"bulk operation {revoking.id} waits until a person has revoked and deleted this certificate"
+    elif revoking is not None:
         hold_reason = f"bulk operation {revoking.id} will revoke this certificate"
     elif awaiting_key is not None:
         hold_reason = (

@@ -14,6 +14,7 @@ from acme_manager.services.access.access_history import read_access_history
 from acme_manager.services.access.enrollment import HostEnrollment
 from acme_manager.services.activity.host_reports import HostReport, HostReportRegistry
 from acme_manager.services.audit.log import AuditLog
+from acme_manager.services.certificate_store.pending_csrs import PendingCsrStore
 from acme_manager.services.revocation.revocation import RevocationService
 from acme_manager.services.runtime.dependencies import NodeDeps
 from acme_manager.util.concurrency import map_concurrently
@@ -53,6 +54,7 @@ class LockOutPlan:
     report: HostReport
     tokens: Sequence[HostToken]
     certificates: Sequence[HostCertificate]
+    pending_csrs: Sequence[CertificateId]
 
     @property
     def hosts_sharing_tokens(self) -> list[str]:
@@ -70,6 +72,7 @@ class HostAccessInspector:
     revocations: RevocationService
     audit: AuditLog
     acme_clients: AcmeClientQueries
+    csrs: PendingCsrStore
 
     def list_tokens_of_host(self, report: HostReport) -> list[Token]:
         """Return the valid tokens that a host has reported with."""
@@ -127,7 +130,21 @@ class HostAccessInspector:
             for certificate in found
             if certificate is not None
         ]
-        return LockOutPlan(report=report, tokens=tokens, certificates=certificates)
+        pending_csrs = await self._list_pending_csrs(report, keys)
+        return LockOutPlan(report=report, tokens=tokens, certificates=certificates, pending_csrs=pending_csrs)
+
+    async def _list_pending_csrs(self, report: HostReport, certificate_keys: set[str]) -> list[CertificateId]:
+        """Return the IDs of the pending CSRs whose keys the host may have.
+
+        A host doesn't report a certificate before its first import, so only the audit log links such a CSR to the host.
+        """
+        all_pending = await self.csrs.list_of_owner(report.owner)
+        ids = [pending.certificate.id for pending in all_pending if not pending.private_key]
+        if all(id.key in certificate_keys for id in ids):
+            return ids
+        history = await read_access_history(self.audit)
+        host_keys = certificate_keys | history.list_requested_by_tokens(report.senders)
+        return [id for id in ids if id.key in host_keys]
 
     async def _find_valid_certificate(self, key: str) -> Certificate | None:
         """Return the certificate with a key, or else its newest deleted version that is still valid."""

@@ -12,6 +12,7 @@ from cryptography import x509
 from acme_manager.domain.access.filter import CertificateAccessFilter
 from acme_manager.domain.access.token import Token
 from acme_manager.domain.certificates.certificate import Certificate, CertificateId
+from acme_manager.domain.certificates.disclosure import hash_public_key
 from acme_manager.domain.certificates.keys import (
     DEFAULT_KEY_TYPE,
     PrivateKey,
@@ -27,10 +28,11 @@ from acme_manager.domain.imports.subject import inherit_subject, parse_subject
 from acme_manager.domain.limits.sizes import validate_field_sizes
 from acme_manager.domain.times import to_unix_milliseconds
 from acme_manager.errors import CertificateExists, Conflict, InvalidRequest, NotFound
+from acme_manager.services.certificate_store.pending_csrs import PendingCsr, PendingCsrStore
+from acme_manager.services.certificate_store.versions import RevokedSerials
 from acme_manager.services.imports.targets import ImportTarget, ImportTargets
 from acme_manager.services.orders.key_reuse import KeyReusePolicy
 from acme_manager.services.orders.manual import build_other_key_conflict, has_unique_key
-from acme_manager.services.orders.pending_csrs import PendingCsr, PendingCsrStore
 from acme_manager.services.runtime.dependencies import NodeDeps
 from acme_manager.util.concurrency import compute_in_thread
 
@@ -43,6 +45,11 @@ class CsrService:
     targets: ImportTargets
     store: PendingCsrStore
     key_reuse: KeyReusePolicy
+    revoked: RevokedSerials
+
+    def has_compromised_key(self, pending: PendingCsr) -> bool:
+        """Return True if the CSR's key has leaked, so that a certificate for the CSR could not be imported."""
+        return self.revoked.is_key_hash_leaked(hash_public_key(pending.public_key))
 
     async def list_visible(self, access: CertificateAccessFilter) -> Sequence[PendingCsr]:
         """On any node, return the pending CSRs that a caller may see. Raises the errors of storage."""
@@ -91,6 +98,8 @@ class CsrService:
             pending = self._get_host_csr(params, base, target)
         else:
             pending = await self._create_server_csr(caller, params, base, target)
+        if self.has_compromised_key(pending):
+            raise _build_compromised_key_error(pending)
         if pending is not target.pending:
             await self.store.put(pending, expected=target.pending_version)
         return pending
@@ -154,6 +163,15 @@ def _choose_subject(params: CsrParams, target: ImportTarget) -> Sequence[x509.Na
 def _has_same_content(pending: PendingCsr, csr: bytes) -> bool:
     pending_content = x509.load_pem_x509_csr(pending.csr.encode()).tbs_certrequest_bytes
     return pending_content == x509.load_der_x509_csr(csr).tbs_certrequest_bytes
+
+
+def _build_compromised_key_error(pending: PendingCsr) -> Conflict:
+    key = pending.certificate.key
+    next_step = "let the host's agent send a CSR for a new key" if pending.certificate.csr else "repeat the request"
+    return Conflict(
+        f"the CSR of {key} can't be used, because its key was reported as compromised: cancel any pending CSR in the "
+        f"web UI or with 'acme-manager certificate cancel-csr {key}', and {next_step}"
+    )
 
 
 def _build_not_found_error(id: CertificateId) -> NotFound:

@@ -34,6 +34,7 @@ from acme_manager.services.imports.targets import ImportTarget, ImportTargets
 from acme_manager.services.imports.uploads import Upload, UploadedFile, UploadReader
 from acme_manager.services.orders.issuing import IssuanceService
 from acme_manager.services.orders.manual import ManualOrders
+from acme_manager.services.revocation.revocation import report_unrevoked_import
 from acme_manager.services.runtime.dependencies import NodeDeps
 from acme_manager.util.concurrency import compute_in_thread
 
@@ -122,6 +123,8 @@ class CertificateImporter:
         if result.warnings and not options.accept_warnings:
             raise UnacceptedWarnings(result.warnings)
         await self._store(stored, target)
+        if current is not None and current.certificate.imported and result.previous_needs_revocation:
+            report_unrevoked_import(target.id, current.certificate.serial)
         with suppress(Unavailable):  # the import has succeeded, and a leftover CSR can be cancelled
             if current is not None and revocation_reason is RevocationReason.keyCompromise:
                 self.revoked.record_leaked_key(current)

@@ -19,9 +19,9 @@ from acme_manager.domain.certificates.certificate import (
     is_server_certificate,
 )
 from acme_manager.errors import CertificateExists, InvalidRequest, MissingScope
+from acme_manager.services.certificate_store.pending_csrs import PendingCsr
 from acme_manager.services.certificate_store.store import CertificateStore
 from acme_manager.services.certificates.actions import CertificateService
-from acme_manager.services.orders.pending_csrs import PendingCsr
 from acme_manager.services.preflight.validation import (
     check_certificate_name,
     check_new_certificate_id,

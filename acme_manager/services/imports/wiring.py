@@ -29,6 +29,6 @@ def build_import_services(deps: NodeDeps, issuing: IssuanceService, certificates
     revoked = issuing.open_orders.revocations.versions.revoked
     return ImportServices(
         importer=CertificateImporter(deps=deps, targets=targets, issuing=issuing, orders=orders, revoked=revoked),
-        csrs=CsrService(deps=deps, targets=targets, store=orders.csrs, key_reuse=issuing.key_reuse),
+        csrs=CsrService(deps=deps, targets=targets, store=orders.csrs, key_reuse=issuing.key_reuse, revoked=revoked),
         automation=RenewalAutomation(deps=deps, certificates=certificates),
     )

@@ -23,9 +23,9 @@ from acme_manager.domain.times import to_unix_milliseconds
 from acme_manager.errors import Conflict, InvalidRequest, OrderInProgress
 from acme_manager.issuance.manual import MANUAL_ORDER_MESSAGE, MANUAL_REVOCATION_MESSAGE
 from acme_manager.ports.issuance import IssuedChain, PlacedOrder
+from acme_manager.services.certificate_store.pending_csrs import PendingCsr, PendingCsrStore
 from acme_manager.services.orders import changes
 from acme_manager.services.orders.issuing import IssuanceService
-from acme_manager.services.orders.pending_csrs import PendingCsr, PendingCsrStore
 from acme_manager.services.orders.records import OrderRecord
 from acme_manager.services.runtime.jobs import CertificateJobSpec
 

@@ -329,12 +329,7 @@ class RevocationService:
             issuer = version.info.issuer
             if self.deps.issuers.is_manual(issuer):  # no retry could succeed
                 await self._save_copy_if_needed(version)
-                _log.error(
-                    "an imported version of the certificate is still valid; revoke that version at the CA that "
-                    "issued it",
-                    key=id.key,
-                    serial=version.info.serial,
-                )
+                report_unrevoked_import(id, version.info.serial)
                 continue
             error = unavailable_issuers.get(issuer) or await self._try_revoke(version.stored, reason)
             if isinstance(error, IssuerUnavailable):
@@ -352,6 +347,15 @@ class RevocationService:
         except REVOCATION_ERRORS as error:
             return error
         return None
+
+
+def report_unrevoked_import(id: CertificateId, serial: str) -> None:
+    """Log that a person must revoke an imported version. A logged error raises an alert for the administrators."""
+    _log.error(
+        "an imported version of the certificate is still valid; revoke that version at the CA that issued it",
+        key=id.key,
+        serial=serial,
+    )
 
 
 def _fill_in_from_copy(version: LoadedVersion, copy: LoadedVersion | None) -> LoadedVersion:

@@ -106,8 +106,15 @@ async def show_csr(viewer: Viewer, form: Form, error: BaseException | None) -> R
     """Show a pending CSR, with the form that cancels the CSR."""
     imports.require_csr_reader(viewer)
     id = _parse_identity(form).to_certificate_id(_get_owner(viewer, form))
-    pending = await current_services().imports.csrs.get_visible(id, viewer.read_access)
-    return await render_page("certificates/csr.html", viewer, failure=error, pending=pending)
+    csrs = current_services().imports.csrs
+    pending = await csrs.get_visible(id, viewer.read_access)
+    return await render_page(
+        "certificates/csr.html",
+        viewer,
+        failure=error,
+        pending=pending,
+        is_compromised=csrs.has_compromised_key(pending),
+    )
 
 
 @show_csr.on_submit("certificate.cancel_csr", address="csr-cancel")

@@ -43,7 +43,7 @@ from acme_manager.web.rendering.templates import FLASH_MESSAGES, render_template
 _log = structlog.get_logger(__name__)
 
 _THEMES = frozenset({"dark", "light"})
-_INVALID_PARAMETER_PREFIX = re.compile(r"^invalid '\w+' parameter: ")  # not needed next to the field
+_INVALID_PARAMETER_PREFIX = re.compile(r"^invalid ('\w+' parameter|value in '\w+'): ")  # not needed next to the field
 _MISSING_PARAMETER_MESSAGE = re.compile(r"^missing/empty '\w+' parameter.*")  # the Go implementation's wording
 _PATH_BELOW_PAGE = re.compile(r"/ui/(?!static/|images/)([a-z0-9-]+)(/.*)")
 _TIME_ZONE_COOKIE = "acme_manager_zone"

@@ -32,8 +32,8 @@ from acme_manager.domain.renewal.plan import AriRenewalWindow, RenewalState
 from acme_manager.domain.request_bodies import OperationParams
 from acme_manager.domain.times import format_rfc3339
 from acme_manager.services.catalogue.host_status import build_host_alert_key
+from acme_manager.services.certificate_store.pending_csrs import PendingCsr
 from acme_manager.services.notifications.stored_receiver import StoredReceiver
-from acme_manager.services.orders.pending_csrs import PendingCsr
 from tests.fakes.hierarchy import LEAF_KEY
 from tests.fakes.pki_engine import RootOnlyEngine, add_private_ca
 from tests.unit.api.audit.helpers import audited

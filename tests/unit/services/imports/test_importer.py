@@ -13,7 +13,7 @@ from acme_manager.domain.access.token import Scope
 from acme_manager.domain.certificates.keys import extract_csr_public_key, key_to_pem
 from acme_manager.domain.cluster import formats
 from acme_manager.errors import IssuanceFailed
-from acme_manager.services.orders import pending_csrs
+from acme_manager.services.certificate_store import pending_csrs
 from tests.fakes.ca import MemoryCa
 from tests.fakes.dns import MemoryLookup
 from tests.fakes.hierarchy import make_ca, to_pem

@@ -72,6 +72,13 @@ class PendingCsrStore:
         await self._deps.ring.confirm_leadership()
         await self._records.delete_record(id)
 
+    async def delete_host_csr(self, id: CertificateId) -> None:
+        """Outside a job, delete a CSR whose key is on a host. A CSR with a server-generated key stays."""
+        async with self._deps.jobs.record_locks.hold(id.key):
+            pending, _ = await self.get(id)
+            if pending is not None and not pending.private_key:
+                await self.delete(id)
+
 
 class _StoredCsr(msgspec.Struct, frozen=True, kw_only=True):
     request: dict[str, Any]
