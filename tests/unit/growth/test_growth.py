@@ -56,7 +56,9 @@ def countable_work(monkeypatch: pytest.MonkeyPatch, autojump_clock: object) -> N
 
     make_work_countable(monkeypatch)
     monkeypatch.setattr(Notifier, "send", drop_notification)
-    monkeypatch.setattr(access_changes, "_MAX_FINISHED_CHANGES", 5)  # a limit that the small node must reach too
+    # The small node must reach these limits too.
+    monkeypatch.setattr(access_changes, "_MAX_FINISHED_CHANGES", 5)
+    monkeypatch.setattr("acme_manager.services.audit.log._MAX_WRITE_AHEAD_ENTRIES", 3)
     structlog.configure(wrapper_class=structlog.make_filtering_bound_logger("critical"))
 
 
