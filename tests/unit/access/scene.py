@@ -15,6 +15,7 @@ from contextlib import asynccontextmanager, suppress
 from copy import copy
 from datetime import timedelta
 from typing import Any
+from unittest import mock
 from urllib.parse import urlencode
 
 import attrs
@@ -228,6 +229,7 @@ async def open_scene(packages_folder, given=None) -> AsyncIterator[Scene]:
             services.activity.discovery.watch_shared_map(),
             services.activity.signals.subscribed(),
             services.catalogue.certificates.watch_state(),
+            mock.patch("acme_manager.dns.rate_limiter._TRANSIENT_CAUSE", None),  # no retries: there is no name server
         ):
             _configure(services.settings)
             await _populate(scene)

@@ -102,7 +102,7 @@ async def test_every_audit_action_has_a_label() -> None:
     async with open_api() as api:
         named = set(actions(api).values())
     assert AUDIT_ACTIONS.keys() == named | own | commands | {
-            "audit.export",
+        "audit.export",
         "access.denied",
         "login.refused",
         "token.refused",
