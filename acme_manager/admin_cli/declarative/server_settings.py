@@ -11,6 +11,8 @@ from acme_manager.admin_cli.declarative.changes import Change
 from acme_manager.admin_cli.declarative.model import DNS_CREDENTIALS, ISSUER
 from acme_manager.admin_cli.errors import InvalidInput
 from acme_manager.admin_cli.files import read_multiline_secret
+from acme_manager.admin_cli.output import print_note
+from acme_manager.admin_cli.text import escape_control_characters
 
 Secrets = Mapping[tuple[str, str], Mapping[str, str]]
 """The values of secret fields, by the section and the name of their resource."""
@@ -30,12 +32,31 @@ def read_secrets(directory: str | None, changes: Sequence[Change]) -> Secrets:
         values = {file.name: read_multiline_secret(str(file), f"{file.name} of {change.name}") for file in files}
         missing += (str(folder / field) for field in change.required_secrets if field not in values)
         secrets[change.kind.section, change.name] = values
+        if values and change.action != "create":
+            _warn(f"the files in {folder} replace the stored secrets: {', '.join(sorted(values))}.")
     if missing:
         raise InvalidInput(
             f"the plan needs secrets in these files: {', '.join(missing)}. Nothing was changed",
             "Create the files, and name their directory with --secret-dir.",
         )
+    if directory:
+        _warn_about_unused_secrets(Path(directory), secrets)
     return secrets
+
+
+def _warn_about_unused_secrets(directory: Path, secrets: Secrets) -> None:
+    """Name the folders that the plan doesn't read, so that an edited file isn't mistaken for a rotation."""
+    for kind, command in ((DNS_CREDENTIALS, "dns"), (ISSUER, "issuer")):
+        for folder in sorted(directory.glob(f"{kind.section}/[!.]*")):
+            if (kind.section, folder.name) not in secrets:
+                _warn(
+                    f"the secrets in {folder} are not applied, because the plan doesn't save '{folder.name}'. "
+                    f"To rotate a secret, use 'acme-manager {command} update'."
+                )
+
+
+def _warn(message: str) -> None:
+    print_note(f"Warning: {escape_control_characters(message)}", "yellow")
 
 
 def sort_by_dependency(changes: Sequence[Change]) -> list[Change]:

@@ -88,3 +88,13 @@ async def test_credentials_are_in_use_unless_the_plan_deletes_their_certificates
         assert (mistyped.exit_code, "no longer covered by 'lab': web/wildcard" in mistyped.stderr) == (1, True)
         await site.apply("version: 1\nissuers: []\ndns_credentials: []\ncertificates: []\n", "--prune")
         assert not site.services.settings.config.dns_credentials
+
+
+async def test_apply_names_the_secrets_that_it_skips_or_replaces(secret_dir):
+    async with open_site() as site:
+        await site.apply(FILE, secret_dir)
+        result = await site.run("apply", FILE.replace("kid:", "description: Main, kid:"), "--yes", secret_dir)
+        assert "dns_credentials/lab are not applied" in result.stderr
+        assert "issuers/main replace the stored secrets: hmac" in result.stderr
+        assert "issuers/main are not applied" not in result.stderr
+        assert SECRET not in result.stdout + result.stderr
