@@ -11,6 +11,7 @@ import attrs
 
 from acme_manager.actions.dns_credentials import list_dns_credentials, list_provider_forms, validate_dns_credentials
 from acme_manager.actions.issuer_settings import list_issuer_settings, validate_issuer
+from acme_manager.config.dns_provider_forms import DNS_PROVIDER_FORMS
 from acme_manager.config.model import VAULT_PKI
 from acme_manager.config.stored_dns_credentials import DnsCredentialsParams, select_fields
 from acme_manager.config.stored_issuer import IssuerParams
@@ -53,6 +54,9 @@ async def check_dns_credentials_declarations(
             values |= {"zones": normalized.zones, "fields": select_fields(normalized, secret=False)}
         result.changed_fields = _list_changed_fields(values, saved.get(declared.name))
         _separate_required_secrets(result, secret_fields)
+        if "fields" in result.changed_fields and not result.errors:  # another key ID or user name has another secret
+            form = DNS_PROVIDER_FORMS[declared.provider]
+            result.required_secrets = [field.name for field in form.fields if field.secret]
         for field in sorted(secret_fields.intersection(declared.fields)):
             result.errors.append(ValidationError("fields", f"{field} {_SECRET_ADVICE}"))
         results.append(result)

@@ -19,7 +19,7 @@ Secrets = Mapping[tuple[str, str], Mapping[str, str]]
 
 
 def read_secrets(directory: str | None, changes: Sequence[Change]) -> Secrets:
-    """Return the secrets of the issuers and DNS credentials that a plan saves. Raises InvalidInput."""
+    """Return only the secrets that a plan names, so that an old file undoes no rotation. Raises InvalidInput."""
     if directory is not None and not (directory and Path(directory).is_dir()):
         raise InvalidInput(f"--secret-dir '{directory}' is not a directory. Nothing was changed")
     secrets = {}
@@ -28,12 +28,10 @@ def read_secrets(directory: str | None, changes: Sequence[Change]) -> Secrets:
         if change.kind.has_owner or change.action == "delete":
             continue
         folder = Path(directory or "DIRECTORY", change.kind.section, change.name)  # the server has validated the name
-        files = folder.glob("hmac" if change.kind is ISSUER else "[!.]*") if directory else ()
+        files = [folder / field for field in change.required_secrets if directory and (folder / field).exists()]
         values = {file.name: read_multiline_secret(str(file), f"{file.name} of {change.name}") for file in files}
         missing += (str(folder / field) for field in change.required_secrets if field not in values)
         secrets[change.kind.section, change.name] = values
-        if values and change.action != "create":
-            _warn(f"the files in {folder} replace the stored secrets: {', '.join(sorted(values))}.")
     if missing:
         raise InvalidInput(
             f"the plan needs secrets in these files: {', '.join(missing)}. Nothing was changed",
@@ -48,9 +46,9 @@ def _warn_about_unused_secrets(directory: Path, secrets: Secrets) -> None:
     """Name the folders that the plan doesn't read, so that an edited file isn't mistaken for a rotation."""
     for kind, command in ((DNS_CREDENTIALS, "dns"), (ISSUER, "issuer")):
         for folder in sorted(directory.glob(f"{kind.section}/[!.]*")):
-            if (kind.section, folder.name) not in secrets:
+            if not secrets.get((kind.section, folder.name)):
                 _warn(
-                    f"the secrets in {folder} are not applied, because the plan doesn't save '{folder.name}'. "
+                    f"the secrets in {folder} are not applied, because the plan doesn't need them. "
                     f"To rotate a secret, use 'acme-manager {command} update'."
                 )
 

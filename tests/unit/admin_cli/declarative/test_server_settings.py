@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import pytest
+import trio
 
 from tests.unit.admin_cli.declarative.site import open_site
 
@@ -90,11 +91,21 @@ async def test_credentials_are_in_use_unless_the_plan_deletes_their_certificates
         assert not site.services.settings.config.dns_credentials
 
 
-async def test_apply_names_the_secrets_that_it_skips_or_replaces(secret_dir):
+async def test_apply_saves_only_the_secrets_that_the_plan_names(secret_dir):
+    def get_stored_secret():
+        return site.services.settings.config.dns_credentials["lab"].env["RFC2136_TSIG_SECRET"]
+
+    other_secret = "b3RoZXI="
     async with open_site() as site:
         await site.apply(FILE, secret_dir)
-        result = await site.run("apply", FILE.replace("kid:", "description: Main, kid:"), "--yes", secret_dir)
+        await trio.Path(secret_dir.partition("=")[2], "dns_credentials/lab/RFC2136_TSIG_SECRET").write_text(
+            other_secret
+        )
+        with_second_zone = FILE.replace("Lab.Example.", "lab.example, second.example")
+        result = await site.run("apply", with_second_zone, "--yes", secret_dir)
         assert "dns_credentials/lab are not applied" in result.stderr
-        assert "issuers/main replace the stored secrets: hmac" in result.stderr
-        assert "issuers/main are not applied" not in result.stderr
-        assert SECRET not in result.stdout + result.stderr
+        assert (result.exit_code, get_stored_secret()) == (0, SECRET)
+
+        result = await site.run("apply", with_second_zone.replace("acme}", "other-key}"), "--yes", secret_dir)
+        assert "needs RFC2136_TSIG_SECRET" in result.stdout + result.stderr
+        assert get_stored_secret() == other_secret
