@@ -66,7 +66,9 @@ class GuardedStorage(Storage):
 
     @override
     async def destroy_versions(self, key: str, versions: Sequence[int]) -> None:
-        async with self._guard_and_report_change(key, partial(self._is_value_absent, key, max(versions, default=None))):
+        if not versions:
+            return  # nothing changes, so there is no change to report
+        async with self._guard_and_report_change(key, partial(self._is_value_absent, key, max(versions))):
             await self._storage.destroy_versions(key, versions)
 
     @override

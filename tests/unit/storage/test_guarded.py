@@ -60,3 +60,13 @@ async def test_recorded_write_is_detected_as_missing_after_rollback(
     assert await changes[0]()
     backend._histories = before
     assert not await changes[0]()
+
+
+async def test_destroying_no_versions_does_not_look_like_a_rollback() -> None:
+    guard = SingleStorage()
+    changes = list[Callable[[], Awaitable[bool]]]()
+    guard.record_write = lambda _key, still: changes.append(still)  # type: ignore[method-assign]
+    guarded = GuardedStorage(MemoryStorage(FixedClock()), guard)
+    await guarded.put("a", {"n": 1}, expected=0)
+    await guarded.destroy_versions("a", [])
+    assert [await is_still_stored() for is_still_stored in changes] == [True]
