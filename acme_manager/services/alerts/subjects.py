@@ -13,6 +13,7 @@ from acme_manager.domain.access.filter import ALL_CERTIFICATES, CertificateAcces
 from acme_manager.domain.alerts.alert import Alert
 from acme_manager.domain.alerts.forecast import OutageForecast
 from acme_manager.domain.alerts.silence import AlertSubject
+from acme_manager.domain.health.health import HealthLevel, evaluate_health
 from acme_manager.services.alerts.alerts import LEADERLESS_ALERT_KEYS, AlertCollector, AlertSnapshot
 from acme_manager.services.alerts.audience import AlertAudience
 from acme_manager.services.alerts.certificate_alerts import find_escalation_time, get_problem_kind
@@ -58,6 +59,7 @@ async def index_viewer_subjects(
         subjects = by_alert_key[build_host_alert(group, forecast).key]
         async for host in CooperativeIterator(group.hosts):
             subjects.extend(_iter_host_subjects(host, group, forecast))
+    by_alert_key.update(await _index_endpoint_subjects(collector, forecast, access))
     return SubjectIndex(forecast, by_alert_key)
 
 
@@ -66,6 +68,7 @@ async def index_receiver_subjects(
 ) -> SubjectIndex:
     """Return the index for a receiver, which gets one alert for each host, and for each zone or CA."""
     by_alert_key = dict(await snapshot.compute_once(_index_single_host_subjects, collector))
+    by_alert_key.update(await snapshot.compute_once(_index_all_endpoint_subjects, collector))
     async for group in CooperativeIterator(await collector.group_notified_certificates(snapshot, audience)):
         by_alert_key[group.alert_key] = await list_certificate_subjects(group.cases, snapshot.forecast)
     return SubjectIndex(snapshot.forecast, by_alert_key)
@@ -87,6 +90,32 @@ async def list_certificate_subjects(
         )
         subjects.append(_build_subject(alert, forecast))
     return subjects
+
+
+async def _index_all_endpoint_subjects(
+    collector: AlertCollector, snapshot: AlertSnapshot
+) -> Mapping[str, list[AlertSubject]]:
+    return await _index_endpoint_subjects(collector, snapshot.forecast, ALL_CERTIFICATES)
+
+
+async def _index_endpoint_subjects(
+    collector: AlertCollector, forecast: OutageForecast, access: CertificateAccessFilter
+) -> Mapping[str, list[AlertSubject]]:
+    """Return a subject for each endpoint of each alert. A problem's start is left out, because a restart resets it."""
+    now = datetime.fromtimestamp(forecast.at, UTC)
+    by_alert_key = defaultdict[str, list[AlertSubject]](list)
+    async for status in CooperativeIterator(await collector.endpoints.list_problem_statuses(access)):
+        for alert_key in {reason.alert_key for reason in status.health.reasons}:
+            health = evaluate_health((reason for reason in status.health.reasons if reason.alert_key == alert_key), now)
+            alert = Alert(
+                key=f"{alert_key} {status.endpoint.key}",
+                title=status.endpoint.title,
+                owner=status.endpoint.owner,
+                severity=health.severity,
+                by=now if health.level is HealthLevel.OUTAGE else health.outage_at,
+            )
+            by_alert_key[alert_key].append(_build_subject(alert, forecast))
+    return by_alert_key
 
 
 async def _index_single_host_subjects(

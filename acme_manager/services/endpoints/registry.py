@@ -110,14 +110,18 @@ class EndpointRegistry:
                 problems.append(self._problems[endpoint_id])
         return problems
 
+    async def list_problem_statuses(self, access: CertificateAccessFilter) -> list[EndpointStatus]:
+        """Return the statuses of the visible endpoints that have a problem."""
+        statuses = CooperativeIterator(self._iter_statuses(sorted(self._problems), self._deps.clock.now()))
+        return [status async for status in statuses if status.endpoint.is_covered_by(access)]
+
     async def build_alerts(self, access: CertificateAccessFilter) -> Mapping[str, Sequence[Alert]]:
         """Return the alerts of the visible endpoints by owner: one alert for each kind of problem."""
         now = self._deps.clock.now()
         groups = defaultdict[tuple[str, str], list[EndpointStatus]](list)
-        async for status in CooperativeIterator(self._iter_statuses(sorted(self._problems), now)):
-            if status.endpoint.is_covered_by(access):
-                for code in {reason.code for reason in status.health.reasons}:
-                    groups[status.endpoint.owner, code].append(status)
+        async for status in CooperativeIterator(await self.list_problem_statuses(access)):
+            for code in {reason.code for reason in status.health.reasons}:
+                groups[status.endpoint.owner, code].append(status)
         alerts_by_owner = defaultdict[str, list[Alert]](list)
         async for owner, code in CooperativeIterator(sorted(groups)):
             alerts_by_owner[owner].append(build_endpoint_alert(code, groups[owner, code], now))

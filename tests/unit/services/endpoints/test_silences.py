@@ -1,0 +1,54 @@
+"""The silence of an alert about several endpoints follows each endpoint."""
+
+from __future__ import annotations
+
+from datetime import timedelta
+
+import pytest
+
+from tests.unit.api.audit.helpers import audited
+from tests.unit.services.endpoints.monitoring import SHOP, Monitor, issue_chain, open_monitor
+from tests.unit.services.world import NOW
+
+
+async def add_expiring_endpoint(monitor: Monitor, port: int, days_left: int) -> None:
+    monitor.network.servers["127.0.0.1"] = issue_chain(end=NOW + timedelta(days=days_left))
+    await monitor.add(f"{SHOP}:{port}")
+    await monitor.run_checks(minutes=1)
+
+
+async def assert_silenced(monitor: Monitor, *, expected: bool) -> None:
+    """Check the owner's receivers, the list of silences and the alert."""
+    silencer = monitor.api.services.silencer
+    snapshot = await silencer.alerts.take_snapshot()
+    await silencer.end_exceeded_silences(snapshot)
+    (alert,) = await monitor.list_notified_alerts()
+    notified = await silencer.drop_silenced_alerts({alert.key: alert}, snapshot, "alice".__eq__)
+    assert (not notified) is expected
+    assert bool(await monitor.send("GET", "silences")) is expected
+    (listed,) = await monitor.send("GET", f"alerts?q={SHOP}")
+    assert bool(listed["silenced_until"]) is expected
+
+
+@pytest.mark.parametrize("event", ["restart", "second outage", "further endpoint"])
+async def test_silence_ends_only_if_an_endpoint_gets_worse(event: str) -> None:
+    async with open_monitor() as monitor, audited(monitor.api):
+        await add_expiring_endpoint(monitor, 443, days_left=-1)
+        await add_expiring_endpoint(monitor, 444, days_left=10)
+        (alert,) = await monitor.send("GET", f"alerts?q={SHOP}")
+        await monitor.send("POST", f"alerts/{alert['id']}/silence", {"duration": "30d", "reason": "known"}, status=201)
+        await assert_silenced(monitor, expected=True)
+
+        if event == "restart":  # the results of checks are not stored
+            states = monitor.api.services.alerts.collector.endpoints.states
+            for key, _ in list(states.items()):
+                states.remove(key)
+            await monitor.run_checks(minutes=1)
+            for endpoint in await monitor.send("GET", "endpoints"):
+                await monitor.send("POST", f"endpoints/{endpoint['id']}/check")
+        elif event == "second outage":
+            monitor.network.servers["127.0.0.1"] = issue_chain(end=NOW - timedelta(days=1))
+            await monitor.run_checks(hours=2)
+        else:
+            await add_expiring_endpoint(monitor, 445, days_left=10)
+        await assert_silenced(monitor, expected=event == "restart")
