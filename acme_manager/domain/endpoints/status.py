@@ -63,10 +63,11 @@ def build_endpoint_reason(endpoint: MonitoredEndpoint, problem: EndpointProblem)
 
 
 def build_endpoint_alert(code: str, statuses: Sequence[EndpointStatus], now: datetime) -> Alert:
-    """Return one alert for an owner's endpoints with one kind of problem. Each further endpoint notifies again."""
+    """Return one alert for an owner's endpoints with one kind of problem. Each new endpoint or outage notifies."""
     reasons = (reason for status in statuses for reason in status.health.reasons if reason.code == code)
     health = evaluate_health(reasons, now)
     starts = [problem.since for status in statuses for problem in status.state.problems if problem.code == code]
+    outage_starts = [reason.outage_at for reason in health.reasons if reason.outage_at and reason.outage_at <= now]
     first = statuses[0].endpoint
     subject = first.title
     page = first.page
@@ -80,7 +81,7 @@ def build_endpoint_alert(code: str, statuses: Sequence[EndpointStatus], now: dat
         reason=" ".join(reason.message for reason in health.reasons[:_MAX_ENDPOINTS_PER_ALERT]),
         severity=health.severity,
         since=datetime.fromtimestamp(min(starts), UTC),
-        worse=datetime.fromtimestamp(max(starts), UTC),
+        worse=max([datetime.fromtimestamp(max(starts), UTC), *outage_starts]),
         by=health.outage_at,
         page=page,
         owner=first.owner,

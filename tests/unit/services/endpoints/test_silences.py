@@ -52,3 +52,12 @@ async def test_silence_ends_only_if_an_endpoint_gets_worse(event: str) -> None:
         else:
             await add_expiring_endpoint(monitor, 445, days_left=10)
         await assert_silenced(monitor, expected=event == "restart")
+
+
+async def test_expiry_of_an_endpoint_with_a_warning_notifies_again() -> None:
+    async with open_monitor() as monitor:
+        await add_expiring_endpoint(monitor, 443, days_left=10)
+        (warning,) = await monitor.list_notified_alerts()
+        await monitor.run_checks(days=11)
+        (outage,) = await monitor.list_notified_alerts()
+        assert warning.worse < outage.worse == NOW + timedelta(days=10)
