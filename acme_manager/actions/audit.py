@@ -6,7 +6,7 @@ import difflib
 import enum
 import hashlib
 from collections.abc import AsyncGenerator, Callable, Mapping, Sequence
-from contextlib import aclosing, suppress
+from contextlib import suppress
 from functools import partial
 from typing import Annotated, Any
 
@@ -316,13 +316,13 @@ async def _record_checksum(
     checksum = hashlib.sha256()
     detail = "interrupted"
     try:
-        async with aclosing(chunks):
-            async for chunk in chunks:
-                checksum.update(chunk)
-                yield chunk
+        async for chunk in chunks:
+            checksum.update(chunk)
+            yield chunk
         detail = f"SHA-256 of the file: {checksum.hexdigest()}"
     finally:
         record_entry(detail=detail)
+        await chunks.aclose()
 
 
 async def _stream_export_chunks(
