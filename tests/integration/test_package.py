@@ -82,6 +82,9 @@ def install(folder: Path) -> Path:
 
 async def test_packaged_server_starts_its_plugins_and_issues_a_wildcard(tmp_path: Path) -> None:
     installed = await trio.to_thread.run_sync(install, tmp_path)
+    (metadata,) = {path.read_text() for path in installed.parent.rglob("acme_manager-*.dist-info/METADATA")}
+    assert "# ACME Manager" in metadata
+    assert "](docs/" not in metadata
     python = str(installed / "python3")
     for kind, folder in (("dns", ROOT / "plugins"), ("destinations", ROOT / "plugins/destinations")):
         started = await trio.run_process([python, "-I", START, kind], capture_stdout=True)
