@@ -104,7 +104,7 @@ def start_engines() -> None:
     shutil.copy(locate_release_file("compose.yaml"), _get_work_folder())
     for engine in ("docker", "podman"):
         output = _run_manual_section("Load the image", engine)
-        require(f"Loaded image: {_read_image_reference()}" in output, f"{engine} gives the image no name: {output}")
+        require(_read_image_reference() in output.splitlines(), f"{engine} gives the image no name: {output}")
 
 
 def run_single_node() -> None:

@@ -18,7 +18,7 @@ from tempfile import TemporaryDirectory, mkdtemp
 
 import msgspec
 
-from scripts.packages import collection, containers, debian, images, repository, rpm, wheels
+from scripts.packages import collection, containers, debian, images, repository, rpm, versions, wheels
 from scripts.packages.builder import AGENT, DEBIAN, FORMATS, PROGRAMS, SERVER, PackageBuilder, Program
 from scripts.packages.wheels import MACHINES, WheelConflictError
 
@@ -234,36 +234,10 @@ def export_commit(source: Path, commit: str) -> str:
     source.mkdir()
     archive = subprocess.run(["git", "archive", commit], cwd=ROOT, capture_output=True, check=True)
     subprocess.run(["tar", "--extract"], cwd=source, input=archive.stdout, check=True)
-    code = source / "acme_manager/__init__.py"
-    text = code.read_text(encoding="utf-8")
-    described = run_git("describe", "--tags", "--match=v*", "--always", "--long", "--abbrev=8", commit)
-    release_version = derive_version(
-        described, text.split('__version__ = "')[1].split('"')[0], run_git("rev-list", "--count", commit)
-    )
-    code.write_text(stamp_version(text, release_version, commit), encoding="utf-8")
-    return release_version
-
-
-def derive_version(described: str, without_tag: str, commits: str) -> str:
-    """Return the version of a commit from what `git describe --long` says: that of its tag, or a later one.
-
-    It means the same to Debian and to Python. Without a tag, the first commit has the version in the code.
-    """
-    tag, _, rest = described.removeprefix("v").partition("-")
-    if not rest:
-        return f"{without_tag}+{commits}.g{described}"
-    ahead, revision = rest.split("-")
-    return tag if ahead == "0" else f"{tag}+{ahead}.{revision}"
-
-
-def stamp_version(code: str, version: str, revision: str) -> str:
-    """Return acme_manager/__init__.py with its version and revision."""
-    values = {"__version__": version, "__revision__": revision}
-    lines = []
-    for line in code.splitlines():
-        name = line.partition(" = ")[0]
-        lines.append(f'{name} = "{values[name]}"' if name in values else line)
-    return "\n".join([*lines, ""])
+    version = versions.derive_version(ROOT, commit)
+    code = source / versions.VERSION_FILE
+    code.write_text(versions.stamp_version(code.read_text(encoding="utf-8"), version, commit), encoding="utf-8")
+    return version
 
 
 def write_sboms_and_licences(out: Path) -> None:

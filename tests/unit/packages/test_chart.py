@@ -190,7 +190,8 @@ def test_vault_and_an_existing_secret_need_no_kubernetes_permissions(tmp_path) -
         assert f'"{config.vault.secret_engine}/data/{prefix}/*"' in policy
     assert not {kind for kind, _ in objects} & {"Role", "Secret"}
     assert get_pod(objects)["automountServiceAccountToken"] is False
-    assert get_pod(objects)["containers"][0]["image"] == f"localhost/acme-manager:{__version__}"
+    last_release = __version__.partition("+")[0]
+    assert get_pod(objects)["containers"][0]["image"] == f"localhost/acme-manager:{last_release}"
 
 
 def test_values_in_the_manual_give_a_valid_configuration(tmp_path) -> None:

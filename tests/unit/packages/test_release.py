@@ -12,26 +12,6 @@ from scripts.packages import builder, release, wheels
 ROOT = Path(__file__).parents[3]
 
 
-@pytest.mark.parametrize(
-    ("described", "version"),
-    [
-        ("v0.2.0-0-g1a2b3c4d", "0.2.0"),
-        ("v0.2.0-17-g1a2b3c4d", "0.2.0+17.g1a2b3c4d"),
-        ("1a2b3c4d", "0.1.0+940.g1a2b3c4d"),
-    ],
-)
-def test_version_comes_from_the_tag(described: str, version: str) -> None:
-    assert release.derive_version(described, "0.1.0", "940") == version
-
-
-def test_the_code_of_a_release_knows_version_and_revision() -> None:
-    code = (ROOT / "acme_manager/__init__.py").read_text()
-    seen_files: dict[str, str] = {}
-    exec(release.stamp_version(code, "1.2.3", "1a2b3c4d"), seen_files)
-    assert (seen_files["__version__"], seen_files["__revision__"]) == ("1.2.3", "1a2b3c4d")
-    assert seen_files["__doc__"] in code
-
-
 def test_wheels_for_several_pythons_share_a_folder_unless_they_contradict_each_other(tmp_path: Path) -> None:
     def unpacked(name: str, files: dict[str, str]) -> Path:
         for path, text in files.items():
