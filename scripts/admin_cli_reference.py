@@ -20,21 +20,7 @@ from scripts.manual import ROOT, escape_cell, markdown_table
 
 PAGE = "docs/reference/cli.md"
 _PAGE_COLUMNS = 130
-_INTRODUCTION = """\
-# acme-manager command reference
-
-This page lists every command of the [command-line client `acme-manager`](../operations/cli.md). `--help` after a
-command shows the same information. All commands accept the options of the first table. The server and the agent have
-[their own reference](command-line.md).
-
-- **Aliases:** `cert` and plurals such as `hosts`; `ls` for `list`; `get`, `describe` and `view` for `show`; `edit` for
-  `update`. `add` and `create` replace each other and `request`. `rm`, `delete` and `remove` replace each other, but
-  never `revoke`.
-- **Durations** are whole numbers with the units `y` (365 days), `w`, `d`, `h`, `m` (minutes) and `s`, from long to
-  short: `30d`, `1d12h`. `--expires-within` and the options with `days` in their name need whole days, and also take a
-  number of days. `--timeout` and `--delay` also take a number of seconds.
-- **Completion** asks the server for names, and waits up to three seconds. Names that a shell would interpret are left
-  out. For a wildcard certificate without a name, type `OWNER/` to complete its ID."""
+_INTRODUCTION_FILE = ROOT / "scripts/introductions/cli.md"
 
 
 class CommandHelp(NamedTuple):
@@ -85,7 +71,8 @@ def render_page() -> str:
         for command in commands
         if len(command.title.split()) == 2
     ]
-    sections = [_INTRODUCTION, _render_options(program), markdown_table([["Command", "Purpose"], *index])]
+    introduction = _INTRODUCTION_FILE.read_text(encoding="utf-8").rstrip()
+    sections = [introduction, _render_options(program), markdown_table([["Command", "Purpose"], *index])]
     for command in commands:
         sections += _render_command(command)
     return "\n\n".join(sections) + "\n"

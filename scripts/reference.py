@@ -270,10 +270,7 @@ TABLES: Mapping[str, Mapping[str, Table]] = {
 
 
 SHIPPED_FILES: Mapping[str, Mapping[str, str]] = {
-    "docs/reference/examples.md": {
-        "Vault policy": "config/vault-policy.hcl",
-        "Docker Compose": "config/containers/compose.yaml",
-    },
+    "docs/reference/examples.md": {"Vault policy": "config/vault-policy.hcl"},
 }
 """The files that the manual shows in full, by page and by the heading above the code block."""
 PAGES = (*TABLES, *SHIPPED_FILES)

@@ -16,21 +16,7 @@ _TYPE_NAMES = {
     ValueType.LIST: "List",
     ValueType.MAPPING: "Mapping",
 }
-_INTRODUCTION = """\
-# Resource file
-
-This page lists the keys of the YAML file for `acme-manager export`, `diff` and `apply`. For an example, see
-[Configuration in Git](../operations/gitops.md). `acme-manager schema` prints the format as a JSON Schema.
-
-- A file has one or more YAML documents, separated by `---`. Each document begins with `version: 1`, and has up to
-  six sections. Each section is a list.
-- An omitted key is empty, 0 or `false`, also if the resource has another value on the server.
-- Text is read as it is written, including `no`, `1e3` and dates. Put a value that begins with `*` in quotes.
-- Variables are not expanded. A value such as `${NAME}` is refused, unless it is in quotes.
-- Anchors, aliases and `<<` are supported. Top-level keys that begin with `x-` are ignored, and can hold anchors.
-- The file is UTF-8, or UTF-16 with a byte order mark. JSON is accepted too.
-- A file can have up to 8 MiB and 1,000,000 keys and values, and a resource up to 500 KiB.
-"""
+_INTRODUCTION_FILE = ROOT / "scripts/introductions/resource-file.md"
 
 
 def render_schema() -> str:
@@ -38,7 +24,7 @@ def render_schema() -> str:
 
 
 def render_reference_page() -> str:
-    return "\n".join((_INTRODUCTION, *map(_render_section, KINDS)))
+    return "\n".join((_INTRODUCTION_FILE.read_text(encoding="utf-8"), *map(_render_section, KINDS)))
 
 
 def _render_section(kind: Kind) -> str:
