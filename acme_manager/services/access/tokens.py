@@ -506,7 +506,8 @@ class Tokens:
         """Return the administrator API key that matches `text`. Raises NotAuthenticated."""
         variants = (text, clean_pasted_secret(text), f"{text}\n")  # `echo` adds a line break to the key that is hashed
         for key in self._settings.valid_api_keys(self._clock.now()):
-            if any(secret_matches_hash(variant, key.hash) for variant in variants):
+            # The hash of an empty key, as in the Go version's guide, must not admit everybody.
+            if any(secret_matches_hash(variant, key.hash) for variant in variants if variant.strip()):
                 return key
         raise NotAuthenticated("API Key not valid")
 
