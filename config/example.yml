@@ -44,6 +44,9 @@ common:
   # The install command and PKCS#12 downloads need a key that the server generated.
   # server_managed_keys: true
 
+  # If true, API updates and deletions that omit `revoke` revoke the old certificate (docs/reference/api.md).
+  # revoke_by_default: false
+
   # By default, the audit log records the first download of each private key by each credential. true also counts
   # repeated downloads, and false records no downloads from the API.
   # audit_key_reads: true

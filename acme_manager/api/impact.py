@@ -13,6 +13,7 @@ from acme_manager.actions.access.permissions import Viewer, require_viewer
 from acme_manager.actions.access.tokens import TokenUpdateParams, analyze_token_update
 from acme_manager.actions.dns_credentials import analyze_dns_credentials_deletion, analyze_dns_credentials_update
 from acme_manager.actions.issuer_settings import analyze_issuer_deletion
+from acme_manager.api.certificates.default_revocation import warn_about_default_revocation
 from acme_manager.config.stored_dns_credentials import DnsCredentialsUpdateParams
 from acme_manager.domain.certificates.certificate import CertificateId, CertificateParams
 from acme_manager.domain.certificates.keys import parse_key_type
@@ -168,6 +169,8 @@ async def _analyze_certificates(viewer: Viewer, keys: Sequence[str], action: Imp
                 CertificateId.from_key(key), viewer.read_access
             )
     impacts = await services.impact.analyze_certificates(list(certificates.values()), action, viewer.read_access)
+    if action is ImpactAction.DELETE:
+        impacts = list(map(warn_about_default_revocation, impacts, certificates.values()))
     impact_by_key = dict(zip(certificates, impacts, strict=True))
     return [impact_by_key.get(key) or await _analyze_missing_certificate(viewer, key, action) for key in keys]
 
@@ -188,7 +191,7 @@ async def _analyze_certificate_update(viewer: Viewer, update: CertificateUpdateP
         certificate = services.certificates.actions.get_metadata(CertificateId.from_key(update.id), viewer.read_access)
     except CertificateNotFound:
         return build_missing_impact("certificate", update.id)
-    return await analyze_certificate_update(
+    impact = await analyze_certificate_update(
         services.impact,
         certificate,
         viewer.read_access,
@@ -198,6 +201,7 @@ async def _analyze_certificate_update(viewer: Viewer, update: CertificateUpdateP
         reuse_key=update.reuse_key,
         revoke=parse_revocation_reason(update.revocation_reason),
     )
+    return impact if update.revocation_reason else warn_about_default_revocation(impact, certificate)
 
 
 async def _analyze_tokens(token_ids: Sequence[str], action: ImpactAction) -> list[Impact]:

@@ -201,6 +201,7 @@ class CommonConfig:
     ring_members: tuple[str, ...] = ()  # all nodes, as in -ring.join-members, which takes precedence
     experimental: bool = False  # draft challenges: dns-account-01, dns-persist-01
     server_managed_keys: bool = True  # false: requests without a CSR are rejected
+    revoke_by_default: bool = False  # true: API updates and deletions that omit `revoke` revoke the old certificate
     issuers_from_file_only: bool = False  # true: issuers and DNS credentials in storage are neither used nor accepted
     tlsa_check: bool = True  # compare TLSA records in DNS with certificates
     endpoint_networks: readers.EndpointNetworks = ()  # internal networks in which the server may check endpoints

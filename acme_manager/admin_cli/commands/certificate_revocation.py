@@ -235,7 +235,7 @@ def delete_certificate(session: Session, /, yes: bool, **selection: Any) -> None
     impacts = request_impacts(session, session.client, "delete", certificates=[reference.id])
     require_existing(session, impacts)
     confirm_action(session, f"Delete {reference.id}, and stop renewing it", yes=yes, impacts=impacts)
-    response = session.client.request("DELETE", reference.path, query=reference.query)
+    response = session.client.request("DELETE", reference.path, query={**reference.query, "revoke": "false"})
     session.print_result(
         {"id": reference.id, "still_valid": response.headers.get("still-valid", "")},
         f"Deleted {reference.id}. To undo this, run: {format_command('certificate', 'restore', reference.id)}",

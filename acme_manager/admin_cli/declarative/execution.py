@@ -237,8 +237,10 @@ def _change_certificate(client: ApiClient, change: Change, version_after_rename:
     headers = _build_version_header(change.existing, version_after_rename)
     if change.action == "delete":
         segments = [body["name"]] if body["name"] else [body["issuer"], body["domain"]]
+        query["revoke"] = "false"
         client.request("DELETE", build_path("certificate", *segments), query=query, headers=headers)
         return
+    body["revoke"] = False
     client.request(
         "PUT", "/certificate", query=query, body=body, headers=headers, timeout_seconds=ORDER_TIMEOUT_SECONDS
     )

@@ -307,7 +307,8 @@ class ServerClient:
         )
 
     async def update_certificate(self, params: Mapping[str, Any]) -> StoredCertificate:
-        """Reissue a certificate, or update its metadata."""
+        """Reissue a certificate, or update its metadata. Only `params` can ask for a revocation."""
+        params = {"revoke": False, **params}
         return self._parse_response_document(
             stored_certificate_from_json, await self._send_write_request("PUT", "/certificate", params)
         )

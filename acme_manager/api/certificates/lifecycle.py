@@ -32,6 +32,7 @@ from acme_manager.api.access.queued_requests import (
     parse_queue_purpose,
     queue_or_refuse,
 )
+from acme_manager.api.certificates import default_revocation
 from acme_manager.api.certificates.ownership import (
     OwnerQuery,
     authorize_and_set_request_owner,
@@ -146,9 +147,16 @@ async def update_certificate() -> Response:
     """
     viewer, caller, params = await _authorize_and_read_params(CertificateParams, Scope.UPDATE)
     purpose = parse_queue_purpose()
+    audit_notes = []
+    if await default_revocation.update_revokes_by_default(caller, params):
+        params = attrs.evolve(params, revoke=True)
+        audit_notes.append(default_revocation.AUDIT_NOTE)
     try:
         updated = await current_services().certificates.actions.update(
-            caller, params, versions=current_request().if_match_versions, on_changes=current_request().set_audit_detail
+            caller,
+            params,
+            versions=current_request().if_match_versions,
+            on_changes=lambda summary: current_request().set_audit_detail("; ".join([*audit_notes, summary])),
         )
     except CsrStillPending:
         current_request().audit_action = None
@@ -417,11 +425,15 @@ async def _handle_certificate_deletion(issuer: str, domain: str, name: str) -> R
     viewer = authenticate_api_caller()
     caller = viewer.get_acting_token(authorize_and_set_request_owner(viewer, Scope.DELETE))
     query = parse_query(DeleteCertificateQuery)
-    revoke = query.revoke
+    id = CertificateId(caller.username, issuer, domain, name)
+    revoke = bool(query.revoke)
+    if query.revoke is None and await default_revocation.deletion_revokes_by_default(caller, id):
+        revoke = True
+        current_request().audit_action = "certificate.revoke"
+        current_request().set_audit_detail(default_revocation.AUDIT_NOTE)
     reason = parse_revocation_reason(query.reason)
     if reason is not None and not revoke:
         raise InvalidRequest("'reason' is a revocation reason: add 'revoke=true', or remove 'reason'", "reason")
-    id = CertificateId(caller.username, issuer, domain, name)
     certificates = current_services().certificates.actions
     versions_before: Sequence[CertificateVersion] = ()
     if not revoke:

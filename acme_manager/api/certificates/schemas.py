@@ -122,7 +122,13 @@ class CertificateNameQuery(OwnerQuery, frozen=True, kw_only=True):
 class DeleteCertificateQuery(OwnerQuery, frozen=True, kw_only=True):
     """The query string for deleting a certificate, with or without revocation."""
 
-    revoke: Annotated[bool, Meta(description="Revoke the certificate at the CA before deleting it")] = False
+    revoke: Annotated[
+        bool | None,
+        Meta(
+            description="Revoke the certificate at the CA before deleting it. The default is false, unless the server "
+            "has `common.revoke_by_default`"
+        ),
+    ] = None
     reason: Annotated[
         str,
         Meta(

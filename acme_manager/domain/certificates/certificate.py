@@ -227,7 +227,8 @@ class CertificateParams:
     - `profile`: one of the CA's certificate profiles.
     - `renewal_note`: for the reminders about an imported certificate. A PUT without this field keeps the note.
     - `revoke`, `reason`: with PUT, revoke the old certificate after the new certificate is stored. `reason` is an RFC
-      5280 revocation reason, by name or number; the default is `superseded`.
+      5280 revocation reason, by name or number; the default is `superseded`. With the server setting
+      `common.revoke_by_default`, a PUT that reissues the certificate revokes unless `revoke` is false.
     """
 
     domain: str = attrs.field(default="", converter=clean_pasted_name)

@@ -146,7 +146,7 @@ class CertificateService(CertificateReader):
         if team.most_certificates or team.names or has_protected_names or has_new_name:
             await self.take_over.wait_until_loaded()
 
-    async def _prepare_request(self, caller: Token, params: CertificateParams) -> CertificateId:
+    async def prepare_request(self, caller: Token, params: CertificateParams) -> CertificateId:
         """Do the slow steps that precede the validation of a request or an update. Return the certificate's ID."""
         await preparse_large_san_and_csr(params)
         id = certificate_id_from_params(caller, params)
@@ -179,12 +179,12 @@ class CertificateService(CertificateReader):
         Raises InvalidRequest, NameNotAllowed, CertificateExists, OperationInProgress, RateLimited and the errors of
         IssuanceService.issue.
         """
-        id = await self._prepare_request(caller, params)
+        id = await self.prepare_request(caller, params)
         return await self.validate_and_run(id, partial(self._build_request_work, caller, params))
 
     async def begin_request(self, caller: Token, params: CertificateParams) -> CertificateId:
         """Start issuing a new certificate, and return its identity. Raises the immediate errors of `request`."""
-        id = await self._prepare_request(caller, params)
+        id = await self.prepare_request(caller, params)
         return await self.validate_and_start(id, partial(self._build_request_work, caller, params))
 
     def _build_request_work(self, caller: Token, params: CertificateParams) -> CertificateJobSpec[StoredCertificate]:
@@ -257,7 +257,7 @@ class CertificateService(CertificateReader):
 
         Raises CertificateNotFound and Outdated in addition to the errors of `request`.
         """
-        id = await self._prepare_request(caller, params)
+        id = await self.prepare_request(caller, params)
         return await self.validate_and_run(id, partial(self._build_update_work, caller, params, versions, on_changes))
 
     async def begin_update(
@@ -269,7 +269,7 @@ class CertificateService(CertificateReader):
         on_changes: Callable[[str], None] = _ignore_change_summary,
     ) -> CertificateId:
         """Start an update; changes of metadata alone are done on return. Raises the immediate errors of `update`."""
-        id = await self._prepare_request(caller, params)
+        id = await self.prepare_request(caller, params)
         return await self.validate_and_start(id, partial(self._build_update_work, caller, params, versions, on_changes))
 
     def _build_update_work(

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from typing import Any
@@ -130,6 +131,15 @@ async def test_order_in_progress_is_distinguished_from_a_failure(status: int, ki
     async with manager(servers) as api:
         with pytest.raises(OrderInProgress, match="still working"):
             await api.create_certificate({"domain": "a"})
+
+
+async def test_update_does_not_leave_the_revocation_to_the_server() -> None:
+    servers = Servers(httpx.Response(400, json={}), httpx.Response(400, json={}))
+    async with manager(servers) as api:
+        for params in ({}, {"revoke": True}):
+            with pytest.raises(ServerRejectedRequest):
+                await api.update_certificate(params)
+    assert [json.loads(request.content)["revoke"] for request in servers.requests] == [False, True]
 
 
 async def test_missing_certificate_counts_as_deleted_and_names_are_escaped() -> None:
