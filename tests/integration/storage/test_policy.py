@@ -11,26 +11,17 @@ from prometheus_client import CollectorRegistry
 from acme_manager.config.model import VaultConfig
 from acme_manager.errors import StorageDenied, StorageUnavailable
 from acme_manager.storage.vault import open_vault
+from tests.data.go_guide import GUIDE_POLICY
 from tests.integration.storage.roles import make_role, set_policy
 from tests.parts.openbao import OpenBao
 
 KEY = "certificates/o/le/example.com"
 
-# The example of the administrator's guide.
-TOO_SMALL = """
-path "secret/data/certificates/*" {
-  capabilities = ["create", "read", "update", "delete", "list"]
-}
-path "secret/data/tokens/*" {
-  capabilities = ["create", "read", "update", "delete", "list"]
-}
-"""
-
 
 async def test_insufficient_policy_error_names_the_missing_capability(
     bao: OpenBao, registry: CollectorRegistry
 ) -> None:
-    await set_policy(bao, "small", TOO_SMALL)
+    await set_policy(bao, "small", GUIDE_POLICY)
     async with open_vault(await make_role(bao, "small", token_policies=["small"]), registry) as storage:
         assert await storage.put(KEY, {"n": 1}, expected=0) == 1
         lacking: dict[str, Awaitable[object]] = {

@@ -15,6 +15,7 @@ from acme_manager.config.load import ConfigSources, load_config
 from acme_manager.config.model import CommonConfig, Config, IssuerConfig, Plugin, VaultConfig
 from acme_manager.domain.limits.ca_rate_limits import RATE_LIMIT_PRESETS, RenewalExemption, TokenBucketLimit
 from acme_manager.errors import ConfigInvalid
+from tests.data.go_guide import GUIDE_CONFIG
 
 MINIMAL: dict[str, Any] = {
     "common": {"rootpath_account": "/accounts"},
@@ -29,54 +30,6 @@ MINIMAL: dict[str, Any] = {
         }
     },
 }
-# The administrator guide's example, with its plugin at %(path)s.
-GUIDE = """
-common:
-  # API key hash for token management (SHA256 hash)
-  api_key_hash: "e3b0c44298fc1c149afbf4c8996fb92427ae41e4649b934ca495991b7852b855"
-  rootpath_account: /var/lib/acme-manager/accounts
-  rootpath_certificate: /var/lib/acme-manager/certificates
-  http_client_retry_max: 3
-  http_client_retry_wait_min: 1
-  http_client_retry_wait_max: 10
-  http_client_retry_status_code: [429, 500, 502, 503, 504]
-  plugins:
-    - name: acme-manager-custom-plugin
-      path: %(path)s
-      checksum: "%(checksum)s"
-      timeout: 30
-      env:
-        MY_VAR_KEY: "your-var-key"
-issuer:
-  letsencrypt:
-    ca_dir_url: https://acme-v02.api.letsencrypt.org/directory
-    eab: false
-    certificate_timeout: 300
-    overall_request_limit: 20
-  letsencrypt-staging:
-    ca_dir_url: https://acme-staging-v02.api.letsencrypt.org/directory
-    eab: false
-    certificate_timeout: 300
-  sectigo:
-    ca_dir_url: https://acme.sectigo.com/v2/OV
-    eab: true
-    kid: "your-kid-value"
-    hmac: "your-hmac-value"
-    certificate_timeout: 600
-    overall_request_limit: 10
-storage:
-  vault:
-    role_id: "your-vault-role-id"
-    secret_id: "your-vault-secret-id"
-    url: "https://vault.example.com"
-    secret_engine: "secret"
-    certificate_prefix: "certificates"
-    token_prefix: "tokens"
-    mount_path: "approle"
-    retry_max: 3
-    retry_wait_min: 1
-    retry_wait_max: 10
-"""
 
 
 class File:
@@ -131,7 +84,7 @@ def sha256(path: Path) -> str:
 
 
 def test_the_guide_s_example_loads_as_it_stands(file: File, plugin: Path) -> None:
-    config = file.load(GUIDE % {"path": plugin, "checksum": sha256(plugin)})
+    config = file.load(GUIDE_CONFIG % {"path": plugin, "checksum": sha256(plugin)})
     assert list(config.issuers) == ["letsencrypt", "letsencrypt-staging", "sectigo"]
     assert config.issuers["letsencrypt"].certificate_timeout == 300
     assert config.issuers["letsencrypt"].overall_request_limit == 20
