@@ -10,7 +10,6 @@ from datetime import datetime
 from typing import Any
 
 import msgspec
-from rich import box
 from rich.console import Console
 from rich.table import Table
 from rich.text import Text
@@ -25,6 +24,7 @@ _NO_CERTIFICATES_MESSAGE = (
     "no certificates to show. `status` shows the certificates in the agent's configuration, and `list` shows those on "
     "the server that this token may read"
 )
+_TWO_LINE_HEADINGS = ("days_left", "next_renewal")  # wider than their values, and names need the space
 _EXPIRY_WARNING_DAYS = 14
 _EXPIRY_CRITICAL_DAYS = 3
 _ACTION_COLOURS = {
@@ -84,9 +84,12 @@ def print_table_or_json(rows: Sequence[Mapping[str, Any]], columns: Sequence[str
         print(_NO_CERTIFICATES_MESSAGE, file=sys.stderr)
         return
     output = create_stdout_console()
-    table = Table(box=box.SIMPLE_HEAD if output.is_terminal else None, pad_edge=False, header_style="bold")
+    table = Table(box=None, pad_edge=False, header_style="bold")
     for name in columns:
-        table.add_column(name.replace("_", " ").upper(), justify="right" if name == "days_left" else "left")
+        heading = name.replace("_", " ").upper()
+        if output.is_terminal and name in _TWO_LINE_HEADINGS:
+            heading = heading.replace(" ", "\n")
+        table.add_column(heading, justify="right" if name == "days_left" else "left", overflow="fold")
     for row in rows:
         cells = [_format_table_cell(name, row[name]) for name in columns]
         plain = [Text(cell.plain.replace("\n", ",")) for cell in cells]
