@@ -34,6 +34,9 @@ _BENCHES = {
     "http": "a request to a CA, next to httpx's own transport and h11",
     "acme-server": "ACME clients, next to requests to the API",
 }
+_PUBLISHED = ("issue", "api", "ui", "cold-start", "failover", "sites", "agent", "agents", "connections")
+_GROUPS = {"published": _PUBLISHED, "all": tuple(_BENCHES)}
+_GROUP_HELP = {"published": "the benchmarks of docs/internals/performance.md", "all": "every benchmark (default)"}
 _CONTENDERS = ("acme-manager", "bare loop", "lego", "certbot")
 _COMPARING_BENCHES = ("issue", "agent", "agents", "connections")  # these can measure another commit too
 _CERTBOT_PLUGIN = "/usr/lib/python3/dist-packages/certbot_dns_rfc2136"
@@ -57,17 +60,17 @@ def main(arguments: list[str]) -> int:
     parser = argparse.ArgumentParser(
         prog="scripts/bench",
         description="Measure the server beside what it is compared with. First installs what is missing.",
-        epilog="\n".join(["what:", *(f"  {name:<12} {about}" for name, about in _BENCHES.items())]),
+        epilog="\n".join(["what:", *(f"  {name:<12} {about}" for name, about in (_BENCHES | _GROUP_HELP).items())]),
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
-    parser.add_argument("what", nargs="?", choices=[*_BENCHES, "all"], default="all", metavar="what")
-    parser.add_argument("--rounds", type=_count, help="default 3; failover: kills, default 50")
-    parser.add_argument("--stops", type=_count, default=10, help="failover: graceful stops")
+    parser.add_argument("what", nargs="?", choices=[*_BENCHES, *_GROUPS], default="all", metavar="what")
+    parser.add_argument("--rounds", type=_count, help="default 3; failover: kills, default 10")
+    parser.add_argument("--stops", type=_count, default=3, help="failover: graceful stops")
     parser.add_argument("--tokens", type=_count, help="failover: tokens to create first, default none")
     sizes = "issue: for us and the bare loop (100); fleet: to replace, beside a tenth of them (1000)"
     parser.add_argument("--certificates", type=_count, help=sizes)
     parser.add_argument("--agents", type=_count, default=50, help="agents: how many, each with a certificate")
-    parser.add_argument("--followers", type=_count, default=1000, help="agents: how many follow one node")
+    parser.add_argument("--followers", type=_count, help="agents: also measure this many long polls on one node")
     parser.add_argument("--connections", type=_count, default=10_000, help="connections: how many agents")
     parser.add_argument("--peers", type=int, default=24, help="issue: certificates for lego and certbot")
     parser.add_argument("--in-flight", type=int, default=8, help="issue: orders at once")
@@ -78,25 +81,26 @@ def main(arguments: list[str]) -> int:
     parser.add_argument("--idle", type=int, default=60, help="agent: seconds of idle time to measure; 0 for none")
     parser.add_argument("--missing", action="store_true", help="only print which Debian packages it lacks")
     args = parser.parse_args(arguments)
-    if args.beside and args.what not in {*_COMPARING_BENCHES, "all"}:
+    selected = _GROUPS.get(args.what, (args.what,))
+    if args.beside and set(selected).isdisjoint(_COMPARING_BENCHES):
         parser.error(f"--beside works only with these benchmarks: {comparing}")
     if args.missing:
-        sys.stdout.writelines(f"{package}\n" for package in _missing(args.what, args.only or _CONTENDERS))
+        sys.stdout.writelines(f"{package}\n" for package in _missing(selected, args.only or _CONTENDERS))
         return 0
     from tests.bench.benches import run  # noqa: PLC0415 needs what scripts/bench installs
     from tests.bench.parts import BenchFailed  # noqa: PLC0415
     from tests.parts.program import PartFailed  # noqa: PLC0415
 
     try:
-        run(args)
+        run(selected, args)
     except (BenchFailed, PartFailed) as error:
         sys.stderr.write(f"scripts/bench: {error}\n")
         return 1
     return 0
 
 
-def _missing(bench_name: str, contenders: Iterable[str]) -> Iterator[str]:
-    selected = set(_BENCHES) if bench_name == "all" else {bench_name}
+def _missing(bench_names: Iterable[str], contenders: Iterable[str]) -> Iterator[str]:
+    selected = set(bench_names)
     if "issue" in selected:
         selected.update(contenders)
     for program, (package, users) in _PROGRAMS.items():

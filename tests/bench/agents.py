@@ -1,6 +1,6 @@
 """`scripts/bench agents`: measures the time from storing a certificate until it is installed and served.
 
-It then measures the load of many agents on one node (follow.py).
+With `--followers`, it then measures the load of many agents on one node (follow.py).
 
 The cluster has three nodes, and each host has its own agent process and token. Certificates are first renewed one at a
 time; then the leader is killed and all are renewed. Raises BenchFailed unless every host serves the server's
@@ -95,7 +95,7 @@ class _StorageWriteLog:
         raise BenchFailed(f"nobody has seen the certificate {serial} being stored")
 
 
-async def bench_agents(agents: int, singles: int, followers: int, sources: Sequence[SourceTree]) -> None:
+async def bench_agents(agents: int, singles: int, followers: int | None, sources: Sequence[SourceTree]) -> None:
     """Print the figures. Raises BenchFailed."""
     say(f"agents: three nodes, one OpenBao, {agents} agents with a TLS server and a certificate each")
     for label, value in machine.description().items():
@@ -103,7 +103,8 @@ async def bench_agents(agents: int, singles: int, followers: int, sources: Seque
     say(f"  load average before: {machine.load()}")
     for source in sources:
         await _bench_delivery(agents, singles, source)
-    await bench_followers(followers)
+    if followers:
+        await bench_followers(followers)
     say(f"  load average after: {machine.load()}")
 
 

@@ -44,8 +44,8 @@ from tests.parts.private_network import enter_private_network
 from tests.parts.source_tree import THIS_CHECKOUT, SourceTree, extract_commit
 
 
-def run(given: Namespace) -> None:
-    """Run one bench, or all. Raises BenchFailed and PartFailed."""
+def run(names: Sequence[str], given: Namespace) -> None:
+    """Run the named benchmarks in turn. Raises BenchFailed and PartFailed."""
     enter_private_network()  # otherwise, agents would discover and probe the services of this machine
     with tempfile.TemporaryDirectory(prefix="acme-manager-bench-") as folder:
         sources = [THIS_CHECKOUT]
@@ -53,10 +53,10 @@ def run(given: Namespace) -> None:
             sources.append(extract_commit(given.beside, Path(folder)))
         for source in sources:
             source.compile()
-        _run_benches(given, sources)
+        _run_benches(names, given, sources)
 
 
-def _run_benches(given: Namespace, sources: Sequence[SourceTree]) -> None:
+def _run_benches(names: Sequence[str], given: Namespace, sources: Sequence[SourceTree]) -> None:
     rounds = given.rounds or 3
     plan = Plan(
         rounds=rounds,
@@ -70,7 +70,7 @@ def _run_benches(given: Namespace, sources: Sequence[SourceTree]) -> None:
         "api": partial(bench_api, rounds, given.seconds),
         "ring": partial(bench_ring, rounds=rounds, seconds=given.seconds),
         "cold-start": partial(bench_cold_start, given.certificates or 100_000, rounds),
-        "failover": partial(bench_failover, rounds=given.rounds or 50, stops=given.stops, tokens=given.tokens or 0),
+        "failover": partial(bench_failover, rounds=given.rounds or 10, stops=given.stops, tokens=given.tokens or 0),
         "sites": partial(bench_sites, rounds),
         "busy": partial(bench_busy, given.seconds),
         "plugins": partial(bench_plugins, rounds),
@@ -92,10 +92,9 @@ def _run_benches(given: Namespace, sources: Sequence[SourceTree]) -> None:
         "acme-server": partial(bench_acme_server, rounds),
     }
     structlog.configure(wrapper_class=structlog.make_filtering_bound_logger(logging.ERROR))
-    for name, bench in benches.items():
-        if given.what in {name, "all"}:
-            before = machine.baseline()
-            trio.run(bench)
-            taken = statistics.mean((before, machine.baseline()))
-            times = f"{taken / machine.BASELINE:.2f} times as much as on the machine of docs/internals/performance.md"
-            say(f"baseline: {taken:.1f} ms of CPU to write and read 1,000 records, {times}: divide CPU times by that")
+    for name in names:
+        before = machine.baseline()
+        trio.run(benches[name])
+        taken = statistics.mean((before, machine.baseline()))
+        times = f"{taken / machine.BASELINE:.2f} times as much as on the machine of docs/internals/performance.md"
+        say(f"baseline: {taken:.1f} ms of CPU to write and read 1,000 records, {times}: divide CPU times by that")
