@@ -1,8 +1,9 @@
-"""A demo server for screenshots, with owners, CAs, various lifetimes, a failure and a running bulk operation."""
+"""Demo clusters for screenshots: a normal day, and a day with an outage, a failure and a running bulk operation."""
 
 from __future__ import annotations
 
 import math
+import random
 from collections.abc import AsyncIterator, Mapping
 from contextlib import asynccontextmanager
 from datetime import UTC, datetime, timedelta
@@ -13,19 +14,23 @@ from typing import Any
 import httpx
 import yaml
 
+from acme_manager import __version__
 from acme_manager.domain.certificates.certificate import CertificateId
+from acme_manager.domain.certificates.keys import hash_pem_text
 from acme_manager.domain.times import format_go_time, to_unix_milliseconds
 from tests.browser.stage import Stage, open_stage
 from tests.fakes.secrets import DAY, pem, secret
 from tests.integration.site import eventually
 from tests.parts.cluster import Cluster
 from tests.parts.faults import Delay, fault_proxy
+from tests.parts.mailbox import SECRET, mailbox
 from tests.parts.node import AS_ADMINISTRATOR
 from tests.parts.pebble import pebble
 
 SHOP = {"owner": "web", "issuer": "public", "domain": "www.example.test"}
 _CERTIFICATES = "/api/v1/certificate"
 _FLEET = 3  # additional certificates that a bulk operation replaces during the screenshots
+_HEALTHY_HOSTS = 24
 _BEHIND = ("shop", "api", "static")  # certificates that are outdated on a host
 _OLD_ENDS = {"api.example.test": -12, "static.example.test": -1}  # days until these expire
 _EVERYTHING = ["create", "read", "update", "delete"]
@@ -44,6 +49,7 @@ _KEPT = (
     ("mail", "public", "old.nowhere.example", 4, 90, "env=prod,team=mail"),  # no server has that zone
     ("db", "internal", "postgres.example.test", 301, 398, "env=prod,team=db"),
     ("db", "internal", "vault.example.test", 122, 398, "env=prod,team=db"),
+    *(("db", "internal", f"db-{number}.example.test", 200, 398, "team=db") for number in range(1, _FLEET + 1)),
 )
 # The fields that the ACME server adds to its clients' certificates, by domain.
 _OF_CLIENTS: Mapping[str, Mapping[str, str]] = {
@@ -64,7 +70,7 @@ async def open_demo(folder: Path) -> AsyncIterator[Stage]:
         fault_proxy(internal.directory.removesuffix("/dir")) as to_internal,
     ):
         directories = {"short-lived": short_lived.directory, "internal": f"{to_internal.url}/dir"}
-        async with open_stage(folder, prepare=partial(_prepare, directories)) as stage:
+        async with open_stage(folder, prepare=partial(_prepare, directories, _KEPT)) as stage:
             await _live(stage)
             to_internal.plan(Delay(0), on="order-plz", times=2)
             to_internal.plan(Delay(25), on="order-plz", times=math.inf)
@@ -72,7 +78,27 @@ async def open_demo(folder: Path) -> AsyncIterator[Stage]:
             yield stage
 
 
-async def _prepare(directories: Mapping[str, str], cluster: Cluster) -> None:
+@asynccontextmanager
+async def open_healthy_demo(folder: Path) -> AsyncIterator[Stage]:
+    """Start a cluster without any problem, whose hosts report that they serve the current certificates."""
+    days_left = random.Random(1).choices(range(31, 90), k=96)
+    rows = [("web", "public", f"app-{number}.example.test", left, 90, "") for number, left in enumerate(days_left)]
+    async with mailbox() as receiver, open_stage(folder, prepare=partial(_prepare, {}, rows)) as stage:
+        async with stage.leader.client(await stage.leader.new_token("web")) as client:
+            certificates = (await client.get(f"{_CERTIFICATES}/metadata")).raise_for_status().json()
+            for number in range(_HEALTHY_HOSTS):
+                host = f"web-{number}"
+                own_certificates = certificates[number::_HEALTHY_HOSTS]
+                installed = [_installed(host, certificate, old=False) for certificate in own_certificates]
+                report = {"host": f"{host}.example.test", "version": __version__, "certificates": installed}
+                (await client.post(f"{_CERTIFICATES}/report", json=report)).raise_for_status()
+        async with stage.leader.anonymous(**AS_ADMINISTRATOR) as admin:
+            webhook = {"type": "webhook", "url": receiver.hook, "signing_secret": SECRET}
+            (await admin.put("/api/v1/receivers/on-call", json=webhook)).raise_for_status()
+        yield stage
+
+
+async def _prepare(directories: Mapping[str, str], certificates, cluster: Cluster) -> None:
     for node in cluster.nodes:
         path = node.folder / "config.yml"
         config = yaml.safe_load(path.read_text())
@@ -89,10 +115,7 @@ async def _prepare(directories: Mapping[str, str], cluster: Cluster) -> None:
         config["common"]["rate_limit_enabled"] = True
         path.write_text(yaml.safe_dump(config))
     now = datetime.now(UTC)  # noqa: TID251 the nodes have no other clock either
-    fleet = tuple(
-        ("db", "internal", f"db-{number}.example.test", 200, 398, "team=db") for number in range(1, _FLEET + 1)
-    )
-    for owner, issuer, name, left, life, labels in (*_KEPT, *fleet):
+    for owner, issuer, name, left, life, labels in certificates:
         fields: dict[str, Any] = {
             "owner": owner,
             "issuer": issuer,
@@ -104,6 +127,7 @@ async def _prepare(directories: Mapping[str, str], cluster: Cluster) -> None:
         fields["issued_at"] = to_unix_milliseconds(now + (left - life) * DAY)
         fields["renewal_date"] = format_go_time(now + (left - 0.28 * life) * DAY)
         cert = pem(left * DAY, life * DAY, now=now)
+        fields["fingerprint"] = hash_pem_text(cert)
         id = CertificateId(owner, issuer, name, fields.get("name", ""))
         await cluster.bao.write(f"certificates/{id.key}", secret(left, now=now, cert=cert, **fields))
 
@@ -130,7 +154,7 @@ async def _live(stage: Stage) -> None:
         for host, old in (("web-1", False), ("web-2", False), ("web-3", True)):
             await client.post(f"{_CERTIFICATES}/report", json=_report(host, shop, old=old))
         behind = [_installed("lb-1", {"issuer": "public", "domain": f"{name}.example.test"}) for name in _BEHIND]
-        report = {"host": "lb-1.example.test", "version": "1.0.0", "certificates": behind}
+        report = {"host": "lb-1.example.test", "version": __version__, "certificates": behind}
         (await client.post(f"{_CERTIFICATES}/report", json=report)).raise_for_status()
         await client.get(f"{_CERTIFICATES}/public/{SHOP['domain']}")
         changed = await client.put(_CERTIFICATES, json=request_body | {"labels": "env=prod,team=web,cost=42"})
@@ -142,7 +166,7 @@ async def _live(stage: Stage) -> None:
 
 def _report(host: str, certificate: Mapping[str, Any], *, old: bool) -> dict[str, Any]:
     found = _installed(host, certificate, old=old)
-    return {"host": f"{host}.example.test", "version": "1.0.0", "certificates": [found]}
+    return {"host": f"{host}.example.test", "version": __version__, "certificates": [found]}
 
 
 def _installed(host: str, certificate: Mapping[str, Any], *, old: bool = True) -> dict[str, Any]:

@@ -12,26 +12,29 @@ import sys
 import tempfile
 from collections.abc import Mapping
 from contextlib import ExitStack
+from functools import partial
 from pathlib import Path
 from typing import cast
 from urllib.parse import urlencode
 
+import httpx
 import structlog
 from PIL import Image
 from playwright.sync_api import Browser, Page, ViewportSize, sync_playwright
 
 from tests.bench.figures import say
 from tests.browser.backstage import backstage
-from tests.browser.demo import SHOP, open_demo
+from tests.browser.demo import SHOP, open_demo, open_healthy_demo
 from tests.browser.person import start_chromium
 from tests.browser.tour import visit_scenes
 from tests.browser.tour.scene import Scene, Visitors, show_variants
-from tests.parts.node import API_KEY
+from tests.parts.node import API_KEY, AS_ADMINISTRATOR
 
 _MANUAL_FOLDER = Path(__file__).parents[2] / "docs" / "images"
 _MAX_MANUAL_HEIGHT_PIXELS = 1600
 _MAX_TOUR_HEIGHT_PIXELS = 8000
 _SMOOTH_TEXT_FLAGS = ("--font-render-hinting=none", "--disable-lcd-text")
+_NORMAL_DAY_PAGES: Mapping[str, str] = {"normal-day": ""}
 _MANUAL_PAGES: Mapping[str, str] = {
     "operation": "operation?id=1",  # first, while the bulk operation is still running
     "home": "",
@@ -51,14 +54,17 @@ def main(arguments: list[str]) -> None:
         if arguments:
             _capture_tour(browser, Path(name), Path(arguments[0]), *arguments[1:])
         else:
-            _capture_manual_pages(browser, Path(name))
+            _capture_manual_pages(browser, partial(open_healthy_demo, Path(name)), _NORMAL_DAY_PAGES)
+            _capture_manual_pages(browser, partial(open_demo, Path(name)), _MANUAL_PAGES)
         browser.close()
 
 
-def _capture_manual_pages(browser: Browser, work_folder: Path) -> None:
-    with backstage(lambda: open_demo(work_folder)) as demo, ExitStack() as stack:
+def _capture_manual_pages(browser: Browser, open_cluster, pages: Mapping[str, str]) -> None:
+    with backstage(open_cluster) as demo, ExitStack() as stack:
+        steps = {"steps": ["issuer", "dns", "certificate", "host", "notifications"]}
+        httpx.post(f"{demo.value.url}/api/v1/get-started", json=steps, headers=AS_ADMINISTRATOR).raise_for_status()
         admin = Visitors(browser, stack).add(demo.value.url, API_KEY)
-        for name, address in _MANUAL_PAGES.items():
+        for name, address in pages.items():
             path = _MANUAL_FOLDER / f"{name}.png"
             with Scene(name, admin, address).open():
                 screenshot = _take_screenshot(admin.page, _MAX_MANUAL_HEIGHT_PIXELS)
