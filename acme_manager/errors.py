@@ -573,3 +573,12 @@ class DnsFailed(ChallengeFailed):
     def is_refusal(self) -> bool:
         """Whether the provider rejects the credentials or the zone, so that a retry is pointless."""
         return self.cause in {"credentials", "zone"}
+
+
+class DnsCredentialsMissing(DnsFailed):
+    """No DNS credentials that the request may use include the zone of a record, so no provider was asked."""
+
+    runbook_key = "no DNS credentials"
+
+    def __init__(self, message: str) -> None:
+        super().__init__(message, cause="zone")

@@ -12,8 +12,9 @@ import msgspec
 from acme_manager.actions.access.approvals import to_approval_participant
 from acme_manager.actions.access.permissions import Viewer
 from acme_manager.actions.health import count_visible_health
+from acme_manager.domain.access.filter import ALL_CERTIFICATES
 from acme_manager.domain.access.token import Scope
-from acme_manager.domain.alerts.alert import Alert
+from acme_manager.domain.alerts.alert import Alert, AlertCount
 from acme_manager.domain.alerts.explanation import get_failing_issuer, is_caused_by_issuer
 from acme_manager.domain.alerts.forecast import NEVER, OutageForecast, PredictedOutage
 from acme_manager.domain.alerts.severity import Severity
@@ -46,6 +47,7 @@ from acme_manager.services.limits.ca_budgets import IssuerBudget, report_issuer_
 from acme_manager.util.concurrency import CooperativeIterator, map_concurrently
 
 _ID_BYTES = 6
+_MAX_OBJECTS_FOR_FRESH_COUNT = 500  # certificates and hosts
 _MAX_GROUPED_CERTIFICATES = 10_000  # failing certificates that are searched for a common cause
 _RETRYABLE_REMEDIES = frozenset({ConditionRemedy.RENEW, ConditionRemedy.DNS, ConditionRemedy.CHANGE})
 _NOT_RETRYABLE_CODES = frozenset({ConditionCode.REQUEST_FAILED, ConditionCode.REMOVED})
@@ -116,6 +118,34 @@ async def collect_visible_alerts(viewer: Viewer, overview: DashboardOverview) ->
         if not (group.of_server and f"certificate {group.first.domain}" in alert_keys)
     ]
     return VisibleAlerts(alerts=alerts, groups=groups, forecast=forecast, health=health, budgets=budgets)
+
+
+def remember_alert_count(viewer: Viewer, visible: VisibleAlerts) -> AlertCount:
+    """Count the alerts, and keep the result for `count_visible_alerts`."""
+    count = AlertCount(len(visible.list_all()), compute_overall_severity(visible))
+    current_services().alerts.recent_counts.put(_build_count_key(viewer), count)
+    return count
+
+
+async def count_visible_alerts(viewer: Viewer) -> AlertCount:
+    """Count the alerts of the Overview page. Raises Unavailable.
+
+    Collecting alerts takes a pass over all certificates, so a large installation reuses a recent count.
+    """
+    services = current_services()
+    hosts = await services.catalogue.hosts.count_hosts(ALL_CERTIFICATES)
+    if services.certificates.actions.count_all() + hosts.total > _MAX_OBJECTS_FOR_FRESH_COUNT:
+        recent = services.alerts.recent_counts.get(_build_count_key(viewer))
+        if recent is not None:
+            return recent
+    overview = await services.catalogue.certificates.build_overview(viewer.read_access)
+    return remember_alert_count(viewer, await collect_visible_alerts(viewer, overview))
+
+
+def _build_count_key(viewer: Viewer) -> str:
+    """Return a text that is equal only for viewers who see the same alerts."""
+    token_id = viewer.token.id if viewer.token else ""
+    return repr((viewer.read_access, viewer.public, viewer.is_team_member, viewer.scope, viewer.names, token_id))
 
 
 async def collect_all_visible_alerts(viewer: Viewer) -> VisibleAlerts:

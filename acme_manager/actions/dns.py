@@ -277,7 +277,7 @@ def record_dns_test(result: DnsTestResult, credentials: DnsCredentials | None) -
     current_request().audit_object = f"{result.provider}:{result.domain}"
     current_request().failure = result.error
     if credentials is not None:
-        current_services().issuer_settings.dns_tests.record(credentials, result.domain, result.error)
+        current_services().issuer_settings.dns_status.record_test(credentials, result.domain, result.error)
 
 
 async def write_test_record(provider: str, domain: str, owner: str) -> DnsTestResult:

@@ -21,7 +21,7 @@ from acme_manager.domain.audit.entries import describe_field_changes, describe_s
 from acme_manager.errors import InvalidRequest, NotFound
 from acme_manager.http_server.requests.request import current_request, current_services
 from acme_manager.services.impact.model import Impact
-from acme_manager.services.issuer_settings.dns_tests import DnsCredentialsTest
+from acme_manager.services.issuers.dns_status import DnsCredentialsStatus, DnsCredentialsTest
 from acme_manager.util.concurrency import map_concurrently
 
 _MAX_TESTED_ZONES = 5  # all at once, so that the test takes as long as for one zone
@@ -34,6 +34,7 @@ class DnsCredentialsSettingsResponse(msgspec.Struct, frozen=True, kw_only=True):
     - `overrides_stored_entry`: true if storage has unused credentials with the same name, which DELETE removes.
     - `secrets_set`: the names of the secret fields that have a value.
     - `last_test`: null if the credentials have not been tested since they were saved.
+    - `status`: the result of the latest test or order since the credentials were saved, or null.
     """
 
     name: str
@@ -45,6 +46,7 @@ class DnsCredentialsSettingsResponse(msgspec.Struct, frozen=True, kw_only=True):
     fields: dict[str, str]
     secrets_set: list[str]
     last_test: DnsCredentialsTest | None
+    status: DnsCredentialsStatus | None
 
 
 def list_provider_forms() -> list[DnsProviderForm]:
@@ -76,7 +78,8 @@ def get_dns_credentials(name: str) -> DnsCredentialsSettingsResponse:
         owners=list(credentials.owners),
         fields=fields,
         secrets_set=secret_names,
-        last_test=service.dns_tests.get(name),
+        last_test=service.dns_status.get_last_test(name),
+        status=service.dns_status.get_status(name),
     )
 
 

@@ -36,12 +36,16 @@ _TITLES_AND_DESCRIPTIONS = {
 
 
 class ChecklistStepResponse(msgspec.Struct, frozen=True, kw_only=True):
-    """A step. DNS credentials are `not_needed` with only private CAs, or once a certificate was issued without them."""
+    """A step. DNS credentials are `not_needed` with only private CAs, or once a certificate was issued without them.
+
+    `failing` names the saved issuer or DNS credentials whose failure keeps the step open.
+    """
 
     step: ChecklistStep
     title: str
     description: str
     status: StepStatus
+    failing: str
 
 
 class SetupChecklistResponse(msgspec.Struct, frozen=True, kw_only=True):
@@ -63,19 +67,45 @@ async def build_setup_checklist() -> SetupChecklistResponse:
         ChecklistStep.HOST: await _has_verified_host(),
         ChecklistStep.NOTIFICATIONS: services.notifier.has_receiver_for_all_alerts,
     }
+    # After the setup, a failure is an incident, which must not bring the checklist back.
+    is_set_up = is_done[ChecklistStep.CERTIFICATE] and all(
+        is_done[step] or step in services.dismissed_checklist_steps
+        for step in (ChecklistStep.HOST, ChecklistStep.NOTIFICATIONS)
+    )
+    failing_entries = {} if is_set_up else _find_failing_entries()
     has_acme_issuer = any(issuer.type == ACME for issuer in services.settings.issuers.values())
     works_without_dns = is_done[ChecklistStep.ISSUER] and (is_done[ChecklistStep.CERTIFICATE] or not has_acme_issuer)
     steps = []
     for step, (title, description) in _TITLES_AND_DESCRIPTIONS.items():
         status: StepStatus = "open"
-        if is_done[step]:
+        if is_done[step] and step not in failing_entries:
             status = "done"
         elif step in services.dismissed_checklist_steps:
             status = "dismissed"
-        elif step is ChecklistStep.DNS and works_without_dns:
+        elif step is ChecklistStep.DNS and works_without_dns and step not in failing_entries:
             status = "not_needed"
-        steps.append(ChecklistStepResponse(step=step, title=title, description=description, status=status))
+        failing = failing_entries.get(step, "") if status == "open" else ""
+        text = (
+            f"'{failing}' is saved, but does not work. Correct its settings, and test again."
+            if failing
+            else description
+        )
+        steps.append(ChecklistStepResponse(step=step, title=title, description=text, status=status, failing=failing))
     return SetupChecklistResponse(complete=all(step.status != "open" for step in steps), steps=steps)
+
+
+def _find_failing_entries() -> dict[ChecklistStep, str]:
+    """Return the first entry of each step whose entries all fail."""
+    services = current_services()
+    issuers = services.settings.issuers
+    failing = {}
+    if issuers and all(health and not health.ok for health in map(services.issuer_health.get, issuers)):
+        failing[ChecklistStep.ISSUER] = min(issuers)
+    credentials = services.settings.config.dns_credentials
+    statuses = map(services.issuer_settings.dns_status.get_status, credentials)
+    if credentials and all(status and not status.ok for status in statuses):
+        failing[ChecklistStep.DNS] = min(credentials)
+    return failing
 
 
 def has_user_certificates() -> bool:

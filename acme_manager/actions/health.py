@@ -12,7 +12,7 @@ from acme_manager.util.paging import KeyedRow
 
 
 async def count_visible_health(viewer: Viewer) -> HealthTotals:
-    """Return the totals for the tiles, the sidebar and the status. Raises StillStarting."""
+    """Return the totals for the tiles and the status. Raises StillStarting."""
     return await current_services().alerts.health.count(viewer.read_access, is_public=viewer.public)
 
 

@@ -8,6 +8,7 @@ from typing import Any, Literal
 
 import attrs
 import msgspec
+from msgspec.structs import replace
 
 from acme_manager.actions.issuers import IssuerHealthResponse
 from acme_manager.config.model import ACME, IssuerConfig
@@ -19,6 +20,11 @@ from acme_manager.http_server.requests.request import current_request, current_s
 from acme_manager.http_server.responses.json import build_struct_from_attributes
 from acme_manager.services.impact.model import Impact
 
+_UNTESTED_HMAC_WARNING = (
+    "The new EAB HMAC key can't be tested: the issuer keeps its ACME account, and the CA checks the key only when it "
+    "registers an account. To register a new account, enter EAB credentials with a new key ID."
+)
+
 
 class IssuerSettingsResponse(msgspec.Struct, frozen=True, kw_only=True):
     """An issuer's settings, without its secret.
@@ -26,7 +32,8 @@ class IssuerSettingsResponse(msgspec.Struct, frozen=True, kw_only=True):
     - `source`: `config` for an issuer in `config.yml`, which the API can't change. Its `ca_bundle` is not shown.
     - `overrides_stored_entry`: true if storage has an unused issuer with the same name, which DELETE removes.
     - `secrets_set`: the names of the secret fields that have a value.
-    - `health`: this node's latest health check; null before the first check.
+    - `health`: the leader's latest health check; null before the first check.
+    - `warning`: only in the response to a change, which saved setting no test can verify.
     """
 
     name: str
@@ -48,6 +55,7 @@ class IssuerSettingsResponse(msgspec.Struct, frozen=True, kw_only=True):
     fallback: list[str]
     secrets_set: list[str]
     health: IssuerHealthResponse | None
+    warning: str = ""
 
 
 class IssuerTestResult(msgspec.Struct, frozen=True, kw_only=True):
@@ -103,9 +111,19 @@ def validate_issuer(
 async def save_issuer_with_audit(name: str, params: IssuerParams) -> tuple[IssuerSettingsResponse, bool]:
     """Create or replace an issuer, and describe the change in the audit log. Return it, and whether it is new."""
     current_request().audit_object = name
+    warning = _UNTESTED_HMAC_WARNING if await _replaces_hmac_of_registered_account(name, params) else ""
     previous, issuer = await current_services().issuer_settings.save_issuer(name, params)
     current_request().set_audit_detail(describe_save(_describe_change(previous, issuer), is_new=previous is None))
-    return get_issuer_settings(name), previous is None
+    return replace(get_issuer_settings(name), warning=warning), previous is None
+
+
+async def _replaces_hmac_of_registered_account(name: str, params: IssuerParams) -> bool:
+    services = current_services()
+    current = services.settings.issuers.get(name)
+    if current is None or params.hmac.strip() in {"", current.hmac}:
+        return False
+    keeps_account = params.ca_dir_url == current.ca_dir_url and current.kid in {"", params.kid.strip()}
+    return keeps_account and await services.issuers.has_registered_account(name)
 
 
 async def run_issuer_test(name: str) -> IssuerTestResult:
@@ -115,7 +133,8 @@ async def run_issuer_test(name: str) -> IssuerTestResult:
     issuer = _find_issuer(name)
     if issuer.type != ACME:
         await services.private_cas.set_up_builtin_ca()
-    health = await services.health.issuers.check_issuer(name, services.issuers.get(name))
+    services.issuer_health.clear_order_failure(name)
+    health = await services.health.issuers.check_issuer(name, services.issuers.get(name), fail_fast=True)
     steps = []
     if health is None:
         error = "The test did not finish, because storage is unavailable or the issuer was changed. Test again."

@@ -22,9 +22,10 @@ _ISSUER_INFO_TIMEOUT_SECONDS = 1.0  # for a CA to return information that this n
 
 
 class IssuerHealthResponse(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """The result of this node's latest health check of a CA.
+    """The result of the leader's latest health check of a CA.
 
-    `warning` describes a problem that will make future renewals at this CA fail.
+    `warning` describes a problem that will make future renewals at this CA fail. `order_failed_at` is set while the
+    check passes, but the latest order has failed because of the CA.
     """
 
     ok: bool
@@ -32,6 +33,7 @@ class IssuerHealthResponse(msgspec.Struct, frozen=True, kw_only=True, omit_defau
     warning: str = ""
     since: str
     checked_at: str
+    order_failed_at: str | None = None
 
 
 class RateLimitBudgetResponse(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):

@@ -12,7 +12,7 @@ from acme_manager.config.model import AUTO, Config, DnsCredentials, SecretSource
 from acme_manager.dns.challenge import is_within_zone, split_challenge_type_and_provider
 from acme_manager.domain.access.patterns import list_unmatched_names
 from acme_manager.domain.certificates.confusables import format_did_you_mean_domain
-from acme_manager.errors import DnsFailed, Unavailable
+from acme_manager.errors import DnsCredentialsMissing, DnsFailed, Unavailable
 from acme_manager.ports.storage import Storage
 from acme_manager.util.cache import ExpiringCache
 from acme_manager.util.files import read_single_value_file
@@ -70,16 +70,15 @@ def select_provider_bindings(
     order: the zone may be served by two providers that share no data. If no set matches, a provider uses the
     environment.
 
-    Raises DnsFailed if a named set is not for the name's zone, or if `auto` finds no set.
+    Raises DnsCredentialsMissing if a named set is not for the name's zone, or if `auto` finds no set.
     """
     named_set = credential_sets.get(dns_challenge)
     if named_set is not None:
         if named_set.zones and not any(is_within_zone(name, zone) for zone in named_set.zones):
             zones = ", ".join(named_set.zones)
-            raise DnsFailed(
+            raise DnsCredentialsMissing(
                 f"DNS credentials '{dns_challenge}' are limited to {zones}, which does not include {name}; choose "
-                "another dns_challenge, or edit their zones on the DNS providers page",
-                cause="zone",
+                "another dns_challenge, or edit their zones on the DNS providers page"
             )
         return [DnsProviderBinding(named_set.provider, dns_challenge)]
     ranks = {
@@ -105,7 +104,7 @@ def select_provider_bindings(
             for zone in credentials.zones
         ]
         message = f"no DNS credentials are configured for the zone of {name}: add credentials on the DNS providers page"
-        raise DnsFailed(message + format_did_you_mean_domain([name], usable_zones), cause="zone")
+        raise DnsCredentialsMissing(message + format_did_you_mean_domain([name], usable_zones))
     return [DnsProviderBinding(dns_challenge)]
 
 

@@ -27,9 +27,14 @@ from acme_manager.dns.providers import ZoneAwareDnsProvider
 from acme_manager.dns.query import DnsServer
 from acme_manager.dns.responses import NO_RESPONSE_YET
 from acme_manager.dns.solver import Dns01Solver, DnsProgressObserver, DnsSolverFactory
-from acme_manager.domain.certificates.names import Identifier, find_unregistered_domain, parse_identifier
+from acme_manager.domain.certificates.names import (
+    Identifier,
+    find_unregistered_domain,
+    guess_dns_zone,
+    parse_identifier,
+)
 from acme_manager.domain.request_bodies import PreflightResult, merge_results_by_name
-from acme_manager.errors import DnsFailed
+from acme_manager.errors import DnsCredentialsMissing, DnsFailed
 from acme_manager.ports.challenges import Challenge
 from acme_manager.ports.issuance import IssuerMetadata
 from acme_manager.util.concurrency import map_concurrently
@@ -101,8 +106,14 @@ async def _check_providers_for_target(
 ) -> list[PreflightResult]:
     try:
         bindings = solver.select_provider_bindings(target)
-    except DnsFailed as error:
-        return [_make_unusable_provider_finding(error)]
+    except DnsCredentialsMissing as error:
+        zone = guess_dns_zone(target)
+        remedy = f"check the spelling, or ask an administrator for DNS credentials that cover {zone}"
+        return [
+            PreflightResult(
+                check=DNS_01_TYPE, ok=False, detail=str(error), remedy=remedy, zone_without_credentials=zone
+            )
+        ]
     findings = [await _check_provider_hosts_zone(factory, solver, binding, name, target) for binding in bindings]
     if len(bindings) == 1:
         return findings

@@ -296,6 +296,8 @@ class Dns01Solver:
             providers,
         )
         self.observer = DnsProgressObserver()
+        # Called with a record's error, or with None once the record is in DNS.
+        self.on_record_result: Callable[[TxtRecord, DnsFailed | None], None] = lambda _record, _error: None
         self.type = DNS_01_TYPE  # or its variant for several accounts
 
     def raise_if_provider_rate_limited(self) -> None:
@@ -366,6 +368,7 @@ class Dns01Solver:
                 written = await self._writer.write_record(record, attempted)
             except DnsFailed as error:
                 already_exists = not error.cause and is_record_exists_error(str(error))  # left by an earlier process
+                self.on_record_result(record, None if already_exists else error)
                 if record in required and not already_exists:
                     raise
                 skipped_event = "an additional DNS provider did not write the TXT record; continuing without it"
@@ -385,7 +388,8 @@ class Dns01Solver:
             for record in record_by_binding.values():
                 try:
                     provider = await self._writer.get_provider_for_record(record)
-                except DnsFailed:
+                except DnsFailed as error:
+                    self.on_record_result(record, error)
                     if record in required:
                         raise
                     continue  # `serialize_state_file` logs the reason
@@ -437,12 +441,16 @@ class Dns01Solver:
         try:
             result = await self._factory.propagation.wait_for_propagation(expected, self.observer.on_server_queried)
             outcome = "ok"
+            for record in records:
+                self.on_record_result(record, None)
             return result
         except DnsFailed as error:
             failure = error
         finally:
             seconds = trio.current_time() - start_time
             self._factory.metrics.propagation_seconds.labels(self._dns_challenge, outcome).observe(seconds)
+        if len({record.credentials for record in records}) == 1 and not write_errors:  # else the culprit is unknown
+            self.on_record_result(records[0], failure)
         message = "; ".join([str(failure), *write_errors, *await self._describe_zone_mismatches(records)])
         raise DnsFailed(message, server=failure.server, cause=failure.cause) from failure
 

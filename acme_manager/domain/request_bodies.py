@@ -224,6 +224,7 @@ class PreflightResult(msgspec.Struct, frozen=True, kw_only=True):
     """The result of one check. `ok` is None if the check could not be made.
 
     `remedy` is the advice after a failure. `record` is a DNS record that would fix it, as a line of a zone file.
+    `zone_without_credentials` is the zone for which an administrator must add DNS credentials.
     """
 
     check: str
@@ -231,6 +232,7 @@ class PreflightResult(msgspec.Struct, frozen=True, kw_only=True):
     detail: str
     remedy: str = ""
     record: str = ""
+    zone_without_credentials: str = ""
 
 
 def merge_results_by_name(results: Iterable[tuple[str, PreflightResult]]) -> list[PreflightResult]:

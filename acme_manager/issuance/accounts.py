@@ -56,6 +56,10 @@ _NEW_ACCOUNT_ADVICE = (
     f"to register a new account, set 'unregister: true' for the issuer {IN_CONFIG_FILE_HINT}, wait for 'account "
     "deactivated' in the server log, then remove the setting"
 )
+_NEW_STORED_ACCOUNT_ADVICE = (
+    "to register a new account, enter EAB credentials with a new key ID, or add a second issuer on the Issuers page "
+    "and move the certificates there"
+)
 _CONTACT_UPDATE_TIMEOUT_SECONDS = 10.0  # orders also work without the update
 _LOOKUP_TIMEOUT_SECONDS = 5.0  # for checking whether the account caused an error
 
@@ -93,6 +97,13 @@ class CaAccountManager:
         with self._translate_account_errors():
             await self.store.find_account()
 
+    async def is_registered(self) -> bool:
+        """Return True if storage has a readable, registered account. Sends no request to the CA."""
+        with suppress(OSError, ValueError):
+            record = await self.store.find_account()
+            return record is not None and record.registration is not None
+        return False
+
     async def list_previous_accounts(self) -> Sequence[tuple[str, CaAccount]]:
         """Return (directory URL, account) for each account used with other EAB credentials or at another CA."""
         with self._translate_account_errors():
@@ -108,13 +119,14 @@ class CaAccountManager:
 
         An account may have been deactivated or revoked, which is permanent (section 7.1.6).
         """
+        advice = _NEW_STORED_ACCOUNT_ADVICE if self._config.is_stored else _NEW_ACCOUNT_ADVICE
         try:
             status = (await self._fetch_account_details(account)).get("status") or "valid"
         except IssuanceFailed as error:
-            raise AccountRefused(f"{error}; {_NEW_ACCOUNT_ADVICE}", error.problem) from error
+            raise AccountRefused(f"{error}; {advice}", error.problem) from error
         if status != "valid":
             message = f"the CA reports that the ACME account {account.url} is {status}"
-            raise AccountRefused(f"issuer '{self._config.name}': {message}; {_NEW_ACCOUNT_ADVICE}")
+            raise AccountRefused(f"issuer '{self._config.name}': {message}; {advice}")
 
     async def _fetch_account_details(self, account: CaAccount) -> Mapping[str, Any]:
         """Return the CA's account object, or an empty mapping if the CA provides none (orders may still work).
@@ -460,10 +472,9 @@ def _suggest_config_fix(config: IssuerConfig, problem: AcmeProblemDocument | Non
     code = problem.code if problem else ""
     detail = problem.detail.lower() if problem else ""
     if code == _EAB_REQUIRED and not config.eab:
-        return (
-            "get EAB credentials from the CA, and edit the issuer on the Issuers page. For an issuer in config.yml, "
-            "set the issuer's 'eab', 'kid' and 'hmac'"
-        )
+        if config.is_stored:
+            return "get EAB credentials from the CA, and edit the issuer on the Issuers page"
+        return f"get EAB credentials from the CA, and set the issuer's 'eab', 'kid' and 'hmac' {IN_CONFIG_FILE_HINT}"
     if not config.contacts and (code == _EAB_REQUIRED or "contact" in detail or "email" in detail):
         return "set the issuer's 'contact' on the Issuers page"  # without a contact, ZeroSSL reports an EAB error
     if config.eab and code in {_EAB_REQUIRED, "unauthorized"}:

@@ -6,6 +6,7 @@ import math
 import re
 from collections import deque
 from collections.abc import Awaitable, Callable, Mapping
+from contextlib import nullcontext
 from copy import copy
 from functools import partial
 from typing import Any, Concatenate, ParamSpec, TypeVar
@@ -84,7 +85,8 @@ class AcmeClient:
     async def get_directory(self, *, refresh: bool = False) -> messages.Directory:
         """Return the CA's directory, which is fetched again after an hour or if `refresh` is set."""
         cache = self._cache
-        async with cache.fetch_lock:
+        # A health check must not wait for the retries of another request.
+        async with nullcontext() if refresh and cache.fetch_lock.locked() else cache.fetch_lock:
             if cache.directory is None or refresh or trio.current_time() >= cache.stale_at:
                 cache.directory = await self._fetch_directory()
                 cache.stale_at = trio.current_time() + _DIRECTORY_CACHE_SECONDS

@@ -6,23 +6,20 @@ import msgspec
 from quart import Blueprint, Response
 
 from acme_manager.actions.access.permissions import Viewer
-from acme_manager.actions.certificates.details import get_effective_challenge
 from acme_manager.actions.dns import run_dns_provider_test, summarize_dns_setup
 from acme_manager.actions.dns_credentials import list_dns_credentials
-from acme_manager.config.model import AUTO, VAULT_PKI
+from acme_manager.config.model import VAULT_PKI
 from acme_manager.config.plugins import DNS
-from acme_manager.dns.challenge import split_challenge_type_and_provider
 from acme_manager.dns.providers import SUPPORT_TIER_LABELS
 from acme_manager.domain.certificates.names import guess_dns_zone
-from acme_manager.domain.certificates.titles import build_page_url
 from acme_manager.http_server.forwarding.forward import LEADER_TIMEOUT_SECONDS, serve_on_leader_or_locally
 from acme_manager.http_server.requests.query import parse_query
 from acme_manager.http_server.requests.request import current_services
-from acme_manager.services.alerts.grouping import CertificateProblemGroup
 from acme_manager.web.access.viewer import get_current_viewer
 from acme_manager.web.rendering.forms import Form, form_handler
 from acme_manager.web.rendering.page import CommonPageQuery, render_page, render_page_or_json
 from acme_manager.web.rendering.paging import paginate
+from acme_manager.web.setup.credentials_links import build_credentials_link, find_credentials_fix, get_dns_provider
 
 routes = Blueprint("ui_dns", __name__, url_prefix="/ui")
 
@@ -68,8 +65,9 @@ async def _render_dns_page(viewer: Viewer, form: Form | None = None, error: Base
         provider_count=summary.provider_count,
         page=await paginate(setup["known"], lambda provider: (provider["name"],)),
         test_options=[(name, name) for name in dict.fromkeys(testable_names)],
-        get_problem_provider=_get_problem_provider,
-        build_credentials_link=_build_credentials_link,
+        get_dns_provider=get_dns_provider,
+        find_credentials_fix=find_credentials_fix,
+        build_credentials_link=build_credentials_link,
         credential_settings={entry.name: entry for entry in list_dns_credentials() if viewer.is_admin_or_auditor},
         automatic_issuer_names={config.name for config in issuer_configs if config.selects_challenge},
     )
@@ -83,24 +81,6 @@ def _select_tab(viewer: Viewer, query: str) -> str:
     return tab if tab == "propagation" and viewer.is_admin_or_auditor else "configuration"
 
 
-def _get_problem_provider(group: CertificateProblemGroup) -> str:
-    """Return the DNS provider of the first certificate that has a problem; empty if it uses none."""
-    challenge = get_effective_challenge(group.first.about, current_services().issuers)[0]
-    return split_challenge_type_and_provider(challenge)[1]
-
-
-def _build_credentials_link(zone: str, provider: str) -> tuple[str, str] | None:
-    """Return the URL and text of a link to the form that corrects or adds the credentials for a zone, if any."""
-    config = current_services().settings.config
-    for credentials in config.dns_credentials.values():
-        if credentials.name == provider or (provider in {AUTO, credentials.provider} and zone in credentials.zones):
-            url = build_page_url("dns-credentials-edit", edited=credentials.name)
-            return (url, f"Edit the credentials {credentials.name}") if credentials.is_stored else None
-    if config.common.issuers_from_file_only:
-        return None
-    return build_page_url("dns-credentials-edit", provider=provider, zones=zone), "Add credentials for this zone"
-
-
 @form_handler(routes, "dns-test", "dns.test", _render_dns_page, admin=True)
 async def submit_dns_provider_test(viewer: Viewer, form: Form) -> Response:
     """Write a test record for a domain, wait until it is visible, and remove it. Show each step and any error."""
@@ -112,5 +92,5 @@ async def submit_dns_provider_test(viewer: Viewer, form: Form) -> Response:
         result=result,
         zone=zone,
         owner=form.sent.get("owner", ""),
-        credentials_link=_build_credentials_link(zone, result.provider),
+        credentials_link=build_credentials_link(zone, result.provider),
     )

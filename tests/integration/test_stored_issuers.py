@@ -32,7 +32,11 @@ async def add_issuers(admin: httpx.AsyncClient, ca: Pebble) -> None:
     error = await save_and_test(admin, "/issuers/public", issuer)
     assert "not trusted" in error
     assert "config.yml" not in error
-    assert await save_and_test(admin, "/issuers/public", issuer | {"ca_bundle": ca.ca_pem.read_text()}) == ""
+    issuer["ca_bundle"] = ca.ca_pem.read_text()
+    assert await save_and_test(admin, "/issuers/public", issuer) == ""
+    for hmac, is_untested in ((HMAC, False), (HMAC.swapcase(), True)):
+        saved = (await admin.put("/api/v1/issuers/public", json=issuer | {"hmac": hmac})).json()
+        assert ("can't be tested" in saved["warning"]) is is_untested
     assert await save_and_test(admin, "/issuers/private", {"type": "vault-pki", "role": "servers"}) == ""
     assert (await admin.get("/api/v1/issuers/private")).json()["restricted"]
 
@@ -46,6 +50,23 @@ async def add_dns_credentials(admin: httpx.AsyncClient, fields: dict[str, str]) 
         }
         error = await save_and_test(admin, "/dns/credentials/zone", settings)
         assert (await admin.get("/api/v1/dns/credentials/zone")).json()["last_test"]["ok"] is is_valid, error
+
+
+async def read_dns_status(admin: httpx.AsyncClient) -> tuple[str, bool]:
+    status = (await admin.get("/api/v1/dns/credentials/zone")).json()["status"]
+    return status["source"], status["ok"]
+
+
+async def check_status_after_rejected_key(admin: httpx.AsyncClient, fields: dict[str, str]) -> None:
+    wrong_fields = fields | {"RFC2136_TSIG_SECRET": TsigKey().secret}
+    settings = {"provider": "rfc2136", "zones": ["example.test"], "fields": wrong_fields}
+    (await admin.put("/api/v1/dns/credentials/zone", json=settings)).raise_for_status()
+    await admin.post("/api/v1/certificate?owner=alice", json={"issuer": "public", "domain": "a.b.example.test"})
+    assert await read_dns_status(admin) == ("order", False)
+    assert "Failed in last order" in (await admin.get("/ui/dns")).text
+    assert "dns-credentials-edit?edited=zone" in (await admin.get("/ui/")).text
+    await admin.post("/api/v1/dns/credentials/zone/test")
+    assert await read_dns_status(admin) == ("test", False)
 
 
 async def test_empty_server_issues_wildcards_without_a_restart(tmp_path: Path) -> None:
@@ -66,11 +87,15 @@ async def test_empty_server_issues_wildcards_without_a_restart(tmp_path: Path) -
 
             assert "no issuer yet" in (await order("public")).text
             await add_issuers(admin, ca)
+            assert "Add DNS credentials for the zone" in (await order("public")).text
+            assert "zones=example.test" in (await admin.get("/ui/")).text
             await add_dns_credentials(admin, fields)
             for issuer in ("public", "private"):
                 response = await order(issuer)
                 assert response.is_success, response.text
                 assert names(response.json()) == {"*.example.test"}
+            assert await read_dns_status(admin) == ("order", True)
+            await check_status_after_rejected_key(admin, fields)
             for secret in (HMAC, dns.key.secret):
                 assert secret not in running.program.log()
             processes = list_process_tree(running.program.pid)

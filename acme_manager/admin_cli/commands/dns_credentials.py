@@ -53,32 +53,35 @@ _setting_options = combine_options(
 )
 
 
-def _describe_last_test(credentials: JsonObject) -> Colored | None:
-    test = credentials["last_test"]
-    if test is None:
+def _describe_status(credentials: JsonObject) -> Colored | None:
+    status = credentials.get("status", credentials["last_test"])  # older servers record only tests
+    if status is None:
         return None
-    when = format_relative_time(test["at"])
-    return Colored(f"passed {when}", "green") if test["ok"] else Colored(f"failed {when}: {test['error']}", "red")
+    when = format_relative_time(status["at"])
+    source = status.get("source", "test")
+    if not status["ok"]:
+        return Colored(f"{source} failed {when}: {status['error']}", "red")
+    return Colored(f"worked in an order {when}" if source == "order" else f"test passed {when}", "green")
 
 
 @command("list", examples="acme-manager dns list")
 @click.pass_obj
 def list_credentials(session: Session) -> None:
-    """List the DNS credentials with the result of their last test. For administrators."""
+    """List the DNS credentials with the result of their last test or order. For administrators."""
     columns: Columns = {
         "Name": "name",
         "Provider": "provider",
         "Zones": "zones",
         "Owners": "owners",
         "Source": "source",
-        "Last test": _describe_last_test,
+        "Status": _describe_status,
     }
     empty = "No DNS credentials. To add credentials, see 'acme-manager dns create --help'."
     session.print_list(session.admin_client.get_all("/dns/credentials"), columns, empty=empty)
 
 
 def print_credentials(credentials: JsonObject) -> None:
-    """Print the settings of DNS credentials, and the result of their last test."""
+    """Print the settings of DNS credentials, and the result of their last test or order."""
     print_fields(
         [
             ("Credentials", credentials["name"]),
@@ -88,7 +91,7 @@ def print_credentials(credentials: JsonObject) -> None:
             *credentials["fields"].items(),
             ("Secrets", credentials["secrets_set"]),
             ("Source", credentials["source"]),
-            ("Last test", _describe_last_test(credentials)),
+            ("Status", _describe_status(credentials)),
         ]
     )
 

@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import click
 
+from acme_manager.admin_cli.client import JsonObject
 from acme_manager.admin_cli.command import command
 from acme_manager.admin_cli.output import Columns, print_json, print_note
 from acme_manager.admin_cli.session import Session
+from acme_manager.admin_cli.text import format_command
 
 _COMMANDS_BY_STEP = {
     "issuer": "acme-manager issuer create letsencrypt --ca letsencrypt --contact EMAIL",
@@ -16,10 +18,18 @@ _COMMANDS_BY_STEP = {
     "notifications": "acme-manager receiver create NAME --type slack",
 }
 _STEP = click.Choice([*_COMMANDS_BY_STEP])
+
+
+def _suggest_command(step: JsonObject) -> str | None:
+    if step.get("failing"):
+        return format_command(step["step"], "update", step["failing"])
+    return _COMMANDS_BY_STEP.get(step["step"]) if step["status"] == "open" else None
+
+
 _COLUMNS: Columns = {
     "Step": "step",
     "Status": lambda step: step["status"].replace("_", " "),
-    "Command": lambda step: _COMMANDS_BY_STEP.get(step["step"]) if step["status"] == "open" else None,
+    "Command": _suggest_command,
 }
 
 

@@ -56,6 +56,8 @@ def _describe_health(issuer: JsonObject) -> Colored:
         return Colored("not checked yet", None)
     if not health["ok"]:
         return Colored("failing", "red")
+    if health.get("order_failed_at"):
+        return Colored("last order failed", "yellow")
     return Colored("warning", "yellow") if health.get("warning") or issuer["paused"] else Colored("healthy", "green")
 
 

@@ -30,6 +30,8 @@ def request_test(session: Session, name: str, path: str, body: JsonObject | None
 def print_test_result(session: Session, result: JsonObject, document: JsonObject | None = None) -> int:
     """Print the steps and the outcome of a test, and return the exit code. `document` replaces the JSON output."""
     outcome = "The test passed." if result["ok"] else f"The test failed: {adapt_advice_to_terminal(result['error'])}"
+    if result["ok"] and document and document.get("warning"):
+        outcome = f"The settings were only partly tested. {document['warning']}"
     session.print_result(document or result, "\n".join([*result["steps"], outcome]))
     return ExitCode.SUCCESS if result["ok"] else ExitCode.FAILED
 

@@ -54,3 +54,10 @@ class Alert(msgspec.Struct, frozen=True, kw_only=True):
     def runbook_link(self) -> str:
         """The URL of the alert's troubleshooting entry, relative to `/ui/`; empty if there is none."""
         return build_runbook_link(self.runbook_key)
+
+
+class AlertCount(msgspec.Struct, frozen=True):
+    """The number of a viewer's alerts, and their worst severity."""
+
+    total: int
+    severity: Severity

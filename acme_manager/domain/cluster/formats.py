@@ -74,6 +74,7 @@ written; `Cluster.get_data_format` returns it. Older versions stay readable fore
 | 23 | the shared map lists the serial numbers with an untrusted chain; older leaders would not update the list |
 | 23 | alerts can be silenced; older leaders would send the notifications |
 | 23 | issuers and DNS credentials can be in storage, with test results; older leaders would not renew with them |
+| 24 | the leader shares the status of issuers, and order results of DNS credentials; older leaders would not |
 """
 
 from __future__ import annotations
@@ -126,7 +127,8 @@ DISMISSED_CHECKLIST_STEPS = 23
 UNTRUSTED_SERIALS = 23
 SILENCES = 23
 STORED_ISSUERS = 23
-NEWEST = 23
+SHARED_STATUS = 24
+NEWEST = 24
 
 RECORD_OWNER = ".acme-manager"
 """The `owner` of records other than certificates.

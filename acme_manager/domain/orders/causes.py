@@ -129,7 +129,7 @@ def _find_specific_runbook_key(error: errors.AcmeManagerError, cause: str) -> st
     """Return the key of a runbook entry that fits the error better than that of its cause; empty if none does."""
     match error:
         case errors.DnsFailed():
-            return _RUNBOOK_KEY_BY_DNS_CAUSE.get(error.cause, "")
+            return _RUNBOOK_KEY_BY_DNS_CAUSE.get(error.cause, error.runbook_key)
         case errors.OrderLost(__cause__=errors.CertificateRejected()):
             return _WRONG_CERTIFICATE
         case errors.OrderLost(problem=None):

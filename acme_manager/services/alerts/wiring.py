@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import attrs
 
+from acme_manager.domain.alerts.alert import AlertCount
 from acme_manager.ports.acme_clients import AcmeClientQueries
 from acme_manager.services.access.wiring import AccessServices
 from acme_manager.services.activity.wiring import ActivityServices
@@ -24,6 +25,10 @@ from acme_manager.services.health.wiring import HealthServices
 from acme_manager.services.limits.ca_budgets import CaRateLimitBudgets
 from acme_manager.services.renewal.ari import moved_window_entries
 from acme_manager.services.runtime.dependencies import NodeDeps
+from acme_manager.util.cache import ExpiringCache
+
+_COUNT_TTL_SECONDS = 30.0
+_MAX_CACHED_COUNTS = 1000
 
 
 @attrs.frozen(kw_only=True, eq=False, repr=False)
@@ -34,6 +39,7 @@ class AlertServices:
     collector: AlertCollector
     forecasts: OutageForecaster
     health: HealthReporter
+    recent_counts: ExpiringCache[AlertCount]  # by viewer
 
 
 def make_alert_services(  # noqa: PLR0913, PLR0917 one parameter for each source of alerts
@@ -98,4 +104,10 @@ def make_alert_services(  # noqa: PLR0913, PLR0917 one parameter for each source
         approvals=access.approvals,
         fetches=activity.fetches,
     )
-    return AlertServices(context=alert_context, collector=alerts, forecasts=forecasts, health=reporter)
+    return AlertServices(
+        context=alert_context,
+        collector=alerts,
+        forecasts=forecasts,
+        health=reporter,
+        recent_counts=ExpiringCache(_COUNT_TTL_SECONDS, _MAX_CACHED_COUNTS),
+    )

@@ -27,6 +27,8 @@ from acme_manager.util.concurrency import WakeupEvent, raise_on_timeout
 _log = structlog.get_logger(__name__)
 
 _CA_CHECK_TIMEOUT_SECONDS = 60.0
+_QUICK_RETRY_SECONDS = 2.0
+_MIN_REQUESTED_CHECK_INTERVAL_SECONDS = 5.0  # for each issuer, however many orders fail
 
 
 class IssuerHealthChecker:
@@ -45,6 +47,7 @@ class IssuerHealthChecker:
         self._state = store.state
         # triggers another check
         self._changed = changed
+        self._recorded_start_times: dict[str, float] = {}  # of the check behind each issuer's result
         self.check_in_progress = False
         self.blocked_by_storage = False  # a check needed the account while storage was unavailable
         self._change_count_at_recount = store.state.certificates.change_count
@@ -64,13 +67,36 @@ class IssuerHealthChecker:
         finally:
             self.check_in_progress = False
 
+    async def run_requested_checks_forever(self) -> None:
+        """Check the issuers whose result is contradicted by an order or by the leader. Never returns."""
+        pending = set[str]()
+        running = set[str]()
+
+        async def check_while_pending(name: str) -> None:
+            while name in pending and name in self._issuers.names():
+                pending.remove(name)
+                try:
+                    await self.check_issuer(name, self._issuers.get(name), fail_fast=True)
+                except Exception:  # noqa: BLE001 as in a periodic check, a bug must not stop the node
+                    _log.exception("issuer check failed unexpectedly; please report this as a bug", issuer=name)
+                await trio.sleep(_MIN_REQUESTED_CHECK_INTERVAL_SECONDS)
+            running.remove(name)
+
+        async with trio.open_nursery() as nursery:
+            while True:
+                requested = await self._issuer_health.wait_for_requested_checks()
+                pending.update(requested)
+                for name in sorted(requested - running):
+                    running.add(name)
+                    nursery.start_soon(check_while_pending, name)
+
     async def recount_affected_certificates(self) -> None:
         """Update the certificate counts in issuer warnings if a certificate has changed, without contacting a CA."""
         changed = self._state.certificates.change_count != self._change_count_at_recount
         self._change_count_at_recount = self._state.certificates.change_count
         if not changed:
             return
-        for name, previous in self._issuer_health.all().items():
+        for name, previous in self._issuer_health.own_results().items():
             if not (previous.withdrawn or previous.from_before or previous.own_end):
                 continue
             profile_counts, from_before, own_end = await self._scan_issuer_certificates(name, previous.new_ca_since)
@@ -78,11 +104,16 @@ class IssuerHealthChecker:
             if self._issuers.is_private_ca(name):  # the date was read from the CA
                 own_end = previous.own_end
             updated = replace(previous, withdrawn=withdrawn, from_before=from_before, own_end=own_end)
-            if self._issuer_health.get(name) is previous:  # else it was checked meanwhile
+            if self._issuer_health.own_results().get(name) is previous:  # else it was checked meanwhile
                 self._issuer_health.put(name, updated)
 
-    async def check_issuer(self, name: str, issuer: Issuer) -> IssuerHealth | None:
-        """Check one CA, and record the result. Return None if storage is unavailable, or the issuer was replaced."""
+    async def check_issuer(self, name: str, issuer: Issuer, *, fail_fast: bool = False) -> IssuerHealth | None:
+        """Check one CA, and record the result. Return None if storage is unavailable, or the issuer was replaced.
+
+        With `fail_fast`, requests to an ACME CA are retried only briefly. A slow CA still has time to respond.
+        """
+        started_at = trio.current_time()
+        is_quick = fail_fast and not self._issuers.is_private_ca(name)  # a new PKI engine needs time for its setup
         error: AcmeManagerError | None = None
         details = dict[str, Any]()
         try:
@@ -93,7 +124,7 @@ class IssuerHealthChecker:
                     "the CA"
                 ),
             ) as scope:
-                await issuer.check_account(scope.deadline)
+                await issuer.check_account(started_at + _QUICK_RETRY_SECONDS if is_quick else scope.deadline)
                 facts = await issuer.fetch_metadata(scope.deadline)
                 since = from_unix_milliseconds(facts.new_ca_since) if facts.new_ca_since else None
                 profile_counts, from_before, own_end = await self._scan_issuer_certificates(name, since)
@@ -117,7 +148,10 @@ class IssuerHealthChecker:
             error = check_error
         # If the issuer was replaced meanwhile, the result does not apply to its successor.
         if self._issuers.is_current(name, issuer):
-            previous = self._issuer_health.get(name)
+            previous = self._issuer_health.own_results().get(name)
+            if previous is not None and started_at < self._recorded_start_times.get(name, started_at):
+                return previous  # a later check has finished first
+            self._recorded_start_times[name] = started_at
             previous_error = previous.error if previous else ""
             previous_warning = previous.warning if previous else ""
             current = self._issuer_health.record_check(name, error, **details)

@@ -14,6 +14,7 @@ from acme_manager.services.certificate_store.store import CertificateStore
 from acme_manager.services.health import monitors
 from acme_manager.services.health.checks import ConfiguredPlugins, DnsProviderMonitor
 from acme_manager.services.health.isolation import IsolationMonitor
+from acme_manager.services.health.issuer_exchange import IssuerHealthExchange
 from acme_manager.services.health.issuers import IssuerHealthChecker
 from acme_manager.services.health.monitors import (
     ABSENT_MEMBER_GRACE_SECONDS,
@@ -78,7 +79,9 @@ def make_health_services(
         return {"storage": error}
 
     async def probe_cluster_and_dependencies() -> HealthResults:
-        issuer_findings = {f"issuer {name}": finding.error or None for name, finding in issuer_health.all().items()}
+        issuer_findings = {
+            f"issuer {name}": finding.error or None for name, finding in issuer_health.own_results().items()
+        }
         return {**describe_cluster_health(ring), **tasks.dependencies.errors_with_advice(), **issuer_findings}
 
     health = NodeHealthChecker(
@@ -86,10 +89,14 @@ def make_health_services(
         [probe_storage, probe_cluster_and_dependencies, rollback_probe],
     )
     issuers = IssuerHealthChecker(deps.issuers, issuer_health, store, issuers_changed)
+    issuer_exchange = IssuerHealthExchange(deps)
+    tasks.add_subscriptions(issuer_exchange.subscribed)
+    node_tasks.add_loops(issuers.run_requested_checks_forever)
 
     backup = LastBackupMonitor(context.registry, deps.storage, deps.certificate_prefix)
 
     async def refresh_health() -> None:
+        issuer_exchange.publish_if_leader()
         previous_storage_error = health.latest.get("storage", "not known yet")
         if await health.refresh():
             activity.signals.announce_change(CLUSTER)
@@ -97,7 +104,7 @@ def make_health_services(
         now = context.clock.now()
         due_for_recheck = [
             finding
-            for finding in issuer_health.all().values()
+            for finding in issuer_health.own_results().values()
             if not finding.ok and now >= finding.checked_at + _UNAVAILABLE_CA_RECHECK_DELAY
         ]
         if (due_for_recheck and not issuers.check_in_progress) or (

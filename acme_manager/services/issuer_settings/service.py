@@ -19,10 +19,10 @@ from acme_manager.services.issuer_settings.deletion_impact import (
     list_credentials_references,
     list_issuer_references,
 )
-from acme_manager.services.issuer_settings.dns_tests import DnsTestResults
 from acme_manager.services.issuer_settings.record import IssuerSettingsRecord
 from acme_manager.services.issuer_settings.store import IssuerSettingsStore
 from acme_manager.services.issuer_settings.validation import IssuerSettingsValidator, build_read_only_error
+from acme_manager.services.issuers.dns_status import DnsStatusRecords
 from acme_manager.services.settings import Settings
 
 T = TypeVar("T")
@@ -36,7 +36,7 @@ class IssuerSettingsService:
     store: IssuerSettingsStore
     validator: IssuerSettingsValidator
     deletion_impact: DeletionImpactAnalyzer
-    dns_tests: DnsTestResults
+    dns_status: DnsStatusRecords
 
     async def save_issuer(self, name: str, params: IssuerParams) -> tuple[IssuerParams | None, IssuerParams]:
         """Create or replace an issuer, and return its previous and its new settings."""
@@ -58,7 +58,7 @@ class IssuerSettingsService:
 
         before, after = await self.store.update(add_credentials)
         if before != after:
-            self.dns_tests.forget(name)
+            self.dns_status.forget(name)
         return before.dns_credentials.get(name), after.dns_credentials[name]
 
     async def delete_issuer(self, name: str, *, force: bool) -> IssuerParams:
@@ -88,7 +88,7 @@ class IssuerSettingsService:
             return replace(record, dns_credentials=remaining)
 
         before, _ = await self.store.update(remove_credentials)
-        self.dns_tests.forget(name)
+        self.dns_status.forget(name)
         return before.dns_credentials[name]
 
 

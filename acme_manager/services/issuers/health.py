@@ -1,18 +1,21 @@
-"""The results of the latest health check of each issuer. health/issuers.py runs the checks."""
+"""The status of each issuer. health/issuers.py runs the checks, and health/issuer_exchange.py shares the results."""
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from datetime import datetime
 from functools import partial
 from typing import Any
 
 import msgspec
+from msgspec.structs import replace
 from prometheus_client import CollectorRegistry, Gauge
 
+from acme_manager.domain.alerts.explanation import ISSUER_ALERT_CAUSES
 from acme_manager.domain.orders.causes import PRIVATE_CA, classify_issuance_error
 from acme_manager.errors import AcmeDirectoryUnavailable, AcmeManagerError, PrivateCaFault
 from acme_manager.ports.clock import Clock
+from acme_manager.util.concurrency import WakeupEvent
 
 
 class IssuerHealth(msgspec.Struct, frozen=True, kw_only=True):
@@ -30,6 +33,7 @@ class IssuerHealth(msgspec.Struct, frozen=True, kw_only=True):
     new_ca_since: datetime | None = None  # when the issuer began to use the current CA
     own_end: datetime | None = None  # expiry of the CA's own certificate, once that is near or limits new certificates
     chain_defect: str = ""  # why clients reject the certificates that a private CA signs
+    order_failed_at: datetime | None = None  # since when orders fail because of the CA, although its check passes
 
     @property
     def ok(self) -> bool:
@@ -73,11 +77,19 @@ def _runbook_key_for_error(error: AcmeManagerError | None) -> str:
 
 
 class IssuerHealthRegistry:
-    """The latest health check result of each configured issuer that has been checked."""
+    """The status of each configured issuer that has been checked.
+
+    The leader places all orders, so its results are the status on every node. A node's own results are for its metrics
+    and `/ready`, and apply while the node has no result from a leader.
+    """
 
     def __init__(self, clock: Clock, registry: CollectorRegistry) -> None:
         self._clock = clock
         self._results: dict[str, IssuerHealth] = {}
+        self.get_leader_results: Callable[[], Mapping[str, IssuerHealth]] = dict
+        self.on_own_result_changed: Callable[[], None] = lambda: None
+        self._requested_checks = set[str]()
+        self._check_requested = WakeupEvent()
         gauge = partial(Gauge, registry=registry)
         help_text = "1 while the issuer's CA is unavailable, or this server's account at the CA can't be used"
         self._error_gauge = gauge("acme_manager_issuer_config_error", help_text, ["issuer"])
@@ -86,11 +98,49 @@ class IssuerHealthRegistry:
 
     def get(self, issuer: str) -> IssuerHealth | None:
         """Return an issuer's health; None if it has not been checked yet."""
-        return self._results.get(issuer)
+        return self.get_leader_results().get(issuer) or self._results.get(issuer)
 
     def all(self) -> Mapping[str, IssuerHealth]:
         """Return the health of all checked issuers, by name."""
+        return dict(sorted({**self._results, **self.get_leader_results()}.items()))
+
+    def own_results(self) -> Mapping[str, IssuerHealth]:
+        """Return the results of this node's checks, by name."""
         return dict(sorted(self._results.items()))
+
+    def request_check(self, issuer: str) -> None:
+        """Have an issuer checked now, because other evidence contradicts this node's result."""
+        self._requested_checks.add(issuer)
+        self._check_requested.notify()
+
+    async def wait_for_requested_checks(self) -> set[str]:
+        """Wait until checks are requested, and return the names of the issuers."""
+        await self._check_requested.wait()
+        requested = self._requested_checks
+        self._requested_checks = set()
+        return requested
+
+    def record_order(self, issuer: str, error: AcmeManagerError | None) -> None:
+        """Record the outcome of an order. Errors that are not the CA's fault are ignored.
+
+        A single order doesn't show that a CA is down, and its error can name an owner's domains. So a check decides.
+        """
+        health = self._results.get(issuer)
+        if health is None:
+            return
+        if error is None:
+            self.clear_order_failure(issuer)
+            if not health.ok:
+                self.request_check(issuer)
+        elif health.ok and classify_issuance_error(error).name in ISSUER_ALERT_CAUSES:
+            self.put(issuer, replace(health, order_failed_at=health.order_failed_at or self._clock.now()))
+            self.request_check(issuer)
+
+    def clear_order_failure(self, issuer: str) -> None:
+        """Forget that an order has failed, because a later order or test is newer evidence."""
+        health = self._results.get(issuer)
+        if health is not None and health.order_failed_at is not None:
+            self.put(issuer, replace(health, order_failed_at=None))
 
     def record_check(self, issuer: str, error: AcmeManagerError | None, **extra_fields: Any) -> IssuerHealth:
         """Record the result of a health check: its error, or None.
@@ -108,6 +158,7 @@ class IssuerHealthRegistry:
             since=previous.since if previous and previous.ok is ok else now,
             checked_at=now,
             last_success=now if ok else previous_success,
+            order_failed_at=previous.order_failed_at if previous and ok else None,
             **extra_fields,
         )
         self.put(issuer, health)
@@ -118,9 +169,11 @@ class IssuerHealthRegistry:
         self._results[issuer] = health
         self._error_gauge.labels(issuer).set(0 if health.ok else 1)
         self._withdrawn_gauge.labels(issuer).set(sum(health.withdrawn.values()))
+        self.on_own_result_changed()
 
     def forget(self, issuer: str) -> None:
         """Forget an issuer that is no longer configured, or whose configuration has changed."""
         if self._results.pop(issuer, None) is not None:
             self._error_gauge.remove(issuer)
             self._withdrawn_gauge.remove(issuer)
+            self.on_own_result_changed()

@@ -26,7 +26,7 @@ from acme_manager.errors import (
     StorageUnavailable,
     ValidationError,
 )
-from acme_manager.issuance.issuer import collect_issuer_settings
+from acme_manager.issuance.issuer import AcmeIssuer, collect_issuer_settings
 from acme_manager.issuance.manual import ManualIssuer
 from acme_manager.ports.challenges import ChallengeSolver
 from acme_manager.ports.issuance import Issuer, IssuerMetadata
@@ -87,6 +87,11 @@ class IssuerRegistry:
         with trio.move_on_after(timeout) as scope, suppress(AcmeManagerError):
             return await self.get(name).fetch_metadata(scope.deadline)
         return None
+
+    async def has_registered_account(self, name: str) -> bool:
+        """Return True if an issuer has an ACME account. Raises InvalidRequest, StorageUnavailable."""
+        issuer = self.get(name)
+        return isinstance(issuer, AcmeIssuer) and await issuer.accounts.is_registered()
 
     async def is_without_ari(self, name: str) -> bool:
         """Return True if a CA is known to have no renewal information, so that it does not announce revocations."""

@@ -12,6 +12,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 from contextlib import AsyncExitStack, contextmanager
 from datetime import datetime
+from functools import partial
 
 import attrs
 import structlog
@@ -51,12 +52,14 @@ from acme_manager.errors import (
     Unavailable,
 )
 from acme_manager.plugin_runner import PluginFailed
+from acme_manager.ports.challenges import ChallengeSolver
 from acme_manager.ports.issuance import IssuanceStep, IssuedChain, Issuer, PlacedOrder
 from acme_manager.services.activity.attempts import IssuanceAttemptLog, IssuanceStepPublisher
 from acme_manager.services.audit.certificates import CertificateAudit
 from acme_manager.services.audit.context import ChangeInProgress, acting_for, get_current_change, get_current_origin
 from acme_manager.services.certificate_store.store import CertificateStore
 from acme_manager.services.certificate_store.take_over import CertificateTakeOver
+from acme_manager.services.issuers.dns_status import DnsStatusRecords
 from acme_manager.services.limits.ca_budgets import CaRateLimitBudgets
 from acme_manager.services.orders import changes
 from acme_manager.services.orders.driver import ActiveOrder, OrderDriver
@@ -89,6 +92,7 @@ class IssuanceService:
     budgets: CaRateLimitBudgets
     progress: IssuanceStepPublisher
     attempts: IssuanceAttemptLog
+    dns_status: DnsStatusRecords
     fallback: IssuerFailover
     open_orders: OpenOrders
     key_reuse: KeyReusePolicy
@@ -336,7 +340,7 @@ class IssuanceService:
             self.attempts.observe_solver(requested.id, ordered.issuer, solver)
             try:
                 async with order.running_at_ca(slot):
-                    with budget:
+                    with budget, self._record_status(ordered.issuer, issuer, solver):
                         return await OrderDriver(issuer=issuer, solver=solver, order=order).issue(placed)
             except (Unavailable, IssuanceTimedOut):
                 raise  # the order may still succeed, perhaps with the next leader: its record stays
@@ -344,6 +348,24 @@ class IssuanceService:
                 with trio.move_on_after(_RECORD_DELETE_TIMEOUT_SECONDS, shield=True):
                     await self.open_orders.delete_record(self.open_orders.get_record(requested.id))
                 raise
+
+    @contextmanager
+    def _record_status(self, issuer_name: str, issuer: Issuer, solver: ChallengeSolver) -> Iterator[None]:
+        """Update the status of the issuer and of the DNS credentials with the outcome of the order in the block."""
+        context = self.deps.context
+        if isinstance(solver, Dns01Solver):
+            solver.on_record_result = partial(self.dns_status.record_order, context.settings.config.dns_credentials)
+
+        def record_outcome(error: AcmeManagerError | None) -> None:
+            if self.deps.issuers.is_current(issuer_name, issuer):
+                context.issuer_health.record_order(issuer_name, error)
+
+        try:
+            yield
+        except AcmeManagerError as error:
+            record_outcome(error)
+            raise
+        record_outcome(None)
 
     async def _validate_spooled_chain(self, order: ActiveOrder, chain: str) -> None:
         """Validate a certificate from the spool, which an earlier release may have left. Raises CertificateRejected."""

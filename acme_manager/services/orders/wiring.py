@@ -7,6 +7,7 @@ from acme_manager.services.activity.attempts import IssuanceAttemptLog, Issuance
 from acme_manager.services.activity.host_reports import HostReportRegistry
 from acme_manager.services.certificate_store.store import BeforeCreateHook, CertificateStore
 from acme_manager.services.certificate_store.take_over import CertificateTakeOver
+from acme_manager.services.issuers.dns_status import DnsStatusRecords
 from acme_manager.services.limits.wiring import LimitServices
 from acme_manager.services.orders.fallback import IssuerFailover
 from acme_manager.services.orders.issuing import IssuanceService
@@ -61,6 +62,7 @@ def build_issuance_service(
         budgets=limits.budgets,
         progress=progress,
         attempts=attempts,
+        dns_status=DnsStatusRecords(deps.ring, context.settings, deps.clock),
         fallback=IssuerFailover(deps),
         key_reuse=KeyReusePolicy(deps.state, reports, revocations.versions.revoked),
     )

@@ -185,7 +185,10 @@ async def check_challenge_addresses(
         if not addresses:
             detail = "the name has neither an A nor an AAAA record, so the CA can't connect to it"
             target = ipv4_records.name  # the end of any CNAME chain
-            remedy = f"add an A or AAAA record for {target} with the address of the server that answers the challenge"
+            remedy = (
+                f"add an A or AAAA record for {target} with the address of the server that answers the challenge, "
+                "or use DNS-01, which needs DNS credentials for the zone"
+            )
             return name, PreflightResult(check=method, ok=False, detail=detail, remedy=remedy)
         if all(map(_is_private_address, addresses)) and await _is_public_ca(issuer):
             detail = (

@@ -78,6 +78,7 @@ from acme_manager.web.hosts.guides import build_installation_guides
 from acme_manager.web.rendering.forms import Form, form_handler, form_page
 from acme_manager.web.rendering.page import CommonPageQuery, redirect_to, render_page, wait_for_replication, wants_json
 from acme_manager.web.rendering.paging import parse_page_request
+from acme_manager.web.setup.credentials_links import find_credentials_fix
 
 routes = Blueprint("ui_certificate", __name__, url_prefix="/ui")
 
@@ -317,6 +318,7 @@ async def _render_requested_or_deleted_certificate(
     with suppress(ValueError):  # written by a node of another version
         newest = attempt_from_json(attempts[0]) if attempts else None
     attempt_views = [format_attempt_for_template(attempt, now) for attempt in attempts]
+    condition = evaluate_failed_request(newest, now) if newest else None
     return await render_page(
         "certificates/unissued.html",
         viewer,
@@ -327,7 +329,8 @@ async def _render_requested_or_deleted_certificate(
             (deleted and deleted.certificate) or (newest and newest.request) or certificate_id
         ),
         attempts=attempt_views,
-        condition=evaluate_failed_request(newest, now) if newest else None,
+        condition=condition,
+        credentials_fix=find_credentials_fix(viewer, newest.request if newest else None, condition),
         **_build_action_result_context(attempt_views),
         retry_link=build_retry_request_url(certificate_id)
         if attempts and viewer.can_change_certificate(Scope.CREATE, certificate_id)

@@ -18,6 +18,7 @@ from acme_manager.actions.alerts import (
     dismiss_failed_requests,
     explain_first_outage,
     list_unfinished_operations,
+    remember_alert_count,
 )
 from acme_manager.actions.certificates.details import audit_and_require_scope
 from acme_manager.actions.cluster import ClusterStatusView
@@ -105,7 +106,7 @@ async def show_overview_page() -> Response:
         deployment_summary=_summarize_deployment_status(overview),
         outage=outage,
         key_figures=await _build_key_figures(viewer, overview, visible),
-        alert_count=len(visible.groups) + len(visible.alerts),
+        listed_alerts=remember_alert_count(viewer, visible),
         alert_rows=await build_alert_rows(viewer, visible),
         unlisted_alert_count=len(visible.groups[MAX_LISTED_GROUPS:]),
         silences=[(silence, can_manage_silences(viewer, silence.owner)) for silence in list_visible_silences(viewer)],

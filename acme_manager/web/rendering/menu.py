@@ -10,11 +10,11 @@ from msgspec.structs import replace
 
 from acme_manager.actions.access.approvals import to_approval_participant
 from acme_manager.actions.access.permissions import Viewer
-from acme_manager.actions.health import count_visible_health
+from acme_manager.actions.alerts import count_visible_alerts
 from acme_manager.domain.access.token import Scope
+from acme_manager.domain.alerts.alert import AlertCount
 from acme_manager.domain.alerts.severity import Severity
-from acme_manager.domain.health.health import PROBLEM_LEVELS
-from acme_manager.errors import StillStarting
+from acme_manager.errors import StillStarting, Unavailable
 from acme_manager.http_server.requests.request import current_services
 
 HELP_PAGES: Mapping[str, str] = {
@@ -161,16 +161,17 @@ _SECTIONS = (
 )
 
 
-async def build_navigation(viewer: Viewer) -> Navigation:
-    """Return the sidebar of a viewer."""
+async def build_navigation(viewer: Viewer, alerts: AlertCount | None = None) -> Navigation:
+    """Return the sidebar of a viewer. A page that lists the alerts passes their count."""
     overview, *other_sections = list_navigation_sections(viewer)
     counts = await _count_page_items(viewer)
-    with suppress(StillStarting):
-        # No page waits for a pass over all certificates, only to show this number.
-        if not (viewer.read_access.is_restricted or current_services().catalogue.certificates.is_rebuilding()):
-            health = await count_visible_health(viewer)
-            counts["./"] = sum(map(health.count, PROBLEM_LEVELS))
-            overview = replace(overview, count_severity=health.level.severity)
+    with suppress(Unavailable):
+        # No page waits for a rebuild of the catalogue, only to show this number.
+        if alerts is None and not current_services().catalogue.certificates.is_rebuilding():
+            alerts = await count_visible_alerts(viewer)
+    if alerts is not None:
+        counts["./"] = alerts.total
+        overview = replace(overview, count_severity=alerts.severity)
     return Navigation([overview, *other_sections], counts)
 
 

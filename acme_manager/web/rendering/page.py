@@ -88,7 +88,7 @@ async def render_page(
 
     Besides `context`, templates can use `viewer`, `here` (the page's name), `q` (the search text), `now`, `node`,
     `server` (its address), `flash_message` (the result of the last action) and `acme` (whether the ACME server is
-    enabled).
+    enabled). The sidebar uses `listed_alerts`, an AlertCount, if `context` has that.
     """
     request = current_request()
     theme = current_request().cookies.get("acme_manager_theme", "")
@@ -115,7 +115,7 @@ async def render_page(
         "read_only": str(get_write_unavailable_error(current_services().cluster) or ""),
         "issuers_from_file_only": current_services().settings.common.issuers_from_file_only,
         "manual_link": get_manual_link,
-        "navigation": await build_navigation(viewer) if viewer else None,
+        "navigation": await build_navigation(viewer, context.get("listed_alerts")) if viewer else None,
         "error": format_error_for_template(failure) if failure else None,
     }
     html = await render_template(template, common_context | context)

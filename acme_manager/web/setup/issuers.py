@@ -74,9 +74,9 @@ async def submit_save_issuer(viewer: Viewer, form: Form) -> Response:
         check_no_concurrent_edit(form, _issuer_to_form(get_issuer_settings(name)))
     elif name in current_services().settings.issuers:
         raise InvalidRequest("An issuer with this name exists. Edit that issuer, or choose another name.", "name")
-    await save_issuer_with_audit(name, _parse_issuer_form(form))
+    saved, _ = await save_issuer_with_audit(name, _parse_issuer_form(form))
     with keep_audit_entry():
-        return await _test_and_render_result(viewer, name, was_saved=True)
+        return await _test_and_render_result(viewer, name, was_saved=True, warning=saved.warning)
 
 
 @form_handler(routes, "issuer-test", "issuer.test", admin=True)
@@ -85,13 +85,14 @@ async def submit_test_issuer(viewer: Viewer, form: Form) -> Response:
     return await _test_and_render_result(viewer, form["name"], was_saved=False)
 
 
-async def _test_and_render_result(viewer: Viewer, name: str, *, was_saved: bool) -> Response:
+async def _test_and_render_result(viewer: Viewer, name: str, *, was_saved: bool, warning: str = "") -> Response:
     return await render_page(
         "issuers/test.html",
         viewer,
         result=await run_issuer_test(name),
         issuer=get_issuer_settings(name),
         was_saved=was_saved,
+        warning=warning,
         is_new_installation=not has_user_certificates(),
     )
 

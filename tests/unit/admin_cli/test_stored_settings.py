@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from unittest import mock
+
 import attrs
 import click
 
@@ -23,6 +25,9 @@ async def test_issuer_from_creation_to_deletion():
         before = settings.issuers["lab"]
         assert (await cli.json("issuer update lab --max-days 90 --clear fallback"))["test"]["ok"]
         assert settings.issuers["lab"] == attrs.evolve(before, max_days=90, fallback=())
+        with mock.patch.object(cli.scene.services.issuers, "has_registered_account", return_value=True):
+            output = await cli.text("issuer update lab --eab-hmac-file -", stdin=SECRET.swapcase())
+        assert "only partly tested" in output
         assert "config.yml" in await cli.text("issuer update test --max-days 90", expect=1)
         await cli.run("certificate request new.example --issuer lab --owner lab")
         assert "new.example" in await cli.text("issuer delete lab --yes", expect=1)

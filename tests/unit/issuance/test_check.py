@@ -56,3 +56,13 @@ async def test_invalid_local_account_is_detected_without_ca_request(tmp_path: Pa
         with pytest.raises(IssuanceFailed, match=r"private_key\.pem is not a usable private key"):
             await issuer.check_stored_account()
         assert ca.requests == []
+
+
+async def test_advice_for_a_stored_issuer_names_no_setting_of_the_file() -> None:
+    ca = FakeCa()
+    async with open_test_issuer(ca, is_stored=True) as issuer:
+        await issuer.check_account()
+        ca.faults = [lambda _: None, lambda _: httpx.Response(200, json={"status": "deactivated"})]
+        with pytest.raises(IssuanceFailed, match="new key ID") as caught:
+            await issuer.check_account()
+        assert "unregister" not in str(caught.value)

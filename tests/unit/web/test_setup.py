@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from unittest import mock
 from urllib.parse import urlencode
 
 import attrs
@@ -132,3 +133,12 @@ async def test_pages_work_without_any_issuer() -> None:
         pages = [path for path, route in get_routes(api) if route.html and not route.query and "login" not in path]
         for path in (*pages, "certificate-request", "operation-new", "team", "issuer-edit", "dns-credentials-edit"):
             assert (await admin.get(path)).status == (404 if path == "acme-clients-clear" else 200), path
+
+
+async def test_new_hmac_key_of_a_registered_account_is_not_reported_as_tested() -> None:
+    async with open_api() as api:
+        admin = await administrator(api)
+        await fill_in(admin, "issuer-edit?ca=other", **ISSUER)
+        with mock.patch.object(api.services.issuers, "has_registered_account", return_value=True):
+            assert "only partly tested" in (await fill_in(admin, "issuer-edit?edited=lab", hmac=SECRET.swapcase())).said
+            assert "test passed" in (await fill_in(admin, "issuer-edit?edited=lab", kid="key-2", hmac=SECRET)).said

@@ -3,6 +3,7 @@ from __future__ import annotations
 from datetime import UTC, datetime, timedelta
 
 import attrs
+import httpx
 import trio
 import trio.testing
 from msgspec.structs import replace
@@ -13,7 +14,10 @@ from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.errors import AcmeDirectoryUnavailable, AcmeManagerError, IssuanceFailed, StorageUnavailable
 from acme_manager.services.health.issuers import IssuerHealthChecker
 from acme_manager.services.issuers.health import IssuerHealth, IssuerHealthRegistry
+from acme_manager.services.issuers.issuers import ConfiguredIssuer
 from acme_manager.util.concurrency import WakeupEvent
+from tests.unit.issuance.bench import open_test_issuer
+from tests.unit.issuance.fake_ca import FakeCa
 from tests.unit.services.world import ALICE, NOW, FixedClock, certificate_params, open_world
 
 
@@ -61,6 +65,22 @@ async def test_changed_issuer_does_not_wait_for_an_unavailable_issuer(
             await changed.wait()  # which has the next run begin
         assert not health.check_in_progress
         assert findings.all() == {}
+
+
+async def test_manual_check_fails_fast_while_a_periodic_check_retries(autojump_clock: trio.testing.MockClock) -> None:
+    def refuse(_request):
+        raise httpx.ConnectError("connection refused")
+
+    ca = FakeCa()
+    ca.faults = [refuse] * 100
+    async with open_world() as world, open_test_issuer(ca) as issuer, trio.open_nursery() as nursery:
+        world.base.issuers.replace_all({"ca": ConfiguredIssuer(issuer.config, issuer)})
+        checker = world.services.health.issuers
+        nursery.start_soon(checker.check_all_issuers)
+        await trio.sleep(1)
+        with trio.fail_after(3):
+            assert not (await checker.check_issuer("ca", issuer, fail_fast=True)).ok
+        assert checker.check_in_progress
 
 
 async def test_result_is_discarded_if_the_issuer_was_replaced_during_the_check() -> None:

@@ -22,7 +22,7 @@ from tests.fakes.dns import MemoryLookup, memory_dns
 from tests.fakes.pki_engine import RootOnlyEngine, add_private_ca
 from tests.unit.api.audit.helpers import open_audited
 from tests.unit.api.served import Follower
-from tests.unit.api.world import open_api
+from tests.unit.api.world import ADMIN, open_api
 from tests.unit.services.cataloguing import certificate
 from tests.unit.services.certificates.helpers import csr_for
 from tests.unit.services.world import ALICE, certificate_params, preflight
@@ -384,3 +384,17 @@ async def test_failed_attempt_under_an_id_that_cannot_be_stored_can_be_opened_an
         alice = await owner(api)
         page = await alice.get("certificate?owner=alice&issuer=test&domain=spiffe://example.com/worker")
         assert "dismissed" in (await alice.submit(page.form("certificate-dismiss"))).goes_to
+
+
+async def test_preflight_names_the_zone_without_credentials_and_links_administrators_to_the_form() -> None:
+    async with open_api() as api:
+        dns = memory_dns(MemoryLookup({}))
+        api.services.issuers._dns_solver = dns.create_solver
+        object.__setattr__(api.services, "preflight", preflight(api.world, dns))
+        await api.client.put("/api/v1/issuers/lab", json={"ca_dir_url": "https://ca.test/lab"}, headers=ADMIN)
+        typed = {"owner": "alice", "domain": "*.example.com", "issuer": "lab"}
+        for browser, is_admin in ((await administrator(api), True), (await owner(api), False)):
+            values = {**(await browser.get(FORM)).form(FORM).values, **typed}
+            results = (await browser.post("certificate-check", values)).id("preflight-results")
+            assert "no DNS credentials" in results.text
+            assert bool(results.all("a", href="dns-credentials-edit?zones=example.com")) is is_admin

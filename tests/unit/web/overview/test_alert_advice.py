@@ -102,6 +102,7 @@ SPECIFIC_CAUSES = {
     "CA lookup": ("dns", errors.DomainValidationFailed("refused", AcmeProblemDocument(f"{ACME}dns", "NXDOMAIN"))),
     "propagation": ("dns", errors.DnsFailed("not visible", cause="propagation")),
     "TSIG response": ("dns", errors.DnsFailed("does not verify", cause="signature")),
+    "no DNS credentials": ("unknown_zone", errors.DnsCredentialsMissing("no credentials")),
     "TSIG clock": ("dns", errors.DnsFailed("BADTIME", cause="clock")),
     "client": ("rejected", errors.AcmeClientLost("the ACME client did not reconnect")),
     "DNS provider unavailable": ("dns", errors.DnsFailed("status 503", cause="unavailable")),

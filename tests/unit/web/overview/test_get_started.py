@@ -9,6 +9,7 @@ from acme_manager.config.model import DnsCredentials
 from acme_manager.domain.certificates.certificate import API_CERTIFICATE_NAME
 from acme_manager.domain.cluster import formats
 from acme_manager.domain.hosts.host_report import AgentHostReport, InstalledCertificate, ServedCertificateProbe
+from acme_manager.errors import IssuerUnavailable
 from acme_manager.services.certificates.actions import SERVER_CALLER
 from tests.unit.api.world import ADMIN, Api, open_api
 from tests.unit.services.world import ALICE, certificate_params
@@ -85,3 +86,21 @@ async def test_refused_dismissal_changes_nothing(
         response = await api.client.post("/api/v1/get-started", json={"steps": steps}, headers=ADMIN)
         assert response.status_code == status
         assert await get_next_step(await administrator(api)) == "Add DNS credentials"
+
+
+async def test_failed_test_keeps_its_step_open_but_does_not_reopen_a_finished_checklist() -> None:
+    async with open_api() as api:
+        admin = await administrator(api)
+        settings = api.services.settings
+        credentials = DnsCredentials(name="lab", provider="pdns")
+        settings.apply_config(attrs.evolve(settings.config, dns_credentials={"lab": credentials}))
+        api.services.issuer_settings.dns_status.record_test(credentials, "lab.example", "wrong key")
+        for name in settings.issuers:
+            api.world.issuer_health.record_check(name, IssuerUnavailable("down"))
+        assert await get_next_step(admin) == "Fix the issuer"
+        api.world.issuer_health.record_check("test", None)
+        await api.world.certificates.request(ALICE, certificate_params())
+        assert await get_next_step(admin) == "Fix the DNS credentials"
+        await press(admin, "Dismiss Add a host")
+        await press(admin, "Dismiss Set up notifications")
+        assert await get_next_step(admin) == ""

@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import pytest
+
 from acme_manager.domain.hosts.host_report import AgentHostReport
+from acme_manager.errors import IssuerUnavailable
 from tests.unit.api.world import ADMIN, open_api
 from tests.unit.services.cataloguing import certificate
 from tests.unit.web.browser import Browser, Page, administrator, owner
@@ -32,8 +35,8 @@ async def test_sidebar_shows_only_what_the_viewer_can_use_and_counts_only_what_t
         await api.client.put("/api/v1/team/pay", json={"protected_names": ["pay.example"]}, headers=ADMIN)
         request = {"issuer": "test", "domain": "pay.example"}
         await api.client.post("/api/v1/approvals", json=request, headers=api.token(username="carol"))
-        everything = ["Overview", "Certificates 3", "Hosts 3", "Approvals 1", *shared, "Settings"]
-        assert sidebar_entries(await admin.get("issuers")) == everything
+        everything = ["Certificates 3", "Hosts 3", "Approvals 1", *shared, "Settings"]
+        assert sidebar_entries(await admin.get("issuers"))[1:] == everything
         assert "Approvals" in sidebar_entries(await bob.get("issuers"))
 
         enable_public_read(api.services.settings)
@@ -54,3 +57,18 @@ async def test_section_tabs_are_shown_on_lists_and_depend_on_the_role() -> None:
         form = await admin.get("token-create")
         assert section_tabs(form) == []
         assert form.id("navigation").one("a", aria_current="page").text == "Settings"
+
+
+@pytest.mark.parametrize("max_objects", [500, -1], ids=["fresh count", "cached count"])
+async def test_sidebar_and_menu_button_count_the_viewers_alerts(max_objects, monkeypatch) -> None:
+    monkeypatch.setattr("acme_manager.actions.alerts._MAX_OBJECTS_FOR_FRESH_COUNT", max_objects)
+    async with open_api() as api:
+        api.world.issuer_health.record_check("test", IssuerUnavailable("down"))
+        api.world.state.publish_certificate(certificate("a.example", "alice", issuer="removed"))
+        for username, count in (("alice", 2), ("bob", 1)):
+            browser = await owner(api, username=username)
+            for address in ("issuers", "hosts", ""):
+                page = await browser.get(address)
+                assert sidebar_entries(page)[0] == f"Overview {count}"
+                assert f"{count} alert" in page.id("problem-marker").text
+            assert page.id("alerts-title").text == f"Alerts {count}"

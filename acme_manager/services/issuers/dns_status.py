@@ -1,0 +1,108 @@
+"""The status of each set of DNS credentials: the result of the latest test or order, which every node shows."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from contextlib import suppress
+from datetime import datetime, timedelta
+from typing import Literal
+
+import msgspec
+
+from acme_manager.config.model import DnsCredentials
+from acme_manager.dns.challenge import TxtRecord
+from acme_manager.domain.cluster import formats
+from acme_manager.domain.limits.sizes import truncate_text
+from acme_manager.errors import DnsFailed, Unavailable
+from acme_manager.ports.clock import Clock
+from acme_manager.ports.cluster import ClusterPort
+from acme_manager.services.settings import Settings
+from acme_manager.services.state.tables import SharedMapRecords
+
+DNS_TEST_PREFIX = "dns-test/"
+DNS_ORDER_PREFIX = "dns-order/"
+_MAX_ERROR_CHARACTERS = 500
+_MIN_REPUBLISH_INTERVAL = timedelta(minutes=1)  # for orders with the same outcome, since every write reaches all nodes
+
+
+class DnsCredentialsTest(msgspec.Struct, frozen=True, kw_only=True):
+    """The result of writing a TXT record for `domain`."""
+
+    ok: bool
+    at: datetime
+    domain: str
+    error: str
+
+
+class DnsCredentialsStatus(DnsCredentialsTest, frozen=True, kw_only=True):
+    """The result of the latest test or order that wrote a TXT record for `domain`."""
+
+    source: Literal["test", "order"]
+
+
+class DnsStatusRecords:
+    """The results in the shared map. Only the leader writes.
+
+    A test removes the result of the last order, so no clock decides which result is newer.
+    """
+
+    def __init__(self, ring: ClusterPort, settings: Settings, clock: Clock) -> None:
+        self._ring = ring
+        self._settings = settings
+        self._clock = clock
+        self._tests = SharedMapRecords(ring, DNS_TEST_PREFIX, DnsCredentialsTest)
+        self._orders = SharedMapRecords(ring, DNS_ORDER_PREFIX, DnsCredentialsTest)
+
+    def get_last_test(self, name: str) -> DnsCredentialsTest | None:
+        """Return the last test's result, or None if the credentials have not been tested since they were saved."""
+        return self._tests.get(name)
+
+    def get_status(self, name: str) -> DnsCredentialsStatus | None:
+        """Return the latest result, or None if the credentials have not been used since they were saved."""
+        order = self._orders.get(name)
+        result = order or self._tests.get(name)
+        if result is None:
+            return None
+        return DnsCredentialsStatus(**msgspec.structs.asdict(result), source="order" if order else "test")
+
+    def record_test(self, tested: DnsCredentials, domain: str, error: str) -> None:
+        """Publish a test's result, unless the credentials have changed during the test."""
+        if self._can_publish(tested, formats.STORED_ISSUERS):
+            with suppress(Unavailable):  # no longer the leader; the caller still gets the result
+                self._tests.put(tested.name, self._build_result(domain, error))
+            _remove_result(self._orders, tested.name)
+
+    def record_order(
+        self, credentials_at_start: Mapping[str, DnsCredentials], record: TxtRecord, error: DnsFailed | None
+    ) -> None:
+        """Publish the result of an order's record, unless the credentials have changed during the order."""
+        credentials = credentials_at_start.get(record.credentials)
+        if credentials is None or not self._can_publish(credentials, formats.SHARED_STATUS):
+            return
+        if error is not None and (error.cause == "input" or (error.cause == "zone" and not credentials.zones)):
+            return  # the requested name is at fault
+        result = self._build_result(record.domain or record.name, str(error or ""))
+        previous = self._orders.get(credentials.name)
+        if previous is None or previous.ok != result.ok or abs(result.at - previous.at) >= _MIN_REPUBLISH_INTERVAL:
+            with suppress(Unavailable):
+                self._orders.put(credentials.name, result)
+
+    def forget(self, name: str) -> None:
+        """Remove the results of changed or deleted credentials."""
+        _remove_result(self._tests, name)
+        _remove_result(self._orders, name)
+
+    def _can_publish(self, credentials: DnsCredentials, required_format: int) -> bool:
+        is_current = self._settings.config.dns_credentials.get(credentials.name) == credentials
+        return is_current and self._ring.get_data_format() >= required_format
+
+    def _build_result(self, domain: str, error: str) -> DnsCredentialsTest:
+        return DnsCredentialsTest(
+            ok=not error, at=self._clock.now(), domain=domain, error=truncate_text(error, _MAX_ERROR_CHARACTERS)
+        )
+
+
+def _remove_result(results: SharedMapRecords[DnsCredentialsTest], name: str) -> None:
+    if results.get(name) is not None:
+        with suppress(Unavailable):
+            results.remove(name)
