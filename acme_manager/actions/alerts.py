@@ -48,6 +48,7 @@ from acme_manager.util.concurrency import CooperativeIterator, map_concurrently
 
 _ID_BYTES = 6
 _MAX_OBJECTS_FOR_FRESH_COUNT = 500  # certificates and hosts
+_MAX_ALERTS_FOR_FRESH_COUNT = 20
 _MAX_GROUPED_CERTIFICATES = 10_000  # failing certificates that are searched for a common cause
 _RETRYABLE_REMEDIES = frozenset({ConditionRemedy.RENEW, ConditionRemedy.DNS, ConditionRemedy.CHANGE})
 _NOT_RETRYABLE_CODES = frozenset({ConditionCode.REQUEST_FAILED, ConditionCode.REMOVED})
@@ -130,14 +131,14 @@ def remember_alert_count(viewer: Viewer, visible: VisibleAlerts) -> AlertCount:
 async def count_visible_alerts(viewer: Viewer) -> AlertCount:
     """Count the alerts of the Overview page. Raises Unavailable.
 
-    Collecting alerts takes a pass over all certificates, so a large installation reuses a recent count.
+    Collecting alerts takes a pass over all certificates, so a recent count is reused if there is much to collect.
     """
     services = current_services()
     hosts = await services.catalogue.hosts.count_hosts(ALL_CERTIFICATES)
-    if services.certificates.actions.count_all() + hosts.total > _MAX_OBJECTS_FOR_FRESH_COUNT:
-        recent = services.alerts.recent_counts.get(_build_count_key(viewer))
-        if recent is not None:
-            return recent
+    is_large = services.certificates.actions.count_all() + hosts.total > _MAX_OBJECTS_FOR_FRESH_COUNT
+    recent = services.alerts.recent_counts.get(_build_count_key(viewer))
+    if recent is not None and (is_large or recent.total > _MAX_ALERTS_FOR_FRESH_COUNT):
+        return recent
     overview = await services.catalogue.certificates.build_overview(viewer.read_access)
     return remember_alert_count(viewer, await collect_visible_alerts(viewer, overview))
 
