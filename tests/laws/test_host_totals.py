@@ -24,13 +24,14 @@ from acme_manager.domain.hosts.host_report import (
 from acme_manager.domain.hosts.installed_crl import InstalledCrl
 from acme_manager.domain.times import format_rfc3339, to_unix_milliseconds
 from acme_manager.services.activity.host_reports import HostReportRegistry
-from acme_manager.services.alerts.host_alerts import compute_host_alerts, summarize_host_alerts
+from acme_manager.services.alerts.host_alerts import summarize_host_alerts
 from acme_manager.services.catalogue.host_crl_samples import HostCrlSamples
 from acme_manager.services.catalogue.host_crls import list_most_urgent_crls
 from acme_manager.services.catalogue.host_outages import HostOutagePredictor
 from acme_manager.services.catalogue.host_problems import HostProblemKind
 from acme_manager.services.catalogue.host_queries import HostQuery
 from acme_manager.services.catalogue.host_status import HostState
+from tests.unit.services.alerts.host_alerts import compute_host_alerts
 from tests.unit.services.cataloguing import DAY, LE, OTHER, CatalogueSetup, certificate, open_catalogue
 from tests.unit.services.world import NOW, settings_with
 

@@ -16,7 +16,7 @@ from acme_manager.domain.health.condition import ConditionCode
 from acme_manager.domain.hosts.host_report import InstalledCertificate, ServedCertificateProbe
 from acme_manager.domain.renewal.plan import get_validity_period
 from acme_manager.domain.times import format_rfc3339
-from acme_manager.services.alerts.host_alerts import compute_host_alerts
+from tests.unit.services.alerts.host_alerts import compute_host_alerts
 from tests.unit.services.cataloguing import DAY, NOW, CatalogueSetup, certificate, open_catalogue
 
 _HOSTS = ("web-1", "web-2", "mail-1")

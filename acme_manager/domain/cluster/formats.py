@@ -75,6 +75,7 @@ written; `Cluster.get_data_format` returns it. Older versions stay readable fore
 | 23 | alerts can be silenced; older leaders would send the notifications |
 | 23 | issuers and DNS credentials can be in storage, with test results; older leaders would not renew with them |
 | 24 | the leader shares the status of issuers, and order results of DNS credentials; older leaders would not |
+| 24 | notification states list the problems of a host that were sent; older leaders would drop the list |
 """
 
 from __future__ import annotations
@@ -128,6 +129,7 @@ UNTRUSTED_SERIALS = 23
 SILENCES = 23
 STORED_ISSUERS = 23
 SHARED_STATUS = 24
+ALERT_PARTS = 24
 NEWEST = 24
 
 RECORD_OWNER = ".acme-manager"

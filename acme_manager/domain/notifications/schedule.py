@@ -31,6 +31,8 @@ _MAX_SEPARATE_NOTIFICATIONS = 10  # of one kind; if more are due together, they 
 _MAX_LISTED_TITLES = 50  # per notification
 _MAX_TRACKED_ALERTS = 200  # per receiver, because the state is part of a storage record
 _MAX_STORED_TITLE_CHARACTERS = 200
+_MAX_TRACKED_PARTS = 20  # per alert; further parts cause no notification
+_PART_DIGEST_CHARACTERS = 6
 _TIMESTAMP_FIELDS = ("since", "gone", "tried", "delivered", "over")
 _DIGEST_HOUR = 8
 
@@ -49,6 +51,8 @@ class TrackedAlert(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
     returns: int = 0  # how often the alert has recurred since the notification was sent
     within: str = ""  # the ID of the merged notification that included the alert, if any
     worse: float = 0.0  # the time of the last escalation that the receiver was notified of
+    parts: str = ""  # digests of the `Alert.parts` that the receiver was notified of, separated by spaces
+    additions: int = 0  # how often new parts have caused another notification
 
 
 class FailedSendAttempts(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -156,15 +160,35 @@ def _track_active_alert(tracked: TrackedAlert | None, alert: Alert, unix_now: fl
             since=since,
             ends=alert.until.timestamp() if alert.until else 0.0,
             worse=escalated_at,
+            parts=_add_part_digests("", alert),
             returns=0 if tracked is None else tracked.returns + 1,
         )
+    if not (tracked.tried and tracked.parts):  # earlier releases recorded no parts
+        tracked = replace(tracked, parts=_add_part_digests("", alert))
     if not tracked.tried:
         return replace(tracked, title=title, since=min(since, tracked.since), gone=0.0, worse=escalated_at)
-    if escalated_at > tracked.worse and 0 < tracked.delivered <= unix_now - _ESCALATION_BACKOFF.get_delay(
-        tracked.returns
-    ):
-        return replace(tracked, title=title, gone=0.0, delivered=0.0, returns=tracked.returns + 1, worse=escalated_at)
+    parts = _add_part_digests(tracked.parts, alert)
+    has_new_parts = parts != tracked.parts
+    may_notify_again = 0 < tracked.delivered <= unix_now - _ESCALATION_BACKOFF.get_delay(tracked.returns)
+    if may_notify_again and (has_new_parts or escalated_at > tracked.worse):
+        return replace(
+            tracked,
+            title=title,
+            gone=0.0,
+            delivered=0.0,
+            returns=tracked.returns + 1,
+            worse=max(escalated_at, tracked.worse),
+            parts=parts,
+            additions=tracked.additions + has_new_parts,
+        )
     return replace(tracked, gone=0.0, returns=tracked.returns + bool(tracked.gone))
+
+
+def _add_part_digests(known_digests: str, alert: Alert) -> str:
+    """Add the digests of an alert's parts. A resolved part stays known, so a part that flaps notifies only once."""
+    digests = [hashlib.sha256(part.encode()).hexdigest()[:_PART_DIGEST_CHARACTERS] for part in alert.parts]
+    distinct_digests = list(dict.fromkeys([*known_digests.split(), *digests]))
+    return " ".join(distinct_digests[:_MAX_TRACKED_PARTS])
 
 
 def _derive_notification_id(key: str, occurrence: object) -> str:
@@ -257,6 +281,8 @@ def _build_alert_notification(alert: Alert, tracked: TrackedAlert, base_url: str
     if alert.by and not tracked.worse:
         impact = f"Unless this is fixed, clients will get TLS errors from {format_timestamp(alert.by.timestamp())}."
     notification_id = f"{tracked.id}-{tracked.worse:.0f}" if tracked.worse else tracked.id
+    if tracked.additions:
+        notification_id += f"-{tracked.additions}"
     paragraphs = (
         alert.detail,
         " ".join(filter(None, (since, impact))),
@@ -566,5 +592,5 @@ def filter_state_by_alert(state: NotificationState, alert_key: str) -> Notificat
 
 def downgrade_state_to_format_11(state: NotificationState) -> NotificationState:
     """Return the state without the fields that storage format 11 lacks (domain/cluster/formats.py)."""
-    problems = {key: replace(tracked, within="") for key, tracked in state.problems.items()}
+    problems = {key: replace(tracked, within="", parts="", additions=0) for key, tracked in state.problems.items()}
     return replace(state, problems=problems, attempts={}, apart={}, address="")

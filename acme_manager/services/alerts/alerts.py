@@ -23,6 +23,7 @@ from acme_manager.domain.alerts.forecast import OutageForecast
 from acme_manager.domain.alerts.severity import Severity
 from acme_manager.domain.bulk_operations.operation import BulkOperationState
 from acme_manager.domain.certificates.titles import build_page_url
+from acme_manager.domain.cluster import formats
 from acme_manager.domain.health.health import rate_outage
 from acme_manager.domain.times import from_unix_milliseconds
 from acme_manager.ports.acme_clients import AcmeClientQueries
@@ -40,7 +41,7 @@ from acme_manager.services.alerts.forecasts import OutageForecaster
 from acme_manager.services.alerts.grouping import (
     worst_severity,
 )
-from acme_manager.services.alerts.host_alerts import compute_host_alerts, get_notification_key, summarize_host_alerts
+from acme_manager.services.alerts.host_alerts import build_notified_host_alerts, summarize_host_alerts
 from acme_manager.services.alerts.node_alerts import NodeAlertExchange
 from acme_manager.services.alerts.obstacles import describe_obstacle
 from acme_manager.services.alerts.renewal_blockers import RATE_LIMIT_ALERT_PREFIX, TOKEN_ALERT_PREFIX
@@ -338,10 +339,11 @@ async def _list_host_alerts(
 
 async def _build_alerts_per_host(collector: AlertCollector, snapshot: AlertSnapshot) -> _AlertsByOwner:
     """Return the alerts of single hosts, which stay the same while other hosts are fixed."""
+    can_store_parts = collector.deps.ring.get_data_format() >= formats.ALERT_PARTS
     by_owner = defaultdict[str, list[Alert]](list)
     async for host in CooperativeIterator(await collector.hosts.list_hosts_needing_attention(ALL_CERTIFICATES)):
-        for alert in compute_host_alerts([host], snapshot.forecast):
-            by_owner[host.owner].append(replace(alert, key=get_notification_key(host, alert)))
+        for alert in build_notified_host_alerts(host, snapshot.forecast):
+            by_owner[host.owner].append(alert if can_store_parts else replace(alert, parts=()))
     return by_owner
 
 

@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from datetime import datetime
 from operator import itemgetter
 
 from msgspec.structs import replace
 
 from acme_manager.domain.alerts.alert import Alert
-from acme_manager.domain.alerts.forecast import EMPTY_FORECAST, OutageForecast
+from acme_manager.domain.alerts.forecast import OutageForecast
 from acme_manager.domain.alerts.runbook_alerts import build_runbook_alert
 from acme_manager.domain.certificates.titles import build_host_page_url, build_page_url
 from acme_manager.domain.hosts.host_report import get_deployment_advice
@@ -26,14 +26,6 @@ from acme_manager.services.catalogue.host_status import HostDeployment, HostStat
 OMITTED_HOSTS_ALERT_KEY = "more hosts"
 _UNVERIFIED_SEARCH_TERM = "not verified"
 _MAX_SUMMARIZED_ALERTS_PER_KIND = 10
-
-
-def compute_host_alerts(hosts: Iterable[HostStatus], forecast: OutageForecast = EMPTY_FORECAST) -> list[Alert]:
-    """Return the alerts of these hosts, the most severe first, with the forecast time at which visitors are affected.
-
-    There is one alert for each host, or for all hosts with the same problem.
-    """
-    return _sort_by_severity(build_host_alert(group, forecast) for group in group_host_problems(hosts))
 
 
 def group_host_problems(hosts: Iterable[HostStatus]) -> list[HostProblemGroup]:
@@ -61,8 +53,38 @@ def get_notification_key(host: HostStatus, alert: Alert) -> str:
     return alert.key if alert.key.startswith(host.alert_key) else host.alert_key
 
 
+def build_notified_host_alerts(host: HostStatus, forecast: OutageForecast) -> list[Alert]:
+    """Return a host's alerts for receivers. The alerts that share a notification key are merged."""
+    alerts_by_key = defaultdict[str, list[Alert]](list)
+    for group in group_host_problems([host]):
+        alert = replace(build_host_alert(group, forecast), parts=_list_alert_parts(host, group))
+        alerts_by_key[get_notification_key(host, alert)].append(alert)
+    return _sort_by_severity(_merge_alerts(key, alerts) for key, alerts in alerts_by_key.items())
+
+
+def _list_alert_parts(host: HostStatus, group: HostProblemGroup) -> tuple[str, ...]:
+    if group.kind is HostProblemKind.OUTDATED:
+        return tuple(deployment.id.key for deployment in host.problem_deployments)
+    if group.kind is HostProblemKind.MANUAL_STEPS:  # the reason after a step's subject can change with each run
+        return tuple(step.partition(": ")[0] for step in group.subject)
+    return (group.kind.name,)
+
+
+def _merge_alerts(key: str, alerts: Sequence[Alert]) -> Alert:
+    """Return the most severe alert, extended by the texts of the other alerts."""
+    first, *others = _sort_by_severity(alerts)
+    return replace(
+        first,
+        key=key,
+        detail="\n\n".join([first.detail, *(f"{alert.title}. {alert.detail}" for alert in others)]),
+        since=min((alert.since for alert in alerts if alert.since), default=None),
+        worse=max((alert.worse for alert in alerts if alert.worse), default=None),
+        parts=tuple(part for alert in alerts for part in alert.parts),
+    )
+
+
 def summarize_host_alerts(index: HostIndex, forecast: OutageForecast) -> list[Alert]:
-    """Like `compute_host_alerts`, but return only the most urgent alerts of each kind, and one for all others."""
+    """Return the most urgent alerts of each kind, and one for all others. Hosts with one problem share an alert."""
     listed = list[Alert]()
     first_omitted = list[Alert]()
     for kind in HostProblemKind:

@@ -17,7 +17,7 @@ from acme_manager.domain.hosts.host_report import (
     ServedCertificateProbe,
 )
 from acme_manager.domain.times import to_unix_milliseconds
-from acme_manager.services.alerts.host_alerts import compute_host_alerts
+from tests.unit.services.alerts.host_alerts import compute_host_alerts
 from tests.unit.services.cataloguing import DAY, CatalogueSetup, certificate, open_catalogue
 
 CERTIFICATES = [certificate(f"{name}.example") for name in "abc"]

@@ -1,0 +1,66 @@
+"""Receivers learn of each further problem of a host that already has an alert."""
+
+from __future__ import annotations
+
+from datetime import timedelta
+
+import pytest
+
+from acme_manager.domain.alerts.severity import Severity
+from acme_manager.domain.cluster import formats
+from acme_manager.domain.hosts.host_report import AgentHostReport, InstalledCertificate, ServedCertificateProbe
+from acme_manager.domain.times import format_rfc3339
+from tests.unit.services.notifications.site import HEALTHY, open_site
+from tests.unit.services.world import NOW
+
+REFUSED = ServedCertificateProbe(why="connection refused")
+
+
+async def install(site, domain, **fields):
+    await site.set_level("alice", domain, HEALTHY)
+    fingerprint = site.api.world.state.certificates.get(f"alice/test/{domain}").fingerprint
+    return InstalledCertificate(issuer="test", domain=domain, fingerprint=fingerprint, **fields)
+
+
+async def report(site, *certificates, undone=()):
+    """Send a host's report, and return the owner's notifications after the grace period."""
+    host_report = AgentHostReport(host="web", certificates=certificates, undone=undone)
+    site.api.services.activity.reports.accept_report("alice", host_report)
+    await site.dispatch(minutes=70)
+    return [message for receiver, message in site.sent if receiver == "alice"]
+
+
+async def test_further_certificate_notifies_once_also_after_a_failover(monkeypatch):
+    async with open_site(monkeypatch) as site:
+        shop = await install(site, "shop.test", served=REFUSED)
+        blog = await install(site, "blog.test", served=REFUSED)
+        (first,) = await report(site, shop)
+        site.restart()
+        (second,) = await report(site, shop, blog)
+        assert "blog.test" in second.text
+        assert second.id.startswith(f"{first.id}-")
+        assert await report(site, shop) == []
+        assert await report(site, shop, blog) == []
+
+
+async def test_further_manual_step_notifies_but_an_upgrade_or_a_new_reason_does_not(monkeypatch):
+    async with open_site(monkeypatch) as site:
+        shop = await install(site, "shop.test")
+        with pytest.MonkeyPatch.context() as before_upgrade:
+            before_upgrade.setattr(formats, "ALERT_PARTS", formats.NEWEST + 1)
+            assert await report(site, shop, undone=("shop: failed at 10:00",))
+        site.restart()
+        for time in ("11:00", "12:00"):
+            assert await report(site, shop, undone=(f"shop: failed at {time}",)) == []
+        (message,) = await report(site, shop, undone=("shop: failed at 13:00", "blog: wrong intermediate"))
+        assert "wrong intermediate" in message.text
+
+
+async def test_unverified_certificate_does_not_hide_an_outage(monkeypatch):
+    async with open_site(monkeypatch) as site:
+        expired = ServedCertificateProbe(serial="1", not_after=format_rfc3339(NOW - timedelta(days=1)))
+        shop = await install(site, "shop.test", served=expired)
+        blog = await install(site, "blog.test", unseen="no check is configured")
+        (message,) = await report(site, shop, blog)
+        assert (message.title, message.severity) == ("web serves an old certificate", Severity.BAD)
+        assert len(await site.call("GET", "alerts?q=web", "alice")) >= 2
