@@ -14,7 +14,7 @@ from msgspec.structs import replace
 from acme_manager.config.model import CommonConfig
 from acme_manager.domain.access.filter import ALL_CERTIFICATES, CertificateAccessFilter
 from acme_manager.domain.access.token import Token
-from acme_manager.domain.alerts.forecast import EMPTY_FORECAST, FORECAST_HORIZON_SECONDS, OutageForecast
+from acme_manager.domain.alerts.forecast import FORECAST_HORIZON_SECONDS, OutageForecast
 from acme_manager.domain.hosts.host_report import (
     AgentHostReport,
     HostDeploymentStatus,
@@ -31,7 +31,7 @@ from acme_manager.services.catalogue.host_outages import HostOutagePredictor
 from acme_manager.services.catalogue.host_problems import HostProblemKind
 from acme_manager.services.catalogue.host_queries import HostQuery
 from acme_manager.services.catalogue.host_status import HostState
-from tests.unit.services.alerts.host_alerts import compute_host_alerts
+from tests.unit.services.alerts.host_alerts import EMPTY_FORECAST, compute_host_alerts
 from tests.unit.services.cataloguing import DAY, LE, OTHER, CatalogueSetup, certificate, open_catalogue
 from tests.unit.services.world import NOW, settings_with
 

@@ -133,7 +133,6 @@ class OutageForecast(msgspec.Struct, frozen=True, kw_only=True):
         )
 
 
-EMPTY_FORECAST = OutageForecast(at=0.0, next_start=NEVER)
 """A forecast without any outage."""
 
 

@@ -19,7 +19,6 @@ from acme_manager.services.catalogue.wiring import CatalogueServices
 from acme_manager.services.certificate_store.shared_names import SharedNameMonitor
 from acme_manager.services.certificates.identity_scan import IdentityReports
 from acme_manager.services.dane.tlsa_monitor import TlsaMonitor
-from acme_manager.services.discovery.expiry import DiscoveredExpiryMonitor
 from acme_manager.services.endpoints.registry import EndpointRegistry
 from acme_manager.services.health.wiring import HealthServices
 from acme_manager.services.limits.ca_budgets import CaRateLimitBudgets
@@ -79,7 +78,7 @@ def make_alert_services(  # noqa: PLR0913, PLR0917 one parameter for each source
     catalogue.certificates.add_obstacle_source(
         RenewalObstacleTracker(context=alert_context, state=deps.state, fetches=activity.fetches, budgets=budgets)
     )
-    discovered_expiry = DiscoveredExpiryMonitor(activity.discovery)
+    discovered_expiry = catalogue.discovered_expiry
     reporter = HealthReporter(
         context=alert_context,
         catalogue=catalogue.certificates,

@@ -3,15 +3,18 @@
 from __future__ import annotations
 
 from collections.abc import Collection
+from datetime import UTC, datetime
 
 import trio
 
-from acme_manager.domain.access.filter import CertificateAccessFilter
+from acme_manager.domain.access.filter import ALL_CERTIFICATES, CertificateAccessFilter
+from acme_manager.domain.bulk_operations.operation import normalize_serial
 from acme_manager.services.catalogue.host_index import HostIndex
 from acme_manager.services.catalogue.host_row import Input, remove_owner_from_key
 from acme_manager.services.catalogue.host_status import HostEvaluator
+from acme_manager.services.discovery.expiry import DiscoveredExpiryMonitor
 from acme_manager.services.settings import Settings
-from acme_manager.util.concurrency import WakeupEvent
+from acme_manager.util.concurrency import CooperativeIterator, WakeupEvent
 
 _MIN_REFRESH_INTERVAL_SECONDS = 1.0
 _IDLE_REFRESH_SECONDS = 60.0
@@ -63,6 +66,20 @@ class HostIndexes:
             await trio.sleep(_MIN_REFRESH_INTERVAL_SECONDS)
             for index in tuple(self._indexes.values()):
                 await self._refresh(index)
+
+    async def update_expired_unmanaged(self, monitor: DiscoveredExpiryMonitor) -> None:
+        """Mark the hosts that serve a discovered certificate which has expired, and is not ignored."""
+        unix_now = self._evaluator.clock.now().timestamp()
+        expiring = await monitor.find_expiring(ALL_CERTIFICATES)
+        expired = {
+            (normalize_serial(entry.about.serial), datetime.fromtimestamp(entry.about.ends, UTC))
+            async for entry in CooperativeIterator(expiring.entries)
+            if entry.about.ends <= unix_now
+        }
+        if expired != self._evaluator.expired_unmanaged:
+            self._evaluator.expired_unmanaged.clear()
+            self._evaluator.expired_unmanaged.update(expired)
+            self._invalidate(Input.EXPIRED_UNMANAGED)
 
     async def _refresh(self, index: HostIndex) -> None:
         self._evaluator.reports.mark_offline_hosts()

@@ -36,6 +36,7 @@ class Input(enum.IntEnum):
     CRL_ISSUER = enum.auto()  # the availability of an issuer, by name
     OTHER_OWNERS_CERTIFICATE = enum.auto()  # by certificate key without the owner
     OTHER_OWNERS_HOST = enum.auto()  # by host name
+    EXPIRED_UNMANAGED = enum.auto()  # the discovered certificates that cause an outage
 
 
 Dependency = tuple[Input, str]
@@ -120,6 +121,8 @@ class _RowInputs:
         self.times = list(iter_crl_transition_times(host))
         self.dependencies: list[Dependency] = [(Input.TOKEN, token_id) for token_id in host.senders]
         self.dependencies += [(Input.CRL_ISSUER, crl.issuer) for crl in host.report.crls]
+        if host.report.foreign:
+            self.dependencies.append((Input.EXPIRED_UNMANAGED, ""))
         for installed in host.report.certificates:
             self.times += [at.timestamp() for at in self._inspect_deployment(installed) if at is not None]
 

@@ -23,7 +23,7 @@ from acme_manager.domain.health.condition import ConditionInputs
 from acme_manager.domain.health.status_labels import HOST_USE_LABELS
 from acme_manager.domain.hosts.host_report import HostDeploymentStatus, InstalledCertificate, UnmanagedCertificate
 from acme_manager.domain.renewal.plan import ValidityPeriod, get_validity_period
-from acme_manager.domain.times import from_unix_milliseconds
+from acme_manager.domain.times import from_unix_milliseconds, parse_timestamp
 from acme_manager.ports.clock import Clock
 from acme_manager.services.activity.host_reports import HostReport, HostReportRegistry, iter_deployment_transition_times
 from acme_manager.services.catalogue.host_crls import HostCrl, list_most_urgent_crls
@@ -106,6 +106,7 @@ class HostStatus(msgspec.Struct, frozen=True, kw_only=True):
     foreign: Sequence[UnmanagedCertificate]  # unmanaged certificates that its services present
     undone: Sequence[str]  # manual steps that its agent has left, with the reasons
     crls: Sequence[HostCrl] = ()
+    serves_expired_unmanaged: bool = False  # discovery raises the alert, unless the certificate is ignored
     disconnected_at: datetime | None = None  # since when its agent, which ran as a service, counts as gone
 
     @property
@@ -197,7 +198,9 @@ class HostStatus(msgspec.Struct, frozen=True, kw_only=True):
             return load_runbook_entries()["silent"].advice
         if self.disconnected_at:
             return load_runbook_entries()["disconnected"].advice
-        return load_runbook_entries()[problems[0]].advice if problems else ""
+        if problems:
+            return load_runbook_entries()[problems[0]].advice
+        return _EXPIRED_UNMANAGED_ADVICE if self.serves_expired_unmanaged else ""
 
     @property
     def lacks_delivery(self) -> bool:
@@ -211,7 +214,7 @@ class HostStatus(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def severity(self) -> Severity:
         """The host's severity. Of an offline host's certificates, only the failed verifications count."""
-        if any(crl.expired for crl in self.crls):
+        if self.serves_expired_unmanaged or any(crl.expired for crl in self.crls):
             return Severity.BAD
         deployments = self.failed_verifications if self.silent else self.certificates
         severities = {deployment.severity for deployment in deployments}
@@ -248,6 +251,8 @@ class HostEvaluator:
     reports: HostReportRegistry
     plans: RenewalPlanner
     clock: Clock
+    # The serial number and expiry of each discovered certificate that causes an outage. `HostIndexes` updates the set.
+    expired_unmanaged: set[tuple[str, datetime]] = attrs.field(factory=set, init=False)
     _facts: dict[str, CertificateFacts] = attrs.field(factory=dict, init=False)
     _rollouts: dict[str, tuple[tuple[object, ...], Rollout]] = attrs.field(factory=dict, init=False)
 
@@ -300,12 +305,13 @@ class HostEvaluator:
                 return None
         certificates = [self.evaluate_deployment(host, installed) for installed in visible]
         certificates.sort(key=attrgetter("sort_key"))
+        is_offline = self.reports.is_offline(host, visible)
         return HostStatus(
             owner=host.owner,
             name=host.report.host,
             version=host.report.version,
             reported=from_unix_milliseconds(host.get_oldest_report_time(visible)),
-            silent=self.reports.is_offline(host, visible),
+            silent=is_offline,
             disconnected_at=from_unix_milliseconds(host.disconnected_at) if host.disconnected_at else None,
             gone=self.can_dismiss_host(host),
             redelivers=host.report.redelivers,
@@ -315,6 +321,13 @@ class HostEvaluator:
             foreign=() if is_restricted else host.report.foreign,
             undone=() if is_restricted else host.report.undone,
             crls=() if is_restricted else list_most_urgent_crls(host, self.clock.now()),
+            serves_expired_unmanaged=not (is_restricted or is_offline) and self._serves_expired_unmanaged(host),
+        )
+
+    def _serves_expired_unmanaged(self, host: HostReport) -> bool:
+        return bool(self.expired_unmanaged) and any(
+            (normalize_serial(certificate.serial), parse_timestamp(certificate.not_after)) in self.expired_unmanaged
+            for certificate in host.report.foreign
         )
 
     def _is_covered(self, host: HostReport, installed: InstalledCertificate, access: CertificateAccessFilter) -> bool:
@@ -455,6 +468,10 @@ def parse_host_alert_key(alert_key: str) -> str | None:
 
 
 HOST_ALERT_PREFIX = "host "
+_EXPIRED_UNMANAGED_ADVICE = (
+    "The host serves an expired certificate that its agent does not manage. Replace the certificate, or ignore it in "
+    "discovery if no client depends on it."
+)
 _MAX_CACHED_CERTIFICATES = 1000
 _AGENT_REQUEST_MARGIN = timedelta(days=14)  # this long before expiry, an agent should have requested a successor
 _URGENCY_RANKS = {use: rank for rank, use in enumerate(HostDeploymentStatus)}

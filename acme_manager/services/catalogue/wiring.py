@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from functools import partial
+
 import attrs
 
 from acme_manager.build import AgentPackageRepository
@@ -11,8 +13,11 @@ from acme_manager.services.catalogue.certificate_metrics import CertificateMetri
 from acme_manager.services.catalogue.host_indexes import HostIndexes
 from acme_manager.services.catalogue.host_status import HostEvaluator
 from acme_manager.services.catalogue.hosts import HostCatalogue
+from acme_manager.services.discovery.expiry import DiscoveredExpiryMonitor
 from acme_manager.services.renewal.plans import RenewalPlanner
 from acme_manager.services.runtime.dependencies import NodeDeps
+
+_UNMANAGED_CHECK_INTERVAL_SECONDS = 60.0
 
 
 @attrs.frozen(kw_only=True, eq=False, repr=False)
@@ -21,6 +26,7 @@ class CatalogueServices:
 
     certificates: CertificateCatalogue
     hosts: HostCatalogue
+    discovered_expiry: DiscoveredExpiryMonitor
     certificate_metrics: CertificateMetrics
 
 
@@ -32,6 +38,13 @@ def build_catalogue_services(deps: NodeDeps, activity: ActivityServices, plans: 
     evaluator = HostEvaluator(state=state, reports=reports, plans=plans, clock=clock)
     host_indexes = HostIndexes(evaluator, deps.context.settings)
     deps.tasks.on_every_node.add_loops(host_indexes.run_refresh_loop)
+    discovered_expiry = DiscoveredExpiryMonitor(activity.discovery)
+    unmanaged_check = deps.tasks.on_every_node.make_periodic_loop(
+        _UNMANAGED_CHECK_INTERVAL_SECONDS,
+        "unmanaged certificates on hosts",
+        partial(host_indexes.update_expired_unmanaged, discovered_expiry),
+    )
+    deps.tasks.on_every_node.add_loops(deps.tasks.delay_until_state_loaded(unmanaged_check))
     catalogue = CertificateCatalogue(CatalogueRowCache(deps, plans, reports, host_indexes))
     deps.tasks.add_subscriptions(catalogue.watch_state)
     deps.tasks.on_every_node.add_loops(catalogue.run_refresh_loop)
@@ -39,5 +52,6 @@ def build_catalogue_services(deps: NodeDeps, activity: ActivityServices, plans: 
     return CatalogueServices(
         certificates=catalogue,
         hosts=HostCatalogue(evaluator, host_indexes, packages.get_upgrade_version),
+        discovered_expiry=discovered_expiry,
         certificate_metrics=CertificateMetrics(deps.ring, state, activity.counters, plans, reports, clock),
     )

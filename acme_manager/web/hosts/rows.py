@@ -84,8 +84,14 @@ def _iter_problem_badges(host: HostStatus) -> Iterator[Badge]:
     for deployment in host.certificates:
         if deployment.severity.needs_attention:
             yield deployment.severity, _get_deployment_label(deployment)
+    yield from _iter_other_badges(host)
+
+
+def _iter_other_badges(host: HostStatus) -> Iterator[Badge]:
     if host.unverifiable_certificates:
         yield Severity.WARN, HOST_USE_LABELS[HostDeploymentStatus.UNSEEN]
+    if host.serves_expired_unmanaged:
+        yield Severity.BAD, "Unmanaged certificate expired"
     if host.doubled:
         yield Severity.WARN, "Duplicate host name"
     if host.undone:
