@@ -64,6 +64,7 @@ _PAGE_REFERENCE = re.compile(
 _CLAUSE_END = re.compile(r"[.:;] ")
 _OTHER_REFERENCES = {
     "Under Certificates > Discovered,": "List the certificates with 'acme-manager discovery list'. Then",
+    "On the certificate's page, choose Renew: get a CSR,": "Get a CSR with 'acme-manager certificate csr',",
     "certificate on its page": "certificate on the certificate's page",
 }
 

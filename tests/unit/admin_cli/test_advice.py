@@ -46,6 +46,7 @@ def test_every_suggested_command_exists() -> None:
 
 
 def test_no_runbook_entry_sends_a_terminal_user_to_a_page() -> None:
+    assert "certificate csr" in adapt_advice_to_terminal(get_runbook_entry("manual renewal").advice)
     for key, entry in load_runbook_entries().items():
         advice = adapt_advice_to_terminal(entry.combined_advice)
         assert not re.search(r"[Tt]he [A-Z]\w+( \w+)? page", advice), f"add the page in '{key}' to COMMANDS_BY_PAGE"
