@@ -42,7 +42,7 @@ from acme_manager.dns.sources.lego import LegoProviderSource
 from acme_manager.dns.sources.lexicon import LexiconProviderSource, load_lexicon_providers
 from acme_manager.dns.sources.shipped import ShippedPluginSource
 from acme_manager.domain.access.session import OidcOwner
-from acme_manager.domain.audit.entries import AUDIT_ACTIONS
+from acme_manager.domain.audit.actions import AUDIT_ACTIONS
 from acme_manager.domain.limits.ca_rate_limits import CaRateLimits
 from acme_manager.http_server.responses.problem_kinds import ALL_PROBLEM_KINDS
 from acme_manager.plugin_runner import PluginMetrics, PluginRunner

@@ -24,7 +24,7 @@ from acme_manager.actions.schemas import CertificateReference, build_certificate
 from acme_manager.domain.access.approval import parse_decision_reason
 from acme_manager.domain.access.origin import CreatorRole, CredentialOrigin
 from acme_manager.domain.access.token import Token, remove_issuer_grants
-from acme_manager.domain.audit.entries import describe_field_changes
+from acme_manager.domain.audit.changes import describe_field_changes
 from acme_manager.domain.cluster import formats
 from acme_manager.domain.times import from_unix_milliseconds
 from acme_manager.errors import Conflict, InvalidRequest, NotFound

@@ -22,7 +22,7 @@ from acme_manager.acme_server.accounts import AcmeClientAccountStore
 from acme_manager.acme_server.jws import decode_base64url
 from acme_manager.acme_server.problems import AcmeProblem
 from acme_manager.acme_server.records import AcmeAccount
-from acme_manager.domain.audit.entries import DELETE_ACTION
+from acme_manager.domain.audit.actions import DELETE_ACTION
 from acme_manager.domain.certificates.certificate import Certificate, CertificateId, StoredCertificate
 from acme_manager.domain.certificates.issued import (
     AcmeClientOrderIdentity,

@@ -43,7 +43,8 @@ from acme_manager.config.model import VAULT_PKI, IssuerConfig
 from acme_manager.domain.access.origin import CreatorRole
 from acme_manager.domain.access.restrictions import allows_issuer, list_disallowed_names
 from acme_manager.domain.access.token import Scope, Token, parse_token_expiry, remove_issuer_grants
-from acme_manager.domain.audit.entries import ACME_ACCOUNT_ACTOR_PREFIX, FINALIZE_ORDER_ACTION
+from acme_manager.domain.audit.actions import FINALIZE_ORDER_ACTION
+from acme_manager.domain.audit.entries import ACME_ACCOUNT_ACTOR_PREFIX
 from acme_manager.domain.certificates.certificate import (
     Certificate,
     CertificateId,

@@ -33,7 +33,8 @@ from acme_manager.acme_server.registration import AcmeAccountActions
 from acme_manager.acme_server.server import AcmeServer
 from acme_manager.build import locate_manual_page
 from acme_manager.domain.acme_server.client_behaviors import AcmeClientBehavior
-from acme_manager.domain.audit.entries import CREATE_ORDER_ACTION, FINALIZE_ORDER_ACTION, describe_field_changes
+from acme_manager.domain.audit.actions import CREATE_ORDER_ACTION, FINALIZE_ORDER_ACTION
+from acme_manager.domain.audit.changes import describe_field_changes
 from acme_manager.domain.bulk_operations.operation import NO_REQUIREMENTS, BulkOperationRequirements
 from acme_manager.domain.certificates.certificate import CertificateId, StoredCertificate
 from acme_manager.domain.certificates.issued import get_metadata_for_serial

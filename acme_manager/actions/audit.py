@@ -19,15 +19,10 @@ from quart import Response
 from acme_manager.actions.access.permissions import Viewer
 from acme_manager.actions.access.tokens import can_open_token_page
 from acme_manager.domain.access.filter import CertificateAccessFilter
+from acme_manager.domain.audit.actions import AUDIT_ACTIONS
 from acme_manager.domain.audit.certificates import parse_recorded_certificate
-from acme_manager.domain.audit.entries import (
-    AUDIT_ACTIONS,
-    MAX_AUDIT_TEXT_CHARACTERS,
-    AuditRecord,
-    AuditSearchCriteria,
-    audit_entry_to_json,
-    parse_approval_decision,
-)
+from acme_manager.domain.audit.entries import MAX_AUDIT_TEXT_CHARACTERS, AuditRecord, audit_entry_to_json
+from acme_manager.domain.audit.search import AuditSearchCriteria, parse_approval_decision
 from acme_manager.domain.audit.text import AuditTextFilter, format_audit_actor, format_audit_title, get_audit_result
 from acme_manager.domain.bulk_operations.operation import normalize_serial, parse_rfc3339_to_milliseconds
 from acme_manager.domain.certificates.certificate import SERVER_OWNER, Certificate

@@ -10,13 +10,8 @@ import msgspec
 
 from acme_manager.actions.access.tokens import revoke_tokens_with_audit
 from acme_manager.domain.access.token import Token
-from acme_manager.domain.audit.entries import (
-    TRANSFER_ACTION,
-    TRANSFER_SOURCE_PREFIX,
-    TRANSFER_TARGET_PREFIX,
-    describe_field_changes,
-    describe_list_change,
-)
+from acme_manager.domain.audit.actions import TRANSFER_ACTION, TRANSFER_SOURCE_PREFIX, TRANSFER_TARGET_PREFIX
+from acme_manager.domain.audit.changes import describe_field_changes, describe_list_change
 from acme_manager.domain.bulk_operations.operation import (
     BulkOperation,
     BulkOperationKind,

@@ -13,7 +13,7 @@ from acme_manager.domain.access.filter import CertificateAccessFilter
 from acme_manager.domain.access.token import Scope
 from acme_manager.domain.alerts.severity import Severity
 from acme_manager.domain.audit.certificates import format_audit_names
-from acme_manager.domain.audit.entries import describe_field_changes
+from acme_manager.domain.audit.changes import describe_field_changes
 from acme_manager.domain.bulk_operations.operation import normalize_serial
 from acme_manager.domain.certificates.key_labels import build_key_search_text
 from acme_manager.domain.certificates.keys import format_exported_fingerprint

@@ -17,7 +17,7 @@ from acme_manager.config.stored_dns_credentials import (
     normalize_dns_credentials_update,
     select_fields,
 )
-from acme_manager.domain.audit.entries import describe_field_changes, describe_save
+from acme_manager.domain.audit.changes import describe_field_changes, describe_save
 from acme_manager.errors import InvalidRequest, NotFound
 from acme_manager.http_server.requests.request import current_request, current_services
 from acme_manager.services.impact.model import Impact

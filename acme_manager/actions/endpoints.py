@@ -9,7 +9,7 @@ import attrs
 from acme_manager.actions.access.permissions import Viewer
 from acme_manager.domain.access.session import describe_invalid_owner_name
 from acme_manager.domain.access.token import Scope
-from acme_manager.domain.audit.entries import describe_field_changes, describe_save
+from acme_manager.domain.audit.changes import describe_field_changes, describe_save
 from acme_manager.domain.certificates.certificate import Certificate, CertificateId
 from acme_manager.domain.certificates.names import IdentifierType, normalize_for_search
 from acme_manager.domain.endpoints.endpoint import HTTPS_PORT, EndpointParams, MonitoredEndpoint, format_host_and_port

@@ -13,7 +13,7 @@ from msgspec.structs import replace
 from acme_manager.actions.issuers import IssuerHealthResponse
 from acme_manager.config.model import ACME, IssuerConfig
 from acme_manager.config.stored_issuer import IssuerParams
-from acme_manager.domain.audit.entries import describe_field_changes, describe_save
+from acme_manager.domain.audit.changes import describe_field_changes, describe_save
 from acme_manager.domain.orders.http_challenge import to_display_challenge_name
 from acme_manager.errors import NotFound
 from acme_manager.http_server.requests.request import current_request, current_services

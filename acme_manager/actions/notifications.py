@@ -10,7 +10,7 @@ import attrs
 import msgspec
 
 from acme_manager.config.model import MIN_SEVERITIES, NotificationReceiver
-from acme_manager.domain.audit.entries import describe_field_changes, describe_save
+from acme_manager.domain.audit.changes import describe_field_changes, describe_save
 from acme_manager.domain.notifications.receiver_urls import ReceiverType, describe_destination, guess_receiver_type
 from acme_manager.errors import InvalidRequest, NotFound
 from acme_manager.http_server.requests.request import current_request, current_services

@@ -22,7 +22,8 @@ from acme_manager.actions.audit import (
 )
 from acme_manager.domain.access.token import Scope
 from acme_manager.domain.audit.chain import AuditChainBreak
-from acme_manager.domain.audit.entries import AuditGap, AuditRecord, AuditSearchCriteria
+from acme_manager.domain.audit.entries import AuditGap, AuditRecord
+from acme_manager.domain.audit.search import AuditSearchCriteria
 from acme_manager.http_server.openapi import API_KEY_SCHEME, BEARER_SCHEME, Csv, Lines, describe_route
 from acme_manager.http_server.requests.auth import (
     describe_admin_route,

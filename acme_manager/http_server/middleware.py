@@ -14,14 +14,9 @@ from prometheus_client import CollectorRegistry, Counter, Gauge, Histogram
 from quart import Response
 
 from acme_manager.domain.access.token import decode_bearer_token
+from acme_manager.domain.audit.actions import DENIED_READ_ACTION, REFUSED_TOKEN_ACTION, WRONG_API_KEY_ACTION
 from acme_manager.domain.audit.certificates import build_version_fields
-from acme_manager.domain.audit.entries import (
-    DENIED_READ_ACTION,
-    INVALID_TOKEN_ACTOR_PREFIX,
-    REFUSED_TOKEN_ACTION,
-    WRONG_API_KEY_ACTION,
-    AuditRecord,
-)
+from acme_manager.domain.audit.entries import INVALID_TOKEN_ACTOR_PREFIX, AuditRecord
 from acme_manager.domain.certificates.certificate import CertificateId
 from acme_manager.domain.text.sanitize import remove_private_keys
 from acme_manager.errors import NotAuthenticated

@@ -16,12 +16,12 @@ from acme_manager.domain.audit.chain import (
 from acme_manager.domain.audit.entries import (
     MAX_AUDIT_TEXT_CHARACTERS,
     AuditRecord,
-    AuditRepeatThrottle,
-    AuditSearchCriteria,
     audit_entry_from_json,
     audit_entry_to_json,
     sanitize_audit_text,
 )
+from acme_manager.domain.audit.search import AuditSearchCriteria
+from acme_manager.domain.audit.throttle import AuditRepeatThrottle
 
 TEXTS = st.text(max_size=300)
 ENTRIES = st.builds(

@@ -21,7 +21,7 @@ import msgspec
 from quart import Blueprint, Quart
 
 import acme_manager
-from acme_manager.domain.audit.entries import AUDIT_ACTIONS
+from acme_manager.domain.audit.actions import AUDIT_ACTIONS
 from acme_manager.http_server import openapi
 
 SNAPSHOT = Path(__file__).parents[1] / "data" / "serialized-names.txt"

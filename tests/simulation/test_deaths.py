@@ -17,7 +17,8 @@ import pytest
 import trio
 from cryptography import x509
 
-from acme_manager.domain.audit.entries import AuditOrigin, AuditSearchCriteria
+from acme_manager.domain.audit.entries import AuditOrigin
+from acme_manager.domain.audit.search import AuditSearchCriteria
 from acme_manager.domain.certificates.certificate import CertificateId
 from acme_manager.errors import CertificateExists, CertificateNotFound, OrderInProgress
 from acme_manager.services.audit.context import acting_for

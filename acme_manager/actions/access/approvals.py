@@ -14,7 +14,7 @@ from acme_manager.domain.access.approval import (
     parse_decision_reason,
 )
 from acme_manager.domain.access.token import Scope, Token
-from acme_manager.domain.audit.entries import describe_field_changes
+from acme_manager.domain.audit.changes import describe_field_changes
 from acme_manager.domain.certificates.certificate import Certificate, CertificateId, CertificateParams
 from acme_manager.domain.times import format_unix_milliseconds
 from acme_manager.errors import ApprovalPending, CertificateNotFound

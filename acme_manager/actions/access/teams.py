@@ -11,7 +11,7 @@ import msgspec
 
 from acme_manager.domain.access.team import Team
 from acme_manager.domain.access.token import Token
-from acme_manager.domain.audit.entries import describe_field_changes, describe_save
+from acme_manager.domain.audit.changes import describe_field_changes, describe_save
 from acme_manager.http_server.requests.request import build_audit_sender_fields, current_request, current_services
 
 API_FIELD_NAMES: Mapping[str, str] = {

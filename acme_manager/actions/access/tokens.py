@@ -9,7 +9,7 @@ import attrs
 from acme_manager.actions.access.permissions import Viewer
 from acme_manager.domain.access.restrictions import allows_issuer
 from acme_manager.domain.access.token import Scope, Token
-from acme_manager.domain.audit.entries import describe_field_changes
+from acme_manager.domain.audit.changes import describe_field_changes
 from acme_manager.domain.certificates.certificate import IMPORTED_ISSUER
 from acme_manager.domain.certificates.names import normalize_for_search
 from acme_manager.domain.request_bodies import TokenParams

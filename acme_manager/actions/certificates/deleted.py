@@ -5,7 +5,7 @@ from __future__ import annotations
 from acme_manager.actions.access.permissions import Viewer
 from acme_manager.domain.access.filter import CertificateAccessFilter
 from acme_manager.domain.access.token import Scope
-from acme_manager.domain.audit.entries import TRANSFER_TARGET_PREFIX
+from acme_manager.domain.audit.actions import TRANSFER_TARGET_PREFIX
 from acme_manager.domain.certificates.certificate import Certificate, CertificateId, StoredCertificate
 from acme_manager.domain.text.search import parse_search_terms
 from acme_manager.http_server.requests.request import current_request, current_services

@@ -6,7 +6,7 @@ import attrs
 import msgspec
 from quart import Blueprint, Response
 
-from acme_manager.domain.audit.entries import RENAME_ACTION, TRANSFER_SOURCE_PREFIX, TRANSFER_TARGET_PREFIX
+from acme_manager.domain.audit.actions import RENAME_ACTION, TRANSFER_SOURCE_PREFIX, TRANSFER_TARGET_PREFIX
 from acme_manager.domain.certificates.certificate import CertificateId
 from acme_manager.errors import InvalidRequest
 from acme_manager.http_server.forwarding.forward import runs_on_leader

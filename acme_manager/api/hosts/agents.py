@@ -23,7 +23,8 @@ from acme_manager.api.hosts.agent_exchange import build_event_stream_response
 from acme_manager.build import format_install_command
 from acme_manager.domain.access.invitation_code import InvitationCode
 from acme_manager.domain.access.token import Scope, Token
-from acme_manager.domain.audit.entries import ENROLLMENT_ACTOR, INVITATION_ACTOR, describe_field_changes
+from acme_manager.domain.audit.changes import describe_field_changes
+from acme_manager.domain.audit.entries import ENROLLMENT_ACTOR, INVITATION_ACTOR
 from acme_manager.domain.certificates.certificate import Certificate, CertificateId
 from acme_manager.domain.certificates.keys import encryption_to_key_type
 from acme_manager.domain.discovery.discovered import DiscoveryReport

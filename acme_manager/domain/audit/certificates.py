@@ -4,9 +4,8 @@ from __future__ import annotations
 
 from cryptography import x509
 
-from acme_manager.domain.audit.entries import (
+from acme_manager.domain.audit.actions import (
     DELETE_ACTION,
-    MAX_NAMES_CHARACTERS,
     ORDER_ACTIONS,
     RENAME_ACTION,
     RESTORE_ACTION,
@@ -14,8 +13,8 @@ from acme_manager.domain.audit.entries import (
     TRANSFER_ACTION,
     TRANSFER_SOURCE_PREFIX,
     TRANSFER_TARGET_PREFIX,
-    AuditRecord,
 )
+from acme_manager.domain.audit.entries import MAX_NAMES_CHARACTERS, AuditRecord
 from acme_manager.domain.certificates.certificate import Certificate, CertificateId, StoredCertificate
 from acme_manager.domain.certificates.keys import compute_leaf_fingerprints
 

@@ -9,13 +9,8 @@ from typing import Any
 
 import msgspec
 
-from acme_manager.domain.audit.entries import (
-    GAP_ACTION,
-    AuditGap,
-    AuditRecord,
-    audit_entry_from_json,
-    audit_entry_to_json,
-)
+from acme_manager.domain.audit.actions import GAP_ACTION
+from acme_manager.domain.audit.entries import AuditGap, AuditRecord, audit_entry_from_json, audit_entry_to_json
 
 MAX_REPORTED_CHAIN_BREAKS = 20
 _MAX_SEGMENT_ENTRIES = 100  # a search reads whole segments

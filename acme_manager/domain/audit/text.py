@@ -7,18 +7,10 @@ from collections.abc import Mapping
 from http import HTTPStatus
 
 from acme_manager.domain.alerts.severity import Severity
-from acme_manager.domain.audit.entries import (
-    ACME_ACCOUNT_ACTOR_PREFIX,
-    AUDIT_ACTIONS,
-    CREATED_DETAIL_PREFIX,
-    EDITED_DETAIL_PREFIX,
-    RESTORE_ACTION,
-    SYSTEM_ACTOR,
-    TRANSFER_TARGET_PREFIX,
-    AuditRecord,
-    AuditSearchCriteria,
-    format_actor_name,
-)
+from acme_manager.domain.audit.actions import AUDIT_ACTIONS, RESTORE_ACTION, TRANSFER_TARGET_PREFIX
+from acme_manager.domain.audit.changes import CREATED_DETAIL_PREFIX, EDITED_DETAIL_PREFIX
+from acme_manager.domain.audit.entries import ACME_ACCOUNT_ACTOR_PREFIX, SYSTEM_ACTOR, AuditRecord, format_actor_name
+from acme_manager.domain.audit.search import AuditSearchCriteria
 from acme_manager.domain.bulk_operations.operation import normalize_serial
 from acme_manager.domain.certificates.names import normalize_for_search
 from acme_manager.domain.hosts.verification import is_name_covered

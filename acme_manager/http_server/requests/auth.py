@@ -14,7 +14,7 @@ from quart import Response
 
 from acme_manager.config.model import ApiKey
 from acme_manager.domain.access.token import Scope, Token, decode_bearer_token
-from acme_manager.domain.audit.entries import DENIED_READ_ACTION, WRONG_API_KEY_ACTION
+from acme_manager.domain.audit.actions import DENIED_READ_ACTION, WRONG_API_KEY_ACTION
 from acme_manager.errors import Conflict, MissingScope, NotAuthenticated, RateLimited, ReadOnlyRole, Unavailable
 from acme_manager.http_server.listener.capacity import acquire_request_slot
 from acme_manager.http_server.openapi import API_KEY_SCHEME, describe_route

@@ -11,8 +11,8 @@ from contextlib import suppress
 from http import HTTPStatus
 from urllib.parse import parse_qsl
 
+from acme_manager.domain.audit.actions import DENIED_READ_ACTION, REFUSED_TOKEN_ACTION
 from acme_manager.domain.audit.certificates import format_audit_names
-from acme_manager.domain.audit.entries import DENIED_READ_ACTION, REFUSED_TOKEN_ACTION
 from acme_manager.domain.certificates.certificate import CertificateId
 from acme_manager.domain.text.encoding import parse_json_object_or_none
 from acme_manager.errors import AcmeManagerError

@@ -9,14 +9,9 @@ import attrs
 import trio
 
 from acme_manager.domain.access.origin import Person
-from acme_manager.domain.audit.entries import (
-    RENAME_ACTION,
-    RESTORE_ACTION,
-    TRANSFER_TARGET_PREFIX,
-    AuditRecord,
-    AuditSearchCriteria,
-    format_actor_name,
-)
+from acme_manager.domain.audit.actions import RENAME_ACTION, RESTORE_ACTION, TRANSFER_TARGET_PREFIX
+from acme_manager.domain.audit.entries import AuditRecord, format_actor_name
+from acme_manager.domain.audit.search import AuditSearchCriteria
 from acme_manager.services.audit.log import AuditLog
 
 _SEARCH_TIMEOUT_SECONDS = 10.0

@@ -13,19 +13,17 @@ from http import HTTPStatus
 import attrs
 from msgspec.structs import replace
 
+from acme_manager.domain.audit.actions import ISSUE_ACTION, KEY_READ_ACTION, REVOKE_ACTION
 from acme_manager.domain.audit.certificates import build_fingerprint_fields, build_version_fields
+from acme_manager.domain.audit.changes import describe_field_changes
 from acme_manager.domain.audit.entries import (
     ACME_ACCOUNT_ACTOR_PREFIX,
-    ISSUE_ACTION,
-    KEY_READ_ACTION,
-    REVOKE_ACTION,
     SYSTEM_ACTOR,
     SYSTEM_ORIGIN,
     AuditOrigin,
     AuditRecord,
     derive_entry_id,
     derive_key_read_id,
-    describe_field_changes,
 )
 from acme_manager.domain.bulk_operations.operation import BulkOperation
 from acme_manager.domain.certificates.certificate import Certificate, StoredCertificate

@@ -14,12 +14,9 @@ from http import HTTPStatus
 import attrs
 import trio
 
+from acme_manager.domain.audit.actions import ISSUE_ACTION, KEY_READ_ACTION, KEY_RETURNED_SUFFIX, ORDER_ACTIONS
 from acme_manager.domain.audit.entries import (
-    ISSUE_ACTION,
-    KEY_READ_ACTION,
-    KEY_RETURNED_SUFFIX,
     MAX_AUDIT_TEXT_CHARACTERS,
-    ORDER_ACTIONS,
     SYSTEM_ACTOR,
     SYSTEM_ORIGIN,
     AuditOrigin,

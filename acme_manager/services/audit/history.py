@@ -6,13 +6,10 @@ import math
 
 from msgspec.structs import replace
 
+from acme_manager.domain.audit.actions import FINALIZE_ORDER_ACTION
 from acme_manager.domain.audit.certificates import parse_id_change
-from acme_manager.domain.audit.entries import (
-    FINALIZE_ORDER_ACTION,
-    AuditRecord,
-    AuditSearchCriteria,
-    sanitize_audit_text,
-)
+from acme_manager.domain.audit.entries import AuditRecord, sanitize_audit_text
+from acme_manager.domain.audit.search import AuditSearchCriteria
 from acme_manager.errors import StorageUnavailable
 from acme_manager.services.audit.log import AuditLog
 from acme_manager.util.concurrency import raise_on_timeout

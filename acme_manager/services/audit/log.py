@@ -23,16 +23,13 @@ import structlog
 import trio
 from prometheus_client import CollectorRegistry, Counter, Gauge
 
+from acme_manager.domain.audit.actions import GAP_ACTION, KEY_READ_ACTION
 from acme_manager.domain.audit.certificates import build_default_certificate_fields
 from acme_manager.domain.audit.chain import AuditChainHead, take_entries_fitting_segment
 from acme_manager.domain.audit.entries import (
-    GAP_ACTION,
-    KEY_READ_ACTION,
     SYSTEM_ACTOR,
     SYSTEM_ORIGIN,
     AuditRecord,
-    AuditRepeatThrottle,
-    AuditSearchCriteria,
     audit_entry_from_json,
     audit_entry_to_json,
     build_gap_entry,
@@ -40,6 +37,8 @@ from acme_manager.domain.audit.entries import (
     exclude_known_entries,
     find_missing_entries,
 )
+from acme_manager.domain.audit.search import AuditSearchCriteria
+from acme_manager.domain.audit.throttle import AuditRepeatThrottle
 from acme_manager.domain.cluster import formats
 from acme_manager.domain.times import to_unix_milliseconds
 from acme_manager.errors import AcmeManagerError, RecordTooLarge, Unavailable
@@ -187,7 +186,7 @@ class AuditLog:
     def record_entry(self, entry: AuditRecord, *, is_unauthenticated: bool = False) -> None:
         """Record an entry. Never raises.
 
-        Repeated failures are counted, and recorded once a minute (domain/audit/entries.py). So are `is_unauthenticated`
+        Repeated failures are counted and recorded once a minute (domain/audit/throttle.py). So are `is_unauthenticated`
         actions, which anyone can repeat at will.
         """
         if self._repeats.admit_or_count(entry, is_public_action=is_unauthenticated):

@@ -18,7 +18,8 @@ from acme_manager.domain.audit.chain import (
     hash_audit_segment,
     parse_segment_entries,
 )
-from acme_manager.domain.audit.entries import AuditGap, AuditRecord, AuditSearchCriteria
+from acme_manager.domain.audit.entries import AuditGap, AuditRecord
+from acme_manager.domain.audit.search import AuditSearchCriteria
 from acme_manager.errors import InvalidRequest, StaleVersion, StorageDenied, StorageUnavailable
 from acme_manager.ports.storage import Storage
 from acme_manager.storage import keys

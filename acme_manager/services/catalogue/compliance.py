@@ -19,7 +19,9 @@ import trio
 from acme_manager.config.model import ACME, IssuerConfig
 from acme_manager.domain.access.filter import ALL_CERTIFICATES
 from acme_manager.domain.access.token import HOST_PURPOSE_PREFIX
-from acme_manager.domain.audit.entries import AUDIT_ACTIONS, SYSTEM_ACTOR, AuditSearchCriteria
+from acme_manager.domain.audit.actions import AUDIT_ACTIONS
+from acme_manager.domain.audit.entries import SYSTEM_ACTOR
+from acme_manager.domain.audit.search import AuditSearchCriteria
 from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.certificates.chain import describe_chain
 from acme_manager.domain.discovery.discovered import DiscoveredCertificate, DiscoveredCertificateStatus

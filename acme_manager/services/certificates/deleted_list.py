@@ -16,15 +16,9 @@ import attrs
 import msgspec
 
 from acme_manager.domain.access.filter import CertificateAccessFilter
-from acme_manager.domain.audit.entries import (
-    DELETE_ACTION,
-    RESTORE_ACTION,
-    REVOKE_ACTION,
-    SYSTEM_ACTOR,
-    AuditRecord,
-    AuditSearchCriteria,
-    sanitize_audit_text,
-)
+from acme_manager.domain.audit.actions import DELETE_ACTION, RESTORE_ACTION, REVOKE_ACTION
+from acme_manager.domain.audit.entries import SYSTEM_ACTOR, AuditRecord, sanitize_audit_text
+from acme_manager.domain.audit.search import AuditSearchCriteria
 from acme_manager.domain.certificates.certificate import Certificate, CertificateId
 from acme_manager.domain.certificates.cleanup import compute_earliest_destruction_time
 from acme_manager.domain.certificates.names import normalize_for_search

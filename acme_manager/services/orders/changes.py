@@ -7,7 +7,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from acme_manager.domain.audit.entries import describe_field_changes
+from acme_manager.domain.audit.changes import describe_field_changes
 from acme_manager.domain.bulk_operations.operation import BulkOperationRequirements
 from acme_manager.domain.certificates.certificate import (
     METADATA_ONLY_FIELDS,

@@ -6,7 +6,9 @@ from collections.abc import Collection, Sequence
 
 import msgspec
 
-from acme_manager.domain.audit.entries import REVOKE_ACTION, AuditRecord, AuditSearchCriteria, exclude_known_entries
+from acme_manager.domain.audit.actions import REVOKE_ACTION
+from acme_manager.domain.audit.entries import AuditRecord, exclude_known_entries
+from acme_manager.domain.audit.search import AuditSearchCriteria
 from acme_manager.domain.bulk_operations.operation import normalize_serial
 from acme_manager.domain.certificates.names import normalize_for_search
 from acme_manager.domain.text.search import GlobalQuery, matches_search_terms

@@ -24,14 +24,9 @@ from acme_manager.actions.audit import (
     explain_missing_entries,
 )
 from acme_manager.domain.access.token import Scope
-from acme_manager.domain.audit.entries import (
-    AUDIT_ACTIONS,
-    DELETE_ACTION,
-    REVOKE_ACTION,
-    SYSTEM_ACTOR,
-    AuditRecord,
-    AuditSearchCriteria,
-)
+from acme_manager.domain.audit.actions import AUDIT_ACTIONS, DELETE_ACTION, REVOKE_ACTION
+from acme_manager.domain.audit.entries import SYSTEM_ACTOR, AuditRecord
+from acme_manager.domain.audit.search import AuditSearchCriteria
 from acme_manager.domain.audit.text import (
     format_audit_actor,
     format_audit_detail,

@@ -9,7 +9,7 @@ from quart import Blueprint, Response
 
 from acme_manager.actions.discovery import VERDICT_BADGES
 from acme_manager.actions.reports.compliance import make_compliance_csv, make_cyclonedx_download
-from acme_manager.domain.audit.entries import AUDIT_ACTIONS
+from acme_manager.domain.audit.actions import AUDIT_ACTIONS
 from acme_manager.domain.certificates.key_labels import normalize_key_type
 from acme_manager.domain.certificates.titles import build_page_url
 from acme_manager.http_server.requests.request import current_services

@@ -10,7 +10,8 @@ import attrs
 import trio.testing
 from cryptography import x509
 
-from acme_manager.domain.audit.entries import AuditRecord, AuditSearchCriteria
+from acme_manager.domain.audit.entries import AuditRecord
+from acme_manager.domain.audit.search import AuditSearchCriteria
 from acme_manager.domain.bulk_operations.operation import BulkOperationKind
 from acme_manager.domain.certificates.keys import encode_der_integer
 from acme_manager.domain.request_bodies import OperationParams

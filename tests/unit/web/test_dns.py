@@ -12,7 +12,7 @@ from acme_manager.config.model import CommonConfig, DnsCredentials, DnsZone, Iss
 from acme_manager.config.ui import UiConfig
 from acme_manager.dns.plugin import DnsPluginDescription
 from acme_manager.dns.providers import is_credential_variable
-from acme_manager.domain.audit.entries import AuditSearchCriteria
+from acme_manager.domain.audit.search import AuditSearchCriteria
 from tests.fakes.plugins import plugin
 from tests.unit.api.audit.helpers import open_audited
 from tests.unit.api.served import Follower, Recorder, serving

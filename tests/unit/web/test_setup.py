@@ -8,7 +8,7 @@ from urllib.parse import urlencode
 import attrs
 
 from acme_manager.config.model import CommonConfig
-from acme_manager.domain.audit.entries import AuditSearchCriteria
+from acme_manager.domain.audit.search import AuditSearchCriteria
 from acme_manager.domain.certificates.keys import key_to_pem
 from acme_manager.web.rendering.forms import Form
 from tests.fakes.hierarchy import LEAF_KEY

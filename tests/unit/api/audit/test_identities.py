@@ -10,7 +10,8 @@ import trio
 
 from acme_manager.domain.access.token import Scope, encode_bearer_token
 from acme_manager.domain.audit.certificates import parse_recorded_certificate
-from acme_manager.domain.audit.entries import AuditRecord, AuditRepeatThrottle
+from acme_manager.domain.audit.entries import AuditRecord
+from acme_manager.domain.audit.throttle import AuditRepeatThrottle
 from acme_manager.domain.certificates.certificate import CertificateId
 from acme_manager.domain.request_bodies import RevocationReason
 from acme_manager.services.audit.certificates import describe_operation_origin

@@ -7,7 +7,8 @@ import trio
 
 from acme_manager.config.model import ApiKey, CommonConfig
 from acme_manager.domain.access.token import hash_secret
-from acme_manager.domain.audit.entries import AuditRecord, AuditRepeatThrottle
+from acme_manager.domain.audit.entries import AuditRecord
+from acme_manager.domain.audit.throttle import AuditRepeatThrottle
 from acme_manager.util.concurrency import run_in_background
 from tests.unit.api.audit.helpers import BODY, audited, entries, open_audited
 from tests.unit.api.search.helpers import call

@@ -5,6 +5,7 @@ import hashlib
 import attrs
 import pytest
 
+from acme_manager.domain.audit.actions import KEY_READ_ACTION
 from acme_manager.domain.audit.chain import (
     MAX_REPORTED_CHAIN_BREAKS,
     AuditChainHead,
@@ -15,7 +16,9 @@ from acme_manager.domain.audit.chain import (
     parse_segment_entries,
     take_entries_fitting_segment,
 )
-from acme_manager.domain.audit.entries import KEY_READ_ACTION, AuditRecord, AuditRepeatThrottle, describe_field_changes
+from acme_manager.domain.audit.changes import describe_field_changes
+from acme_manager.domain.audit.entries import AuditRecord
+from acme_manager.domain.audit.throttle import AuditRepeatThrottle
 
 
 def test_refusal_summary_names_owner_only_if_all_refusals_share_it() -> None:

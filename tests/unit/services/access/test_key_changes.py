@@ -3,7 +3,7 @@ from __future__ import annotations
 import attrs
 
 from acme_manager.config.model import ApiKey, CommonConfig
-from acme_manager.domain.audit.entries import AuditSearchCriteria
+from acme_manager.domain.audit.search import AuditSearchCriteria
 from acme_manager.services.access.api_key_audit import ApiKeyChangeAuditor
 from acme_manager.util.concurrency import run_in_background
 from tests.unit.services.world import open_world

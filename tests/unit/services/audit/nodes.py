@@ -12,7 +12,7 @@ import trio
 import trio.testing
 from prometheus_client import CollectorRegistry
 
-from acme_manager.domain.audit.entries import AuditSearchCriteria
+from acme_manager.domain.audit.search import AuditSearchCriteria
 from acme_manager.errors import RecordTooLarge, StorageUnavailable
 from acme_manager.services.audit.log import AuditLog
 from acme_manager.storage.vault import count_json_strings

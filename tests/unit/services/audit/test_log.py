@@ -15,7 +15,8 @@ import trio
 import trio.testing
 from trio.testing import MockClock
 
-from acme_manager.domain.audit.entries import AuditGap, AuditRecord, AuditSearchCriteria
+from acme_manager.domain.audit.entries import AuditGap, AuditRecord
+from acme_manager.domain.audit.search import AuditSearchCriteria
 from acme_manager.domain.times import to_unix_milliseconds
 from acme_manager.errors import InvalidRequest, StorageUnavailable
 from acme_manager.services.audit.segments import AuditSegmentStore

@@ -8,7 +8,8 @@ from typing import Any
 
 import acme_manager
 from acme_manager.domain.access.token import Scope
-from acme_manager.domain.audit.entries import AUDIT_ACTIONS, GAP_ACTION, ISSUE_ACTION, KEY_READ_ACTION, AuditRecord
+from acme_manager.domain.audit.actions import AUDIT_ACTIONS, GAP_ACTION, ISSUE_ACTION, KEY_READ_ACTION
+from acme_manager.domain.audit.entries import AuditRecord
 from acme_manager.domain.audit.text import format_audit_detail, format_audit_title
 from acme_manager.errors import StorageUnavailable
 from acme_manager.http_server.middleware import WRONG_API_KEY_ACTION

@@ -8,7 +8,7 @@ from cryptography.hazmat.primitives.serialization import load_pem_private_key
 from cryptography.hazmat.primitives.serialization.pkcs12 import load_key_and_certificates
 
 from acme_manager.domain.access.token import Scope
-from acme_manager.domain.audit.entries import AuditSearchCriteria
+from acme_manager.domain.audit.search import AuditSearchCriteria
 from tests.unit.api.audit.helpers import open_audited
 from tests.unit.api.world import Api, open_api
 from tests.unit.services.certificates.helpers import csr_for

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from acme_manager.config.model import CommonConfig
 from acme_manager.domain.access.token import Scope
-from acme_manager.domain.audit.entries import AuditSearchCriteria
+from acme_manager.domain.audit.search import AuditSearchCriteria
 from acme_manager.domain.certificates.certificate import CertificateId
 from acme_manager.domain.certificates.names import parse_identifier
 from acme_manager.errors import InvalidRequest, IssuerRateLimited, StorageUnavailable
