@@ -23,7 +23,13 @@ from acme_manager.domain.audit.actions import AUDIT_ACTIONS
 from acme_manager.domain.audit.certificates import parse_recorded_certificate
 from acme_manager.domain.audit.entries import MAX_AUDIT_TEXT_CHARACTERS, AuditRecord, audit_entry_to_json
 from acme_manager.domain.audit.search import AuditSearchCriteria, parse_approval_decision
-from acme_manager.domain.audit.text import AuditTextFilter, format_audit_actor, format_audit_title, get_audit_result
+from acme_manager.domain.audit.text import (
+    AuditTextFilter,
+    format_audit_actor,
+    format_audit_title,
+    get_audit_result,
+    get_silenced_alert_title,
+)
 from acme_manager.domain.bulk_operations.operation import normalize_serial, parse_rfc3339_to_milliseconds
 from acme_manager.domain.certificates.certificate import SERVER_OWNER, Certificate
 from acme_manager.domain.text.csv_text import encode_csv_rows, escape_csv_cell
@@ -78,6 +84,7 @@ class AuditEntry(msgspec.Struct, frozen=True, kw_only=True):
     - `number`: the position of the entry in the audit log.
     - `at`: the time, in RFC 3339.
     - `event`, `result`, `actor_name`: the action, the status and the actor in the words of the web UI.
+    - `alert_title`: for an entry about a silence, the title of the alert.
     - `purpose`: the purpose (description) of the actor's token or API key, or else the token's name.
     - `detail`: the changes that were made.
     - `count`: the number of similar requests that were refused or failed within one minute.
@@ -97,6 +104,7 @@ class AuditEntry(msgspec.Struct, frozen=True, kw_only=True):
     event: str
     result: str
     actor_name: str
+    alert_title: str = ""
     actor: str = ""
     purpose: str = ""
     owner: str = ""
@@ -262,11 +270,13 @@ def build_audit_page_response(page: AuditPage, notice: str) -> AuditPageResponse
 
 def format_audit_entry(entry: AuditRecord) -> dict[str, Any]:
     """Convert an audit entry to its JSON object in the API."""
+    alert_title = get_silenced_alert_title(entry)
     return audit_entry_to_json(entry) | {
         "at": format_rfc3339_milliseconds(entry.at),
         "event": format_audit_title(entry),
         "result": get_audit_result(entry)[1],
         "actor_name": format_audit_actor(entry),
+        **({"alert_title": alert_title} if alert_title else {}),
     }
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping
+from contextlib import suppress
 from typing import Any, Literal
 
 import msgspec
@@ -18,7 +19,7 @@ from acme_manager.config.stored_dns_credentials import (
     select_fields,
 )
 from acme_manager.domain.audit.changes import describe_field_changes, describe_save
-from acme_manager.errors import InvalidRequest, NotFound
+from acme_manager.errors import InvalidRequest, NotFound, StillStarting
 from acme_manager.http_server.requests.request import current_request, current_services
 from acme_manager.services.impact.model import Impact
 from acme_manager.services.issuers.dns_status import DnsCredentialsStatus, DnsCredentialsTest
@@ -32,6 +33,7 @@ class DnsCredentialsSettingsResponse(msgspec.Struct, frozen=True, kw_only=True):
 
     - `source`: `config` for credentials in `config.yml`, which the API can't change. All their variables are secret.
     - `overrides_stored_entry`: true if storage has unused credentials with the same name, which DELETE removes.
+    - `impact`: only in the response to an update that has taken the credentials away from certificates.
     - `secrets_set`: the names of the secret fields that have a value.
     - `last_test`: null if the credentials have not been tested since they were saved.
     - `status`: the result of the latest test or order since the credentials were saved, or null.
@@ -45,6 +47,7 @@ class DnsCredentialsSettingsResponse(msgspec.Struct, frozen=True, kw_only=True):
     owners: list[str]
     fields: dict[str, str]
     secrets_set: list[str]
+    impact: Impact | msgspec.UnsetType = msgspec.UNSET
     last_test: DnsCredentialsTest | None
     status: DnsCredentialsStatus | None
 
@@ -93,9 +96,20 @@ async def save_dns_credentials_with_audit(
 ) -> tuple[DnsCredentialsSettingsResponse, bool]:
     """Create or replace credentials, and describe the change in the audit log. Also return whether they are new."""
     current_request().audit_object = name
-    previous, credentials = await current_services().issuer_settings.save_dns_credentials(name, params)
+    service = current_services().issuer_settings
+    losses = {}
+    impact: Impact | msgspec.UnsetType = msgspec.UNSET
+    with suppress(InvalidRequest, StillStarting):  # saving reports invalid input, and needs no certificates
+        update = normalize_dns_credentials_update(
+            DnsCredentialsUpdateParams(id=name, zones=params.zones, owners=params.owners)
+        )
+        losses = await service.deletion_impact.find_losses(update)
+        if losses:
+            impact = await service.deletion_impact.analyze_dns_credentials_update(update)
+    previous, credentials = await service.save_dns_credentials(name, params)
+    await service.losses.record(losses)
     current_request().set_audit_detail(describe_save(_describe_change(previous, credentials), is_new=previous is None))
-    return get_dns_credentials(name), previous is None
+    return replace(get_dns_credentials(name), impact=impact), previous is None
 
 
 async def run_dns_credentials_test(name: str) -> DnsTestResult:
@@ -130,7 +144,10 @@ async def analyze_dns_credentials_update(update: DnsCredentialsUpdateParams) -> 
 async def delete_dns_credentials_with_audit(name: str, *, force: bool = False) -> None:
     """Delete stored credentials, and record their settings in the audit log. Raises NotFound, Conflict."""
     current_request().audit_object = name
-    credentials = await current_services().issuer_settings.delete_dns_credentials(name, force=force)
+    service = current_services().issuer_settings
+    losses = await service.deletion_impact.find_losses(DnsCredentialsUpdateParams(id=name, zones=()))
+    credentials = await service.delete_dns_credentials(name, force=force)
+    await service.losses.record(losses)
     current_request().set_audit_detail(_describe_change(None, credentials))
 
 

@@ -31,6 +31,7 @@ class IssuerSettingsResponse(msgspec.Struct, frozen=True, kw_only=True):
 
     - `source`: `config` for an issuer in `config.yml`, which the API can't change. Its `ca_bundle` is not shown.
     - `overrides_stored_entry`: true if storage has an unused issuer with the same name, which DELETE removes.
+    - `default`: true if new requests without an issuer use this issuer.
     - `secrets_set`: the names of the secret fields that have a value.
     - `health`: the leader's latest health check; null before the first check.
     - `warning`: only in the response to a change, which saved setting no test can verify.
@@ -39,6 +40,7 @@ class IssuerSettingsResponse(msgspec.Struct, frozen=True, kw_only=True):
     name: str
     source: Literal["storage", "config"]
     overrides_stored_entry: bool
+    default: bool
     type: str
     ca_dir_url: str
     contact: str
@@ -80,6 +82,7 @@ def get_issuer_settings(name: str) -> IssuerSettingsResponse:
         name=name,
         source="storage" if issuer.is_stored else "config",
         overrides_stored_entry=not issuer.is_stored and name in services.settings.stored_entries.issuers,
+        default=name == services.settings.chosen_default_issuer,
         type=issuer.type,
         ca_dir_url=issuer.ca_dir_url if issuer.type == ACME else "",
         contact=issuer.contact,
@@ -124,6 +127,14 @@ async def _replaces_hmac_of_registered_account(name: str, params: IssuerParams) 
         return False
     keeps_account = params.ca_dir_url == current.ca_dir_url and current.kid in {"", params.kid.strip()}
     return keeps_account and await services.issuers.has_registered_account(name)
+
+
+async def set_default_issuer_with_audit(name: str, *, is_default: bool) -> None:
+    """Make an issuer the default, or end that, and describe the change in the audit log. Raises NotFound, Conflict."""
+    current_request().audit_object = name
+    previous, current = await current_services().issuer_settings.set_default_issuer(name, is_default=is_default)
+    changes = describe_field_changes({"default issuer": previous}, {"default issuer": current})
+    current_request().set_audit_detail(changes or "nothing")
 
 
 async def run_issuer_test(name: str) -> IssuerTestResult:

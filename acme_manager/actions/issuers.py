@@ -64,6 +64,7 @@ class IssuerResponse(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tr
     """An issuer: a configured CA. Empty fields are omitted, and times are in RFC 3339.
 
     - `source`: `config` for an issuer in `config.yml`, or `storage`.
+    - `default`: true if new requests without an issuer use this issuer.
     - `account`: this server's account at the CA, if known.
     - `restricted`: true if only tokens and teams that list the issuer in their `issuers` may use it.
     - `health`: the latest health check; missing before the first check.
@@ -77,6 +78,7 @@ class IssuerResponse(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tr
     account: str = ""
     fallback: list[str] = []
     restricted: bool = False
+    default: bool = False
     health: IssuerHealthResponse | msgspec.UnsetType = msgspec.UNSET
     limits: dict[str, str]
     budget: list[RateLimitBudgetResponse]
@@ -125,6 +127,7 @@ def _build_issuer_response(config: IssuerConfig, info: IssuerMetadata | None, bu
         IssuerResponse,
         config,
         source="storage" if config.is_stored else "config",
+        default=config.name == current_services().settings.chosen_default_issuer,
         account=info and info.account,
         health=health and build_struct_from_attributes(IssuerHealthResponse, health),
         limits={"preset": limits.preset, **limits_by_kind, "renewals_exempt": limits.renewals_exempt},

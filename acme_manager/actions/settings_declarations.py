@@ -16,6 +16,7 @@ from acme_manager.config.model import VAULT_PKI
 from acme_manager.config.stored_dns_credentials import DnsCredentialsParams, select_fields
 from acme_manager.config.stored_issuer import IssuerParams
 from acme_manager.errors import ValidationError
+from acme_manager.http_server.requests.request import current_services
 from acme_manager.services.certificates.declarations import DeclarationResult
 from acme_manager.util.concurrency import CooperativeIterator
 
@@ -24,10 +25,11 @@ _SECRET_ADVICE = "is a secret: remove it from the declaration, and use 'acme-man
 
 @attrs.frozen(kw_only=True)
 class IssuerDeclaration(IssuerParams):
-    """All settings of an issuer, as in PUT `/api/v1/issuers/{name}`, but without `hmac`."""
+    """All settings of an issuer, as in PUT `/api/v1/issuers/{name}`, but with `default` and without `hmac`."""
 
     name: str = ""
     restricted: bool = False
+    default: bool = False
 
 
 @attrs.frozen(kw_only=True)
@@ -68,6 +70,7 @@ async def check_issuer_declarations(
 ) -> list[DeclarationResult]:
     """Return a result for each declaration. `planned_credentials` are the names of the declared DNS credentials."""
     saved = {entry.name: entry for entry in list_issuer_settings() if entry.source == "storage"}
+    first_default = next((declared.name for declared in declarations if declared.default), "")
     planned_issuers = {declared.name for declared in declarations}
     results = []
     async for declared in CooperativeIterator(declarations):
@@ -81,6 +84,12 @@ async def check_issuer_declarations(
                 planned_credentials=planned_credentials,
             )
             values = {field: getattr(normalized, field) for field in values}
+            if declared.default:
+                current_services().issuer_settings.validator.require_default_issuer_support()
+        if declared.default and declared.name != first_default:
+            message = f"only one issuer can be the default: remove this key here, or from '{first_default}'"
+            result.errors.append(ValidationError("default", message))
+        values["default"] = declared.default
         result.changed_fields = _list_changed_fields(values, saved.get(declared.name))
         if declared.type == VAULT_PKI and not declared.restricted:
             result.warnings.append("without 'restricted: true', unrestricted tokens can get any name from this CA")

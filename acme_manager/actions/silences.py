@@ -20,6 +20,7 @@ from acme_manager.actions.alerts import (
 from acme_manager.domain.access.token import Scope
 from acme_manager.domain.alerts.alert import Alert
 from acme_manager.domain.alerts.silence import (
+    AlertExtent,
     AlertSubject,
     Silence,
     find_covering_silence,
@@ -132,11 +133,21 @@ async def find_alert_to_silence(viewer: Viewer, alert_id: str) -> tuple[str, Seq
     return format_alert_title(alert), subjects
 
 
-async def silence_alert_with_audit(viewer: Viewer, alert_id: str, params: SilenceParams) -> Silence:
-    """Silence an alert as it is now. Raises InvalidRequest, Unavailable, and the errors of `find_alert_to_silence`."""
+async def silence_alert_with_audit(
+    viewer: Viewer, alert_id: str, params: SilenceParams, shown_extent: AlertExtent | None = None
+) -> Silence:
+    """Silence an alert as it is now, unless the alert has grown beyond the `shown_extent` of a form.
+
+    Raises InvalidRequest, Unavailable, and the errors of `find_alert_to_silence`.
+    """
     services = current_services()
     request = current_request()
     title, subjects = await find_alert_to_silence(viewer, alert_id)
+    if shown_extent is not None and AlertExtent.from_subjects(subjects).exceeds(shown_extent):
+        raise Conflict(
+            "the alert has become worse since you opened this form, and was not silenced. Check the alert, and submit "
+            "the form again to silence the alert as it is now"
+        )
     now = services.clock.now()
     silence = Silence(
         id=secrets.token_hex(_ID_BYTES),

@@ -193,7 +193,9 @@ def _authenticate_caller() -> Token | None:
         return None
     token = require_token()
     if token.certificates:
-        raise AccessDenied("the token of a host can't check declarations: use an API token of the owner")
+        raise AccessDenied(
+            "the token of a host, or for chosen certificates, can't check declarations: use another token"
+        )
     return token
 
 

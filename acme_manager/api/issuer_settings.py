@@ -87,6 +87,28 @@ async def delete_issuer(name: str) -> Response:
     return Response(b"", 204)
 
 
+@routes.put("/issuers/<name>/default")
+@runs_on_leader("issuer.set_default")
+@describe_admin_route({204: Nothing}, problems=(401, 404, 409, 503))
+async def set_default_issuer(name: str) -> Response:
+    """Make an issuer the default.
+
+    New requests without an issuer then use this issuer, which may be in `config.yml`. Existing certificates keep their
+    issuer, and no token gains access to a restricted issuer.
+    """
+    await issuer_settings.set_default_issuer_with_audit(name, is_default=True)
+    return Response(b"", 204)
+
+
+@routes.delete("/issuers/<name>/default")
+@runs_on_leader("issuer.set_default")
+@describe_admin_route({204: Nothing}, problems=(401, 404, 409, 503), preview="GET /api/v1/issuers")
+async def unset_default_issuer(name: str) -> Response:
+    """Stop using an issuer as the default. If another issuer is the default, nothing changes."""
+    await issuer_settings.set_default_issuer_with_audit(name, is_default=False)
+    return Response(b"", 204)
+
+
 @routes.post("/issuers/<name>/test")
 @runs_on_leader("issuer.test")
 @describe_admin_route({200: IssuerTestResult}, problems=(401, 404, 503))
@@ -134,7 +156,8 @@ async def get_dns_credentials(name: str) -> Response:
 async def put_dns_credentials(name: str) -> Response:
     """Create DNS credentials, or replace their settings.
 
-    The change applies to all nodes without a restart. Omitted fields other than secrets get their defaults.
+    The change applies to all nodes without a restart. Omitted fields other than secrets get their defaults. If
+    certificates can no longer use the credentials, the response has an `impact`, and an alert is raised.
     """
     current_request().audit_object = name
     params = await read_json_body(DnsCredentialsParams, strict=True)

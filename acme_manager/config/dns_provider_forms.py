@@ -49,7 +49,7 @@ _FORMS = (
     DnsProviderForm(
         "route53",
         "Amazon Route 53",
-        "Create an access key for an IAM user with route53:ListHostedZonesByName, route53:ListHostedZones and "
+        "Create an access key for an IAM user with route53:ListHostedZonesByName and "
         "route53:GetChange. For the zones, add route53:ListResourceRecordSets and route53:ChangeResourceRecordSets.",
         (DnsProviderField("AWS_ACCESS_KEY_ID", "Access key ID"), _secret("AWS_SECRET_ACCESS_KEY", "Secret access key")),
     ),
@@ -86,13 +86,13 @@ _FORMS = (
     DnsProviderForm(
         "dnsimple",
         "DNSimple",
-        "Create an account token, not a user token, with full access to the zones.",
+        "Create an account token, not a user token, in the account that has the zones.",
         (_secret("DNSIMPLE_OAUTH_TOKEN", "Account token"),),
     ),
     DnsProviderForm(
         "gandiv5",
         "Gandi LiveDNS",
-        "Create a personal access token that may manage the technical configuration of the domains.",
+        "Create a personal access token with the permission 'Manage domain name technical configurations'.",
         (_secret("GANDIV5_PERSONAL_ACCESS_TOKEN", "Personal access token"),),
     ),
     DnsProviderForm(
@@ -180,7 +180,8 @@ _FORMS = (
     DnsProviderForm(
         "pdns",
         "PowerDNS",
-        "In pdns.conf, set api=yes and api-key, and add all nodes to webserver-allow-from.",
+        "In pdns.conf, set api=yes and api-key, make webserver-address reachable from all nodes, and add the nodes to "
+        "webserver-allow-from.",
         (
             DnsProviderField(
                 "PDNS_API_URL", "API URL", address=True, hint="For example, https://ns1.example.com:8081."
@@ -208,7 +209,7 @@ _FORMS = (
     DnsProviderForm(
         "vultr",
         "Vultr",
-        "Create an API key for a user who may manage DNS, and allow the addresses of all nodes.",
+        "Create an API key for a user with the permission Manage DNS, and allow the addresses of all nodes.",
         (_secret("VULTR_API_KEY", "API key"),),
     ),
 )

@@ -15,6 +15,7 @@ class StoredEntries:
 
     issuers: Mapping[str, IssuerConfig] = attrs.field(factory=dict)
     dns_credentials: Mapping[str, DnsCredentials] = attrs.field(factory=dict)
+    default_issuer: str = ""  # may be an issuer in the file
 
 
 def without_stored_entries(config: Config) -> Config:
@@ -29,7 +30,7 @@ def without_stored_entries(config: Config) -> Config:
 def with_stored_entries(config: Config, stored: StoredEntries) -> Config:
     """Return a configuration with exactly these stored entries. Of two entries with one name, the file's entry wins.
 
-    The file's issuers come first, so that a stored issuer never replaces the default issuer.
+    The file's issuers come first, so that a stored issuer becomes the default only if it is chosen.
     """
     config = without_stored_entries(config)
     if config.common.issuers_from_file_only:

@@ -47,15 +47,22 @@ class Settings:
         self.dns = config.dns
         self.environ = config.environ
 
+    @property
+    def chosen_default_issuer(self) -> str:
+        """The issuer that an administrator has chosen for new requests; empty if there is none."""
+        name = self.stored_entries.default_issuer
+        return name if name in self.issuers and not self.common.issuers_from_file_only else ""
+
     def default_issuer_for(self, existing: Certificate | None) -> str:
-        """Return the default issuer: that of the existing certificate, otherwise the first in the configuration.
+        """Return the issuer of the existing certificate, or else the chosen default issuer, or else the first issuer.
 
         Adding an issuer at the top of the file must not move existing certificates to that issuer. The result is empty
         if the server has no issuer.
         """
         # A moved certificate keeps its CA.
         preferred_issuers: tuple[str, ...] = (existing.issuer, existing.next_issuer) if existing else ()
-        return next((issuer for issuer in (*preferred_issuers, *self.issuers) if issuer in self.issuers), "")
+        candidates = (*preferred_issuers, self.chosen_default_issuer, *self.issuers)
+        return next((issuer for issuer in candidates if issuer in self.issuers), "")
 
     def valid_api_keys(self, at: datetime) -> tuple[ApiKey, ...]:
         """The API keys that are valid at this time."""

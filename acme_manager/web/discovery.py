@@ -131,7 +131,9 @@ async def show_discovered_certificate_page(viewer: Viewer, form: Form, error: Ba
     discovered = await current_services().activity.discovery.get_discovered_certificate(viewer.read_access, form["id"])
     domain, *alternative_names = discovered.names
     issuers = list(current_services().settings.issuers)
-    issuer = issuers[0] if len(issuers) == 1 else _ISSUER_PLACEHOLDER
+    issuer = (
+        issuers[0] if len(issuers) == 1 else current_services().settings.chosen_default_issuer or _ISSUER_PLACEHOLDER
+    )
     key_type = encryption_to_key_type(discovered.about.encryption)
     replacement = Certificate(domain=domain, issuer=issuer, san=",".join(alternative_names), key_type=key_type)
     return await render_page(

@@ -51,6 +51,7 @@ class IssuerDetails:
     metadata: IssuerMetadata | None
     health: IssuerHealth | None
     certificate_count: int
+    can_be_default: bool
 
     @property
     def name(self) -> str:
@@ -111,6 +112,7 @@ async def _list_issuer_details(viewer: Viewer, is_selected: Callable[[str], bool
             config=config,
             metadata=metadata,
             health=services.issuer_health.get(config.name),
+            can_be_default=not services.settings.common.issuers_from_file_only,
             certificate_count=catalogue_page.facets.issuers.get(config.name, 0),
         )
         for record, config, metadata in entries

@@ -72,7 +72,7 @@ def _print_entry_details(entry: JsonObject) -> None:
 _COLUMNS: Columns = {
     "Time": lambda entry: format_time(entry["at"]),
     "Action": "action",
-    "Object": lambda entry: entry.get("object_token_name") or entry.get("object"),
+    "Object": lambda entry: entry.get("object_token_name") or entry.get("alert_title") or entry.get("object"),
     "Actor": _describe_actor,
     "Result": _describe_result,
 }

@@ -95,7 +95,7 @@ _setting_options = combine_options(
     """,
 )
 @click.argument("domains", nargs=-1, required=True, metavar="DOMAIN...")
-@click.option("--issuer", metavar="ISSUER", help="The CA. Required if you can use more than one.")
+@click.option("--issuer", metavar="ISSUER", help="The CA. Default: the default issuer, or your only issuer.")
 @click.option("--owner", metavar="OWNER", help="The team or service that owns the certificate. For administrators.")
 @click.option("--name", metavar="NAME", help="An identifier that lets you change the issuer and domain later.")
 @_setting_options
@@ -317,10 +317,14 @@ def _read_csr(file_name: str) -> str:
 
 
 def _choose_issuer(client: ApiClient, owner: str | None) -> str:
-    """Return the only issuer that the caller may use. Raises InvalidInput."""
+    """Return the default issuer, or else the only issuer that the caller may use. Raises InvalidInput."""
     issuers = client.get("/certificates/options", {"owner": owner})["issuers"]
     if len(issuers) == 1:
         return str(issuers[0]["name"])
+    for issuer in issuers:
+        if issuer.get("default"):
+            print_note(f"Using the default issuer: --issuer {issuer['name']}.")
+            return str(issuer["name"])
     lines = [f"--issuer {issuer['name']}: {issuer['description']}" for issuer in issuers]
     advice = "\n  ".join(["Add one of these options:", *lines])
     if not issuers and client.is_admin:
@@ -412,6 +416,9 @@ def _print_order_result(session: Session, response: Response, verb: str) -> int:
     session.print_result(
         {"id": certificate_id, **record}, f"{verb} {certificate_id}, valid until {format_time(record['expires'])}."
     )
+    if "impact" in record:
+        undo = format_command("certificate", "update", certificate_id, "--add-domain", "DOMAIN")
+        print_note(f"Warning: names were removed from a certificate in use. To add a name again: {undo}", "yellow")
     if "lifetime_notice" in record:
         print_note(record["lifetime_notice"])
     return ExitCode.SUCCESS

@@ -70,8 +70,11 @@ def _describe_type(issuer: JsonObject) -> str:
 def list_issuers(session: Session) -> None:
     """List the issuers with their health."""
     columns: Columns = {"Issuer": "name", "Type": _describe_type, "Health": _describe_health, "CA": "ca_dir_url"}
+    issuers = session.client.get("/issuers")
+    if any(issuer.get("default") for issuer in issuers):
+        columns = {**columns, "Default": lambda issuer: issuer.get("default")}
     session.print_list(
-        session.client.get("/issuers"),
+        issuers,
         columns,
         empty="No issuers. To add one, see 'acme-manager issuer create --help'.",
     )
@@ -97,6 +100,7 @@ def show_issuer(session: Session, name: str) -> None:
             ("Health", _describe_health(issuer)),
             ("Error", issuer.get("health", {}).get("error")),
             ("Warning", issuer.get("health", {}).get("warning")),
+            ("Default", issuer.get("default", False)),
             ("Restricted", issuer.get("restricted", False)),
             ("Source", issuer.get("source")),
             ("Fallback", issuer.get("fallback")),

@@ -1,4 +1,4 @@
-"""`acme-manager issuer create`, `update`, `test` and `delete`."""
+"""`acme-manager issuer create`, `update`, `set-default`, `test` and `delete`."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from typing import Any
 
 import click
 
-from acme_manager.admin_cli.client import JsonObject
+from acme_manager.admin_cli.client import JsonObject, build_path
 from acme_manager.admin_cli.command import command
 from acme_manager.admin_cli.commands.stored_settings import (
     SettingsCollection,
@@ -23,7 +23,7 @@ from acme_manager.admin_cli.output import read_secret
 from acme_manager.admin_cli.session import Session
 
 _ISSUERS = SettingsCollection("issuer", "issuer", ("issuers",), "issuers")
-_SETTING_FIELDS = [field.key for field in ISSUER.fields if field.key != "name"]
+_SETTING_FIELDS = [field.key for field in ISSUER.fields if field.key not in {"name", "default"}]
 _CLEARED_SETTINGS: dict[str, JsonObject] = {
     "ca-bundle": {"ca_bundle": ""},
     "challenge": {"dns_challenge": "", "http_challenge": ""},
@@ -137,6 +137,17 @@ def _read_hmac_key(options: dict[str, Any]) -> JsonObject:
     return {"hmac": read_secret("EAB HMAC key", options["eab_hmac_file"], "--eab-hmac-file")}
 
 
+@command("set-default", examples="acme-manager issuer set-default letsencrypt")
+@_issuer_argument
+@click.option("--unset", is_flag=True, help="Stop using the issuer as the default.")
+@click.pass_obj
+def set_default_issuer(session: Session, name: str, unset: bool) -> None:
+    """Use an issuer for new requests that name no issuer. Existing certificates keep their issuer."""
+    session.admin_client.request("DELETE" if unset else "PUT", build_path("issuers", name, "default"))
+    state = "not" if unset else "now"
+    session.print_result({"name": name, "default": not unset}, f"'{name}' is {state} the default issuer.")
+
+
 @command("test", examples="acme-manager issuer test letsencrypt")
 @_issuer_argument
 @click.pass_obj
@@ -155,4 +166,4 @@ def delete_issuer(session: Session, name: str, force: bool, yes: bool) -> None:
     _ISSUERS.delete(session, name, force=force, yes=yes)
 
 
-COMMANDS = (create_issuer, update_issuer, check_issuer, delete_issuer)
+COMMANDS = (create_issuer, update_issuer, set_default_issuer, check_issuer, delete_issuer)

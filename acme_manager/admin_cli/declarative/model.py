@@ -8,6 +8,7 @@ from typing import Any, NamedTuple
 
 FORMAT_VERSION = 1
 EXTENSION_PREFIX = "x-"  # top-level keys that are ignored, as a place for YAML anchors
+PRIVATE_CA_TYPE = "vault-pki"
 MAX_NUMBER = 2**31 - 1  # of the API
 
 Settings = Mapping[str, Any]
@@ -117,8 +118,10 @@ ISSUER = Kind(
         Field(
             "restricted",
             ValueType.BOOLEAN,
-            "Allow only tokens and teams that list the issuer. Set this for the private CA.",
+            "Allow only tokens and teams that list the issuer. Omitted for the private CA: true for a new issuer, "
+            "and otherwise unchanged.",
         ),
+        Field("default", ValueType.BOOLEAN, "Use the issuer for new requests without an issuer. Omitted: unchanged."),
         Field("preferred_chain", ValueType.TEXT, "The common name of a root, if the CA offers several chains."),
         Field("default_days", ValueType.NUMBER, "The default lifetime. 0: the CA decides."),
         Field("max_days", ValueType.NUMBER, "The maximum lifetime. 0: no limit."),

@@ -11,11 +11,12 @@ from acme_manager.admin_cli.client import ApiClient
 from acme_manager.admin_cli.declarative.changes import Change, Plan, PlanRequest
 from acme_manager.admin_cli.declarative.impacts import add_impacts
 from acme_manager.admin_cli.declarative.mistakes import InvalidFile, Mistake
-from acme_manager.admin_cli.declarative.model import CERTIFICATE, ENDPOINT, KINDS, MOVED_FROM, TOKEN, Kind
+from acme_manager.admin_cli.declarative.model import CERTIFICATE, ENDPOINT, ISSUER, KINDS, MOVED_FROM, TOKEN, Kind
 from acme_manager.admin_cli.declarative.parser import Declaration
 from acme_manager.admin_cli.declarative.pruning import plan_deletions
 from acme_manager.admin_cli.declarative.restorable import add_restore_notes
 from acme_manager.admin_cli.declarative.server_check import CheckedDeclaration, check_declarations
+from acme_manager.admin_cli.declarative.server_settings import fill_omitted_issuer_keys
 from acme_manager.admin_cli.declarative.server_state import (
     ExistingResource,
     ExistingResources,
@@ -30,12 +31,17 @@ from acme_manager.admin_cli.errors import CliError
 def compute_plan(client: ApiClient, request: PlanRequest) -> Plan:
     """Return the plan. Raises InvalidFile if a declaration is refused, and CliError."""
     require_accessible_sections(client, request.sections)
-    declarations = [declaration for kind in KINDS for declaration in request.sections.get(kind.section, ())]
     existing = {
         kind.section: fetch_resources(client, kind)
         for kind in list_accessible_kinds(client, request.owners)
         if kind.section in request.sections or request.owners or (kind is TOKEN and request.prune)
     }
+    sections = dict(request.sections)
+    if ISSUER.section in sections and ISSUER.section in existing:
+        sections[ISSUER.section] = fill_omitted_issuer_keys(
+            sections[ISSUER.section], existing[ISSUER.section].described
+        )
+    declarations = [declaration for kind in KINDS for declaration in sections.get(kind.section, ())]
     check_owners_exist(
         request.owners, existing, {declaration.settings.get("owner", "") for declaration in declarations}
     )

@@ -16,7 +16,7 @@ from acme_manager.admin_cli.contexts import Context
 from acme_manager.admin_cli.declarative.changes import Change, Plan, PlanRequest
 from acme_manager.admin_cli.declarative.mistakes import InvalidFile
 from acme_manager.admin_cli.declarative.model import FORMAT_VERSION, MOVED_FROM
-from acme_manager.admin_cli.declarative.parser import MAX_FILE_CHARACTERS, parse_resource_file
+from acme_manager.admin_cli.declarative.parser import MAX_FILE_CHARACTERS, Declaration, parse_resource_file
 from acme_manager.admin_cli.declarative.report import change_to_json
 from acme_manager.admin_cli.declarative.server_state import omit_defaults
 from acme_manager.admin_cli.errors import CliError, InvalidInput
@@ -65,7 +65,7 @@ class SavedPlan(NamedTuple):
 def save_plan(path: Path, context: Context, request: PlanRequest, plan: Plan) -> None:
     """Write a plan file, which has no secrets. Raises InvalidInput, also if the file could not be read again."""
     sections = {
-        section: [omit_defaults({**item.settings, MOVED_FROM.key: item.moved_from}) for item in declarations]
+        section: [_get_written_keys(declaration) for declaration in declarations]
         for section, declarations in request.sections.items()
     }
     document = {
@@ -87,6 +87,12 @@ def save_plan(path: Path, context: Context, request: PlanRequest, plan: Plan) ->
             "Save a plan for each team's files, with --owner.",
         )
     write_file(path, content, private=False)
+
+
+def _get_written_keys(declaration: Declaration) -> JsonObject:
+    """Return the keys that a resource has in its file. For an issuer, `false` differs from an omitted key."""
+    values = {**declaration.settings, MOVED_FROM.key: declaration.moved_from}
+    return {key: value for key, value in values.items() if key in declaration.key_lines}
 
 
 def _is_saved_plan(path: Path) -> bool:

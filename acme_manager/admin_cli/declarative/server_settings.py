@@ -8,7 +8,9 @@ from pathlib import Path
 
 from acme_manager.admin_cli.client import ApiClient, build_path
 from acme_manager.admin_cli.declarative.changes import Change
-from acme_manager.admin_cli.declarative.model import DNS_CREDENTIALS, ISSUER
+from acme_manager.admin_cli.declarative.model import DNS_CREDENTIALS, ISSUER, PRIVATE_CA_TYPE
+from acme_manager.admin_cli.declarative.parser import Declaration
+from acme_manager.admin_cli.declarative.server_state import ExistingResource
 from acme_manager.admin_cli.errors import InvalidInput
 from acme_manager.admin_cli.files import read_multiline_secret
 from acme_manager.admin_cli.output import print_note
@@ -16,6 +18,24 @@ from acme_manager.admin_cli.text import escape_control_characters
 
 Secrets = Mapping[tuple[str, str], Mapping[str, str]]
 """The values of secret fields, by the section and the name of their resource."""
+
+
+def fill_omitted_issuer_keys(
+    declarations: Sequence[Declaration], existing: Sequence[ExistingResource]
+) -> list[Declaration]:
+    """Return the issuers with values for omitted keys, so that no omission opens a private CA or unsets the default."""
+    settings_by_name = {resource.name: resource.settings for resource in existing}
+    declares_default = any(declaration.settings["default"] for declaration in declarations)
+    completed = []
+    for declaration in declarations:
+        settings = dict(declaration.settings)
+        current = settings_by_name.get(settings["name"], {})
+        if "restricted" not in declaration.key_lines and settings["type"] == PRIVATE_CA_TYPE:
+            settings["restricted"] = current.get("restricted", True)
+        if "default" not in declaration.key_lines and not declares_default:
+            settings["default"] = current.get("default", False)
+        completed.append(declaration._replace(settings=settings))
+    return completed
 
 
 def read_secrets(directory: str | None, changes: Sequence[Change]) -> Secrets:
@@ -78,9 +98,12 @@ def change_server_settings(client: ApiClient, change: Change, secrets: Secrets) 
         return
     body = dict(change.settings)
     del body["name"]
+    is_default = body.pop("default", False)
     values = secrets[change.kind.section, change.name]
     if change.kind is DNS_CREDENTIALS:
         body["fields"] = {**values, **change.settings["fields"]}
     elif change.settings["kid"]:
         body.update(values)
     client.put(path, body)
+    if "default" in change.changed_keys:
+        client.request("PUT" if is_default else "DELETE", f"{path}/default")

@@ -15,6 +15,7 @@ from acme_manager.admin_cli.declarative.model import (
     FORMAT_VERSION,
     ISSUER,
     KINDS,
+    PRIVATE_CA_TYPE,
     TEAM,
     TOKEN,
     Field,
@@ -148,14 +149,21 @@ def build_request_body(kind: Kind, settings: Settings) -> JsonObject:
 
 
 def omit_defaults(settings: Settings) -> dict[str, Any]:
-    """Return the settings that differ from their default, which is empty for every field."""
+    """Return the settings that are not empty, 0 or false."""
     return {key: value for key, value in settings.items() if value}
+
+
+def _export_settings(settings: Settings) -> dict[str, Any]:
+    exported = omit_defaults(settings)
+    if settings.get("type") == PRIVATE_CA_TYPE:  # a new issuer of the private CA would otherwise be restricted
+        exported["restricted"] = settings["restricted"]
+    return exported
 
 
 def build_export_document(resources_by_section: Mapping[str, Iterable[ExistingResource]]) -> dict[str, Any]:
     """Return the content of a file that describes these resources."""
     sections = {
-        kind.section: [omit_defaults(resource.settings) for resource in resources_by_section[kind.section]]
+        kind.section: [_export_settings(resource.settings) for resource in resources_by_section[kind.section]]
         for kind in KINDS
         if kind.section in resources_by_section
     }

@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import functools
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from typing import Annotated, Any, NamedTuple
 
 import msgspec
+from msgspec.structs import replace
 from quart import Blueprint, Response
 
 from acme_manager.actions.access.token_schemas import (
@@ -27,7 +29,7 @@ from acme_manager.domain.access.token import Scope, Token
 from acme_manager.domain.cluster import formats
 from acme_manager.domain.request_bodies import RenewalParams, TokenParams
 from acme_manager.domain.text.search import parse_search_terms
-from acme_manager.errors import EditConflict
+from acme_manager.errors import EditConflict, Unavailable
 from acme_manager.http_server.forwarding.forward import runs_on_leader
 from acme_manager.http_server.openapi import (
     API_KEY_SCHEME,
@@ -51,6 +53,8 @@ from acme_manager.http_server.requests.request import current_request, current_s
 from acme_manager.http_server.responses.json import build_struct_from_attributes, json_response
 from acme_manager.http_server.responses.paging import PageQuery, paginate_as_json
 from acme_manager.services.access.tokens import compute_secret_version, compute_token_version
+from acme_manager.services.impact.model import Impact
+from acme_manager.services.impact.updates import analyze_new_rights
 from acme_manager.util.concurrency import CooperativeIterator
 
 routes = Blueprint("tokens", __name__, url_prefix="/api/v1/token")
@@ -77,7 +81,8 @@ class TokenListQuery(PageQuery, frozen=True, kw_only=True):
 class TokenWithSecretResponse(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """An API token with its secret: send the value of `token` in the header `Authorization: Bearer …`.
 
-    `unknown_issuers` is a warning: these entries of `issuers` match no issuer of this server.
+    `unknown_issuers` is a warning: these entries of `issuers` match no issuer of this server. `impact` is
+    included if an update has removed rights that hosts or clients use.
     """
 
     duration: str
@@ -97,6 +102,7 @@ class TokenWithSecretResponse(msgspec.Struct, frozen=True, kw_only=True, omit_de
     renewable_until: str = ""
     token_name: str = ""
     unknown_issuers: list[str] = []
+    impact: Impact | msgspec.UnsetType = msgspec.UNSET
 
 
 class NewSecretQuery(msgspec.Struct, frozen=True, kw_only=True):
@@ -194,7 +200,15 @@ async def replace_token() -> Response:
     audit_token_change(token, old_token)
     if params.keep_secret:
         _report_fields_that_need_new_secret(params, token)
-    return _add_token_etag(json_response(_build_token_with_secret_response(token, bearer)), token)
+    response = _build_token_with_secret_response(token, bearer)
+    if (token.scope, token.write_access) != (old_token.scope, old_token.write_access):
+        with suppress(Unavailable):  # the caller must get the new secret
+            impact = await analyze_new_rights(
+                current_services().impact, old_token, scope=token.scope, domains=token.domains, issuers=token.issuers
+            )
+            if impact.in_use:
+                response = replace(response, impact=impact)
+    return _add_token_etag(json_response(response), token)
 
 
 def _report_fields_that_need_new_secret(params: TokenParams, token: Token) -> None:

@@ -10,6 +10,7 @@ from contextlib import suppress
 from typing import TypeVar
 
 import attrs
+import msgspec
 from quart import Blueprint, Response
 
 from acme_manager.actions.access.permissions import Viewer, authenticate_api_caller
@@ -75,7 +76,7 @@ from acme_manager.errors import (
 )
 from acme_manager.http_server.forwarding.forward import runs_on_leader
 from acme_manager.http_server.openapi import ANY_CALLER, IMPACT_PREVIEW, WRITE_PROBLEMS, Nothing, describe_route
-from acme_manager.http_server.requests.bodies import read_json_body
+from acme_manager.http_server.requests.bodies import read_json_body, read_sent_field_names
 from acme_manager.http_server.requests.query import parse_query
 from acme_manager.http_server.requests.request import (
     build_audit_origin,
@@ -89,6 +90,8 @@ from acme_manager.http_server.responses.json import (
     stream_encoded_json_list,
 )
 from acme_manager.services.certificate_store.versions import CertificateVersion
+from acme_manager.services.impact.model import Impact
+from acme_manager.services.impact.updates import report_dropped_names
 from acme_manager.services.orders.manual import CsrStillPending
 
 routes = Blueprint("certificates", __name__, url_prefix="/api/v1/certificate")
@@ -110,9 +113,9 @@ async def create_certificate() -> Response:
 
     Waits until the CA has issued the certificate. Issuance continues if the caller disconnects. Meanwhile, an identical
     request waits for the same result, and a different request for the same certificate gets 429. Requires the scope
-    `create`.
+    `create`. You can omit `issuer` if an administrator has chosen a default issuer.
     """
-    viewer, caller, params = await _authorize_and_read_params(CertificateParams, Scope.CREATE)
+    viewer, caller, params = await _authorize_and_read_new_request()
     if parse_query(CreateCertificateQuery).refuse_revoked_key:
         current_services().certificates.actions.reject_revoked_key(params.csr)
     purpose = parse_queue_purpose()
@@ -144,6 +147,8 @@ async def update_certificate() -> Response:
     labels and renewal settings are updated. With `revoke`, the old certificate and all its still-valid predecessors are
     revoked after the new certificate is stored. With `If-Match`, the update fails with 412 unless the certificate still
     has that `ETag`. Requires the scope `update`.
+
+    If the update removes names from a certificate in use, the response has an `impact`, and an alert is raised.
     """
     viewer, caller, params = await _authorize_and_read_params(CertificateParams, Scope.UPDATE)
     purpose = parse_queue_purpose()
@@ -151,6 +156,10 @@ async def update_certificate() -> Response:
     if await default_revocation.update_revokes_by_default(caller, params):
         params = attrs.evolve(params, revoke=True)
         audit_notes.append(default_revocation.AUDIT_NOTE)
+    certificate_id = CertificateId(caller.username, params.issuer, params.domain, params.name)
+    previous = None
+    with suppress(CertificateNotFound, InvalidRequest, Unavailable):  # the update reports the error, or waits
+        previous = current_services().certificates.actions.get_metadata(certificate_id)
     try:
         updated = await current_services().certificates.actions.update(
             caller,
@@ -162,12 +171,16 @@ async def update_certificate() -> Response:
         current_request().audit_action = None
         raise
     except ApprovalPending as pending:
-        certificate_id = CertificateId(caller.username, params.issuer, params.domain, params.name)
         edited = current_services().certificates.actions.get_metadata(certificate_id)
         return await queue_or_refuse(viewer, caller, params, pending, purpose=purpose, edited=edited)
+    impact = None
+    if previous is not None:
+        names = [updated.certificate.domain, updated.certificate.san]
+        with suppress(Unavailable):  # the update has succeeded
+            impact = await report_dropped_names(current_services().impact, previous, names, caller)
     earlier_versions = await _list_valid_earlier_versions(updated.certificate)
     return await _build_write_response(
-        updated, viewer, 200, _format_still_valid_notice(earlier_versions, "earlier version", '"revoke": true')
+        updated, viewer, 200, _format_still_valid_notice(earlier_versions, "earlier version", '"revoke": true'), impact
     )
 
 
@@ -496,6 +509,23 @@ async def _authorize_and_read_params(params_class: type[P], scope: Scope) -> tup
     return viewer, viewer.get_acting_token(authorize_and_set_request_owner(viewer, scope)), params
 
 
+async def _authorize_and_read_new_request() -> tuple[Viewer, Token, CertificateParams]:
+    """Like `_authorize_and_read_params`, but a request without an issuer gets the default issuer, if there is one.
+
+    An unknown field may be a misspelled `issuer`, and must not send internal names to a public CA.
+    """
+    viewer, caller, params = await _authorize_and_read_params(CertificateParams, Scope.CREATE)
+    default_issuer = current_services().settings.chosen_default_issuer
+    if (
+        default_issuer
+        and "issuer" not in await read_sent_field_names()
+        and not (params.issuer or current_request().ignored_fields)
+    ):
+        params = attrs.evolve(params, issuer=default_issuer)
+        _set_request_certificate_names(params.issuer, params.domain, params.name)
+    return viewer, caller, params
+
+
 def _set_request_certificate_names(issuer: str, domain: str, name: str, *, include_empty: bool = False) -> None:
     by_name = {"name": name}
     current_request().certificate_names = (
@@ -516,7 +546,7 @@ async def _authorize_private_key(stored: StoredCertificate, viewer: Viewer) -> S
 
 
 async def _build_write_response(
-    stored: StoredCertificate, viewer: Viewer, status: int, still_valid: str = ""
+    stored: StoredCertificate, viewer: Viewer, status: int, still_valid: str = "", impact: Impact | None = None
 ) -> Response:
     """Return the result of a write. A token that has lost its rights during the write gets no private key."""
     try:
@@ -528,13 +558,19 @@ async def _build_write_response(
             f"the certificate was stored, but its private key can't be returned: {error}. Download the certificate "
             "instead of repeating the request"
         ) from error
-    return _build_json_response(stored, status, still_valid)
+    return _build_json_response(stored, status, still_valid, impact)
 
 
-def _build_json_response(stored: StoredCertificate, status: int, still_valid: str = "") -> Response:
-    notices = {"still_valid": still_valid, "lifetime_notice": describe_shortened_lifetime(stored.certificate)}
+def _build_json_response(
+    stored: StoredCertificate, status: int, still_valid: str = "", impact: Impact | None = None
+) -> Response:
+    notices = {
+        "still_valid": still_valid,
+        "lifetime_notice": describe_shortened_lifetime(stored.certificate),
+        "impact": msgspec.to_builtins(impact),
+    }
     response = json_response(
-        stored_certificate_to_json(stored) | {name: text for name, text in notices.items() if text}, status
+        stored_certificate_to_json(stored) | {name: notice for name, notice in notices.items() if notice}, status
     )
     response.set_etag(stored.certificate.version)
     return response
@@ -563,7 +599,7 @@ async def check_certificate() -> Response:
     For `rfc2136`, the server sends a query signed with the TSIG key, which does not prove that the key may update the
     zone. The checks run in parallel, take at most 8 s each, and look up at most 100 names in DNS.
     """
-    _, caller, params = await _authorize_and_read_params(CertificateParams, Scope.CREATE)
+    _, caller, params = await _authorize_and_read_new_request()
     findings = await current_services().preflight.check_request(caller, params)
     for key in filter(None, current_request().ignored_fields.split(", ")):
         suggestion = format_did_you_mean(key, attrs.fields_dict(CertificateParams))

@@ -12,6 +12,7 @@ from acme_manager.api.access.queued_requests import QueueQuery
 from acme_manager.api.certificates.ownership import OwnerQuery
 from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.request_bodies import PreflightResult, RevocationReason
+from acme_manager.services.impact.model import Impact
 
 
 class OrderStepResponse(msgspec.Struct, frozen=True, kw_only=True):
@@ -82,6 +83,7 @@ class CertificateResponse(Certificate, frozen=True, kw_only=True):
     - `private_key`: included if the server generated the key and the token has the scope `read`. The admin API key
       never gets it.
     - `still_valid`: after an update, a notice about earlier versions that are still valid, and how to revoke them.
+    - `impact`: after an update that has removed names, the hosts and clients that use the certificate.
     - `lifetime_notice`: included if the certificate expires earlier than `days` requested.
     """
 
@@ -91,6 +93,7 @@ class CertificateResponse(Certificate, frozen=True, kw_only=True):
     private_key: str = ""
     still_valid: str = ""
     lifetime_notice: str = ""
+    impact: Impact | msgspec.UnsetType = msgspec.UNSET
 
 
 class PreflightCheckResponse(PreflightResult, frozen=True, kw_only=True, omit_defaults=True):

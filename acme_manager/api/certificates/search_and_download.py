@@ -222,9 +222,13 @@ class Pkcs12Params(RenewParams):
 
 
 class IssuerOption(msgspec.Struct, frozen=True, kw_only=True):
-    """An issuer that the caller may use. `error` says why the CA is unavailable. `challenge` is its default."""
+    """An issuer that the caller may use. `error` says why the CA is unavailable.
+
+    `challenge` is the issuer's default challenge. `default` is true for the default issuer.
+    """
 
     name: str
+    default: bool
     description: str
     challenge: str
     error: str

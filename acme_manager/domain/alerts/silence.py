@@ -10,6 +10,7 @@ from __future__ import annotations
 import hashlib
 from collections.abc import Collection, Iterable, Mapping
 from datetime import datetime, timedelta
+from typing import NamedTuple
 
 import msgspec
 
@@ -97,6 +98,24 @@ def find_covering_silence(subjects: Iterable[AlertSubject], silences: Collection
             return None
         longest.append(max(covering, key=lambda silence: silence.expires_at))
     return min(longest, key=lambda silence: silence.expires_at, default=None)
+
+
+class AlertExtent(NamedTuple):
+    """How many subjects an alert has, how many of these are at least critical, and how many are outages."""
+
+    subjects: int
+    critical: int
+    outages: int
+
+    @classmethod
+    def from_subjects(cls, subjects: Iterable[AlertSubject]) -> AlertExtent:
+        """Count the subjects of an alert."""
+        ranks = [subject.level.rank for subject in subjects]
+        return cls(len(ranks), len(ranks) - ranks.count(_WARNING_RANK), ranks.count(_OUTAGE_RANK))
+
+    def exceeds(self, other: AlertExtent) -> bool:
+        """Return True if any of the numbers is higher."""
+        return self.subjects > other.subjects or self.critical > other.critical or self.outages > other.outages
 
 
 def parse_silence_duration(text: str) -> timedelta:

@@ -163,6 +163,9 @@ AUDIT_ACTIONS: Mapping[str, AuditActionDescription] = {
         "Added or edited an issuer", "name of the issuer", "`created` or `edited`, and the changed fields"
     ),
     "issuer.delete": AuditActionDescription("Deleted an issuer", "name of the issuer", "the issuer's settings"),
+    "issuer.set_default": AuditActionDescription(
+        "Changed the default issuer", "name of the issuer", "the previous and the new default"
+    ),
     "issuer.test": AuditActionDescription("Tested an issuer", "name of the issuer"),
     "issuer.revoke": AuditActionDescription(
         "Revoked a certificate of a private CA", "name of the issuer", "the serial number and the subject"

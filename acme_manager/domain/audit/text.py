@@ -16,6 +16,8 @@ from acme_manager.domain.certificates.names import normalize_for_search
 from acme_manager.domain.hosts.verification import is_name_covered
 from acme_manager.domain.text.search import parse_pasted_host_names, parse_pasted_identifiers
 
+WORSE_ALERT_DETAIL_PREFIX = "the alert got worse: "
+
 _INFINITIVES: Mapping[str, str] = {
     "Aborted": "abort",
     "Accepted": "accept",
@@ -147,14 +149,22 @@ def format_audit_actor(entry: AuditRecord) -> str:
     return entry.actor.removeprefix("oidc ") or "unknown"
 
 
+def get_silenced_alert_title(entry: AuditRecord) -> str:
+    """Return the alert's title from the detail of an entry about a silence; empty for other entries."""
+    if entry.action == "problem.silence":
+        return entry.detail.partition("): ")[2]  # the end and the reason come first
+    return entry.detail.removeprefix(WORSE_ALERT_DETAIL_PREFIX) if entry.action == "problem.unsilence" else ""
+
+
 def format_audit_object(entry: AuditRecord, token_names: Mapping[str, str]) -> str:
     """Return an entry's object. `token_names` has the names that the viewer may see, by token ID."""
     if entry.action in _ALERT_RESULTS:
         return entry.object or entry.detail
     if entry.action.startswith("operation.") and entry.object.isdecimal():
         return f"Bulk operation {entry.object}"
-    if entry.object_token_name:
-        return entry.object_token_name
+    name = entry.object_token_name or get_silenced_alert_title(entry)
+    if name:
+        return name
     return token_names.get(entry.object, entry.object) if entry.action.startswith("token.") else entry.object
 
 

@@ -76,6 +76,8 @@ written; `Cluster.get_data_format` returns it. Older versions stay readable fore
 | 23 | issuers and DNS credentials can be in storage, with test results; older leaders would not renew with them |
 | 24 | the leader shares the status of issuers, and order results of DNS credentials; older leaders would not |
 | 24 | notification states list the problems of a host that were sent; older leaders would drop the list |
+| 24 | a default issuer can be chosen; older nodes would use the first issuer, and older leaders would drop the choice |
+| 24 | the shared map lists names and DNS credentials that certificates have lost; older nodes raise no alert |
 """
 
 from __future__ import annotations
@@ -130,6 +132,8 @@ SILENCES = 23
 STORED_ISSUERS = 23
 SHARED_STATUS = 24
 ALERT_PARTS = 24
+DEFAULT_ISSUER = 24
+CERTIFICATE_LOSSES = 24
 NEWEST = 24
 
 RECORD_OWNER = ".acme-manager"

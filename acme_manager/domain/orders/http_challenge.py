@@ -31,4 +31,4 @@ def format_challenge(challenge: str) -> str:
         return f"HTTP-01 ({to_display_challenge_name(solver)})"
     if challenge_type == "dns":
         return f"DNS-01 ({solver})"
-    return challenge
+    return challenge.capitalize()

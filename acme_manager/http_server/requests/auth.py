@@ -189,7 +189,11 @@ def require_api_key(*, is_dry_run: bool = False) -> ApiKey:
     if not sent_key:
         header = request.headers.get("Authorization", "")
         _note_token_on_admin_route(header)
-        hint = ": a token in Authorization needs 'Bearer ' before it" if header and " " not in header else ""
+        hint = ""  # programs may match the beginning of the message
+        if has_bearer_authorization():
+            hint = ": this route is for administrators, and accepts no API token. Send an admin API key in X-API-Key"
+        elif header and " " not in header:
+            hint = ": a token in Authorization needs 'Bearer ' before it"
         raise NotAuthenticated(f"X-API-Key Header is missing or empty{hint}")
     api_key = authenticate_api_key(sent_key)
     request.purpose = api_key.purpose

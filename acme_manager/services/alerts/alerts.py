@@ -22,6 +22,7 @@ from acme_manager.domain.alerts.alert import Alert
 from acme_manager.domain.alerts.forecast import OutageForecast
 from acme_manager.domain.alerts.severity import Severity
 from acme_manager.domain.bulk_operations.operation import BulkOperationState
+from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.certificates.titles import build_page_url
 from acme_manager.domain.cluster import formats
 from acme_manager.domain.health.health import rate_outage
@@ -42,6 +43,7 @@ from acme_manager.services.alerts.grouping import (
     worst_severity,
 )
 from acme_manager.services.alerts.host_alerts import build_notified_host_alerts, summarize_host_alerts
+from acme_manager.services.alerts.loss_alerts import build_lost_credentials_alerts, build_lost_name_alerts
 from acme_manager.services.alerts.node_alerts import NodeAlertExchange
 from acme_manager.services.alerts.obstacles import describe_obstacle
 from acme_manager.services.alerts.renewal_blockers import RATE_LIMIT_ALERT_PREFIX, TOKEN_ALERT_PREFIX
@@ -298,6 +300,24 @@ async def _list_unrestricted_ca_alerts(
     return await unrestricted_ca_alerts(collector.deps) if audience.is_admin else ()
 
 
+async def _list_loss_alerts(
+    collector: AlertCollector, snapshot: AlertSnapshot, audience: AlertAudience
+) -> Iterable[Alert]:
+    if audience.is_public:
+        return ()
+    of_owners = audience.select_by_owner(await snapshot.compute_once(_build_lost_name_alerts, collector))
+    alerts = [alert for certificate, alert in of_owners if audience.access.covers(certificate)]
+    if audience.is_admin:
+        alerts += await build_lost_credentials_alerts(collector.deps)
+    return alerts
+
+
+async def _build_lost_name_alerts(
+    collector: AlertCollector, _snapshot: AlertSnapshot
+) -> Mapping[str, Sequence[tuple[Certificate, Alert]]]:
+    return await build_lost_name_alerts(collector.deps)
+
+
 async def _list_acme_client_alerts(
     collector: AlertCollector, _snapshot: AlertSnapshot, audience: AlertAudience
 ) -> Iterable[Alert]:
@@ -377,6 +397,7 @@ _SOURCES: Sequence[Callable[[AlertCollector, AlertSnapshot, AlertAudience], Awai
     _list_discovery_alerts,
     _list_approval_alerts,
     _list_unrestricted_ca_alerts,
+    _list_loss_alerts,
     _list_acme_client_alerts,
     _list_bulk_operation_alerts,
     _list_host_alerts,

@@ -173,7 +173,7 @@ def _describe_challenge(certificate: Certificate, issuer: IssuerConfig | None) -
             return f"dns: {source.dns_challenge}"
         if source is not None and source.http_challenge:
             return f"http: {source.http_challenge}"
-    return ""
+    return "automatic" if issuer is not None and issuer.selects_challenge else ""
 
 
 def _parse_first_renewal_day(text: str) -> int:

@@ -29,6 +29,7 @@ class IssuerChoice(msgspec.Struct, frozen=True, kw_only=True):
     name: str
     description: str
     is_private_ca: bool
+    default: bool
     challenge: str  # its default; empty if it has none
     error: str
     paused: datetime | None
@@ -101,6 +102,7 @@ class RequestChoiceService:
             name=config.name,
             description=config.description,
             is_private_ca=self.deps.issuers.is_private_ca(config.name),
+            default=config.name == self.deps.context.settings.chosen_default_issuer,
             challenge=config.dns_challenge or to_display_challenge_name(config.http_challenge),
             error=health.error if health else "",
             paused=max((pause.until for pause in budget.pauses if not pause.about), default=None),

@@ -19,6 +19,7 @@ from acme_manager.domain.request_bodies import RevocationReason
 from acme_manager.domain.text.name_lists import format_truncated_name_list
 from acme_manager.services.impact.analysis import ImpactAnalyzer
 from acme_manager.services.impact.holders import Holder
+from acme_manager.services.impact.losses import CertificateLoss, CertificateLosses, LossKind
 from acme_manager.services.impact.model import Dependent, DependentKind, Impact, ImpactAction
 from acme_manager.util.concurrency import CooperativeIterator
 
@@ -42,7 +43,8 @@ async def analyze_certificate_update(
     `revoke` is the reason for which the current certificate is revoked, if any. If `reuse_key` is None, that setting
     is not edited.
     """
-    dependents = await _list_dependents_of_dropped_names(analyzer, certificate, names)
+    dropped_names, holders = await _find_dropped_names(analyzer, certificate, names)
+    dependents = _describe_dropped_names(analyzer, dropped_names, holders)
     warnings: list[str] = []
     if revoke is not None:
         dependents = dependents or await analyzer.list_dependents(certificate, ImpactAction.REPLACE)
@@ -65,9 +67,26 @@ def _changes_key(certificate: Certificate, key_type: str, csr: str) -> bool:
     return bool(key_type) and (bool(certificate.csr) or key_type.lower() != get_key_type(certificate))
 
 
-async def _list_dependents_of_dropped_names(
+async def report_dropped_names(
+    analyzer: ImpactAnalyzer, previous: Certificate, names: Sequence[str], caller: Token
+) -> Impact | None:
+    """Return the impact of an accepted edit that drops names in use, and raise an alert. Otherwise return None.
+
+    There is no alert if the caller has the key and is the only user, as when an agent follows its configuration.
+    """
+    dropped_names, holders = await _find_dropped_names(analyzer, previous, names)
+    if not holders:
+        return None
+    if not previous.csr or any(caller.id not in holder.token_ids for holder in holders):
+        loss = CertificateLoss(at=analyzer.deps.clock.now(), serial=previous.serial, names=tuple(dropped_names))
+        await CertificateLosses(analyzer.deps, LossKind.NAMES).record({previous.key: loss})
+    return analyzer.summarize("certificate", previous.key, _describe_dropped_names(analyzer, dropped_names, holders))
+
+
+async def _find_dropped_names(
     analyzer: ImpactAnalyzer, certificate: Certificate, names: Sequence[str]
-) -> list[Dependent]:
+) -> tuple[list[str], list[Holder]]:
+    """Return the names that a certificate loses, and the holders that may need these names."""
     new_names = parse_san_leniently(",".join(names))
     dropped_names = sorted(
         name
@@ -75,11 +94,15 @@ async def _list_dependents_of_dropped_names(
         if name not in new_names and f"*.{name.partition('.')[2]}" not in new_names
     )
     holders = await analyzer.list_holders(certificate) if dropped_names else []
+    return dropped_names, [holder for holder in holders if not is_name_covered(new_names, holder.requested_name)]
+
+
+def _describe_dropped_names(
+    analyzer: ImpactAnalyzer, dropped_names: Sequence[str], holders: Sequence[Holder]
+) -> list[Dependent]:
     effect = f"The new certificate is not valid for {format_truncated_name_list(dropped_names)}."
     now = analyzer.deps.clock.now()
-    return [
-        holder.to_dependent(effect, now) for holder in holders if not is_name_covered(new_names, holder.requested_name)
-    ]
+    return [holder.to_dependent(effect, now) for holder in holders]
 
 
 async def analyze_new_rights(

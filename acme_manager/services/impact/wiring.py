@@ -8,6 +8,7 @@ from acme_manager.services.access.issuance_policy import CertificateAuthorizer
 from acme_manager.services.activity.wiring import ActivityServices
 from acme_manager.services.impact.analysis import ImpactAnalyzer
 from acme_manager.services.impact.holders import EndpointLookup, HolderFinder
+from acme_manager.services.impact.losses import LOSS_PREFIX
 from acme_manager.services.impact.side_effects import SideEffectFinder
 from acme_manager.services.runtime.dependencies import NodeDeps
 
@@ -22,6 +23,7 @@ def build_impact_analyzer(
     list_endpoints: EndpointLookup,
 ) -> ImpactAnalyzer:
     """Build the impact analyzer."""
+    deps.tasks.persisted_prefixes.append(LOSS_PREFIX)
     return ImpactAnalyzer(
         deps=deps,
         holders=HolderFinder(

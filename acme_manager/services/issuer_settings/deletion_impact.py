@@ -15,6 +15,7 @@ from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.text.name_lists import format_truncated_name_list
 from acme_manager.errors import DnsFailed, InvalidRequest
 from acme_manager.services.impact.analysis import ImpactAnalyzer
+from acme_manager.services.impact.losses import CertificateLoss
 from acme_manager.services.impact.model import Dependent, Impact, build_missing_impact
 from acme_manager.services.runtime.dependencies import NodeDeps
 from acme_manager.util.concurrency import CooperativeIterator
@@ -71,12 +72,14 @@ class DeletionImpactAnalyzer:
             warnings.append(f"These certificates can't be revoked without the issuer: {_format_keys(signed)}.")
         if self._deps.issuers.is_private_ca(name):
             warnings.append("Hosts can no longer download roots and CRLs from this issuer. The CA's keys are kept.")
+        if name == settings.chosen_default_issuer:
+            warnings.append("This is the default issuer. Requests without an issuer fail until you choose another.")
         if (
             settings.config.acme_server.url
             and not settings.config.acme_server.issuer
             and name == settings.default_issuer_for(None)
         ):
-            warnings.append("This is the ACME server's default issuer. The next issuer, if any, becomes the default.")
+            warnings.append("This is the ACME server's default issuer. The first issuer, if any, becomes the default.")
         return replace(impact, in_use=impact.in_use or bool(signed), warnings=warnings)
 
     async def analyze_dns_credentials(self, name: str, deleted_keys: Collection[str] = ()) -> Impact:
@@ -95,26 +98,39 @@ class DeletionImpactAnalyzer:
         current = self._deps.context.settings.config.dns_credentials.get(update.id)
         if current is None:
             return build_missing_impact("DNS credentials", update.id)
-        updated = attrs.evolve(current, zones=update.zones, owners=update.owners)
-        removed_zones = [zone async for zone in CooperativeIterator(current.zones) if not _covers(updated, zone)]
-
-        def loses_zone(record_name: str) -> bool:
-            if _covers(current, record_name):
-                return not _covers(updated, record_name)
-            # A name outside the zones may have a CNAME record that leads into a removed zone.
-            return bool(removed_zones)
-
-        def loses_credentials(certificate: Certificate) -> bool:
-            if not self._may_use_credentials(current, certificate):
-                return False
-            if not self._deps.solvers.can_owner_use_credentials(updated, certificate.owner):
-                return True
-            return any(loses_zone(build_txt_record_name(identifier)) for identifier in certificate.identifiers)
-
-        certificates = await self._find_certificates(loses_credentials)
+        losses = await self.find_losses(update)
+        certificates = await self._find_certificates(lambda certificate: certificate.key in losses)
         return await self._build_impact(
             "DNS credentials", update.id, certificates, (), _CREDENTIALS_EFFECT, is_update=True
         )
+
+    async def find_losses(self, update: DnsCredentialsUpdateParams) -> dict[str, CertificateLoss]:
+        """Return the names that DNS credentials would no longer cover, by certificate key."""
+        current = self._deps.context.settings.config.dns_credentials.get(update.id)
+        if current is None:
+            return {}
+        updated = attrs.evolve(current, zones=update.zones, owners=update.owners)
+        removed_zones = [zone async for zone in CooperativeIterator(current.zones) if not _covers(updated, zone)]
+        losses = {}
+        async for certificate in CooperativeIterator(
+            await self._find_certificates(partial(self._may_use_credentials, current))
+        ):
+            keeps_access = self._deps.solvers.can_owner_use_credentials(updated, certificate.owner)
+            lost_zones = removed_zones if keeps_access else current.zones
+            names: list[str] = []
+            for record_name in map(build_txt_record_name, certificate.identifiers):
+                if keeps_access and _covers(updated, record_name):
+                    continue
+                # A name outside the zones may have a CNAME record that leads into a lost zone.
+                names += [record_name] if _covers(current, record_name) else lost_zones[:1]
+            if names or not keeps_access:
+                losses[certificate.key] = CertificateLoss(
+                    at=self._deps.clock.now(),
+                    serial=certificate.serial,
+                    names=tuple(dict.fromkeys(names)),
+                    credentials=current.name,
+                )
+        return losses
 
     def _may_use_credentials(self, credentials: DnsCredentials, certificate: Certificate) -> bool:
         solvers = self._deps.solvers

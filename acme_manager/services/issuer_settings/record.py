@@ -32,6 +32,7 @@ class IssuerSettingsRecord(msgspec.Struct, frozen=True, kw_only=True):
     revision: str = ""
     issuers: dict[str, IssuerParams] = {}
     dns_credentials: dict[str, DnsCredentialsParams] = {}
+    default_issuer: str | msgspec.UnsetType = msgspec.UNSET
 
     def build_entries(self) -> StoredEntries:
         """Return the entries as parts of the configuration. Raises InvalidRequest."""
@@ -40,6 +41,7 @@ class IssuerSettingsRecord(msgspec.Struct, frozen=True, kw_only=True):
             dns_credentials={
                 name: build_dns_credentials(name, params) for name, params in self.dns_credentials.items()
             },
+            default_issuer=self.default_issuer or "",
         )
 
 

@@ -6,12 +6,14 @@ from collections.abc import Mapping, Sequence
 from typing import TypeVar
 
 import attrs
+import msgspec
 from msgspec.structs import replace
 
 from acme_manager.config.model import DnsCredentials, IssuerConfig
 from acme_manager.config.stored_dns_credentials import DnsCredentialsParams
 from acme_manager.config.stored_issuer import IssuerParams
 from acme_manager.errors import Conflict, NotFound
+from acme_manager.services.impact.losses import CertificateLosses
 from acme_manager.services.impact.model import Impact
 from acme_manager.services.issuer_settings.deletion_impact import (
     DeletionImpactAnalyzer,
@@ -37,6 +39,7 @@ class IssuerSettingsService:
     validator: IssuerSettingsValidator
     deletion_impact: DeletionImpactAnalyzer
     dns_status: DnsStatusRecords
+    losses: CertificateLosses
 
     async def save_issuer(self, name: str, params: IssuerParams) -> tuple[IssuerParams | None, IssuerParams]:
         """Create or replace an issuer, and return its previous and its new settings."""
@@ -46,6 +49,20 @@ class IssuerSettingsService:
 
         before, after = await self.store.update(add_issuer)
         return before.issuers.get(name), after.issuers[name]
+
+    async def set_default_issuer(self, name: str, *, is_default: bool) -> tuple[str, str]:
+        """Make an issuer the default, or end that. Return the previous and the new default, which may be empty."""
+
+        def change_default(record: IssuerSettingsRecord) -> IssuerSettingsRecord:
+            if name not in self.settings.issuers:
+                raise NotFound(f"the server has no issuer '{name}': check the name")
+            if not is_default:
+                return _unset_default_issuer(record, name)
+            self.validator.require_default_issuer_support()
+            return replace(record, default_issuer=name)
+
+        before, after = await self.store.update(change_default)
+        return before.default_issuer or "", after.default_issuer or ""
 
     async def save_dns_credentials(
         self, name: str, params: DnsCredentialsParams
@@ -68,6 +85,8 @@ class IssuerSettingsService:
         def remove_issuer(record: IssuerSettingsRecord) -> IssuerSettingsRecord:
             config = self.settings.config
             references = list_issuer_references(config, name)
+            if name in config.issuers and config.issuers[name].is_stored:
+                record = _unset_default_issuer(record, name)
             return replace(
                 record, issuers=_remove_entry(record.issuers, config.issuers.get(name), references, impact, force=force)
             )
@@ -90,6 +109,10 @@ class IssuerSettingsService:
         before, _ = await self.store.update(remove_credentials)
         self.dns_status.forget(name)
         return before.dns_credentials[name]
+
+
+def _unset_default_issuer(record: IssuerSettingsRecord, name: str) -> IssuerSettingsRecord:
+    return replace(record, default_issuer=msgspec.UNSET) if record.default_issuer == name else record
 
 
 def _remove_entry(

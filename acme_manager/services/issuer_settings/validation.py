@@ -106,6 +106,16 @@ class IssuerSettingsValidator:
             )
         return credentials
 
+    def require_default_issuer_support(self) -> None:
+        """Check that this installation can store the choice of a default issuer."""
+        if self._config.common.issuers_from_file_only:
+            raise Conflict(
+                "a default issuer can't be chosen while common.issuers_from_file_only is set: name the issuer in each "
+                "request, and set acme_server.issuer for ACME clients"
+            )
+        if self._deps.ring.get_data_format() < formats.DEFAULT_ISSUER:
+            raise Conflict("a default issuer can't be chosen while some nodes run an older release: upgrade all nodes")
+
     def _is_challenge_name(self, name: str) -> bool:
         """Return True if credentials with this name would change the meaning of an existing `dns_challenge`."""
         _, provider_name = split_challenge_type_and_provider(name)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from acme_manager.services.impact.analysis import ImpactAnalyzer
+from acme_manager.services.impact.losses import CertificateLosses, LossKind
 from acme_manager.services.issuer_settings.deletion_impact import DeletionImpactAnalyzer
 from acme_manager.services.issuer_settings.service import IssuerSettingsService
 from acme_manager.services.issuer_settings.store import IssuerSettingsStore
@@ -27,6 +28,7 @@ def build_issuer_settings_service(deps: NodeDeps, impact: ImpactAnalyzer) -> Iss
         settings=deps.context.settings,
         store=store,
         validator=IssuerSettingsValidator(deps, store),
+        losses=CertificateLosses(deps, LossKind.DNS_CREDENTIALS),
         deletion_impact=DeletionImpactAnalyzer(deps, impact),
         dns_status=DnsStatusRecords(deps.ring, deps.context.settings, deps.clock),
     )

@@ -9,6 +9,7 @@ import attrs
 from acme_manager.domain.access.filter import ALL_CERTIFICATES
 from acme_manager.domain.alerts.alert import Alert
 from acme_manager.domain.alerts.silence import AlertSubject, find_covering_silence
+from acme_manager.domain.audit.text import WORSE_ALERT_DETAIL_PREFIX
 from acme_manager.services.alerts.alerts import AlertCollector, AlertSnapshot
 from acme_manager.services.alerts.audience import AlertAudience, OwnerFilter
 from acme_manager.services.alerts.grouping import group_overview_problems
@@ -41,7 +42,7 @@ class Silencer:
         subjects_by_alert = await self._list_subjects_by_alert(snapshot)
         async for silence in CooperativeIterator(silences):
             if any(map(silence.is_exceeded_by, subjects_by_alert)):
-                detail = f"the alert got worse: {silence.title}"
+                detail = WORSE_ALERT_DETAIL_PREFIX + silence.title
                 with record_system_change(self.audit, "problem.unsilence", silence.id, detail):
                     await self.store.remove(silence.id)
 

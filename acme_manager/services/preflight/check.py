@@ -17,7 +17,8 @@ from msgspec.structs import replace
 from acme_manager.dns.challenge import DNS_PERSIST_01_TYPE, build_txt_record_name
 from acme_manager.dns.lookup import DnsLookup
 from acme_manager.dns.solver import DnsSolverFactory
-from acme_manager.domain.access.token import Scope, Token
+from acme_manager.domain.access.origin import SSO_ACTOR_PREFIX
+from acme_manager.domain.access.token import INTERNAL_TOKEN_HASH, Scope, Token
 from acme_manager.domain.certificates.certificate import Certificate, CertificateId, CertificateParams
 from acme_manager.domain.certificates.names import Identifier, IdentifierType
 from acme_manager.domain.limits.ca_rate_limits import get_ca_capabilities
@@ -288,19 +289,21 @@ class PreflightChecker:
         )
         tokens = CooperativeIterator(self.deps.state.token_index.list_tokens_of_owner(existing.owner))
         readers = [token async for token in tokens if Scope.READ in token.scope and token.read_access.covers(existing)]
-        left_out = 0
-        async for token in CooperativeIterator(readers):
-            if not token.read_access.covers(request.certificate):
-                left_out += 1
+        left_out = [
+            token.token_name or token.purpose or token.id
+            async for token in CooperativeIterator(readers)
+            if not token.read_access.covers(request.certificate)
+        ]
         if not left_out:
             return [update]
         detail = (
-            f"{left_out} of the {len(readers)} tokens that can read this certificate are not allowed all of its new "
-            "names"
+            f"{len(left_out)} of the {len(readers)} tokens that can read this certificate are not allowed all of its "
+            "new names"
         )
+        if request.caller.token_hash == INTERNAL_TOKEN_HASH or request.caller.id.startswith(SSO_ACTOR_PREFIX):
+            detail += f": {format_truncated_name_list(sorted(left_out))}"  # an API token may not list other tokens
         remedy = (
-            "first ask an administrator for tokens that allow all names; otherwise hosts that use these tokens keep "
-            "the old certificate"
+            "first allow the new names in these tokens; otherwise hosts that use these tokens keep the old certificate"
         )
         return [update, PreflightResult(check="certificate", ok=None, detail=detail, remedy=remedy)]
 

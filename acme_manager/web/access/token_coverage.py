@@ -1,4 +1,4 @@
-"""Determines which existing certificates the restrictions of a token cover."""
+"""Determines which existing certificates the restrictions of a token cover, and reads a choice of certificates."""
 
 from __future__ import annotations
 
@@ -10,25 +10,33 @@ import msgspec
 
 from acme_manager.domain.access.filter import CertificateAccessFilter
 from acme_manager.domain.access.patterns import list_unmatched_names
+from acme_manager.domain.access.token import Scope
 from acme_manager.domain.certificates.titles import format_certificate_title
+from acme_manager.domain.request_bodies import TokenParams
 from acme_manager.domain.text.comma_lists import split_comma_list
 from acme_manager.domain.text.name_lists import format_truncated_name_list
+from acme_manager.errors import InvalidRequest
 from acme_manager.http_server.requests.request import current_services
+from acme_manager.services.access.tokens import build_token_patterns
 from acme_manager.util.concurrency import CooperativeIterator
 
 _MAX_LISTED_CERTIFICATES = 8
+_MAX_SUGGESTED_CERTIFICATES = 1000
+MAX_CHOSEN_CERTIFICATES = 50
 
 
 class TokenCoverage(msgspec.Struct, frozen=True, kw_only=True):
     """How many of the owner's certificates a token covers, with the first `titles`.
 
     `partial_matches` has the title and the missing names of certificates of which only some names are allowed.
+    `choices` are the IDs of the owner's certificates, without the owner.
     """
 
     total: int
     covered: int
     titles: Sequence[str]
     partial_matches: Sequence[tuple[str, str]]
+    choices: Sequence[str]
 
 
 async def compute_token_coverage(access: CertificateAccessFilter) -> TokenCoverage:
@@ -36,8 +44,10 @@ async def compute_token_coverage(access: CertificateAccessFilter) -> TokenCovera
     certificates = current_services().certificates.actions.list(CertificateAccessFilter(access.owner))
     with_any_name = attrs.evolve(access, domains=())
     titles = []
+    choices = []
     partial_matches = []
     async for certificate in CooperativeIterator(certificates):
+        choices.append(certificate.key.partition("/")[2])
         if access.covers(certificate):
             titles.append(format_certificate_title(certificate))
         elif with_any_name.covers(certificate):
@@ -47,7 +57,36 @@ async def compute_token_coverage(access: CertificateAccessFilter) -> TokenCovera
                 partial_matches.append((format_certificate_title(certificate), format_truncated_name_list(missing)))
     return TokenCoverage(
         total=len(certificates),
+        choices=heapq.nsmallest(_MAX_SUGGESTED_CERTIFICATES, choices),
         covered=len(titles),
         titles=heapq.nsmallest(_MAX_LISTED_CERTIFICATES, titles),
         partial_matches=heapq.nsmallest(_MAX_LISTED_CERTIFICATES, partial_matches),
     )
+
+
+def restrict_to_chosen_certificates(params: TokenParams, choices: Sequence[str]) -> tuple[TokenParams, tuple[str, ...]]:
+    """Return a new token with the patterns of the chosen certificates, and their keys. Raises InvalidRequest."""
+    if not choices:
+        return params, ()
+    if params.domains or params.issuers:
+        raise InvalidRequest("choose either certificates, or allowed names and issuers", "certificates")
+    if Scope.CREATE in params.scope:
+        raise InvalidRequest(
+            "a token with the scope 'create' needs allowed names instead of certificates", "certificates"
+        )
+    if len(choices) > MAX_CHOSEN_CERTIFICATES:
+        raise InvalidRequest(
+            f"choose at most {MAX_CHOSEN_CERTIFICATES} certificates, or use allowed names", "certificates"
+        )
+    keys = tuple(dict.fromkeys(f"{params.username}/{choice}" for choice in choices))
+    chosen = current_services().certificates.actions.list(CertificateAccessFilter(params.username, keys=keys))
+    missing = sorted(set(keys) - {certificate.key for certificate in chosen})
+    if missing:
+        raise InvalidRequest(
+            f"there is no certificate {format_truncated_name_list(missing)}: enter its name, or ISSUER/DOMAIN",
+            "certificates",
+        )
+    patterns = [build_token_patterns(certificate) for certificate in chosen]
+    domains = tuple(dict.fromkeys(name for names, _ in patterns for name in names))
+    issuers = tuple(dict.fromkeys(certificate.issuer for certificate in chosen))
+    return attrs.evolve(params, domains=domains, issuers=issuers), keys

@@ -45,7 +45,12 @@ from acme_manager.services.access.token_update_fields import ALL_TOKEN_FIELDS, t
 from acme_manager.services.access.token_validation import normalize_token_params
 from acme_manager.services.access.tokens import compute_secret_version, compute_token_version
 from acme_manager.services.impact.model import Impact, ImpactAction
-from acme_manager.web.access.token_coverage import TokenCoverage, compute_token_coverage
+from acme_manager.web.access.token_coverage import (
+    MAX_CHOSEN_CERTIFICATES,
+    TokenCoverage,
+    compute_token_coverage,
+    restrict_to_chosen_certificates,
+)
 from acme_manager.web.access.token_list import YEAR_DAYS, get_max_renewal_days
 from acme_manager.web.hosts.client_certificates import is_client_only_certificate
 from acme_manager.web.hosts.guides import SetupGuide, build_installation_guides
@@ -71,26 +76,26 @@ async def show_create_token_form(viewer: Viewer, form: Form, error: BaseExceptio
             error,
             typed_max_requests=form["rate_limit_max_requests"],
             certificate=certificate,
+            chosen=_parse_chosen_certificates(form),
         )
     if certificate is None:
         params = TokenParams(username=viewer.owner, scope=(Scope.READ,))
         return await _render_token_form(
             viewer, current_services().access.tokens.apply_default_lifetime(params, _DEFAULT_VALIDITY_DAYS)
         )
-    names = tuple(str(identifier) for identifier in certificate.identifiers)
     purpose = f"hosts with {format_certificate_title(certificate)}"[:100]
-    params = TokenParams(username=certificate.owner, scope=(Scope.READ,), domains=names, purpose=purpose)
+    params = TokenParams(username=certificate.owner, scope=(Scope.READ,), purpose=purpose)
     params = current_services().access.tokens.apply_default_lifetime(params, YEAR_DAYS, HOST_RENEWABLE_DAYS)
-    return await _render_token_form(viewer, params, certificate=certificate)
+    return await _render_token_form(viewer, params, certificate=certificate, chosen=[certificate.key.partition("/")[2]])
 
 
 @show_create_token_form.on_submit("token.create")
 async def submit_create_token(viewer: Viewer, form: Form) -> Response:
     """Create a token, and show its secret this once."""
     viewer.require_token_manager(viewer.owner)
-    token, bearer = await current_services().access.tokens.create_token(
-        _enforce_team_token_rules(viewer, _parse_token_form(viewer, form)), origin=viewer.origin
-    )
+    params = _enforce_team_token_rules(viewer, _parse_token_form(viewer, form))
+    params, certificate_keys = restrict_to_chosen_certificates(params, _parse_chosen_certificates(form))
+    token, bearer = await current_services().access.tokens.create_token(params, certificate_keys, origin=viewer.origin)
     audit_token_change(token)
     return await _render_new_secret_page(
         viewer,
@@ -105,11 +110,11 @@ async def show_token_coverage(viewer: Viewer, form: Form) -> Response:
     """Show which certificates the token in an unfinished form would cover."""
     viewer.require_token_manager(viewer.owner)
     token = _get_managed_token(viewer, form) if form["id"] else None
-    coverage = await _preview_coverage(_parse_token_form(viewer, form), token)
+    coverage = await _preview_coverage(_parse_token_form(viewer, form), token, _parse_chosen_certificates(form))
     return await render_page("tokens/check.html", viewer, coverage=coverage)
 
 
-async def _preview_coverage(params: TokenParams, token: Token | None) -> TokenCoverage | None:
+async def _preview_coverage(params: TokenParams, token: Token | None, chosen: Sequence[str]) -> TokenCoverage | None:
     """Return the coverage of a new or edited token; None if the form has no owner, or invalid patterns."""
     owner = token.username if token and params.keep_secret else params.username
     if not owner:
@@ -121,8 +126,9 @@ async def _preview_coverage(params: TokenParams, token: Token | None) -> TokenCo
     except InvalidRequest:
         return None
     if token and (token.username, token.domains, token.issuers) == (owner, params.domains, params.issuers):
-        return await compute_token_coverage(token.write_access)  # a host's token stays bound to its certificates
-    return await compute_token_coverage(CertificateAccessFilter(owner, params.domains, params.issuers))
+        return await compute_token_coverage(token.write_access)  # the token stays bound to its certificates
+    keys = tuple(f"{owner}/{choice}" for choice in chosen[:MAX_CHOSEN_CERTIFICATES])
+    return await compute_token_coverage(CertificateAccessFilter(owner, params.domains, params.issuers, keys=keys))
 
 
 @form_page(routes, "token-replace", restorable=True)
@@ -337,6 +343,10 @@ def _parse_token_form(viewer: Viewer, form: Form) -> TokenParams:
     )
 
 
+def _parse_chosen_certificates(form: Form) -> list[str]:
+    return [choice.strip() for choice in form["certificates"].split(",") if choice.strip()]
+
+
 def _parse_issuers(form: Form) -> tuple[str, ...]:
     """Return the issuers of the selected checkboxes and the patterns of the text field, which has the same name."""
     words = " ".join(form.get_values("issuers")).replace(",", " ").split()
@@ -351,6 +361,7 @@ async def _render_token_form(
     typed_max_requests: str = "",
     expected_version: str = "",
     certificate: Certificate | None = None,
+    chosen: Sequence[str] = (),
 ) -> Response:
     """Render the token form. `expected_version` identifies the state of the token when the user opened the form."""
     tokens = current_services().access.tokens
@@ -360,7 +371,8 @@ async def _render_token_form(
         viewer,
         token=token,
         params=params,
-        coverage=await _preview_coverage(params, token),
+        coverage=await _preview_coverage(params, token, chosen),
+        chosen=chosen,
         unconfirmed=get_unconfirmed_impact(error),
         certificate=certificate,
         token_version=expected_version or (compute_token_version(token) if token else ""),

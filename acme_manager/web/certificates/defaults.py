@@ -55,6 +55,15 @@ def apply_purpose(form: Form) -> Form:
     return form.with_values(issuer=form["client_issuer"], challenge="", dns_other="")
 
 
+def preselect_default_issuer(form: Form, issuers: IssuersByPurpose) -> Form:
+    """Select the default issuer in each empty issuer field that offers the default issuer."""
+    for field, purpose in (("issuer", CertificatePurpose.SERVER), ("client_issuer", CertificatePurpose.CLIENT)):
+        for issuer in issuers[purpose]:
+            if issuer.default and not form[field]:
+                form = form.with_values(**{field: issuer.name})
+    return form
+
+
 async def preselect_latest_issuer(viewer: Viewer, form: Form, owner: str, issuers: IssuersByPurpose) -> Form:
     """Select the issuer of the owner's latest certificate, if the form offers it for servers."""
     query = CatalogueQuery(traits={"owner": owner}, sort="issued", descending=True, limit=1)

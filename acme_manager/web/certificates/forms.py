@@ -44,7 +44,7 @@ from acme_manager.services.certificate_store.archive import (
 )
 from acme_manager.services.certificates.choices import RequestFormChoices
 from acme_manager.services.impact.model import Impact, ImpactAction
-from acme_manager.services.impact.updates import analyze_certificate_update
+from acme_manager.services.impact.updates import analyze_certificate_update, report_dropped_names
 from acme_manager.services.preflight.validation import preparse_large_san_and_csr
 from acme_manager.services.private_ca.purposes import CertificatePurpose
 from acme_manager.util.concurrency import CooperativeIterator
@@ -54,6 +54,7 @@ from acme_manager.web.certificates.defaults import (
     apply_purpose,
     group_issuers_by_purpose,
     needs_dns_challenge,
+    preselect_default_issuer,
     preselect_dns_challenge,
     preselect_latest_issuer,
     preselect_purpose,
@@ -91,8 +92,10 @@ async def show_certificate_request_form(viewer: Viewer, form: Form, error: BaseE
     choices = await _get_request_form_choices(viewer, form)
     issuers = await group_issuers_by_purpose(choices)
     form = preselect_purpose(form, issuers)
-    needs_default_issuer = error is None and not form["issuer"] and len(issuers[CertificatePurpose.SERVER]) > 1
-    owner = _authorize_requested_owner(viewer, form) if needs_default_issuer else ""
+    if error is None:
+        form = preselect_default_issuer(form, issuers)
+    needs_issuer = error is None and not form["issuer"] and len(issuers[CertificatePurpose.SERVER]) > 1
+    owner = _authorize_requested_owner(viewer, form) if needs_issuer else ""
     if owner:
         form = await preselect_latest_issuer(viewer, form, owner, issuers)
     return await render_certificate_form(
@@ -316,6 +319,7 @@ async def submit_update_certificate(viewer: Viewer, form: Form) -> Response:
     except ApprovalPending as pending:
         return await queue_for_approval(viewer, caller, params, pending, purpose=purpose, edited=certificate)
     current_request().changes_only_memory = bool(reissue_fields)
+    await report_dropped_names(current_services().impact, certificate, [params.domain, params.san], caller)
     return redirect_to(build_certificate_page_url(certificate_id, flash="changing" if reissue_fields else "changed"))
 
 

@@ -47,6 +47,7 @@ _INVALID_PARAMETER_PREFIX = re.compile(r"^invalid ('\w+' parameter|value in '\w+
 _MISSING_PARAMETER_MESSAGE = re.compile(r"^missing/empty '\w+' parameter.*")  # the Go implementation's wording
 _PATH_BELOW_PAGE = re.compile(r"/ui/(?!static/|images/)([a-z0-9-]+)(/.*)")
 _TIME_ZONE_COOKIE = "acme_manager_zone"
+_INVALID_LABEL_NAMES = re.compile(r"^\[invalid Label Name ('[^']*')\. Must match .*\]: ")
 _MESSAGE_REPLACEMENTS = {  # for the Go implementation's validation messages
     'domain "': '"',
     "has a wildcard label in a non-leading position": "has a * that is not the first label (write it as *.example.com)",
@@ -207,6 +208,7 @@ def format_error_for_template(error: BaseException) -> dict[str, Any]:
 def simplify_validation_message(message: str) -> str:
     """Return a message about a parameter as it is shown next to its field."""
     text = _MISSING_PARAMETER_MESSAGE.sub("this field is required", _INVALID_PARAMETER_PREFIX.sub("", message))
+    text = _INVALID_LABEL_NAMES.sub(r"\1 is not a valid label name: ", text)
     for original, replacement in _MESSAGE_REPLACEMENTS.items():
         text = text.replace(original, replacement)
     return text

@@ -83,6 +83,8 @@ FLASH_MESSAGES: Mapping[str, str] = {
     "restore-reviewed": "The review of the restore is complete. Certificates that were on hold can now be replaced.",
     "team-created": "The team has been created.",
     "team-changed": "The team has been saved. Saving a team does not revoke any existing tokens.",
+    "default-issuer-set": "The default issuer has been changed. Existing certificates keep their issuer.",
+    "default-issuer-unset": "The issuer is no longer the default.",
     "issuer-deleted": "The issuer has been deleted.",
     "dns-credentials-deleted": "The DNS credentials have been deleted. Revoke them at the DNS provider too.",
     "receiver-saved": "The receiver has been saved. Select Send test to verify it.",

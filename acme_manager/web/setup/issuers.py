@@ -15,6 +15,7 @@ from acme_manager.actions.issuer_settings import (
     get_issuer_settings,
     run_issuer_test,
     save_issuer_with_audit,
+    set_default_issuer_with_audit,
 )
 from acme_manager.config.known_cas import KNOWN_CAS
 from acme_manager.config.model import AUTO, VAULT_PKI
@@ -77,6 +78,14 @@ async def submit_save_issuer(viewer: Viewer, form: Form) -> Response:
     saved, _ = await save_issuer_with_audit(name, _parse_issuer_form(form))
     with keep_audit_entry():
         return await _test_and_render_result(viewer, name, was_saved=True, warning=saved.warning)
+
+
+@form_handler(routes, "issuer-default", "issuer.set_default", admin=True)
+async def submit_default_issuer(_viewer: Viewer, form: Form) -> Response:
+    """Make an issuer the default, or with `unset` end that."""
+    is_default = not form.is_checked("unset")
+    await set_default_issuer_with_audit(form["name"], is_default=is_default)
+    return redirect_to("issuers", flash="default-issuer-set" if is_default else "default-issuer-unset")
 
 
 @form_handler(routes, "issuer-test", "issuer.test", admin=True)

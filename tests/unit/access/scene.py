@@ -501,6 +501,10 @@ async def given_stored_issuer(scene: Scene) -> None:
     await scene.services.issuer_settings.save_issuer("stored", IssuerParams(**STORED_ISSUER))
 
 
+async def given_default_issuer(scene: Scene) -> None:
+    await scene.services.issuer_settings.set_default_issuer("test", is_default=True)
+
+
 async def given_stored_dns_credentials(scene: Scene) -> None:
     await scene.services.issuer_settings.save_dns_credentials("stored", DnsCredentialsParams(**STORED_DNS_CREDENTIALS))
 

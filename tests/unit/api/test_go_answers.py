@@ -116,6 +116,10 @@ MEANT: Mapping[str, Mapping[str, str]] = {
         "page /ring": NON_EMPTY,
         "page /memberlist": NON_EMPTY,
     },
+    "a token on an administrator route is told why it is refused": {
+        "token, with a token": "401 X-API-Key Header is missing or empty: this route is for administrators, and "
+        "accepts no API token. Send an admin API key in X-API-Key"
+    },
     "JSON is called JSON": {"page /ring/leader": NON_EMPTY},
     "who sees data has to say who they are": {
         "page /certificates": "401 log in first",

@@ -10,6 +10,7 @@ from structlog.testing import capture_logs
 
 from acme_manager.config.model import CommonConfig
 from acme_manager.config.stored_entries import with_stored_entries
+from acme_manager.domain.alerts.runbook import get_runbook_entry
 from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.cluster import formats
 from acme_manager.errors import Conflict
@@ -169,3 +170,53 @@ async def test_damaged_record_is_not_overwritten_and_does_not_stop_a_leader():
             await store.refresh()
         assert "can't be read" in await send(api, "PUT /issuers/other", 409, CA)
         await send(api, "GET /issuers/ca", 200)
+
+
+async def test_default_issuer_applies_only_to_new_requests_that_omit_the_issuer(monkeypatch):
+    request = "POST /certificate?owner=alice"
+    body = {"domain": "www.example.com"}
+    async with open_api() as api:
+        with monkeypatch.context() as patch:
+            patch.setattr(api.world.cluster, "get_data_format", lambda: formats.DEFAULT_ISSUER - 1)
+            await send(api, "PUT /issuers/ca", 201, CA)
+            assert "older release" in await send(api, "PUT /issuers/ca/default", 409)
+            assert "default_issuer" not in (await api.world.storage.get(RECORD_PATH)).value["record"]
+        await send(api, request, 400, body)
+        await send(api, "PUT /issuers/missing/default", 404)
+        await send(api, "PUT /issuers/ca/default", 204)
+        await send(api, "DELETE /issuers/test/default", 204)
+        assert (await send(api, "PUT /issuers/ca", 200, CA | {"description": "Edited"}))["default"]
+    async with open_api(storage=api.world.storage) as api:
+        for mistake in ({"isuer": "test"}, {"issuer": ""}):
+            await send(api, request, 400, body | mistake)
+        assert (await send(api, request, 201, body))["issuer"] == "ca"
+        assert api.services.settings.default_issuer_for(None) == "ca"
+        assert api.services.settings.default_issuer_for(Certificate(issuer="test")) == "test"
+
+        await send(api, "DELETE /issuers/ca?force=true", 204)
+        assert not (await send(api, "PUT /issuers/ca", 201, CA))["default"]
+
+
+@pytest.mark.parametrize("dns_challenge", ["", "zone"])
+async def test_loss_of_dns_credentials_is_reported_until_it_is_undone_or_a_renewal_succeeds(dns_challenge):
+    async def has_alert():
+        title = get_runbook_entry("lost credentials").format_title("zone")
+        return title in repr(await send(api, "GET /alerts", 200))
+
+    async with open_api() as api:
+        await send(api, "PUT /dns/credentials/zone", 201, DNS)
+        await send(api, "PUT /issuers/ca", 201, CA)
+        params = certificate_params(issuer="ca", domain="www.example.com", dns_challenge=dns_challenge)
+        certificate = (await api.world.certificates.request(ALICE, params)).certificate
+        await send(api, "PUT /dns/credentials/zone", 400, DNS | {"owners": ["bob"], "provider": "missing"})
+        assert not await has_alert()
+        for change in ({"zones": ["example.org"]}, {"owners": ["bob"]}):
+            saved = await send(api, "PUT /dns/credentials/zone", 200, DNS | change)
+            assert certificate.key in saved["impact"]["summary"]
+            assert await has_alert()
+            assert "impact" not in await send(api, "PUT /dns/credentials/zone", 200, DNS)
+            assert not await has_alert()
+        await send(api, "DELETE /dns/credentials/zone?force=true", 204)
+        assert await has_alert()
+        await api.world.certificates.renew(certificate.id, "test")
+        assert not await has_alert()

@@ -164,6 +164,7 @@ POSTS: Mapping[str, Post] = {
     "ui_private_ca.submit_retire_ca_root": Post(who=Role.ADMIN, fields=_ROOT | {"typed": "retire"}),
     "ui_issuer_setup.submit_save_issuer": Post(who=Role.ADMIN, fields={"ca": "other", "name": "{name}"}),
     "ui_issuer_setup.submit_test_issuer": Post(who=Role.ADMIN, fields={"name": "test"}),
+    "ui_issuer_setup.submit_default_issuer": Post(who=Role.ADMIN, fields={"name": "test"}),
     "ui_issuer_setup.submit_delete_issuer": Post(who=Role.ADMIN, fields={"name": "planted"}),
     "ui_dns_credentials.submit_save_dns_credentials": Post(
         who=Role.ADMIN, fields={"provider": "rfc2136", "name": "{name}"}

@@ -142,3 +142,23 @@ async def test_new_hmac_key_of_a_registered_account_is_not_reported_as_tested() 
         with mock.patch.object(api.services.issuers, "has_registered_account", return_value=True):
             assert "only partly tested" in (await fill_in(admin, "issuer-edit?edited=lab", hmac=SECRET.swapcase())).said
             assert "test passed" in (await fill_in(admin, "issuer-edit?edited=lab", kid="key-2", hmac=SECRET)).said
+
+
+async def test_request_form_preselects_the_default_issuer() -> None:
+    async with open_api() as api:
+        admin = await administrator(api)
+        for is_default in (True, False):
+            await admin.submit((await admin.get("issuer?name=bare")).form("issuer-default"))
+            assert ('value="bare" selected' in (await admin.get("certificate-request")).body) is is_default
+
+
+async def test_pages_describe_an_automatic_challenge_and_an_invalid_label_in_plain_words() -> None:
+    async with open_api() as api:
+        admin = await administrator(api)
+        await fill_in(admin, "issuer-edit?ca=other", **ISSUER)
+        await api.world.certificates.request(ALICE, certificate_params(issuer="lab"))
+        assert "No challenge" not in (await admin.get("inventory")).text
+        request = {"owner": "alice", "issuer": "lab", "domain": "lab.example", "labels": "cost-center=1"}
+        refused = await fill_in(admin, "certificate-request", **request)
+        assert "is not a valid label name" in refused.said
+        assert "regex" not in refused.body

@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 import trio
 
+from acme_manager.services.issuer_settings.validation import IssuerSettingsValidator
 from tests.unit.admin_cli.declarative.site import open_site
 
 SECRET = "c2VjcmV0LXRoYXQtaXMtbmV2ZXItc2hvd24tYWdhaW4h"
@@ -109,3 +110,37 @@ async def test_apply_saves_only_the_secrets_that_the_plan_names(secret_dir):
         result = await site.run("apply", with_second_zone.replace("acme}", "other-key}"), "--yes", secret_dir)
         assert "needs RFC2136_TSIG_SECRET" in result.stdout + result.stderr
         assert get_stored_secret() == other_secret
+
+
+async def test_default_issuer_changes_only_if_a_file_says_so():
+    def declare(first="", second=""):
+        url = "ca_dir_url: 'https://ca.test/dir'"
+        return f"version: 1\nissuers: [{{name: a, {url}, {first}}}, {{name: b, {url}, {second}}}]"
+
+    async with open_site() as site:
+        await site.apply(declare())
+        await site.run("issuer", None, "set-default", "b")
+        assert "yes" in (await site.run("issuer", None, "list")).stdout
+        await site.run("certificate", None, "request", "lab.example", "--owner", "web")
+        assert site.list_certificates() == ["web/b/lab.example"]
+        assert await site.apply(declare()) == {}
+        assert "only one issuer" in (await site.run("diff", declare("default: true", "default: true"))).stderr
+        await site.apply(declare("default: true"))
+        assert site.services.settings.chosen_default_issuer == "a"
+        await site.apply(declare("default: false"))
+        assert not site.services.settings.chosen_default_issuer
+
+
+async def test_omitted_key_never_opens_a_private_ca(monkeypatch, tmp_path):
+    monkeypatch.setattr(IssuerSettingsValidator, "_check_private_ca", lambda *_: ())  # requires embedded storage
+    omitted = "version: 1\nissuers: [{name: private, type: vault-pki, role: servers}]"
+    plan = str(tmp_path / "plan.json")
+    async with open_site() as site:
+        await site.apply(omitted)
+        assert site.services.settings.issuers["private"].restricted
+        assert await site.apply(omitted) == {}
+
+        await site.run("diff", omitted.replace("}", ", restricted: false}"), "--out", plan)
+        await site.apply(None, "--plan", plan)
+        assert "restricted: false" in (await site.run("export")).stdout
+        assert await site.apply(omitted) == {}  # as exported by an earlier release

@@ -27,6 +27,8 @@ FILES_THAT_CAUSE_ALERTS = (
     "unit/web/overview/test_alert_advice.py",
     "unit/web/overview/test_dashboard.py",
     "unit/api/hosts/test_disconnects.py",
+    "unit/api/test_issuer_settings.py",
+    "unit/services/impact/test_predictions.py",
     "unit/services/alerts/test_host_problems.py",
     "unit/services/alerts/test_crl_expiry.py",
     "unit/admin_cli/test_rejected_certificates.py",

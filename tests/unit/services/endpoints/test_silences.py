@@ -9,6 +9,7 @@ import pytest
 from tests.unit.api.audit.helpers import audited
 from tests.unit.services.endpoints.monitoring import SHOP, Monitor, issue_chain, open_monitor
 from tests.unit.services.world import NOW
+from tests.unit.web.browser import administrator
 
 
 async def add_expiring_endpoint(monitor: Monitor, port: int, days_left: int) -> None:
@@ -61,3 +62,21 @@ async def test_expiry_of_an_endpoint_with_a_warning_notifies_again() -> None:
         await monitor.run_checks(days=11)
         (outage,) = await monitor.list_notified_alerts()
         assert warning.worse < outage.worse == NOW + timedelta(days=10)
+
+
+async def test_form_does_not_silence_an_outage_that_began_after_it_was_opened() -> None:
+    async with open_monitor() as monitor, audited(monitor.api):
+        await add_expiring_endpoint(monitor, 443, days_left=10)
+        (alert,) = await monitor.send("GET", f"alerts?q={SHOP}")
+        admin = await administrator(monitor.api)
+        page = await admin.get(f"alert-silence?id={alert['id']}")
+        monitor.network.servers["127.0.0.1"] = issue_chain(end=NOW - timedelta(days=1))
+        (endpoint,) = await monitor.send("GET", "endpoints")
+        await monitor.send("POST", f"endpoints/{endpoint['id']}/check")
+
+        page = await admin.submit(page.form("alert-silence"), reason="known")
+        assert "has become worse" in page.said
+        assert not monitor.api.services.silencer.store.list_active()
+        await admin.submit(page.form("alert-silence"))
+        (silence,) = monitor.api.services.silencer.store.list_active()
+        assert f'class="truncate">{silence.title}<' in (await admin.get("audit?action=problem.silence")).body

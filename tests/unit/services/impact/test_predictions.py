@@ -9,6 +9,7 @@ import attrs
 import pytest
 
 from acme_manager.domain.access.team import Team
+from acme_manager.domain.alerts.runbook import get_runbook_entry
 from acme_manager.domain.times import parse_go_time
 from tests.unit.api.world import ADMIN, open_api
 from tests.unit.services.world import MovableClock, token_params
@@ -201,3 +202,33 @@ async def test_a_token_learns_nothing_about_other_owners_or_about_tokens():
         for objects in ({"tokens": [fleet.tokens[0][0]]}, {"teams": ["alice"]}, {"issuer": "test", "serials": ["1"]}):
             response = await api.client.post("/api/v1/impact", json={"action": "revoke", **objects}, headers=headers)
             assert response.status_code == 403
+
+
+async def test_harmful_update_returns_its_impact_and_raises_an_alert():
+    async def update(domain, san=""):
+        body = {"name": "www", "issuer": "test", "domain": domain, "san": san}
+        return await fleet.send("PUT", "/certificate", headers, body)
+
+    async def has_alert(viewer):
+        title = get_runbook_entry("lost names").format_title("alice/www")
+        return title in repr(await fleet.send("GET", "/alerts", viewer))
+
+    async with open_api(clock=MovableClock()) as api:
+        fleet = Fleet(api, random.Random(0))
+        await fleet.populate()
+        await fleet.install("a", "www")
+        token_id, headers = fleet.get_token("a")
+        assert "a" in (await update("new.example.com"))["impact"]["hosts"]
+        assert await has_alert(headers)
+        for stranger in (token_params(username="bob"), token_params(username="alice", domains=("mail.example.com",))):
+            _, bearer = await api.services.access.tokens.create_token(stranger)
+            assert not await has_alert({"Authorization": f"Bearer {bearer}"})
+        assert "impact" not in await update("new.example.com", "www.example.com")
+        assert not await has_alert(ADMIN)
+        await update("www.example.com")
+        assert await has_alert(ADMIN)
+        api.services.clock.at += timedelta(days=1)
+        assert not await has_alert(ADMIN)
+
+        narrowed = {"id": token_id, "keep_secret": True, "domains": ["other.example"]}
+        assert "a" in (await fleet.send("PUT", "/token", ADMIN, narrowed))["impact"]["hosts"]

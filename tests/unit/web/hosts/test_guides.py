@@ -93,10 +93,10 @@ async def test_admin_gets_complete_snippets_with_a_token_for_the_owner() -> None
         assert "http://localhost/api/v1/certificate/test/example.com" in copied(page)
         link = next(link for link in page.id("install").all("a") if link.text == "Create a token for alice")
         form = (await admin.get(link["href"])).form("token-create")
-        assert (form.values["username"], form.values["scope"], form.values["domains"]) == (
+        assert (form.values["username"], form.values["scope"], form.values["certificates"]) == (
             "alice",
             "read",
-            "example.com",
+            "test/example.com",
         )
         refused = await admin.submit(form, duration="soon")
         created = await admin.submit(refused.form("token-create"), duration="1y")

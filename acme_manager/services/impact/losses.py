@@ -1,0 +1,105 @@
+"""Remembers what edits have taken away from certificates, so that an alert can precede the outage.
+
+Programs rely on updates that succeed without a confirmation. The server therefore applies a harmful update, returns its
+impact, and records the loss. A loss ends when the edit is undone.
+"""
+
+from __future__ import annotations
+
+import enum
+from collections.abc import Mapping
+from contextlib import suppress
+from datetime import datetime, timedelta
+from itertools import islice
+
+import msgspec
+from msgspec.structs import replace
+
+from acme_manager.dns.challenge import is_within_zone, split_challenge_type_and_provider
+from acme_manager.domain.certificates.certificate import Certificate
+from acme_manager.domain.certificates.names import parse_san_leniently
+from acme_manager.domain.cluster import formats
+from acme_manager.domain.hosts.verification import is_name_covered
+from acme_manager.errors import InvalidRequest, Unavailable
+from acme_manager.services.runtime.dependencies import NodeDeps
+from acme_manager.services.state.tables import SharedMapRecords
+from acme_manager.util.concurrency import CooperativeIterator
+
+LOSS_PREFIX = "loss/"
+_NAME_LOSS_DURATION = timedelta(days=1)  # the server can't tell whether clients still use a name
+# All persisted entries of the shared map must fit into one storage record.
+_MAX_LOSSES_PER_KIND = 100
+_MAX_NAMES_PER_LOSS = 3
+
+
+class LossKind(enum.StrEnum):
+    """What a certificate has lost."""
+
+    NAMES = "names"
+    DNS_CREDENTIALS = "dns"
+
+
+class CertificateLoss(msgspec.Struct, frozen=True, kw_only=True):
+    """The `names` that a certificate has lost, or for which the certificate has lost the DNS `credentials`."""
+
+    at: datetime
+    serial: str
+    names: tuple[str, ...]
+    credentials: str = ""
+
+
+class CertificateLosses:
+    """The losses of one kind, by certificate key. Every node reads the losses; only the leader writes."""
+
+    def __init__(self, deps: NodeDeps, kind: LossKind) -> None:
+        self._deps = deps
+        self._kind = kind
+        self._records = SharedMapRecords(deps.ring, LOSS_PREFIX, CertificateLoss)
+
+    async def record(self, losses: Mapping[str, CertificateLoss]) -> None:
+        """Publish new losses, and remove the losses that have ended. A certificate keeps an earlier loss that lasts."""
+        if self._deps.ring.get_data_format() < formats.CERTIFICATE_LOSSES:
+            return
+        active = {certificate.key: loss for certificate, loss in await self.list_active()}
+        kept = dict(islice({**losses, **active}.items(), _MAX_LOSSES_PER_KIND))
+        with suppress(Unavailable):  # no longer the leader; the caller still gets the impact
+            for key in self._read_all().keys() - kept.keys():
+                self._records.remove(f"{self._kind}/{key}")
+            for key in kept.keys() - active.keys():
+                self._records.put(
+                    f"{self._kind}/{key}", replace(kept[key], names=kept[key].names[:_MAX_NAMES_PER_LOSS])
+                )
+
+    async def list_active(self) -> list[tuple[Certificate, CertificateLoss]]:
+        """Return the losses that still apply, sorted by certificate key."""
+        is_active = self._lacks_names if self._kind is LossKind.NAMES else self._lacks_credentials
+        active = []
+        async for key, loss in CooperativeIterator(sorted(self._read_all().items())):
+            certificate = self._deps.state.certificates.get(key)
+            if certificate is not None and is_active(certificate, loss):
+                active.append((certificate, loss))
+        return active
+
+    def _read_all(self) -> dict[str, CertificateLoss]:
+        return {key.partition("/")[2]: loss for key, loss in self._records.items(f"{self._kind}/")}
+
+    def _lacks_names(self, certificate: Certificate, loss: CertificateLoss) -> bool:
+        if abs(self._deps.clock.now() - loss.at) >= _NAME_LOSS_DURATION:
+            return False
+        names = parse_san_leniently(f"{certificate.domain},{certificate.san}")
+        return not all(name in names or is_name_covered(names, name) for name in loss.names)
+
+    def _lacks_credentials(self, certificate: Certificate, loss: CertificateLoss) -> bool:
+        if certificate.serial != loss.serial or certificate.http_challenge:  # renewed, or no longer meant for DNS-01
+            return False
+        try:
+            challenge, _ = self._deps.issuers.resolve_challenges(replace(certificate, issuer=certificate.next_issuer))
+        except InvalidRequest:  # the certificate's own status reports a missing issuer
+            return False
+        solvers = self._deps.solvers
+        if split_challenge_type_and_provider(challenge)[1] != loss.credentials:
+            return not all(solvers.has_credentials_for(name, certificate.owner) for name in loss.names)
+        credentials = self._deps.context.settings.config.dns_credentials.get(loss.credentials)
+        if credentials is None or not solvers.can_owner_use_credentials(credentials, certificate.owner):
+            return True
+        return not all(any(is_within_zone(name, zone) for zone in credentials.zones) for name in loss.names)

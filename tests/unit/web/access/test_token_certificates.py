@@ -1,0 +1,30 @@
+"""Tokens for chosen certificates, and the warning about tokens that a new name cuts off."""
+
+from __future__ import annotations
+
+from msgspec.structs import replace
+
+from tests.unit.api.world import ADMIN, open_api
+from tests.unit.services.world import ALICE, certificate_params, token_params
+from tests.unit.web.browser import administrator
+
+
+async def test_token_for_a_chosen_certificate_survives_a_new_name() -> None:
+    async with open_api() as api:
+        chosen = (await api.world.certificates.request(ALICE, certificate_params(name="www"))).certificate
+        admin = await administrator(api)
+        page = await admin.get("token-create?username=alice&scope=read&certificates=www")
+        assert '<option value="www">' in page.body
+        for mistake in ({"certificates": "www, ww"}, {"username": "bob"}, {"domains": "*"}, {"scope": "create"}):
+            assert list((await admin.submit(page.form("token-create"), **mistake)).wrong()) == ["certificates"]
+        await admin.submit(page.form("token-create"))
+        (token,) = api.world.state.token_index.list_tokens_of_certificate(chosen.key)
+        assert token.read_access.covers(replace(chosen, san="new.example.com"))
+        assert not token.read_access.covers(replace(chosen, name="other"))
+
+        await api.services.access.tokens.create_token(
+            token_params(username="alice", scope=("read",), domains=(chosen.domain,), token_name="pipeline")
+        )
+        edit = {"name": "www", "issuer": chosen.issuer, "domain": chosen.domain, "san": "new.example.com"}
+        check = await api.client.post("/api/v1/certificate/check?owner=alice", json=edit, headers=ADMIN)
+        assert 'of its new names: pipeline"' in await check.get_data(as_text=True)
