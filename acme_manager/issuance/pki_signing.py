@@ -111,11 +111,12 @@ class PkiSigner:
 
     async def _retry_until_engine_is_set_up(self, action: Callable[[], Awaitable[T]], deadline: float) -> T:
         """Run an action, and retry for a while if the built-in CA has never worked and is still being set up."""
-        self._set_up_deadline = min(self._set_up_deadline, trio.current_time() + SET_UP_TIMEOUT_SECONDS)
         while True:
             try:
                 result = await action()
             except PrivateCaFault as fault:
+                # The wait starts only now, because the leader can't set up the engine before storage responds.
+                self._set_up_deadline = min(self._set_up_deadline, trio.current_time() + SET_UP_TIMEOUT_SECONDS)
                 out_of_time = trio.current_time() + 2 * SET_UP_POLL_SECONDS >= min(self._set_up_deadline, deadline)
                 if out_of_time or not _NOT_SET_UP_ERROR.search(str(fault)):
                     raise
