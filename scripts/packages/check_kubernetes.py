@@ -113,6 +113,7 @@ def install_with_defaults() -> None:
     require(run("sh", "-c", key_command) == MAIN.read_secrets()["api-key"], "the notes don't lead to the API key")
     MAIN.wait_for_storage_voters(3)
     MAIN.connect_as_owner()
+    run("helm", "test", MAIN.name, f"--namespace={NAMESPACE}", _TIMEOUT_OPTION)
     run(*MAIN.build_server_command(0, "-config-check"))
     run(*_KUBECTL, "exec", f"{MAIN.name}-0", "--", "acme-manager", "--help")
 
@@ -167,7 +168,7 @@ def write_route53_record() -> None:
 
 
 def reject_wrong_values() -> None:
-    """Try upgrades with a wrong setting and a wrong flag, which must fail before they change anything."""
+    """Try upgrades with wrong settings, flags and values, which must fail before they change anything."""
     read_state = (*_KUBECTL, "get", f"statefulset/{MAIN.name}", f"configmap/{MAIN.name}-config")
     read_state += ("--output=jsonpath={.items[*].spec}{.items[*].data}",)
     state = run(*read_state)
@@ -180,6 +181,8 @@ def reject_wrong_values() -> None:
         expect_failure("pre-upgrade hooks failed", *MAIN.build_deploy_command(), stdin=json.dumps(values))
         log = run(*_KUBECTL, "logs", "--selector=app.kubernetes.io/component=config-check")
         require(name in log, f"the log of the check does not name {name}: {log}")
+    for values in ({"fullnameOverride": "pki"}, {"nameOverride": "manager"}, {"persistence": {"size": "5Gi"}}):
+        expect_failure("upgrade-validation.yaml", *MAIN.build_deploy_command(), stdin=json.dumps(values))
     require(run(*read_state) == state and MAIN.list_pod_ids() == pods, "a rejected upgrade has changed the release")
 
 

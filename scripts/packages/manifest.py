@@ -27,7 +27,7 @@ _OMITTED_LINES = re.compile(
 
 def render_manifest() -> str:
     """Return the text of the manifest."""
-    command = ["helm", "template", "acme-manager", ROOT / CHART, "--namespace=acme-manager"]
+    command = ["helm", "template", "acme-manager", ROOT / CHART, "--namespace=acme-manager", "--skip-tests"]
     command.append("--set=configCheck.enabled=false")  # kubectl would not wait for the result
     objects = subprocess.run(command, stdout=subprocess.PIPE, text=True, timeout=120, check=True).stdout
     return _HEADER + _OMITTED_LINES.sub("", objects)

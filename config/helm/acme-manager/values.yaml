@@ -64,7 +64,7 @@ persistence:
   storageClass: ""
   labels: {}
   annotations: {}
-# Default: keep the volumes. Warning: whenScaled=Delete deletes all data at replicaCount=0 and with restore.enabled.
+# Default: keep the volumes. Warning: with whenScaled=Delete, `kubectl scale --replicas=0` deletes all data.
 persistentVolumeClaimRetentionPolicy: {}
 
 # Any other settings of config.yml, which take precedence over the chart's. They are stored in a ConfigMap, so write a
@@ -95,8 +95,8 @@ extraContainers: []
 extraObjects: []
 
 configCheck:
-  # Before an upgrade changes anything, a Job checks that the server can start with the new values.
-  # Disable the check if the Job can't mount what the nodes mount, such as a Secret that the same upgrade creates.
+  # Before an upgrade changes anything, the chart compares the new values with the installed release, and a Job checks
+  # that the server can start with them. Disable the check if the Job can't mount what the nodes mount.
   enabled: true
   # Also stop the upgrade for configuration warnings, such as an unknown DNS provider.
   strict: false
@@ -260,7 +260,7 @@ startupProbe: {}
 livenessProbe: {}
 readinessProbe: {}
 
-# Only for the pods of the Jobs: setup, configuration check, backup and restore.
+# Only for the pods of the Jobs: setup, configuration check, test, backup and restore.
 jobs:
   podAnnotations: {}
   podLabels: {}

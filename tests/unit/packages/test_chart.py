@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import json
+import re
 import shutil
 import subprocess
 import tarfile
@@ -30,6 +31,7 @@ ROOT = Path(__file__).parents[3]
 CHART = ROOT / containers.CHART
 OLDEST_KUBERNETES = "1.27"
 CUSTOM_KINDS = {"BackendTLSPolicy", "HTTPRoute", "PrometheusRule", "ServiceMonitor"}  # Kubernetes has no such schemas
+LOOKUP_CALL = re.compile(r'lookup "\S+" (\S+) \S+ (\(.*?\)|[^ )]+)')  # captures the kind and the name
 
 VALUES = {
     "everything": """
@@ -271,6 +273,8 @@ def test_monitoring_objects_contain_the_shipped_rules_and_dashboard() -> None:
         ("service: {port: 80}", ("duplicate port",)),
         ("image: {registry: ''}", ("the image has no registry",)),
         ("restore: {enabled: true, keySecret: key}", ("no backup to restore",)),
+        ("{replicaCount: 0, persistentVolumeClaimRetentionPolicy: {whenScaled: Delete}}", ("would delete all data",)),
+        ("config: {tls: {client_ca_file: ca.pem}}", ("can't require client certificates",)),
     ],
 )
 def test_invalid_values_are_rejected(values, error) -> None:
@@ -302,6 +306,68 @@ def test_upgrade_first_checks_a_copy_of_the_new_configuration() -> None:
     assert (flags.config_check, flags.log_format) == (True, "json")
     for field in ("image", "env", "envFrom", "volumeMounts"):
         assert pod["containers"][0][field] == get_pod(objects)["containers"][0][field]
+
+
+@pytest.fixture
+def render_upgrade(tmp_path):
+    """Return a function that renders an upgrade with a copy of the chart, whose `lookup` calls read a file."""
+    chart = shutil.copytree(CHART, tmp_path / "chart")
+    fake_lookup = r'(dig \1 \2 dict ($.Files.Get "cluster.json" | fromJson))'
+    for template in (chart / "templates").iterdir():
+        template.write_text(LOOKUP_CALL.sub(fake_lookup, template.read_text()))
+    secret_values = {"pki-acme-manager-secrets": b"right", "copy": b"right\n", "other": b"wrong"}
+    secrets = {name: {"data": {"storage-secret": b64encode(value).decode()}} for name, value in secret_values.items()}
+
+    def run_upgrade(values, installed_values="", ready_replicas=3):
+        name = "pki-acme-manager"
+        installed = {**render(installed_values)["StatefulSet", name], "status": {"readyReplicas": ready_replicas}}
+        cluster = {"StatefulSet": {name: installed, "": {"items": [installed]}}, "Secret": secrets}
+        (chart / "cluster.json").write_text(json.dumps(cluster))
+        return run_helm("template", values, "--name-template=pki", "--is-upgrade", chart=chart)
+
+    return run_upgrade
+
+
+@pytest.mark.parametrize(
+    ("values", "error"),
+    [
+        ("fullnameOverride: other", "can't be renamed"),
+        ("{nameOverride: other, fullnameOverride: pki-acme-manager}", "the selector"),
+        ("persistence: {size: 2G}", "persistence.size can't change"),
+        ("persistence: {storageClass: fast}", "persistence.storageClass can't change"),
+        ("persistence: {labels: {team: pki}}", "persistence.labels can't change"),
+        ("existingSecret: other", "can't decrypt the volumes"),
+        pytest.param(VALUES["vault"], "moves no data", id="vault"),
+        pytest.param(VALUES["restore"], "needs empty volumes", id="restore"),
+    ],
+)
+def test_upgrade_that_would_break_the_installed_release_is_rejected(render_upgrade, values, error) -> None:
+    assert error in render_upgrade(values).stderr
+
+
+def test_harmless_upgrades_migrations_and_repairs_are_accepted(render_upgrade) -> None:
+    results = [
+        render_upgrade(VALUES["everything"], VALUES["everything"]),
+        render_upgrade("{existingSecret: copy, persistence: {size: 2048Mi}}"),
+        render_upgrade(VALUES["vault"] + VALUES["restore"]),
+        render_upgrade("", "existingSecret: other", ready_replicas=2),
+    ]
+    assert [result.stderr for result in results if result.returncode] == []
+
+
+@pytest.mark.parametrize(
+    ("values", "is_checked"),
+    [
+        ("mountedSecrets: [new]", False),
+        ("envFrom: [{secretRef: {name: new}}]", False),
+        ("mountedSecrets: [copy, misspelled]", True),
+    ],
+)
+def test_check_is_skipped_only_for_a_secret_that_the_upgrade_creates(render_upgrade, values, is_checked) -> None:
+    secrets = [{"apiVersion": "v1", "kind": "Secret", "metadata": {"name": name}} for name in ("new", "copy")]
+    result = render_upgrade(f"{values}\nextraObjects: {json.dumps(secrets)}")
+    assert result.returncode == 0, result.stderr
+    assert (("ConfigMap", "pki-acme-manager-check") in parse_objects(result.stdout)) == is_checked
 
 
 def test_upgrade_with_reused_values_renders_the_same_objects(tmp_path) -> None:

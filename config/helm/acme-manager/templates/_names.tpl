@@ -13,6 +13,11 @@
 {{- include "acme-manager.untruncatedName" . | trunc 45 | trimSuffix "-" -}}
 {{- end }}
 
+{{/* A suffix for a Job's name. A Job is immutable, so `kubectl apply` needs a new name for each change. */}}
+{{- define "acme-manager.valuesHash" -}}
+{{- list .Values .Chart.Version | toJson | sha256sum | trunc 8 -}}
+{{- end }}
+
 {{- define "acme-manager.secretName" -}}
 {{- .Values.existingSecret | default (printf "%s-secrets" (include "acme-manager.fullname" .)) -}}
 {{- end }}

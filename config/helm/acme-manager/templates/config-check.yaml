@@ -4,10 +4,9 @@ helm.sh/hook: pre-upgrade
 helm.sh/hook-weight: {{ quote . }}
 helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded
 {{- end }}
-{{- if include "acme-manager.isOn" (.Values.configCheck).enabled }}
+{{- if and (include "acme-manager.isOn" (.Values.configCheck).enabled) (not (include "acme-manager.pendingObjects" .)) }}
 {{- $account := include "acme-manager.serviceAccountName" . }}
-{{- /* A Job is immutable, so `kubectl apply` needs a new name for each change. */}}
-{{- $hash := list .Values .Chart.Version | toJson | sha256sum | trunc 8 }}
+{{- $hash := include "acme-manager.valuesHash" . }}
 apiVersion: v1
 kind: ConfigMap
 metadata:

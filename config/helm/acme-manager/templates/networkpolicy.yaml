@@ -28,6 +28,9 @@ spec:
       {{- with .Values.networkPolicy.from }}
       from:
         {{- toYaml . | nindent 8 }}
+        - podSelector:
+            matchLabels:
+              {{- include "acme-manager.selectorLabels" (list $ "test") | nindent 14 }}
       {{- end }}
   {{- with .Values.networkPolicy.egress }}
   egress:

@@ -29,3 +29,13 @@
 {{- fail (printf "files.plugin-%s has the same path as plugins.%s: rename one of them" $plugin $plugin) -}}
 {{- end -}}
 {{- end -}}
+
+{{- $stopsAllNodes := or (eq (int .Values.replicaCount) 0) (and .Values.restore.enabled .Release.IsUpgrade) -}}
+{{- $deletesClaims := eq ((.Values.persistentVolumeClaimRetentionPolicy).whenScaled | toString) "Delete" -}}
+{{- if and $stopsAllNodes $deletesClaims (eq .Values.storage.type "embedded") -}}
+{{- fail "stopping all nodes would delete all data: set persistentVolumeClaimRetentionPolicy.whenScaled to Retain" -}}
+{{- end -}}
+
+{{- if or ((.Values.config).tls).client_ca_file (contains "-server.tls-client-ca-file" (toJson .Values.extraArgs)) -}}
+{{- fail "the pods can't require client certificates, because Kubernetes probes have none: remove config.tls.client_ca_file and -server.tls-client-ca-file, and require client certificates at your Ingress or Gateway" -}}
+{{- end -}}
