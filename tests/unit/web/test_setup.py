@@ -162,3 +162,11 @@ async def test_pages_describe_an_automatic_challenge_and_an_invalid_label_in_pla
         refused = await fill_in(admin, "certificate-request", **request)
         assert "is not a valid label name" in refused.said
         assert "regex" not in refused.body
+
+
+async def test_order_history_names_a_single_sign_on_user_without_the_internal_prefix() -> None:
+    async with open_api() as api:
+        certificate = (await api.world.certificates.request(ALICE, certificate_params(name="www"))).certificate
+        await api.world.certificates.renew(certificate.id, "requested by token oidc anna")
+        admin = await administrator(api)
+        assert "requested by anna" in (await admin.get("certificate?owner=alice&name=www&tab=history")).body
