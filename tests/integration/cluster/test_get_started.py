@@ -78,8 +78,7 @@ async def set_up_in_web_ui(cluster: Cluster, node: Node, _folder: Path) -> str:
         fields = {f"fields.{name}": value for name, value in get_public_fields(cluster).items()}
         await admin.submit("dns-credentials-edit", zones=ZONE, **fields, **{f"secret.{SECRET_FIELD}": SECRET})
         assert "the test failed" in admin.page.said
-        await admin.begin_step("Request a certificate")  # waits until this node has the credentials
-        await admin.open("dns")
+        await admin.begin_step("Fix the DNS credentials")
         await admin.click("Edit")
         await admin.submit("dns-credentials-edit", **{f"secret.{SECRET_FIELD}": cluster.dns.key.secret})
         assert "the test passed" in admin.page.said
