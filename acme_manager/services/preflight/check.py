@@ -18,8 +18,13 @@ from acme_manager.dns.challenge import DNS_PERSIST_01_TYPE, build_txt_record_nam
 from acme_manager.dns.lookup import DnsLookup
 from acme_manager.dns.solver import DnsSolverFactory
 from acme_manager.domain.access.origin import SSO_ACTOR_PREFIX
-from acme_manager.domain.access.token import INTERNAL_TOKEN_HASH, Scope, Token
-from acme_manager.domain.certificates.certificate import Certificate, CertificateId, CertificateParams
+from acme_manager.domain.access.token import Scope, Token
+from acme_manager.domain.certificates.certificate import (
+    INTERNAL_TOKEN_HASH,
+    Certificate,
+    CertificateId,
+    CertificateParams,
+)
 from acme_manager.domain.certificates.names import Identifier, IdentifierType
 from acme_manager.domain.limits.ca_rate_limits import get_ca_capabilities
 from acme_manager.domain.limits.sizes import validate_field_sizes
