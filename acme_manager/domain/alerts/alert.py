@@ -22,6 +22,7 @@ class Alert(msgspec.Struct, frozen=True, kw_only=True):
     - `parts`: names for the separate problems that the alert covers. A new part causes another notification.
     - `episode`: the ID of this occurrence on all nodes, for alerts that any node may have to send.
     - `cause`: alerts with the same non-empty cause need a single fix.
+    - `supersedes`: the key of a lesser alert that this alert hides. The hidden alert is not reported as resolved.
     - `deleted`: the key of a deleted certificate, if restoring that certificate is a fix.
     - `urgent`: notify without delay.
     - `runbook_key`: the alert's runbook entry, if there is one.
@@ -40,6 +41,7 @@ class Alert(msgspec.Struct, frozen=True, kw_only=True):
     page: str = ""
     episode: str = ""
     cause: str = ""
+    supersedes: str = ""
     deleted: str = ""
     action: str = ""
     urgent: bool = False

@@ -160,6 +160,7 @@ class CertificateCondition(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     until: datetime | None = None
     outage_at: datetime | None = None  # when clients get the first error, if the condition lasts
     is_outage: bool = False  # clients get errors now, although the start is unknown
+    needs_replacement: bool = False  # a person must replace an imported certificate early, for example after a leak
 
     @property
     def urgency(self) -> int:

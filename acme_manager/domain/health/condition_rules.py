@@ -272,6 +272,7 @@ def _check_manual_renewal_due(inputs: ConditionInputs, now: datetime) -> Certifi
         advice=advice,
         runbook_key="manual renewal",
         outage_at=inputs.validity.end,
+        needs_replacement=plan.code == "forced",
     )
 
 

@@ -126,10 +126,11 @@ def track_active_alerts(
         alerts = {key: alerts[key] for key in keys_by_priority[:_MAX_TRACKED_ALERTS]}
     previous = {key: _clamp_future_timestamps(tracked, unix_now) for key, tracked in state.problems.items()}
     updated = {key: _track_active_alert(previous.get(key), alert, unix_now) for key, alert in alerts.items()}
+    superseded_keys = {alert.supersedes for alert in alerts.values()}
     for key, tracked in previous.items():
         if key in alerts:
             continue
-        inactive_since = tracked.gone or (0.0 if key in hidden_keys else unix_now)
+        inactive_since = tracked.gone or (0.0 if key in hidden_keys or key in superseded_keys else unix_now)
         should_keep = tracked.tried or tracked.over or not inactive_since or unix_now - inactive_since < delay_seconds
         if not should_keep and tracked.returns:
             should_keep = True

@@ -33,6 +33,8 @@ _MAX_NAMES_PER_CAUSE = 10
 _MAX_CAUSES_PER_ALERT = 5
 _TRANSIENT_FAILURE_THRESHOLD = 3  # consecutive failures before an alert; that takes two hours
 _REPEATED_REMINDER_DAYS = (30, 14, 7, 3, 1)  # before an imported certificate expires
+_RENEWAL_KIND = "renewal"
+_REPLACEMENT_KIND = "replacement"
 _RENEWAL_CODES = frozenset({ConditionCode.EXPIRED, ConditionCode.FAILING, ConditionCode.LATE, ConditionCode.WAITING})
 # The user who caused these conditions already knows about them.
 _USER_CAUSED_CODES = frozenset({ConditionCode.REQUEST_FAILED, ConditionCode.HELD})
@@ -75,12 +77,16 @@ async def group_notified_problems(
         if condition.code is ConditionCode.REVOKED:  # a failed replacement must not resolve the revocation's alert
             group_key = (kind, issuer, guess_dns_zone(entry.certificate.domain))
         if entry.certificate.imported:  # each purchase needs its own reminder, with its own note
-            group_key = ("renewal", issuer, entry.certificate.key)
+            group_key = (_RENEWAL_KIND if kind == ConditionCode.MANUAL_RENEWAL else kind, issuer, entry.certificate.key)
         groups[group_key].append(problem_from_catalogue_entry(entry))
     return [
-        NotifiedGroup(" ".join(("certificates", kind, issuer, *zones)), issuer, "".join(zones), cases)
+        NotifiedGroup(_build_alert_key(kind, issuer, *zones), issuer, "".join(zones), cases)
         async for (kind, issuer, *zones), cases in CooperativeIterator(groups.items())
     ]
+
+
+def _build_alert_key(*group_key: str) -> str:
+    return " ".join(("certificates", *group_key))
 
 
 def build_certificate_alert(group: NotifiedGroup, forecast: OutageForecast) -> Alert:
@@ -90,12 +96,22 @@ def build_certificate_alert(group: NotifiedGroup, forecast: OutageForecast) -> A
         _make_certificate_group_alert(group.alert_key, group.issuer, group.zone, group.cases),
         worse=max(filter(None, escalation_times), default=None),
         by=forecast.find_first_outage_time((), (case.id.key for case in group.cases)),
+        supersedes=_find_superseded_reminder_key(group),
     )
+
+
+def _find_superseded_reminder_key(group: NotifiedGroup) -> str:
+    """Return the key of an imported certificate's reminder, if the group is about a worse problem."""
+    certificate = group.cases[0].about
+    reminder_key = _build_alert_key(_RENEWAL_KIND, group.issuer, certificate.key)
+    return reminder_key if certificate.imported and group.alert_key != reminder_key else ""
 
 
 def get_problem_kind(condition: CertificateCondition) -> str:
     """Return the kind of a problem, which stays the same from the first failed renewal to the expiry."""
-    return "renewal" if condition.code in _RENEWAL_CODES else condition.code
+    if condition.needs_replacement:
+        return _REPLACEMENT_KIND
+    return _RENEWAL_KIND if condition.code in _RENEWAL_CODES else condition.code
 
 
 def find_escalation_time(case: CertificateProblem, unix_now: float) -> datetime | None:
@@ -133,7 +149,7 @@ def _make_certificate_group_alert(key: str, issuer: str, zone: str, cases: Seque
     return Alert(
         key=key,
         severity=first.condition.severity,
-        title=f"{subject}: {_TITLES.get(first.condition.code, 'needs attention')}{others}",
+        title=f"{subject}: {_get_problem_title(first.condition)}{others}",
         detail="\n\n".join(paragraphs),
         page=build_certificate_page_url(first.first.about) if len(cases) == 1 else list_page,
         cause=" ".join(first.first.cause) if len(causes) == 1 else "",
@@ -150,6 +166,12 @@ def _describe_problem_group(group: CertificateProblemGroup, issuer: str, *, is_s
     expired = f"{group.count:,} certificates have expired." if group.count > 1 else f"{names[0]} has expired."
     sentence = group.condition.sentence.replace(EXPIRED_SENTENCE, expired)
     return f"{sentence}\n{group.condition.advice}".strip() + listed
+
+
+def _get_problem_title(condition: CertificateCondition) -> str:
+    if condition.needs_replacement:
+        return "must be replaced manually"
+    return _TITLES.get(condition.code, "needs attention")
 
 
 _TITLES = {

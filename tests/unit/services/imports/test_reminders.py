@@ -2,11 +2,13 @@
 
 from datetime import timedelta
 
+import pytest
+
 from acme_manager.domain.imports.requests import CsrParams, ImportOptions
 from acme_manager.services.imports.uploads import UploadedFile
 from tests.fakes.hierarchy import make_ca, to_pem
 from tests.fakes.offline_ca import CA_BUNDLE, ROOT, sign_csr
-from tests.unit.services.imports.buyer import NAMES, open_buyer
+from tests.unit.services.imports.buyer import NAMES, OWN_CSR, OWN_KEY, open_buyer
 from tests.unit.services.notifications.scene import make_dispatcher, scene
 from tests.unit.services.world import ALICE, NOW
 
@@ -59,3 +61,32 @@ async def test_expired_intermediate_is_named_until_a_new_chain_is_imported():
         await buyer.upload(leaf, to_pem(renewed.certificate, ROOT.certificate).encode())
         assert await read_reasons(12) == []
         assert "The certificate has expired." in await read_reasons(201)
+
+
+@pytest.mark.parametrize(
+    ("leaked_name", "title"),
+    [("shop", "shop: must be replaced manually"), ("copy", "shop: the private key was exposed")],
+)
+async def test_leak_is_notified_after_a_reminder_and_despite_its_silence(leaked_name, title):
+    notifications = []
+    async with open_buyer() as buyer:
+        services = buyer.api.services
+        dispatcher = make_dispatcher(buyer.api.world, notifications.append)
+
+        async def list_new_titles():
+            notifications.clear()
+            for _ in range(2):
+                services.clock.at += timedelta(hours=1)
+                await dispatcher.send_due_notifications()
+            return [notification.title for notification in notifications if "shop:" in notification.title]
+
+        await buyer.upload(sign_csr(OWN_CSR, end=NOW + timedelta(days=10)), CA_BUNDLE, OWN_KEY)
+        await buyer.upload(sign_csr(OWN_CSR, end=NOW + timedelta(days=200)), CA_BUNDLE, OWN_KEY, name="copy")
+        assert await list_new_titles() == ["shop: a manual renewal is due"]
+        (reminder,) = await buyer.send("GET", "alerts")
+        await buyer.send("POST", f"alerts/{reminder['id']}/silence", 201, duration="2d", reason="Ordered")
+
+        await buyer.send("POST", "certificate/replace-key", 202, name=leaked_name)
+        await services.certificates.leaked_keys.run_once()
+        assert await list_new_titles() == [title]
+        assert not any(alert["silenced_until"] for alert in await buyer.send("GET", "alerts"))
