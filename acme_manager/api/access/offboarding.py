@@ -85,6 +85,7 @@ class AccessReviewResponse(msgspec.Struct, frozen=True, kw_only=True):
 
     - `downloadable_keys`: certificates with a server-generated key that they could have downloaded.
     - `own_keys`: certificates that they have requested with a key of their own.
+    - `pending_csrs`: CSRs for a key of their own that wait for an imported certificate.
     - `deleted_certificates`: certificates of both kinds that were deleted without revocation, and are still valid.
     - `unattributed_tokens`: the IDs of tokens that a person may also know. Either an earlier release did not record
       who obtained the token or one of its ACME accounts, or the token's owner has the person's name.
@@ -97,6 +98,7 @@ class AccessReviewResponse(msgspec.Struct, frozen=True, kw_only=True):
     install_commands: list[ObtainedInstallCommand]
     downloadable_keys: CertificateIdList
     own_keys: CertificateIdList
+    pending_csrs: CertificateIdList
     deleted_certificates: CertificateIdList
     unattributed_tokens: list[str]
     history_complete: bool
@@ -280,6 +282,7 @@ async def _convert_review(review: AccessReview) -> AccessReviewResponse:
         install_commands=commands,
         downloadable_keys=_list_certificate_ids(review.downloadable_keys),
         own_keys=_list_certificate_ids(review.own_keys),
+        pending_csrs=_list_certificate_ids(review.pending_csrs),
         deleted_certificates=_list_certificate_ids(review.deleted_certificates),
         unattributed_tokens=[token.id for token in review.unattributed_tokens],
         history_complete=review.history.is_complete,

@@ -20,6 +20,7 @@ from acme_manager.services.access.access_history import AccessHistory, read_acce
 from acme_manager.services.access.install_commands import InstallCommands, OpenInstallCommand
 from acme_manager.services.activity.host_reports import HostReportRegistry
 from acme_manager.services.audit.log import AuditLog
+from acme_manager.services.certificate_store.pending_csrs import PendingCsrStore
 from acme_manager.services.revocation.revocation import UnrevokedCertificates
 from acme_manager.services.runtime.dependencies import NodeDeps
 from acme_manager.util.concurrency import CooperativeIterator
@@ -60,6 +61,7 @@ class AccessReview:
 
     - `downloadable_keys`: certificates with a server-generated key that they could have downloaded.
     - `own_keys`: certificates that they have requested with a key of their own.
+    - `pending_csrs`: CSRs for a key of their own that wait for an imported certificate.
     - `deleted_certificates`: certificates of both kinds that were deleted without revocation, and are still valid.
     - `unattributed_tokens`: tokens that a person may also know, but that are not recorded as theirs.
     """
@@ -67,6 +69,7 @@ class AccessReview:
     credentials: ObtainedCredentials
     downloadable_keys: Sequence[Certificate]
     own_keys: Sequence[Certificate]
+    pending_csrs: Sequence[Certificate]
     deleted_certificates: Sequence[Certificate]
     history: AccessHistory
     unattributed_tokens: Sequence[Token] = ()
@@ -89,6 +92,7 @@ class AccessReviewer:
     acme_clients: AcmeClientQueries
     install_commands: InstallCommands
     unrevoked: UnrevokedCertificates
+    csrs: PendingCsrStore
 
     async def find_credentials_of_person(self, person: Person) -> ObtainedCredentials:
         """Return a person's credentials. An account of unknown origin counts as that of its token's creator."""
@@ -157,7 +161,7 @@ class AccessReviewer:
         )
         everything = [CertificateAccessFilter(owner)]
         review = await self._find_keys(credentials, history, server_keys=everything, own_keys=everything)
-        has_keys = review.downloadable_keys or review.own_keys or review.deleted_certificates
+        has_keys = review.downloadable_keys or review.own_keys or review.pending_csrs or review.deleted_certificates
         if not tokens and not has_keys and self.deps.state.teams.get(owner) is None:
             raise NotFound(f"there is no team '{owner}', and no token or certificate has this owner: check the name")
         return review
@@ -255,10 +259,17 @@ class AccessReviewer:
             async for certificate in CooperativeIterator(await self.unrevoked.list_certificates_of_owner(owner)):
                 if certificates.get(certificate.key) is None and is_selected(certificate):
                     deleted[certificate.key] = certificate
+        pending_csrs = [
+            pending.certificate
+            for owner in sorted(with_csr.list_owners())
+            async for pending in CooperativeIterator(await self.csrs.list_of_owner(owner))
+            if not pending.private_key and with_csr.includes(pending.certificate)
+        ]
         return AccessReview(
             credentials=credentials,
             downloadable_keys=[certificate for certificate in existing if not certificate.csr],
             own_keys=[certificate for certificate in existing if certificate.csr],
+            pending_csrs=pending_csrs,
             deleted_certificates=[deleted[key] for key in sorted(deleted)],
             history=history,
         )

@@ -28,6 +28,7 @@ from acme_manager.services.access.token_cleanup import ExpiredTokenCleaner
 from acme_manager.services.access.tokens import Tokens
 from acme_manager.services.activity.wiring import ActivityServices
 from acme_manager.services.audit.log import AuditLog
+from acme_manager.services.certificate_store.pending_csrs import PendingCsrStore
 from acme_manager.services.revocation.revocation import UnrevokedCertificates
 from acme_manager.services.runtime.dependencies import NodeDeps
 
@@ -104,6 +105,7 @@ def build_access_services(
         acme_clients=acme_clients,
         install_commands=install_commands,
         unrevoked=unrevoked,
+        csrs=PendingCsrStore(deps),
     )
     return AccessServices(
         owners=owners,

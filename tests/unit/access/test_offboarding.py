@@ -374,3 +374,21 @@ async def test_command_line(tmp_path, monkeypatch):
         assert "need a review" in await run("alert list")
         await run("cluster review-restore --complete --yes")
         assert "need a review" not in await run("alert list")
+
+
+async def test_review_lists_the_pending_csrs_for_a_key_of_the_person():
+    async with open_site() as site:
+        client = site.api.client
+        await client.put(f"/api/v1/team/{TEAM}", json={"issuers": []}, headers=ADMIN)
+        await client.put(
+            "/api/v1/token", json={"id": site.tokens[0].id, "issuers": [], "keep_secret": True}, headers=ADMIN
+        )
+        headers = bearer_headers(site.tokens[0].bearer)
+        body = {"issuer": "imported", "domain": "ev.example.com", "csr": csr_for("ev.example.com")}
+        for name, caller in (("anns", headers), ("colleagues", site.api.token(username=TEAM))):
+            response = await client.post("/api/v1/certificate", json={**body, "name": name}, headers=caller)
+            assert response.status_code == 503, await response.get_data()
+        response = await client.get("/api/v1/access-review?user=ann", headers=ADMIN)
+        assert (await response.get_json())["pending_csrs"]["ids"] == [f"{TEAM}/anns"]
+        page = await (await administrator(site.api)).get("user-offboard?user=ann")
+        assert "anns" in page.id("pending-csrs").text
