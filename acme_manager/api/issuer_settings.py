@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from typing import Annotated
 
+import attrs
 import msgspec
 from msgspec import Meta
 from quart import Blueprint, Response
@@ -16,10 +18,11 @@ from acme_manager.config.dns_provider_forms import DnsProviderForm
 from acme_manager.config.known_cas import KNOWN_CAS, KnownCa
 from acme_manager.config.stored_dns_credentials import DnsCredentialsParams
 from acme_manager.config.stored_issuer import IssuerParams
+from acme_manager.errors import NotFound
 from acme_manager.http_server.forwarding.forward import runs_on_leader
 from acme_manager.http_server.openapi import IMPACT_PREVIEW, WRITE_PROBLEMS, Nothing
 from acme_manager.http_server.requests.auth import describe_admin_route
-from acme_manager.http_server.requests.bodies import read_json_body
+from acme_manager.http_server.requests.bodies import read_json_body, read_sent_field_names
 from acme_manager.http_server.requests.query import parse_query
 from acme_manager.http_server.requests.request import current_request
 from acme_manager.http_server.responses.json import json_response
@@ -161,6 +164,9 @@ async def put_dns_credentials(name: str) -> Response:
     """
     current_request().audit_object = name
     params = await read_json_body(DnsCredentialsParams, strict=True)
+    if "owners" not in await read_sent_field_names():
+        with suppress(NotFound):
+            params = attrs.evolve(params, owners=tuple(dns_credentials.get_dns_credentials(name).owners))
     credentials, is_new = await dns_credentials.save_dns_credentials_with_audit(name, params)
     return json_response(credentials, 201 if is_new else 200)
 

@@ -37,7 +37,7 @@ class DnsCredentialsParams:
 
     - `provider`: a provider of GET `/api/v1/dns/provider-forms`.
     - `zones`: the DNS zones in which the credentials are used; at least one.
-    - `owners`: patterns of the owners who may use the credentials; empty for all owners.
+    - `owners`: patterns of the owners who may use the credentials; `[]` for all owners. If omitted, the owners stay.
     - `fields`: the provider's fields by name. An omitted secret keeps its value, unless the provider or an address
       changes.
     """

@@ -61,6 +61,26 @@ async def test_secrets_are_write_only_and_never_follow_a_changed_address():
         assert {version.destroyed for version in history} == {True}
 
 
+async def test_omitted_owners_do_not_open_dns_credentials():
+    async with open_api() as api:
+        await send(api, "PUT /dns/credentials/zone", 201, DNS | {"owners": ["shop"]})
+        for sent, owners in (({}, ["shop"]), ({"owners": None}, ["shop"]), ({"owners": []}, [])):
+            assert (await send(api, "PUT /dns/credentials/zone", 200, DNS | sent))["owners"] == owners
+
+
+@pytest.mark.parametrize("domain", ["*.example.com", "www.example.com"])
+async def test_transfer_needs_dns_credentials_for_the_new_owner(domain):
+    async with open_api() as api:
+        api.token(username="bob")
+        await send(api, "PUT /dns/credentials/zone", 201, DNS | {"owners": ["alice"]})
+        await send(api, "PUT /issuers/ca", 201, CA)
+        await api.world.certificates.request(ALICE, certificate_params(issuer="ca", domain=domain, name="web"))
+        transfer = {"id": "alice/web", "new_id": "bob/web"}
+        assert "may not use the DNS credentials" in await send(api, "POST /certificate/rename", 400, transfer)
+        await send(api, "PUT /dns/credentials/zone", 200, DNS | {"owners": ["alice", "bob"]})
+        await send(api, "POST /certificate/rename", 200, transfer)
+
+
 async def test_invalid_entries_are_refused():
     async with open_api() as api:
         for field, value in (
