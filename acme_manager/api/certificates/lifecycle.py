@@ -69,6 +69,7 @@ from acme_manager.errors import (
     AccessDenied,
     ApprovalPending,
     CertificateNotFound,
+    Conflict,
     InvalidRequest,
     NotAuthenticated,
     OutcomeUnknown,
@@ -384,7 +385,7 @@ async def read_named_certificate(name: str) -> Response:
     {204: Nothing},
     query=DeleteCertificateByNameQuery,
     security=ANY_CALLER,
-    problems=(*WRITE_PROBLEMS, 403, 404, 412, 429, 500),
+    problems=(*WRITE_PROBLEMS, 403, 404, 409, 412, 429, 500),
     preview=IMPACT_PREVIEW,
 )
 @runs_on_leader("certificate.delete")
@@ -404,7 +405,7 @@ async def delete_certificate(issuer: str, domain: str) -> Response:
     {204: Nothing},
     query=DeleteCertificateQuery,
     security=ANY_CALLER,
-    problems=(*WRITE_PROBLEMS, 403, 404, 412, 429, 500),
+    problems=(*WRITE_PROBLEMS, 403, 404, 409, 412, 429, 500),
     preview=IMPACT_PREVIEW,
 )
 @runs_on_leader("certificate.delete")
@@ -452,8 +453,9 @@ async def _handle_certificate_deletion(issuer: str, domain: str, name: str) -> R
     if not revoke:
         await certificates.wait_until_current(id)
         with suppress(CertificateNotFound):  # the deletion reports the reason
-            stored_id = certificates.get_metadata(id, viewer.read_access).id
-            versions_before = await certificates.list_valid_versions(stored_id)  # the deletion hides the newest version
+            current = certificates.get_metadata(id, viewer.read_access)
+            _reject_pruning_of_imported_certificate(current)
+            versions_before = await certificates.list_valid_versions(current.id)  # deleting hides the newest version
     await current_services().certificates.deletion.delete(
         id,
         revoke=revoke,
@@ -469,6 +471,17 @@ async def _handle_certificate_deletion(issuer: str, domain: str, name: str) -> R
     if notice:
         response.headers["Still-Valid"] = notice
     return response
+
+
+def _reject_pruning_of_imported_certificate(certificate: Certificate) -> None:
+    """Raise Conflict for `apply --prune` of a CLI that predates imports, and takes them for undeclared certificates.
+
+    In that version of the CLI, only `apply` sends a deletion with If-Match.
+    """
+    request = current_request()
+    is_pruning = request.headers.get("User-Agent") == "acme-manager/0.1.0" and "If-Match" in request.headers
+    if is_pruning and certificate.imported:
+        raise Conflict(f"{certificate.key} is imported, so 'apply --prune' must not delete it: upgrade acme-manager")
 
 
 async def _list_valid_earlier_versions(certificate: Certificate) -> list[CertificateVersion]:

@@ -90,6 +90,9 @@ class CertificateAuthorizer:
             self._check_restricted_issuer_grant(caller, requested.owner, issuer)
         if not added:
             return ""
+        if self.deps.issuers.is_manual(requested.issuer):
+            # The permission to import doesn't extend to the CA that renews the certificate after a switch.
+            check_token_restrictions(caller, issuer, ())
         self._check_team_names(requested.owner, issuer, added)
         self._check_certificate_quota(requested)
         return issuer

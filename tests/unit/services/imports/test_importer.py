@@ -289,3 +289,23 @@ async def test_server_without_managed_keys_stores_no_key():
         assert (
             "server_managed_keys" in (await buyer.upload(sign_csr(OWN_CSR), CA_BUNDLE, OWN_KEY, status=400))["detail"]
         )
+
+
+async def test_token_for_imports_gets_no_new_names_from_the_renewing_issuer():
+    async with open_buyer(lookup=MemoryLookup({})) as buyer:
+        await buyer.buy()
+        await buyer.send("POST", "certificate/automate", name="shop", issuer="test")
+        edit = {**NAMES, "name": "shop", "issuer": "imported", "san": "new.example.com"}
+        importer = Buyer(buyer.api, buyer.api.token(issuers=("imported",)))
+        await importer.send("POST", "certificate/renew", name="shop")
+        await importer.send("PUT", "certificate", 403, **edit)
+        await Buyer(buyer.api, buyer.api.token(issuers=("imported", "test"))).send("PUT", "certificate", **edit)
+
+
+async def test_cli_that_predates_imports_cannot_prune_them():
+    async with open_buyer() as buyer:
+        await buyer.buy()
+        cli_headers = {**buyer.headers, "User-Agent": "acme-manager/0.1.0"}
+        version = (await buyer.fetch())["updated_at"]
+        await Buyer(buyer.api, {**cli_headers, "If-Match": f'"{version}"'}).send("DELETE", "certificate/shop", 409)
+        await Buyer(buyer.api, cli_headers).send("DELETE", "certificate/shop", 204)
