@@ -156,7 +156,8 @@ def _plan_declaration(
     changed_keys = [field.key for field in kind.fields if field.api_key in result["changed_fields"]]
     if not result["replaces"]:
         if changed_keys:
-            yield Change("update", kind, name, declaration.settings, changed_keys, existing)
+            note = "; ".join(result.get("warnings", ())) if kind is ISSUER else ""
+            yield Change("update", kind, name, declaration.settings, changed_keys, existing, note)
         return
     if kind is CERTIFICATE:
         note = "is reissued"
