@@ -159,8 +159,8 @@ async def get_dns_credentials(name: str) -> Response:
 async def put_dns_credentials(name: str) -> Response:
     """Create DNS credentials, or replace their settings.
 
-    The change applies to all nodes without a restart. Omitted fields other than secrets get their defaults. If
-    certificates can no longer use the credentials, the response has an `impact`, and an alert is raised.
+    The change applies to all nodes without a restart. Omitted fields other than secrets and `owners` get their
+    defaults. If certificates can no longer use the credentials, the response has an `impact`, and an alert is raised.
     """
     current_request().audit_object = name
     params = await read_json_body(DnsCredentialsParams, strict=True)

@@ -234,7 +234,7 @@ async def test_loss_of_dns_credentials_is_reported_until_it_is_undone_or_a_renew
             saved = await send(api, "PUT /dns/credentials/zone", 200, DNS | change)
             assert certificate.key in saved["impact"]["summary"]
             assert await has_alert()
-            assert "impact" not in await send(api, "PUT /dns/credentials/zone", 200, DNS)
+            assert "impact" not in await send(api, "PUT /dns/credentials/zone", 200, DNS | {"owners": []})
             assert not await has_alert()
         await send(api, "DELETE /dns/credentials/zone?force=true", 204)
         assert await has_alert()

@@ -69,12 +69,12 @@ async def test_existing_certificate_moves_to_an_issuer_of_the_same_plan(secret_d
 
 
 async def test_plan_warns_before_it_opens_a_private_ca(monkeypatch):
-    unrestricted = "version: 1\nissuers:\n- name: internal\n  type: vault-pki\n  role: clients\n"
+    issuer = "version: 1\nissuers:\n- name: internal\n  type: vault-pki\n  role: clients\n"
     async with open_site() as site:
         validator_class = type(site.services.issuer_settings.validator)
         monkeypatch.setattr(validator_class, "_check_private_ca", lambda *_: ())  # the site has no embedded storage
-        await site.apply(f"{unrestricted}  restricted: true\n")
-        assert "can get any name" in (await site.run("diff", unrestricted)).stdout
+        await site.apply(f"{issuer}  restricted: true\n")
+        assert "can get any name" in (await site.run("diff", f"{issuer}  restricted: false\n")).stdout
 
 
 async def test_mistakes_change_nothing(secret_dir):
