@@ -19,7 +19,7 @@ imagePullSecrets: []
 fullnameOverride: ""
 # Replaces the chart's name in object names and labels. Neither override can change after the installation.
 nameOverride: ""
-# Labels for all of the chart's objects and pods.
+# Labels for all of the chart's objects and pods. These labels can't replace the labels in the chart's selectors.
 commonLabels: {}
 clusterDomain: cluster.local
 
@@ -89,7 +89,7 @@ extraVolumes: []
 extraVolumeMounts: []
 # Init containers of every pod that loads the configuration, including those of Jobs.
 initContainers: []
-# Sidecars of the nodes.
+# Sidecars of the nodes. The configuration check does not run sidecars, and a failing sidecar keeps its pod unready.
 extraContainers: []
 # Additional Kubernetes objects, as maps or strings. Helm renders them as templates.
 extraObjects: []

@@ -213,6 +213,29 @@ def test_pods_have_time_to_start_and_to_stop() -> None:
     assert probe["periodSeconds"] * probe["failureThreshold"] > 10 * supervisor._STARTUP_TIMEOUT_SECONDS
 
 
+@pytest.mark.parametrize(
+    ("values", "ports"),
+    [
+        ("extraArgs: ['-server.listen-address=:1', --server.listen-address, '[::]:9443']", [9443, 8443]),
+        ("config: {acme_server: {listen_address: ':9444'}}", [8989, 9444]),
+        ("extraArgs: ['-server.listen-address=:9443']\nextraContainers: [{name: proxy, image: proxy}]", [8989, 8443]),
+    ],
+)
+def test_ports_follow_the_listen_addresses_unless_a_sidecar_may_be_a_proxy(values, ports) -> None:
+    acme_server = "--set=acmeServer.enabled=true,acmeServer.url=https://acme.test,acmeServer.issuer=private-server"
+    objects = render(values, acme_server, "--set=networkPolicy.enabled=true")
+    pod_ports = {port["name"]: port["containerPort"] for port in get_pod(objects)["containers"][0]["ports"]}
+    assert [pod_ports["https"], pod_ports["acme"]] == ports
+    rule = objects["NetworkPolicy", "pki-acme-manager"]["spec"]["ingress"][-1]
+    assert [port["port"] for port in rule["ports"]] == ports
+
+
+def test_notes_show_how_to_test_the_backup() -> None:
+    values = "backup: {enabled: true, recipients: [age1key], existingClaim: backups}"
+    result = run_helm("install", values, "--name-template=pki", "--dry-run=client")
+    assert "--from=cronjob/pki-acme-manager-backup" in result.stdout, result.stderr
+
+
 def test_scaling_leaves_the_pod_template_unchanged() -> None:
     name = ("StatefulSet", "pki-acme-manager")
     three = render(VALUES["everything"])[name]["spec"]

@@ -21,9 +21,9 @@ spec:
         - {port: 8200}
     {{- end }}
     - ports:
-        - {port: 8989}
+        - {port: {{ include "acme-manager.httpsPort" . }}}
         {{- if .Values.acmeServer.enabled }}
-        - {port: 8443}
+        - {port: {{ include "acme-manager.acmePort" . }}}
         {{- end }}
       {{- with .Values.networkPolicy.from }}
       from:

@@ -56,9 +56,9 @@ spec:
             {{- include "acme-manager.serverArgs" . | nindent 12 }}
           {{- include "acme-manager.environment" . | nindent 10 }}
           ports:
-            - {name: https, containerPort: 8989}
+            - {name: https, containerPort: {{ include "acme-manager.httpsPort" . }}}
             {{- if .Values.acmeServer.enabled }}
-            - {name: acme, containerPort: 8443}
+            - {name: acme, containerPort: {{ include "acme-manager.acmePort" . }}}
             {{- end }}
             - {name: ring, containerPort: 7946, protocol: TCP}
             - {name: ring-udp, containerPort: 7946, protocol: UDP}
