@@ -360,6 +360,7 @@ def render_upgrade(tmp_path):
         ("persistence: {storageClass: fast}", "persistence.storageClass can't change"),
         ("persistence: {labels: {team: pki}}", "persistence.labels can't change"),
         ("existingSecret: other", "can't decrypt the volumes"),
+        ("clusterDomain: corp.local", "set the value to cluster.local."),
         pytest.param(VALUES["vault"], "moves no data", id="vault"),
         pytest.param(VALUES["restore"], "needs empty volumes", id="restore"),
     ],
@@ -374,6 +375,7 @@ def test_harmless_upgrades_migrations_and_repairs_are_accepted(render_upgrade) -
         render_upgrade("{existingSecret: copy, persistence: {size: 2048Mi}}"),
         render_upgrade(VALUES["vault"] + VALUES["restore"]),
         render_upgrade("", "existingSecret: other", ready_replicas=2),
+        render_upgrade("", "{clusterDomain: typo.local, replicaCount: 1}", ready_replicas=1),
     ]
     assert [result.stderr for result in results if result.returncode] == []
 

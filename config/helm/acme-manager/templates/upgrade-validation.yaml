@@ -56,6 +56,16 @@
       {{- fail (printf "the Secret %s can't decrypt the volumes: copy all keys of the Secret %s into it, or keep the previous existingSecret" $newSecret $oldSecret) -}}
     {{- end -}}
   {{- end -}}
+
+  {{- /* A storage member whose address changes must join again, which is impossible if the address does not resolve. */ -}}
+  {{- if and $oldSecret (gt (int $installed.spec.replicas) 1) -}}
+    {{- $prefix := printf "-ring.join-members=%s-ring.%s.svc." $name $.Release.Namespace -}}
+    {{- $argument := toJson $installed.spec.template.spec.containers | regexFind (print (regexQuoteMeta $prefix) `[^:"]+`) -}}
+    {{- $oldDomain := trimPrefix $prefix $argument -}}
+    {{- if and $oldDomain (ne $oldDomain $.Values.clusterDomain) -}}
+      {{- fail (printf "clusterDomain is part of the storage members' addresses: set the value to %s. If the cluster's DNS also serves the new domain, make a backup and set configCheck.enabled=false" $oldDomain) -}}
+    {{- end -}}
+  {{- end -}}
 {{- end -}}
 
 {{- end -}}
