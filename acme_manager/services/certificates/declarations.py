@@ -371,6 +371,8 @@ def _get_comparable_settings(certificate: Certificate | CertificateParams) -> Ma
     return {field: getattr(certificate, field) for field in REQUEST_FIELDS} | {
         "san": split_comma_list(certificate.san),
         "labels": split_labels(certificate.labels),
+        "reuse_key": bool(certificate.reuse_key),  # this field and the next are None if a request omits them
+        "renewal_note": certificate.renewal_note or "",
     }
 
 

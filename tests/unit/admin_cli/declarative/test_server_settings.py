@@ -153,3 +153,12 @@ async def test_omitted_key_never_opens_a_private_ca(monkeypatch, tmp_path):
         await site.apply(None, "--plan", plan)
         assert "restricted: false" in (await site.run("export")).stdout
         assert await site.apply(omitted) == {}  # as exported by an earlier release
+
+
+async def test_restoring_a_deleted_issuer_reissues_no_certificate(secret_dir):
+    async with open_site() as site:
+        await site.apply(FILE, secret_dir)
+        await site.run("certificate", None, "request", "a.lab.example", "--issuer=main", "--owner=web")
+        exported = (await site.run("export")).stdout
+        await site.services.issuer_settings.delete_issuer("main", force=True)
+        assert "Plan: 1 to create." in (await site.run("diff", exported)).stdout
