@@ -130,9 +130,12 @@ async def run_dns_credentials_test(name: str) -> DnsTestResult:
     return replace(reported, steps=steps)
 
 
-async def analyze_dns_credentials_deletion(name: str, deleted_keys: Collection[str] = ()) -> Impact:
-    """Return what stops working if DNS credentials are deleted, after the certificates with `deleted_keys`."""
-    return await current_services().issuer_settings.deletion_impact.analyze_dns_credentials(name, deleted_keys)
+async def analyze_dns_credentials_deletion(
+    name: str, deleted_keys: Collection[str] = (), deleted_credentials: Collection[str] = ()
+) -> Impact:
+    """Return what stops working if DNS credentials are deleted, together with these certificates and credentials."""
+    analyzer = current_services().issuer_settings.deletion_impact
+    return await analyzer.analyze_dns_credentials(name, deleted_keys, deleted_credentials)
 
 
 async def analyze_dns_credentials_update(update: DnsCredentialsUpdateParams) -> Impact:

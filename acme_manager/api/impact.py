@@ -124,7 +124,10 @@ async def analyze_impact() -> Response:
     impacts += await _analyze_teams(params.teams)
     deleted_keys = frozenset(params.certificates)
     impacts += [await analyze_issuer_deletion(name, deleted_keys) for name in params.issuers]
-    impacts += [await analyze_dns_credentials_deletion(name, deleted_keys) for name in params.dns_credentials]
+    impacts += [
+        await analyze_dns_credentials_deletion(name, deleted_keys, params.dns_credentials)
+        for name in params.dns_credentials
+    ]
     impacts += [await analyze_dns_credentials_update(update) for update in params.dns_credentials_updates]
     if params.serials:
         impacts += await private_cas.analyze_revocations(params.issuer, params.serials)

@@ -8,6 +8,7 @@ from functools import partial
 import attrs
 from msgspec.structs import replace
 
+from acme_manager.config.dns_provider_forms import DNS_PROVIDER_FORMS
 from acme_manager.config.model import AUTO, Config, DnsCredentials
 from acme_manager.config.stored_dns_credentials import DnsCredentialsUpdateParams
 from acme_manager.dns.challenge import build_txt_record_name, is_within_zone, split_challenge_type_and_provider
@@ -17,6 +18,7 @@ from acme_manager.errors import DnsFailed, InvalidRequest
 from acme_manager.services.impact.analysis import ImpactAnalyzer
 from acme_manager.services.impact.losses import CertificateLoss
 from acme_manager.services.impact.model import Dependent, Impact, build_missing_impact
+from acme_manager.services.issuers.dns_status import DnsStatusRecords
 from acme_manager.services.runtime.dependencies import NodeDeps
 from acme_manager.util.concurrency import CooperativeIterator
 
@@ -57,6 +59,7 @@ class DeletionImpactAnalyzer:
 
     _deps: NodeDeps
     _impact: ImpactAnalyzer
+    _dns_status: DnsStatusRecords
 
     async def analyze_issuer(self, name: str, deleted_keys: Collection[str] = ()) -> Impact:
         """Return the impact of deleting an issuer, after the certificates with `deleted_keys`."""
@@ -82,13 +85,24 @@ class DeletionImpactAnalyzer:
             warnings.append("This is the ACME server's default issuer. The first issuer, if any, becomes the default.")
         return replace(impact, in_use=impact.in_use or bool(signed), warnings=warnings)
 
-    async def analyze_dns_credentials(self, name: str, deleted_keys: Collection[str] = ()) -> Impact:
-        """Return the impact of deleting a set of DNS credentials, after the certificates with `deleted_keys`."""
+    async def analyze_dns_credentials(
+        self, name: str, deleted_keys: Collection[str] = (), deleted_credentials: Collection[str] = ()
+    ) -> Impact:
+        """Return the impact of deleting a set of DNS credentials, after the certificates with `deleted_keys`.
+
+        `deleted_credentials` are deleted at the same time, and therefore can't replace these credentials.
+        """
         config = self._deps.context.settings.config
         if name not in config.dns_credentials:
             return build_missing_impact("DNS credentials", name)
+        credentials = config.dns_credentials[name]
+        replacements = [
+            other.name
+            for other in config.dns_credentials.values()
+            if other.name != name and other.name not in deleted_credentials and self._can_replace(other, credentials)
+        ]
         certificates = await self._find_certificates(
-            partial(self._may_use_credentials, config.dns_credentials[name]), deleted_keys
+            partial(self._may_use_credentials, credentials, replacements=replacements), deleted_keys
         )
         references = list_credentials_references(config, name)
         return await self._build_impact("DNS credentials", name, certificates, references, _CREDENTIALS_EFFECT)
@@ -132,24 +146,36 @@ class DeletionImpactAnalyzer:
                 )
         return losses
 
-    def _may_use_credentials(self, credentials: DnsCredentials, certificate: Certificate) -> bool:
+    def _can_replace(self, replacement: DnsCredentials, credentials: DnsCredentials) -> bool:
+        """Return True if the replacement works, and writes to the same service. Two services may share no data."""
+        form = DNS_PROVIDER_FORMS.get(credentials.provider)
+        status = self._dns_status.get_status(replacement.name)
+        if form is None or replacement.provider != credentials.provider or status is None or not status.ok:
+            return False
+        return all(
+            replacement.env.get(field.name) == credentials.env.get(field.name) for field in form.fields if field.address
+        )
+
+    def _may_use_credentials(
+        self, credentials: DnsCredentials, certificate: Certificate, replacements: Collection[str] = ()
+    ) -> bool:
+        """Return True if the credentials may write a record of the certificate that no replacement also writes."""
         solvers = self._deps.solvers
         try:
             challenge, _ = self._deps.issuers.resolve_challenges(replace(certificate, issuer=certificate.next_issuer))
             _, choice = split_challenge_type_and_provider(challenge)
             if choice not in {AUTO, credentials.provider}:
                 return choice == credentials.name
-            return any(
-                binding.credentials == credentials.name
-                for identifier in certificate.identifiers
-                for binding in solvers.select_provider_bindings(
-                    choice, build_txt_record_name(identifier), certificate.owner
-                )
-            )
+            for record_name in map(build_txt_record_name, certificate.identifiers):
+                bindings = solvers.select_provider_bindings(choice, record_name, certificate.owner)
+                writers = {binding.credentials for binding in bindings}
+                if credentials.name in writers and writers.isdisjoint(replacements):
+                    return True
         except InvalidRequest:  # the certificate can't be renewed in any case
             return False
         except DnsFailed:  # no credentials cover a name, so a CNAME record may lead into a zone of these credentials
             return solvers.can_owner_use_credentials(credentials, certificate.owner)
+        return False
 
     async def _find_certificates(
         self, matches: Callable[[Certificate], bool], deleted_keys: Collection[str] = ()

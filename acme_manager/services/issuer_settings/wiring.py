@@ -24,11 +24,12 @@ def build_issuer_settings_service(deps: NodeDeps, impact: ImpactAnalyzer) -> Iss
     tasks.on_every_node.add_periodic_worker(
         _REFRESH_INTERVAL_SECONDS, "stored issuers", store.refresh, store.refresh_requested
     )
+    dns_status = DnsStatusRecords(deps.ring, deps.context.settings, deps.clock)
     return IssuerSettingsService(
         settings=deps.context.settings,
         store=store,
         validator=IssuerSettingsValidator(deps, store),
         losses=CertificateLosses(deps, LossKind.DNS_CREDENTIALS),
-        deletion_impact=DeletionImpactAnalyzer(deps, impact),
-        dns_status=DnsStatusRecords(deps.ring, deps.context.settings, deps.clock),
+        deletion_impact=DeletionImpactAnalyzer(deps, impact, dns_status),
+        dns_status=dns_status,
     )

@@ -78,3 +78,28 @@ async def test_taking_dns_credentials_from_a_certificate_needs_confirmation():
         assert "stored.example, c.example" in shown
         assert "127.0.0.1:1" in shown
         await cli.confirm(f"{update} --zone c.example")
+
+
+async def test_dns_credentials_with_a_working_replacement_are_deleted_without_force():
+    async with open_cli() as cli:
+        services = cli.scene.services
+
+        async def create_credentials(name: str, port: int = 1, error: str = "") -> None:
+            await cli.run(
+                f"dns create {name} --provider rfc2136 --zone lab.example --set RFC2136_NAMESERVER=127.0.0.1:{port} "
+                f"--set RFC2136_TSIG_KEY={name} --secret-file {SECRET_FIELD}=- --no-test",
+                stdin=SECRET,
+            )
+            credentials = services.settings.config.dns_credentials[name]
+            services.issuer_settings.dns_status.record_test(credentials, "lab.example", error)
+
+        await create_credentials("old")
+        await cli.run("certificate request a.lab.example --issuer test --owner lab --name www --dns-challenge auto")
+        await create_credentials("elsewhere", port=2)
+        await create_credentials("broken", error="refused")
+        assert "lab/www" in await cli.text("dns delete old --yes", expect=1)
+        await create_credentials("new")
+        prune_all = await cli.text("apply -f - --prune --dry-run", stdin="version: 1\ndns_credentials: []")
+        assert "renewed with 'old': lab/www" in prune_all
+        await cli.run("dns delete old --yes")
+        assert "lab/www" in await cli.text("dns delete new --yes", expect=1)
