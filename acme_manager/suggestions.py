@@ -39,6 +39,8 @@ def suggest_name(typed_name: str, valid_names: Iterable[str]) -> str:
     candidates += difflib.get_close_matches(word, name_by_word, n=1, cutoff=_MIN_SIMILARITY)
     if not candidates or (_DESTRUCTIVE_NAME.search(candidates[0]) and not _is_slip(word, candidates[0])):
         return ""
+    if word in {f"add-{candidates[0]}", f"remove-{candidates[0]}"}:  # the candidate replaces the whole list
+        return ""
     return name_by_word[candidates[0]]
 
 

@@ -91,6 +91,7 @@ def add_endpoint(session: Session, /, **settings: Any) -> None:
     session.print_result(
         endpoint, f"Monitoring {endpoint['title']}. For the result: acme-manager endpoint show {endpoint['id']}"
     )
+    _print_agent_requirements(endpoint)
 
 
 @group.command("add-certificate", examples="acme-manager endpoint add-certificate web/shop")
@@ -110,6 +111,8 @@ def add_certificate_endpoints(
     lines = [f"Monitoring {format_count(len(result['endpoints']), 'endpoint')} of {certificate_id}:"]
     lines += (f"  {endpoint['title']}" for endpoint in result["endpoints"])
     session.print_result(result, "\n".join(lines))
+    if result["endpoints"]:
+        _print_agent_requirements(result["endpoints"][0])
     if result["skipped_names"]:
         print_note(
             f"Skipped {', '.join(result['skipped_names'])}. Add each host that uses such a name with 'endpoint add'.",
@@ -161,6 +164,7 @@ def check_endpoint(session: Session, name: str, owner: str | None) -> int:
             f"Requested a check by the agent on {endpoint['agent']}. For the result, run in a minute: "
             f"acme-manager endpoint show {endpoint['id']}",
         )
+        _print_agent_requirements(endpoint)
         return ExitCode.SUCCESS
     session.print_details(endpoint, _print_endpoint)
     return ExitCode.SUCCESS if endpoint["health"]["level"] == "healthy" else ExitCode.NEEDS_ATTENTION
@@ -215,3 +219,15 @@ def _print_endpoint(endpoint: JsonObject) -> None:
     print_section("Addresses", endpoint["addresses"], _ADDRESS_COLUMNS)
     if endpoint["omitted_addresses"]:
         print_note(f"Further addresses that are not checked: {endpoint['omitted_addresses']}", "yellow")
+    _print_agent_requirements(endpoint)
+
+
+def _print_agent_requirements(endpoint: JsonObject) -> None:
+    """Say what an agent needs, until its first check. The server doesn't know an agent's configuration."""
+    if endpoint["agent"] and not endpoint["checked_at"]:
+        print_note(
+            f"The agent on {endpoint['agent']} has not checked this endpoint yet. Checks start only if that host "
+            f"belongs to '{endpoint['owner']}' (see 'acme-manager host list'), and if common.endpoint_networks in its "
+            "client-config.yml includes the endpoint's address.",
+            "yellow",
+        )

@@ -161,7 +161,9 @@ class HostEnrollment:
             raise Conflict(
                 f"the certificate is owned by '{certificate.owner}', but this host's agent is enrolled for "
                 f"'{current_token.username}', and an agent can have only one owner. Choose a certificate owned by "
-                f"'{current_token.username}'"
+                f"'{current_token.username}'. To change the host's owner instead, run 'acme-manager host remove HOST "
+                "--revoke-tokens', and repeat the install command. The host then gets no renewals of the previous "
+                "owner's certificates"
             )
         can_read = Scope.READ in current_token.scope
         if not (can_read and current_token.read_access.covers(certificate)) and not (

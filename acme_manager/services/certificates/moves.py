@@ -162,9 +162,9 @@ class CertificateMoves:
         host = self._find_online_host(certificate)
         if host:
             raise InvalidRequest(
-                f"the host {host} uses this certificate, so it can't be transferred: request the "
-                f"host's certificates again for '{new_owner}', give its agent a token of '{new_owner}', then "
-                "delete the old certificates"
+                f"the host {host} uses this certificate, so it can't be transferred. Move the host to '{new_owner}' "
+                "with its certificates: see 'Change the owner of a host' in the manual "
+                "(/ui/manual/reference/agent-installation.html)"
             )
 
     def is_used_by_client(self, certificate: Certificate) -> bool:

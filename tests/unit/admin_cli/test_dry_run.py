@@ -198,6 +198,7 @@ def test_no_harmless_name_and_no_negation_leads_to_a_destructive_suggestion():
         ("apply --prnue", "--prune"),
         ("apply --no-prune", ""),
         ("token remove", ""),
+        ("token update x --add-domain a.example", ""),
     ],
 )
 async def test_suggestions(line, suggestion):

@@ -134,6 +134,7 @@ async def test_host_keeps_existing_token_that_cannot_access_certificate() -> Non
         code = await create_enrollment_code(api)
         for headers, reason in (
             (api.token(username="bob"), "an agent can have only one owner"),
+            (api.token(username="bob"), "host remove HOST --revoke-tokens"),
             (
                 api.token(domains=("shop.example.com",), limits_reading=True),
                 "write the token to /etc/acme-manager/token",

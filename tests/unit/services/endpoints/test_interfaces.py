@@ -35,7 +35,7 @@ async def test_server_and_agent_check_a_real_service(tmp_path: Path, monkeypatch
             with capture_logs():
                 result = await Site(node).run("endpoint", None, *line.split())
             assert result.exit_code == expect, result
-            return result.stdout
+            return result.stdout + result.stderr
 
         address = f"127.0.0.1:{target.port}"
         add = f"add {address} --server-name {SHOP} --owner alice"
@@ -53,6 +53,7 @@ async def test_server_and_agent_check_a_real_service(tmp_path: Path, monkeypatch
         runner = AgentRunner.from_flags(flags, {}, CollectorRegistry())
         for networks, expected in (
             ("", "Not verified"),
+            ("", "Checks start only if that host belongs to 'alice'"),
             ("127.0.0.2", "outside the allowed"),
             ("127.0.0.1", "Healthy"),
         ):
