@@ -152,12 +152,15 @@ def upgrade() -> None:
 
 
 def make_server_mistakes() -> None:
-    """Try a typo, a wrong storage secret, a downgrade and the free strategy, which must change nothing."""
+    """Try wrong settings, an incomplete inventory, a downgrade and the free strategy, which must change nothing."""
     before = _read_state(_NODES)
     typo = {**_SERVER_CONFIG, "common": {"cert_timeuot": 100}}
     run_playbook(_ONLY_NODES, server_config=typo, expected_error="cert_timeuot")
     run_playbook(_ONLY_NODES, server_storage_secret=_generate_secret(), expected_error="server_storage_secret differs")
     run_playbook(_ONLY_NODES, acme_manager_release_dir=str(locate_release_file("earlier")), expected_error="downgrade")
+    renamed_issuer = {"issuer": {"renamed": _ISSUER_SETTINGS}}
+    run_playbook(_ONLY_NODES, server_config=renamed_issuer, expected_error="server_allow_issuer_removal")
+    run_playbook("--limit=node1", acme_manager_nodes=["node1"], expected_error="lacks running nodes")
     expect_failure("free strategy", "env", "ANSIBLE_STRATEGY=free", "ansible-playbook", locate_project() / "site.yml")
     require(_read_state(_NODES) == before, "a refused run has changed a file or restarted a node")
 
@@ -176,7 +179,7 @@ def reconfigure() -> None:
 
 
 def change_hosts() -> None:
-    """Add and remove a name, declare another host's certificate, and revoke a token."""
+    """Add and remove a name, declare another host's certificate, revoke a token, and declare two lists."""
     entry = {"name": "web2", "domain": "web2.example.com", "issuer": ISSUER, "bundle": True}
     entry["post_cmd_run"] = "systemctl reload nginx"
     run_playbook("--limit=web2", agent_certificates=[{**entry, "san": "www.web2.example.com"}])
@@ -188,7 +191,11 @@ def change_hosts() -> None:
     run_playbook("--limit=web2,web3", agent_certificates=[entry], expected_error="Another host also declares")
     _run_cli(f"token revoke {token['id']} --yes")
     run_playbook("--limit=web2", expected_error="agent_reenroll")
-    run_playbook("--limit=web2", agent_reenroll=True)
+    log = run_playbook("--limit=web2", agent_reenroll=True).log
+    require(f"token revoke {token['id']}" in log.read_text(), f"the replaced token is not reported: {log}")
+    role = {"role": "acme_manager.deploy.agent", "agent_certificates": [entry, {**entry, "name": "second"}]}
+    (locate_project() / "first.yml").write_text(yaml.safe_dump([{"hosts": "web", "become": True, "roles": [role]}]))
+    run_playbook("--limit=web2", "--check", "first.yml", expected_error="already given the host")
 
 
 def enroll_and_adopt() -> None:

@@ -167,3 +167,36 @@ def test_documented_ring_key_rotation_is_accepted() -> None:
         new_config = SERVER_CONFIG | {"common": {"ring_keys": keys}}
         assert settings.list_unsafe_server_changes(old_config, new_config, allow_new_tls_secret=False) == []
         old_config = new_config
+
+
+def test_renamed_issuer_counts_as_removed() -> None:
+    old_config = {"issuer": {"public": {}, "dns": {}}}
+    assert settings.list_removed_issuers(old_config, {"issuer": {"renamed": {}, "dns": {}}}) == ["public"]
+    assert settings.list_removed_issuers(old_config, {}) == ["dns", "public"]
+    assert settings.list_removed_issuers(None, old_config) == []
+
+
+@pytest.mark.parametrize(
+    ("running", "old", "new", "unlisted"),
+    [
+        pytest.param("a b c", "a b c", "a", "b c", id="dropped while running"),
+        pytest.param("a b c", "a b c", "a b d", "c", id="replaced while running"),
+        pytest.param("a b c", "a", "a", "b c", id="joined manually"),
+        pytest.param("a b", "a b c", "a b d", "", id="lost node replaced"),
+        pytest.param("a", "a", "a b c", "", id="growth"),
+        pytest.param("a b x", "a b c", "a b c", "", id="second address"),
+    ],
+)
+def test_running_nodes_must_be_in_the_inventory(running: str, old: str, new: str, unlisted: str) -> None:
+    configs = [{"common": {"ring_members": members.split()}} for members in (old, new)]
+    assert settings.list_unlisted_members(running.split(), *configs) == unlisted.split()
+
+
+def test_removed_certificate_and_untested_hook_are_named_without_quoting_the_hook() -> None:
+    old_config = {"certificate": CERTIFICATES}
+    new_config = {"certificate": [CERTIFICATES[1] | {"post_cmd_run": "reload --password hush"}]}
+    removal, hook_change = settings.describe_certificate_changes(old_config, new_config)
+    assert "public/xn--bcher-kva.example.com is removed" in removal
+    assert "hook of wildcard" in hook_change
+    assert "hush" not in hook_change
+    assert settings.describe_certificate_changes(old_config, old_config) == []

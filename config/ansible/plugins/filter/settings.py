@@ -77,9 +77,52 @@ def list_unsafe_server_changes(old: Settings | None, new: Settings, allow_new_tl
     return errors
 
 
+def list_removed_issuers(old: Settings | None, new: Settings) -> list[str]:
+    """Return the issuers that only the old server configuration has."""
+    old_issuers = (old or {}).get("issuer") or {}
+    return sorted(set(old_issuers) - set(new.get("issuer") or {}))
+
+
+def list_unlisted_members(running_members: Sequence[str], old: Settings | None, new: Settings) -> list[str]:
+    """Return the gossip addresses of running nodes that the new server configuration leaves out."""
+    listed_members = new["common"]["ring_members"]
+    unlisted_members = set(running_members) - set(listed_members)
+    if len(running_members) <= len(listed_members):  # an unknown address may be a listed node's second address
+        unlisted_members &= set((old or {}).get("common", {}).get("ring_members") or ())
+    return sorted(unlisted_members)
+
+
+def describe_certificate_changes(old: Settings | None, new: Settings) -> list[str]:
+    """Return a note for each certificate that the agent's new configuration removes, or gives another hook."""
+    new_hooks = _collect_hooks_by_identity(new)
+    notes = []
+    for identity, old_hooks in _collect_hooks_by_identity(old or {}).items():
+        if identity not in new_hooks:
+            notes.append(f"The certificate {identity} is removed from the configuration, so the agent may delete it.")
+        elif new_hooks[identity] != old_hooks:
+            notes.append(
+                f"The hook of {identity} changes, but runs only when the certificate changes. To test the hook, renew "
+                "the certificate, and run the playbook again."
+            )
+    return notes
+
+
+def _collect_hooks_by_identity(config: Settings) -> dict[str, tuple[str | None, str | None]]:
+    common_hook = (config.get("common") or {}).get("post_cmd_run")
+    return {
+        _derive_identity(entry): (entry.get("post_cmd_run"), common_hook)
+        for entry in config.get("certificate") or ()
+        if "domain" in entry and "issuer" in entry  # a manually edited file may be invalid
+    }
+
+
 def list_certificate_identities(certificates: Sequence[Settings]) -> list[str]:
     """Return the name, or `ISSUER/DOMAIN`, of each entry in the agent's configuration."""
-    return [str(entry.get("name") or f"{entry['issuer']}/{_normalize_name(entry['domain'])}") for entry in certificates]
+    return [_derive_identity(entry) for entry in certificates]
+
+
+def _derive_identity(entry: Settings) -> str:
+    return str(entry.get("name") or f"{entry['issuer']}/{_normalize_name(entry['domain'])}")
 
 
 def _normalize_name(name: str) -> str:
@@ -129,14 +172,17 @@ class FilterModule:
     def filters(self) -> dict[str, Callable[..., Any]]:
         """Return the filters by name."""
         return {
+            "certificate_changes": describe_certificate_changes,
             "certificate_identities": list_certificate_identities,
             "changed_settings": list_changed_settings,
             "config_file": format_config_file,
             "host_port": join_host_port,
             "is_unmanaged": is_unmanaged_file,
             "node_addresses": list_node_addresses,
+            "removed_issuers": list_removed_issuers,
             "token_id": parse_token_id,
             "token_rights": derive_token_rights,
+            "unlisted_members": list_unlisted_members,
             "unsafe_server_changes": list_unsafe_server_changes,
             "variables_file": format_variables_file,
         }

@@ -85,7 +85,8 @@ def main() -> None:
     while reasons:
         if time.monotonic() > deadline:
             _, output, error = run_command(module, ["acme-manager-client", "status"])
-            module.fail_json(msg=f"{'. '.join(reasons)}.", stdout=output, stderr=error)
+            _table, _, notes = output.partition("\n\n")
+            module.fail_json(msg=f"{'. '.join(reasons)}. {notes}".strip(), stdout=output, stderr=error)
         time.sleep(_POLL_INTERVAL_SECONDS)
         rows, reasons = read_status(module)
     undeclared = [name for name, row in rows.items() if row.get("names") and name not in module.params["certificates"]]

@@ -94,6 +94,7 @@ def describe_running_node(module: AnsibleModule) -> dict[str, object]:
     return {
         "ready": not explain_unready_node(_LOCAL_HOST, port),
         "leader": any(member.get("leader") and member["id"] == socket.gethostname() for member in members),
+        "running_members": [member["address"] for member in members if member.get("status") == "alive"],
         "config_rejected": "config_error" in raised_gauges,
         "restart_required": "config_restart_required" in raised_gauges,
         "pin": pin,

@@ -46,6 +46,16 @@
   diff: false
   no_log: true
 
+# The role does not revoke the token, because a cloned or adopted host may share the token with other hosts.
+- name: Report the replaced token
+  ansible.builtin.debug:
+    msg: >-
+      The role does not revoke the host's previous token. If that token is still valid and no other host uses it, run
+      'acme-manager token revoke {{ _agent_old_token_id | quote }}'. After a change of agent_owner, also delete the previous owner's
+      certificates and host entry.
+  changed_when: true
+  when: _agent_token.id is defined and _agent_old_token_id not in ['', 'unknown', _agent_token.id]
+
 - name: Write the configuration
   acme_manager.deploy.service_config:
     service: acme-manager-client

@@ -9,11 +9,19 @@
     fail_msg: List all certificates in agent_certificates, at least one, and each with a domain and an issuer.
     quiet: true
 
-- name: Record the certificates whose keys stay on the host
+- name: Refuse a second list of certificates for the host
+  ansible.builtin.fail:
+    msg: >-
+      This playbook has already given the host these certificates: {{ _agent_applied_identities | join(', ') }}. A host has
+      one agent, which deletes certificates that are not listed. Put all of the host's certificates into one agent_certificates.
+  when: _agent_applied_identities is defined and _agent_applied_identities | sort != _agent_identities | sort
+
+- name: Record the host's certificates
   ansible.builtin.set_fact:
+    _agent_applied_identities: "{{ _agent_identities }}"
     _agent_unshared_ids: "{{ [] if _agent_shares_keys else [agent_owner] | product(_agent_identities) | map('join', '/') | list }}"
 
-- name: Collect these certificates from all hosts # noqa: run-once[task] with the free strategy, each host repeats the task
+- name: Collect the unshared certificates of all hosts # noqa: run-once[task] with the free strategy, each host repeats the task
   ansible.builtin.set_fact:
     _agent_all_unshared_ids: >-
       {{ ansible_play_hosts_all | map('extract', hostvars) | map(attribute='_agent_unshared_ids', default=[]) | flatten }}
@@ -50,7 +58,9 @@
 
 - name: List the settings that change
   ansible.builtin.debug:
-    msg: "{{ _agent_old_config_text | from_yaml | acme_manager.deploy.changed_settings(_agent_config_text | from_yaml) }}"
+    msg: >-
+      {{ _agent_old_config_text | from_yaml | acme_manager.deploy.changed_settings(_agent_config_text | from_yaml)
+         + _agent_old_config_text | from_yaml | acme_manager.deploy.certificate_changes(_agent_config_text | from_yaml) }}
   when: _agent_old_config_text not in ['', _agent_config_text]
 
 - name: Read the state of the nodes # noqa: run-once[task] with the free strategy, each host repeats the task

@@ -7,3 +7,4 @@ server_extra_packages: []
 server_timeout: 300
 server_adopt: false
 server_allow_new_tls_secret: false
+server_allow_issuer_removal: false

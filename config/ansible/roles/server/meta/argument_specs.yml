@@ -76,3 +76,7 @@ argument_specs:
         description: Accept a changed C(server_tls_secret). Agents can't connect until the role C(agent) has given them the new pin.
         type: bool
         default: false
+      server_allow_issuer_removal:
+        description: Accept that an issuer is removed or renamed. Its certificates are no longer renewed.
+        type: bool
+        default: false

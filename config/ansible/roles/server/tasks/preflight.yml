@@ -77,6 +77,16 @@
       {{ _server_old_config_text | from_yaml
          | acme_manager.deploy.unsafe_server_changes(_server_config_text | from_yaml, server_allow_new_tls_secret | bool) }}
 
+- name: Protect the issuers
+  ansible.builtin.fail:
+    msg: >-
+      server_config no longer has these issuers, so their certificates would not be renewed:
+      {{ _server_removed_issuers | join(', ') }}. Restore the issuers. If 'acme-manager certificate list --issuer NAME'
+      shows no certificate that you need, run the playbook once with '-e server_allow_issuer_removal=true'.
+  when: _server_removed_issuers | length > 0 and not server_allow_issuer_removal | bool
+  vars:
+    _server_removed_issuers: "{{ _server_old_config_text | from_yaml | acme_manager.deploy.removed_issuers(server_config) }}"
+
 - name: List the settings that change
   ansible.builtin.debug:
     msg: "{{ _server_old_config_text | from_yaml | acme_manager.deploy.changed_settings(_server_config_text | from_yaml) }}"
@@ -93,3 +103,15 @@
   acme_manager.deploy.node_info:
     port: "{{ _server_port }}"
   register: _server_state
+
+- name: Require all running nodes in the inventory
+  ansible.builtin.fail:
+    msg: >-
+      The inventory lacks running nodes of this cluster, which would keep their old settings and admin API keys:
+      {{ _server_unlisted_members | join(', ') }}. Add the nodes to the inventory, or first follow 'Remove a node' in
+      docs/installation/high-availability.md.
+  when: _server_unlisted_members | length > 0
+  vars:
+    _server_unlisted_members: >-
+      {{ _server_state.running_members | default([])
+         | acme_manager.deploy.unlisted_members(_server_old_config_text | from_yaml, _server_config_text | from_yaml) }}
