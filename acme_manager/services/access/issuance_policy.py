@@ -249,8 +249,8 @@ def _certifies_another_key(requested: Certificate, existing: Certificate) -> boo
     """Return True if a request changes who holds the key. An ACME account may renew its certificate with a new key."""
     if requested.csr == existing.csr:
         return False
+    if requested.acme_account and requested.acme_account == existing.acme_account:
+        return False  # also for a new order, which has no CSR yet
     if not requested.csr:  # the server would generate the key, and return it to the caller
         return True
-    if requested.acme_account and requested.acme_account == existing.acme_account:
-        return False
     return not existing.csr or not csrs_have_same_key(requested.csr, existing.csr)

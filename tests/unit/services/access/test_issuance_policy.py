@@ -145,6 +145,18 @@ async def test_acme_account_needs_a_grant_for_a_restricted_issuer():
         await (await site.registered(issuers=("test",))).certificate("www.example.com")
 
 
+async def test_acme_account_without_a_grant_renews_only_its_own_certificate():
+    async with open_acme_test_server() as site:
+        client = await site.registered()
+        await client.certificate("www.example.com")
+        restrict(site.world)
+        await client.certificate("www.example.com")
+
+        other_client = await site.registered()
+        assert (await other_client.order("www.example.com"))[0].status_code == 403
+        assert (await client.order("www.example.com", "shop.example.com"))[0].status_code == 403
+
+
 async def test_name_outside_the_team_limits_is_not_carried_to_another_issuer():
     async with open_world(fallback={"other": MemoryCa()}) as world:
         await world.certificates.request(ALICE, certificate_params(name="old", domain="old.example"))
