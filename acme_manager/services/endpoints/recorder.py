@@ -39,6 +39,7 @@ from acme_manager.domain.endpoints.state import (
     ServedCertificate,
     record_check,
 )
+from acme_manager.domain.request_bodies import RevocationReason
 from acme_manager.domain.text.name_lists import format_truncated_name_list
 from acme_manager.errors import InvalidRequest, RateLimited
 from acme_manager.services.certificate_store.versions import RevokedSerials
@@ -122,7 +123,7 @@ class EndpointCheckRecorder:
             managed=managed,
             expected=self._deps.state.certificates.get(endpoint.certificate),
             is_revoked=self._is_revoked(pem, fields["serial"], issuers),
-            has_leaked_key=managed is not None and self._has_leaked_key(pem),
+            has_leaked_key=managed is not None and self._has_leaked_key(pem, fields["serial"], managed),
         )
         certificate = ServedCertificate(
             names=sanitize_audit_text(format_truncated_name_list(fields["names"].split(","))),
@@ -135,7 +136,10 @@ class EndpointCheckRecorder:
         allow_untrusted = endpoint.allow_untrusted or not issuers.isdisjoint(trust.unreadable_issuers)
         return certificate, find_certificate_problems(served, now, allow_untrusted=allow_untrusted)
 
-    def _has_leaked_key(self, pem: str) -> bool:
+    def _has_leaked_key(self, pem: str, serial: str, managed: Certificate) -> bool:
+        is_current_import = managed.imported and has_current_serial(managed, serial)
+        if is_current_import and self._deps.state.bulk_revocation_reason_for(managed) is RevocationReason.keyCompromise:
+            return True  # the key is recorded as leaked only at the next import
         return self._revoked.is_key_hash_leaked(hash_public_key(extract_leaf_public_key(pem)))
 
     def _is_revoked(self, pem: str, serial: str, record_issuers: set[str]) -> bool:

@@ -100,6 +100,7 @@ class CertificateImporter:
         settings = _choose_settings(leaf, key, options, target)
         requested = await self.targets.validate_settings(caller, target, key.settings, **settings)
         self._reject_compromised_key(leaf, chain, target)
+        self._reject_revoked_certificate(leaf)
         # The record of a host's key has the names of its CSR, to which the CA may have added names.
         all_names = ",".join(name.value for name in (*requested.identifiers, *leaf.names))
         self.targets.authorize_names(caller, replace(requested, san=all_names), request_approval=not options.preview)
@@ -151,6 +152,12 @@ class CertificateImporter:
             raise InvalidRequest(
                 f"the certificate's key can't be used again, because {reason}: get a certificate for a new CSR", "files"
             )
+
+    def _reject_revoked_certificate(self, leaf: ImportedLeaf) -> None:
+        """Raise InvalidRequest if a private CA, whose serial numbers are random, has revoked the certificate."""
+        private_cas = filter(self.deps.issuers.is_private_ca, self.deps.issuers.names())
+        if self.revoked.is_revoked(f"{leaf.certificate.serial_number:x}", private_cas):
+            raise InvalidRequest("the private CA has revoked this certificate: get a new certificate", "files")
 
     def _iter_warnings(
         self, leaf: ImportedLeaf, chain: ImportedChain, key: _KeySource, target: ImportTarget

@@ -23,6 +23,7 @@ from acme_manager.services.certificate_store.versions import RevokedSerials
 from acme_manager.tls_probe.starttls import TlsUnavailable
 from tests.fakes.hierarchy import make_ca, to_pem
 from tests.unit.services.endpoints.monitoring import HANGS, INTERMEDIATE, SHOP, Monitor, issue_chain, open_monitor
+from tests.unit.services.imports.buyer import Buyer
 from tests.unit.services.world import NOW
 
 HEALTHY = ("healthy", [])
@@ -287,6 +288,17 @@ async def test_earlier_version_with_a_leaked_key_gets_no_deployment_period() -> 
         served_key = extract_leaf_public_key(str(monitor.network.servers["127.0.0.1"]))
         services = monitor.api.services
         RevokedSerials(services.cluster, services.clock).record_leaked_key_hash(hash_public_key(served_key))
+        assert await monitor.run_checks(hours=1) == ("at_risk", ["endpoint_outdated"])
+
+
+async def test_imported_certificate_with_a_leaked_key_is_a_risk_before_its_replacement() -> None:
+    async with open_monitor() as monitor:
+        buyer = Buyer(monitor.api, monitor.api.token())
+        await buyer.buy()
+        monitor.network.servers["127.0.0.1"] = (await buyer.fetch())["cert"]
+        await monitor.add(allow_untrusted=True)
+        assert await monitor.run_checks(minutes=1) == HEALTHY
+        await buyer.send("POST", "certificate/replace-key", 202, name="shop")
         assert await monitor.run_checks(hours=1) == ("at_risk", ["endpoint_outdated"])
 
 

@@ -14,6 +14,7 @@ from acme_manager.domain.certificates.keys import extract_csr_public_key, key_to
 from acme_manager.domain.cluster import formats
 from acme_manager.errors import IssuanceFailed
 from acme_manager.services.certificate_store import pending_csrs
+from acme_manager.services.certificate_store.versions import RevokedSerials
 from tests.fakes.ca import MemoryCa
 from tests.fakes.dns import MemoryLookup
 from tests.fakes.hierarchy import make_ca, to_pem
@@ -309,3 +310,14 @@ async def test_cli_that_predates_imports_cannot_prune_them():
         version = (await buyer.fetch())["updated_at"]
         await Buyer(buyer.api, {**cli_headers, "If-Match": f'"{version}"'}).send("DELETE", "certificate/shop", 409)
         await Buyer(buyer.api, cli_headers).send("DELETE", "certificate/shop", 204)
+
+
+async def test_certificate_that_the_private_ca_has_revoked_is_refused(monkeypatch):
+    async with open_buyer() as buyer:
+        services = buyer.api.services
+        monkeypatch.setattr(services.issuers, "is_private_ca", lambda name: name == "test")
+        leaf = sign_csr(await buyer.get_csr(**NAMES))
+        serial = f"{x509.load_pem_x509_certificate(leaf).serial_number:x}"
+        RevokedSerials(services.cluster, services.clock).record_serial(serial, "test", EXPIRY)
+        problem = await buyer.upload(leaf, CA_BUNDLE, status=400, accept_warnings=True)
+        assert "has revoked this certificate" in problem["detail"]
