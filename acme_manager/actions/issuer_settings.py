@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import hashlib
 from collections.abc import Collection, Mapping
+from contextlib import suppress
 from typing import Any, Literal
 
 import attrs
@@ -12,10 +13,10 @@ from msgspec.structs import replace
 
 from acme_manager.actions.issuers import IssuerHealthResponse
 from acme_manager.config.model import ACME, IssuerConfig
-from acme_manager.config.stored_issuer import IssuerParams
+from acme_manager.config.stored_issuer import IssuerParams, build_issuer_config
 from acme_manager.domain.audit.changes import describe_field_changes, describe_save
 from acme_manager.domain.orders.http_challenge import to_display_challenge_name
-from acme_manager.errors import NotFound
+from acme_manager.errors import Conflict, InvalidRequest, NotFound
 from acme_manager.http_server.requests.request import current_request, current_services
 from acme_manager.http_server.responses.json import build_struct_from_attributes
 from acme_manager.services.impact.model import Impact
@@ -34,7 +35,7 @@ class IssuerSettingsResponse(msgspec.Struct, frozen=True, kw_only=True):
     - `default`: true if new requests without an issuer use this issuer.
     - `secrets_set`: the names of the secret fields that have a value.
     - `health`: the leader's latest health check; null before the first check.
-    - `warning`: only in the response to a change, which saved setting no test can verify.
+    - `warning`: only in the response to a change, a risk that no test can detect.
     """
 
     name: str
@@ -111,10 +112,20 @@ def validate_issuer(
     )
 
 
+async def describe_issuer_update(name: str, validated: IssuerParams) -> str:
+    """Return a warning about the renewals that new settings put at risk, or an empty string."""
+    analyzer = current_services().issuer_settings.deletion_impact
+    return await analyzer.describe_issuer_update(build_issuer_config(name, validated))
+
+
 async def save_issuer_with_audit(name: str, params: IssuerParams) -> tuple[IssuerSettingsResponse, bool]:
     """Create or replace an issuer, and describe the change in the audit log. Return it, and whether it is new."""
     current_request().audit_object = name
-    warning = _UNTESTED_HMAC_WARNING if await _replaces_hmac_of_registered_account(name, params) else ""
+    warning = ""
+    with suppress(InvalidRequest, Conflict):  # saving validates the settings again, against the latest record
+        warning = await describe_issuer_update(name, validate_issuer(name, params))
+    if await _replaces_hmac_of_registered_account(name, params):
+        warning = f"{warning} {_UNTESTED_HMAC_WARNING}".lstrip()
     previous, issuer = await current_services().issuer_settings.save_issuer(name, params)
     current_request().set_audit_detail(describe_save(_describe_change(previous, issuer), is_new=previous is None))
     return replace(get_issuer_settings(name), warning=warning), previous is None

@@ -10,7 +10,7 @@ from collections.abc import Collection, Mapping, Sequence
 import attrs
 
 from acme_manager.actions.dns_credentials import list_dns_credentials, list_provider_forms, validate_dns_credentials
-from acme_manager.actions.issuer_settings import list_issuer_settings, validate_issuer
+from acme_manager.actions.issuer_settings import describe_issuer_update, list_issuer_settings, validate_issuer
 from acme_manager.config.dns_provider_forms import DNS_PROVIDER_FORMS
 from acme_manager.config.model import VAULT_PKI
 from acme_manager.config.stored_dns_credentials import DnsCredentialsParams, select_fields
@@ -84,6 +84,9 @@ async def check_issuer_declarations(
                 planned_credentials=planned_credentials,
             )
             values = {field: getattr(normalized, field) for field in values}
+            warning = await describe_issuer_update(declared.name, normalized)
+            if warning:
+                result.warnings.append(warning)
             if declared.default:
                 current_services().issuer_settings.validator.require_default_issuer_support()
         if declared.default and declared.name != first_default:

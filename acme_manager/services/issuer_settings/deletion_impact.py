@@ -1,4 +1,4 @@
-"""Predicts what stops working if an issuer or a set of DNS credentials is deleted, or loses zones or owners."""
+"""Predicts what stops working if an issuer or a set of DNS credentials is deleted or edited."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ import attrs
 from msgspec.structs import replace
 
 from acme_manager.config.dns_provider_forms import DNS_PROVIDER_FORMS
-from acme_manager.config.model import AUTO, Config, DnsCredentials
+from acme_manager.config.model import AUTO, Config, DnsCredentials, IssuerConfig
 from acme_manager.config.stored_dns_credentials import DnsCredentialsUpdateParams
 from acme_manager.dns.challenge import build_txt_record_name, is_within_zone, split_challenge_type_and_provider
 from acme_manager.domain.certificates.certificate import Certificate
@@ -66,11 +66,14 @@ class DeletionImpactAnalyzer:
         settings = self._deps.context.settings
         if name not in settings.issuers:
             return build_missing_impact("issuer", name)
-        renewed = await self._find_certificates(lambda certificate: certificate.next_issuer == name, deleted_keys)
+        renewed = await self._find_certificates(partial(self._needs_issuer, name), deleted_keys)
         signed = await self._find_certificates(lambda certificate: certificate.actual_issuer == name, deleted_keys)
         references = list_issuer_references(settings.config, name)
         impact = await self._build_impact("issuer", name, renewed, references, _ISSUER_EFFECT)
         warnings = list(impact.warnings)
+        ordered = [certificate for certificate in renewed if certificate.acme_account and certificate.issuer == name]
+        if ordered:
+            warnings.append(f"ACME clients order under this issuer's name, even after a move: {_format_keys(ordered)}.")
         if signed:
             warnings.append(f"These certificates can't be revoked without the issuer: {_format_keys(signed)}.")
         if self._deps.issuers.is_private_ca(name):
@@ -84,6 +87,35 @@ class DeletionImpactAnalyzer:
         ):
             warnings.append("This is the ACME server's default issuer. The first issuer, if any, becomes the default.")
         return replace(impact, in_use=impact.in_use or bool(signed), warnings=warnings)
+
+    async def describe_issuer_update(self, updated: IssuerConfig) -> str:
+        """Return a warning if an issuer's new challenge doesn't cover all of its certificates, or an empty string."""
+        issuers = self._deps.issuers
+        current = self._deps.context.settings.issuers.get(updated.name)
+        if current is None:
+            return ""
+        if (current.dns_challenge, current.http_challenge) == (updated.dns_challenge, updated.http_challenge):
+            return ""
+        updated_issuers = issuers.with_config(updated)
+
+        def loses_challenge(certificate: Certificate) -> bool:
+            if self._get_renewal_issuer(certificate) != updated.name:
+                return False
+            renewal = replace(certificate, issuer=updated.name)
+            try:
+                challenges = updated_issuers.resolve_challenges(renewal)
+                is_changed = challenges != issuers.resolve_challenges(renewal)
+                return is_changed and not self._challenge_covers(challenges[0], renewal)
+            except InvalidRequest:  # the certificate can't be renewed in any case
+                return False
+
+        certificates = await self._find_certificates(loses_challenge)
+        if not certificates:
+            return ""
+        return (
+            f"Renewals may fail, because the new challenge doesn't cover {_format_keys(certificates)}. Choose another "
+            "challenge, or add the zones and owners of these certificates to the DNS credentials."
+        )
 
     async def analyze_dns_credentials(
         self, name: str, deleted_keys: Collection[str] = (), deleted_credentials: Collection[str] = ()
@@ -145,6 +177,31 @@ class DeletionImpactAnalyzer:
                     credentials=current.name,
                 )
         return losses
+
+    def _get_renewal_issuer(self, certificate: Certificate) -> str:
+        return self._deps.state.bulk_requirements_for(certificate).move_to or certificate.next_issuer
+
+    def _needs_issuer(self, name: str, certificate: Certificate) -> bool:
+        if certificate.acme_account and certificate.issuer == name:  # the client's directory URL may have the name
+            return True
+        return name in {certificate.next_issuer, self._get_renewal_issuer(certificate)}
+
+    def _challenge_covers(self, dns_challenge: str, certificate: Certificate) -> bool:
+        """Return True if a stored issuer's challenge can validate all names without a CNAME delegation."""
+        if not dns_challenge:
+            return not any(identifier.wildcard for identifier in certificate.identifiers)
+        try:
+            names = [build_txt_record_name(identifier) for identifier in certificate.identifiers]
+        except DnsFailed:
+            return False
+        solvers = self._deps.solvers
+        if dns_challenge == AUTO:
+            return all(solvers.has_credentials_for(name, certificate.owner) for name in names)
+        credentials = self._deps.context.settings.config.dns_credentials.get(dns_challenge)
+        if credentials is None:  # a plan is about to create the credentials
+            return True
+        covers_names = not credentials.zones or all(_covers(credentials, name) for name in names)
+        return covers_names and solvers.can_owner_use_credentials(credentials, certificate.owner)
 
     def _can_replace(self, replacement: DnsCredentials, credentials: DnsCredentials) -> bool:
         """Return True if the replacement works, and writes to the same service. Two services may share no data."""

@@ -66,6 +66,15 @@ class IssuerRegistry:
         """Replace all issuers with these."""
         self._issuers = issuers
 
+    def with_config(self, config: IssuerConfig) -> IssuerRegistry:
+        """Return a copy in which an issuer has other settings, to preview an edit. Raises InvalidRequest."""
+        return IssuerRegistry(
+            {**self._issuers, config.name: ConfiguredIssuer(config, self.get(config.name))},
+            http_solver=self._http_solver,
+            dns_solver=self._dns_solver,
+            has_dns_credentials=self._has_dns_credentials,
+        )
+
     def is_current(self, name: str, issuer: Issuer) -> bool:
         """Return True if the name currently refers to this issuer object."""
         return name in self._issuers and self._issuers[name].issuer is issuer

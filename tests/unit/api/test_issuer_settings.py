@@ -6,6 +6,7 @@ import json
 
 import attrs
 import pytest
+from msgspec.structs import replace
 from structlog.testing import capture_logs
 
 from acme_manager.config.model import CommonConfig
@@ -178,6 +179,45 @@ async def test_entries_in_use_are_deleted_only_by_force():
             assert "alice/ca/www.example.com" in await send(api, f"DELETE {path}", 409)
             await send(api, f"DELETE {path}?force=true", 204)
             await send(api, f"DELETE {path}", 404)
+
+
+async def test_acme_client_needs_the_target_and_the_source_of_a_move():
+    async with open_api() as api:
+        for name in ("source", "target"):
+            await send(api, f"PUT /issuers/{name}", 201, CA)
+        await api.world.certificates.request(ALICE, certificate_params(issuer="source", name="web"))
+        state = api.world.state
+        certificate = replace(state.certificates.get("alice/web"), acme_account="certbot")
+        state.publish_certificate(certificate)
+        await send(api, "POST /operations/move", 202, {"issuers": ["source"], "to": "target"})
+        assert "alice/web" in await send(api, "DELETE /issuers/target", 409)
+
+        state.publish_certificate(replace(certificate, moved_to="target", issued_by="target"))
+        assert "ACME clients order under" in await send(api, "DELETE /issuers/source", 409)
+
+
+@pytest.mark.parametrize(
+    ("challenge", "is_at_risk"),
+    [
+        ({"http_challenge": "builtin"}, True),
+        ({"dns_challenge": "other-owner"}, True),
+        ({"dns_challenge": "other-zone"}, True),
+        ({"dns_challenge": "zone"}, False),
+        ({"dns_challenge": "auto"}, False),
+    ],
+)
+async def test_new_challenge_of_an_issuer_warns_about_renewals(challenge, is_at_risk):
+    async with open_api() as api:
+        await send(api, "PUT /dns/credentials/zone", 201, DNS)
+        await send(api, "PUT /dns/credentials/other-owner", 201, DNS | {"zones": ["a.example.com"], "owners": ["bob"]})
+        await send(api, "PUT /dns/credentials/other-zone", 201, DNS | {"zones": ["example.org"]})
+        await send(api, "PUT /issuers/ca", 201, CA)
+        params = certificate_params(issuer="ca", domain="*.a.example.com", name="web")
+        await api.world.certificates.request(ALICE, params)
+        plan = await send(api, "POST /declarations/check", 200, {"issuers": [CA | challenge | {"name": "ca"}]})
+        saved = await send(api, "PUT /issuers/ca", 200, CA | challenge)
+        assert ("alice/web" in json.dumps(plan)) is is_at_risk
+        assert ("alice/web" in saved["warning"]) is is_at_risk
 
 
 async def test_damaged_record_is_not_overwritten_and_does_not_stop_a_leader():
