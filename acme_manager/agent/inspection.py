@@ -87,7 +87,7 @@ async def add_safety_checks(plan_input: PlanInput, context: RunContext, verifier
             )
     to_delete = [step.identity for step in steps if step.action in {StepAction.DELETE, StepAction.REMOVE}]
     common = plan_input.config.common
-    in_use = dict(await verifier.find_reasons_to_keep_certificates(common, to_delete, context.server_time))
+    in_use = dict(await verifier.find_reasons_to_keep_certificates(plan_input.config, to_delete, context.server_time))
     with_files = to_delete if common.certificate_dir else []
     for identity in with_files:
         location = await trio.to_thread.run_sync(

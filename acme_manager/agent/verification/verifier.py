@@ -217,14 +217,18 @@ class DeploymentVerifier:
         return verification
 
     async def find_reasons_to_keep_certificates(
-        self, common: CommonSection, identities: Collection[str], now: datetime
+        self, config: AgentConfig, identities: Collection[str], now: datetime
     ) -> Mapping[str, str]:
         """Return why each certificate may be in use on this host and must not be deleted, by identity."""
+        common = config.common
         if not (common.verify and common.certificate_dir and identities):
             return {}
         reasons: dict[str, str] = {}
         with isolate_optional_task(OptionalTask.VERIFICATION, self._metrics, _HOST_TIMEOUT_SECONDS) as outcome:
             leaves = await self._read_installed_leaves(common, identities)
+            remaining_identities = {certificate.identity for certificate in config.certificates} - set(identities)
+            remaining_leaves = await self._read_installed_leaves(common, remaining_identities)
+            remaining_fingerprints = {leaf.fingerprint for leaf in remaining_leaves.values()}
             fresh_prober = LocalServiceProber(self.prober.file_reads)  # cached responses may be out of date
             stored = await self._load_evidence(common)
             installed = InstalledCertificateIndex(leaves, {}, now, folder=common.certificate_dir, evidence=stored)
@@ -240,6 +244,8 @@ class DeploymentVerifier:
                             "check the service's log"
                         )
                 for observation in observed:
+                    if not observation.is_current and observation.leaf.fingerprint in remaining_fingerprints:
+                        continue  # the service uses another entry with the same names
                     if _serves_version_of_certificate(observation, leaf):
                         reasons[identity] = (
                             f"{observation.listener} still serves the certificate: configure that service to use "

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import errno
 import os
+from datetime import timedelta
 from pathlib import Path
 from typing import Any
 from unittest.mock import AsyncMock
@@ -11,6 +12,7 @@ from unittest.mock import AsyncMock
 import pytest
 import trio
 from cryptography import x509
+from msgspec.structs import replace
 
 from acme_manager.agent.files import certificate_files
 from acme_manager.agent.files import install as installer
@@ -161,6 +163,23 @@ async def test_certificate_referenced_or_served_by_a_service_is_not_deleted(
         await incomplete(host, "caddy still serves the certificate: configure that service")
     assert (await host.run()).exit_code == OK
     assert (NAME in host.server.stored, (host.certificates / f"{NAME}.crt").exists()) == (False, False)
+
+
+async def test_served_certificate_of_another_entry_does_not_hold_back_a_deletion(
+    host: Host, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """After a rename is undone, the served certificate looks like an older version of the removed certificate."""
+    host.configure(WWW, {**WWW, "name": "renamed"})
+    await host.run()
+    leaf = LeafCertificate.from_pem_chain(host.text(f"{NAME}.crt"))
+    older_leaf = replace(leaf, begins=leaf.begins - timedelta(hours=1))
+    listener = TcpListener(LocalServiceId(), "caddy", "127.0.0.1", 443, frozenset())
+    monkeypatch.setattr(services, "fetch_served_certificate", AsyncMock(return_value=older_leaf))
+    monkeypatch.setattr(services, "find_tcp_listeners", lambda: [listener])
+    await host.run()
+    host.configure(WWW)
+    assert not (await host.run()).problems
+    assert not (host.certificates / "renamed.crt").exists()
 
 
 async def test_certificate_missing_on_the_server_is_reported_in_pull_mode(
