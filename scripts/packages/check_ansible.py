@@ -165,6 +165,20 @@ def make_server_mistakes() -> None:
     require(_read_state(_NODES) == before, "a refused run has changed a file or restarted a node")
 
 
+def roll_back() -> None:
+    """Apply settings that pass validation and then fail, which must leave the previous files and running services."""
+    machines = [_NODES[0], _WEB_HOSTS[0]]
+    read_checksums = "find /etc/acme-manager /etc/default -maxdepth 1 -type f -exec sha256sum {} + | sort"
+    before = [machine.run(read_checksums) for machine in machines]
+    run_playbook("--limit=node1", server_files={"pebble.pem": "no certificate"}, expected_error="previous files.")
+    run_playbook("--limit=node1", acme_manager_port=443, expected_error="can't listen")
+    closed_url = f"https://{_NODES[0].address}:8999"
+    run_playbook("--limit=web1", agent_url=closed_url, agent_timeout=5, expected_error="previous files again")
+    require([machine.run(read_checksums) for machine in machines] == before, "a failed run has left a changed file")
+    result = run_playbook("--limit=node1,web1")
+    require(_NODES[0].name not in result.changed_hosts, f"the rollback has not recovered the node: {result.log}")
+
+
 def reconfigure() -> None:
     """Change a setting that needs a restart, which must wait while another node is down."""
     config = {**_SERVER_CONFIG, "common": {"rootpath_certificate": "/var/lib/acme-manager/buffer"}}
@@ -334,6 +348,7 @@ STEPS = {
     "repeat": repeat,
     "upgrade": upgrade,
     "mistakes": make_server_mistakes,
+    "rollback": roll_back,
     "reconfigure": reconfigure,
     "hosts": change_hosts,
     "adopt": enroll_and_adopt,

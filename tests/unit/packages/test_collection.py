@@ -66,6 +66,22 @@ def test_example_and_all_task_files_pass_the_syntax_check(home: Path) -> None:
     run_ansible(home, "ansible-playbook", "--syntax-check", inventory, "all.yml", SOURCE / "examples/site.yml")
 
 
+def test_snapshot_restores_the_exact_content_and_keeps_the_mode(home: Path, tmp_path: Path) -> None:
+    content = b"{{ not a template }}\r\n\xff"
+    path = tmp_path / "config.yml"
+    path.write_bytes(content)
+    path.chmod(0o640)
+    tasks = [
+        {"acme_manager.deploy.file_snapshot": {"save": [str(path), str(tmp_path / "missing")]}, "register": "saved"},
+        {"raw": f"echo broken >{path}"},
+        {"acme_manager.deploy.file_snapshot": {"restore": "{{ saved.contents }}"}},
+    ]
+    (home / "snapshot.yml").write_text(json.dumps([{"hosts": "localhost", "gather_facts": False, "tasks": tasks}]))
+    run_ansible(home, "ansible-playbook", "snapshot.yml")
+    assert path.read_bytes() == content
+    assert path.stat().st_mode & 0o777 == 0o640
+
+
 async def test_token_module_enrolls_once_and_does_not_undo_a_revocation(
     home: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

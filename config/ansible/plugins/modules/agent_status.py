@@ -62,7 +62,10 @@ def read_status(module: AnsibleModule) -> tuple[dict[str, Any], list[str]]:
         deleted = [name for name, row in rows.items() if (row.get("to_do") or "").startswith(_DELETION_STEPS)]
         reasons += [f"{name}: the certificate is not deleted yet" for name in deleted]
     if exit_code == _EXIT_UNREACHABLE:
-        reasons.append("No server responds, or the token is refused. For a new token, add '-e agent_reenroll=true'")
+        reasons.append(
+            "No server responds, or the token is refused. Check agent_url, agent_pinned_key and the firewall. For a "
+            "new token, add '-e agent_reenroll=true'"
+        )
     elif exit_code != 0 and state != "installed":
         reasons.append(f"'acme-manager-client status' exits with code {exit_code}")
     return rows, reasons
@@ -84,9 +87,10 @@ def main() -> None:
         run_command(module, ["systemctl", "reload", "acme-manager-client"])
     while reasons:
         if time.monotonic() > deadline:
-            _, output, error = run_command(module, ["acme-manager-client", "status"])
+            exit_code, output, error = run_command(module, ["acme-manager-client", "status"])
             _table, _, notes = output.partition("\n\n")
-            module.fail_json(msg=f"{'. '.join(reasons)}. {notes}".strip(), stdout=output, stderr=error)
+            message = f"{'. '.join(reasons)}. {notes}".strip()
+            module.fail_json(msg=message, disconnected=exit_code == _EXIT_UNREACHABLE, stdout=output, stderr=error)
         time.sleep(_POLL_INTERVAL_SECONDS)
         rows, reasons = read_status(module)
     undeclared = [name for name, row in rows.items() if row.get("names") and name not in module.params["certificates"]]

@@ -78,7 +78,8 @@ def require_unshared_certificates(module: AnsibleModule, token_id: str | None) -
         if shared_ids and host["name"] != module.params["hostname"] and token_id not in host["token_ids"]:
             module.fail_json(
                 msg=f"The host {host['name']} already uses {', '.join(sorted(shared_ids))}. Give the entry in "
-                "agent_certificates a 'name' of its own, or set agent_pull_only. If that host no longer exists, run "
+                "agent_certificates a 'name' of its own, or set agent_pull_only. To move a certificate, run the "
+                "playbook again after that host has deleted the certificate. If that host no longer exists, run "
                 f"'acme-manager host remove {host['name']}'."
             )
 

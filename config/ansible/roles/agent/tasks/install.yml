@@ -56,6 +56,12 @@
   changed_when: true
   when: _agent_token.id is defined and _agent_old_token_id not in ['', 'unknown', _agent_token.id]
 
+- name: Save the agent's files for a rollback
+  acme_manager.deploy.file_snapshot:
+    save: [/etc/default/acme-manager-client, /etc/acme-manager/client-config.yml]
+  register: _agent_snapshot
+  no_log: true
+
 - name: Write the configuration
   acme_manager.deploy.service_config:
     service: acme-manager-client
@@ -74,10 +80,24 @@
   register: _agent_service
   when: not (ansible_check_mode and packages_plan is changed)
 
-- name: Wait until the certificates are installed
-  acme_manager.deploy.agent_status:
-    certificates: "{{ _agent_identities }}"
-    state: installed
-    retry: "{{ _agent_service is not changed }}"
-    timeout: "{{ agent_timeout }}"
-  when: not ansible_check_mode
+- name: Wait for the agent
+  block:
+    - name: Wait until the certificates are installed
+      acme_manager.deploy.agent_status:
+        certificates: "{{ _agent_identities }}"
+        state: installed
+        retry: "{{ _agent_service is not changed }}"
+        timeout: "{{ agent_timeout }}"
+      when: not ansible_check_mode
+  rescue:
+    # An agent that reaches the server may have ordered certificates, which the previous files would delete.
+    - name: Roll back connection settings that don't work
+      ansible.builtin.include_tasks: roll_back.yml
+      when:
+        - ansible_failed_result.disconnected | default(false)
+        - _agent_written_config.restart_required
+        - _agent_old_config_text | length > 0 and _agent_token.id == _agent_old_token_id
+
+    - name: Report the agent's error
+      ansible.builtin.fail:
+        msg: "{{ ansible_failed_result.msg }}"

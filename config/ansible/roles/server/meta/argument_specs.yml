@@ -77,6 +77,6 @@ argument_specs:
         type: bool
         default: false
       server_allow_issuer_removal:
-        description: Accept that an issuer is removed or renamed. Its certificates are no longer renewed.
+        description: Accept that an issuer with certificates is removed or renamed. Its certificates are no longer renewed.
         type: bool
         default: false

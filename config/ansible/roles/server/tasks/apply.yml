@@ -26,7 +26,6 @@
       ansible.builtin.fail:
         msg: >-
           The server keeps its previous configuration: {{ _server_rejection.content | b64decode | trim }}.
-          Correct the variables, and run the playbook again before this node restarts.
 
 - name: Restart the node
   when: _server_needs_restart
@@ -38,3 +37,4 @@
       ansible.builtin.systemd:
         name: acme-manager
         state: restarted
+      register: _server_restart

@@ -77,16 +77,6 @@
       {{ _server_old_config_text | from_yaml
          | acme_manager.deploy.unsafe_server_changes(_server_config_text | from_yaml, server_allow_new_tls_secret | bool) }}
 
-- name: Protect the issuers
-  ansible.builtin.fail:
-    msg: >-
-      server_config no longer has these issuers, so their certificates would not be renewed:
-      {{ _server_removed_issuers | join(', ') }}. Restore the issuers. If 'acme-manager certificate list --issuer NAME'
-      shows no certificate that you need, run the playbook once with '-e server_allow_issuer_removal=true'.
-  when: _server_removed_issuers | length > 0 and not server_allow_issuer_removal | bool
-  vars:
-    _server_removed_issuers: "{{ _server_old_config_text | from_yaml | acme_manager.deploy.removed_issuers(server_config) }}"
-
 - name: List the settings that change
   ansible.builtin.debug:
     msg: "{{ _server_old_config_text | from_yaml | acme_manager.deploy.changed_settings(_server_config_text | from_yaml) }}"
@@ -103,6 +93,28 @@
   acme_manager.deploy.node_info:
     port: "{{ _server_port }}"
   register: _server_state
+
+- name: Protect the issuers
+  when: _server_removed_issuers | length > 0 and not server_allow_issuer_removal | bool
+  block:
+    - name: Find the removed issuers that have no certificates
+      acme_manager.deploy.issuer_info:
+        issuers: "{{ _server_removed_issuers }}"
+        port: "{{ _server_port }}"
+        pin: "{{ _server_state.pin }}"
+        api_key: "{{ acme_manager_api_key }}"
+      register: _server_issuers
+      when: _server_state.ready
+
+    - name: Refuse to remove an issuer that may have certificates
+      ansible.builtin.fail:
+        msg: >-
+          server_config no longer has these issuers, so their certificates would not be renewed:
+          {{ _server_needed_issuers | join(', ') }}. Restore the issuers. If 'acme-manager certificate list --issuer NAME'
+          shows no certificate that you need, run the playbook once with '-e server_allow_issuer_removal=true'.
+      when: _server_needed_issuers | length > 0
+      vars:
+        _server_needed_issuers: "{{ _server_removed_issuers | difference(_server_issuers.unused | default([])) }}"
 
 - name: Require all running nodes in the inventory
   ansible.builtin.fail:

@@ -21,14 +21,32 @@
       ansible.builtin.import_tasks: wait_for_node.yml
       when: _server_current_state.ready
 
-- name: Configure the node
-  ansible.builtin.import_tasks: configure.yml
+- name: Save the node's files for a rollback
+  acme_manager.deploy.file_snapshot:
+    save: "{{ _server_managed_paths }}"
+  register: _server_snapshot
+  no_log: true
 
-- name: Apply the configuration
-  ansible.builtin.include_tasks: apply.yml
-  when: >-
-    _server_written_files is changed or _server_written_config is changed or _server_written_config.restart_required
-    or _server_current_state.config_rejected or _server_current_state.restart_required
+- name: Change the configuration
+  block:
+    - name: Configure the node
+      ansible.builtin.import_tasks: configure.yml
+
+    - name: Apply the configuration
+      ansible.builtin.include_tasks: apply.yml
+      when: >-
+        _server_written_files is changed or _server_written_config is changed or _server_written_config.restart_required
+        or _server_current_state.config_rejected or _server_current_state.restart_required
+
+  rescue:
+    # A server that is still starting may already have changed the storage's members or secret.
+    - name: Keep the new files after a slow start
+      ansible.builtin.fail:
+        msg: "{{ ansible_failed_result.msg }}"
+      when: _server_restart | default({}) is failed and not _server_has_exited
+
+    - name: Roll back the change
+      ansible.builtin.include_tasks: roll_back.yml
 
 - name: Start the server at boot
   ansible.builtin.systemd:

@@ -10,6 +10,9 @@ _server_packages: >-
      + (['acme-manager-openbao'] if _server_is_embedded else []) + server_extra_packages }}
 _server_files: >-
   {{ server_files | combine({'storage.secret': server_storage_secret} if server_storage_secret is defined else {}) }}
+_server_managed_paths: >-
+  {{ ['/etc/default/acme-manager']
+     + (_server_files | list + ['.env', 'config.yml']) | map('regex_replace', '^', '/etc/acme-manager/') | list }}
 
 _server_base_config:
   common:
@@ -28,4 +31,6 @@ _server_config_text: >-
 
 _server_old_config_text: "{{ _server_old_files.results[0].content | default('') | b64decode }}"
 _server_old_storage_secret: "{{ _server_old_files.results[1].content | default('') | b64decode | trim }}"
+_server_removed_issuers: "{{ _server_old_config_text | from_yaml | acme_manager.deploy.removed_issuers(server_config) }}"
+_server_has_exited: "{{ 'control process exited' in _server_restart.msg | default('') }}"
 _server_needs_restart: "{{ _server_written_config.restart_required or _server_reloaded_state.restart_required }}"
