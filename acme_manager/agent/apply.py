@@ -387,6 +387,12 @@ class PlanExecutor:
 
     async def _replace_older_server_version(self, step: PlannedStep, stored: StoredCertificate) -> None:
         """Have the server reissue its older version for this host's key. The installed version stays until then."""
+        if stored.certificate.imported:
+            raise PlannedStepFailed(
+                "the server has an older version of the imported certificate than this host, for example after a "
+                "restore. This host keeps the installed version. To fix this, import this host's certificate files "
+                "with 'acme-manager certificate import'. Include the key file only if the server had the key"
+            )
         if self.pull_only or step.configured is None:
             raise PlannedStepFailed(
                 "the server has an older version of the certificate than this host, for example after a restore, and "

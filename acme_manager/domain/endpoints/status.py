@@ -47,6 +47,11 @@ def evaluate_endpoint(endpoint: MonitoredEndpoint, state: EndpointState, now: da
     return EndpointStatus(endpoint=endpoint, state=state, health=health)
 
 
+def build_endpoint_alert_key(code: str, owner: str) -> str:
+    """Return the key of the alert about an owner's endpoints with one kind of problem."""
+    return f"{code} {owner}"
+
+
 def build_endpoint_reason(endpoint: MonitoredEndpoint, problem: EndpointProblem) -> HealthReason:
     """Return a problem as an input of the health evaluation."""
     code = problem.code.value
@@ -58,7 +63,7 @@ def build_endpoint_reason(endpoint: MonitoredEndpoint, problem: EndpointProblem)
         outage_at=None if problem.outage_at is None else datetime.fromtimestamp(problem.outage_at, UTC),
         is_outage=problem.is_outage,
         host=endpoint.address,
-        alert_key=f"{code} {endpoint.owner}",
+        alert_key=build_endpoint_alert_key(code, endpoint.owner),
     )
 
 

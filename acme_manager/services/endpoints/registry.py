@@ -12,14 +12,15 @@ from acme_manager.domain.alerts.alert import Alert
 from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.endpoints.certificate_rules import has_current_serial
 from acme_manager.domain.endpoints.endpoint import MonitoredEndpoint
-from acme_manager.domain.endpoints.state import EndpointState
+from acme_manager.domain.endpoints.state import EndpointProblemCode, EndpointState
 from acme_manager.domain.endpoints.status import (
     EndpointStatus,
     build_endpoint_alert,
+    build_endpoint_alert_key,
     build_endpoint_reason,
     evaluate_endpoint,
 )
-from acme_manager.domain.health.health import HealthProblem, HealthReason, SubjectKind
+from acme_manager.domain.health.health import HealthLevel, HealthProblem, HealthReason, SubjectKind
 from acme_manager.errors import NotFound
 from acme_manager.services.runtime.dependencies import NodeDeps
 from acme_manager.services.state.tables import ReplicatedTable, SharedMapRecords
@@ -126,6 +127,12 @@ class EndpointRegistry:
         async for owner, code in CooperativeIterator(sorted(groups)):
             alerts_by_owner[owner].append(build_endpoint_alert(code, groups[owner, code], now))
         return alerts_by_owner
+
+    async def list_unverified_alert_keys(self) -> set[str]:
+        """Return the keys of alerts that may be missing only because an endpoint has no result, as after a restart."""
+        statuses = CooperativeIterator(tuple(self._statuses.values()))
+        owners = {status.endpoint.owner async for status in statuses if status.health.level is HealthLevel.NOT_VERIFIED}
+        return {build_endpoint_alert_key(code, owner) for owner in owners for code in EndpointProblemCode}
 
     def _iter_statuses(self, endpoint_ids: Iterable[str], now: datetime) -> Iterator[EndpointStatus]:
         for endpoint_id in tuple(endpoint_ids):

@@ -8,7 +8,7 @@ notification stays silent. The next leader adopts that state, and reports that t
 from __future__ import annotations
 
 import functools
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Container, Iterator, Mapping, Sequence
 from datetime import datetime, timedelta, tzinfo
 
 import attrs
@@ -139,12 +139,15 @@ class NotificationDispatcher:
         # A receiver that can't be read at the moment keeps its state, or it would get all notifications again.
         states = {} if has_all_receivers else dict(self._states)
         outgoing = dict[str, Sequence[TargetedMessage]]()
+        # Listed before the alerts are computed, so that a check which ends in between can't resolve an alert.
+        hidden_keys = await self.alerts.endpoints.list_unverified_alert_keys()
+        hidden_keys.update(self.alerts.node_alerts.list_all_keys())
         snapshot = await self.alerts.take_snapshot()
         await self.silencer.end_exceeded_silences(snapshot)
         async for receiver in CooperativeIterator((_AUDIT_LOG_RECEIVER, *self.notifier.receivers)):
             name = receiver.name
             states[name], outgoing[name] = await self._plan_messages_for_receiver(
-                snapshot, receiver, self._states.get(name)
+                snapshot, receiver, self._states.get(name), hidden_keys
             )
         await self._store_states(states)
         for _, message in outgoing[_AUDIT_LOG_RECEIVER.name]:
@@ -157,7 +160,11 @@ class NotificationDispatcher:
         self._publish_leaderless_states(states)
 
     async def _plan_messages_for_receiver(
-        self, snapshot: AlertSnapshot, receiver: NotificationReceiver, previous: NotificationState | None
+        self,
+        snapshot: AlertSnapshot,
+        receiver: NotificationReceiver,
+        previous: NotificationState | None,
+        hidden_keys: Container[str],
     ) -> tuple[NotificationState, Sequence[TargetedMessage]]:
         address = await self.notifier.fingerprint_receiver_address(receiver, previous.address if previous else "")
         same_address = (other for other in self._states.values() if address and other.address == address)
@@ -177,11 +184,10 @@ class NotificationDispatcher:
             self.notifier.tested.discard(receiver.name)
             state = replace(state, attempts={})
         state = initialize_digest_month(state, current_time, calendar.zone)
-        node_alert_keys = self.alerts.node_alerts.list_all_keys()
         selected = _select_alerts_by_severity(alerts, receiver, state)
         state = prune_lagging_targets(
             track_active_alerts(
-                state, selected, unix_now, receiver.after, node_alert_keys if snapshot.is_complete else state.problems
+                state, selected, unix_now, receiver.after, hidden_keys if snapshot.is_complete else state.problems
             )
         )
         if calendar.describe_restriction_at(current_time) is not None:

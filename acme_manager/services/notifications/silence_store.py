@@ -80,6 +80,12 @@ class SilenceStore:
             async with self._edit_record():
                 pass
 
+    async def store_again_after_rollback(self) -> None:
+        """Replace the silences of a restored snapshot with the current silences, so that no ended silence returns."""
+        if self.is_supported and await self._deps.ring.storage.is_rolled_back():
+            async with self._edit_record():
+                pass
+
     @asynccontextmanager
     async def _edit_record(self) -> AsyncIterator[dict[str, Silence]]:
         """Yield the active silences, and then store and publish them."""
@@ -89,6 +95,9 @@ class SilenceStore:
             stored = record.silences if record else {}
             now = self._deps.clock.now()
             edited = {silence.id: silence for silence in stored.values() if silence.is_active(now)}
+            shared = {silence.id: silence for silence in self.list_active()}
+            if shared != edited and await self._deps.ring.storage.is_rolled_back():
+                edited = shared
             yield edited
             self._synced_at = -math.inf  # the write may succeed although it raises
             if edited != stored:

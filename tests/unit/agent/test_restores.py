@@ -70,6 +70,18 @@ async def test_pull_mode_keeps_a_newer_certificate_until_the_server_renews(host:
     assert read_installed_pair(host)[0] == latest
 
 
+@pytest.mark.parametrize("pull_only", [False, True])
+async def test_newer_imported_certificate_is_kept_with_the_advice_to_import_it(host: Host, *, pull_only: bool) -> None:
+    host.configure(WWW, backup=True)
+    newer = await _replaced(host, new_key=False)
+    stored = host.server.stored[NAME]
+    host.server.stored[NAME] = attrs.evolve(stored, certificate=replace(stored.certificate, imported=True))
+    outcome = await host.run(pull_only=pull_only)
+    assert "import this host's certificate files" in outcome.problems[0]
+    assert read_installed_pair(host) == newer
+    assert host.server.calls == []
+
+
 async def test_expired_certificate_does_not_replace_a_valid_one(host: Host) -> None:
     host.configure(WWW)
     await host.run()

@@ -256,7 +256,7 @@ groups:
           severity: warning
         annotations:
           summary: "Vault was restored from a snapshot"
-          description: "Recent certificates and tokens may be lost. /ready and the log of {{ $labels.instance }} list the differences. Certificates and tokens that were deleted or revoked after the snapshot are active again. Delete those certificates, and revoke those tokens. Renewals and new certificates from after the snapshot are lost: renew or request those certificates again."
+          description: "Recent certificates and tokens may be lost. /ready and the log of {{ $labels.instance }} list the differences. Certificates and tokens that were deleted or revoked after the snapshot are active again. Delete those certificates, and revoke those tokens. Renewals and new certificates from after the snapshot are lost: renew, request or import those certificates again."
           runbook_url: '{{ with query "acme_manager_manual_info" }}{{ . | first | label "url" }}/operations/alert-runbooks.html{{ else }}file:///usr/share/acme-manager-server/manual/operations/alert-runbooks.html{{ end }}#storage-was-restored-from-a-snapshot'
 
       # Both metrics are 0 unless `acme-manager-server backup` runs regularly, with -backup.interval.

@@ -11,6 +11,7 @@ import pytest
 from acme_manager.domain.cluster import formats
 from acme_manager.domain.hosts.host_report import AgentHostReport, InstalledCertificate
 from acme_manager.services.notifications import silence_store
+from acme_manager.storage import keys
 from tests.unit.services.notifications.site import (
     ADMINISTRATORS,
     CRITICAL,
@@ -155,3 +156,28 @@ async def test_silence_needs_valid_input_upgraded_nodes_and_room(monkeypatch: py
                 await site.silence("shop.test", "alice")
                 await site.silence("blog.test", "alice", status=409)
                 await site.silence("blog.test")
+
+
+async def test_restored_snapshot_does_not_bring_an_ended_silence_back(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def is_rolled_back(_guard: object) -> bool:
+        return True
+
+    async with open_site(monkeypatch) as site:
+        deps = site.api.world.base
+        path = keys.SILENCES.build_path(deps.certificate_prefix)
+        for domain in ("a.shop.test", "a.blog.test"):
+            await site.set_level("alice", domain, FAILING)
+        ended = await site.silence("shop.test")
+        snapshot = await deps.storage.get_consistent(path)
+        await site.call("DELETE", f"silences/{ended['id']}", ADMINISTRATORS, 204)
+        current = await site.silence("blog.test")
+
+        latest = await deps.storage.get_consistent(path)
+        await deps.storage.put(path, snapshot.value, expected=latest.version)
+        with monkeypatch.context() as patch:
+            patch.setattr(type(deps.ring.storage), "is_rolled_back", is_rolled_back)
+            for load in deps.tasks.loaders:
+                await load()
+        site.restart()
+        await site.dispatch()
+        assert [silence["id"] for silence in await site.call("GET", "silences")] == [current["id"]]

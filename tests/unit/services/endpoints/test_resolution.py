@@ -1,0 +1,44 @@
+"""The alert about an endpoint is reported as resolved only after a check has succeeded."""
+
+from __future__ import annotations
+
+from datetime import timedelta
+
+import pytest
+
+from acme_manager.domain.endpoints.state import FAILURES_BEFORE_ALERT
+from acme_manager.domain.notifications.schedule import Notification
+from tests.unit.services.endpoints.monitoring import SHOP, issue_chain, open_monitor
+from tests.unit.services.notifications.scene import make_dispatcher
+
+
+@pytest.mark.parametrize("is_reachable", [True, False])
+async def test_restart_does_not_resolve_the_alert_of_a_broken_endpoint(*, is_reachable: bool) -> None:
+    async with open_monitor() as monitor:
+        sent: list[Notification] = []
+        dispatcher = make_dispatcher(monitor.api.world)
+        dispatcher.record_in_audit_log = sent.append
+
+        async def list_sent_kinds() -> set[str]:
+            for _ in range(2):
+                monitor.api.services.clock.at += timedelta(minutes=10)
+                await dispatcher.send_due_notifications()
+            return {notification.kind for notification in sent if SHOP in notification.title}
+
+        monitor.network.servers = {"127.0.0.1": issue_chain("other.example.test")} if is_reachable else {}
+        await monitor.add()
+        for _ in range(FAILURES_BEFORE_ALERT):
+            await monitor.run_checks(minutes=5)
+        assert await list_sent_kinds() == {"problem"}
+
+        endpoints = monitor.api.services.endpoints
+        for key, _ in list(endpoints.registry.states.items()):  # a restart loses the results of checks
+            endpoints.registry.states.remove(key)
+        await endpoints.store.sync_with_storage()
+        for _ in range(FAILURES_BEFORE_ALERT):
+            assert await list_sent_kinds() == {"problem"}
+            await monitor.run_checks()
+
+        monitor.network.servers = {"127.0.0.1": issue_chain()}
+        await monitor.run_checks(hours=1)
+        assert await list_sent_kinds() == {"problem", "solved"}
