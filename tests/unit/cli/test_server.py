@@ -136,7 +136,7 @@ def test_the_server_may_open_as_many_files_as_in_our_systemd_unit(
 def test_version_prints_the_block_and_reads_nothing(capsys: pytest.CaptureFixture[str]) -> None:
     assert server.main(["-version", "-config-path=/nonexistent"]) == 0
     first, *others = capsys.readouterr().out.splitlines()
-    assert re.fullmatch(r"acme-manager-server, version \d+\.\d+\.\d+ \(branch: \S+, revision: \S+\)", first)
+    assert re.fullmatch(r"acme-manager-server, version \d+\.\d+\.\d+(\+dev)? \(branch: \S+, revision: \S+\)", first)
     assert [line.partition(":")[0].strip() for line in others] == [
         "build user", "build date", "python version", "platform", "tags",
     ]  # fmt: skip
