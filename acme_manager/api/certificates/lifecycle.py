@@ -476,10 +476,11 @@ async def _handle_certificate_deletion(issuer: str, domain: str, name: str) -> R
 def _reject_pruning_of_imported_certificate(certificate: Certificate) -> None:
     """Raise Conflict for `apply --prune` of a CLI that predates imports, and takes them for undeclared certificates.
 
-    In that version of the CLI, only `apply` sends a deletion with If-Match.
+    In all builds of version 0.1.0, only `apply` sends a deletion with If-Match.
     """
     request = current_request()
-    is_pruning = request.headers.get("User-Agent") == "acme-manager/0.1.0" and "If-Match" in request.headers
+    program_and_version = request.headers.get("User-Agent", "").partition("+")[0]
+    is_pruning = program_and_version == "acme-manager/0.1.0" and "If-Match" in request.headers
     if is_pruning and certificate.imported:
         raise Conflict(f"{certificate.key} is imported, so 'apply --prune' must not delete it: upgrade acme-manager")
 
