@@ -18,8 +18,8 @@ _BENCHES = {
     "busy": "changes of leader while other programs keep the machine busy",
     "renewals": "renewals with 100,000 certificates",
     "catalogue": "tables and figures of the web UI with 50,000 certificates",
-    "requests": "how long a single request can keep the event loop",
-    "event-loop": "how long two nodes with 100,000 certificates keep everybody waiting",
+    "requests": "how long a single request can block the event loop",
+    "event-loop": "how long two nodes with 100,000 certificates block their event loops",
     "fleet": "the replacement of all certificates of a CA",
     "plugins": "a DNS record with each family of providers",
     "agent": "the agent, next to the libraries that it is built on",
@@ -79,7 +79,7 @@ def main(arguments: list[str]) -> int:
     comparing = ", ".join(_COMPARING_BENCHES)
     parser.add_argument("--beside", metavar="COMMIT", help=f"{comparing}: also measure this commit, in the same run")
     parser.add_argument("--idle", type=int, default=60, help="agent: seconds of idle time to measure; 0 for none")
-    parser.add_argument("--missing", action="store_true", help="only print which Debian packages it lacks")
+    parser.add_argument("--missing", action="store_true", help="only print which Debian packages are missing")
     args = parser.parse_args(arguments)
     selected = _GROUPS.get(args.what, (args.what,))
     if args.beside and set(selected).isdisjoint(_COMPARING_BENCHES):

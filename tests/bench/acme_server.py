@@ -34,8 +34,8 @@ from tests.parts.pebble import Pebble, pebble
 from tests.parts.program import LOOPBACK, steady_port
 
 # ms more
-_AIM_CPU = 10.0
-_AIM_TIME = 150.0
+_TARGET_CPU = 10.0
+_TARGET_TIME = 150.0
 _IN_FLIGHT = 8  # more can make Pebble hang
 _CROWD = 500  # clients that connect at the same moment
 _SERVER = "server"
@@ -134,14 +134,14 @@ async def bench_acme_server(rounds: int, count: int = 50, alone: int = 20) -> No
             )
     rows = [["", "ms"], *([f"CPU of the server, {who}", spread(ms)] for who, ms in cpu.items())]
     rows += [[f"time for a single one {where}", spread(ms, 0)] for where, ms in took.items()]
-    say(f"\nmedian (least - most); others used {statistics.median(others):.2f} CPUs\n{table(rows)}\n")
+    say(f"\nmedian (minimum - maximum); others used {statistics.median(others):.2f} CPUs\n{table(rows)}\n")
     more = [acme_cpu - api_cpu for acme_cpu, api_cpu in zip(cpu["ACME client"], cpu["API"], strict=True)]
     times = ratio(cpu["ACME client"], cpu["API"])
-    say(f"more CPU than by the API: {spread(more)} ms (aim: {_AIM_CPU:.0f} at most), {times} times as much")
+    say(f"more CPU than by the API: {spread(more)} ms (target: {_TARGET_CPU:.0f} at most), {times} times as much")
     later = [
         server_ms - pebble_ms for server_ms, pebble_ms in zip(took["at our server"], took["at Pebble"], strict=True)
     ]
-    say(f"later than at Pebble: {spread(later)} ms (aim: {_AIM_TIME:.0f} at most)")
+    say(f"later than at Pebble: {spread(later)} ms (target: {_TARGET_TIME:.0f} at most)")
     say(f"{_CROWD} clients that connect at once are all served within {crowd:.0f} s\n\n{accounts}")
 
 

@@ -29,7 +29,7 @@ from tests.parts.source_tree import SourceTree
 from tests.parts.tls import ServerFiles, server_files
 
 _LIBRARIES = "trio, httpx, cryptography.x509, attrs, cattrs, yaml, prometheus_client"
-_BARE = "its bare libraries"
+_BARE = "the libraries alone"
 _CERTIFICATES = 5
 _INSTALL_TIMEOUT_SECONDS = 120.0  # seconds
 _SETTLE_SECONDS = 10.0  # time for the agent to verify and report the installation
@@ -47,7 +47,7 @@ class Used:
 
 async def bench_agent(rounds: int, idle_seconds: int, sources: Sequence[SourceTree]) -> None:
     """Print the figures. Raises BenchFailed."""
-    say(f"agent: {_CERTIFICATES} certificates, a look every 10 s; {rounds} rounds")
+    say(f"agent: {_CERTIFICATES} certificates, a check every 10 s; {rounds} rounds")
     say(f"  load average before: {machine.load()}")
     used: dict[str, list[Used]] = defaultdict(list)
     with tempfile.TemporaryDirectory(prefix="acme-manager-bench-") as name:
@@ -128,7 +128,7 @@ async def _measure_idle_minute(service: Program, seconds: int) -> float:
 
 def _check(service: Program) -> None:
     if match := re.search(r".*level=(?:warn|error).*", service.log()):
-        raise BenchFailed(f"the agent complains: {match[0]}")
+        raise BenchFailed(f"the agent logged a problem: {match[0]}")
 
 
 def _memory(pid: int) -> float:

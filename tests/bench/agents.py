@@ -92,7 +92,7 @@ class _StorageWriteLog:
         for at, body in self.written:
             if number in body:
                 return at
-        raise BenchFailed(f"nobody has seen the certificate {serial} being stored")
+        raise BenchFailed(f"no write of the certificate {serial} to storage was recorded")
 
 
 async def bench_agents(agents: int, singles: int, followers: int | None, sources: Sequence[SourceTree]) -> None:
@@ -113,12 +113,12 @@ async def _bench_delivery(agents: int, singles: int, source: SourceTree) -> None
     with tempfile.TemporaryDirectory(prefix="acme-manager-bench-") as folder:
         figures = await time_to_served(Path(folder), agents, singles, source)
     say(f"\nleader killed, all renewed: the last certificate was in storage after {figures.renewals:.1f} s,")
-    say(f"the last host served its own after {figures.all_served:.1f} s; every host serves what the server has")
-    head = ("seconds since it was in storage", "certificates", "median", "95 %", "worst")
+    say(f"the last host served its certificate after {figures.all_served:.1f} s")
+    head = ("seconds since storage", "certificates", "median", "95 %", "worst")
     say(table([head, *_rows("one by one", figures.alone), *_rows("all after the kill", figures.together)]))
     worst = max(timing.installed for timing in (*figures.alone, *figures.together))
     say(
-        f"aim: installed within {_TARGET_SECONDS:g} s ({'reached' if worst < _TARGET_SECONDS else 'MISSED'}: "
+        f"target: installed within {_TARGET_SECONDS:g} s ({'reached' if worst < _TARGET_SECONDS else 'MISSED'}: "
         f"{worst:.2f} s)\n"
     )
 
@@ -239,7 +239,7 @@ async def _check(node: Node, host: TendedHost, service: Program) -> None:
     if host.failures:
         raise BenchFailed(f"{host.domain} could not load: {host.failures}")
     if _TAKEN_AWAY.search(service.log()):
-        raise BenchFailed(f"the agent of {host.domain} wanted to take something away:\n{service.log()[-3000:]}")
+        raise BenchFailed(f"the agent of {host.domain} attempted a deletion:\n{service.log()[-3000:]}")
     async with node.client(host.agent.token) as client:
         listed = (await client.get("/api/v1/certificate/metadata")).raise_for_status().json()
         stored_serials = [certificate["serial"] for certificate in listed]
@@ -253,7 +253,7 @@ async def _check(node: Node, host: TendedHost, service: Program) -> None:
                 if reports and reports[0]["current"] and reports[0]["served"]["ok"]:
                     return
                 await trio.sleep(_PAUSE)
-    raise BenchFailed(f"the server was not told that {host.domain} serves it: {reports}")
+    raise BenchFailed(f"{host.domain} has not reported the served certificate: {reports}")
 
 
 async def _until(condition: Callable[[], bool], *, within: float, otherwise: Callable[[], str]) -> None:

@@ -177,11 +177,11 @@ def _report(seen: Seen) -> None:
                 spread([micros for _, micros in its], 0),
             ]
         )
-    say("\nmedian (least - most)")
+    say("\nmedian (minimum - maximum)")
     say(table(rows) + "\n")
     for many in _CONNECTIONS:
         ours, empty = ([result.rate for result, _ in seen[who, many]] for who in (OURS, EMPTY))
-        say(f"{OURS} / {EMPTY} with {many}: {ratio(ours, empty, 2)} (aim: {_AIM})")
+        say(f"{OURS} / {EMPTY} with {many}: {ratio(ours, empty, 2)} (target: {_AIM})")
         ours, empty = ([micros for _, micros in seen[who, many]] for who in (OURS, EMPTY))
         say(f"  and by CPU alone, which other work on the machine disturbs less: {ratio(empty, ours, 2)}")
     read = [micros for _, micros in seen[OURS, 1]]

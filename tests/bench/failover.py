@@ -114,7 +114,7 @@ async def _stop(cluster: Cluster, rng: random.Random) -> Stop:
             times["written"] = trio.current_time() - began
         await trio.sleep(_AROUND)
     if leader.program.returncode != 0:
-        raise BenchFailed(f"a node ended with {leader.program.returncode}:\n{leader.program.log()[-3000:]}")
+        raise BenchFailed(f"a node exited with status {leader.program.returncode}:\n{leader.program.log()[-3000:]}")
     await cluster.start(leader, ready=False)
     codes = [code for code, _ in answers]
     return Stop(**times, codes=codes, slowest=max(took for _, took in answers))
@@ -187,12 +187,12 @@ def _print_kills(kills: Sequence[Steps]) -> None:
     waits = [kill.answered for kill in kills]
     say(f"\nkill -9 of the leader, {len(kills)} rounds: seconds until a write through another node succeeds")
     say(
-        f"  {spread(waits, 2)}; aims: median below 2.5 ({_met(statistics.median(waits) < 2.5)}), worst below 3.3 "
+        f"  {spread(waits, 2)}; targets: median below 2.5 ({_met(statistics.median(waits) < 2.5)}), worst below 3.3 "
         f"({_met(max(waits) < 3.3)})"
     )
     say(steps_table(kills))
     say(
-        f"  the first request sent after it was answered in {sum(kill.attempts == 1 for kill in kills)} rounds;"
+        f"  the first request after the kill was answered in {sum(kill.attempts == 1 for kill in kills)} rounds;"
         f" more than one candidacy in {sum(kill.candidacies > 1 for kill in kills)}"
     )
 
@@ -205,14 +205,14 @@ def _print_stops(stops: Sequence[Stop]) -> None:
     say(
         table(
             [
-                ("", "seconds", "aim"),
+                ("", "seconds", "target"),
                 ("a write through another node", spread([stop.written for stop in stops], 2), ""),
-                ("the process has ended", spread(ended, 2), f"below 1 ({_met(max(ended) < 1)})"),
+                ("the process has exited", spread(ended, 2), f"below 1 ({_met(max(ended) < 1)})"),
                 ("slowest request of a client", spread([stop.slowest for stop in stops], 2), ""),
             ]
         )
     )
-    say(f"  {failed} of {len(codes)} requests failed; aim: none ({_met(not failed)})")
+    say(f"  {failed} of {len(codes)} requests failed; target: none ({_met(not failed)})")
 
 
 def _met(reached: bool) -> str:

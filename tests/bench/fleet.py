@@ -100,7 +100,7 @@ async def bench_fleet(certificates: int, rounds: int) -> None:
         1024 * (large.memory[1] - small.memory[1]) / (large.certificates - small.certificates)
         for small, large in zip(few, many, strict=True)
     ]
-    say(f"\nmedian (least - most): {spread([sum(run.seconds) for run in many])} s to the last replacement")
+    say(f"\nmedian (minimum - maximum): {spread([sum(run.seconds) for run in many])} s to the last replacement")
     say(f"of ten times as many, each costs {spread(cpu, 2)} times the CPU, and {spread(memory)} kB of memory")
 
 

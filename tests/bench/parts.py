@@ -116,7 +116,7 @@ async def run_module(module: str, order: Mapping[str, Any]) -> dict[str, Any]:
         deliver_cancel=kill,
     )
     if done.returncode:
-        raise BenchFailed(f"{module} ended with status {done.returncode}:\n{done.stderr.decode()[-3000:]}")
+        raise BenchFailed(f"{module} exited with status {done.returncode}:\n{done.stderr.decode()[-3000:]}")
     return dict(json.loads(done.stdout))
 
 
@@ -133,7 +133,7 @@ async def run_program(command: Sequence[str], env: Mapping[str, str], folder: Pa
         deliver_cancel=kill,
     )
     if done.returncode:
-        raise BenchFailed(f"{command[0]} ended with status {done.returncode}:\n{done.stdout.decode()[-3000:]}")
+        raise BenchFailed(f"{command[0]} exited with status {done.returncode}:\n{done.stdout.decode()[-3000:]}")
 
 
 async def kill(process: trio.Process) -> None:

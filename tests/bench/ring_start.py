@@ -47,13 +47,13 @@ async def bench_start(certificates: int, rounds: int) -> None:
 
 async def bench_cold_start(certificates: int, rounds: int) -> None:
     """Print a single node's start time with the given number of certificates, alternating with an empty node."""
-    say(f"ring, start of a cluster that was stopped as a whole, {certificates} certificates, {rounds} rounds")
+    say(f"cold-start: the first node of a stopped cluster, {certificates} certificates, {rounds} rounds")
     with tempfile.TemporaryDirectory(prefix="acme-manager-bench-") as name:
         folder = Path(name)
         async with openbao(folder) as nothing, openbao(folder) as full:
             empty, node = (new_node(folder, bao=bao, issuers=_ISSUER) for bao in (nothing, full))
-            await _started(empty)
-            await _started(node)  # storage has to know that no older release leads
+            await _measure_start(empty)
+            await _measure_start(node)  # storage has to know that no older release leads
             for server in (empty, node):
                 await server.start()
                 server.token = await server.new_token("team-00")
@@ -61,15 +61,15 @@ async def bench_cold_start(certificates: int, rounds: int) -> None:
             began = time.perf_counter()
             await fill(full, certificates)
             say(f"  storage was filled in {time.perf_counter() - began:.1f} s")
-            without = await _started(node, pictured=full)
-            seen = [(await _started(empty), await _started(node)) for _ in range(rounds)]
+            without = await _measure_start(node, storage=full)
+            seen = [(await _measure_start(empty), await _measure_start(node)) for _ in range(rounds)]
         header = ("", "ready after s", "CPU s", "peak MB", "an owner's list after s", "times an empty node's", "CPU")
         rows: list[tuple[str, ...]] = [header]
-        bare, pictured = ([measurements[number] for measurements in seen] for number in (0, 1))
+        bare, with_snapshot = ([measurements[number] for measurements in seen] for number in (0, 1))
         for label, samples in (
             ("empty", bare),
-            ("with the picture", pictured),
-            ("without it, once", [without] * rounds),
+            ("with the index snapshot", with_snapshot),
+            ("without the snapshot, one run", [without] * rounds),
         ):
             columns = [[sample[column] for sample in samples] for column in range(4)]
             ratios = [ratio(ours, [sample[column] for sample in bare]) for column, ours in enumerate(columns[:2])]
@@ -77,7 +77,7 @@ async def bench_cold_start(certificates: int, rounds: int) -> None:
         say(table(rows))
 
 
-async def _started(node: Node, pictured: OpenBao | None = None) -> tuple[float, float, float, float]:
+async def _measure_start(node: Node, storage: OpenBao | None = None) -> tuple[float, float, float, float]:
     """Start a node, and stop it once storage has an index snapshot.
 
     Return the seconds and the CPU seconds until it was ready, peak MB, and the seconds until an owner had its list.
@@ -100,7 +100,7 @@ async def _started(node: Node, pictured: OpenBao | None = None) -> tuple[float, 
             nursery.start_soon(ask)
         await ready(node)
         timing = time.perf_counter() - began, cpu_of(node.program.pid)
-    while pictured is not None and not await has_picture(pictured):  # noqa: ASYNC110 another process writes it
+    while storage is not None and not await has_picture(storage):  # noqa: ASYNC110 polls storage
         await trio.sleep(1)
     await trio.sleep(2)  # the identity of storage is written after a moment
     _now, peak = memory_of(node.program.pid)
@@ -129,7 +129,7 @@ async def _one_round(folder: Path, bao: OpenBao) -> list[tuple[float, float, flo
     finally:
         for node in nodes:
             node.program.kill()
-        with trio.move_on_after(5, shield=True):  # or the next first node had no majority, and a picture
+        with trio.move_on_after(5, shield=True):  # the next round starts without voters or an index snapshot
             for key in (FENCE.build_path(CERTIFICATES), f"{INDEX_SNAPSHOT.build_path(CERTIFICATES)}/head"):
                 await bao.api("DELETE", f"{ENGINE}/metadata/{key}")
 

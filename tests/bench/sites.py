@@ -36,7 +36,7 @@ async def bench_sites(rounds: int) -> None:
     say(f"sites: three nodes with embedded storage; the leader is killed and cut off {rounds} times")
     for label, value in machine.description().items():
         say(f"  {label}: {value}")
-    rows = [("round trip", "write at the leader's site", "elsewhere", "pause after a kill", "after a cut")]
+    rows = [("round trip", "write at the leader's site", "elsewhere", "outage after a kill", "after a partition")]
     for round_trip in _ROUND_TRIPS:
         with tempfile.TemporaryDirectory(prefix="acme-manager-bench-") as name:
             async with (

@@ -28,19 +28,17 @@ from tests.bench.parts import BenchFailed
 from tests.browser.person import start_chromium
 from tests.unit.api.world import ADMIN
 
-# certificates
-_HOME = 10_000
-_TABLE = 50_000
-# aims: octets for everything; milliseconds
-_WEIGHT = 100_000
-_PAINT = 200.0
-_START = 120.0  # seconds for the server, with its records
+_OVERVIEW_CERTIFICATES = 10_000
+_LIST_CERTIFICATES = 50_000
+_TARGET_BYTES = 100_000
+_TARGET_PAINT_MS = 200.0
+_STARTUP_TIMEOUT_SECONDS = 120.0
 _PAGES: Mapping[str, str] = {
-    "certificates": "the table",
-    "certificates?q=host1234": "a search with few hits",
-    "certificates?q=shop": "a search with many",
-    "certificates?sort=-domain": "sorted by name, backwards",
-    "certificates?sort=expires&offset=49950": "its last page, by expiry",
+    "certificates": "certificate list",
+    "certificates?q=host1234": "search with few matches",
+    "certificates?q=shop": "search with many matches",
+    "certificates?sort=-domain": "sorted by name, descending",
+    "certificates?sort=expires&offset=49950": "last page, by expiry",
     "certificates?label=env%3Dprod&condition=fine": "filtered by label and condition",
 }
 
@@ -49,53 +47,53 @@ _PAGES: Mapping[str, str] = {
 class Fetched:
     """Measurements of one page: milliseconds of each request, and bytes of the response."""
 
-    took: Sequence[float]
-    octets: int
+    durations_ms: Sequence[float]
+    size_bytes: int
 
 
 @attrs.frozen(kw_only=True)
 class Painted:
-    """What Chromium saw of the first page, in milliseconds; `octets` is everything that it fetched.
+    """Times to first paint of the Overview page in milliseconds, and the size of all transfers.
 
-    `bare` is `/health`, three words without a style: what Chromium itself takes on the machine as it is.
+    `bare` is the time for the plain text of `/health`, which shows Chromium's own overhead.
     """
 
     bare: Sequence[float]
     cold: Sequence[float]
     warm: Sequence[float]
-    octets: int
+    size_bytes: int
 
 
 async def bench_ui(rounds: int) -> None:
     """Print the figures. Raises BenchFailed, PartFailed."""
-    say(f"ui: pages of a node in memory, {_HOME:,} and {_TABLE:,} certificates")
+    say(f"ui: pages of an in-memory node, {_OVERVIEW_CERTIFICATES:,} and {_LIST_CERTIFICATES:,} certificates")
     for label, value in machine.description().items():
         say(f"  {label}: {value}")
     say(f"  load average before: {machine.load()}")
     repeats = 7 * rounds
     rows = [("page", "certificates", "ms", "kB")]
     painted = dict[str, Painted]()
-    for words, situation in (("the first page", "calm"), ("the first page, much in disorder", "disorder")):
-        async with _serving(_HOME, situation) as url:
-            rows.append(_row(words, _HOME, await _fetch(url, "", repeats)))
-            painted[words] = await trio.to_thread.run_sync(_paint, url, repeats, limiter=trio.CapacityLimiter(1))
-    async with _serving(_TABLE, "calm") as url:
-        for address, words in _PAGES.items():
-            rows.append(_row(words, _TABLE, await _fetch(url, address, repeats)))
+    for title, situation in (("Overview", "calm"), ("Overview with many alerts", "disorder")):
+        async with _serving(_OVERVIEW_CERTIFICATES, situation) as url:
+            rows.append(_row(title, _OVERVIEW_CERTIFICATES, await _fetch(url, "", repeats)))
+            painted[title] = await trio.to_thread.run_sync(_paint, url, repeats, limiter=trio.CapacityLimiter(1))
+    async with _serving(_LIST_CERTIFICATES, "calm") as url:
+        for address, title in _PAGES.items():
+            rows.append(_row(title, _LIST_CERTIFICATES, await _fetch(url, address, repeats)))
     say("\n" + table(rows))
-    for words, seen in painted.items():
-        say(f"\n{words} in Chromium: first contentful paint after {spread(seen.cold)} ms with nothing kept,")
-        ours = statistics.median(seen.cold) - statistics.median(seen.bare)
-        say(f"{spread(seen.warm)} ms with style and script kept; {seen.octets / 1000:.1f} kB fetched in all")
-        weight = "reached" if seen.octets < _WEIGHT else "MISSED"
-        paint = "reached" if statistics.median(seen.cold) < _PAINT else "MISSED"
-        say(f"/health, three words of text, takes it {spread(seen.bare)} ms: the difference is {ours:.0f} ms")
-        say(f"aims: under {_WEIGHT / 1000:g} kB ({weight}), under {_PAINT:g} ms ({paint})")
+    for title, result in painted.items():
+        say(f"\n{title} in Chromium: first contentful paint after {spread(result.cold)} ms with an empty cache,")
+        ours = statistics.median(result.cold) - statistics.median(result.bare)
+        say(f"{spread(result.warm)} ms with cached styles and scripts; {result.size_bytes / 1000:.1f} kB in total")
+        weight = "reached" if result.size_bytes < _TARGET_BYTES else "MISSED"
+        paint = "reached" if statistics.median(result.cold) < _TARGET_PAINT_MS else "MISSED"
+        say(f"the plain text of /health takes {spread(result.bare)} ms: the difference is {ours:.0f} ms")
+        say(f"targets: under {_TARGET_BYTES / 1000:g} kB ({weight}), under {_TARGET_PAINT_MS:g} ms ({paint})")
     say(f"  load average after: {machine.load()}")
 
 
-def _row(words: str, number: int, page: Fetched) -> tuple[str, str, str, str]:
-    return words, f"{number:,}", spread(page.took), f"{page.octets / 1000:.1f}"
+def _row(title: str, number: int, page: Fetched) -> tuple[str, str, str, str]:
+    return title, f"{number:,}", spread(page.durations_ms), f"{page.size_bytes / 1000:.1f}"
 
 
 @asynccontextmanager
@@ -106,7 +104,7 @@ async def _serving(number: int, situation: str) -> AsyncIterator[str]:
             start = partial(trio.run_process, command, stdout=subprocess.PIPE, check=False)
             process = await nursery.start(start)
             try:
-                with trio.fail_after(_START):
+                with trio.fail_after(_STARTUP_TIMEOUT_SECONDS):
                     url = await _address(process)
                 yield url
             finally:
@@ -120,22 +118,22 @@ async def _address(process: trio.Process) -> str:
         line += part
         if line.endswith(b"\n"):
             return line.decode().strip()
-    raise BenchFailed("the server with the certificates has ended")
+    raise BenchFailed("the server with the certificates has exited")
 
 
 async def _fetch(url: str, address: str, repeats: int) -> Fetched:
-    took = list[float]()
-    octets = 0
+    durations_ms = list[float]()
+    size_bytes = 0
     async with httpx.AsyncClient(headers=ADMIN, trust_env=False, timeout=30) as client:
         for number in range(repeats + 1):
             began = time.perf_counter()
             response = await client.get(f"{url}/ui/{address}")
             if number:  # the first request runs with cold caches
-                took.append((time.perf_counter() - began) * 1000)
+                durations_ms.append((time.perf_counter() - began) * 1000)
             if response.status_code != httpx.codes.OK:
                 raise BenchFailed(f"/ui/{address} answers {response.status_code}: {response.text[:300]}")
-            octets = response.num_bytes_downloaded
-    return Fetched(took=took, octets=octets)
+            size_bytes = response.num_bytes_downloaded
+    return Fetched(durations_ms=durations_ms, size_bytes=size_bytes)
 
 
 def _paint(url: str, repeats: int) -> Painted:
@@ -157,7 +155,7 @@ def _measure_first_paint(browser: Browser, url: str, repeats: int) -> Painted:
     bare = list[float]()
     cold = list[float]()
     warm = list[float]()
-    octets = 0
+    size_bytes = 0
     for _ in range(repeats):
         context = browser.new_context()
         page = context.new_page()
@@ -169,13 +167,13 @@ def _measure_first_paint(browser: Browser, url: str, repeats: int) -> Painted:
         for times in (cold, warm):
             page.goto(f"{url}/ui/")
             times.append(page.evaluate(_FIRST_PAINT))
-            octets = max(octets, page.evaluate(_FETCHED))
+            size_bytes = max(size_bytes, page.evaluate(_FETCHED))
         context.close()
-    return Painted(bare=bare, cold=cold, warm=warm, octets=octets)
+    return Painted(bare=bare, cold=cold, warm=warm, size_bytes=size_bytes)
 
 
 _FIRST_PAINT = """new Promise((done) => new PerformanceObserver((list) => {
-    for (const one of list.getEntriesByName('first-contentful-paint')) done(one.startTime);
+    for (const entry of list.getEntriesByName('first-contentful-paint')) done(entry.startTime);
 }).observe({type: 'paint', buffered: true}))"""
 _FETCHED = """[...performance.getEntriesByType('navigation'), ...performance.getEntriesByType('resource')]
-    .reduce((sum, one) => sum + one.transferSize, 0)"""
+    .reduce((sum, entry) => sum + entry.transferSize, 0)"""

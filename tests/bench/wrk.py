@@ -56,7 +56,7 @@ async def load(url: str, *, connections: int, seconds: int, token: str = "", siz
             done = await trio.run_process(command, capture_stdout=True, stderr=subprocess.STDOUT, check=False)
     output = done.stdout.decode()
     if done.returncode:
-        raise BenchFailed(f"wrk ended with status {done.returncode}:\n{output}")
+        raise BenchFailed(f"wrk exited with status {done.returncode}:\n{output}")
     result = json.loads(output.strip().splitlines()[-1])
     if result["failed"] or not result["requests"]:
         raise BenchFailed(f"{result['failed']} of {result['requests']} requests to {url} failed:\n{output}")
