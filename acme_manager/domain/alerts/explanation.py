@@ -10,6 +10,7 @@ from acme_manager.domain.health.condition import CertificateCondition
 
 ISSUER_ALERT_PREFIX = "issuer "  # followed by the name of an issuer whose health check fails
 ISSUER_ALERT_CAUSES = frozenset({"ca_unavailable", "private_ca", "account"})  # covered by the issuer's alert
+FAILOVER_SENTENCE_PREFIX = " Until this CA recovers, orders can fail over to: "  # follows the error in that alert
 
 
 class AlertExplanation(msgspec.Struct, frozen=True):
@@ -37,7 +38,9 @@ def explain_alert(alert: Alert) -> AlertExplanation:
     advice = next((text for text in candidates if text and alert.detail.endswith(text)), "")
     detail = alert.detail.removesuffix(advice).strip()
     if get_failing_issuer(alert):
-        return AlertExplanation("This issuer can't issue or renew certificates.", detail, advice)
+        error, failover_prefix, fallbacks = detail.partition(FAILOVER_SENTENCE_PREFIX)
+        cause = f"This issuer can't issue or renew certificates.{failover_prefix}{fallbacks}"
+        return AlertExplanation(cause, error, advice)
     return AlertExplanation(detail, "", advice)
 
 

@@ -105,6 +105,8 @@ def format_audit_title(entry: AuditRecord) -> str:
     """Return "Revoked a certificate", for example, or "Tried to revoke a certificate" if the action did not succeed."""
     if entry.action not in AUDIT_ACTIONS:
         return entry.action
+    if entry.action == "certificate.renew" and entry.status == HTTPStatus.ACCEPTED:
+        return "Requested a renewal"  # the order can still fail
     prefix = _find_detail_prefix(entry)
     label = _LABELS_BY_DETAIL_PREFIX[entry.action][prefix] if prefix else AUDIT_ACTIONS[entry.action].label
     if not entry.refused:

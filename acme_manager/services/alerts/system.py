@@ -14,7 +14,7 @@ from msgspec.structs import replace
 
 from acme_manager.config.model import VAULT_PKI, IssuerConfig
 from acme_manager.domain.alerts.alert import Alert
-from acme_manager.domain.alerts.explanation import ISSUER_ALERT_PREFIX
+from acme_manager.domain.alerts.explanation import FAILOVER_SENTENCE_PREFIX, ISSUER_ALERT_PREFIX
 from acme_manager.domain.alerts.runbook import get_runbook_entry, load_runbook_entries
 from acme_manager.domain.alerts.runbook_alerts import build_runbook_alert, format_as_sentence
 from acme_manager.domain.alerts.severity import Severity
@@ -151,9 +151,20 @@ def _issuer_health_alerts(context: SystemAlertContext, *, for_owner: bool) -> It
     for name, finding in context.issuer_findings.all().items():
         if not finding.ok:
             runbook_key = _issuer_runbook_key(context.settings.issuers.get(name), finding)
-            yield alert(ISSUER_ALERT_PREFIX + name, runbook_key, name, reason=finding.error, since=finding.since)
+            reason = format_as_sentence(finding.error) + _describe_failover(context, name)
+            yield alert(ISSUER_ALERT_PREFIX + name, runbook_key, name, reason=reason, since=finding.since)
         if finding.warning:
             yield alert(f"account at {name}", finding.warning_key, name, reason=finding.warning)
+
+
+def _describe_failover(context: SystemAlertContext, issuer: str) -> str:
+    """Return a sentence that names an issuer's healthy fallback CAs; empty if there are none."""
+    config = context.settings.issuers.get(issuer)
+    if config is None:
+        return ""
+    findings = context.issuer_findings.all()
+    healthy = [name for name in config.fallback if name in findings and findings[name].ok]
+    return f"{FAILOVER_SENTENCE_PREFIX}{', then '.join(healthy)}." if healthy else ""
 
 
 def _issuer_runbook_key(config: IssuerConfig | None, finding: IssuerHealth) -> str:
@@ -297,7 +308,7 @@ def _log_warning_alerts(context: SystemAlertContext) -> Iterator[Alert]:
         details: dict[str, Any] = {
             "since": last.first,
             "until": None if last.is_recurring else last.until,
-            "page": "cluster",
+            "page": "notifications" if last.row == "messages" else "cluster",
         }
         runbook_key = last.row if last.row in load_runbook_entries() else "log"  # a later release may know more
         yield build_runbook_alert(

@@ -49,7 +49,7 @@ from acme_manager.services.activity.attempts import FAILED, REMOVED
 from acme_manager.services.alerts.grouping import CertificateProblemGroup, worst_severity
 from acme_manager.util.concurrency import CooperativeIterator
 from acme_manager.web.certificates.form_helpers import build_retry_request_url
-from acme_manager.web.setup.credentials_links import find_credentials_fix
+from acme_manager.web.setup.credentials_links import find_credentials_fix, has_working_credentials
 
 MAX_LISTED_GROUPS = 8
 _MAX_ROWS_PER_ALERT_KIND = 10
@@ -191,12 +191,17 @@ def _build_group_row(viewer: Viewer, group: CertificateProblemGroup, outage_at: 
     else:
         actions = list(_list_group_actions(viewer, group, link))
     remedy = group.condition.remedy
+    explanation = explain_condition(group.condition, group.first.issuer)
     credentials_fix = find_credentials_fix(viewer, group.first.about, group.condition)
     # Until the issuer or the credentials work again, a retry fails.
     if needs_another_issuer(group.condition, group.issuer):
         actions.insert(0, AlertAction("View issuers", "issuers"))
     elif credentials_fix is not None:
         actions.insert(0, AlertAction(credentials_fix.text, credentials_fix.url))
+    elif group.condition.cause == "credentials" and has_working_credentials(group.first.about):
+        explanation = replace(
+            explanation, cause=f"{explanation.cause} The credentials have worked since. Try again."
+        )
     elif group.condition.cause == "credentials":
         actions.insert(0, AlertAction("Check DNS credentials", "dns"))
     elif remedy is ConditionRemedy.DNS:
@@ -213,7 +218,7 @@ def _build_group_row(viewer: Viewer, group: CertificateProblemGroup, outage_at: 
         outage_at=outage_at,
         link=link,
         actions=actions,
-        explanation=explain_condition(group.condition, group.first.issuer),
+        explanation=explanation,
         group=group,
         history=_read_failure_history(group.first.id),
     )

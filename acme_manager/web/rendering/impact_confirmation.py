@@ -6,12 +6,12 @@ import hashlib
 
 import msgspec
 
-from acme_manager.errors import InputRejected
 from acme_manager.services.impact.model import Impact
 from acme_manager.web.rendering.forms import Form
+from acme_manager.web.rendering.page import ConfirmationRequired
 
 
-class ImpactNotConfirmed(InputRejected):
+class ImpactNotConfirmed(ConfirmationRequired):
     """A change has an impact that the user has not seen. The form shows `impact`, and sends `digest` back."""
 
     def __init__(self, impact: Impact, digest: str) -> None:

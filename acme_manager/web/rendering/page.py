@@ -23,6 +23,7 @@ from acme_manager.errors import (
     AcmeManagerError,
     AdministratorsOnly,
     EditConflict,
+    InputRejected,
     InvalidRequest,
     NotAuthenticated,
     NotFound,
@@ -172,6 +173,10 @@ async def render_error_page(failure: BaseException, problem_document: Response) 
     return response
 
 
+class ConfirmationRequired(InputRejected):
+    """A valid form must be submitted a second time. Pages show this error as a warning."""
+
+
 def format_error_for_template(error: BaseException) -> dict[str, Any]:
     """Return an error as templates show it: title, detail, remedy, and messages by field."""
     kind = get_problem_kind(error)
@@ -180,6 +185,8 @@ def format_error_for_template(error: BaseException) -> dict[str, Any]:
     if isinstance(error, StillStarting):
         title = "This server is starting"
         remedy = "Try again in a few seconds."
+    if isinstance(error, ConfirmationRequired):
+        title = "Confirm this change"
     has_public_message = isinstance(error, AcmeManagerError) and str(error)
     validation_errors = error.validation_errors if isinstance(error, InvalidRequest) else ()
     detail = (
@@ -195,6 +202,7 @@ def format_error_for_template(error: BaseException) -> dict[str, Any]:
         "title": title,
         "detail": detail,
         "remedy": remedy,
+        "severity": "warn" if isinstance(error, ConfirmationRequired) else "bad",
         "fields": {
             field_error.where: simplify_validation_message(field_error.message).removeprefix(f"'{field_error.where}' ")
             for field_error in validation_errors

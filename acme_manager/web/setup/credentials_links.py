@@ -69,3 +69,19 @@ def build_credentials_link(zone: str, provider: str) -> CredentialsLink | None:
         return None
     url = build_page_url("dns-credentials-edit", provider=provider, zones=zone)
     return CredentialsLink(url, "Add credentials for this zone")
+
+
+def has_working_credentials(certificate: Certificate) -> bool:
+    """Return True if each name of a certificate has DNS credentials, and their latest test or order has succeeded."""
+    services = current_services()
+    provider = get_dns_provider(certificate) or AUTO
+    for name in (certificate.domain, *split_comma_list(certificate.san)):
+        statuses = [
+            services.issuer_settings.dns_status.get_status(credentials.name)
+            for credentials in services.settings.config.dns_credentials.values()
+            if provider in {AUTO, credentials.name, credentials.provider}
+            and any(is_within_zone(name.removeprefix("*."), zone) for zone in credentials.zones)
+        ]
+        if not statuses or not all(status is not None and status.ok for status in statuses):
+            return False
+    return True

@@ -95,6 +95,7 @@ async def test_zone_in_use_is_removed_only_after_its_impact_was_shown() -> None:
         await fill_in(admin, "dns-credentials-edit?provider=rfc2136", **CREDENTIALS)
         await api.world.certificates.request(ALICE, certificate_params(domain="www.lab.example", dns_challenge="auto"))
         refused = await fill_in(admin, "dns-credentials-edit?edited=lab.example", zones="other.example")
+        assert "Confirm this change" in refused.said
         assert "www.lab.example" in refused.id("impact").text
         assert api.services.settings.config.dns_credentials["lab.example"].zones == ("lab.example",)
         await admin.submit(refused.form("dns-credentials-edit"))

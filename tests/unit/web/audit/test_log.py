@@ -75,6 +75,11 @@ def test_title_of_a_refused_action_never_says_that_it_happened() -> None:
     assert format_audit_title(AuditRecord(at=0, actor="", action="token.revoke", status=200)) == "Revoked a token"
 
 
+def test_title_of_an_accepted_renewal_does_not_say_that_the_order_succeeded() -> None:
+    for status, title in ((202, "Requested a renewal"), (200, "Renewed a certificate")):
+        assert format_audit_title(AuditRecord(at=0, actor="", action="certificate.renew", status=status)) == title
+
+
 def test_detail_shows_api_fields_as_words_but_keeps_values_and_configuration_keys() -> None:
     detail = "min_severity: critical; owners: team_a; quiet_hours: 22:00-07:00"
     shown = format_audit_detail(AuditRecord(at=0, actor="", action="receiver.change", detail=detail))

@@ -44,6 +44,38 @@ async def test_move_is_the_main_action_only_while_the_ca_is_down(tmp_path):
         assert MOVE not in await read_page(scene, "")
 
 
+async def test_alert_of_an_unavailable_issuer_names_only_a_healthy_fallback(tmp_path):
+    async with open_scene(tmp_path) as scene:
+        settings = {"ca_dir_url": "https://ca.test/primary", "fallback": ["test"]}
+        await Caller(scene).send("PUT", "/issuers/primary", settings, 201)
+        scene.services.issuer_health.record_check("primary", IssuerUnavailable("errno 111"))
+        for fallback_error in (None, IssuerUnavailable("no connection")):
+            scene.services.issuer_health.record_check("test", fallback_error)
+            (alert,) = await Caller(scene).get("/alerts?q=errno")
+            assert alert["cause"].endswith("can fail over to: test.") is (fallback_error is None)
+            assert alert["error"] == "Errno 111."
+
+
+async def test_retry_is_the_main_action_once_the_dns_credentials_work_again(tmp_path):
+    async with open_scene(tmp_path) as scene:
+        fields = {"RFC2136_NAMESERVER": "127.0.0.1:1", "RFC2136_TSIG_KEY": "acme", "RFC2136_TSIG_SECRET": "c2VjcmV0"}
+        settings = {"provider": "rfc2136", "zones": [DOMAIN], "fields": fields}
+        await Caller(scene).send("PUT", "/dns/credentials/shop", settings, 201)
+        credentials = scene.services.settings.config.dns_credentials["shop"]
+        scene.world.state.publish_certificate(replace(scene.certificate, dns_challenge="auto", http_challenge=""))
+        failure = RenewalState(
+            leaf=scene.certificate.fingerprint, failures=3, error="bad key", cause="credentials", retry_at=NOW
+        )
+        scene.world.state.publish_renewal_state(scene.certificate.key, failure)
+        assert "Check DNS credentials" in await read_page(scene, "")
+        scene.services.issuer_settings.dns_status.record_test(credentials, DOMAIN, "bad key")
+        assert "Edit DNS credentials" in await read_page(scene, "")
+        scene.services.issuer_settings.dns_status.record_test(credentials, DOMAIN, "")
+        overview = await read_page(scene, "")
+        assert "Check DNS credentials" not in overview
+        assert overview.index("The credentials have worked since") < overview.index("Retry now")
+
+
 async def test_outage_on_a_host_precedes_an_earlier_expiry_that_no_host_reports(tmp_path):
     async with open_scene(tmp_path) as scene:
         params = certificate_params(domain="unused.shop.example", issuer="test")
