@@ -32,6 +32,7 @@ from acme_manager.dns.credentials import DnsCredentialsReader
 from acme_manager.dns.registry import DnsProviderRegistry, create_provider_sources
 from acme_manager.dns.solver import DnsSolverFactory
 from acme_manager.domain.audit.entries import SYSTEM_ACTOR
+from acme_manager.domain.cluster.copy_mode import TEST_COPY_NOTICE
 from acme_manager.domain.orders.http_challenge import STORED_BUILTIN
 from acme_manager.errors import make_flag_error
 from acme_manager.http_server.app import ApiLimits
@@ -285,6 +286,8 @@ async def run_node(context: NodeContext, stopping: trio.Event, on_started: Calla
     """Run a node until `stopping` is set, without handling signals."""
     settings = context.settings
     flags = context.flags
+    if settings.common.test_copy:
+        _log.warning(TEST_COPY_NOTICE)
     tls = ServerTlsManager(flags, settings.config.tls, list_own_host_names(flags), context.clock)
     tls_order = ApiCertificateInstaller(tls=tls, settings=settings)
     tls_order.install_local_copy()

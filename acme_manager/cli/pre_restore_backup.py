@@ -77,6 +77,8 @@ class SafetyCopy:
             return "-backup.skip-safety-copy is set"
         if self.identity is not None and self.identity.restoring:
             return "that data is only a part of another backup, whose restore did not finish"
+        if self.identity is not None and self.identity.test_copy:
+            return "that data is a test copy"
         return ""
 
     def _list_directories(self) -> Sequence[tuple[Path, PrivilegeContextFactory]]:

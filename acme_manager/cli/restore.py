@@ -10,6 +10,7 @@ from typing import BinaryIO
 
 from prometheus_client import CollectorRegistry
 
+from acme_manager.cli.copy_mode import require_isolated_test_copy
 from acme_manager.cli.dry_run import DRY_RUN_SUMMARY, open_storage_for_dry_run
 from acme_manager.cli.pre_restore_backup import SafetyCopy
 from acme_manager.cli.prompts import parse_flag_value
@@ -53,6 +54,7 @@ async def restore_backup(config: Config, flags: DryRunFlags, file: Path) -> None
     """
     if flags.backup_skip_safety_copy and not flags.backup_replace:
         raise make_flag_error("-backup.skip-safety-copy", "has no effect without -backup.replace: remove the flag")
+    require_isolated_test_copy(config, flags)
     with use_invoker_privileges():
         key_file, identities = _load_backup_key(flags)
         is_directory = file.is_dir()  # noqa: ASYNC240 the command does nothing else meanwhile
@@ -71,7 +73,11 @@ async def restore_backup(config: Config, flags: DryRunFlags, file: Path) -> None
             config, flags, CollectorRegistry(), connections=_STORAGE_CONNECTIONS, may_create=True
         ) as storage:
             packing_storage = PackingStorage(storage, lambda: end.format)
-            restorer = BackupRestorer(storage=packing_storage, prefixes=get_backup_prefixes(config.vault))
+            restorer = BackupRestorer(
+                storage=packing_storage,
+                prefixes=get_backup_prefixes(config.vault),
+                as_test_copy=config.common.test_copy,
+            )
             safety_copy = await _inspect_existing_data(config, flags, restorer, file, start, key_file)
             await restorer.prepare_storage(
                 start,
@@ -92,7 +98,7 @@ async def _inspect_existing_data(
 ) -> SafetyCopy:
     """Warn if storage holds the data of another cluster, and return the unsaved safety copy of the existing data."""
     identity = await restorer.read_existing_identity()
-    if identity is not None and not identity.restoring:
+    if identity is not None and not identity.restoring and not identity.test_copy:
         _compare_clusters(file, header, identity)
     return SafetyCopy(
         config=config,
@@ -196,7 +202,7 @@ async def _print_dry_run(config: Config, flags: Flags, file: Path, backup_file: 
         _print_secret_changes(backup_keys, ())
     else:
         async with open_storage_for_dry_run(config, flags) as storage:
-            restorer = BackupRestorer(storage=storage, prefixes=prefixes)
+            restorer = BackupRestorer(storage=storage, prefixes=prefixes, as_test_copy=config.common.test_copy)
             existing_keys = await list_stored_keys(storage, prefixes)
             if await restorer.is_interrupted_restore_of(header):
                 print("Would continue an interrupted restore of this backup")
@@ -224,6 +230,8 @@ def _print_secret_changes(backup_keys: Collection[str], existing_keys: Collectio
 
 
 def _describe_next_step(config: Config) -> str:
+    if config.common.test_copy:
+        return "The data is marked as a test copy, which is read-only. Start the server."
     if config.embedded is None:
         return "Start the servers."
     if config.embedded.kubernetes is not None:

@@ -20,6 +20,7 @@ import trio
 
 from acme_manager.build import version_block
 from acme_manager.cli.commands import parse_command_line
+from acme_manager.cli.copy_mode import require_isolated_test_copy
 from acme_manager.cli.failure import is_caused_by_hidden_credentials, report_fatal_error, should_log_plain_text
 from acme_manager.cli.goflags import parse_flags_or_exit, split_arguments_and_flags
 from acme_manager.cli.health import check_server_health
@@ -125,6 +126,7 @@ def _run_server_or_command(flags: Flags, command: str, backup_file: str = "") ->
         return _check_server_config(flags, os.environ)
     environ = _load_environment(flags, os.environ)
     config = load_config(flags.config_path, environ, allow_unverified_plugins=flags.allow_unverified_plugins)
+    require_isolated_test_copy(config, flags)
     for plugin in config.common.plugins:
         if not plugin.checksum:
             structlog.get_logger(__name__).warning(
@@ -211,6 +213,7 @@ def _check_server_config(flags: Flags, process_environ: Mapping[str, str]) -> in
     """
     try:
         config = ConfigSources.from_flags(flags, process_environ).load_config()
+        require_isolated_test_copy(config, flags)
         from acme_manager.cli.dns_commands import find_broken_plugins, find_unavailable_dns_providers
         from acme_manager.http_server.listener.server import build_ring_settings
         from acme_manager.http_server.tls.certificate_order import (

@@ -202,6 +202,7 @@ class CommonConfig:
     experimental: bool = False  # draft challenges: dns-account-01, dns-persist-01
     server_managed_keys: bool = True  # false: requests without a CSR are rejected
     revoke_by_default: bool = False  # true: API updates and deletions that omit `revoke` revoke the old certificate
+    test_copy: bool = False  # true: a read-only copy for testing a restore (domain/cluster/copy_mode.py)
     issuers_from_file_only: bool = False  # true: issuers and DNS credentials in storage are neither used nor accepted
     tlsa_check: bool = True  # compare TLSA records in DNS with certificates
     endpoint_networks: readers.EndpointNetworks = ()  # internal networks in which the server may check endpoints

@@ -47,6 +47,7 @@ from acme_manager.http_server.requests.auth import (
     has_bearer_authorization,
     parse_bearer_token,
 )
+from acme_manager.http_server.requests.copy_mode import refuse_changes_and_agents
 from acme_manager.http_server.requests.ignored_input import reject_ignored_input
 from acme_manager.http_server.requests.refusals import collect_refused_parameters
 from acme_manager.http_server.requests.request import (
@@ -243,6 +244,8 @@ class ApiApplication(QuartTrio):
             return redirect_to_https_or_refuse(request)
         if request.has_scope_extension(OVER_CAPACITY_EXTENSION) and has_bearer_authorization():
             raise NodeBusy("this node has too many open connections: retry in a few seconds, or use another node")
+        if self._services.settings.common.test_copy:
+            refuse_changes_and_agents(request)
         handler = self.view_functions.get(request.endpoint or "")
         await reject_ignored_input(request)
         needs_state = request.path.startswith(_PATHS_NEEDING_STATE) and not request.path.startswith(_MANUAL_PATH)

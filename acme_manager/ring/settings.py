@@ -45,6 +45,7 @@ class RingSettings:
     startup_sync_timeout: float = 10.0  # how long startup waits for another member's state
     force_new_cluster: bool = False
     max_readable_format: int = formats.NEWEST  # the newest storage format that this program reads
+    is_test_copy: bool = False
 
     @classmethod
     def from_flags(cls, flags: Flags, *, api_url: str, keyring: Keyring) -> RingSettings:

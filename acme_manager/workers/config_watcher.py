@@ -257,6 +257,7 @@ _ABSENT = object()
 
 RESTART_REQUIRED_KEYS = frozenset(
     {
+        "common.test_copy",
         "common.rootpath_certificate",  # holds certificates that storage can't accept yet
         # Vault has all stored data and the leader's fence record; its client and CA certificates are loaded at startup.
         "storage.vault.url",

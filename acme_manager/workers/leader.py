@@ -123,7 +123,7 @@ def register_leader_term(deps: NodeDeps, leader: LeaderServices, on_reconciled: 
         worker_runs=tasks.runs,
         on_reconciled=on_reconciled,
         reconcile_interval=deps.context.flags.check_renewal_interval,
-        background_loops=tasks.on_leader.loops,
+        background_loops=tasks.on_leader.test_copy_loops if deps.is_test_copy else tasks.on_leader.loops,
         restore_shared_map=leader.persisted_entries.restore_from_storage,
     )
     tasks.term_tasks.append(term_runner)

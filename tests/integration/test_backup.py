@@ -15,6 +15,8 @@ import subprocess
 from pathlib import Path
 from typing import Any
 
+import yaml
+
 from scripts.manual import blocks
 from tests.integration.site import Site, case, eventually, open_site
 from tests.parts.node import AS_ADMINISTRATOR, Node, node_in
@@ -88,8 +90,7 @@ async def test_each_restore_runbook_recovers_all_data(tmp_path: Path) -> None:
 
 
 async def test_restored_copy_runs_beside_the_cluster_and_orders_nothing(tmp_path: Path) -> None:
-    fast_retries = {"http_client_retry_max": 1, "http_client_retry_wait_min": 0.1, "http_client_retry_wait_max": 0.1}
-    async with open_site(tmp_path, common=fast_retries) as site, openbao(tmp_path) as second:
+    async with open_site(tmp_path) as site, openbao(tmp_path) as second:
         node, key, file = site.node, tmp_path / "backup-key.txt", tmp_path / "backup.age"
         issued = await issue(site, "first")
         recipient = call("age-keygen", "-o", str(key)).split()[-1]
@@ -101,20 +102,22 @@ async def test_restored_copy_runs_beside_the_cluster_and_orders_nothing(tmp_path
         copy = node_in(folder, f"127.0.0.1:{free_port()}", alone, name="copy")
         copy.use(second)
         copy.token = node.token
-        (block,) = (
-            candidate
-            for candidate in blocks("docs/operations/backup.md")
-            if (candidate.heading, candidate.run) == ("Test a restore", "tested")
-        )
-        call("sh", "-ec", f"cd {folder}; {block.text}")
-        await run(copy, ["restore", str(file), f"-backup.identity-file={key}"])
+        config = yaml.safe_load((folder / "config.yml").read_text())
+        config["common"]["test_copy"] = True
+        (folder / "config.yml").write_text(yaml.safe_dump(config))
+        shutil.copy(key, folder)
+        (restore,) = read_documented_commands("operations/backup", "Test a restore", {"FILE": str(file)})
+        assert "marked as a test copy" in await run(copy, restore)
+        assert "must not contact production" in await run(copy, ["-account.rollover=pebble"], fails=True)
         try:
             await copy.start()
             assert await read(copy, "first") == issued
             async with copy.client() as client:
                 request = {"issuer": "pebble", "domain": "first.example.test"}
                 refused = await client.post("/api/v1/certificate/renew", json=request)
-            assert (refused.status_code, refused.json()["type"]) == (503, "/problems/issuer-unavailable")
+                cluster = (await client.get("/api/v1/cluster", headers=AS_ADMINISTRATOR)).json()
+            assert (refused.status_code, cluster["writable"]) == (409, False)
+            assert "test copy" in refused.text
         finally:
             copy.program.kill()
 

@@ -8,6 +8,7 @@ from quart import Blueprint, Response
 from acme_manager.actions.access.permissions import require_viewer
 from acme_manager.actions.cluster import ClusterStatusView, WorkerRunResponse, describe_worker_runs
 from acme_manager.actions.schemas import format_optional_time
+from acme_manager.domain.cluster.copy_mode import TEST_COPY_NOTICE
 from acme_manager.http_server.forwarding.forward import runs_on_leader
 from acme_manager.http_server.openapi import ANY_CALLER, Nothing, describe_route
 from acme_manager.http_server.requests.auth import describe_admin_route
@@ -124,10 +125,13 @@ def build_cluster_health(status: ClusterStatusView) -> ClusterHealth:
         )
         for member in status.members
     ]
+    write_error = status.why_not
+    if not write_error and current_services().settings.common.test_copy:
+        write_error = TEST_COPY_NOTICE
     return ClusterHealth(
         leader=status.leader or "",
-        writable=not status.why_not,
-        write_error=status.why_not,
+        writable=not write_error,
+        write_error=write_error,
         storage_available=not current_services().health.checker.latest.get("storage"),
         voters=status.votes,
         voters_up=status.there,

@@ -78,6 +78,7 @@ written; `Cluster.get_data_format` returns it. Older versions stay readable fore
 | 24 | notification states list the problems of a host that were sent; older leaders would drop the list |
 | 24 | a default issuer can be chosen; older nodes would use the first issuer, and older leaders would drop the choice |
 | 24 | the shared map lists names and DNS credentials that certificates have lost; older nodes raise no alert |
+| 25 | the storage identity can mark a test copy; older nodes would run the copy as a production cluster |
 """
 
 from __future__ import annotations
@@ -134,7 +135,8 @@ SHARED_STATUS = 24
 ALERT_PARTS = 24
 DEFAULT_ISSUER = 24
 CERTIFICATE_LOSSES = 24
-NEWEST = 24
+TEST_COPIES = 25
+NEWEST = 25
 
 RECORD_OWNER = ".acme-manager"
 """The `owner` of records other than certificates.

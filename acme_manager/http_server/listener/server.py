@@ -380,7 +380,9 @@ def build_ring_settings(config: Configuration, flags: Flags) -> RingSettings:
     settings = RingSettings.from_flags(flags, api_url="", keyring=build_gossip_keyring(config))
     uses_tls = config.tls.with_flags(flags).is_enabled
     url = compute_advertised_url(flags, settings.address.host, is_clustered=bool(settings.seeds), uses_tls=uses_tls)
-    return attrs.evolve(settings, api_url=url, api_url_is_explicit=bool(flags.advertise_url))
+    return attrs.evolve(
+        settings, api_url=url, api_url_is_explicit=bool(flags.advertise_url), is_test_copy=config.common.test_copy
+    )
 
 
 def compute_advertised_url(flags: Flags, ring_host: str, *, is_clustered: bool, uses_tls: bool) -> str:

@@ -22,6 +22,7 @@ import trio
 from msgspec.structs import replace
 
 from acme_manager.domain.cluster import formats
+from acme_manager.domain.cluster.copy_mode import explain_test_copy_mismatch
 from acme_manager.errors import Conflict, StorageDenied, StorageUnavailable, Unavailable, WrongStorage
 from acme_manager.observability.deduplication import DeduplicatingErrorLogger
 from acme_manager.ring.cluster_identity import ClusterIdentity
@@ -381,7 +382,8 @@ class StorageGuardDriver:
         identity = self.view.identity or (watermark.identity if watermark else None)
         if identity is None or self.view.is_switching_storage:  # accepted storage may be a copy, so it needs a new ID
             identity = StorageIdentity(id=secrets.token_hex(8), format=identity.format if identity else formats.FIRST)
-        return replace(identity, format=max(self.get_data_format(), self._compute_common_readable_format()))
+        data_format = max(self.get_data_format(), self._compute_common_readable_format())
+        return replace(identity, format=data_format, test_copy=self._settings.is_test_copy)
 
     def _compute_common_readable_format(self) -> int:
         """Return the newest storage format that every node can read.
@@ -479,7 +481,11 @@ class StorageGuardDriver:
     def _update_and_log_storage_error(self) -> None:
         """Set `error`, and log it when it changes. The error is public on `/ready`, so only the log has addresses."""
         watermark = self.watermark
-        reason = self.view.explain_why_unusable(watermark, self._max_readable_format) or self._loss_reason
+        mismatch = explain_test_copy_mismatch(
+            is_node_test_copy=self._settings.is_test_copy,
+            is_storage_test_copy=self.view.identity is not None and self.view.identity.test_copy,
+        )
+        reason = self.view.explain_why_unusable(watermark, self._max_readable_format) or mismatch or self._loss_reason
         if reason and reason != str(self.error):
             _log.error(
                 "this node can't become leader or write to storage until its storage problem is fixed. See the error "

@@ -22,11 +22,13 @@ class StorageIdentity(msgspec.Struct, frozen=True, kw_only=True):
     """The identity record. `id` is random and never changes; `format` only grows (domain/cluster/formats.py).
 
     `restoring` is the ID of a backup while that backup is being restored. No node may use storage meanwhile.
+    `test_copy` marks data that was restored with `common.test_copy`.
     """
 
     id: Annotated[str, Meta(min_length=1)]
     format: Annotated[int, Meta(ge=formats.FIRST)] = formats.FIRST
     restoring: str = ""
+    test_copy: bool = False
 
 
 class StorageWatermark(msgspec.Struct, frozen=True, kw_only=True):
@@ -51,9 +53,16 @@ class StorageWatermark(msgspec.Struct, frozen=True, kw_only=True):
         return msgspec.structs.replace(self, before=previous.identity.id if storage_changed else previous.before)
 
 
+def _encode_identity(identity: StorageIdentity) -> dict[str, Any]:
+    fields = msgspec.structs.asdict(identity)
+    if not identity.test_copy:
+        del fields["test_copy"]
+    return fields
+
+
 def identity_to_json(identity: StorageIdentity) -> dict[str, Any]:
     """Return the record as stored."""
-    return {"owner": RECORD_OWNER, **msgspec.structs.asdict(identity)}
+    return {"owner": RECORD_OWNER, **_encode_identity(identity)}
 
 
 def identity_from_json(record: Mapping[str, Any]) -> StorageIdentity:
@@ -65,7 +74,7 @@ def watermark_to_json(watermark: StorageWatermark) -> dict[str, Any]:
     """Return the watermark as it is published in the shared map."""
     optional_fields = {name: value for name in ("before", "tokens") if (value := getattr(watermark, name))}
     return {
-        **msgspec.structs.asdict(watermark.identity),
+        **_encode_identity(watermark.identity),
         "version": watermark.version,
         "place": watermark.place,
         **optional_fields,

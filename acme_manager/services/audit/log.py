@@ -125,6 +125,7 @@ class AuditLog:
         self._ring = deps.ring
         self._clock = deps.clock
         self._metrics = metrics
+        self._log_message = "test copy event" if deps.is_test_copy else "audit"  # log shippers forward "audit"
         self.owners = owners
         self._segments = AuditSegmentStore(deps.storage, deps.certificate_prefix)
         self._inbox = AuditInbox(deps.storage, deps.certificate_prefix)
@@ -342,7 +343,7 @@ class AuditLog:
                 await self.commit()
 
     def _log_and_count_entry(self, entry: AuditRecord) -> None:
-        _log.info("audit", **audit_entry_to_json(entry))
+        _log.info(self._log_message, **audit_entry_to_json(entry))
         self._metrics.recorded.labels(entry.action).inc(entry.count)
 
     def _enqueue_entry(self, entry: AuditRecord) -> None:
@@ -456,7 +457,9 @@ class AuditLog:
     async def _queue_adopted_entries(self, head: AuditChainHead) -> None:
         checked = list(self._adopted)
         for entry in await self._requeue_missing_entries(head, checked):
-            _log.info("audit", **audit_entry_to_json(entry))  # its node may have failed before it logged the entry
+            _log.info(
+                self._log_message, **audit_entry_to_json(entry)
+            )  # its node may have failed before it logged the entry
         checked_set = set(checked)
         self._adopted = [entry for entry in self._adopted if entry not in checked_set]
 

@@ -304,6 +304,11 @@ class BackupCreator:
                 "a restore into this storage has not finished: wait for the restore, or run it again if it was "
                 "interrupted"
             )
+        if identity.test_copy:
+            raise BackupInvalid(
+                "storage holds a test copy, whose backup could be mistaken for a current backup: run the command on a "
+                "production node"
+            )
         return identity
 
 
@@ -317,6 +322,7 @@ class BackupRestorer:
 
     storage: Storage
     prefixes: Mapping[Prefix, str]
+    as_test_copy: bool = False
 
     async def prepare_storage(
         self,
@@ -342,6 +348,8 @@ class BackupRestorer:
             await before_erasing()
         await map_concurrently(self.storage.purge, existing_keys, max_concurrency=_MAX_CONCURRENT_REQUESTS)
         identity = StorageIdentity(id=secrets.token_hex(8), format=footer.format, restoring=header.id)
+        if self.as_test_copy:  # the format keeps out the releases that would ignore the mark
+            identity = replace(identity, test_copy=True, format=max(footer.format, formats.TEST_COPIES))
         if not await self._fence_store.create_identity_if_missing(identity):
             raise Conflict("another process is writing to this storage: stop all nodes and other restores first")
 
@@ -353,7 +361,7 @@ class BackupRestorer:
     async def is_interrupted_restore_of(self, header: BackupHeader) -> bool:
         """Return True if storage holds an unfinished restore of this backup."""
         identity = await self.read_existing_identity()
-        return identity is not None and identity.restoring == header.id
+        return identity is not None and identity.restoring == header.id and identity.test_copy == self.as_test_copy
 
     async def require_replaceable(
         self, existing_keys: Sequence[str], footer: BackupFooter, *, replace_existing: bool, is_backup_empty: bool
@@ -361,8 +369,15 @@ class BackupRestorer:
         """Raise Conflict unless the restore may erase the existing secrets.
 
         That needs `replace_existing`. It is refused if a leader is still using the storage, or if an empty backup of
-        unused storage would erase certificates or tokens.
+        unused storage would erase certificates or tokens. A test copy replaces only another test copy.
         """
+        if existing_keys and self.as_test_copy:
+            identity = await self.read_existing_identity()
+            if identity is None or not identity.test_copy:
+                raise Conflict(
+                    "common.test_copy is set, but this storage has data that may be production's: set the section "
+                    "'storage' to empty storage of the copy's own"
+                )
         if existing_keys and not replace_existing:
             raise Conflict(
                 f"storage already has secrets ({len(existing_keys)}) below {' and '.join(self.prefixes.values())}, "

@@ -147,6 +147,6 @@ def build_storage_cleanup(
         audit=audit,
         action_counter=StorageCleanup.create_action_counter(context.registry),
     )
-    if flags.cleanup:
+    if flags.cleanup and not deps.is_test_copy:
         deps.tasks.term_tasks.append(cleanup)
     return cleanup

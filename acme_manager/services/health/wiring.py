@@ -91,7 +91,6 @@ def make_health_services(
     issuers = IssuerHealthChecker(deps.issuers, issuer_health, store, issuers_changed)
     issuer_exchange = IssuerHealthExchange(deps)
     tasks.add_subscriptions(issuer_exchange.subscribed)
-    node_tasks.add_loops(issuers.run_requested_checks_forever)
 
     backup = LastBackupMonitor(context.registry, deps.storage, deps.certificate_prefix)
 
@@ -113,9 +112,11 @@ def make_health_services(
             issuers_changed.notify()
 
     node_tasks.add_periodic_worker(_HEALTH_INTERVAL_SECONDS, "health", refresh_health)
-    node_tasks.add_periodic_worker(
-        context.flags.check_issuer_interval, "issuer health", issuers.check_all_issuers, issuers_changed
-    )
+    if not deps.is_test_copy:  # a check can register or update the account at a CA
+        node_tasks.add_loops(issuers.run_requested_checks_forever)
+        node_tasks.add_periodic_worker(
+            context.flags.check_issuer_interval, "issuer health", issuers.check_all_issuers, issuers_changed
+        )
     tasks.recheck_triggers.append(issuers_changed)
     tasks.add_dependency_monitor(_MONITOR_INTERVAL_SECONDS, "DNS providers", DnsProviderMonitor(deps).check_providers)
     absent = partial(

@@ -101,7 +101,7 @@ class StorageReconciler:
         await retry_forever(partial(self.deps.access_changes.restore, changes))
         self.deps.state.announce_access_loaded(self.deps.ring.get_latest_stamp())
         with self.issuing.take_over.loading():
-            open_orders = await self._resume_unfinished_work()
+            open_orders = () if self.deps.is_test_copy else await self._resume_unfinished_work()
             self.deps.jobs.start_admitting(self._reconcile_requested_certificate)
             compared = await retry_forever(partial(self._load_state, compared_tokens))
         self.deps.jobs.start_admitting()

@@ -70,7 +70,9 @@ def make_leader_services(
     )
     persisted_entries = SharedMapPersister(deps=deps, prefixes=tasks.persisted_prefixes)
     tasks.on_every_node.add_loops(StatePreloader(deps=deps, snapshot=snapshot, teams=access.teams).run_until_loaded)
-    tasks.on_leader.add_loops(snapshot.dirty_log.flush_continuously, deps.access_changes.save_continuously)
+    tasks.on_leader.add_loops(
+        snapshot.dirty_log.flush_continuously, deps.access_changes.save_continuously, in_test_copy=True
+    )
     save_now = WakeupEvent()
     save_periodically = tasks.on_leader.make_periodic_loop(
         _PERSIST_INTERVAL_SECONDS, "limits", persisted_entries.save_if_changed, save_now

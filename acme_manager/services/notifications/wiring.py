@@ -56,7 +56,8 @@ def make_notifier_and_dispatcher(
     interval = min([_DISPATCH_INTERVAL_SECONDS, *(receiver.after for receiver in settings.common.notifications)])
     receivers_changed = WakeupEvent()
     deps.tasks.add_subscriptions(lambda: receivers.watch_changes(receivers_changed.notify))
-    deps.tasks.on_every_node.add_periodic_worker(
-        interval, "notifications", dispatcher.send_due_notifications, receivers_changed
-    )
+    if not deps.is_test_copy:
+        deps.tasks.on_every_node.add_periodic_worker(
+            interval, "notifications", dispatcher.send_due_notifications, receivers_changed
+        )
     return notifier

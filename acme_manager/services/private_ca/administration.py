@@ -102,12 +102,15 @@ class PrivateCaService:
         reconcile_now = WakeupEvent()
         tasks.recheck_triggers += [set_up_now, reconcile_now]
         self._maintainer = BuiltinCaMaintainer(self._deps, engines, after_set_up=reconcile_now.notify)
-        tasks.on_leader.add_periodic_worker(_SET_UP_INTERVAL_SECONDS, "house CA", self._maintainer.run_once, set_up_now)
-        tasks.on_leader.add_periodic_worker(
-            _CRL_CHECK_INTERVAL_SECONDS, "private CA validation", self.revalidate, self._revalidator.check_now
+        make_loop = tasks.on_leader.make_periodic_loop
+        tasks.on_leader.add_loops(
+            make_loop(_SET_UP_INTERVAL_SECONDS, "house CA", self._maintainer.run_once, set_up_now),
+            make_loop(_RECONCILE_INTERVAL_SECONDS, "private CA revocations", self.reconcile, reconcile_now),
+            # The PKI engines of an external Vault may be those of production.
+            in_test_copy=self._deps.context.settings.config.embedded is not None,
         )
         tasks.on_leader.add_periodic_worker(
-            _RECONCILE_INTERVAL_SECONDS, "private CA revocations", self.reconcile, reconcile_now
+            _CRL_CHECK_INTERVAL_SECONDS, "private CA validation", self.revalidate, self._revalidator.check_now
         )
         tasks.add_dependency_monitor(
             _SET_UP_INTERVAL_SECONDS,

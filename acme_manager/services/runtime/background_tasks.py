@@ -265,12 +265,18 @@ class WorkerGroup:
 
     def __init__(self, runs: WorkerRunTracker, *, leader_only: bool = False) -> None:
         self.loops: list[Loop] = []
+        self.test_copy_loops: list[Loop] = []
         self._runs = runs
         self._leader_only = leader_only
 
-    def add_loops(self, *loops: Loop) -> None:
-        """Add loops. None of them returns."""
+    def add_loops(self, *loops: Loop, in_test_copy: bool = False) -> None:
+        """Add loops. None of them returns.
+
+        The leader of a test copy runs only the loops with `in_test_copy`, which must change nothing but storage.
+        """
         self.loops += loops
+        if in_test_copy:
+            self.test_copy_loops += loops
 
     def add_periodic_worker(
         self,

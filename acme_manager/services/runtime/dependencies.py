@@ -112,6 +112,11 @@ class NodeDeps:
             self.tasks.add_subscriptions(partial(self.access_changes.watch_entries, prefix))
 
     @property
+    def is_test_copy(self) -> bool:
+        """Whether this node only tests a restore, and must not act on anything but its own storage."""
+        return self.context.settings.common.test_copy
+
+    @property
     def clock(self) -> SystemClock:
         """The wall clock."""
         return self.context.clock

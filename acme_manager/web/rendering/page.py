@@ -17,6 +17,7 @@ from quart import Response, g
 from acme_manager.actions.access.permissions import Viewer
 from acme_manager.domain.certificates.certificate import CertificateId
 from acme_manager.domain.certificates.titles import FLASH_PARAMETER, build_page_url
+from acme_manager.domain.cluster.copy_mode import TEST_COPY_NOTICE
 from acme_manager.domain.renewal.calendar import parse_time_zone
 from acme_manager.domain.times import format_approximate_duration
 from acme_manager.errors import (
@@ -115,6 +116,7 @@ async def render_page(
         "has_external_url": bool(current_services().settings.config.ui.external_url),
         "acme": bool(current_services().settings.config.acme_server.url),
         "read_only": str(get_write_unavailable_error(current_services().cluster) or ""),
+        "test_copy_notice": TEST_COPY_NOTICE if current_services().settings.common.test_copy else "",
         "issuers_from_file_only": current_services().settings.common.issuers_from_file_only,
         "manual_link": get_manual_link,
         "navigation": await build_navigation(viewer, context.get("listed_alerts")) if viewer else None,

@@ -29,9 +29,14 @@ async def read(content: bytes, on_secrets: Any = None) -> BackupReader:
 
 
 async def restore(
-    content: bytes, storage: MemoryStorage, prefixes: Any = STORAGE_PREFIXES, *, replacing: bool = False
+    content: bytes,
+    storage: MemoryStorage,
+    prefixes: Any = STORAGE_PREFIXES,
+    *,
+    replacing: bool = False,
+    as_test_copy: bool = False,
 ) -> None:
-    restoring = BackupRestorer(storage=storage, prefixes=prefixes)
+    restoring = BackupRestorer(storage=storage, prefixes=prefixes, as_test_copy=as_test_copy)
     whole = await read(content)
     await restoring.prepare_storage(*whole.finish_and_verify(), replace_existing=replacing, is_backup_empty=whole.empty)
     await read(content, restoring.restore_secrets)
