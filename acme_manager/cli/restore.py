@@ -79,7 +79,7 @@ async def restore_backup(config: Config, flags: DryRunFlags, file: Path) -> None
                 as_test_copy=config.common.test_copy,
             )
             safety_copy = await _inspect_existing_data(config, flags, restorer, file, start, key_file)
-            await restorer.prepare_storage(
+            overwritten = await restorer.prepare_storage(
                 start,
                 end,
                 replace_existing=flags.backup_replace,
@@ -89,7 +89,7 @@ async def restore_backup(config: Config, flags: DryRunFlags, file: Path) -> None
             backup_file.seek(0)
             async with audit_command(config.vault, AuditedCommand("restore", "storage.restore", str(file), start.made)):
                 await decrypt_to_callback(backup_file, identities, BackupReader(restorer.restore_secrets).feed_chunk)
-                await restorer.finish_restore()
+                await restorer.finish_restore(overwritten)
     print(f"{end.secrets} secrets restored, as of {start.made} (the time of the backup). {_describe_next_step(config)}")
 
 

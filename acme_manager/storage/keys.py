@@ -18,6 +18,8 @@ Domains are stored as requested: `*.example.com` is not escaped, and `2001:db8::
 
 from __future__ import annotations
 
+import enum
+
 import msgspec
 
 from acme_manager.domain.certificates.certificate import CertificateId
@@ -68,10 +70,27 @@ def build_private_key_backup_path(prefix: str, certificate_id: CertificateId) ->
     return f"{strip_slashes(prefix)}/{owner}/{_INTERNAL_FOLDER}/keys/{folder}/{subpath}"
 
 
+class OnRestore(enum.Enum):
+    """What a restore does with a kind of record. Every kind has to declare that."""
+
+    OMIT = "is left out of backups, because a restored cluster recreates the records"
+    ERASE = "is erased, because the restored data doesn't show which of these credentials had ended"
+    KEEP = "is written again by the nodes that run during the restore; without such nodes, like REVIEW"
+    REVIEW = "goes back in time, and the review of the restore names the entries (services/backup/inventory.py)"
+    RECOVER = "goes back in time, and the service that owns the records recovers or pauses what the backup lacks"
+    REVERT = "goes back in time, which undoes no decision about access or alerts"
+
+
 class RecordKind(msgspec.Struct, frozen=True):
     """A kind of internal record, defined by its path template below `.acme-manager`, with placeholders in braces."""
 
     path: str
+    on_restore: OnRestore
+
+    @property
+    def is_folder(self) -> bool:
+        """Whether there can be several records of this kind."""
+        return "{" in self.path
 
     def build_path(self, certificate_prefix: str, *names: str | CertificateId) -> str:
         """Return the path of a record or, with fewer names, of its folder. Raises InvalidRequest."""
@@ -87,58 +106,84 @@ class RecordKind(msgspec.Struct, frozen=True):
         return "/".join(elements)
 
 
-ACCESS_CHANGES = RecordKind("access-changes")  # recently changed tokens, teams, approvals and ACME accounts
-ACCOUNT = RecordKind("accounts/{issuer}")  # an ACME account at a CA
-ACME_ACCOUNT = RecordKind("acme-server/accounts/{account}")  # an account of a client of the ACME server
-ACME_SERVER_KEY = RecordKind("acme-server/key")  # nonces and EAB credentials are derived from this key
-API_KEYS = RecordKind("api-keys")  # the known API key holders, to detect changes
-APPROVAL = RecordKind("approvals/{owner}/{id}")  # an approval request, with the decisions of the teams
-AUDIT_HEAD = RecordKind("audit/head")  # the list of segments
-AUDIT_INBOX = RecordKind("audit-inbox/{id}")  # entries that the leader has yet to add to the audit log
-AUDIT_KEY_READS = RecordKind("audit-key-reads/{page}")  # the IDs of the key downloads that the audit log has
-AUDIT_SEGMENT = RecordKind("audit/{thousand}/{number}")  # written only once
-AUDIT_WRITE_AHEAD = RecordKind("audit-write-ahead")  # the leader's entries that are not in a segment yet
-CA_CRL_ADDITION = RecordKind("private-ca/crl-additions/{id}")  # revoked serial numbers without certificates
-CA_EXPIRED_SERIALS = RecordKind("private-ca/expired/{id}")  # serial numbers that have left a CRL because they expired
-CA_LOST_ROOTS = RecordKind("private-ca/lost-roots")  # retired roots of which only the fingerprint is known
-CA_RETIRED_ROOTS = RecordKind("private-ca/retired-roots")  # roots that are no longer in the trust bundle
-CA_VERSION = RecordKind("private-ca/version")  # changes with the CRLs and roots, so that no node serves old ones
-DELETED_CERTIFICATE = RecordKind("deleted/{owner}/{shard}/{entry}")  # a restorable certificate, with its private key
-DELETION = RecordKind("deletions/{certificate}")  # a deletion in progress, with revocation
-DISCLOSURE = RecordKind("disclosed/{certificate}")  # marks a private key as disclosed
-ENDED_SESSION = RecordKind("ended-sessions/{until-digest}")  # a web UI session that has logged out
-ENDPOINTS = RecordKind("endpoints/{owner}")  # all monitored endpoints of an owner
-FENCE = RecordKind("fence")  # the leader, its term, and the voters
-HOST = RecordKind("hosts/{owner}/{host}")  # a host's last report
-PENDING_CSR = RecordKind("csrs/{certificate}")  # the CSR for an imported certificate, with its private key
-PRIVATE_CA = RecordKind("house-ca")  # the private CA in embedded storage, with its keys
-PRIVATE_CA_REVOKED = RecordKind("house-ca-revoked/{serial}")  # a certificate that any private CA has revoked
-IDENTITY = RecordKind("identity")  # distinguishes this storage from any other
-INVITATION = RecordKind("invitations/{id}")  # the encrypted data that a joining node needs
-ISSUER_SETTINGS = RecordKind("issuer-settings")  # all stored issuers and DNS credentials, with their secrets
-PERSISTED_ENTRIES = RecordKind("kept-entries")  # order counts per owner, and similar limits
-KEY_SEARCH = RecordKind("pasted-keys")  # progress of the search for pasted private keys
-LAST_BACKUP = RecordKind("last-backup")  # the time of the last scheduled backup
-LEFTOVER_TXT_RECORD = RecordKind("left-records/{digest}")  # a TXT record that could not be removed yet
-EMPTY_FOLDER = RecordKind("nothing")  # always empty, so listing it is cheap however many secrets there are
-NOTIFICATIONS = RecordKind("notifications")  # the alerts for which notifications were sent
-SILENCES = RecordKind("silences")  # all silences of alerts
-BULK_OPERATION = RecordKind("operations/{id}")
-OFFBOARDED_USER = RecordKind("offboarded-users/{digest}")  # an SSO user who is or was offboarded
-ORDER = RecordKind("orders/{certificate}")  # an order in progress
-INDEX_SNAPSHOT = RecordKind("picture")  # the folder of the certificate index snapshot
-INDEX_SNAPSHOT_CHANGES = RecordKind("picture/changes/{id}")  # certificates changed since the snapshot
-INDEX_SNAPSHOT_HEAD = RecordKind("picture/head")  # the list of layers
-INDEX_SNAPSHOT_PART = RecordKind("picture/parts/{layer}/{number}")  # one part of a layer
-QUEUED_REQUEST = RecordKind("queued-requests/{owner}/{digest}")  # a certificate request that waits for approval
-RECEIVER = RecordKind("receivers/{name}")  # a notification receiver, with its URL
-REPLACED_API_KEYS = RecordKind("replaced-api-keys")  # hashes of rotated keys and their replacements
-RESTORE_REVIEW = RecordKind("restore-review/{id}")  # a restore whose credentials have not been reviewed yet
-REVOCATION = RecordKind("revocations/{certificate}/{serial}")  # in progress, for this serial number only
-SESSION_KEY = RecordKind("session-key")  # seals logins to the web UI
-DISCOVERED_CERTIFICATES = RecordKind("sightings/{part}")
-TEAM = RecordKind("teams/{owner}")  # an owner's limits and members
-UNREVOKED = RecordKind("unrevoked/{certificate}/{serial}")  # a valid certificate without a readable version
+# Recently changed tokens, teams, approvals and ACME accounts:
+ACCESS_CHANGES = RecordKind("access-changes", OnRestore.OMIT)
+ACCOUNT = RecordKind("accounts/{issuer}", OnRestore.REVERT)  # an ACME account at a CA
+ACME_ACCOUNT = RecordKind("acme-server/accounts/{account}", OnRestore.KEEP)  # an account of a client of the ACME server
+# Nonces and EAB credentials are derived from this key:
+ACME_SERVER_KEY = RecordKind("acme-server/key", OnRestore.REVERT)
+API_KEYS = RecordKind("api-keys", OnRestore.REVERT)  # the known API key holders, to detect changes
+# An approval request, with the decisions of the teams:
+APPROVAL = RecordKind("approvals/{owner}/{id}", OnRestore.REVIEW)
+AUDIT_HEAD = RecordKind("audit/head", OnRestore.OMIT)  # the list of segments, which a backup might not match
+# Entries that the leader has yet to add to the audit log:
+AUDIT_INBOX = RecordKind("audit-inbox/{id}", OnRestore.REVERT)
+# The IDs of the key downloads that the audit log has:
+AUDIT_KEY_READS = RecordKind("audit-key-reads/{page}", OnRestore.REVERT)
+AUDIT_SEGMENT = RecordKind("audit/{thousand}/{number}", OnRestore.REVERT)  # written only once
+# The leader's entries that are not in a segment yet:
+AUDIT_WRITE_AHEAD = RecordKind("audit-write-ahead", OnRestore.OMIT)
+# Revoked serial numbers without certificates:
+CA_CRL_ADDITION = RecordKind("private-ca/crl-additions/{id}", OnRestore.RECOVER)
+# Serial numbers that have left a CRL because they expired:
+CA_EXPIRED_SERIALS = RecordKind("private-ca/expired/{id}", OnRestore.REVERT)
+# Retired roots of which only the fingerprint is known:
+CA_LOST_ROOTS = RecordKind("private-ca/lost-roots", OnRestore.RECOVER)
+# Roots that are no longer in the trust bundle:
+CA_RETIRED_ROOTS = RecordKind("private-ca/retired-roots", OnRestore.RECOVER)
+# Changes with the CRLs and roots, so that no node serves old ones:
+CA_VERSION = RecordKind("private-ca/version", OnRestore.REVERT)
+# A restorable certificate, with its private key:
+DELETED_CERTIFICATE = RecordKind("deleted/{owner}/{shard}/{entry}", OnRestore.REVERT)
+DELETION = RecordKind("deletions/{certificate}", OnRestore.REVERT)  # a deletion in progress, with revocation
+DISCLOSURE = RecordKind("disclosed/{certificate}", OnRestore.RECOVER)  # marks a private key as disclosed
+ENDED_SESSION = RecordKind("ended-sessions/{until-digest}", OnRestore.REVERT)  # a web UI session that has logged out
+ENDPOINTS = RecordKind("endpoints/{owner}", OnRestore.KEEP)  # all monitored endpoints of an owner
+FENCE = RecordKind("fence", OnRestore.OMIT)  # the leader, its term, and the voters
+HOST = RecordKind("hosts/{owner}/{host}", OnRestore.REVERT)  # a host's last report
+# The CSR for an imported certificate, with its private key:
+PENDING_CSR = RecordKind("csrs/{certificate}", OnRestore.REVIEW)
+PRIVATE_CA = RecordKind("house-ca", OnRestore.RECOVER)  # the private CA in embedded storage, with its keys
+# A certificate that any private CA has revoked:
+PRIVATE_CA_REVOKED = RecordKind("house-ca-revoked/{serial}", OnRestore.RECOVER)
+IDENTITY = RecordKind("identity", OnRestore.OMIT)  # distinguishes this storage from any other
+INVITATION = RecordKind("invitations/{id}", OnRestore.ERASE)  # the encrypted data that a joining node needs
+# All stored issuers and DNS credentials, with their secrets:
+ISSUER_SETTINGS = RecordKind("issuer-settings", OnRestore.KEEP)
+PERSISTED_ENTRIES = RecordKind("kept-entries", OnRestore.RECOVER)  # order counts per owner, and similar limits
+KEY_SEARCH = RecordKind("pasted-keys", OnRestore.REVERT)  # progress of the search for pasted private keys
+LAST_BACKUP = RecordKind("last-backup", OnRestore.REVERT)  # the time of the last scheduled backup
+# A TXT record that could not be removed yet:
+LEFTOVER_TXT_RECORD = RecordKind("left-records/{digest}", OnRestore.REVERT)
+# Always empty, so listing it is cheap however many secrets there are:
+EMPTY_FOLDER = RecordKind("nothing", OnRestore.REVERT)
+NOTIFICATIONS = RecordKind("notifications", OnRestore.REVERT)  # the alerts for which notifications were sent
+SILENCES = RecordKind("silences", OnRestore.KEEP)  # all silences of alerts
+BULK_OPERATION = RecordKind("operations/{id}", OnRestore.RECOVER)
+OFFBOARDED_USER = RecordKind("offboarded-users/{digest}", OnRestore.KEEP)  # an SSO user who is or was offboarded
+ORDER = RecordKind("orders/{certificate}", OnRestore.REVERT)  # an order in progress
+INDEX_SNAPSHOT = RecordKind("picture", OnRestore.OMIT)  # the folder of the certificate index snapshot
+INDEX_SNAPSHOT_CHANGES = RecordKind("picture/changes/{id}", OnRestore.OMIT)  # certificates changed since the snapshot
+INDEX_SNAPSHOT_HEAD = RecordKind("picture/head", OnRestore.OMIT)  # the list of layers
+INDEX_SNAPSHOT_PART = RecordKind("picture/parts/{layer}/{number}", OnRestore.OMIT)  # one part of a layer
+# A certificate request that waits for approval:
+QUEUED_REQUEST = RecordKind("queued-requests/{owner}/{digest}", OnRestore.REVIEW)
+RECEIVER = RecordKind("receivers/{name}", OnRestore.KEEP)  # a notification receiver, with its URL
+REPLACED_API_KEYS = RecordKind("replaced-api-keys", OnRestore.REVIEW)  # hashes of rotated keys and their replacements
+# A restore whose credentials have not been reviewed yet:
+RESTORE_REVIEW = RecordKind("restore-review/{id}", OnRestore.RECOVER)
+# In progress, for this serial number only:
+REVOCATION = RecordKind("revocations/{certificate}/{serial}", OnRestore.REVERT)
+SESSION_KEY = RecordKind("session-key", OnRestore.ERASE)  # seals logins to the web UI
+DISCOVERED_CERTIFICATES = RecordKind("sightings/{part}", OnRestore.REVERT)
+TEAM = RecordKind("teams/{owner}", OnRestore.KEEP)  # an owner's limits and members
+# A valid certificate without a readable version:
+UNREVOKED = RecordKind("unrevoked/{certificate}/{serial}", OnRestore.REVERT)
+
+
+def list_record_kinds(*behaviors: OnRestore) -> list[RecordKind]:
+    """Return the kinds of records that have one of these restore behaviors."""
+    return [kind for kind in globals().values() if isinstance(kind, RecordKind) and kind.on_restore in behaviors]
 
 
 def is_leader_fence_path(path: str) -> bool:

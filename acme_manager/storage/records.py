@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractContextManager, suppress
 from typing import Any, Generic, TypeVar
 
@@ -103,6 +103,12 @@ class RecordStore(Generic[T]):
         version = (await self.storage.get(path)).version if expected is None else expected
         await self.storage.put(path, value, expected=version)
         return version
+
+
+async def list_record_paths(storage: Storage, prefix: str, kind: RecordKind) -> Sequence[str]:
+    """Return the paths at which records of a kind may exist. Raises StorageUnavailable, StorageDenied."""
+    path = kind.build_path(prefix)
+    return await storage.list(path) if kind.is_folder else [path]
 
 
 _INTERACTIVE_TIMEOUT_SECONDS = 5.0  # for storage to respond while a client is waiting

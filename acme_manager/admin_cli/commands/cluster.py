@@ -35,6 +35,11 @@ _NODE_COLUMNS = {
     "Version": "version",
     "URL": "url",
 }
+_RESTORE_CHANGES = {
+    "back": "deleted, now back",
+    "reverted": "changed, now reverted",
+    "lost": "created, now lost",
+}
 
 group = Group(
     "cluster",
@@ -161,7 +166,7 @@ def preview_cleanup(session: Session) -> None:
 @confirmation_options
 @click.pass_obj
 def review_restore(session: Session, complete: bool, yes: bool) -> None:
-    """List the tokens that a restore may have made valid again."""
+    """List the tokens and settings that a restore may have brought back."""
     review = session.admin_client.get("/restore-review")
     if not complete:
         session.print_details(review, _print_restore_review)
@@ -195,6 +200,12 @@ def _print_restore_review(review: JsonObject) -> None:
     }
     print_section("Valid tokens from before the restore", review["tokens"], columns)
     print_section("Deleted teams that are back", [{"owner": owner} for owner in review["teams"]], {"Owner": "owner"})
+    entries = [
+        {"kind": listed["kind"], "name": name, "change": _RESTORE_CHANGES.get(listed["change"], "unknown")}
+        for listed in review.get("entries", ())  # earlier servers don't send the field
+        for name in listed["names"] + ([f"and {listed['omitted']} more"] if listed["omitted"] else [])
+    ]
+    print_section("Entries to check", entries, {"Kind": "kind", "Name": "name", "Since the backup": "change"})
     held_certificates = [{"id": certificate_id} for certificate_id in review["held_certificates"]]
     print_section("On hold, because they were revoked after the backup", held_certificates, {"Certificate": "id"})
     print_section(
@@ -203,5 +214,5 @@ def _print_restore_review(review: JsonObject) -> None:
         {"Serial number": "serial"},
     )
     print_note(
-        "Repeat the revocations, lock-outs, offboardings and team changes since the backup. Then add --complete."
+        "Repeat the revocations, offboardings, restrictions and key replacements since the backup. Then add --complete."
     )

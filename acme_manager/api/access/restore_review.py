@@ -13,6 +13,9 @@ from acme_manager.http_server.openapi import Nothing
 from acme_manager.http_server.requests.auth import describe_admin_route, require_api_key
 from acme_manager.http_server.requests.request import current_services
 from acme_manager.http_server.responses.json import json_response
+from acme_manager.services.backup.inventory import (
+    RestoredEntries,
+)
 
 routes = Blueprint("restore_review", __name__, url_prefix="/api/v1/restore-review")
 
@@ -41,6 +44,7 @@ class RestoreReviewResponse(msgspec.Struct, frozen=True, kw_only=True):
     `held_certificates` were revoked after the backup. Their names get no new certificate until the review is complete.
     `unknown_serials` has the serial numbers of up to 100 revoked certificates that the backup lacks. Their keys can't
     be blocked. If there are any, tokens from before the restore get no new names from a private CA until then.
+    `entries` are the issuers, DNS credentials and other entries that the restore has changed, or may have changed.
     """
 
     restored_at: str
@@ -48,6 +52,7 @@ class RestoreReviewResponse(msgspec.Struct, frozen=True, kw_only=True):
     teams: list[str]
     held_certificates: list[str]
     unknown_serials: list[str]
+    entries: list[RestoredEntries]
 
 
 @routes.get("")
@@ -77,6 +82,7 @@ async def show_restore_review() -> Response:
         teams=list(review.teams),
         held_certificates=services.access.restore_reviews.list_held_certificates(),
         unknown_serials=list(review.unknown_serials),
+        entries=await services.access.restore_reviews.list_restored_entries(review),
     )
     return json_response(response)
 

@@ -79,6 +79,7 @@ written; `Cluster.get_data_format` returns it. Older versions stay readable fore
 | 24 | a default issuer can be chosen; older nodes would use the first issuer, and older leaders would drop the choice |
 | 24 | the shared map lists names and DNS credentials that certificates have lost; older nodes raise no alert |
 | 25 | the storage identity can mark a test copy; older nodes would run the copy as a production cluster |
+| 25 | the review of a restore lists further entries; older nodes work without this |
 """
 
 from __future__ import annotations

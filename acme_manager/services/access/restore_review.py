@@ -28,6 +28,12 @@ from acme_manager.domain.text.name_lists import format_truncated_name_list
 from acme_manager.domain.times import to_unix_milliseconds
 from acme_manager.errors import NameOnHold, NotFound
 from acme_manager.services.activity.fetches import CertificateFetchLog
+from acme_manager.services.backup.inventory import (
+    RestoredEntries,
+    compare_inventories,
+    merge_entries,
+    read_inventory,
+)
 from acme_manager.services.backup.restore_record import REVIEW_KEY, RestoreReview, end_sessions_and_install_commands
 from acme_manager.services.runtime.dependencies import NodeDeps
 from acme_manager.services.runtime.stored_entries import ReplicatedRecordStore
@@ -104,6 +110,7 @@ class RestoreReviews:
     async def record_rollback(self, token_ids: Collection[str], teams: Collection[str]) -> None:
         """Open a review after storage went back in time under running nodes, which know what came back."""
         await end_sessions_and_install_commands(self._deps.storage, self._deps.certificate_prefix)
+        restored = await read_inventory(self._deps.storage, self._deps.certificate_prefix, keys.OnRestore.REVIEW)
         async with self._lock:
             now = self._deps.clock.now()
             earlier = self.get_open_review() or RestoreReview(restored_at=now, token_ids=())
@@ -111,7 +118,13 @@ class RestoreReviews:
             is_list_known = earlier.token_ids is not None and len(all_ids) <= _MAX_LISTED_TOKENS
             listed_teams = tuple(heapq.nsmallest(_MAX_LISTED_TEAMS, {*teams, *earlier.teams}))
             await self._reviews.put(
-                replace(earlier, restored_at=now, token_ids=all_ids if is_list_known else None, teams=listed_teams)
+                replace(
+                    earlier,
+                    restored_at=now,
+                    token_ids=all_ids if is_list_known else None,
+                    teams=listed_teams,
+                    entries=merge_entries([*earlier.entries, *compare_inventories(None, restored)]),
+                )
             )
 
     async def hold_names(self, certificates: Collection[Certificate], unknown_serials: Collection[str]) -> None:
@@ -167,6 +180,16 @@ class RestoreReviews:
         """Return the keys of the certificates whose names are on hold."""
         return sorted({key for _, certificate_keys in self._holds.items() for key in certificate_keys})
 
+    async def list_restored_entries(self, review: RestoreReview) -> list[RestoredEntries]:
+        """Return the entries to check, other than tokens. No CRL need show that an imported key has leaked."""
+        entries = list(review.entries)
+        if review.may_lack_leaked_keys:
+            certificates = self._deps.state.certificates.iter_records_cooperatively()
+            imported = [certificate.key async for certificate in certificates if certificate.imported]
+            if imported:
+                entries.append(RestoredEntries.from_names("Keys of imported certificates", "unknown", imported))
+        return entries
+
     async def list_restored_tokens(self, review: RestoreReview) -> list[RestoredToken]:
         """Return the tokens to review: first those that can access a held certificate, then the unused ones."""
         held_by_owner = dict[str, list[Certificate]]()
@@ -210,6 +233,9 @@ class RestoreReviews:
             sentences.append(f"Valid tokens that were not used since: {format_truncated_name_list(unused)}.")
         if review.teams:
             sentences.append(f"Deleted teams that are back: {format_truncated_name_list(review.teams)}.")
+        if review.entries:
+            kinds = dict.fromkeys(entries.kind for entries in review.entries)
+            sentences.append(f"The review lists further entries to check: {', '.join(kinds)}.")
         if held:
             sentences.append(
                 "These certificates were revoked after the backup, and are not replaced until the review is complete: "

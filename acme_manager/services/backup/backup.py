@@ -38,7 +38,7 @@ from acme_manager.observability.metrics import METRIC_PREFIX
 from acme_manager.ports.storage import Storage
 from acme_manager.ring.fence_store import FenceRecordStore
 from acme_manager.ring.storage_guard.identity import StorageIdentity, identity_from_json
-from acme_manager.services.backup.restore_record import record_restore
+from acme_manager.services.backup.restore_record import OverwrittenState, read_overwritten_state, record_restore
 from acme_manager.storage import keys
 from acme_manager.storage.keys import strip_slashes
 from acme_manager.storage.records import RecordStore
@@ -204,7 +204,7 @@ class BackupCreator:
     prefixes: Mapping[Prefix, str]
     allow_newer_format: bool = False  # only a newer release can restore such a backup
     totals: BackupTotals = attrs.field(factory=BackupTotals, init=False)  # of the secrets read so far
-    _skipped_keys: set[str] = attrs.field(factory=set, init=False)  # already read, or excluded
+    _skipped_keys: set[str] = attrs.field(factory=set, init=False)  # already read
 
     async def require_used_storage(self) -> None:
         """Raise BackupInvalid if no node has ever used this storage, which points to a wrong configuration.
@@ -233,7 +233,7 @@ class BackupCreator:
         certificate_prefix = self.prefixes["certificate_prefix"]
         token_prefix = self.prefixes["token_prefix"]
         internal_prefix = keys.build_internal_records_prefix(certificate_prefix)
-        self._skipped_keys = self._get_excluded_keys()
+        self._skipped_keys.clear()
         # The second round finds what was moved during the first, and what a standby of Vault did not have yet.
         for _ in range(2):
             await self._back_up_folder(internal_prefix, writer)
@@ -243,23 +243,14 @@ class BackupCreator:
         await writer.write_line(BackupFooter(secrets=self.totals.secrets, format=identity.format))
         await writer.close()
 
-    def _get_excluded_keys(self) -> set[str]:
-        """Return the keys that a restored cluster recreates. `_back_up_folder` also excludes the index snapshot.
-
-        These are the cluster's identity, its leader record, the access change log, and the head and the write-ahead
-        record of the audit log, which might not match the segments by then.
-        """
-        prefix = self.prefixes["certificate_prefix"]
-        kinds = (keys.IDENTITY, keys.FENCE, keys.ACCESS_CHANGES, keys.AUDIT_HEAD, keys.AUDIT_WRITE_AHEAD)
-        return {kind.build_path(prefix) for kind in kinds}
-
     async def _back_up_folder(self, folder: str, writer: BackupWriter, skip: str = "") -> None:
         """Write the secrets in a folder that have not been read yet.
 
         Keys are read in reverse order: the audit log loses its oldest segments, and must not have a gap.
         """
-        snapshot_prefix = keys.INDEX_SNAPSHOT.build_path(self.prefixes["certificate_prefix"]) + "/"
-        listed_keys = [key for key in await self.storage.list(folder, skip=skip) if not key.startswith(snapshot_prefix)]
+        prefix = self.prefixes["certificate_prefix"]
+        omitted = tuple(f"{kind.build_path(prefix)}/" for kind in keys.list_record_kinds(keys.OnRestore.OMIT))
+        listed_keys = [key for key in await self.storage.list(folder, skip=skip) if not f"{key}/".startswith(omitted)]
         unread_keys = [key for key in reversed(listed_keys) if key not in self._skipped_keys]
         for offset in range(0, len(unread_keys), _MAX_SECRETS_IN_MEMORY):
             for secret in await map_concurrently(
@@ -332,26 +323,34 @@ class BackupRestorer:
         replace_existing: bool,
         is_backup_empty: bool,
         before_erasing: Callable[[], Awaitable[None]] | None = None,
-    ) -> None:
+    ) -> OverwrittenState:
         """Purge existing data with all its versions, and reserve storage for the restore. Raises Conflict.
 
         `before_erasing` is called if there is data that may be erased. If the call fails, the data stays.
+        Pass the result to `finish_restore`.
         """
         if await self.is_interrupted_restore_of(header):
             _log.info("continuing an interrupted restore")
-            return
+            return OverwrittenState()
         existing_keys = await list_stored_keys(self.storage, self.prefixes)
         await self.require_replaceable(
             existing_keys, footer, replace_existing=replace_existing, is_backup_empty=is_backup_empty
         )
         if existing_keys and before_erasing is not None:
             await before_erasing()
+        existing = await self.read_existing_identity()
+        overwritten = await read_overwritten_state(
+            self.storage,
+            self.prefixes["certificate_prefix"],
+            is_same_cluster=existing is not None and existing.id == header.cluster,
+        )
         await map_concurrently(self.storage.purge, existing_keys, max_concurrency=_MAX_CONCURRENT_REQUESTS)
         identity = StorageIdentity(id=secrets.token_hex(8), format=footer.format, restoring=header.id)
         if self.as_test_copy:  # the format keeps out the releases that would ignore the mark
             identity = replace(identity, test_copy=True, format=max(footer.format, formats.TEST_COPIES))
         if not await self._fence_store.create_identity_if_missing(identity):
             raise Conflict("another process is writing to this storage: stop all nodes and other restores first")
+        return overwritten
 
     async def read_existing_identity(self) -> StorageIdentity | None:
         """Return the identity of the data that storage holds now, if there is one."""
@@ -401,12 +400,12 @@ class BackupRestorer:
         """Write the secret versions that storage lacks. Raises StaleVersion if another process writes too."""
         await map_concurrently(self._restore_secret, batch, max_concurrency=_MAX_CONCURRENT_REQUESTS)
 
-    async def finish_restore(self) -> None:
+    async def finish_restore(self, overwritten: OverwrittenState | None = None) -> None:
         """Open the review of the restore, and release storage to the nodes.
 
         Bulk operations are paused: they may have been stopped since the backup.
         """
-        await record_restore(self.storage, self.prefixes["certificate_prefix"], SystemClock().now())
+        await record_restore(self.storage, self.prefixes["certificate_prefix"], SystemClock().now(), overwritten)
         operations = RecordStore(self.storage, self.prefixes["certificate_prefix"], keys.BULK_OPERATION, BulkOperation)
         for operation in (await operations.read_all()).values():
             if operation.state is BulkOperationState.RUNNING:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from datetime import datetime
 
 import msgspec
@@ -12,10 +13,24 @@ from acme_manager.domain.times import to_unix_milliseconds
 from acme_manager.ports.storage import Storage
 from acme_manager.services.audit.outbox import AuditInbox
 from acme_manager.services.audit.segments import AuditSegmentStore
-from acme_manager.services.runtime.stored_entries import make_json_record_store
+from acme_manager.services.backup.inventory import (
+    Inventory,
+    RestoredEntries,
+    compare_inventories,
+    merge_entries,
+    read_inventory,
+)
+from acme_manager.services.certificate_store.versions import LEAKED_KEY_PREFIX
+from acme_manager.services.runtime.stored_entries import (
+    make_json_record_store,
+    make_persisted_entry_store,
+    truncate_persisted_entries,
+)
 from acme_manager.storage import keys
+from acme_manager.storage.records import list_record_paths
 
 REVIEW_KEY = "latest"
+_REVIEWED_WITHOUT_NODES = (keys.OnRestore.KEEP, keys.OnRestore.REVIEW)
 
 
 class RestoreReview(msgspec.Struct, frozen=True, kw_only=True):
@@ -25,21 +40,56 @@ class RestoreReview(msgspec.Struct, frozen=True, kw_only=True):
     - `teams`: deleted teams that the restore has brought back. A long list is truncated.
     - `unknown_serials`: the serial numbers of revoked certificates that the restored data lacks. A long list is
       truncated.
+    - `entries`: the other entries that the restore has changed, or may have changed.
+    - `may_lack_leaked_keys`: nothing shows which keys were reported as compromised after the backup.
     """
 
     restored_at: datetime
     token_ids: tuple[str, ...] | None = None
     teams: tuple[str, ...] = ()
     unknown_serials: tuple[str, ...] = ()
+    entries: tuple[RestoredEntries, ...] = ()
+    may_lack_leaked_keys: bool = False
 
 
-async def record_restore(storage: Storage, prefix: str, now: datetime) -> None:
+class OverwrittenState(msgspec.Struct, frozen=True, kw_only=True):
+    """What storage held before a restore. `inventory` is None unless that was a later state of the backup's cluster."""
+
+    inventory: Inventory | None = None
+    leaked_keys: Mapping[str, str] = {}
+
+
+async def read_overwritten_state(storage: Storage, prefix: str, *, is_same_cluster: bool) -> OverwrittenState:
+    """Read what the review needs from the data that a restore is about to erase. Raises the errors of storage."""
+    entries, _ = await make_persisted_entry_store(storage, prefix).get()
+    return OverwrittenState(
+        inventory=await read_inventory(storage, prefix, *_REVIEWED_WITHOUT_NODES) if is_same_cluster else None,
+        leaked_keys={key: value for key, value in (entries or {}).items() if key.startswith(LEAKED_KEY_PREFIX)},
+    )
+
+
+async def record_restore(
+    storage: Storage, prefix: str, now: datetime, overwritten: OverwrittenState | None = None
+) -> None:
     """Open the review of storage that was restored while no node was running. Raises the errors of storage."""
     await end_sessions_and_install_commands(storage, prefix)
+    overwritten = overwritten or OverwrittenState()
+    if overwritten.leaked_keys:
+        persisted = make_persisted_entry_store(storage, prefix)
+        restored_entries, _ = await persisted.get()
+        await persisted.put(truncate_persisted_entries({**overwritten.leaked_keys, **(restored_entries or {})}.items()))
+    restored = await read_inventory(storage, prefix, *_REVIEWED_WITHOUT_NODES)
     reviews = make_json_record_store(storage, prefix, keys.RESTORE_REVIEW, RestoreReview)
     earlier, _ = await reviews.get(REVIEW_KEY)  # a review that was open at the time of the backup
     review = earlier or RestoreReview(restored_at=now)
-    await reviews.put(replace(review, restored_at=now, token_ids=None), REVIEW_KEY)
+    review = replace(
+        review,
+        restored_at=now,
+        token_ids=None,
+        entries=merge_entries([*review.entries, *compare_inventories(overwritten.inventory, restored)]),
+        may_lack_leaked_keys=review.may_lack_leaked_keys or overwritten.inventory is None,
+    )
+    await reviews.put(review, REVIEW_KEY)
     segments = AuditSegmentStore(storage, prefix)
     last_entry_at = await segments.read_last_entry_time(await segments.read_head())
     gap = build_gap_entry(last_entry_at, to_unix_milliseconds(now), "storage was restored")
@@ -48,6 +98,6 @@ async def record_restore(storage: Storage, prefix: str, now: datetime) -> None:
 
 async def end_sessions_and_install_commands(storage: Storage, prefix: str) -> None:
     """End all sessions and install commands, because the restored data doesn't show which of them had ended."""
-    for path in await storage.list(keys.INVITATION.build_path(prefix)):
-        await storage.purge(path)
-    await storage.purge(keys.SESSION_KEY.build_path(prefix))
+    for kind in keys.list_record_kinds(keys.OnRestore.ERASE):
+        for path in await list_record_paths(storage, prefix, kind):
+            await storage.purge(path)

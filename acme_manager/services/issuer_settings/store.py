@@ -113,12 +113,24 @@ class IssuerSettingsStore:
     def _is_outdated(self) -> bool:
         return self._published.get(_REVISION_KEY) not in {None, self.record.revision}
 
+    async def _is_copy_newer_than_storage(self) -> bool:
+        """Return True if this node has the announced record, and a restored snapshot has replaced that record."""
+        is_announced = self._published.get(_REVISION_KEY) == self.record.revision
+        return is_announced and await self._deps.ring.storage.is_rolled_back()
+
     async def _load(self) -> int:
-        """Apply the record that is in storage, and return its version."""
+        """Apply the record that is in storage, and return its version. A snapshot must not undo restrictions."""
         self._loaded_at = -math.inf
         term = self._deps.ring.leader_term()
         text, version = await self._records.get()
         record = decode_record(text)
+        if record != self.record and await self._is_copy_newer_than_storage():
+            if term is None:
+                return version  # the leader stores the current record again
+            record = self.record
+            await self._records.put(encode_record(record), expected=version)
+            await self._records.destroy_history()
+            version += 1
         if record != self.record:
             async with self._apply_on_success(record):
                 _log.info("applying the stored issuers and DNS credentials", revision=record.revision)

@@ -2,30 +2,22 @@
 
 from __future__ import annotations
 
-import json
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
 
 import attrs
-import msgspec
-import structlog
 import trio
 
-from acme_manager.domain.limits.sizes import MAX_SECRET_BYTES
 from acme_manager.errors import (
     StaleVersion,
 )
 from acme_manager.services.leader.retry import retry_forever
 from acme_manager.services.runtime.background_tasks import run_and_save_on_shutdown
 from acme_manager.services.runtime.dependencies import NodeDeps
-from acme_manager.storage import keys
+from acme_manager.services.runtime.stored_entries import make_persisted_entry_store, truncate_persisted_entries
 from acme_manager.storage.records import RecordStore
 from acme_manager.util.concurrency import WakeupEvent
 
-_log = structlog.get_logger(__name__)
-
-
-_MAX_RECORD_BYTES = MAX_SECRET_BYTES - 16 * 1024
 _MIN_URGENT_SAVE_INTERVAL_SECONDS = 5.0  # a bulk revocation changes thousands of entries
 
 
@@ -44,11 +36,13 @@ class SharedMapPersister:
 
     @property
     def _records(self) -> RecordStore[Mapping[str, str]]:
-        return self.deps.make_record_store(
-            keys.PERSISTED_ENTRIES,
-            lambda record: msgspec.json.decode(str(record.get("entries")), type=dict[str, str]),
-            lambda entries: {"entries": json.dumps(entries)},
-        )
+        return make_persisted_entry_store(self.deps.storage, self.deps.certificate_prefix)
+
+    async def store_again_after_rollback(self) -> None:
+        """Replace the entries of a restored snapshot, which may lack compromised keys, with the current entries."""
+        if await self.deps.ring.storage.is_rolled_back():
+            self._written = None
+            await self.save_if_changed()
 
     async def restore_from_storage(self) -> None:
         """Publish the stored entries, as the first leader after a cold start. Raises NotLeader, NoQuorum."""
@@ -80,17 +74,6 @@ class SharedMapPersister:
                 await trio.sleep(_MIN_URGENT_SAVE_INTERVAL_SECONDS)
 
     def _collect_entries(self) -> Mapping[str, str]:
-        entries = dict[str, str]()
-        size = 0
-        for prefix in self.prefixes:
-            for key, value in sorted(self.deps.ring.items(prefix)):
-                size += len(json.dumps([key, value.decode()])) + 4  # the four quotes are escaped in the record
-                if size > _MAX_RECORD_BYTES:
-                    _log.warning(
-                        "cluster state (such as the list of revoked keys) is too large to save completely. No restart "
-                        "is needed, but never stop all nodes at once, or the unsaved part is lost",
-                        stored=len(entries),
-                    )
-                    return entries
-                entries[key] = value.decode()
-        return entries
+        return truncate_persisted_entries(
+            (key, value.decode()) for prefix in self.prefixes for key, value in sorted(self.deps.ring.items(prefix))
+        )

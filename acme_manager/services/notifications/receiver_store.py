@@ -92,6 +92,13 @@ class ReceiverStore:
             return False
         return True
 
+    async def store_again_after_rollback(self) -> None:
+        """As the leader, replace the receivers of a restored snapshot with the current receivers."""
+        if await self._deps.ring.storage.is_rolled_back():
+            async with self._lock:
+                self._loaded_at = -math.inf
+                await self._load_if_outdated()
+
     async def save_receiver(
         self, name: str, build_receiver: Callable[[StoredReceiver | None], StoredReceiver]
     ) -> StoredReceiver:
@@ -169,11 +176,29 @@ class ReceiverStore:
         if is_current:
             return
         receivers = {receiver.name: receiver for receiver in (await self._records.read_all()).values()}
+        has_announced_copy = published == _list_revisions(self._receivers)
+        if (
+            has_announced_copy
+            and published != _list_revisions(receivers)
+            and await self._deps.ring.storage.is_rolled_back()
+        ):
+            if term is not None:
+                await self._overwrite_with_own_copy(receivers)
+            receivers = self._receivers
         if term is not None:
             self._publish(receivers)
         else:
             self._receivers = receivers
             self._loaded_at = trio.current_time()
+
+    async def _overwrite_with_own_copy(self, stored: Mapping[str, StoredReceiver]) -> None:
+        for name in sorted({*stored, *self._receivers}):
+            _, version = await self._records.get(name)
+            if name in self._receivers:
+                await self._records.put(self._receivers[name], name, expected=version)
+            else:
+                await self._records.put_tombstone(name, expected=version)
+                await self._records.destroy_history(name)
 
     def _publish(self, receivers: dict[str, StoredReceiver]) -> None:
         """As the leader, use the receivers that are now in storage, and announce them."""

@@ -51,7 +51,11 @@ def make_notifier_and_dispatcher(
         deps=deps,
         record_in_audit_log=record_alert_in_audit_log,
     )
-    deps.tasks.loaders += (dispatcher.reload_states_at_next_run, silencer.store.store_again_after_rollback)
+    deps.tasks.loaders += (
+        dispatcher.reload_states_at_next_run,
+        silencer.store.store_again_after_rollback,
+        receivers.store_again_after_rollback,
+    )
     deps.tasks.on_leader.add_periodic_worker(SYNC_INTERVAL_SECONDS, "silences", silencer.store.sync_if_outdated)
     interval = min([_DISPATCH_INTERVAL_SECONDS, *(receiver.after for receiver in settings.common.notifications)])
     receivers_changed = WakeupEvent()

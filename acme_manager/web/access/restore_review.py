@@ -27,6 +27,7 @@ async def show_restore_review_page() -> Response:
         "access/restore_review.html",
         viewer,
         review=review,
+        entries=await reviews.list_restored_entries(review) if review else (),
         held_certificates=reviews.list_held_certificates(),
         page=await paginate(await reviews.list_restored_tokens(review) if review else (), attrgetter("sort_key")),
     )

@@ -39,6 +39,7 @@ from acme_manager.services.issuers.health import IssuerHealthRegistry
 from acme_manager.services.issuers.issuers import ConfiguredIssuer, IssuerRegistry
 from acme_manager.services.issuers.solvers import BuiltinHttpSolver, HttpSolverFactory
 from acme_manager.services.leader.reconciler import StorageReconciler
+from acme_manager.services.leader.wiring import LeaderServices
 from acme_manager.services.limits.ca_budgets import CaRateLimitBudgets
 from acme_manager.services.limits.order_limits import OrderRateLimiter
 from acme_manager.services.orders.issuing import IssuanceService
@@ -182,6 +183,7 @@ class World:
     registry: CollectorRegistry
     jobs: JobRunner
     reconciler: StorageReconciler
+    leader: LeaderServices
     issuer_health: IssuerHealthRegistry
 
 
@@ -289,6 +291,7 @@ async def open_world(
             registry=registry,
             jobs=base.jobs,
             reconciler=made.leader.reconciler,
+            leader=made.leader,
             issuer_health=context.issuer_health,
         )
         async with (

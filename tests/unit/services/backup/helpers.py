@@ -8,7 +8,7 @@ from acme_manager.services.backup.backup import BackupCreator, BackupHeader, Bac
 from tests.fakes.storage import MemoryStorage
 
 STORAGE_PREFIXES = {"certificate_prefix": "certificates", "token_prefix": "tokens"}
-START = BackupHeader(id="b1", made="2026-12-21T22:00:00Z")
+START = BackupHeader(id="b1", made="2026-12-21T22:00:00Z", cluster="production")
 
 
 async def create_backup_bytes(storage: MemoryStorage, prefixes: Any = STORAGE_PREFIXES) -> bytes:
@@ -38,6 +38,8 @@ async def restore(
 ) -> None:
     restoring = BackupRestorer(storage=storage, prefixes=prefixes, as_test_copy=as_test_copy)
     whole = await read(content)
-    await restoring.prepare_storage(*whole.finish_and_verify(), replace_existing=replacing, is_backup_empty=whole.empty)
+    overwritten = await restoring.prepare_storage(
+        *whole.finish_and_verify(), replace_existing=replacing, is_backup_empty=whole.empty
+    )
     await read(content, restoring.restore_secrets)
-    await restoring.finish_restore()
+    await restoring.finish_restore(overwritten)

@@ -41,7 +41,7 @@ async def test_every_route_but_logins_and_downloads_refuses_changes():
 async def test_copy_runs_no_worker_that_reaches_production(is_copy, autojump_clock):
     async with open_api(common=CommonConfig(test_copy=is_copy)) as api:
         tasks = api.world.base.tasks
-        register_leader_term(api.world.base, api.world.node.leader, lambda _term: None)
+        register_leader_term(api.world.base, api.world.leader, lambda _term: None)
         async with run_in_background(*tasks.term_tasks[-1].background_loops, *tasks.on_every_node.loops):
             await trio.sleep(1)
             workers = {run.worker for run in tasks.runs.latest_runs()}

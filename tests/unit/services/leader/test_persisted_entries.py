@@ -17,8 +17,8 @@ from acme_manager.errors import (
     StorageUnavailable,
 )
 from acme_manager.services.certificate_store.versions import RevokedSerials
-from acme_manager.services.leader import persisted_entries
 from acme_manager.services.leader.persisted_entries import SharedMapPersister
+from acme_manager.services.runtime import stored_entries
 from acme_manager.util.concurrency import run_in_background
 from tests.fakes.single_node import SingleNode
 from tests.fakes.storage import MemoryStorage
@@ -98,7 +98,7 @@ async def test_manually_edited_record_is_tolerated(storage: MemoryStorage, text:
 async def test_entries_beyond_the_record_size_limit_are_skipped(
     storage: MemoryStorage, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(persisted_entries, "_MAX_RECORD_BYTES", 60)
+    monkeypatch.setattr(stored_entries, "_MAX_PERSISTED_BYTES", 60)
     await node(storage, a="1" * 20, b="2" * 20, c="3" * 20).save_if_changed()
     later = node(storage)
     await later.restore_from_storage()

@@ -1,0 +1,113 @@
+"""A restore keeps or names the decisions that were made after the backup."""
+
+from unittest.mock import AsyncMock
+
+import pytest
+
+from acme_manager.services.backup.inventory import ENTRY_READERS, RestoredEntries, read_inventory
+from acme_manager.services.notifications.stored_receiver import StoredReceiver
+from acme_manager.services.runtime.stored_entries import make_persisted_entry_store
+from acme_manager.storage import keys
+from tests.unit.cli.backup_commands import create_storage
+from tests.unit.services.backup.helpers import create_backup_bytes, restore
+from tests.unit.services.imports.buyer import open_buyer
+from tests.unit.web.browser import administrator
+
+CA = {"ca_dir_url": "https://stored.test/dir"}
+DNS = {
+    "provider": "rfc2136",
+    "zones": ["example.com"],
+    "fields": {"RFC2136_NAMESERVER": "127.0.0.1:1", "RFC2136_TSIG_KEY": "key", "RFC2136_TSIG_SECRET": "c2VjcmV0"},
+}
+CHAT = StoredReceiver(name="chat", to="ntfys://ntfy.example.com/topic")
+
+
+async def add_entries(buyer):
+    await buyer.buy()
+    for name in ("ca", "untouched"):
+        await buyer.admin.send("PUT", f"issuers/{name}", 201, **CA)
+    await buyer.admin.send("PUT", "dns/credentials/zone", 201, **DNS)
+    await buyer.api.services.receivers.save_receiver("chat", lambda _stored: CHAT)
+
+
+async def restrict_entries(buyer):
+    await buyer.admin.send("PUT", "issuers/ca", **CA, restricted=True)
+    await buyer.admin.send("PUT", "dns/credentials/zone", **DNS, owners=["alice"])
+    await buyer.api.services.receivers.delete_receiver("chat")
+    await buyer.send("POST", "certificate/replace-key", 202, name="shop")
+    await buyer.api.services.certificates.leaked_keys.run_once()
+    buyer.api.world.base.tasks.persisted_prefixes.append("leaked/")
+    await buyer.api.world.leader.persisted_entries.save_if_changed()
+
+
+async def has_leaked_key(storage):
+    entries, _ = await make_persisted_entry_store(storage, "certificates").get()
+    return any(key.startswith("leaked/") for key in entries or ())
+
+
+def test_every_stored_kind_declares_its_restore_behavior():
+    with pytest.raises(TypeError, match="on_restore"):
+        keys.RecordKind("new-kind")
+    assert set(ENTRY_READERS) == set(keys.list_record_kinds(keys.OnRestore.KEEP, keys.OnRestore.REVIEW))
+
+
+@pytest.mark.parametrize("replacing", [True, False])
+async def test_review_names_the_entries_of_a_restored_backup(replacing):
+    storage = create_storage("production", "")
+    async with open_buyer(storage=storage) as buyer:
+        await add_entries(buyer)
+        backup = await create_backup_bytes(storage)
+        await restrict_entries(buyer)
+    target = storage if replacing else create_storage("", "")
+    await restore(backup, target, replacing=replacing)
+    assert await has_leaked_key(target) == replacing
+
+    async with open_buyer(storage=target) as buyer:
+        await buyer.api.services.resync()
+        await buyer.api.services.access.restore_reviews.load()
+        review = await buyer.admin.send("GET", "restore-review")
+        page = await (await administrator(buyer.api)).get("restore-review")
+    assert "zone" in page.id("restored-entries").text
+    entries = [(group["kind"], group["change"], *group["names"]) for group in review["entries"]]
+    if replacing:
+        assert entries == [
+            ("DNS credentials", "reverted", "zone"),
+            ("Notification receivers", "back", "chat"),
+            ("Stored issuers", "reverted", "ca"),
+        ]
+    else:
+        assert entries == [
+            ("DNS credentials", "unknown", "zone"),
+            ("Notification receivers", "unknown", "chat"),
+            ("Stored issuers", "unknown", "ca", "untouched"),
+            ("Keys of imported certificates", "unknown", "alice/shop"),
+        ]
+
+
+async def test_running_nodes_keep_their_entries_through_a_snapshot_restore(monkeypatch):
+    async with open_buyer() as buyer:
+        world = buyer.api.world
+        await add_entries(buyer)
+        backup = await create_backup_bytes(world.storage)
+        await restrict_entries(buyer)
+        current = await read_inventory(world.storage, "certificates", keys.OnRestore.KEEP)
+        await make_persisted_entry_store(world.storage, "certificates").delete_record()
+        await restore(backup, world.storage, replacing=True)
+        monkeypatch.setattr(world.cluster.storage, "is_rolled_back", AsyncMock(return_value=True))
+        await buyer.api.services.resync()
+        assert await read_inventory(world.storage, "certificates", keys.OnRestore.KEEP) == current
+        assert await has_leaked_key(world.storage)
+
+
+async def test_damaged_record_does_not_stop_a_restore():
+    storage = create_storage("production")
+    backup = await create_backup_bytes(storage)
+    path = keys.ISSUER_SETTINGS.build_path("certificates")
+    storage.seed(path, {"record": "[1"})
+    await restore(backup, storage, replacing=True)
+    assert (await storage.get(path)).value is None
+
+
+def test_long_list_is_truncated_and_counted():
+    entries = RestoredEntries.from_names("Teams", "lost", [f"team-{number}" for number in range(1000)])
+    assert 0 < len(entries.names) == 1000 - entries.omitted < 100
