@@ -42,12 +42,21 @@ class SubjectLevel(msgspec.Struct, frozen=True, array_like=True):
         return self.rank > other.rank or self.escalated_at > other.escalated_at
 
 
+def compute_subject_digest(key: str) -> str:
+    """Return the digest by which a silence records a problem."""
+    return hashlib.blake2b(key.encode(errors="replace"), digest_size=_DIGEST_BYTES).hexdigest()
+
+
 class AlertSubject(msgspec.Struct, frozen=True):
-    """One problem of one certificate, host or other object. `owner` is empty if no single owner has the object."""
+    """One problem of one certificate, host or other object. `owner` is empty if no single owner has the object.
+
+    `supersedes` has the digests of the object's lesser problems, whose place this problem takes.
+    """
 
     digest: str
     owner: str
     level: SubjectLevel
+    supersedes: tuple[str, ...] = ()
 
     @classmethod
     def from_alert(cls, alert: Alert, now: datetime) -> AlertSubject:
@@ -57,7 +66,7 @@ class AlertSubject(msgspec.Struct, frozen=True):
             rank = _OUTAGE_RANK
         elif alert.severity is Severity.BAD or (alert.by is not None and rate_outage(alert.by, now) is Severity.BAD):
             rank = _CRITICAL_RANK
-        digest = hashlib.blake2b(alert.key.encode(errors="replace"), digest_size=_DIGEST_BYTES).hexdigest()
+        digest = compute_subject_digest(alert.key)
         return cls(digest, alert.owner, SubjectLevel(rank, int(alert.worse.timestamp()) if alert.worse else 0))
 
 
@@ -86,7 +95,8 @@ class Silence(msgspec.Struct, frozen=True, kw_only=True):
     def is_exceeded_by(self, subjects: Iterable[AlertSubject]) -> bool:
         """Return True if these are the subjects of the silenced alert, and one of them is new or worse."""
         relevant = [subject for subject in subjects if self.owner in {"", subject.owner}]
-        return any(subject.digest in self.levels for subject in relevant) and not all(map(self.covers, relevant))
+        digests = (digest for subject in relevant for digest in (subject.digest, *subject.supersedes))
+        return any(digest in self.levels for digest in digests) and not all(map(self.covers, relevant))
 
 
 def find_covering_silence(subjects: Iterable[AlertSubject], silences: Collection[Silence]) -> Silence | None:

@@ -35,6 +35,14 @@ _TRANSIENT_FAILURE_THRESHOLD = 3  # consecutive failures before an alert; that t
 _REPEATED_REMINDER_DAYS = (30, 14, 7, 3, 1)  # before an imported certificate expires
 _RENEWAL_KIND = "renewal"
 _REPLACEMENT_KIND = "replacement"
+_KINDS_FROM_LEAST_TO_WORST = (
+    ConditionCode.MANUAL_RENEWAL,
+    _RENEWAL_KIND,
+    _REPLACEMENT_KIND,
+    ConditionCode.KEY_DISCLOSED,
+    ConditionCode.UNTRUSTED,
+    ConditionCode.REVOKED,
+)
 _RENEWAL_CODES = frozenset({ConditionCode.EXPIRED, ConditionCode.FAILING, ConditionCode.LATE, ConditionCode.WAITING})
 # The user who caused these conditions already knows about them.
 _USER_CAUSED_CODES = frozenset({ConditionCode.REQUEST_FAILED, ConditionCode.HELD})
@@ -112,6 +120,13 @@ def get_problem_kind(condition: CertificateCondition) -> str:
     if condition.needs_replacement:
         return _REPLACEMENT_KIND
     return _RENEWAL_KIND if condition.code in _RENEWAL_CODES else condition.code
+
+
+def list_lesser_problem_kinds(kind: str) -> Sequence[str]:
+    """Return the kinds of problems whose silence ends when a certificate gets a problem of this kind."""
+    if kind not in _KINDS_FROM_LEAST_TO_WORST:
+        return ()
+    return _KINDS_FROM_LEAST_TO_WORST[: _KINDS_FROM_LEAST_TO_WORST.index(kind)]
 
 
 def find_escalation_time(case: CertificateProblem, unix_now: float) -> datetime | None:

@@ -12,11 +12,15 @@ from msgspec.structs import replace
 from acme_manager.domain.access.filter import ALL_CERTIFICATES, CertificateAccessFilter
 from acme_manager.domain.alerts.alert import Alert
 from acme_manager.domain.alerts.forecast import OutageForecast
-from acme_manager.domain.alerts.silence import AlertSubject
+from acme_manager.domain.alerts.silence import AlertSubject, compute_subject_digest
 from acme_manager.domain.health.health import HealthLevel, evaluate_health
 from acme_manager.services.alerts.alerts import LEADERLESS_ALERT_KEYS, AlertCollector, AlertSnapshot
 from acme_manager.services.alerts.audience import AlertAudience
-from acme_manager.services.alerts.certificate_alerts import find_escalation_time, get_problem_kind
+from acme_manager.services.alerts.certificate_alerts import (
+    find_escalation_time,
+    get_problem_kind,
+    list_lesser_problem_kinds,
+)
 from acme_manager.services.alerts.grouping import CertificateProblem
 from acme_manager.services.alerts.host_alerts import (
     OMITTED_HOSTS_ALERT_KEY,
@@ -80,16 +84,24 @@ async def list_certificate_subjects(
     """Return the subjects of failing certificates. A renewal that fails with another error is the same subject."""
     subjects = []
     async for case in CooperativeIterator(cases):
+        kind = get_problem_kind(case.condition)
         alert = Alert(
-            key=f"certificate problem {get_problem_kind(case.condition)} {case.id.key}",
+            key=_build_problem_key(kind, case),
             title=case.title,
             owner=case.id.owner,
             severity=case.condition.severity,
             by=forecast.find_first_outage_time((), [case.id.key]),
             worse=find_escalation_time(case, forecast.at),
         )
-        subjects.append(_build_subject(alert, forecast))
+        lesser_keys = (_build_problem_key(lesser_kind, case) for lesser_kind in list_lesser_problem_kinds(kind))
+        subjects.append(
+            replace(_build_subject(alert, forecast), supersedes=tuple(map(compute_subject_digest, lesser_keys)))
+        )
     return subjects
+
+
+def _build_problem_key(kind: str, case: CertificateProblem) -> str:
+    return f"certificate problem {kind} {case.id.key}"
 
 
 async def _index_all_endpoint_subjects(

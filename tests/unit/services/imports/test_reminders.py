@@ -90,3 +90,4 @@ async def test_leak_is_notified_after_a_reminder_and_despite_its_silence(leaked_
         await services.certificates.leaked_keys.run_once()
         assert await list_new_titles() == [title]
         assert not any(alert["silenced_until"] for alert in await buyer.send("GET", "alerts"))
+        assert await buyer.send("GET", "silences") == []
