@@ -36,7 +36,7 @@ def print_access_review(review: JsonObject) -> None:
     _print_certificates("Private keys that could have been downloaded", review["downloadable_keys"])
     _print_certificates("Certificates that were requested with a CSR", review["own_keys"])
     if "pending_csrs" in review:  # earlier servers don't send the field
-        heading = "Pending CSRs: unless one of your hosts has the key, run 'acme-manager certificate cancel-csr'"
+        heading = "Pending CSRs, which the offboarding of their sender cancels. Cancel any order at the CA yourself"
         _print_certificates(heading, review["pending_csrs"])
     _print_certificates("Certificates that were deleted, but are still valid", review["deleted_certificates"])
     print_section(

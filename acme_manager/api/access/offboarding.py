@@ -85,7 +85,7 @@ class AccessReviewResponse(msgspec.Struct, frozen=True, kw_only=True):
 
     - `downloadable_keys`: certificates with a server-generated key that they could have downloaded.
     - `own_keys`: certificates that they have requested with a key of their own.
-    - `pending_csrs`: CSRs for a key of their own that wait for an imported certificate.
+    - `pending_csrs`: CSRs for a key of their own that wait for an imported certificate. An offboarding cancels them.
     - `deleted_certificates`: certificates of both kinds that were deleted without revocation, and are still valid.
     - `unattributed_tokens`: the IDs of tokens that a person may also know. Either an earlier release did not record
       who obtained the token or one of its ACME accounts, or the token's owner has the person's name.

@@ -88,12 +88,13 @@ class OffboardedUsers:
         records = [record for record in self._records.iter_records() if record.is_offboarded]
         return sorted(records, key=attrgetter("sort_key"))
 
-    def require_cluster_support(self) -> None:
+    def require_cluster_support(self, *, has_api_key: bool) -> None:
         """Raise Conflict unless every node refuses offboarded users."""
         if self._deps.ring.get_data_format() < formats.OFFBOARDED_USERS:
+            lock_out = "remove the key from common.api_keys" if has_api_key else "add the user to ui.oidc.locked_users"
             raise Conflict(
                 "users can't be offboarded while some nodes run an older release: upgrade all nodes first. Until then, "
-                "add the user to ui.oidc.locked_users, and revoke the user's tokens"
+                f"{lock_out}, and revoke the user's tokens"
             )
 
     async def offboard(self, name: str, by: str) -> None:

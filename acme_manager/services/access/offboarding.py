@@ -17,6 +17,7 @@ from acme_manager.services.access.access_review import AccessReview, AccessRevie
 from acme_manager.services.access.invitations import InvitationStore
 from acme_manager.services.access.offboarded_users import OffboardedUsers
 from acme_manager.services.access.tokens import Tokens
+from acme_manager.services.certificate_store.pending_csrs import PendingCsrStore
 from acme_manager.services.runtime.dependencies import NodeDeps
 
 AuditRecorder = Callable[[str, str, str], None]
@@ -74,6 +75,7 @@ class Offboarding:
     reviewer: AccessReviewer
     tokens: Tokens
     invitations: InvitationStore
+    csrs: PendingCsrStore
     acme_clients: AcmeClientAdministration
 
     def has_valid_api_key(self, person: Person) -> bool:
@@ -84,7 +86,7 @@ class Offboarding:
     async def offboard(self, request: OffboardingRequest, record: AuditRecorder) -> OffboardingResult:
         """Offboard a person. Raises InvalidRequest, NotFound and Conflict before any change, and storage errors."""
         person = request.person
-        self.users.require_cluster_support()
+        self.users.require_cluster_support(has_api_key=person.has_api_key)
         review = await self.reviewer.review_person(person)
         self._check_person(request, review)
         kept_ids = self._choose_credentials_to_keep(request, review.credentials)
@@ -94,6 +96,9 @@ class Offboarding:
         credentials = await self.reviewer.find_credentials_of_person(person)  # the person may just have added one
         result = OffboardingResult(review=attrs.evolve(review, credentials=credentials))
         await self._end_credentials(request, kept_ids, result, record)
+        for certificate in review.pending_csrs:  # otherwise, a colleague would buy a certificate for the person's key
+            await self.csrs.delete_host_csr(certificate.id)
+            record("certificate.cancel_csr", certificate.key, certificate.owner)
         await self._hand_over_accounts(request, kept_ids, result, record)
         await self._hand_over_tokens(request, kept_ids, result, record)
         return result

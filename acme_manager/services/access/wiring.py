@@ -98,6 +98,7 @@ def build_access_services(
     deps.persist_decisions(LEGACY_APPROVAL_PREFIX, HOLD_PREFIX)
     invitations = InvitationStore(storage=storage, clock=clock, prefix=deps.certificate_prefix)
     install_commands = InstallCommands(invitations=invitations, sessions=sessions)
+    csrs = PendingCsrStore(deps)
     reviewer = AccessReviewer(
         deps=deps,
         audit=audit,
@@ -105,7 +106,7 @@ def build_access_services(
         acme_clients=acme_clients,
         install_commands=install_commands,
         unrevoked=unrevoked,
-        csrs=PendingCsrStore(deps),
+        csrs=csrs,
     )
     return AccessServices(
         owners=owners,
@@ -121,7 +122,13 @@ def build_access_services(
         host_enrollment=HostEnrollment(invitations=invitations, commands=install_commands, tokens=tokens, state=state),
         host_token_binder=host_token_binder,
         offboarding=Offboarding(
-            deps=deps, users=users, reviewer=reviewer, tokens=tokens, invitations=invitations, acme_clients=acme_clients
+            deps=deps,
+            users=users,
+            reviewer=reviewer,
+            csrs=csrs,
+            tokens=tokens,
+            invitations=invitations,
+            acme_clients=acme_clients,
         ),
         restore_reviews=restore_reviews,
     )

@@ -17,7 +17,7 @@ from acme_manager.domain.access.approval import ApprovalParticipant
 from acme_manager.domain.access.origin import CredentialOrigin
 from acme_manager.domain.access.token import hash_secret
 from acme_manager.domain.cluster import formats
-from acme_manager.errors import AccessDenied, LoginDenied, StorageUnavailable
+from acme_manager.errors import AccessDenied, Conflict, LoginDenied, StorageUnavailable
 from acme_manager.storage import keys
 from acme_manager.util.concurrency import run_in_background
 from tests.parts.admin_cli import run_cli
@@ -376,7 +376,7 @@ async def test_command_line(tmp_path, monkeypatch):
         assert "need a review" not in await run("alert list")
 
 
-async def test_review_lists_the_pending_csrs_for_a_key_of_the_person():
+async def test_offboarding_lists_and_cancels_the_pending_csrs_for_a_key_of_the_person():
     async with open_site() as site:
         client = site.api.client
         await client.put(f"/api/v1/team/{TEAM}", json={"issuers": []}, headers=ADMIN)
@@ -392,3 +392,14 @@ async def test_review_lists_the_pending_csrs_for_a_key_of_the_person():
         assert (await response.get_json())["pending_csrs"]["ids"] == [f"{TEAM}/anns"]
         page = await (await administrator(site.api)).get("user-offboard?user=ann")
         assert "anns" in page.id("pending-csrs").text
+        response = await client.post(OFFBOARD, json={"user": "ann", "in_use": "end"}, headers=ADMIN)
+        assert response.status_code == 200, await response.get_data()
+        remaining = await site.api.services.access.offboarding.csrs.list_of_owner(TEAM)
+        assert [pending.certificate.name for pending in remaining] == ["colleagues"]
+
+
+async def test_advice_during_an_upgrade_fits_the_holder_of_an_api_key(monkeypatch):
+    async with open_site() as site:
+        monkeypatch.setattr(site.api.world.cluster, "get_data_format", lambda: formats.OFFBOARDED_USERS - 1)
+        with pytest.raises(Conflict, match="remove the key"):
+            site.api.services.access.offboarding.users.require_cluster_support(has_api_key=True)
