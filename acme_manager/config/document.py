@@ -51,12 +51,17 @@ class YamlDocument:
         """True if the last line has a line break. A file without a final line break may be truncated."""
         return self.raw.endswith(b"\n")
 
-    def compute_digest(self, *ignored_texts: str, referenced_values: Iterable[str] = ()) -> str:
+    def compute_digest(
+        self, *ignored_texts: str, folder: Path | None = None, referenced_values: Iterable[str] = ()
+    ) -> str:
         """Return the SHA-256 of the file and of the values that it refers to, in hex.
 
-        `ignored_texts` are left out, because they can differ from host to host.
+        `ignored_texts` are left out, because they can differ from host to host. So can the file's `folder`, which
+        `join` rewrites: paths in that folder count as paths in the default folder.
         """
         raw = self.raw + "\n".join(referenced_values).encode(errors="surrogateescape")
+        if folder is not None:
+            raw = raw.replace(bytes(folder) + b"/", b"/etc/acme-manager/")
         for text in filter(None, ignored_texts):
             raw = re.sub(re.escape(text.encode()), b"", raw, flags=re.IGNORECASE)
         return hashlib.sha256(raw).hexdigest()

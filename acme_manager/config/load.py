@@ -132,6 +132,7 @@ def load_config(
         digest=context.document.compute_digest(
             vault.secret_id,
             *(api_key.hash for api_key in common.administrators),
+            folder=Path(config_path).absolute().parent,
             referenced_values=referenced_secrets.values(),
         ),
     )

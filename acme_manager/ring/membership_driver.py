@@ -47,6 +47,7 @@ _log = structlog.get_logger(__name__)
 _MAX_CONCURRENT_EXCHANGES = 32  # outgoing push/pulls and TCP probes; more are dropped and counted
 _INCOMING_REQUEST_TIMEOUT_SECONDS = 10.0  # to receive a request and send the reply, as in memberlist
 _UDP_BLOCKED_THRESHOLD = 5  # consecutive acks over TCP only; a single one just means a lost packet
+_UDP_WARNING_INTERVAL_ACKS = 60  # a warning raises an alert only while it recurs
 _REJECTION_LOG_INTERVAL_SECONDS = 60.0  # before the same rejection is logged again
 _MAX_LOGGED_REJECTIONS = 1000
 _MAX_TRACKED_ADDRESSES = 20_000  # without encryption, anyone can forge source addresses
@@ -252,9 +253,10 @@ class SwimMembershipDriver:
             if isinstance(reply, Ack) and reply.sequence == effect.sequence:
                 self._record_last_seen(effect.to, trio.current_time())
                 self.perform_effects(self.membership.handle_tcp_ack(effect.sequence, trio.current_time()))
-                if self.membership.count_tcp_only_acks(effect.name) == _UDP_BLOCKED_THRESHOLD:
+                tcp_only_acks = self.membership.count_tcp_only_acks(effect.name)
+                if tcp_only_acks % _UDP_WARNING_INTERVAL_ACKS == _UDP_BLOCKED_THRESHOLD:
                     remedy = f"open UDP port {effect.to[1]} between both hosts, in both directions"
-                    _log.error(
+                    _log.warning(
                         "another node answers over TCP only, so UDP is probably blocked",
                         member=effect.name,
                         address=effect.to[0],

@@ -8,7 +8,7 @@ network input can cause is IncompatibleProtocol.
 from __future__ import annotations
 
 import random
-from collections import Counter
+from collections import Counter, deque
 from collections.abc import Collection, Mapping, Sequence
 from functools import partial
 from typing import Any
@@ -267,6 +267,7 @@ class SwimMembership:
 
 # Failure detection: probe one member at a time, then indirectly and over TCP, then suspect it.
 
+_MAX_LATE_ACKS = 8  # how many probes later an ack over UDP is still recognized
 _SEQUENCE_MODULUS = 2**32
 
 
@@ -292,6 +293,7 @@ class FailureDetector:
         self._probe: _PendingProbe | None = None
         self._relays: dict[int, tuple[Address, int]] = {}  # by local sequence: requester's address and sequence
         self.tcp_only_acks = Counter[str]()  # by member name: consecutive acks that came over TCP only
+        self._tcp_acked_probes = deque[_PendingProbe](maxlen=_MAX_LATE_ACKS)
         # The start is random: late acks for a previous process must not match.
         self._last_sequence = state.rng.randrange(_SEQUENCE_MODULUS)
         first_probe_at = now + state.rng.uniform(0, state.config.probe_interval)
@@ -357,6 +359,7 @@ class FailureDetector:
         if self._probe is not None and self._probe.sequence == sequence:
             self._state.counters.probes_by_tcp += 1
             self.tcp_only_acks[self._probe.member.name] += 1
+            self._tcp_acked_probes.append(self._probe)
             self._mark_probe_succeeded()
 
     # --- messages from others ---
@@ -391,6 +394,10 @@ class FailureDetector:
             requester, requester_sequence = relay
             self._state.timers.cancel(("relay", message.sequence))
             self._state.send_with_piggybacked_gossip(requester, Ack(sequence=requester_sequence))
+        else:
+            for probe in self._tcp_acked_probes:
+                if probe.sequence == message.sequence:  # UDP works, but a busy node has handled TCP first
+                    self.tcp_only_acks.pop(probe.member.name, None)
 
     def handle_nack(self, message: Nack) -> None:
         """Handle a nack: the relay is healthy, and can't reach the member either."""

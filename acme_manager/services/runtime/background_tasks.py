@@ -18,7 +18,15 @@ import trio
 from prometheus_client import CollectorRegistry, Counter, Gauge
 
 from acme_manager.domain.times import from_unix_milliseconds, to_unix_milliseconds
-from acme_manager.errors import AcmeManagerError, Unavailable
+from acme_manager.errors import (
+    AcmeManagerError,
+    NoQuorum,
+    NotLeader,
+    OutcomeUnknown,
+    StaleVersion,
+    StorageUnavailable,
+    Unavailable,
+)
 from acme_manager.ports.clock import Clock
 from acme_manager.ports.cluster import ClusterPort
 from acme_manager.services.runtime.readiness import DependencyHealthTracker, HealthProbe
@@ -33,6 +41,8 @@ _MAP_CLEANUP_INTERVAL_SECONDS = 3600.0  # as in the Go original
 _SHUTDOWN_SAVE_TIMEOUT_SECONDS = 3.0
 _PUBLISH_INTERVAL_SECONDS = 30.0  # between updates of the shared map
 _SHOW_IN_PROGRESS_AFTER = timedelta(seconds=5)  # most runs take less, and are shown once they have ended
+_FAILOVER_ERRORS = (NotLeader, NoQuorum, OutcomeUnknown, StaleVersion, StorageUnavailable)
+_FAILOVER_RETRY_DELAY_SECONDS = 10.0
 _MAX_ERROR_CHARS = 500
 _MIN_OVERDUE_GRACE = timedelta(seconds=2 * _PUBLISH_INTERVAL_SECONDS)  # other nodes learn of runs with a delay
 _RUN_RETENTION = timedelta(days=7)  # after the next run was due: the worker may have been switched off
@@ -298,10 +308,20 @@ class WorkerGroup:
         """Return a loop that runs `work` immediately and then every `period` seconds, without adding it to the group.
 
         A slow run delays the next, but none is skipped. A failed run is logged and counted, and the loop continues.
+        An error that is normal during a failover counts only if a second attempt fails too.
         `wakeup` triggers the next run early. Runs of leader-only workers are visible on every node.
         """
         trigger = wakeup or WakeupEvent()
         runs = self._runs
+
+        async def work_through_failover() -> WorkerStats | None:
+            try:
+                return await work()
+            except _FAILOVER_ERRORS as error:
+                _log.info("background worker was interrupted, and will try again", worker=name, error=str(error))
+            with trio.move_on_after(min(period, _FAILOVER_RETRY_DELAY_SECONDS)):
+                await trigger.wait()
+            return await work()
 
         async def run_periodically() -> None:
             failures = runs.failures.labels(name)
@@ -312,7 +332,7 @@ class WorkerGroup:
                     began = trio.current_time()
                     try:
                         with runs.record_run(name, period, leader_only=self._leader_only) as stats:
-                            stats.update(await work() or {})
+                            stats.update(await work_through_failover() or {})
                     except Exception as error:  # noqa: BLE001 whatever it was, the next run may succeed
                         failures.inc()
                         reason = str(error)

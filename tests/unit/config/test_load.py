@@ -567,6 +567,15 @@ def test_files_that_differ_in_the_secret_id_count_as_the_same(sources: ConfigSou
     assert digests[0] == digests[1] != digests[2]
 
 
+def test_files_that_differ_in_their_own_folder_count_as_the_same(tmp_path: Path) -> None:
+    digests = set()
+    for folder in (tmp_path / "first", tmp_path / "joined"):
+        folder.mkdir()
+        (folder / "config.yml").write_text(f"{CONFIG}# {folder}/storage\n")
+        digests.add(load_config(folder / "config.yml", {}).digest)
+    assert len(digests) == 1
+
+
 def test_unparsable_env_file_is_an_error_without_values(sources: ConfigSources, tmp_path: Path) -> None:
     (tmp_path / ".env").write_text("GOOD=1\nSECRET='open\n")
     with pytest.raises(ConfigInvalid) as caught:

@@ -97,6 +97,16 @@ def test_relayed_ack_completes_probe() -> None:
     assert (status(ring, ping.node), ring.health_score) == (MemberStatus.ALIVE, 0)
 
 
+def test_late_udp_ack_shows_that_udp_is_not_blocked() -> None:
+    ring = silent()
+    now, ping, _ = probed(ring)
+    step(ring)
+    ring.handle_tcp_ack(ping.sequence, now + 0.8)
+    assert ring.count_tcp_only_acks(ping.node) == 1
+    ring.handle_message(Ack(sequence=ping.sequence), ELSEWHERE, now + 0.9)
+    assert ring.count_tcp_only_acks(ping.node) == 0
+
+
 def test_tcp_ack_completes_probe_and_is_counted() -> None:
     ring = silent()
     now, ping, _ = probed(ring)

@@ -5,10 +5,12 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import contextmanager
 
+import pytest
 import trio
 import trio.testing
 from prometheus_client import CollectorRegistry
 
+from acme_manager.errors import StaleVersion
 from acme_manager.services.runtime.background_tasks import BackgroundTasks, WorkerGroup, WorkerRunTracker
 from acme_manager.services.runtime.readiness import DependencyHealthTracker, HealthResults
 from acme_manager.util.concurrency import WakeupEvent, run_in_background
@@ -153,3 +155,17 @@ async def test_wakeup_triggers_an_early_run_and_resets_the_period(
         wakeup.notify()
         await trio.sleep(12)
     assert [round(time - times[0]) for time in times] == [0, 4, 5, 15]
+
+
+@pytest.mark.parametrize("conflicts", [1, 2])
+async def test_failover_error_counts_only_if_it_recurs(conflicts: int, autojump_clock: trio.testing.MockClock) -> None:
+    tasks = none()
+    errors = [StaleVersion("notifications", 1)] * conflicts
+
+    async def work() -> None:
+        if errors:
+            raise errors.pop()
+
+    async with run_in_background(tasks.on_every_node.make_periodic_loop(3600, "hourly", work)):
+        await trio.sleep(60)
+    assert [run.failures for run in tasks.runs.latest_runs()] == [conflicts - 1]
