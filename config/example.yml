@@ -53,7 +53,7 @@ common:
 
   # If true, neither use nor accept issuers and DNS credentials in storage (docs/reference/stored-issuers.md).
   # issuers_from_file_only: false
-  # true: a read-only copy for testing a restore. Set this before you run `restore`.
+  # Run as a read-only copy, to test a restore. Set this before you run `restore`.
   # test_copy: false
 
   # Compare TLSA records (DANE) in DNS with certificates, and raise an alert if they differ (docs/certificates/dane.md). Default: true.

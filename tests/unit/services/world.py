@@ -132,6 +132,7 @@ def make_partial_deps(
     base = SimpleNamespace(storage=storage, ring=cluster, state=state or ClusterState(cluster), **fields)
     base.access_changes = AccessChangeLog(storage, cluster, base.state, "certificates")
     base.tasks = SimpleNamespace(loaders=[])
+    base.is_test_copy = False
     base.make_record_store = partial(NodeDeps.make_record_store, base)
     return cast("NodeDeps", base)
 
