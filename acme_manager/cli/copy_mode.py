@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import os
+
 from acme_manager.config.model import Config, Flags
 from acme_manager.errors import make_setting_error
 from acme_manager.ring.seeds import parse_seeds_from_flags
+from acme_manager.service_manager import KUBERNETES_HOST_VARIABLE
 
 
 def require_isolated_test_copy(config: Config, flags: Flags) -> None:
@@ -17,7 +20,7 @@ def require_isolated_test_copy(config: Config, flags: Flags) -> None:
         "-dns.check": flags.dns_check,
         "-notifications.test": flags.notifications_test,
     }
-    if "KUBERNETES_SERVICE_HOST" not in config.environ:  # the chart names only the pods of the same release
+    if KUBERNETES_HOST_VARIABLE not in os.environ:  # the chart names only the pods of the same release
         conflicts["-ring.join-members"] = parse_seeds_from_flags(flags)
         conflicts["storage.embedded.members"] = config.embedded and config.embedded.members
     names = [name for name, value in conflicts.items() if value]
