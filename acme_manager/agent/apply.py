@@ -54,7 +54,7 @@ from acme_manager.plugin_runner import PluginRunner
 T = TypeVar("T")
 _log = structlog.get_logger(__name__)
 _MAX_CA_CLOCK_AHEAD_SECONDS = 900.0
-_ORDERING_ACTIONS = frozenset({StepAction.CREATE, StepAction.REISSUE})
+ORDERING_ACTIONS = frozenset({StepAction.CREATE, StepAction.REISSUE})
 _ORDER_BACKOFF = replace(DEPLOYMENT_BACKOFF, max_delay=3600.0)  # after failed orders, since CAs rate-limit failures
 
 
@@ -97,7 +97,7 @@ class PlanExecutor:
         """Return whether the step would repeat a failed order before that order's retry time."""
         retry_state = self.failed_orders.get(step.identity, OrderRetryState())
         return (
-            step.action in _ORDERING_ACTIONS
+            step.action in ORDERING_ACTIONS
             and not self.context.forced
             and should_wait_until(retry_state.retry_at, self.context.unix_now, _ORDER_BACKOFF.max_delay)
         )

@@ -38,6 +38,7 @@ from acme_manager.agent.destinations.results import (
     summarize_delivery_pass,
 )
 from acme_manager.agent.destinations.scheduling import DeliveryPassScheduler, RedeliveryTracker
+from acme_manager.agent.failed_requests import track_failed_requests
 from acme_manager.agent.files.backup import VaultKeyBackup
 from acme_manager.agent.files.layout import find_file_name_collisions
 from acme_manager.agent.files.retained_keys import delete_expired_keys
@@ -435,6 +436,7 @@ class AgentRunner:
 
         deployed = hooks.due_deployments.keys()
         command_errors = [*pre_command_errors, *await hooks.run_post_commands()]
+        await track_failed_requests(prepared, step_results)
         verification, not_served = await self._verify_local_services(prepared, hooks, deployed)
         if not isinstance(prepared.plan_input.server, FailedServerQuery):
             messages = await record_problems_and_warnings(

@@ -1,4 +1,4 @@
-"""The agent's subcommands: `status`, `list`, `get`, `renew`, `deliver`, `report`, `eab`, `revoke`, `delete`.
+"""The agent's subcommands, such as `status`, `renew` and `delete`. cli/agent_commands.py lists them all.
 
 They print coloured tables in a terminal, plain columns elsewhere, and JSON on request.
 """
@@ -21,6 +21,7 @@ from rich.console import Console
 from rich.text import Text
 
 from acme_manager.agent.apply import PlanExecutor
+from acme_manager.agent.commands import run_hook_command
 from acme_manager.agent.config.load import load_agent_config
 from acme_manager.agent.config.model import AgentConfig, CommonSection
 from acme_manager.agent.context import RunContext
@@ -29,6 +30,7 @@ from acme_manager.agent.files.install import list_files_to_remove
 from acme_manager.agent.files.layout import get_certificate_paths
 from acme_manager.agent.files.retained_keys import list_retained_key_files
 from acme_manager.agent.flags import AgentFlags
+from acme_manager.agent.hook_trial import plan_hook_trial
 from acme_manager.agent.hooks import HookRunner
 from acme_manager.agent.planning.model import FailedServerQuery, PlannedStep, StepAction
 from acme_manager.agent.run import COMMAND_FAILED, INCOMPLETE, OK, UNREACHABLE, AgentRunner, certificate_identity
@@ -86,7 +88,7 @@ class AgentSubcommands(msgspec.Struct, frozen=True, kw_only=True):
             return exit_code
         if not command:
             return await self.print_dry_run_plan()
-        handler: Callable[[Names], Awaitable[int]] = getattr(self, command)
+        handler: Callable[[Names], Awaitable[int]] = getattr(self, command.replace("-", "_"))
         try:
             return await handler(names)
         except ServerRejectedRequest as error:
@@ -220,6 +222,34 @@ class AgentSubcommands(msgspec.Struct, frozen=True, kw_only=True):
             if delivery_pass.errors or any(status.error or status.unverified_reason for status in statuses)
             else OK
         )
+
+    async def run_hooks(self, names: Names) -> int:
+        """Run `post_cmd_run` for these installed certificates, or for all, without recording the result."""
+        config = (await trio.to_thread.run_sync(self.runner.load_config)).config
+        entries = (await open_state_file(config.common, read_only=True)).entries
+        candidates = dict(entries) if self._flags.pull_only else {}
+        for identity, entry in config.certificates_by_identity.items():
+            candidates[identity] = CertificateStateEntry(issuer=entry.issuer, domain=entry.domain, name=entry.name)
+        selected = _select_certificates_by_name(candidates.values(), names) if names else candidates.values()
+        identities = [certificate_identity(certificate) for certificate in selected]
+        trial = await trio.to_thread.run_sync(plan_hook_trial, config, identities)
+        exit_code = OK
+        with open_result_printer(as_json=self._flags.json) as print_result:
+            for identity, reason in trial.skip_reasons.items():
+                print_result(identity, "skipped", {"because": reason})
+            for command, changed_identities in trial.identities_by_command.items():
+                outcome = "hook would run"
+                details = {"command": command.label}
+                if not self._flags.dry_run:
+                    outcome = "hook succeeded"
+                    error = await run_hook_command(command, changed_identities, self.runner.environ)
+                    if error:
+                        outcome = "hook failed"
+                        details = {"error": error}
+                        exit_code = COMMAND_FAILED
+                for identity in changed_identities:
+                    print_result(identity, outcome, details)
+        return exit_code
 
     async def report(self, names: Names) -> int:
         """Send the certificates in files to the server, or act as certspotter's hook."""

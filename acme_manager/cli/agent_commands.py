@@ -110,6 +110,16 @@ AGENT = CliCommand(
             manual_page="deployment/destinations.md",
         ),
         _define_agent_command(
+            "run-hooks",
+            "[NAME…]",
+            "Run the deploy hooks of installed certificates now, to test the hooks.",
+            f"{_NAME_ARGUMENT_HELP} The command runs post_cmd_run, needs no server, and changes no certificate. The "
+            "exit code is 5 if a hook fails.",
+            flags=("json", "dry-run"),
+            examples=("", "www.example.com -client.config-path=new-config.yml"),
+            manual_page="deployment/deploy-hooks.md",
+        ),
+        _define_agent_command(
             "report",
             "PATH…",
             "Add certificates found in files to the server's discovered certificates.",

@@ -266,7 +266,8 @@ def _parse_domain(value: Any) -> str:
 
 def _parse_san_list(value: Any) -> str:
     """Return the names separated by commas only, which servers of all releases can parse."""
-    names = clean_pasted_names(readers.read_string(value))
+    text = ",".join(readers.read_string_list(value)) if isinstance(value, list) else readers.read_string(value)
+    names = clean_pasted_names(text)
     _make_reader_from_api_parser(parse_san)(names)
     return names
 

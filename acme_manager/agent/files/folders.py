@@ -143,6 +143,8 @@ def find_folder_blocking_user(
         if folder.is_dir():
             rights = read_file_permissions(folder)
             rights = rights.with_mode(corrected_modes.get(folder, rights.mode))
+        elif folder in paths.store.parent.resolve().parents:
+            continue  # systemd may create a missing parent of certificate_dir, with another mode
         else:
             if folder.is_relative_to(paths.store.resolve()):
                 future_mode = _TRAVERSE_ONLY_MODE

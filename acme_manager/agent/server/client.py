@@ -330,6 +330,15 @@ class ServerClient:
             if error.status != httpx.codes.NOT_FOUND:
                 raise
 
+    async def dismiss_failed_request(self, certificate: CertificateStateEntry) -> None:
+        """End the alert about a failed request. A server that has no such request, or can't dismiss it, is no error."""
+        params = _build_certificate_id_params(certificate)
+        try:
+            await self._send_write_request("POST", "/certificate/dismiss", params, timeout=READ_TIMEOUT_SECONDS)
+        except ServerRejectedRequest as error:
+            if error.status == httpx.codes.TOO_MANY_REQUESTS:
+                raise
+
     async def wait_for_certificate_change(
         self, last_digest: str, timeout: float, identities: Sequence[str] = (), stream: StreamOptions | None = None
     ) -> CertificateChangeEvent:

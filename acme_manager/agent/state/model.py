@@ -4,9 +4,9 @@ The agent only ever deletes certificates that it created. A lost or unreadable s
 is deleted. Field names are stored in the file and must not change.
 
 Earlier releases read this file, too, but drop `configurations`, `deliveries`, `handovers`, `problems`, `replaced_by`,
-`doomed`, `issued_at` and `asked` when they write it. So each of these may be missing at any time. A `doomed` version is
-then revoked together with the next replaced version. `commands` holds the part of `deliveries` that those releases
-know.
+`doomed`, `issued_at`, `asked` and `failed_requests` when they write it. So each of these may be missing at any time. A
+`doomed` version is then revoked together with the next replaced version. `commands` holds the part of `deliveries` that
+those releases know.
 """
 
 from __future__ import annotations
@@ -86,6 +86,7 @@ class AgentState:
     others: Mapping[str, dict[str, Any]] = attrs.field(factory=dict)  # other hosts' sections, unparsed
     handovers: Mapping[str, DestinationDeliveryState] = attrs.field(factory=dict)  # by `destination_delivery_key`
     configurations: Mapping[str, ConfigListing] = attrs.field(factory=dict)  # by path
+    failed_requests: EntriesByIdentity = attrs.field(factory=dict)  # for which the server may have an alert
     problems: tuple[str, ...] = ()  # of the last run, except those that inspecting this host would show again
     warnings: tuple[str, ...] = ()  # of the last run; they don't affect its exit code
     command_failed: bool = False  # in the last run
@@ -111,6 +112,10 @@ class AgentState:
     def with_deployments(self, changes: Mapping[str, LocalDeploymentState | None]) -> AgentState:
         """Return the state with these certificates' deployments replaced, or removed where the value is None."""
         return attrs.evolve(self, deliveries=_apply_mapping_changes(self.deliveries, changes))
+
+    def with_failed_requests(self, changes: Mapping[str, CertificateStateEntry | None]) -> AgentState:
+        """Return the state with these failed requests added, or removed where the value is None."""
+        return attrs.evolve(self, failed_requests=_apply_mapping_changes(self.failed_requests, changes))
 
     def with_hooks_due_on_other_hosts(self, identities: Collection[str]) -> AgentState:
         """Return the state in which the other hosts must deploy these certificates, whose files have changed."""
@@ -223,6 +228,8 @@ def serialize_state_file(state: AgentState) -> str:
         "host": state.host,
         "hosts": dict([*state.others.items()][-_MAX_HOSTS:]),
     }
+    if state.failed_requests:
+        document["failed_requests"] = _converter.unstructure(dict(state.failed_requests))
     text = json.dumps(document)  # with `indent`, json would use its much slower encoder that is written in Python
     with suppress(msgspec.DecodeError):  # msgspec rejects the surrogates of a file name that is not UTF-8
         text = msgspec.json.format(text, indent=2)

@@ -281,7 +281,8 @@ async def revoke_earlier_versions() -> Response:
 async def dismiss_failed_request() -> Response:
     """Dismiss a failed request.
 
-    Removes the request's attempts and its alert. Returns 409 if the certificate exists. Requires the scope `create`.
+    Removes the request's attempts and its alert. Returns 409 if the certificate exists, unless its latest attempt is
+    a failed edit. Requires the scope `create`.
     """
     viewer, caller, params = await _authorize_and_read_params(RenewParams, Scope.CREATE)
     certificate_id = params.to_certificate_id(caller.username)

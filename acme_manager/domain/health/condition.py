@@ -30,6 +30,7 @@ _MAX_GRACE_PERIOD = timedelta(hours=1)
 FAILED_REQUEST_RETENTION = timedelta(days=3)  # how long a failed request is shown
 MAX_ATTEMPT_DURATION = timedelta(hours=1)
 """An attempt that has run this long counts as ended, whatever its record says: its node has died."""
+REQUEST_REASON = "requested"  # the reason of an attempt to create or edit a certificate
 REQUESTED_RENEWAL_REASON_PREFIX = "requested by "  # starts the reason of an attempt to renew on request
 REVOKE_AND_DELETE_REASON = "revocation and deletion"  # the `reason` of the only attempts that order nothing
 

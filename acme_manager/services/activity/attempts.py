@@ -10,6 +10,7 @@ import json
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, suppress
 from datetime import timedelta
+from itertools import dropwhile
 from typing import Any
 
 import attrs
@@ -26,7 +27,7 @@ from acme_manager.domain.certificates.certificate import (
     certificate_to_json,
     strip_pasted_private_keys,
 )
-from acme_manager.domain.health.condition import IssuanceAttempt, attempt_from_json
+from acme_manager.domain.health.condition import REQUEST_REASON, IssuanceAttempt, attempt_from_json
 from acme_manager.domain.limits.sizes import truncate_keeping_final_link, truncate_text
 from acme_manager.domain.orders.causes import classify_issuance_error
 from acme_manager.domain.renewal.plan import get_validity_period
@@ -278,6 +279,18 @@ class IssuanceAttemptLog:
         """As the leader, delete the attempts at a certificate. Raises NotLeader, NoQuorum."""
         self._entries.remove(id.key)
 
+    def has_failed_request(self, id: CertificateId) -> bool:
+        """Return True if the latest attempt is a failed request to create or edit the certificate."""
+        return _is_failed_request(self.get_unsuccessful_attempt(id.key) or {})
+
+    def delete_failed_requests(self, id: CertificateId) -> None:
+        """As the leader, delete the failed requests since the last other attempt. Raises NotLeader, NoQuorum."""
+        remaining = list(dropwhile(_is_failed_request, self._entries.get(id.key) or ()))
+        if remaining:
+            self._entries.put(id.key, remaining)
+        else:
+            self._entries.remove(id.key)
+
     async def delete_expired_attempts(self) -> None:
         """As the leader, delete attempts older than two weeks. Raises NotLeader, NoQuorum."""
         cutoff = format_rfc3339(self._clock.certainly_passed_time() - _RETENTION)
@@ -388,6 +401,10 @@ def _request_fields_if_small(certificate: Certificate) -> dict[str, Any]:
     """Return the attempt's `request` field for a certificate, or nothing if it would be too large."""
     request = certificate_to_json(certificate)
     return {"request": request} if len(msgspec.json.encode([request])) < _MAX_ENTRY_BYTES // 2 else {}
+
+
+def _is_failed_request(attempt: Mapping[str, Any]) -> bool:
+    return attempt.get("reason") == REQUEST_REASON and attempt.get("outcome") in {FAILED, INTERRUPTED}
 
 
 def _mark_running_as_interrupted(attempts: Sequence[dict[str, Any]]) -> bool:

@@ -30,7 +30,7 @@ from acme_manager.domain.certificates.certificate import (
     is_server_certificate,
 )
 from acme_manager.domain.certificates.labels import apply_label_changes
-from acme_manager.domain.health.condition import REQUESTED_RENEWAL_REASON_PREFIX
+from acme_manager.domain.health.condition import REQUEST_REASON, REQUESTED_RENEWAL_REASON_PREFIX
 from acme_manager.domain.limits.sizes import MAX_LABELS_PER_CERTIFICATE, validate_field_sizes
 from acme_manager.domain.orders.causes import (
     REFUSED_KEY,
@@ -478,7 +478,7 @@ class CertificateService(CertificateReader):
         requested: Certificate,
         *,
         revoke: RevocationReason | None = None,
-        reason: str = "requested",
+        reason: str = REQUEST_REASON,
         quiet: bool = False,
     ) -> CertificateJobSpec[StoredCertificate]:
         """Return the work that orders a validated certificate. Without a `caller`, no limits apply.

@@ -20,6 +20,7 @@ from acme_manager.agent.hooks import HookRunner
 from acme_manager.agent.planning.model import StepAction
 from acme_manager.agent.run import COMMAND_FAILED, INCOMPLETE, OK, UNREACHABLE
 from acme_manager.agent.server.errors import ServerUnavailable
+from acme_manager.agent.subcommands import AgentSubcommands
 from acme_manager.domain.certificates.keys import hash_pem_text
 from tests.unit.agent.world import Host, Server, fill, host
 
@@ -380,3 +381,18 @@ async def test_key_of_a_rolled_back_version_is_not_mistaken_for_a_new_key(host: 
     host.configure({**entry, "san": "shop.example.com"})
     assert (await host.run()).exit_code == OK
     assert not key_matches_csr(host.text(f"{NAME}.key"), given_up)
+
+
+async def test_run_hooks_finds_a_broken_hook_without_a_server_and_records_nothing(host: Host) -> None:
+    calls = host.folder / "calls"
+    host.configure(WWW)
+    await host.run()
+    state = host.text(RECORD)
+    host.server.away = True
+    for last_command, exit_code in (("false", COMMAND_FAILED), ("true", OK)):
+        host.configure(WWW, OTHER, cmd_enabled=True, post_cmd_run=noting(calls, then=last_command))
+        assert await AgentSubcommands(runner=host.runner()).run("run-hooks", []) == exit_code
+    host.configure(WWW, cmd_enabled=False, post_cmd_run=noting(calls))
+    await AgentSubcommands(runner=host.runner()).run("run-hooks", [NAME])
+    assert calls.read_text() == f"{NAME}\n" * 2  # the other certificate is not installed
+    assert host.text(RECORD) == state

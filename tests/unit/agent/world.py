@@ -64,6 +64,7 @@ class Server:
     stored: dict[str, StoredCertificate] = attrs.field(factory=dict)
     calls: list[str] = attrs.field(factory=list)  # that changed something
     revoked: list[str] = attrs.field(factory=list)  # domains whose previous certificate an update revoked
+    dismissed: list[str] = attrs.field(factory=list)  # domains of failed requests
     recalled: set[str] = attrs.field(factory=set)  # fingerprints of revoked certificates
     reports_versions: bool = True  # the Go program does not
     away: bool = False
@@ -137,6 +138,9 @@ class Server:
     async def delete_certificate(self, certificate: Certificate, *, revoke: bool) -> None:
         self.calls.append("revoke" if revoke else "delete")
         del self.stored[_identity(certificate)]
+
+    async def dismiss_failed_request(self, certificate: CertificateStateEntry) -> None:
+        self.dismissed.append(certificate.domain)
 
     async def fetch_roots_and_crls(self, issuer: str) -> OfferedTrust:
         if self.away:

@@ -27,6 +27,7 @@ DESTRUCTIVE = {
     "revoke": [("revoke www www -yes", "www would be revoked and deleted")],
     "delete": [("delete www -yes", "certificates/.acme-manager/www.d")],
     "deliver": [("deliver nas", "nas www")],
+    "run-hooks": [("run-hooks www", "www hook would run")],
     "report": [("report {folder}/certbot", "certbot/moved.crt")],
     "setup": [
         ("setup -server=https://acme.test -web-server=none -yes", "client-config.yml"),

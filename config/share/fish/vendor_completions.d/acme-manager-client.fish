@@ -5,6 +5,7 @@ complete -c acme-manager-client -n __fish_is_first_arg -a renew -d 'Renew certif
 complete -c acme-manager-client -n __fish_is_first_arg -a revoke -d 'Revoke certificates and delete them on the server.'
 complete -c acme-manager-client -n __fish_is_first_arg -a delete -d 'Delete certificates on the server, and their files on this host.'
 complete -c acme-manager-client -n __fish_is_first_arg -a deliver -d 'Deploy certificates to destinations, such as appliances, now.'
+complete -c acme-manager-client -n __fish_is_first_arg -a run-hooks -d 'Run the deploy hooks of installed certificates now, to test the hooks.'
 complete -c acme-manager-client -n __fish_is_first_arg -a report -d 'Add certificates found in files to the server\'s discovered certificates.'
 complete -c acme-manager-client -n __fish_is_first_arg -a eab -d 'Print this API token\'s External Account Binding (EAB) credentials.'
 complete -c acme-manager-client -n __fish_is_first_arg -a upgrade -d 'Upgrade the agent to the version that the server offers.'

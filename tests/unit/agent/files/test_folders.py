@@ -92,3 +92,9 @@ async def test_service_that_cannot_traverse_the_folders_is_reported(host: Host, 
         folder.chmod(0o700)
         add_acl_entry(folder, user=4711, may=1)
     assert warnings(host) == ""
+
+
+def test_missing_parent_is_not_blamed_for_the_mode_of_the_certificate_folder(host: Host, open_folder: Path) -> None:
+    folder = open_folder / "state/certificates"
+    host.configure({**WWW, "group": "4711"}, certificate_dir=str(folder), certificate_dir_perm="0750")
+    assert f"without access to the directory {folder}:" in warnings(host)

@@ -26,7 +26,7 @@ from acme_manager.domain.certificates.keys import (
     leaf_matches_csr_key,
     split_chain,
 )
-from acme_manager.domain.request_bodies import RevocationReason
+from acme_manager.domain.request_bodies import RenewParams, RevocationReason
 from acme_manager.errors import (
     AcmeProblemDocument,
     CertificateExists,
@@ -498,6 +498,21 @@ async def test_a_dismissed_request_does_not_come_back_with_the_next_leader() -> 
         with pytest.raises(CertificateNotFound):
             world.certificates.get_attempts(EXAMPLE)
     assert await _after_a_change_of_leader(world) == []
+
+
+async def test_failed_edit_can_be_dismissed_but_a_failed_renewal_cannot() -> None:
+    async with open_world(before=_away_from("finalize", 2)) as world:
+        await world.certificates.request(ALICE, certificate_params())
+        for san in ("a.example.com", "b.example.com"):
+            with pytest.raises(IssuerUnavailable):
+                await world.certificates.update(ALICE, certificate_params(san=san))
+        await world.removal.dismiss_failed_request(EXAMPLE)
+        assert [attempt["outcome"] for attempt in world.certificates.get_attempts(EXAMPLE)] == ["issued"]
+        assert world.removal.issuing.open_orders.get_record(EXAMPLE) is None
+        with pytest.raises(IssuerUnavailable):
+            await world.certificates.renew_for_caller(ALICE, RenewParams(issuer=EXAMPLE.issuer, domain=EXAMPLE.domain))
+        with pytest.raises(CertificateExists):
+            await world.removal.dismiss_failed_request(EXAMPLE)
 
 
 async def test_deletion_removes_leftovers_of_an_order_for_other_names() -> None:
