@@ -17,6 +17,8 @@ from secrets import token_bytes
 from typing import Any
 
 import yaml
+from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
+from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 
 from scripts.manual import blocks
 from scripts.packages import collection, release
@@ -156,6 +158,7 @@ def make_server_mistakes() -> None:
     before = _read_state(_NODES)
     typo = {**_SERVER_CONFIG, "common": {"cert_timeuot": 100}}
     run_playbook(_ONLY_NODES, server_config=typo, expected_error="cert_timeuot")
+    run_playbook(_ONLY_NODES, server_flag=[], expected_error="did you mean server_flags")
     run_playbook(_ONLY_NODES, server_storage_secret=_generate_secret(), expected_error="server_storage_secret differs")
     run_playbook(_ONLY_NODES, acme_manager_release_dir=str(locate_release_file("earlier")), expected_error="downgrade")
     renamed_issuer = {"issuer": {"renamed": _ISSUER_SETTINGS}}
@@ -174,6 +177,8 @@ def roll_back() -> None:
     run_playbook("--limit=node1", acme_manager_port=443, expected_error="can't listen")
     closed_url = f"https://{_NODES[0].address}:8999"
     run_playbook("--limit=web1", agent_url=closed_url, agent_timeout=5, expected_error="previous files again")
+    broken_hook = _build_entry("web1", post_cmd_run="systemctl reload ngnix")
+    run_playbook("--limit=web1", agent_certificates=[broken_hook], expected_error="ngnix.service")
     require([machine.run(read_checksums) for machine in machines] == before, "a failed run has left a changed file")
     result = run_playbook("--limit=node1,web1")
     require(_NODES[0].name not in result.changed_hosts, f"the rollback has not recovered the node: {result.log}")
@@ -194,9 +199,8 @@ def reconfigure() -> None:
 
 def change_hosts() -> None:
     """Add and remove a name, declare another host's certificate, revoke a token, and declare two lists."""
-    entry = {"name": "web2", "domain": "web2.example.com", "issuer": ISSUER, "bundle": True}
-    entry["post_cmd_run"] = "systemctl reload nginx"
-    run_playbook("--limit=web2", agent_certificates=[{**entry, "san": "www.web2.example.com"}])
+    entry = _build_entry("web2")
+    run_playbook("--limit=web2", agent_certificates=[_build_entry("web2", san=["www.web2.example.com"])])
     require(len(_fetch_certificate(_WEB_HOSTS[1])["subjectAltName"]) == 2, "nginx does not serve the added name")
     run_playbook("--limit=web2")
     (token,) = _run_cli("token list web2")
@@ -205,11 +209,51 @@ def change_hosts() -> None:
     run_playbook("--limit=web2,web3", agent_certificates=[entry], expected_error="Another host also declares")
     _run_cli(f"token revoke {token['id']} --yes")
     run_playbook("--limit=web2", expected_error="agent_reenroll")
-    log = run_playbook("--limit=web2", agent_reenroll=True).log
-    require(f"token revoke {token['id']}" in log.read_text(), f"the replaced token is not reported: {log}")
+    run_playbook("--limit=web2", agent_reenroll=True)
     role = {"role": "acme_manager.deploy.agent", "agent_certificates": [entry, {**entry, "name": "second"}]}
     (locate_project() / "first.yml").write_text(yaml.safe_dump([{"hosts": "web", "become": True, "roles": [role]}]))
     run_playbook("--limit=web2", "--check", "first.yml", expected_error="already given the host")
+
+
+def undo_mistakes() -> None:
+    """Revert a name that the CA can't validate, which must end the alert, and apply another playbook's list."""
+    typo = _build_entry("web4", san=["typo.example.com"], post_cmd_run="nginx -s reload")
+    run_playbook("--limit=web4", agent_certificates=[typo], agent_timeout=5, expected_error="san changed")
+    wait_until("the server reports the failed request", _has_failed_request_alert)
+    run_playbook("--limit=web4")
+    wait_until("the alert has ended", lambda: not _has_failed_request_alert())
+    role = {"role": "acme_manager.deploy.agent", "agent_certificates": [_build_entry("mail")]}
+    (locate_project() / "mail.yml").write_text(yaml.safe_dump([{"hosts": "web", "become": True, "roles": [role]}]))
+    run_playbook("--limit=web4", "mail.yml", expected_error="agent_allow_certificate_removal")
+
+
+def retire() -> None:
+    """Move a host to another owner, and retire the host. No token may stay valid, and nginx must keep its files."""
+    host = _WEB_HOSTS[4]
+    limit = f"--limit={host.name}"
+    run_playbook(limit, agent_owner="shop", agent_reenroll=True)
+    owners = [token["username"] for token in _run_cli(f"token list {host.name}")]
+    require(owners == ["shop"], f"the host has tokens of {owners}")
+    run_playbook(limit, agent_owner="shop", agent_state="absent")
+    for kind in ("token", "host"):
+        require(not _run_cli(f"{kind} list {host.name}"), f"the server still lists a {kind} for {host.name}")
+    host.run("! systemctl is-active acme-manager-client && systemctl restart nginx")
+    _fetch_certificate(host)
+    result = run_playbook(limit, agent_owner="shop", agent_state="absent", agent_certificates=[])
+    require(not result.changed_hosts, f"the second run has changed the host: {result.log}")
+
+
+def schedule_backups() -> None:
+    """Schedule backups, try a damaged key, and end the schedule."""
+    node = _NODES[0]
+    limit = f"--limit={node.name}"
+    public_key = Ed25519PrivateKey.generate().public_key().public_bytes(Encoding.OpenSSH, PublicFormat.OpenSSH)
+    run_playbook(limit, server_backup_recipient=public_key.decode())
+    node.run("ls /var/lib/acme-manager-backup/*.age")
+    run_playbook(limit, server_backup_recipient="age1damaged", expected_error="previous backup settings")
+    node.run("systemctl start acme-manager-backup && systemctl is-active acme-manager-backup.timer")
+    run_playbook(limit)
+    node.run("! systemctl is-active acme-manager-backup.timer")
 
 
 def enroll_and_adopt() -> None:
@@ -257,6 +301,16 @@ def check_journals() -> None:
     """Search the machines' logs, which have the arguments of sudo and of Ansible's modules, for secrets."""
     for machine in _MACHINES:
         require_no_secret(machine.run("journalctl --output=export | tr -cd '[:print:]'"), f"{machine.name}'s journal")
+
+
+def _build_entry(name: str, **settings: object) -> dict[str, object]:
+    """Return the example inventory's entry in `agent_certificates` for a host, with changed settings."""
+    entry = {"name": name, "domain": f"{name}.example.com", "issuer": ISSUER, "bundle": True}
+    return {**entry, "post_cmd_run": "systemctl reload nginx", **settings}
+
+
+def _has_failed_request_alert() -> bool:
+    return any("Request failed" in alert["title"] for alert in _run_cli("alert list"))
 
 
 def _write_inventory(group: str, machines: Sequence[Machine]) -> str:
@@ -351,6 +405,9 @@ STEPS = {
     "rollback": roll_back,
     "reconfigure": reconfigure,
     "hosts": change_hosts,
+    "undo": undo_mistakes,
+    "retire": retire,
+    "backups": schedule_backups,
     "adopt": enroll_and_adopt,
     "grow": grow,
     "journals": check_journals,

@@ -117,6 +117,23 @@ async def test_token_module_enrolls_once_and_does_not_undo_a_revocation(
     assert not token.get("token_name"), "`apply --prune` would revoke a named token"
 
 
+async def test_cleanup_revokes_the_token_of_a_renamed_host_but_not_of_a_cloned_host(
+    home: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    async with open_cli() as cli:
+        arguments = {"url": cli.url, "api_key": "admin", "owner": "web", "host": "new", "new_id": "new"}
+        arguments |= {"inventory": ["new", "original"], "reported_names": ["new"]}
+        tasks = []
+        for host in ("renamed", "original"):
+            token = await cli.json(f"token create --owner web --scope read --purpose 'Agent on {host} (Ansible)'")
+            tasks.append({"acme_manager.deploy.host_cleanup": arguments | {"old_id": token["id"]}})
+        (home / "cleanup.yml").write_text(json.dumps([{"hosts": "localhost", "gather_facts": False, "tasks": tasks}]))
+        await trio.to_thread.run_sync(run_ansible, home, "ansible-playbook", "cleanup.yml")
+        (remaining,) = await cli.json("token list --owner web")
+    assert remaining["purpose"] == "Agent on original (Ansible)"
+
+
 @pytest.mark.parametrize("role", ["server", "agent"])
 def test_defaults_match_the_argument_specification(role: str) -> None:
     specified = {name: option["default"] for name, option in read_role_options(role).items() if "default" in option}
@@ -208,11 +225,33 @@ def test_running_nodes_must_be_in_the_inventory(running: str, old: str, new: str
     assert settings.list_unlisted_members(running.split(), *configs) == unlisted.split()
 
 
-def test_removed_certificate_and_untested_hook_are_named_without_quoting_the_hook() -> None:
+def test_removed_certificate_and_changed_hooks_are_found() -> None:
     old_config = {"certificate": CERTIFICATES}
-    new_config = {"certificate": [CERTIFICATES[1] | {"post_cmd_run": "reload --password hush"}]}
-    removal, hook_change = settings.describe_certificate_changes(old_config, new_config)
+    new_config = {"certificate": [CERTIFICATES[1] | {"post_cmd_run": "reload"}]}
+    (removal,) = settings.describe_certificate_changes(old_config, new_config)
     assert "public/xn--bcher-kva.example.com is removed" in removal
-    assert "hook of wildcard" in hook_change
-    assert "hush" not in hook_change
-    assert settings.describe_certificate_changes(old_config, old_config) == []
+    assert settings.list_changed_hooks(old_config, new_config) == ["wildcard"]
+    assert settings.list_changed_hooks(new_config, new_config | {"common": {"cmd_shell": True}}) == ["wildcard"]
+    assert settings.list_changed_hooks(new_config, new_config) == settings.list_changed_hooks(None, new_config) == []
+
+
+def test_play_may_remove_only_certificates_that_it_has_listed() -> None:
+    plays = settings.record_play({}, ["www"], "web.yml")
+    plays = settings.record_play(plays, ["www", "mail"], "mail.yml")
+    assert settings.describe_foreign_removals(plays, ["www"], "web.yml") == ["mail (listed by mail.yml)"]
+    assert settings.describe_foreign_removals(plays, ["www"], "mail.yml") == []
+    assert settings.record_play(plays, ["www", "mail"], "mail.yml") == plays
+
+
+def test_only_near_misses_count_as_misspelled_variables() -> None:
+    options = read_role_options("server") | read_role_options("agent")
+    typos = ["server_flag", "sever_files", "agent_pullonly", "acme_manger_port", "agent_re_enroll"]
+    unrelated = ["server_name", "server_port", "server_configs", "agent_certificates_web", "agent_status", *options]
+    assert len(settings.describe_misspelled_variables(typos, options)) == len(typos)
+    assert settings.describe_misspelled_variables(unrelated, options) == []
+
+
+def test_san_list_grants_the_same_names_as_text() -> None:
+    entry = CERTIFICATES[0] | {"san": ["a.example.com", "b.example.com"]}
+    rights = settings.derive_token_rights([entry], pull_only=False)
+    assert rights == settings.derive_token_rights(CERTIFICATES[:1], pull_only=False)

@@ -5,13 +5,18 @@ from __future__ import annotations
 import base64
 import re
 from collections.abc import Callable, Mapping, Sequence
+from difflib import get_close_matches
 from typing import Any
 
 import yaml
 
 Settings = Mapping[str, Any]
+PlaysByCertificate = Mapping[str, Sequence[str]]
 
 _HEADER = "# Managed by Ansible (acme_manager.deploy). The next run overwrites manual changes.\n"
+_COMMON_HOOK_SETTINGS = ("post_cmd_run", "post_cmd_timeout", "cmd_shell", "cmd_enabled")
+_MIN_TYPO_SIMILARITY = 0.9
+_MAX_TYPO_LENGTH_DIFFERENCE = 1  # a longer name, such as agent_certificates_web, is the user's own variable
 
 
 def format_config_file(config: Settings) -> str:
@@ -93,27 +98,63 @@ def list_unlisted_members(running_members: Sequence[str], old: Settings | None, 
 
 
 def describe_certificate_changes(old: Settings | None, new: Settings) -> list[str]:
-    """Return a note for each certificate that the agent's new configuration removes, or gives another hook."""
+    """Return a note for each certificate that the agent's new configuration removes."""
+    removed = _collect_hooks_by_identity(old or {}).keys() - _collect_hooks_by_identity(new).keys()
+    return [
+        f"The certificate {identity} is removed from the configuration, so the agent may delete it."
+        for identity in sorted(removed)
+    ]
+
+
+def list_changed_hooks(old: Settings | None, new: Settings) -> list[str]:
+    """Return the certificates that both agent configurations have, but with different deploy hooks."""
+    old_hooks = _collect_hooks_by_identity(old or {})
     new_hooks = _collect_hooks_by_identity(new)
-    notes = []
-    for identity, old_hooks in _collect_hooks_by_identity(old or {}).items():
-        if identity not in new_hooks:
-            notes.append(f"The certificate {identity} is removed from the configuration, so the agent may delete it.")
-        elif new_hooks[identity] != old_hooks:
-            notes.append(
-                f"The hook of {identity} changes, but runs only when the certificate changes. To test the hook, renew "
-                "the certificate, and run the playbook again."
-            )
-    return notes
+    return [identity for identity, hooks in new_hooks.items() if old_hooks.get(identity, hooks) != hooks]
 
 
-def _collect_hooks_by_identity(config: Settings) -> dict[str, tuple[str | None, str | None]]:
-    common_hook = (config.get("common") or {}).get("post_cmd_run")
+def _collect_hooks_by_identity(config: Settings) -> dict[str, tuple[object, ...]]:
+    common = config.get("common") or {}
     return {
-        _derive_identity(entry): (entry.get("post_cmd_run"), common_hook)
+        _derive_identity(entry): (entry.get("post_cmd_run"), *map(common.get, _COMMON_HOOK_SETTINGS))
         for entry in config.get("certificate") or ()
         if "domain" in entry and "issuer" in entry  # a manually edited file may be invalid
     }
+
+
+def record_play(plays: PlaysByCertificate, identities: Sequence[str], play: str) -> PlaysByCertificate:
+    """Return the plays that have listed each certificate, after `play` has applied its list."""
+    return {identity: sorted({*plays.get(identity, ()), play}) for identity in identities}
+
+
+def describe_foreign_removals(plays: PlaysByCertificate, identities: Sequence[str], play: str) -> list[str]:
+    """Describe the certificates that `play` would remove, although only other plays have listed them."""
+    return [
+        f"{identity} (listed by {', '.join(listing_plays)})"
+        for identity, listing_plays in plays.items()
+        if identity not in identities and play not in listing_plays
+    ]
+
+
+def describe_misspelled_variables(names: Sequence[str], options: Mapping[str, Settings]) -> list[str]:
+    """Describe the variables that nearly have the name of a role's option. Ansible itself checks required options."""
+    descriptions = []
+    for name in sorted(set(names) - set(options)):
+        candidates = [
+            option
+            for option, specification in options.items()
+            if not specification.get("required") and len(name) - len(option) <= _MAX_TYPO_LENGTH_DIFFERENCE
+        ]
+        matches = get_close_matches(name, candidates, n=1, cutoff=_MIN_TYPO_SIMILARITY)
+        if matches:
+            descriptions.append(f"{name} (did you mean {matches[0]}?)")
+    return descriptions
+
+
+def join_san_list(entry: Settings) -> Settings:
+    """Return a certificate's entry with `san` as text, which agents of all releases accept."""
+    names = entry.get("san")
+    return {**entry, "san": ",".join(map(str, names))} if isinstance(names, list) else entry
 
 
 def list_certificate_identities(certificates: Sequence[Settings]) -> list[str]:
@@ -135,7 +176,7 @@ def _normalize_name(name: str) -> str:
 def derive_token_rights(certificates: Sequence[Settings], pull_only: bool) -> dict[str, list[str]]:
     """Return the least rights that an agent needs. A wildcard name does not grant the names below it."""
     names = set()
-    for entry in certificates:
+    for entry in map(join_san_list, certificates):
         alternative_names = re.findall(r"[^,;\s]+", str(entry.get("san") or ""))
         names.update(map(_normalize_name, [entry["domain"], *alternative_names]))
     return {
@@ -174,11 +215,16 @@ class FilterModule:
         return {
             "certificate_changes": describe_certificate_changes,
             "certificate_identities": list_certificate_identities,
+            "changed_hooks": list_changed_hooks,
             "changed_settings": list_changed_settings,
             "config_file": format_config_file,
+            "foreign_removals": describe_foreign_removals,
             "host_port": join_host_port,
             "is_unmanaged": is_unmanaged_file,
+            "join_san_list": join_san_list,
+            "misspelled_variables": describe_misspelled_variables,
             "node_addresses": list_node_addresses,
+            "record_play": record_play,
             "removed_issuers": list_removed_issuers,
             "token_id": parse_token_id,
             "token_rights": derive_token_rights,

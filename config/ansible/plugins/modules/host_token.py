@@ -6,12 +6,15 @@ tokens that no resource file declares.
 
 from __future__ import annotations
 
-import json
 from collections.abc import Mapping, Sequence
 from typing import Any
 
 from ansible.module_utils.basic import AnsibleModule
-from ansible_collections.acme_manager.deploy.plugins.module_utils.service import run_command
+from ansible_collections.acme_manager.deploy.plugins.module_utils.admin_cli import (
+    CONNECTION_ARGUMENTS,
+    format_token_purpose,
+    run_cli,
+)
 
 DOCUMENTATION = """
 module: host_token
@@ -35,19 +38,6 @@ options:
 """
 
 _OPTIONS_BY_RIGHT = {"scope": "--scope", "domains": "--domain", "issuers": "--issuer"}
-
-
-def run_cli(module: AnsibleModule, *arguments: str) -> Any:
-    """Run `acme-manager`, and return its JSON output."""
-    variables = {
-        "ACME_MANAGER_URL": module.params["url"],
-        "ACME_MANAGER_PINNED_KEY": module.params["pin"],
-        "ACME_MANAGER_API_KEY": module.params["api_key"],
-    }
-    exit_code, output, error = run_command(module, ["acme-manager", *arguments, "--json"], variables)
-    if exit_code != 0:
-        module.fail_json(msg=f"'acme-manager {' '.join(arguments[:2])}' failed: {error.strip()}")
-    return json.loads(output)
 
 
 def find_token(module: AnsibleModule, purpose: str) -> dict[str, Any]:
@@ -92,9 +82,7 @@ def format_rights(rights: Mapping[str, Sequence[str]]) -> list[str]:
 def main() -> None:
     """Run the module."""
     arguments = {
-        "url": {"type": "str", "required": True},
-        "pin": {"type": "str", "default": ""},
-        "api_key": {"type": "str", "required": True, "no_log": True},
+        **CONNECTION_ARGUMENTS,
         "owner": {"type": "str", "required": True},
         "host": {"type": "str", "required": True},
         "installed_id": {"type": "str", "default": ""},
@@ -108,7 +96,7 @@ def main() -> None:
     }
     module = AnsibleModule(arguments, supports_check_mode=True)
     params = module.params
-    purpose = f"Agent on {params['host']} (Ansible)"
+    purpose = format_token_purpose(params["host"])
     token = find_token(module, purpose)
     require_unshared_certificates(module, token.get("id"))
     current = {right: sorted(token.get(right) or ()) for right in _OPTIONS_BY_RIGHT}

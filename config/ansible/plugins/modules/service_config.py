@@ -25,6 +25,8 @@ options:
   flags: {description: The service's flags., type: list, elements: str, required: true}
   backup: {description: Whether to keep a copy of each replaced file., type: bool, default: false}
   validate: {description: Whether to run C(-config-check)., type: bool, default: true}
+  test_hooks: {description: Certificates whose hooks must succeed first., type: list, elements: str, default: []}
+  timeout: {description: The time for all hooks in seconds., type: int, default: 300}
 """
 
 _SERVER = "acme-manager"
@@ -34,6 +36,8 @@ _SERVER_CONFIG = _CONFIG_DIR / "config.yml"
 _SERVER_VARIABLES = _CONFIG_DIR / ".env"
 _AGENT_CONFIG = _CONFIG_DIR / "client-config.yml"
 _DEFAULTS_DIR = Path("/etc/default")
+_EXIT_USAGE = 2
+_MISSPELLED_HOOK = re.compile(r"unknown key; did you mean '(?:pre|post)_cmd_run'")
 
 
 def render_files(module: AnsibleModule) -> dict[Path, str]:
@@ -61,22 +65,45 @@ def stage_file(module: AnsibleModule, path: Path, text: str) -> Path:
     return Path(name)
 
 
+def build_agent_command(staged: Mapping[Path, Path], *arguments: str) -> list[str]:
+    """Return the command that runs the agent with the staged variables and configuration."""
+    load_variables = ["sh", "-aec", '. "$0"; exec "$@"', str(staged[_DEFAULTS_DIR / _AGENT])]
+    return [*load_variables, _AGENT, *arguments, f"-client.config-path={staged[_AGENT_CONFIG]}"]
+
+
 def validate_files(module: AnsibleModule, staged: Mapping[Path, Path]) -> None:
     """Fail with the program's validation errors, which never quote a secret."""
     if module.params["service"] == _SERVER:
         command = ["acme-manager-server", f"-config-path={staged[_SERVER_CONFIG]}"]
         command.append(f"-env-config-path={staged[_SERVER_VARIABLES]}")
     else:
-        command = ["sh", "-aec", '. "$0"; exec "$@"', str(staged[_DEFAULTS_DIR / _AGENT])]  # loads the variables
-        command += [_AGENT, f"-client.config-path={staged[_AGENT_CONFIG]}"]
+        command = build_agent_command(staged)
     exit_code, output, error = run_command(module, [*command, "-config-check", *module.params["flags"]])
     report = output + error
     for path, staged_path in staged.items():
         report = report.replace(staged_path.name, path.name)
-    if exit_code != 0:
+    if exit_code != 0 or _MISSPELLED_HOOK.search(report):  # the agent itself only warns, and runs no hook
         module.fail_json(msg=f"The new configuration is invalid, and was not installed: {report.strip()}")
     for warning in re.findall(r"(?m)^warning: (.*)", report):
         module.warn(warning)
+
+
+def require_working_hooks(module: AnsibleModule, staged: Mapping[Path, Path]) -> None:
+    """Run the hooks of the staged configuration with the installed certificates, and fail if a hook fails."""
+    identities = module.params["test_hooks"]
+    command = build_agent_command(staged, "run-hooks", *identities, *module.params["flags"])
+    exit_code, output, error = run_command(module, command, timeout_seconds=module.params["timeout"])
+    if exit_code == _EXIT_USAGE:
+        module.warn(
+            f"The changed hook of {', '.join(identities)} is not tested, because this release of the agent has no "
+            "command 'run-hooks'. To test the hook, renew the certificate, and run the playbook again."
+        )
+    elif exit_code != 0:
+        module.fail_json(
+            msg=f"A changed hook fails, so the agent keeps its previous configuration: {(output + error).strip()} "
+            "(Correct post_cmd_run. If the hook needs a file or service that this run adds later, run the playbook "
+            "once with '-e agent_test_hooks=false'.)"
+        )
 
 
 def runs_with_other_flags(module: AnsibleModule) -> bool:
@@ -98,6 +125,8 @@ def main() -> None:
         "flags": {"type": "list", "elements": "str", "required": True},
         "backup": {"type": "bool", "default": False},
         "validate": {"type": "bool", "default": True},
+        "test_hooks": {"type": "list", "elements": "str", "default": []},
+        "timeout": {"type": "int", "default": 300},
     }
     module = AnsibleModule(arguments, supports_check_mode=True)
     files = render_files(module)
@@ -107,6 +136,8 @@ def main() -> None:
         if module.params["validate"]:
             validate_files(module, staged)
         if not module.check_mode:
+            if module.params["test_hooks"]:
+                require_working_hooks(module, staged)
             for path in changed_paths:
                 if module.params["backup"]:
                     module.backup_local(str(path))

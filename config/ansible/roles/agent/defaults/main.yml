@@ -1,5 +1,7 @@
 ---
 # meta/argument_specs.yml describes all variables.
+agent_state: present
+agent_certificates: []
 agent_config: {}
 agent_pull_only: false
 agent_require_served: true
@@ -12,3 +14,5 @@ agent_token_renewable_for: 10y
 agent_timeout: 300
 agent_reenroll: false
 agent_adopt: false
+agent_test_hooks: true
+agent_allow_certificate_removal: false

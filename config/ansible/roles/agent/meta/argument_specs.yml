@@ -25,15 +25,24 @@ argument_specs:
       acme_manager_port:
         description: The HTTPS port of all nodes. If unset, 8989.
         type: int
+      acme_manager_unrelated_variables:
+        description: Names of your own variables that the roles would otherwise refuse as misspelled, or report as unknown.
+        type: list
+        elements: str
       agent_owner:
         description: The team or service that owns the host's token and certificates.
         type: str
         required: true
+      agent_state:
+        description: C(present) needs at least one certificate. C(absent) retires the agent, and keeps the certificate files.
+        type: str
+        choices: [present, absent]
+        default: present
       agent_certificates:
         description: The list C(certificate) of the agent's configuration, with hooks in C(post_cmd_run). The token allows only these names and issuers.
         type: list
         elements: dict
-        required: true
+        default: []
       agent_config:
         description: The other sections of the agent's configuration, such as C(common) and C(destinations).
         type: dict
@@ -82,6 +91,14 @@ argument_specs:
         default: false
       agent_adopt:
         description: Replace a configuration and a token that the role has not written.
+        type: bool
+        default: false
+      agent_test_hooks:
+        description: Run a changed C(post_cmd_run) once, and install the new configuration only if the hook succeeds.
+        type: bool
+        default: true
+      agent_allow_certificate_removal:
+        description: Accept that this play removes certificates that only another play or playbook has listed.
         type: bool
         default: false
   install:

@@ -1,8 +1,8 @@
 ---
 - name: Create or update the host's token
   acme_manager.deploy.host_token:
-    url: "{{ 'https://localhost:' ~ _agent_port if _agent_nodes else agent_url }}"
-    pin: "{{ _agent_node.pin | default(agent_pinned_key) }}"
+    url: "{{ _agent_admin_url }}"
+    pin: "{{ _agent_admin_pin }}"
     api_key: "{{ acme_manager_api_key }}"
     owner: "{{ agent_owner }}"
     host: "{{ inventory_hostname }}"

@@ -1,6 +1,6 @@
 ---
 - name: Verify the deployment
-  when: not ansible_check_mode
+  when: agent_state == 'present' and not ansible_check_mode
   block:
     - name: Wait until the certificates are verified
       acme_manager.deploy.agent_status:

@@ -4,6 +4,7 @@ server_variables: {}
 server_files: {}
 server_flags: []
 server_extra_packages: []
+server_backup_recipient: ""
 server_timeout: 300
 server_adopt: false
 server_allow_new_tls_secret: false

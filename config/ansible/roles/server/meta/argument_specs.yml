@@ -25,6 +25,10 @@ argument_specs:
       acme_manager_port:
         description: The HTTPS port of all nodes. If unset, 8989.
         type: int
+      acme_manager_unrelated_variables:
+        description: Names of your own variables that the roles would otherwise refuse as misspelled, or report as unknown.
+        type: list
+        elements: str
       server_config:
         description: The content of C(config.yml). The role adds the secrets, the node addresses and, without C(storage), embedded storage.
         type: dict
@@ -64,6 +68,10 @@ argument_specs:
         type: list
         elements: str
         default: []
+      server_backup_recipient:
+        description: The public age or SSH key for daily backups on this node, in C(/var/lib/acme-manager-backup). If empty, the role schedules none.
+        type: str
+        default: ""
       server_timeout:
         description: Seconds to wait for a node to become ready.
         type: int

@@ -1,4 +1,10 @@
 ---
+- name: Check the names of the variables
+  ansible.builtin.import_role:
+    name: acme_manager.deploy.variables
+  vars:
+    variables_role: server
+
 - name: Require one, three or five nodes
   ansible.builtin.assert:
     that:
@@ -19,6 +25,12 @@
     quiet: true
   vars:
     _server_secret_pattern: "[A-Za-z0-9+/]{43}=$"
+
+- name: Require a public key for backups
+  ansible.builtin.assert:
+    that: server_backup_recipient | trim is match('(age1[a-z0-9]+|ssh-.+)?$')
+    fail_msg: Set server_backup_recipient to one public key, which starts with 'age1' or 'ssh-'. Keep the private key off the nodes.
+    quiet: true
 
 - name: Require a listener that the role can reach
   ansible.builtin.assert:

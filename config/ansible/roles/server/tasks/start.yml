@@ -19,4 +19,4 @@
 # With `serial`, the node may need the nodes of later batches for its quorum.
 - name: Wait for the node
   ansible.builtin.import_tasks: wait_for_node.yml
-  when: ansible_play_hosts | select('in', _server_nodes) | last in _server_batch
+  when: _server_is_last_batch

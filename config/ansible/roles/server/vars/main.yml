@@ -32,5 +32,8 @@ _server_config_text: >-
 _server_old_config_text: "{{ _server_old_files.results[0].content | default('') | b64decode }}"
 _server_old_storage_secret: "{{ _server_old_files.results[1].content | default('') | b64decode | trim }}"
 _server_removed_issuers: "{{ _server_old_config_text | from_yaml | acme_manager.deploy.removed_issuers(server_config) }}"
+_server_is_last_batch: "{{ ansible_play_hosts | select('in', _server_nodes) | last in _server_batch }}"
 _server_has_exited: "{{ 'control process exited' in _server_restart.msg | default('') }}"
 _server_needs_restart: "{{ _server_written_config.restart_required or _server_reloaded_state.restart_required }}"
+# systemd applies drop-ins in alphabetical order, so this file overrides a manually configured key.
+_server_backup_file: /etc/systemd/system/acme-manager-backup.service.d/zz-ansible.conf
