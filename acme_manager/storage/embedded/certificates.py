@@ -41,6 +41,7 @@ class NodeClaims(msgspec.Struct, frozen=True, kw_only=True):
     members: Sequence[str] = ()  # the cluster members in this node's configuration
     forced: int = 0  # how often a new cluster was forced from this node's data, after a permanent loss of quorum
     marked_clusters: Sequence[str] = ()  # the clusters that have had data, according to this node's marker files
+    is_joining: bool = False  # this OpenBao process only copies the data, and is then restarted
 
 
 class NodeCertificate(msgspec.Struct, frozen=True, kw_only=True):
@@ -92,13 +93,19 @@ def parse_node_claims(certificate: Mapping[str, Any]) -> tuple[NodeClaims, str]:
         members=tuple(given.get("members", "").split()),
         forced=int(given.get("forced", 0)),
         marked_clusters=tuple(given.get("marked", "").split()),
+        is_joining=given.get("joining") == "1",
     )
     return claims, "".join(value for ((_, value),) in certificate.get("issuer", ()))
 
 
 def _claims_to_uri(claims: NodeClaims) -> x509.UniformResourceIdentifier:
     query = urlencode(
-        {"members": " ".join(claims.members), "forced": claims.forced, "marked": " ".join(claims.marked_clusters)}
+        {
+            "members": " ".join(claims.members),
+            "forced": claims.forced,
+            "marked": " ".join(claims.marked_clusters),
+            "joining": int(claims.is_joining),
+        }
     )
     return x509.UniformResourceIdentifier(f"acme-manager:?{query}")
 

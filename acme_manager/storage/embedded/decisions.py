@@ -36,6 +36,7 @@ class StoragePeer(msgspec.Struct, frozen=True, kw_only=True):
     ahead: float = 0.0
     ca_name: str = ""  # identifies the storage secret that the member uses
     marked_clusters: frozenset[str] = frozenset()  # the clusters that have had data, according to the member's markers
+    is_joining: bool = False  # the member's OpenBao is restarted once it has copied the data
 
 
 UNREACHABLE = StoragePeer()
@@ -62,9 +63,15 @@ def find_reason_to_delay_creation(
     others = {member: peers[member] for member in sorted(expected) if member != own_host}
     if reason := _find_creation_blocker(own_host, members, others):
         return reason
+    missing = [member for member, peer in others.items() if peer.data_state is PeerDataState.UNKNOWN]
+    if loss_reason and missing:
+        return (
+            f"no response from {format_name_list(missing)}, which may still have the data: check that these nodes run, "
+            f"and that their names resolve. The following applies only if these nodes have no data: {loss_reason}"
+        )
     if loss_reason:
         return loss_reason
-    if missing := [member for member, peer in others.items() if peer.data_state is PeerDataState.UNKNOWN]:
+    if missing:
         return (
             f"waiting for {format_name_list(missing)}: the storage of a new cluster is created when all its members "
             "are up. To create it without them, run: acme-manager-server storage create"

@@ -10,7 +10,7 @@ import trio
 
 from acme_manager.storage.embedded.admin_client import BaoAdminClient
 from acme_manager.storage.embedded.administration import fetch_raft_state
-from acme_manager.storage.embedded.decisions import RaftServer, plan_voter_changes
+from acme_manager.storage.embedded.decisions import CLUSTER_COMPONENT, RaftServer, plan_voter_changes
 from acme_manager.storage.embedded.node import StorageNode
 from acme_manager.storage.errors import VaultNoResponseError, VaultResponseError
 
@@ -90,6 +90,8 @@ class RejoinCheck:
         server = servers.get(marker.node_id)
         if server is None or not server.healthy:
             return "the storage leader does not report this node as healthy yet"
+        if server.address != self._node.raft_address:
+            return self._node.problems.get(CLUSTER_COMPONENT) or "this node has not rejoined with its new address yet"
         # Health rests on heartbeats that the followers send. These succeed even while the leader still connects to a
         # follower's previous address.
         if server.last_index < self._required_index:

@@ -7,8 +7,10 @@ from contextlib import suppress
 
 import structlog
 import trio
+from msgspec.structs import replace
 
 from acme_manager.config.address import join_host_port
+from acme_manager.errors import StorageDenied, StorageUnavailable
 from acme_manager.storage.embedded.admin_client import BaoAdminClient
 from acme_manager.storage.embedded.administration import RaftState, fetch_raft_state
 from acme_manager.storage.embedded.certificates import (
@@ -37,8 +39,10 @@ from acme_manager.storage.embedded.node import (
     StorageKeys,
     StorageNode,
     StorageNodeAddress,
+    resolve_host_addresses,
     retire_old_secret,
 )
+from acme_manager.storage.embedded.stateful_set import VOTERS_KEY
 from acme_manager.storage.errors import VaultNoResponseError, VaultResponseError
 from acme_manager.util.clock import SystemClock
 
@@ -85,6 +89,8 @@ class _RaftMaintenance:
         self._old_secret = node.keys.previous  # while it is to be retired
         self._next_key_check = self._next_disk_handover = 0.0
         self._next_member_refresh = 0.0
+        self._address_problem = ""
+        self._recorded_voters = ""
 
     @property
     def _place(self) -> StorageNodeAddress:
@@ -134,7 +140,8 @@ class _RaftMaintenance:
         self._leaderless_since = ""
         self._set_failure_tolerance_metric(state.failure_tolerance)
         self._report_problem(
-            describe_down_voters(servers, state.failure_tolerance)
+            self._address_problem
+            or describe_down_voters(servers, state.failure_tolerance)
             or await self._check_for_foreign_members(servers)
             or self.node.stateful_set_error
         )
@@ -161,7 +168,24 @@ class _RaftMaintenance:
                 if self._old_secret:
                     await self._finish_secret_rotation(self._old_secret, [server.host for server in servers])
             await self._hand_over_if_disk_low(servers)
+            await self._record_voters(servers)
+        else:
+            self._recorded_voters = ""  # another leader may change the record
         return membership
+
+    async def _record_voters(self, servers: Collection[RaftServer]) -> None:
+        """In a StatefulSet, write the names of the voting pods to the ConfigMap if the names have changed."""
+        stateful_set = self.node.stateful_set
+        voters = ",".join(sorted(server.host.partition(".")[0] for server in servers if server.is_voter))
+        if stateful_set is None or self.node.stateful_set_error or voters == self._recorded_voters:
+            return
+        try:
+            await stateful_set.update_config_map(VOTERS_KEY, voters)
+        except StorageUnavailable:
+            return
+        except StorageDenied:
+            pass  # the ConfigMap is optional, and the storage markers report the missing permission
+        self._recorded_voters = voters
 
     async def _refresh_members(self) -> bool:
         self._next_member_refresh = trio.current_time() + _MEMBER_REFRESH_INTERVAL_SECONDS
@@ -173,6 +197,14 @@ class _RaftMaintenance:
         departing_hosts = {server.host for server in servers if self.node.is_host_scaled_away(server.host)}
         if departing_hosts and not are_members_current:
             return ()
+        changes = plan_membership_changes(servers, departing_hosts)
+        if not any(change == "promote" for change, _ in changes):
+            return changes
+        # A node restarts its OpenBao after joining. Two such voters would take the quorum from a single leader.
+        candidates = {server.host for server in servers if server.healthy and not server.is_voter} - departing_hosts
+        peers = await self.node.make_peer_client().query_peers(candidates)
+        starting_hosts = {host for host, peer in peers.items() if peer.is_joining or not peer.cluster}
+        servers = [replace(server, healthy=False) if server.host in starting_hosts else server for server in servers]
         return plan_membership_changes(servers, departing_hosts)
 
     async def _hand_over_if_disk_low(self, servers: Collection[RaftServer]) -> None:
@@ -229,6 +261,13 @@ class _RaftMaintenance:
         node_id = self.marker.node_id
         membership = determine_membership(node_id, self.node.raft_address, state.servers.values())
         if membership is RaftMembership.MOVED:
+            if not await resolve_host_addresses([self._place.host]):
+                self._address_problem = (
+                    f"this node's new name {self._place.host} does not resolve, so the node keeps its data and stays a "
+                    f"member as {state.servers[node_id].host}. Correct DNS, or undo the change of the name (in the "
+                    "Helm chart, of clusterDomain)"
+                )
+                return RaftMembership.MEMBER
             _log.warning(
                 "the address of this node has changed; rejoining the storage cluster with the new address. No action "
                 "is needed",
@@ -274,7 +313,8 @@ class _RaftMaintenance:
         self._leaderless_since = self._leaderless_since or f"{SystemClock().now():%H:%M} UTC"
         marker = self.marker
         self._report_problem(
-            describe_missing_leader(
+            self._address_problem
+            or describe_missing_leader(
                 self._place.host,
                 marker.cluster,
                 marker.forced,

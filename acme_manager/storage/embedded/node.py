@@ -471,14 +471,15 @@ class StorageNode:
         assert self.address is not None
         return StoragePeerClient(self.address, self.keys.admin_role, self._issue_certificate(self.address))
 
-    def _issue_certificate(self, address: StorageNodeAddress) -> NodeCertificate:
-        """Issue a new certificate for this node."""
+    def _issue_certificate(self, address: StorageNodeAddress, *, create: bool = False) -> NodeCertificate:
+        """Issue a new certificate for this node. `create` is True for an OpenBao that creates new storage."""
         marker = self.folder.data_marker
         previous = self.keys.previous
         claims = NodeClaims(
             members=address.members,
             forced=marker.forced if marker else 0,
             marked_clusters=sorted(self.markers.read_local_clusters()) if self.markers and not marker else (),
+            is_joining=marker is None and not create,
         )
         return issue_node_certificate(
             self.keys.ca_key, address.host, claims, previous_ca_key=previous.ca_key if previous else b""
@@ -498,7 +499,7 @@ class StorageNode:
                 self.keys,
                 self.address,
                 files,
-                certificate=self._issue_certificate(self.address) if self.address else None,
+                certificate=self._issue_certificate(self.address, create=create) if self.address else None,
                 node_id=node_id,
                 create=create,
                 private=private,
@@ -636,6 +637,7 @@ class StoragePeerClient:
             ahead=health.server_time_utc - SystemClock().now().timestamp(),
             ca_name=authority,
             marked_clusters=frozenset(claims.marked_clusters),
+            is_joining=claims.is_joining,
         )
 
     async def _diagnose_unresponsive_member(self, member: str, error: Exception) -> PeerDataState:

@@ -65,6 +65,7 @@ class OpenBaoProcess:
     def __init__(self, process: trio.Process, watchdog_fd: int) -> None:
         self._process = process
         self._watchdog_fd = watchdog_fd
+        self._was_killed = False
         self.pid = process.pid
 
     def send_watchdog_heartbeat(self, *, is_leader: bool) -> None:
@@ -78,6 +79,8 @@ class OpenBaoProcess:
     async def wait_for_exit(self) -> str:
         """Wait until the process exits, and return a description of its exit status."""
         status = await self._process.wait()
+        if status == -signal.SIGKILL and not self._was_killed:
+            return "killed by SIGKILL, possibly for lack of memory: check the host's memory and any memory limit"
         return f"killed by {signal.Signals(-status).name}" if status < 0 else f"status {status}"
 
     async def stop(self) -> None:
@@ -90,6 +93,7 @@ class OpenBaoProcess:
 
     async def kill(self) -> None:
         """Kill the process immediately, even if it is frozen."""
+        self._was_killed = True
         self._process.kill()
         with trio.move_on_after(_STOP_TIMEOUT_SECONDS, shield=True):
             await self._process.wait()

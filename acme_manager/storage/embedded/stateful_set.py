@@ -1,7 +1,7 @@
 """Reads the members of the storage cluster from the Kubernetes StatefulSet to which this pod belongs.
 
 Only the StatefulSet tells a pod that was scaled away from a pod that is restarting, evicted or unreachable. The
-ConfigMap `NAME-storage` beside the StatefulSet holds the storage markers (storage/markers.py).
+ConfigMap `NAME-storage` beside the StatefulSet holds the storage markers (storage/markers.py) and the voters.
 """
 
 from __future__ import annotations
@@ -22,6 +22,7 @@ from acme_manager.net.tls_files import UnusableTlsFile
 from acme_manager.service_manager import KUBERNETES_HOST_VARIABLE
 from acme_manager.util.files import describe_read_error
 
+VOTERS_KEY = "voters"  # in the ConfigMap: pod names, from which the Helm chart knows how many pods a restart needs
 _REQUEST_TIMEOUT_SECONDS = 3.0
 
 

@@ -9,6 +9,7 @@ import pyrage
 import pytest
 import trio
 
+from acme_manager.storage.embedded.stateful_set import VOTERS_KEY
 from acme_manager.util.concurrency import run_in_background
 from tests.integration.site import eventually
 from tests.parts.kubernetes_api import SERVICE
@@ -105,15 +106,18 @@ async def test_backup_over_the_network_restores_into_new_pods(tmp_path: Path) ->
 async def test_pods_without_their_volumes_wait_until_an_empty_start_is_allowed(tmp_path: Path) -> None:
     async with open_pods(tmp_path) as pods:
 
+        def list_recorded_clusters() -> set[str]:
+            return {value for key, value in pods.api.config_map.copy().items() if key != VOTERS_KEY}
+
         async def is_recorded() -> bool:
-            return bool(set(pods.api.config_map.values()) - {pods.api.config_map.get("start-empty")})
+            return bool(list_recorded_clusters() - {pods.api.config_map.get("start-empty")})
 
         async def is_refusal_reported() -> bool:
             return "no new cluster is started" in await pods.get_rollout_status(0)
 
         await pods.scale(1)
         await eventually(is_recorded)
-        (lost_cluster,) = pods.api.config_map.values()
+        (lost_cluster,) = list_recorded_clusters()
         await pods.terminate(0)
         pods.delete_volume(0)
         pods.start(0)

@@ -12,7 +12,7 @@ from cryptography import x509
 from acme_manager.storage.embedded.certificates import NodeClaims, issue_node_certificate, parse_node_claims
 
 OLD, NEW, STRANGE = (bytes([number]) * 32 for number in (1, 2, 3))
-CLAIMS = NodeClaims(members=("10.0.0.1", "fd00::2", "n3.example.test"), forced=2)
+CLAIMS = NodeClaims(members=("10.0.0.1", "fd00::2", "n3.example.test"), forced=2, is_joining=True)
 NODES = {"old": (OLD, b""), "both": (NEW, OLD), "new": (NEW, b""), "strange": (STRANGE, b"")}
 
 
