@@ -9,6 +9,8 @@ from base64 import b64decode, urlsafe_b64encode
 from collections.abc import Mapping
 from typing import Any
 
+import yaml
+
 from scripts.packages.lab import ca, kubernetes, route53
 from scripts.packages.lab.client import ISSUER, ApiClient, require_no_failed_request
 from scripts.packages.lab.processes import (
@@ -30,6 +32,13 @@ _KUBECTL = ("kubectl", f"--namespace={NAMESPACE}")
 _AGENT_KUBECTL = ("kubectl", "--namespace=web")
 _OTHER_USER_ID = 1000650000  # as OpenShift assigns
 _VAULT_URL = f"http://{HOST_ADDRESS}:8300"
+_CHECK_SELECTOR = "--selector=app.kubernetes.io/component=config-check"
+_SIDECAR_WITHOUT_IMAGE = {
+    "name": "logs",
+    "image": "localhost/missing:1",
+    "imagePullPolicy": "Never",
+    "securityContext": {"allowPrivilegeEscalation": False, "capabilities": {"drop": ["ALL"]}},
+}
 
 
 class Release:
@@ -54,6 +63,12 @@ class Release:
         output = run(*self.build_deploy_command(), stdin=json.dumps(values))
         run(*_KUBECTL, "rollout", "status", f"statefulset/{self.name}", _TIMEOUT_OPTION)
         return output
+
+    def require_rejection(self, values: Mapping[str, Any], message: str) -> None:
+        """Raise Failed unless a hook stops the upgrade, and logs the message."""
+        expect_failure("pre-upgrade hooks failed", *self.build_deploy_command(), stdin=json.dumps(values))
+        log = run(*_KUBECTL, "logs", _CHECK_SELECTOR, "--tail=-1")
+        require(message in log, f"the log of the check lacks '{message}': {log}")
 
     def uninstall(self) -> None:
         """Remove the release, and wait until its pods are gone."""
@@ -176,14 +191,62 @@ def reject_wrong_values() -> None:
     mistakes = {
         "cert_dayz": {"config": {"common": {"cert_dayz": 90}}},
         "log.levle": {"extraArgs": ["-log.levle=debug"]},
+        "the container logs can't start": {"extraContainers": [_SIDECAR_WITHOUT_IMAGE]},
+        '"missing" not found': {"serviceAccount": {"create": False, "name": "missing"}},
+        "allow enough time": {"startupProbe": {"periodSeconds": 1, "failureThreshold": 1}},
+        "backup.recipients[0]": {"backup": {"enabled": True, "recipients": ["age1typo"], "existingClaim": "missing"}},
+        "persistence.size": {"persistence": {"size": "5Gi"}, "configCheck": {"createRole": False}},
     }
-    for name, values in mistakes.items():
-        expect_failure("pre-upgrade hooks failed", *MAIN.build_deploy_command(), stdin=json.dumps(values))
-        log = run(*_KUBECTL, "logs", "--selector=app.kubernetes.io/component=config-check")
-        require(name in log, f"the log of the check does not name {name}: {log}")
-    for values in ({"fullnameOverride": "pki"}, {"nameOverride": "manager"}, {"persistence": {"size": "5Gi"}}):
-        expect_failure("upgrade-validation.yaml", *MAIN.build_deploy_command(), stdin=json.dumps(values))
+    for message, values in mistakes.items():
+        MAIN.require_rejection(values, message)
     require(run(*read_state) == state and MAIN.list_pod_ids() == pods, "a rejected upgrade has changed the release")
+
+
+def reject_wrong_values_without_helm() -> None:
+    """Apply the hooks from `helm template`, as Argo CD does, with right and wrong values."""
+    secrets = {**MAIN.read_secrets(), "storage-secret": run("openssl", "rand", "-base64", "32")}
+    metadata = {"name": "other-secrets", "namespace": NAMESPACE}
+    kubernetes.apply({"apiVersion": "v1", "kind": "Secret", "metadata": metadata, "stringData": secrets})
+    mistakes = {
+        "can't be renamed": {"fullnameOverride": "pki"},
+        "can't decrypt the volumes": {"existingSecret": "other-secrets"},
+        "moves no data": {"storage": {"type": "vault", "vault": {"url": _VAULT_URL, "kubernetesRole": "role"}}},
+        "does not resolve": {"clusterDomain": "typo.cluster.local"},
+        "the container logs can't start": {"initContainers": [_SIDECAR_WITHOUT_IMAGE]},
+    }
+    for message, values in mistakes.items():
+        log = _run_rendered_hooks(values)
+        require(message in log, f"no hook has failed with '{message}': {log}")
+    log = _run_rendered_hooks({"podLabels": {"team": "pki"}})
+    require(not log, f"a hook has rejected valid values: {log}")
+
+
+def _run_rendered_hooks(values: Mapping[str, Any]) -> str:
+    """Create the hooks in the order of their weights. Return the log of the first failed Job, or an empty string."""
+    chart = locate_release_file("acme-manager-chart_*.tgz")
+    options = (f"--namespace={NAMESPACE}", "--values=-")
+    manifest = run("helm", "template", MAIN.name, chart, *options, stdin=json.dumps(values))
+    objects = filter(None, yaml.safe_load_all(manifest))
+    hooks = [item for item in objects if "helm.sh/hook-weight" in item["metadata"].get("annotations", {})]
+    hooks.sort(key=lambda hook: int(hook["metadata"]["annotations"]["helm.sh/hook-weight"]))
+    delete = (*_KUBECTL, "delete", "--ignore-not-found", "--filename=-")
+    run(*delete, stdin=yaml.safe_dump_all(hooks))
+    try:
+        for hook in hooks:
+            kubernetes.apply(hook)
+            name = hook["metadata"]["name"]
+            if hook["kind"] == "Job" and not _wait_for_job(name):
+                return f"{name}: {run(*_KUBECTL, 'logs', f'job/{name}')}"
+        return ""
+    finally:
+        run(*delete, stdin=yaml.safe_dump_all(hooks))
+
+
+def _wait_for_job(name: str) -> bool:
+    """Wait until a Job ends, and return True if the Job has succeeded."""
+    read_conditions = (*_KUBECTL, "get", "job", name, "--output=jsonpath={.status.conditions[*].type}")
+    outcome = wait_until("the Job ends", lambda: {"Complete", "Failed"}.intersection(run(*read_conditions).split()))
+    return outcome == {"Complete"}
 
 
 def upgrade() -> None:
@@ -234,16 +297,25 @@ def scale() -> None:
 def scale_with_other_changes() -> None:
     """Scale from 3 nodes to 1 together with a new user ID, and back to 3 together with a new setting.
 
-    No traffic runs meanwhile, because scaling to or from a single node can interrupt the service.
+    Only the second change runs under load, because the first change restarts the only remaining node.
     """
     client = MAIN.connect_as_owner()
     certificate = client.read_certificate(DOMAIN)["cert"]
     MAIN.deploy({"replicaCount": 1, "podSecurityContext": {"runAsUser": _OTHER_USER_ID, "fsGroup": _OTHER_USER_ID}})
     MAIN.wait_for_storage_voters(1)
-    MAIN.connect_as_owner()
-    MAIN.deploy({"replicaCount": 3, "config": {"common": {"cert_days_renewal": "10-14"}}})
-    MAIN.wait_for_storage_voters(3)
+    with require_no_failed_request(MAIN.connect_as_owner(), DOMAIN):
+        MAIN.deploy({"replicaCount": 3, "config": {"common": {"cert_days_renewal": "10-14"}}})
+        MAIN.wait_for_storage_voters(3)
     require(client.read_certificate(DOMAIN)["cert"] == certificate, "scaling has changed the certificate")
+
+
+def stop_and_start() -> None:
+    """Scale to 0 nodes, and start again, first with too few nodes for the quorum."""
+    MAIN.deploy({"replicaCount": 0})
+    wait_until("the pods are gone", lambda: not MAIN.list_pod_ids())
+    MAIN.require_rejection({"replicaCount": 1}, "set replicaCount to 3")
+    MAIN.deploy({"replicaCount": 3})
+    MAIN.wait_for_storage_voters(3)
 
 
 def recover_from_lost_volumes() -> None:
@@ -334,6 +406,8 @@ def use_external_vault() -> None:
     values["config"] = {"storage": {"vault": {"allow_plain_http": True}}}
     release.deploy(values)
     release.connect_as_owner().order_certificate("vault.example.com")
+    release.require_rejection({"storage": {"vault": {"kubernetesRole": "typo"}}}, "the container vault-check exited")
+    release.deploy({"config": {"storage": {"vault": {"retry_max": 4}}}})
     release.uninstall()
 
 
@@ -388,10 +462,12 @@ STEPS = {
     "certificate": issue_certificate,
     "route53": write_route53_record,
     "mistakes": reject_wrong_values,
+    "template": reject_wrong_values_without_helm,
     "upgrade": upgrade,
     "evict": evict,
     "scale": scale,
     "combined": scale_with_other_changes,
+    "stop": stop_and_start,
     "volumes": recover_from_lost_volumes,
     "agent": deliver_to_secret,
     "restore": restore,

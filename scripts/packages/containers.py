@@ -72,7 +72,7 @@ def write_deployment_files(source: Path, version: str, epoch: int, out: Path) ->
     metadata = re.sub(r"(?m)^appVersion: .*", f'appVersion: "{tag}"', metadata)
     with TemporaryDirectory() as folder:
         chart = Path(folder, CHART.name)
-        shutil.copytree(source / CHART, chart)
+        shutil.copytree(source / CHART, chart, ignore=shutil.ignore_patterns("__pycache__"))
         (chart / "Chart.yaml").write_text(metadata, encoding="utf-8")
         archive = Path(folder, "chart.tar")
         images.write_reproducible_tar(Path(folder), archive, epoch, CHART.name)

@@ -89,17 +89,22 @@ extraVolumes: []
 extraVolumeMounts: []
 # Init containers of every pod that loads the configuration, including those of Jobs.
 initContainers: []
-# Sidecars of the nodes. The configuration check does not run sidecars, and a failing sidecar keeps its pod unready.
+# Sidecars of the nodes. Sidecars also run in the trial pod of `configCheck`. A failing sidecar keeps its pod unready.
 extraContainers: []
 # Additional Kubernetes objects, as maps or strings. Helm renders them as templates.
 extraObjects: []
 
 configCheck:
-  # Before an upgrade changes anything, the chart compares the new values with the installed release, and a Job checks
-  # that the server can start with them. Disable the check if the Job can't mount what the nodes mount.
+  # Before an upgrade changes anything, Jobs compare the new values with the installed release, and check that the
+  # server can start with the values. Disable the check if a Job can't mount what the nodes mount.
   enabled: true
   # Also stop the upgrade for configuration warnings, such as an unknown DNS provider.
   strict: false
+  # If the pod template changes, first start one additional pod with temporary storage. Disable the trial pod if an init
+  # container or a sidecar, such as a tunnel, must only run on the nodes.
+  trialPod: true
+  # Lets the check read the cluster and start the trial pod. auto: only if the chart creates other Roles too.
+  createRole: auto
 
 acmeServer:
   enabled: false

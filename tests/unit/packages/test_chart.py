@@ -6,10 +6,8 @@ import hashlib
 import json
 import re
 import shutil
-import subprocess
 import tarfile
 from base64 import b64encode
-from functools import cache
 from pathlib import Path
 
 import kubernetes_validate
@@ -26,9 +24,9 @@ from acme_manager.workers.process import SHUTDOWN_TIMEOUT_SECONDS
 from scripts.manual import blocks
 from scripts.packages import containers, manifest
 from tests.parts.program import find_program
+from tests.unit.packages.chart import CHART, parse_objects, render, run_helm
 
 ROOT = Path(__file__).parents[3]
-CHART = ROOT / containers.CHART
 OLDEST_KUBERNETES = "1.27"
 CUSTOM_KINDS = {"BackendTLSPolicy", "HTTPRoute", "PrometheusRule", "ServiceMonitor"}  # Kubernetes has no such schemas
 LOOKUP_CALL = re.compile(r'lookup "\S+" (\S+) \S+ (\(.*?\)|[^ )]+)')  # captures the kind and the name
@@ -107,22 +105,6 @@ storage: {type: vault, vault: {url: "https://vault.example.com", appRoleSecret: 
 def require_helm():
     """Skip the tests if Helm is not installed."""
     find_program("helm")
-
-
-def run_helm(command, values, *options, chart=CHART):
-    arguments = ["helm", command, chart, "--namespace=tools", "--values=-", *options]
-    return subprocess.run(arguments, input=values, capture_output=True, text=True, timeout=120, check=False)
-
-
-def parse_objects(text):
-    return {(item["kind"], item["metadata"]["name"]): item for item in yaml.load_all(text, yaml.CSafeLoader) if item}
-
-
-@cache
-def render(values, *options):
-    result = run_helm("template", values, "--name-template=pki", *options)
-    assert result.returncode == 0, result.stderr
-    return parse_objects(result.stdout)
 
 
 def get_pod(objects, kind="StatefulSet", suffix=""):
@@ -230,10 +212,12 @@ def test_ports_follow_the_listen_addresses_unless_a_sidecar_may_be_a_proxy(value
     assert [port["port"] for port in rule["ports"]] == ports
 
 
-def test_notes_show_how_to_test_the_backup() -> None:
+def test_notes_show_how_to_test_the_backup_and_name_ignored_labels() -> None:
     values = "backup: {enabled: true, recipients: [age1key], existingClaim: backups}"
+    values += "\ncommonLabels: {app.kubernetes.io/name: pki, app.kubernetes.io/part-of: pki}"
     result = run_helm("install", values, "--name-template=pki", "--dry-run=client")
     assert "--from=cronjob/pki-acme-manager-backup" in result.stdout, result.stderr
+    assert re.findall("can't replace the label (.*),", result.stdout) == ["app.kubernetes.io/name"]
 
 
 def test_scaling_leaves_the_pod_template_unchanged() -> None:
@@ -293,6 +277,8 @@ def test_monitoring_objects_contain_the_shipped_rules_and_dashboard() -> None:
     [
         ("{replicas: 5, ingress: {enabled: true}, backup: {enabled: true}}", ("replicas", "host", "recipients")),
         ("storage: {type: vault, vault: {url: 'https://vault'}}", ("Vault needs one login method",)),
+        ("files: {config.yml: text}", ("below the value `config`",)),
+        ("extraVolumes: [{name: data, emptyDir: {}}]", ("already has a volume",)),
         ("service: {port: 80}", ("duplicate port",)),
         ("image: {registry: ''}", ("the image has no registry",)),
         ("restore: {enabled: true, keySecret: key}", ("no backup to restore",)),
@@ -338,12 +324,11 @@ def render_upgrade(tmp_path):
     fake_lookup = r'(dig \1 \2 dict ($.Files.Get "cluster.json" | fromJson))'
     for template in (chart / "templates").iterdir():
         template.write_text(LOOKUP_CALL.sub(fake_lookup, template.read_text()))
-    secret_values = {"pki-acme-manager-secrets": b"right", "copy": b"right\n", "other": b"wrong"}
-    secrets = {name: {"data": {"storage-secret": b64encode(value).decode()}} for name, value in secret_values.items()}
+    secrets = {"copy": {"kind": "Secret"}}
 
-    def run_upgrade(values, installed_values="", ready_replicas=3):
+    def run_upgrade(values):
         name = "pki-acme-manager"
-        installed = {**render(installed_values)["StatefulSet", name], "status": {"readyReplicas": ready_replicas}}
+        installed = render("")["StatefulSet", name]
         cluster = {"StatefulSet": {name: installed, "": {"items": [installed]}}, "Secret": secrets}
         (chart / "cluster.json").write_text(json.dumps(cluster))
         return run_helm("template", values, "--name-template=pki", "--is-upgrade", chart=chart)
@@ -351,33 +336,25 @@ def render_upgrade(tmp_path):
     return run_upgrade
 
 
-@pytest.mark.parametrize(
-    ("values", "error"),
-    [
-        ("fullnameOverride: other", "can't be renamed"),
-        ("{nameOverride: other, fullnameOverride: pki-acme-manager}", "the selector"),
-        ("persistence: {size: 2G}", "persistence.size can't change"),
-        ("persistence: {storageClass: fast}", "persistence.storageClass can't change"),
-        ("persistence: {labels: {team: pki}}", "persistence.labels can't change"),
-        ("existingSecret: other", "can't decrypt the volumes"),
-        ("clusterDomain: corp.local", "set the value to cluster.local."),
-        pytest.param(VALUES["vault"], "moves no data", id="vault"),
-        pytest.param(VALUES["restore"], "needs empty volumes", id="restore"),
-    ],
-)
-def test_upgrade_that_would_break_the_installed_release_is_rejected(render_upgrade, values, error) -> None:
-    assert error in render_upgrade(values).stderr
+def test_preflight_without_a_role_gets_the_objects_from_helm(render_upgrade) -> None:
+    objects = parse_objects(render_upgrade("rbac: {create: false}").stdout)
+    assert not {kind for kind, _ in objects} & {"Role", "ReplicaSet"}
+    plan = json.loads(objects["ConfigMap", "pki-acme-manager-preflight"]["data"]["plan.json"])
+    assert [item["metadata"]["name"] for item in plan["lookedUpObjects"]["statefulSets"]] == ["pki-acme-manager"]
 
 
-def test_harmless_upgrades_migrations_and_repairs_are_accepted(render_upgrade) -> None:
-    results = [
-        render_upgrade(VALUES["everything"], VALUES["everything"]),
-        render_upgrade("{existingSecret: copy, persistence: {size: 2048Mi}}"),
-        render_upgrade(VALUES["vault"] + VALUES["restore"]),
-        render_upgrade("", "existingSecret: other", ready_replicas=2),
-        render_upgrade("", "{clusterDomain: typo.local, replicaCount: 1}", ready_replicas=1),
-    ]
-    assert [result.stderr for result in results if result.returncode] == []
+def test_trial_pod_has_the_template_of_the_nodes_but_not_their_data_or_traffic() -> None:
+    objects = render(VALUES["everything"])
+    node = get_pod(objects)
+    trial = get_pod(objects, "ReplicaSet", "-trial")
+    differences = {field for field in trial if trial[field] != node.get(field)}
+    assert differences == {"affinity", "containers", "readinessGates", "terminationGracePeriodSeconds", "volumes"}
+    assert trial["containers"][1:] == node["containers"][1:]
+    assert {"name": "data", "emptyDir": {}} in trial["volumes"]
+    flags = parse_server_flags(trial)
+    assert not flags.ring_join_members
+    config = objects["ConfigMap", "pki-acme-manager-trial"]["data"][Path(flags.config_path).name]
+    assert set(re.findall("secrets/([-a-z]+)", config)) == {"tls-secret"}
 
 
 @pytest.mark.parametrize(

@@ -1,34 +1,22 @@
 {{/* What exists in the cluster. `helm template` and Argo CD can't read the cluster, so these templates find nothing there. */}}
 
-{{/* The release's StatefulSet as JSON, even if the new values give it another name. Nothing during an installation. */}}
-{{- define "acme-manager.installedStatefulSet" -}}
-{{- $installed := dict -}}
-{{- if .Release.IsUpgrade -}}
-  {{- $installed = lookup "apps/v1" "StatefulSet" .Release.Namespace (include "acme-manager.fullname" .) -}}
-  {{- if not $installed -}}
-    {{- range (lookup "apps/v1" "StatefulSet" .Release.Namespace "").items -}}
-      {{- $labels := .metadata.labels | default dict -}}
-      {{- /* A parent chart's release has other StatefulSets too. Early versions of this chart set no helm.sh/chart. */ -}}
-      {{- $chart := get $labels "helm.sh/chart" | default (get $labels "app.kubernetes.io/name") -}}
-      {{- $isOfThisChart := regexMatch (printf "^%s($|-[0-9]+[.])" $.Chart.Name) $chart -}}
-      {{- if and $isOfThisChart (eq (get $labels "app.kubernetes.io/instance") $.Release.Name) -}}
-        {{- $installed = . -}}
-      {{- end -}}
-    {{- end -}}
+{{/* What the preflight Job compares if the Job itself can't read the cluster. `claims` is null if unknown. */}}
+{{- define "acme-manager.lookedUpObjects" -}}
+{{- $name := include "acme-manager.fullname" . -}}
+{{- $statefulSets := list -}}
+{{- range (lookup "apps/v1" "StatefulSet" .Release.Namespace "").items -}}
+  {{- $labels := .spec.selector.matchLabels | default dict -}}
+  {{- if and (eq (get $labels "app.kubernetes.io/instance") $.Release.Name) (hasSuffix "-ring" (toString .spec.serviceName)) -}}
+    {{- $statefulSets = append $statefulSets (dict "metadata" (pick .metadata "name" "labels") "spec" .spec "status" .status) -}}
   {{- end -}}
 {{- end -}}
-{{- with $installed }}{{ toJson . }}{{ end -}}
-{{- end }}
-
-{{/* Takes a StatefulSet, and returns the name of the Secret with its storage secret, or nothing with Vault. */}}
-{{- define "acme-manager.mountedStorageSecret" -}}
-{{- range .spec.template.spec.volumes -}}
-  {{- range $source := (.projected).sources -}}
-    {{- range ($source.secret).items -}}
-      {{- if eq .path "secrets/storage-secret" }}{{ $source.secret.name }}{{ end -}}
-    {{- end -}}
-  {{- end -}}
-{{- end -}}
+statefulSets: {{ toJson $statefulSets }}
+config: {{ lookup "v1" "ConfigMap" .Release.Namespace (print $name "-config") | dig "data" "config.yml" "" | toJson }}
+markers: {{ lookup "v1" "ConfigMap" .Release.Namespace (print $name "-storage") | dig "data" dict | toJson }}
+claims:
+  {{- range (lookup "v1" "PersistentVolumeClaim" .Release.Namespace "").items }}
+  - {{ quote .metadata.name }}
+  {{- end }}
 {{- end }}
 
 {{/*
@@ -46,13 +34,13 @@ in a parent chart. A pre-upgrade hook would wait for these objects forever.
   {{- $configMaps = append $configMaps (coalesce (.valueFrom).configMapKeyRef .configMapRef .configMap) -}}
 {{- end -}}
 {{- $pending := list -}}
-{{- if include "acme-manager.installedStatefulSet" . -}}
+{{- if and .Release.IsUpgrade (lookup "apps/v1" "StatefulSet" .Release.Namespace (include "acme-manager.fullname" .)) -}}
   {{- $hasParentChart := contains "/charts/" .Template.BasePath -}}
-  {{- $extraObjectWords := regexFindAll "[-.a-z0-9]+" (include (print .Template.BasePath "/extra-objects.yaml") .) -1 -}}
+  {{- $extraObjectNames := include "acme-manager.extraObjectNames" . | fromJsonArray -}}
   {{- range $kind, $references := dict "Secret" $secrets "ConfigMap" $configMaps -}}
     {{- range compact $references -}}
       {{- $name := .name | default .secretName -}}
-      {{- if and $name (not .optional) (or $hasParentChart (has $name $extraObjectWords)) -}}
+      {{- if and $name (not .optional) (or $hasParentChart (has $name $extraObjectNames)) -}}
         {{- if not (lookup "v1" $kind $.Release.Namespace $name) -}}
           {{- $pending = append $pending (printf "%s %s" $kind $name) -}}
         {{- end -}}

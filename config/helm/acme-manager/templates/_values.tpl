@@ -29,10 +29,3 @@ must therefore work without any value that an earlier chart lacks. `(.Values.sec
 {{- end -}}
 {{- toYaml $result -}}
 {{- end }}
-
-{{/* Takes a Kubernetes quantity, and returns its bytes. The API server rewrites quantities, such as 1.5Gi to 1536Mi. */}}
-{{- define "acme-manager.bytes" -}}
-{{- $factors := dict "" 1 "m" 1e-3 "k" 1e3 "M" 1e6 "G" 1e9 "T" 1e12 "Ki" 0x1p10 "Mi" 0x1p20 "Gi" 0x1p30 "Ti" 0x1p40 -}}
-{{- $unit := regexFind "[A-Za-z]*$" (toString .) -}}
-{{- mulf (toString . | trimSuffix $unit) (get $factors $unit) | ceil | int64 -}}
-{{- end }}

@@ -39,3 +39,29 @@
 {{- if or ((.Values.config).tls).client_ca_file (contains "-server.tls-client-ca-file" (toJson .Values.extraArgs)) -}}
 {{- fail "the pods can't require client certificates, because Kubernetes probes have none: remove config.tls.client_ca_file and -server.tls-client-ca-file, and require client certificates at your Ingress or Gateway" -}}
 {{- end -}}
+
+{{- if hasKey (.Values.files | default dict) "config.yml" -}}
+{{- fail "files can't replace config.yml, which the chart generates: put your settings below the value `config`" -}}
+{{- end -}}
+{{- if hasKey (.Values.files | default dict) "secrets" -}}
+{{- fail "files.secrets has the same path as the chart's folder of secrets: rename the file" -}}
+{{- end -}}
+
+{{- range .Values.extraVolumes -}}
+{{- if has .name (list "config" "data" "tmp") -}}
+{{- fail (printf "the chart already has a volume named %q: rename the entry of extraVolumes. The section `persistence` configures the data volume" .name) -}}
+{{- end -}}
+{{- end -}}
+{{- range .Values.extraVolumeMounts -}}
+{{- if has (clean (toString .mountPath)) (list "/etc/acme-manager" "/var/lib/acme-manager" "/tmp") -}}
+{{- fail (printf "the chart already mounts a volume at %s: choose another mountPath in extraVolumeMounts" .mountPath) -}}
+{{- end -}}
+{{- end -}}
+
+{{- if .Values.acmeServer.enabled -}}
+{{- $port := include "acme-manager.acmePort" . -}}
+{{- $storagePorts := ternary (list "8200" "8201") list (eq .Values.storage.type "embedded") -}}
+{{- if has $port (concat $storagePorts (list "7946" (include "acme-manager.httpsPort" .))) -}}
+{{- fail (printf "the pods would use port %s twice: change config.acme_server.listen_address" $port) -}}
+{{- end -}}
+{{- end -}}
