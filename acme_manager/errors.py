@@ -61,6 +61,13 @@ class Conflict(AcmeManagerError):
     """The request conflicts with the current state."""
 
 
+class SettingsTestFailed(Conflict):
+    """The new settings of an issuer or of DNS credentials have failed their test, and were not kept."""
+
+    def __init__(self, error: str) -> None:
+        super().__init__(f"the previous settings and secrets were kept, because the test failed: {error}")
+
+
 class CertificateExists(Conflict):
     """A certificate with that identity is already stored. `hidden` is for callers who can't see it."""
 
@@ -135,6 +142,17 @@ class InvalidRequest(InputRejected):
         super().__init__(message)
         self.where = where
         self.validation_errors = tuple(validation_errors) or (ValidationError(where, message),)
+
+
+class DnsCredentialsReserved(InvalidRequest):
+    """A certificate or its issuer names DNS credentials that the certificate's owner may not use."""
+
+    def __init__(self, name: str, owner: str) -> None:
+        super().__init__(
+            f"the DNS credentials '{name}' are reserved for other owners: ask an administrator to add '{owner}' to "
+            "their owners, or choose another challenge",
+            "dns_challenge",
+        )
 
 
 def raise_validation_errors(validation_errors: Sequence[ValidationError]) -> None:
@@ -247,8 +265,10 @@ class MissingScope(AccessDenied):
 class AdministratorsOnly(AccessDenied):
     """An owner requested something that only administrators may see."""
 
-    def __init__(self) -> None:
-        super().__init__("only administrators may see this; log in as an administrator, or use an admin API key")
+    def __init__(self, message: str = "") -> None:
+        super().__init__(
+            message or "only administrators may see this; log in as an administrator, or use an admin API key"
+        )
 
 
 class ReadOnlyRole(AccessDenied):

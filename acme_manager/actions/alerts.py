@@ -51,7 +51,7 @@ _MAX_OBJECTS_FOR_FRESH_COUNT = 500  # certificates and hosts
 _MAX_ALERTS_FOR_FRESH_COUNT = 20
 _MAX_GROUPED_CERTIFICATES = 10_000  # failing certificates that are searched for a common cause
 _RETRYABLE_REMEDIES = frozenset({ConditionRemedy.RENEW, ConditionRemedy.DNS, ConditionRemedy.CHANGE})
-_NOT_RETRYABLE_CODES = frozenset({ConditionCode.REQUEST_FAILED, ConditionCode.REMOVED})
+_NOT_RETRYABLE_CODES = frozenset({ConditionCode.REQUEST_FAILED, ConditionCode.REMOVED, ConditionCode.UNRENEWABLE})
 
 VisibleAlert = Alert | CertificateProblemGroup
 
@@ -275,11 +275,12 @@ def find_issuer_to_leave(viewer: Viewer, alert: VisibleAlert) -> str:
 
 
 def needs_another_issuer(condition: CertificateCondition, issuer: str) -> bool:
-    """Return True if a renewal can't work, because the certificate's issuer is down or no longer configured."""
+    """Return True if a renewal can't work, because the certificate's issuer is down, unsuitable or missing."""
     finding = current_services().alerts.context.issuer_findings.all().get(issuer)
     is_down = finding is not None and not finding.ok
     needs_order = is_caused_by_issuer(condition) or condition.remedy is ConditionRemedy.RENEW
-    return condition.code is ConditionCode.NO_ISSUER or (is_down and needs_order)
+    is_unsuitable = condition.code is ConditionCode.UNRENEWABLE and condition.remedy is ConditionRemedy.ISSUER
+    return condition.code is ConditionCode.NO_ISSUER or is_unsuitable or (is_down and needs_order)
 
 
 def can_move_from_issuer(viewer: Viewer, issuer: str) -> bool:

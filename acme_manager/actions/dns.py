@@ -280,19 +280,23 @@ def record_dns_test(result: DnsTestResult, credentials: DnsCredentials | None) -
         current_services().issuer_settings.dns_status.record_test(credentials, result.domain, result.error)
 
 
-async def write_test_record(provider: str, domain: str, owner: str) -> DnsTestResult:
-    """Write, verify and remove one test record. Errors are part of the result."""
+async def write_test_record(
+    provider: str, domain: str, owner: str, unsaved: DnsCredentials | None = None
+) -> DnsTestResult:
+    """Write, verify and remove one test record, also with `unsaved` credentials. Errors are part of the result."""
     app_services = current_services()
     steps = list[str]()
     error = ""
     credential_sets = app_services.settings.config.dns_credentials
+    solvers = app_services.certificates.request_choices.dns
+    if unsaved is not None:
+        credential_sets = {unsaved.name: unsaved}
+        solvers = solvers.with_credentials(credential_sets)
     default_owners = credential_sets[provider].owners[:1] if provider in credential_sets else ()
     try:
         with trio.fail_after(_DNS_TEST_TIMEOUT_SECONDS):
             owner = owner or "".join(default_owners)
-            await run_txt_record_write_test(
-                app_services.certificates.request_choices.dns, provider, domain, steps.append, owner
-            )
+            await run_txt_record_write_test(solvers, provider, domain, steps.append, owner)
     except trio.TooSlowError:
         error = (
             f"The test timed out after {_DNS_TEST_TIMEOUT_SECONDS:g} seconds, and the test record is being removed."

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
 from typing import Any, Literal
 
@@ -15,12 +15,14 @@ from acme_manager.config.model import DnsCredentials
 from acme_manager.config.stored_dns_credentials import (
     DnsCredentialsParams,
     DnsCredentialsUpdateParams,
+    build_dns_credentials,
     normalize_dns_credentials_update,
     select_fields,
 )
 from acme_manager.domain.audit.changes import describe_field_changes, describe_save
-from acme_manager.errors import InvalidRequest, NotFound, StillStarting
+from acme_manager.errors import Conflict, InvalidRequest, NotFound, SettingsTestFailed, StillStarting
 from acme_manager.http_server.requests.request import current_request, current_services
+from acme_manager.services.impact.losses import CertificateLoss
 from acme_manager.services.impact.model import Impact
 from acme_manager.services.issuers.dns_status import DnsCredentialsStatus, DnsCredentialsTest
 from acme_manager.util.concurrency import map_concurrently
@@ -34,6 +36,7 @@ class DnsCredentialsSettingsResponse(msgspec.Struct, frozen=True, kw_only=True):
     - `source`: `config` for credentials in `config.yml`, which the API can't change. All their variables are secret.
     - `overrides_stored_entry`: true if storage has unused credentials with the same name, which DELETE removes.
     - `impact`: only in the response to an update that has taken the credentials away from certificates.
+    - `test`: only in the response to an update whose new fields were tested because of `keep_working`.
     - `secrets_set`: the names of the secret fields that have a value.
     - `last_test`: null if the credentials have not been tested since they were saved.
     - `status`: the result of the latest test or order since the credentials were saved, or null.
@@ -48,6 +51,7 @@ class DnsCredentialsSettingsResponse(msgspec.Struct, frozen=True, kw_only=True):
     fields: dict[str, str]
     secrets_set: list[str]
     impact: Impact | msgspec.UnsetType = msgspec.UNSET
+    test: DnsTestResult | msgspec.UnsetType = msgspec.UNSET
     last_test: DnsCredentialsTest | None
     status: DnsCredentialsStatus | None
 
@@ -92,41 +96,67 @@ def validate_dns_credentials(name: str, params: DnsCredentialsParams) -> DnsCred
 
 
 async def save_dns_credentials_with_audit(
-    name: str, params: DnsCredentialsParams
+    name: str, params: DnsCredentialsParams, *, keep_working: bool = False
 ) -> tuple[DnsCredentialsSettingsResponse, bool]:
-    """Create or replace credentials, and describe the change in the audit log. Also return whether they are new."""
+    """Create or replace credentials, and describe the change in the audit log. Also return whether they are new.
+
+    With `keep_working`, raise SettingsTestFailed instead of replacing the fields with values that fail their test.
+    """
     current_request().audit_object = name
     service = current_services().issuer_settings
-    losses = {}
+    test = await _test_changed_fields(name, params) if keep_working else None
+    losses: Mapping[str, CertificateLoss] = {}
     impact: Impact | msgspec.UnsetType = msgspec.UNSET
     with suppress(InvalidRequest, StillStarting):  # saving reports invalid input, and needs no certificates
         update = normalize_dns_credentials_update(
             DnsCredentialsUpdateParams(id=name, zones=params.zones, owners=params.owners)
         )
-        losses = await service.deletion_impact.find_losses(update)
-        if losses:
-            impact = await service.deletion_impact.analyze_dns_credentials_update(update)
+        (analysis,) = await service.change_impact.analyze_dns_credentials_updates([update])
+        if analysis.impact.in_use:
+            impact, losses = analysis
     previous, credentials = await service.save_dns_credentials(name, params)
     await service.losses.record(losses)
+    if test is not None:
+        service.dns_status.record_test(build_dns_credentials(name, credentials), test.domain, test.error)
     current_request().set_audit_detail(describe_save(_describe_change(previous, credentials), is_new=previous is None))
-    return replace(get_dns_credentials(name), impact=impact), previous is None
+    return replace(get_dns_credentials(name), impact=impact, test=test or msgspec.UNSET), previous is None
+
+
+async def _test_changed_fields(name: str, params: DnsCredentialsParams) -> DnsTestResult | None:
+    """Test new fields of existing credentials without saving them. Raises SettingsTestFailed, Conflict."""
+    current = current_services().settings.config.dns_credentials.get(name)
+    candidate = build_dns_credentials(name, validate_dns_credentials(name, params))
+    if current is None or current.env == candidate.env:
+        return None
+    result = await _test_zones(candidate)
+    if not result.ok:
+        raise SettingsTestFailed(result.error)
+    if current_services().settings.config.dns_credentials.get(name) != current:
+        raise Conflict(f"nothing was saved, because '{name}' was changed during the test: repeat your change")
+    return result
 
 
 async def run_dns_credentials_test(name: str) -> DnsTestResult:
     """Write and remove a test record in the zones of the credentials. Raises NotFound, InvalidRequest."""
     current_request().audit_object = name
     credentials = _find_credentials(name)
+    result = await _test_zones(credentials)
+    record_dns_test(result, credentials)
+    return result
+
+
+async def _test_zones(credentials: DnsCredentials) -> DnsTestResult:
+    name = credentials.name
     zones = credentials.zones[:_MAX_TESTED_ZONES]
     if not zones:
         raise InvalidRequest(f"the DNS credentials '{name}' list no zones: test them with a domain instead")
     results = await map_concurrently(
-        lambda zone: write_test_record(name, zone, ""), zones, max_concurrency=_MAX_TESTED_ZONES
+        lambda zone: write_test_record(name, zone, "", credentials), zones, max_concurrency=_MAX_TESTED_ZONES
     )
     steps = [step for result in results for step in result.steps]
     if zones != credentials.zones:
         steps.append(f"Only the first {len(zones)} of {len(credentials.zones)} zones were tested")
     reported = next((result for result in results if not result.ok), results[0])
-    record_dns_test(reported, credentials)
     return replace(reported, steps=steps)
 
 
@@ -134,23 +164,21 @@ async def analyze_dns_credentials_deletion(
     name: str, deleted_keys: Collection[str] = (), deleted_credentials: Collection[str] = ()
 ) -> Impact:
     """Return what stops working if DNS credentials are deleted, together with these certificates and credentials."""
-    analyzer = current_services().issuer_settings.deletion_impact
-    return await analyzer.analyze_dns_credentials(name, deleted_keys, deleted_credentials)
+    analyzer = current_services().issuer_settings.change_impact
+    return (await analyzer.analyze_dns_credentials(name, deleted_keys, deleted_credentials)).impact
 
 
-async def analyze_dns_credentials_update(update: DnsCredentialsUpdateParams) -> Impact:
+async def analyze_dns_credentials_updates(updates: Sequence[DnsCredentialsUpdateParams]) -> list[Impact]:
     """Return what stops working if DNS credentials get other zones or owners. Raises InvalidRequest."""
-    analyzer = current_services().issuer_settings.deletion_impact
-    return await analyzer.analyze_dns_credentials_update(normalize_dns_credentials_update(update))
+    analyzer = current_services().issuer_settings.change_impact
+    analyses = await analyzer.analyze_dns_credentials_updates(list(map(normalize_dns_credentials_update, updates)))
+    return [analysis.impact for analysis in analyses]
 
 
 async def delete_dns_credentials_with_audit(name: str, *, force: bool = False) -> None:
     """Delete stored credentials, and record their settings in the audit log. Raises NotFound, Conflict."""
     current_request().audit_object = name
-    service = current_services().issuer_settings
-    losses = await service.deletion_impact.find_losses(DnsCredentialsUpdateParams(id=name, zones=()))
-    credentials = await service.delete_dns_credentials(name, force=force)
-    await service.losses.record(losses)
+    credentials = await current_services().issuer_settings.delete_dns_credentials(name, force=force)
     current_request().set_audit_detail(_describe_change(None, credentials))
 
 

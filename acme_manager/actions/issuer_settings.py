@@ -12,14 +12,14 @@ import msgspec
 from msgspec.structs import replace
 
 from acme_manager.actions.issuers import IssuerHealthResponse
-from acme_manager.config.model import ACME, IssuerConfig
-from acme_manager.config.stored_issuer import IssuerParams, build_issuer_config
+from acme_manager.config.model import ACME, DnsCredentials, IssuerConfig
+from acme_manager.config.stored_issuer import IssuerParams, IssuerUpdateParams, apply_issuer_update, build_issuer_config
 from acme_manager.domain.audit.changes import describe_field_changes, describe_save
 from acme_manager.domain.orders.http_challenge import to_display_challenge_name
-from acme_manager.errors import Conflict, InvalidRequest, NotFound
+from acme_manager.errors import Conflict, InvalidRequest, NotFound, SettingsTestFailed, StillStarting
 from acme_manager.http_server.requests.request import current_request, current_services
 from acme_manager.http_server.responses.json import build_struct_from_attributes
-from acme_manager.services.impact.model import Impact
+from acme_manager.services.impact.model import Impact, build_missing_impact
 
 _UNTESTED_HMAC_WARNING = (
     "The new EAB HMAC key can't be tested: the issuer keeps its ACME account, and the CA checks the key only when it "
@@ -36,6 +36,7 @@ class IssuerSettingsResponse(msgspec.Struct, frozen=True, kw_only=True):
     - `secrets_set`: the names of the secret fields that have a value.
     - `health`: the leader's latest health check; null before the first check.
     - `warning`: only in the response to a change, a risk that no test can detect.
+    - `impact`: only in the response to a change that puts renewals at risk.
     """
 
     name: str
@@ -59,6 +60,7 @@ class IssuerSettingsResponse(msgspec.Struct, frozen=True, kw_only=True):
     secrets_set: list[str]
     health: IssuerHealthResponse | None
     warning: str = ""
+    impact: Impact | msgspec.UnsetType = msgspec.UNSET
 
 
 class IssuerTestResult(msgspec.Struct, frozen=True, kw_only=True):
@@ -112,23 +114,49 @@ def validate_issuer(
     )
 
 
-async def describe_issuer_update(name: str, validated: IssuerParams) -> str:
-    """Return a warning about the renewals that new settings put at risk, or an empty string."""
-    analyzer = current_services().issuer_settings.deletion_impact
-    return await analyzer.describe_issuer_update(build_issuer_config(name, validated))
+async def analyze_issuer_settings(
+    name: str, validated: IssuerParams, planned_credentials: Collection[DnsCredentials] = ()
+) -> Impact:
+    """Return the renewals that new settings put at risk, once the planned DNS credentials are saved."""
+    analyzer = current_services().issuer_settings.change_impact
+    return await analyzer.analyze_issuer_update(build_issuer_config(name, validated), planned_credentials)
 
 
-async def save_issuer_with_audit(name: str, params: IssuerParams) -> tuple[IssuerSettingsResponse, bool]:
-    """Create or replace an issuer, and describe the change in the audit log. Return it, and whether it is new."""
+async def analyze_issuer_update(update: IssuerUpdateParams) -> Impact:
+    """Return the renewals that an update puts at risk. Raises InvalidRequest."""
+    services = current_services()
+    current = services.settings.issuers.get(update.id)
+    if current is None:
+        return build_missing_impact("issuer", update.id)
+    return await services.issuer_settings.change_impact.analyze_issuer_update(apply_issuer_update(current, update))
+
+
+async def save_issuer_with_audit(
+    name: str, params: IssuerParams, *, keep_working: bool = False
+) -> tuple[IssuerSettingsResponse, bool]:
+    """Create or replace an issuer, and describe the change in the audit log. Return it, and whether it is new.
+
+    With `keep_working`, raise SettingsTestFailed instead of losing EAB credentials to settings that fail their test.
+    """
     current_request().audit_object = name
-    warning = ""
-    with suppress(InvalidRequest, Conflict):  # saving validates the settings again, against the latest record
-        warning = await describe_issuer_update(name, validate_issuer(name, params))
+    warnings: list[str] = []
+    impact: Impact | msgspec.UnsetType = msgspec.UNSET
+    with suppress(InvalidRequest, Conflict, StillStarting):  # saving validates again, and needs no certificates
+        analysis = await analyze_issuer_settings(name, validate_issuer(name, params))
+        if analysis.in_use:
+            impact = analysis
+            warnings += analysis.warnings
     if await _replaces_hmac_of_registered_account(name, params):
-        warning = f"{warning} {_UNTESTED_HMAC_WARNING}".lstrip()
+        warnings.append(_UNTESTED_HMAC_WARNING)
     previous, issuer = await current_services().issuer_settings.save_issuer(name, params)
     current_request().set_audit_detail(describe_save(_describe_change(previous, issuer), is_new=previous is None))
-    return replace(get_issuer_settings(name), warning=warning), previous is None
+    if keep_working and previous and previous.hmac and (previous.kid, previous.hmac) != (issuer.kid, issuer.hmac):
+        # The test may register an account, which can use up the EAB credentials. They are therefore saved first.
+        result = await run_issuer_test(name)
+        if not result.ok:
+            await current_services().issuer_settings.restore_issuer(name, issuer, previous)
+            raise SettingsTestFailed(result.error)
+    return replace(get_issuer_settings(name), warning=" ".join(warnings), impact=impact), previous is None
 
 
 async def _replaces_hmac_of_registered_account(name: str, params: IssuerParams) -> bool:
@@ -172,7 +200,7 @@ async def run_issuer_test(name: str) -> IssuerTestResult:
 
 async def analyze_issuer_deletion(name: str, deleted_keys: Collection[str] = ()) -> Impact:
     """Return what stops working if an issuer is deleted, after the certificates with `deleted_keys`."""
-    return await current_services().issuer_settings.deletion_impact.analyze_issuer(name, deleted_keys)
+    return await current_services().issuer_settings.change_impact.analyze_issuer(name, deleted_keys)
 
 
 async def delete_issuer_with_audit(name: str, *, force: bool = False) -> None:

@@ -10,12 +10,18 @@ from collections.abc import Collection, Mapping, Sequence
 import attrs
 
 from acme_manager.actions.dns_credentials import list_dns_credentials, list_provider_forms, validate_dns_credentials
-from acme_manager.actions.issuer_settings import describe_issuer_update, list_issuer_settings, validate_issuer
+from acme_manager.actions.issuer_settings import analyze_issuer_settings, list_issuer_settings, validate_issuer
 from acme_manager.config.dns_provider_forms import DNS_PROVIDER_FORMS
-from acme_manager.config.model import VAULT_PKI
-from acme_manager.config.stored_dns_credentials import DnsCredentialsParams, select_fields
+from acme_manager.config.model import VAULT_PKI, DnsCredentials
+from acme_manager.config.stored_dns_credentials import (
+    DnsCredentialsParams,
+    DnsCredentialsUpdateParams,
+    build_dns_credentials,
+    normalize_dns_credentials_update,
+    select_fields,
+)
 from acme_manager.config.stored_issuer import IssuerParams
-from acme_manager.errors import ValidationError
+from acme_manager.errors import InvalidRequest, ValidationError
 from acme_manager.http_server.requests.request import current_services
 from acme_manager.services.certificates.declarations import DeclarationResult
 from acme_manager.util.concurrency import CooperativeIterator
@@ -66,9 +72,12 @@ async def check_dns_credentials_declarations(
 
 
 async def check_issuer_declarations(
-    declarations: Sequence[IssuerDeclaration], planned_credentials: Collection[str]
+    declarations: Sequence[IssuerDeclaration], declared_credentials: Sequence[DnsCredentialsDeclaration]
 ) -> list[DeclarationResult]:
-    """Return a result for each declaration. `planned_credentials` are the names of the declared DNS credentials."""
+    """Return a result for each declaration, given the DNS credentials of the same plan."""
+    planned_credentials = {
+        declared.name: _plan_credentials(declared) async for declared in CooperativeIterator(declared_credentials)
+    }
     saved = {entry.name: entry for entry in list_issuer_settings() if entry.source == "storage"}
     first_default = next((declared.name for declared in declarations if declared.default), "")
     planned_issuers = {declared.name for declared in declarations}
@@ -84,9 +93,8 @@ async def check_issuer_declarations(
                 planned_credentials=planned_credentials,
             )
             values = {field: getattr(normalized, field) for field in values}
-            warning = await describe_issuer_update(declared.name, normalized)
-            if warning:
-                result.warnings.append(warning)
+            impact = await analyze_issuer_settings(declared.name, normalized, planned_credentials.values())
+            result.warnings.extend(impact.warnings)
             if declared.default:
                 current_services().issuer_settings.validator.require_default_issuer_support()
         if declared.default and declared.name != first_default:
@@ -101,6 +109,16 @@ async def check_issuer_declarations(
             result.errors.append(ValidationError("hmac", f"hmac {_SECRET_ADVICE}"))
         results.append(result)
     return results
+
+
+def _plan_credentials(declared: DnsCredentialsDeclaration) -> DnsCredentials:
+    """Return declared credentials without their secrets. The declaration's own check reports invalid zones."""
+    update = DnsCredentialsUpdateParams(id=declared.name, zones=declared.zones, owners=declared.owners)
+    try:
+        update = normalize_dns_credentials_update(update)
+    except InvalidRequest:
+        update = DnsCredentialsUpdateParams(id=declared.name)
+    return build_dns_credentials(declared.name, attrs.evolve(declared, zones=update.zones, owners=update.owners))
 
 
 def _list_changed_fields(values: Mapping[str, object], saved: object | None) -> list[str]:

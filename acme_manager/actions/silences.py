@@ -28,7 +28,7 @@ from acme_manager.domain.alerts.silence import (
     parse_silence_reason,
 )
 from acme_manager.domain.times import format_rfc3339, format_utc_time
-from acme_manager.errors import Conflict, MissingScope, NotFound
+from acme_manager.errors import AdministratorsOnly, Conflict, MissingScope, NotFound
 from acme_manager.http_server.requests.request import current_request, current_services
 from acme_manager.services.alerts.subjects import (
     SubjectIndex,
@@ -186,6 +186,11 @@ def _require_silence_manager(viewer: Viewer, owner: str) -> None:
         return
     if owner and owner == viewer.owner and not viewer.has_scope(Scope.UPDATE):
         raise MissingScope(Scope.UPDATE)
+    if owner and owner == viewer.owner and viewer.write_access.is_restricted:
+        raise AdministratorsOnly(
+            "a token that is limited to certain names, issuers or certificates can't create or end silences, because a "
+            f"silence applies to all of '{owner}': use an unrestricted token of that owner, or ask an administrator"
+        )
     viewer.require_admin()
 
 

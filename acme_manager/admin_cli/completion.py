@@ -28,6 +28,7 @@ _PATH_TYPE_BY_PLACEHOLDER = {"FILE": "file", "PATH": "file", "PLAN": "file", "DI
 _WORDS_BY_PLACEHOLDER = {
     "certificate CODE": (
         *("expired", "revoked", "untrusted", "failing", "late", "key_disclosed", "manual_renewal", "no_issuer"),
+        "unrenewable",
         *("not_served", "old_served", "not_installed", "request_failed", "removed", "held", "unknown", "waiting"),
         *("due", "renewing", "arriving", "issued", "unseen", "fine"),
     ),

@@ -163,7 +163,7 @@ async def check_declarations() -> Response:
         services.access.teams, services.access.tokens, services.certificates.actions, services.certificate_moves, token
     )
     credentials = await check_dns_credentials_declarations(params.dns_credentials)
-    issuers = await check_issuer_declarations(params.issuers, {result.id for result in credentials})
+    issuers = await check_issuer_declarations(params.issuers, params.dns_credentials)
     checker.expect_settings(issuers, credentials)
     teams = await checker.check_teams((team.owner, team.to_team()) for team in params.teams)
     tokens = await checker.check_tokens([(declared, declared.moved_from) for declared in params.tokens])

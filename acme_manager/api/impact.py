@@ -11,10 +11,11 @@ from quart import Blueprint, Response
 
 from acme_manager.actions.access.permissions import Viewer, require_viewer
 from acme_manager.actions.access.tokens import TokenUpdateParams, analyze_token_update
-from acme_manager.actions.dns_credentials import analyze_dns_credentials_deletion, analyze_dns_credentials_update
-from acme_manager.actions.issuer_settings import analyze_issuer_deletion
+from acme_manager.actions.dns_credentials import analyze_dns_credentials_deletion, analyze_dns_credentials_updates
+from acme_manager.actions.issuer_settings import analyze_issuer_deletion, analyze_issuer_update
 from acme_manager.api.certificates.default_revocation import warn_about_default_revocation
 from acme_manager.config.stored_dns_credentials import DnsCredentialsUpdateParams
+from acme_manager.config.stored_issuer import IssuerUpdateParams
 from acme_manager.domain.certificates.certificate import CertificateId, CertificateParams
 from acme_manager.domain.certificates.keys import parse_key_type
 from acme_manager.domain.limits.sizes import MAX_CSR_BYTES, limited_text_field, validate_field_sizes
@@ -37,7 +38,7 @@ _FIELDS_BY_ACTION = {
     ImpactAction.REVOKE_EARLIER: ("certificates",),
     ImpactAction.REPLACE: ("certificates", "tokens"),
     ImpactAction.RETIRE: ("root",),
-    ImpactAction.UPDATE: ("certificate_updates", "token_updates", "dns_credentials_updates"),
+    ImpactAction.UPDATE: ("certificate_updates", "token_updates", "dns_credentials_updates", "issuer_updates"),
 }
 
 
@@ -73,6 +74,7 @@ class ImpactParams:
     - `root`: for `retire`, the SHA-256 fingerprint of a root of the private CA `issuer`.
     - `certificate_updates`, `token_updates`: for `update`, the new names of certificates and new rights of tokens.
     - `dns_credentials_updates`: for `update`, the new zones and owners of DNS credentials.
+    - `issuer_updates`: for `update`, the new CA, challenge and lifetimes of issuers.
     """
 
     action: str = ""
@@ -87,6 +89,7 @@ class ImpactParams:
     certificate_updates: tuple[CertificateUpdateParams, ...] = ()
     token_updates: tuple[TokenUpdateParams, ...] = ()
     dns_credentials_updates: tuple[DnsCredentialsUpdateParams, ...] = ()
+    issuer_updates: tuple[IssuerUpdateParams, ...] = ()
 
 
 class ImpactResponse(msgspec.Struct, frozen=True, kw_only=True):
@@ -114,7 +117,7 @@ async def analyze_impact() -> Response:
     params = await read_json_body(ImpactParams, strict=True)
     action = _validate_params(params)
     server_settings = (params.issuer, params.issuers, params.dns_credentials, params.dns_credentials_updates)
-    if any((params.tokens, params.token_updates, params.teams, *server_settings)):
+    if any((params.tokens, params.token_updates, params.teams, params.issuer_updates, *server_settings)):
         viewer.require_admin_or_auditor()
     private_cas = current_services().private_cas
     impacts = await _analyze_certificates(viewer, params.certificates, action)
@@ -128,7 +131,8 @@ async def analyze_impact() -> Response:
         await analyze_dns_credentials_deletion(name, deleted_keys, params.dns_credentials)
         for name in params.dns_credentials
     ]
-    impacts += [await analyze_dns_credentials_update(update) for update in params.dns_credentials_updates]
+    impacts += await analyze_dns_credentials_updates(params.dns_credentials_updates)
+    impacts += [await analyze_issuer_update(update) for update in params.issuer_updates]
     if params.serials:
         impacts += await private_cas.analyze_revocations(params.issuer, params.serials)
     if params.root:
@@ -151,7 +155,7 @@ def _validate_params(params: ImpactParams) -> ImpactAction:
         "certificates": [*params.certificates, *(update.id for update in params.certificate_updates)],
         "tokens": [*params.tokens, *(update.id for update in params.token_updates)],
         "teams": params.teams,
-        "issuers": params.issuers,
+        "issuers": [*params.issuers, *(update.id for update in params.issuer_updates)],
         "dns_credentials": [*params.dns_credentials, *(update.id for update in params.dns_credentials_updates)],
         "serials": params.serials,
     }

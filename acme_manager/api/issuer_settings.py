@@ -37,6 +37,14 @@ class ForcedDeletionQuery(msgspec.Struct, frozen=True, kw_only=True):
     force: Annotated[bool, Meta(description="Delete the entry even if certificates depend on it")] = False
 
 
+class SaveSettingsQuery(msgspec.Struct, frozen=True, kw_only=True):
+    """The query string for saving an issuer or DNS credentials."""
+
+    keep_working: Annotated[
+        bool, Meta(description="Test a replaced secret, and keep the previous settings if the test fails")
+    ] = False
+
+
 @routes.get("/known-cas")
 @describe_admin_route({200: list[KnownCa]}, problems=(401, 503))
 async def list_known_cas() -> Response:
@@ -65,7 +73,10 @@ async def get_issuer(name: str) -> Response:
 @routes.put("/issuers/<name>")
 @runs_on_leader("issuer.change")
 @describe_admin_route(
-    {200: IssuerSettingsResponse, 201: IssuerSettingsResponse}, body=IssuerParams, problems=(*WRITE_PROBLEMS, 409)
+    {200: IssuerSettingsResponse, 201: IssuerSettingsResponse},
+    body=IssuerParams,
+    query=SaveSettingsQuery,
+    problems=(*WRITE_PROBLEMS, 409),
 )
 async def put_issuer(name: str) -> Response:
     """Create an issuer, or replace its settings.
@@ -75,7 +86,9 @@ async def put_issuer(name: str) -> Response:
     """
     current_request().audit_object = name
     params = await read_json_body(IssuerParams, strict=True)
-    issuer, is_new = await issuer_settings.save_issuer_with_audit(name, params)
+    issuer, is_new = await issuer_settings.save_issuer_with_audit(
+        name, params, keep_working=parse_query(SaveSettingsQuery).keep_working
+    )
     return json_response(issuer, 201 if is_new else 200)
 
 
@@ -154,6 +167,7 @@ async def get_dns_credentials(name: str) -> Response:
 @describe_admin_route(
     {200: DnsCredentialsSettingsResponse, 201: DnsCredentialsSettingsResponse},
     body=DnsCredentialsParams,
+    query=SaveSettingsQuery,
     problems=(*WRITE_PROBLEMS, 409),
 )
 async def put_dns_credentials(name: str) -> Response:
@@ -167,7 +181,9 @@ async def put_dns_credentials(name: str) -> Response:
     if "owners" not in await read_sent_field_names():
         with suppress(NotFound):
             params = attrs.evolve(params, owners=tuple(dns_credentials.get_dns_credentials(name).owners))
-    credentials, is_new = await dns_credentials.save_dns_credentials_with_audit(name, params)
+    credentials, is_new = await dns_credentials.save_dns_credentials_with_audit(
+        name, params, keep_working=parse_query(SaveSettingsQuery).keep_working
+    )
     return json_response(credentials, 201 if is_new else 200)
 
 

@@ -63,6 +63,26 @@ class IssuerParams:
     fallback: tuple[str, ...] = limited_list_field(KIB, 10)
 
 
+@attrs.frozen(kw_only=True)
+class IssuerUpdateParams:
+    """The name of an issuer, and the new values of all its settings that can rule out a renewal."""
+
+    id: str = ""
+    ca_dir_url: str = ""
+    dns_challenge: str = ""
+    http_challenge: str = ""
+    default_days: int = 0
+    max_days: int = 0
+
+
+def apply_issuer_update(current: IssuerConfig, update: IssuerUpdateParams) -> IssuerConfig:
+    """Return an issuer with the settings of an update. Raises InvalidRequest."""
+    validate_field_sizes(update)
+    values = attrs.asdict(update, filter=attrs.filters.exclude("id"))
+    parsed = build_issuer_config(current.name, IssuerParams(type=current.type, role=current.role, **values))
+    return attrs.evolve(current, **{field: getattr(parsed, field) for field in values})
+
+
 def normalize_issuer(params: IssuerParams, current: IssuerParams | None) -> IssuerParams:
     """Return the issuer to store, with the secret that is kept from `current`. Raises InvalidRequest."""
     validate_field_sizes(params)

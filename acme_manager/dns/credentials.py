@@ -75,10 +75,9 @@ def select_provider_bindings(
     named_set = credential_sets.get(dns_challenge)
     if named_set is not None:
         if named_set.zones and not any(is_within_zone(name, zone) for zone in named_set.zones):
-            zones = ", ".join(named_set.zones)
+            reason = describe_missing_credentials(credential_sets, dns_challenge, name, owner)
             raise DnsCredentialsMissing(
-                f"DNS credentials '{dns_challenge}' are limited to {zones}, which does not include {name}; choose "
-                "another dns_challenge, or edit their zones on the DNS providers page"
+                f"{reason}; choose another dns_challenge, or edit their zones on the DNS providers page"
             )
         return [DnsProviderBinding(named_set.provider, dns_challenge)]
     ranks = {
@@ -103,9 +102,23 @@ def select_provider_bindings(
             if can_owner_use_credentials(credentials, owner, find_confusable_owners)
             for zone in credentials.zones
         ]
-        message = f"no DNS credentials are configured for the zone of {name}: add credentials on the DNS providers page"
+        reason = describe_missing_credentials(credential_sets, dns_challenge, name, owner)
+        message = f"{reason}: add or edit credentials on the DNS providers page"
         raise DnsCredentialsMissing(message + format_did_you_mean_domain([name], usable_zones))
     return [DnsProviderBinding(dns_challenge)]
+
+
+def describe_missing_credentials(
+    credential_sets: Mapping[str, DnsCredentials], dns_challenge: str, name: str, owner: str
+) -> str:
+    """Return why no credentials were selected for the record at `name`. Other owners are not named."""
+    if dns_challenge in credential_sets:
+        zones = ", ".join(credential_sets[dns_challenge].zones)
+        return f"DNS credentials '{dns_challenge}' are limited to {zones}, which does not include {name}"
+    candidates = (entry for entry in credential_sets.values() if dns_challenge in {AUTO, entry.provider})
+    if any(is_within_zone(name, zone) for entry in candidates for zone in entry.zones):
+        return f"the DNS credentials for the zone of {name} are reserved for owners other than '{owner}'"
+    return f"no DNS credentials are configured for the zone of {name}"
 
 
 class DnsCredentialsReader:

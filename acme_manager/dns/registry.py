@@ -117,7 +117,7 @@ class DnsProviderRegistry:
         raise self.make_unknown_provider_error(name)
 
     def make_unknown_provider_error(self, name: str) -> InvalidRequest:
-        """Return the error for a provider name that does not exist, or that the caller may not see."""
+        """Return the error for a provider name that does not exist."""
         return InvalidRequest(
             f"DNS provider '{name}' does not exist; {self._format_unknown_provider_advice(name)}", "dns_challenge"
         )

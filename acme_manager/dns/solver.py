@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 from collections.abc import AsyncIterator, Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
 
@@ -56,7 +57,7 @@ from acme_manager.dns.rfc2136 import Rfc2136DnsProvider
 from acme_manager.dns.sources.base import get_http_plugin_variables
 from acme_manager.dns.writer import DEFAULT_ORDER_TIMEOUT_SECONDS, MAX_CONCURRENT_CHANGES_PER_ORDER, TxtRecordWriter
 from acme_manager.domain.certificates.names import find_unregistered_domain
-from acme_manager.errors import ConfigInvalid, DnsFailed, InputRejected, ValidationError
+from acme_manager.errors import ConfigInvalid, DnsCredentialsReserved, DnsFailed, InputRejected, ValidationError
 from acme_manager.ports.challenges import Challenge, ChallengeRecord
 from acme_manager.ports.clock import Clock
 from acme_manager.util.concurrency import map_concurrently, run_in_background
@@ -160,6 +161,12 @@ class DnsSolverFactory:
         """Use the DNS credentials of this configuration from now on."""
         self._credentials = config.dns_credentials
 
+    def with_credentials(self, credentials: Mapping[str, DnsCredentials]) -> DnsSolverFactory:
+        """Return a factory with other credentials, to preview or test a change. The records in use stay shared."""
+        factory = copy.copy(self)
+        factory._credentials = credentials  # noqa: SLF001 a copy of this object
+        return factory
+
     def _validate_configured_providers(self, config: Config) -> list[ValidationError]:
         errors: dict[ValidationError, None] = {}
         registry = self._registry.with_config(config)
@@ -214,10 +221,7 @@ class DnsSolverFactory:
         that the owner may not use, and ConfigInvalid if the provider's variables are wrong.
         """
         if name in self._credentials and not self.can_owner_use_credentials(self._credentials[name], owner):
-            _log.info(
-                "request rejected: the DNS credentials are restricted to other owners", credentials=name, owner=owner
-            )
-            raise self._registry.make_unknown_provider_error(name)  # don't reveal that other owners' credentials exist
+            raise DnsCredentialsReserved(name, owner)
         providers = {}
         if name != AUTO and not has_credential_sets(self._credentials, name):
             providers[DnsProviderBinding(name)] = self.create_provider_from_environment(name)

@@ -54,6 +54,7 @@ from acme_manager.services.issuer_settings.service import IssuerSettingsService
 from acme_manager.services.issuer_settings.wiring import build_issuer_settings_service
 from acme_manager.services.issuers.health import IssuerHealthRegistry
 from acme_manager.services.issuers.issuers import IssuerRegistry
+from acme_manager.services.issuers.renewability_monitor import RenewabilityMonitor
 from acme_manager.services.issuers.solvers import BuiltinHttpSolver
 from acme_manager.services.leader.differences import StorageResyncResult
 from acme_manager.services.leader.storage_preview import StorageSwitchPreview
@@ -173,6 +174,8 @@ def make_node_deps(
         async with dirty_log.log_before_write(path):
             yield
 
+    renewability = RenewabilityMonitor(context.settings, state, issuers, solvers, context.clock)
+    tasks.on_every_node.add_loops(renewability.run_forever)
     return NodeDeps(
         context=context,
         storage=GuardedStorage(storage, ring.storage, log_before_write),
@@ -182,6 +185,7 @@ def make_node_deps(
         ring=ring,
         issuers=issuers,
         solvers=solvers,
+        renewability=renewability,
         state=state,
         jobs=JobRunner(ring.is_leader),
         tasks=tasks,
@@ -211,6 +215,7 @@ def make_services(
     """Create everything between the adapters and the API. Starts nothing."""
     context = deps.context
     activity = make_activity_services(deps)
+    deps.renewability.has_needed_dns_records = activity.attempts.has_written_dns_records
     audit = make_audit_log(deps, acme_clients)
     certificate_audit = CertificateAudit(deps, audit)
     limits = build_limit_services(deps, activity.progress)

@@ -154,7 +154,7 @@ async def _is_used_for_its_zones_by_its_owners(client: httpx.AsyncClient, runnin
     async with running.client(await running.new_token("bob")) as other:
         refused = await _order(other, "two.a.test", dns_challenge="spy")
     assert refused.status_code == 400
-    assert refused.json()["detail"].startswith("DNS provider 'spy' does not exist; ")
+    assert refused.json()["detail"].startswith("the DNS credentials 'spy' are reserved for other owners")
 
 
 async def _keeps_its_secrets(client: httpx.AsyncClient, running: Node, folder: Path, keys: tuple[str, ...]) -> None:

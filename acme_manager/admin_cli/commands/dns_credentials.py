@@ -191,7 +191,7 @@ def update_credentials(session: Session, /, name: str, clear: str | None, no_tes
     """Change DNS credentials, and test them. Settings and secrets that you omit stay as they are.
 
     A change of the provider's address needs the secrets again. A change of the zones or owners needs confirmation if it
-    takes the credentials away from a certificate.
+    takes the credentials away from a certificate. New secrets and other fields are saved only if they pass the test.
     """
     current = CREDENTIALS.fetch_editable(session, name)
     fields = _read_fields(_fetch_provider(session, current["provider"]), options["values"], options["secret_files"])

@@ -14,7 +14,7 @@ from acme_manager.admin_cli.commands.stored_settings import (
     no_test_option,
     print_test_result,
 )
-from acme_manager.admin_cli.confirmation import confirmation_options, describe_changes, dry_run_option, end_if_dry_run
+from acme_manager.admin_cli.confirmation import confirm_update, confirmation_options, describe_changes, request_impacts
 from acme_manager.admin_cli.declarative.model import ISSUER
 from acme_manager.admin_cli.errors import InvalidInput
 from acme_manager.admin_cli.files import read_pem_blocks
@@ -30,6 +30,7 @@ _CLEARED_SETTINGS: dict[str, JsonObject] = {
     "eab": {"kid": ""},
     "fallback": {"fallback": []},
 }
+_RENEWAL_FIELDS = ("ca_dir_url", "dns_challenge", "http_challenge", "default_days", "max_days")
 _FILE = click.Path(readable=False)
 _DAYS = click.IntRange(min=0)
 _issuer_argument = click.argument("name", metavar="ISSUER")
@@ -94,12 +95,13 @@ def create_issuer(session: Session, /, name: str, private_ca: str | None, no_tes
 @_issuer_argument
 @_setting_options
 @click.option("--clear", multiple=True, type=click.Choice([*_CLEARED_SETTINGS]), help="Remove this setting.")
-@dry_run_option
+@confirmation_options
 @click.pass_obj
 def update_issuer(session: Session, /, name: str, clear: tuple[str, ...], no_test: bool, **options: Any) -> int:
     """Change an issuer, and test it. Settings that you omit stay as they are.
 
-    With EAB, a change of --ca, --ca-bundle or --eab-kid needs the HMAC key again.
+    With EAB, a change of --ca, --ca-bundle or --eab-kid needs the HMAC key again. If new EAB credentials fail the
+    test, the previous settings stay. On a terminal, a change that puts renewals at risk needs confirmation.
     """
     current = _ISSUERS.fetch_editable(session, name)
     body = {field: current[field] for field in _SETTING_FIELDS}
@@ -109,7 +111,12 @@ def update_issuer(session: Session, /, name: str, clear: tuple[str, ...], no_tes
         body |= _CLEARED_SETTINGS["challenge"]
     body |= _read_settings(session, options)
     new_secrets = ["a new HMAC key"] if options["kid"] or options["eab_hmac_file"] else []
-    end_if_dry_run(session, f"Update the issuer '{name}'", objects=[*describe_changes(current, body), *new_secrets])
+    update = {field: body[field] for field in _RENEWAL_FIELDS}
+    impacts = []
+    if describe_changes(current, update):
+        impacts = request_impacts(session, session.admin_client, "update", issuer_updates=[{"id": name, **update}])
+    changes = [*describe_changes(current, body), *new_secrets]
+    confirm_update(session, f"Update the issuer '{name}'", yes=options["yes"], objects=changes, impacts=impacts)
     return _ISSUERS.save_and_test(session, name, body | _read_hmac_key(options), no_test=no_test)
 
 

@@ -9,10 +9,10 @@ import click
 from acme_manager.admin_cli.advice import adapt_advice_to_terminal
 from acme_manager.admin_cli.client import JsonObject, build_path
 from acme_manager.admin_cli.confirmation import IRREVERSIBLE, confirm_action, request_impacts
-from acme_manager.admin_cli.errors import CliError, ExitCode
+from acme_manager.admin_cli.errors import ApiError, CliError, ExitCode
 from acme_manager.admin_cli.output import print_json, print_note, show_progress
 from acme_manager.admin_cli.session import Session
-from acme_manager.admin_cli.text import format_command
+from acme_manager.admin_cli.text import escape_control_characters, format_command
 
 _TEST_TIMEOUT_SECONDS = 120.0
 
@@ -31,7 +31,8 @@ def print_test_result(session: Session, result: JsonObject, document: JsonObject
     """Print the steps and the outcome of a test, and return the exit code. `document` replaces the JSON output."""
     outcome = "The test passed." if result["ok"] else f"The test failed: {adapt_advice_to_terminal(result['error'])}"
     if result["ok"] and document and document.get("warning"):
-        outcome = f"The settings were only partly tested. {document['warning']}"
+        summary = "Renewals are at risk." if "impact" in document else "The settings were only partly tested."
+        outcome = f"{summary} {document['warning']}"
     session.print_result(document or result, "\n".join([*result["steps"], outcome]))
     return ExitCode.SUCCESS if result["ok"] else ExitCode.FAILED
 
@@ -66,17 +67,35 @@ class SettingsCollection(NamedTuple):
 
     def save_and_test(self, session: Session, name: str, body: JsonObject, *, no_test: bool) -> int:
         """Save an entry, test the entry, and return the exit code."""
-        entry = session.admin_client.put(build_path(*self.path_segments, name), body)
+        entry = self._save(session, name, body, keep_working=not no_test)
         print_note(f"Saved the {self.noun} '{name}'.")
         if no_test:
+            if entry.get("warning"):
+                print_note(f"Warning: {escape_control_characters(entry['warning'])}", "yellow")
             if session.json:
                 print_json({**entry, "test": None})
             return ExitCode.SUCCESS
-        result = self.test(session, name)
+        result = entry.get("test") or self.test(session, name)
         exit_code = print_test_result(session, result, {**entry, "test": result})
         if not result["ok"]:
             print_note(f"To correct the settings, use: {format_command(self.command_group, 'update', name)}")
         return exit_code
+
+    def _save(self, session: Session, name: str, body: JsonObject, *, keep_working: bool) -> JsonObject:
+        try:
+            with show_progress(f"Saving {name}"):
+                entry: JsonObject = session.admin_client.request(
+                    "PUT",
+                    build_path(*self.path_segments, name),
+                    query={"keep_working": keep_working},
+                    body=body,
+                    timeout_seconds=_TEST_TIMEOUT_SECONDS,
+                ).json()
+        except ApiError as error:
+            if str(error.problem.get("type")).endswith("settings-test-failed"):
+                raise CliError(error.message, "Correct the settings. To save them anyway, add --no-test.") from error
+            raise
+        return entry
 
     def delete(self, session: Session, name: str, *, force: bool, yes: bool) -> None:
         """Show the impact of deleting an entry, ask for confirmation, and delete the entry."""

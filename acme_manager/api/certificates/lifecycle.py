@@ -244,7 +244,7 @@ async def restore_certificate() -> Response:
     body=RenewParams,
     query=OwnerQuery,
     security=ANY_CALLER,
-    problems=(*WRITE_PROBLEMS, 403, 404, 429, 500),
+    problems=(*WRITE_PROBLEMS, 403, 404, 409, 429, 500),
     preview=IMPACT_PREVIEW,
 )
 @runs_on_leader("certificate.revoke")
@@ -253,7 +253,7 @@ async def revoke_earlier_versions() -> Response:
 
     Revokes the still-valid certificates that renewals and updates have replaced, with the reason `superseded`. The
     current certificate stays valid. The response header `Still-Valid`, if present, counts the versions that the CA has
-    not revoked yet. Requires the scope `update`.
+    not revoked yet. The status is 409 if the issuer of such a version was deleted. Requires the scope `update`.
     """
     viewer, caller, params = await _authorize_and_read_params(RenewParams, Scope.UPDATE)
     certificate_id = params.to_certificate_id(caller.username)

@@ -105,6 +105,7 @@ class ConditionCode(enum.StrEnum):
     KEY_DISCLOSED = "key_disclosed"  # the private key may have been exposed
     MANUAL_RENEWAL = "manual_renewal"  # a person has to import the next version
     NO_ISSUER = "no_issuer"
+    UNRENEWABLE = "unrenewable"  # other settings rule out the next renewal
     NOT_SERVED = "not_served"  # this and the next two codes mirror the hosts' deployment status
     OLD_SERVED = "old_served"
     NOT_INSTALLED = "not_installed"
@@ -131,6 +132,22 @@ class ConditionRemedy(enum.StrEnum):
     ISSUER = "issuer"  # its configuration, or the account there
     OPERATION = "operation"
     HOSTS = "hosts"
+
+
+class BlockingSetting(enum.Enum):
+    """The kind of setting that rules out a renewal."""
+
+    MISSING_ISSUER = enum.auto()
+    ISSUER = enum.auto()
+    CHALLENGE = enum.auto()
+    DNS_CREDENTIALS = enum.auto()
+
+
+class SettingsBlocker(msgspec.Struct, frozen=True, gc=False):
+    """Why a certificate can't be renewed with the current settings. The certificate's owner may see `reason`."""
+
+    setting: BlockingSetting
+    reason: str
 
 
 CONDITION_CODES = tuple(ConditionCode)
@@ -181,7 +198,7 @@ class ConditionInputs(msgspec.Struct, frozen=True, kw_only=True):
     plan: RenewalPlan | None = None
     renewal: RenewalState = EMPTY_RENEWAL_STATE  # of this exact certificate
     issuer: str = ""
-    is_issuer_configured: bool = True
+    blocker: SettingsBlocker | None = None
     has_acme_client: bool = False  # an ACME client renews the certificate, not the server
     is_renewed_manually: bool = False  # a person has to import the next version
     renewal_note: str = ""  # for that person

@@ -16,6 +16,7 @@ from acme_manager.domain.alerts.severity import Severity
 from acme_manager.domain.health.condition import (
     FAILED_REQUEST_RETENTION,
     REVOKE_AND_DELETE_REASON,
+    BlockingSetting,
     CertificateCondition,
     ConditionCode,
     ConditionInputs,
@@ -164,7 +165,7 @@ def _check_renewal_failing(inputs: ConditionInputs, now: datetime) -> Certificat
 
 
 def _check_issuer_missing(inputs: ConditionInputs, now: datetime) -> CertificateCondition | None:
-    if inputs.is_issuer_configured:
+    if inputs.blocker is None or inputs.blocker.setting is not BlockingSetting.MISSING_ISSUER:
         return None
     due = inputs.plan is not None and inputs.plan.due <= now
     return CertificateCondition(
@@ -174,6 +175,22 @@ def _check_issuer_missing(inputs: ConditionInputs, now: datetime) -> Certificate
         remedy=ConditionRemedy.ISSUER,
         advice="Ask an administrator to add the issuer on the Issuers page, or to move its certificates to "
         "another issuer on the Bulk operations page.",
+    )
+
+
+def _check_unrenewable(inputs: ConditionInputs, now: datetime) -> CertificateCondition | None:
+    blocker = inputs.blocker
+    if blocker is None or blocker.setting is BlockingSetting.MISSING_ISSUER:
+        return None
+    remedy, runbook_key = _FIX_BY_BLOCKING_SETTING[blocker.setting]
+    is_due = inputs.plan is not None and inputs.plan.due <= now
+    return CertificateCondition(
+        code=ConditionCode.UNRENEWABLE,
+        severity=Severity.BAD if is_due else Severity.WARN,
+        sentence=f"The certificate can't be renewed, because {blocker.reason}.",
+        remedy=ConditionRemedy.ISSUER if inputs.has_acme_client and remedy is ConditionRemedy.CHANGE else remedy,
+        advice=load_runbook_entries()[runbook_key].advice,
+        runbook_key=runbook_key,
     )
 
 
@@ -454,6 +471,7 @@ _RULES: tuple[Callable[[ConditionInputs, datetime], CertificateCondition | None]
     _check_issuer_missing,
     _check_renewal_in_progress,
     _check_key_disclosed,
+    _check_unrenewable,
     _check_manual_renewal_due,
     _check_renewal_waiting,
     _check_renewal_overdue,
@@ -479,6 +497,11 @@ _REMEDY_BY_CAUSE = {
     **dict.fromkeys(("ca_unavailable", "timeout", "paused", "internal"), ConditionRemedy.RENEW),
     **dict.fromkeys(("account", "private_ca"), ConditionRemedy.ISSUER),
     "wrong_certificate": ConditionRemedy.RENEW,
+}
+_FIX_BY_BLOCKING_SETTING = {
+    BlockingSetting.ISSUER: (ConditionRemedy.ISSUER, "unrenewable at issuer"),
+    BlockingSetting.CHALLENGE: (ConditionRemedy.CHANGE, "unrenewable challenge"),
+    BlockingSetting.DNS_CREDENTIALS: (ConditionRemedy.DNS, "unrenewable credentials"),
 }
 _VERIFY_DEPLOYMENT_ADVICE = (
     "To verify the deployment, run an agent on the host. If the certificate is served on another address, set 'check' "

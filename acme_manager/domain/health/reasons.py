@@ -24,7 +24,9 @@ from acme_manager.errors import InvalidRequest
 _EXPIRY_WARNING_SECONDS = 14 * SECONDS_PER_DAY
 _EXPIRY_WARNING_LIFETIME_DIVISOR = 5
 
-_STUCK_RENEWAL_CODES = frozenset({ConditionCode.FAILING, ConditionCode.NO_ISSUER, ConditionCode.HELD})
+_STUCK_RENEWAL_CODES = frozenset(
+    {ConditionCode.FAILING, ConditionCode.NO_ISSUER, ConditionCode.UNRENEWABLE, ConditionCode.HELD}
+)
 _DEPLOYMENT_CODES = frozenset({ConditionCode.NOT_SERVED, ConditionCode.OLD_SERVED, ConditionCode.NOT_INSTALLED})
 FAILED_RENEWAL_CODES = (ConditionCode.FAILING, ConditionCode.LATE)
 

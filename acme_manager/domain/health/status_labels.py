@@ -17,6 +17,7 @@ CONDITION_BADGES: Mapping[ConditionCode, tuple[Severity, str]] = {
     ConditionCode.KEY_DISCLOSED: (Severity.BAD, "Key exposed"),
     ConditionCode.MANUAL_RENEWAL: (Severity.WARN, "Manual renewal due"),
     ConditionCode.NO_ISSUER: (Severity.WARN, "Issuer missing"),
+    ConditionCode.UNRENEWABLE: (Severity.WARN, "Not renewable"),
     ConditionCode.NOT_SERVED: (Severity.WARN, "Not deployed"),
     ConditionCode.OLD_SERVED: (Severity.WARN, "Outdated on host"),
     ConditionCode.NOT_INSTALLED: (Severity.WARN, "Outdated on host"),

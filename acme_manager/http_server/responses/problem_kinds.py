@@ -168,6 +168,13 @@ PROBLEM_KINDS: Mapping[type[Exception], HttpProblemKind] = {
         "Another operation on this certificate is in progress",
         "Wait until the operation has finished, then try again. The certificate's page shows the progress.",
     ),
+    errors.SettingsTestFailed: HttpProblemKind(
+        409,
+        "settings-test-failed",
+        "The new settings failed their test",
+        "Correct the settings, and enter the secret again.",
+        "To save the settings anyway, omit `keep_working`.",
+    ),
     errors.RateLimited: HttpProblemKind(
         429,
         "rate-limited",
@@ -189,6 +196,9 @@ PROBLEM_KINDS: Mapping[type[Exception], HttpProblemKind] = {
     ),
     errors.OrderRejectedByHook: _build_problem_kind_from_runbook(500, "order-refused", "hook"),
     errors.ChallengeFailed: _build_problem_kind_from_runbook(500, "challenge-failed", "response"),
+    errors.DnsCredentialsMissing: _build_problem_kind_from_runbook(
+        400, "dns-credentials-missing", "no DNS credentials"
+    ),
     errors.DnsFailed: _build_problem_kind_from_runbook(500, "dns-failed", "dns", _SEE_REMEDY),
     errors.StorageUnavailable: _build_problem_kind_from_runbook(503, "storage-unavailable", "storage"),
     errors.StorageDenied: _build_problem_kind_from_runbook(503, "storage-denied", "rights"),

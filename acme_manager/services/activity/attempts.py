@@ -117,6 +117,10 @@ class IssuanceAttemptLog:
         self._unpublished_step_counts: dict[str, int] = {}  # by key, as of the attempt's last step
         self._wakeup = WakeupEvent()
 
+    def has_written_dns_records(self, certificate: Certificate) -> bool:
+        """Return True if one of a certificate's latest attempts has written a TXT record."""
+        return any(attempt.get("records") for attempt in self.latest_attempts(certificate.id))
+
     def latest_attempts(self, id: CertificateId) -> Sequence[Mapping[str, Any]]:
         """Return the latest attempts, newest first. The node that runs one knows it before the shared map does."""
         attempt = self._active.get(id.key)

@@ -43,7 +43,9 @@ _KINDS_FROM_LEAST_TO_WORST = (
     ConditionCode.UNTRUSTED,
     ConditionCode.REVOKED,
 )
-_RENEWAL_CODES = frozenset({ConditionCode.EXPIRED, ConditionCode.FAILING, ConditionCode.LATE, ConditionCode.WAITING})
+_RENEWAL_CODES = frozenset(
+    {ConditionCode.EXPIRED, ConditionCode.FAILING, ConditionCode.LATE, ConditionCode.WAITING, ConditionCode.UNRENEWABLE}
+)
 # The user who caused these conditions already knows about them.
 _USER_CAUSED_CODES = frozenset({ConditionCode.REQUEST_FAILED, ConditionCode.HELD})
 
@@ -198,6 +200,7 @@ _TITLES = {
     ConditionCode.KEY_DISCLOSED: "the private key was exposed",
     ConditionCode.MANUAL_RENEWAL: "a manual renewal is due",
     ConditionCode.NO_ISSUER: "the issuer is not configured",
+    ConditionCode.UNRENEWABLE: "can't be renewed with the current settings",
     ConditionCode.WAITING: "the renewal is delayed",
     ConditionCode.UNKNOWN: "no expiry date",
 }

@@ -42,7 +42,7 @@ from acme_manager.domain.orders.caa import CaaCheckResult
 from acme_manager.domain.orders.http_challenge import to_display_challenge_name
 from acme_manager.domain.text.name_lists import format_truncated_name_list
 from acme_manager.domain.times import SECONDS_PER_DAY, to_unix_milliseconds
-from acme_manager.errors import IN_CONFIG_FILE_HINT, AcmeManagerError, InvalidRequest
+from acme_manager.errors import AcmeManagerError, InvalidRequest
 from acme_manager.services.access.issuance_policy import CertificateAuthorizer
 from acme_manager.services.bulk_operations.imported import build_manual_step_warnings, list_manual_steps
 from acme_manager.services.bulk_operations.progress import BulkProgressTracker
@@ -50,6 +50,7 @@ from acme_manager.services.bulk_operations.selection import build_selection_warn
 from acme_manager.services.impact.analysis import ImpactAnalyzer
 from acme_manager.services.impact.model import Dependent, Impact, ImpactAction
 from acme_manager.services.issuers.issuers import IssuerRegistry
+from acme_manager.services.issuers.renewability import RenewabilityRule
 from acme_manager.services.limits.ca_budgets import CaRateLimitBudgets
 from acme_manager.services.preflight.dns import evaluate_caa_for_names
 from acme_manager.services.runtime.dependencies import NodeDeps
@@ -157,8 +158,9 @@ class BulkOperationPreviewer:
             if self._is_key_type_change_impossible(operation, certificate)
         ]
         manual_steps = await list_manual_steps(deps.state, operation)
-        lookup = deps.solvers.lookup
-        move_warnings = await build_issuer_move_warnings(deps.issuers, lookup, operation.to, moved) if moved else ()
+        move_warnings = (
+            await build_issuer_move_warnings(deps.renewability.current_rule, operation.to, moved) if moved else ()
+        )
         issuer_previews = {
             name: self._estimate_for_issuer(operation, name, number, orders_by_bucket[name])
             for name, number in issuers.items()
@@ -442,40 +444,40 @@ _CA_TIMEOUT_SECONDS = 15.0
 
 
 async def build_issuer_move_warnings(
-    issuers: IssuerRegistry, lookup: DnsLookup, target_issuer: str, certificates: Sequence[Certificate]
+    rule: RenewabilityRule, target_issuer: str, certificates: Sequence[Certificate]
 ) -> Sequence[str]:
     """Return a warning for each reason why the target issuer may not issue some names: challenges and CAA records."""
     return [
-        *await _build_challenge_warnings(issuers, target_issuer, certificates),
-        *await _build_caa_warnings(issuers, lookup, target_issuer, certificates),
+        *await _build_challenge_warnings(rule, target_issuer, certificates),
+        *await _build_caa_warnings(rule.issuers, rule.dns.lookup, target_issuer, certificates),
     ]
 
 
 async def _build_challenge_warnings(
-    issuers: IssuerRegistry, target_issuer: str, certificates: Sequence[Certificate]
+    rule: RenewabilityRule, target_issuer: str, certificates: Sequence[Certificate]
 ) -> Sequence[str]:
     """Return warnings about names that the target issuer would validate differently, or can't validate."""
     domains_by_warning = dict[tuple[str, str], list[str]]()
     async for certificate in CooperativeIterator(certificates):
-        try:
-            issuers.solver_for(replace(certificate, issuer=target_issuer))
-            # The previous issuer may no longer be configured.
-            old = certificate.next_issuer if certificate.next_issuer in issuers.names() else target_issuer
-            before, after = (
-                issuers.resolve_challenges(replace(certificate, issuer=name)) for name in (old, target_issuer)
-            )
-            if after in {before, ("", "")}:  # an empty choice means that the issuer needs no validation
-                continue
-            difference = (
-                f"'{target_issuer}' validates names with {_describe_challenge(*after)}, and not with "
-                f"{_describe_challenge(*before)} as before"
-            )
+        before = rule.evaluate(certificate, certificate.next_issuer)
+        after = rule.evaluate(certificate, target_issuer)
+        old_challenge = (before.dns_challenge, before.http_challenge)
+        new_challenge = (after.dns_challenge, after.http_challenge)
+        if after.blocker is not None:
+            warning_parts = f"'{target_issuer}' can't issue for ", f": {after.blocker.reason}"
+        elif not set(after.doubtful_names) <= set(before.doubtful_names):
             warning_parts = (
-                f"{difference}: make sure that this works for ",
-                f", or set another challenge for '{target_issuer}' {IN_CONFIG_FILE_HINT}",
+                f"'{target_issuer}' has no DNS credentials for ",
+                ": add credentials for their zones, unless CNAME records delegate the challenges",
             )
-        except InvalidRequest as error:
-            warning_parts = f"'{target_issuer}' can't issue for ", f": {error}"
+        elif before.blocker is None and any(new_challenge) and new_challenge != old_challenge:
+            warning_parts = (
+                f"'{target_issuer}' validates names with {_describe_challenge(*new_challenge)}, and not with "
+                f"{_describe_challenge(*old_challenge)} as before: make sure that this works for ",
+                f", or set another challenge for '{target_issuer}'",
+            )
+        else:
+            continue
         domains_by_warning.setdefault(warning_parts, []).append(certificate.domain)
     return [
         begin + format_truncated_name_list(names) + end

@@ -104,6 +104,7 @@ class CatalogueRowCache:
         self.settings = deps.context.settings
         self.clock = deps.clock
         self.plans = plans
+        self.renewability = deps.renewability
         self.reports = reports
         self.attempts = make_unsuccessful_attempts_table(deps.ring)
         self.failed_request_keys: set[str] = set()  # keys of failed requests for certificates that don't exist
@@ -125,7 +126,7 @@ class CatalogueRowCache:
         with ExitStack() as stack:
             state = self.state
             stack.enter_context(state.certificates.watch_changes(self._on_certificate_changed))
-            for watched in (state.renewals, state.disclosures, self.attempts, self.reports):
+            for watched in (state.renewals, state.disclosures, self.attempts, self.reports, self.renewability):
                 stack.enter_context(watched.watch_changes(self._mark_row_dirty))
             stack.enter_context(state.operations.watch_changes(lambda _id: self._mark_all_rows_dirty()))
             stack.enter_context(self.attempts.subscribed())
@@ -256,8 +257,8 @@ class CatalogueRowCache:
             validity=get_validity_period(certificate),
             plan=self.plans.plan_renewal_or_none(certificate, now),
             renewal=self.state.get_renewal_state(certificate),
-            issuer=certificate.next_issuer,
-            is_issuer_configured=self.plans.has_issuer(certificate, requirements),
+            issuer=requirements.move_to or certificate.next_issuer,
+            blocker=self.renewability.find_blocker(certificate),
             has_acme_client=bool(certificate.acme_account),
             is_renewed_manually=certificate.imported and not requirements.move_to,
             renewal_note=certificate.renewal_note,

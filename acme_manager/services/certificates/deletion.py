@@ -27,6 +27,7 @@ from acme_manager.errors import (
     AcmeManagerError,
     CertificateExists,
     CertificateNotFound,
+    Conflict,
     EditConflict,
     InvalidRequest,
     IssuerUnavailable,
@@ -123,12 +124,20 @@ class DeletionService:
     async def revoke_replaced_versions(self, id: CertificateId, caller: Token | None = None) -> None:
         """Revoke the versions that a certificate has replaced, for its owner or (None) for an administrator.
 
-        Raises CertificateNotFound, NameNotAllowed, OperationInProgress, StorageUnavailable.
+        Raises CertificateNotFound, NameNotAllowed, OperationInProgress, StorageUnavailable, and Conflict if a version
+        stays valid because its issuer is missing.
         """
         await self.certificates.wait_until_current(id)
         id = self.certificates.get_for_change(id, caller).id
         revoke = self.revocations.revoke_replaced
         await self.deps.jobs.run_or_join(id.key, "revoke earlier", lambda _: revoke(id, RevocationReason.superseded))
+        copies = await self.revocations.unrevoked.list_valid_copies(id)
+        missing_issuers = {copy.info.issuer for copy in copies if copy.info.unrevoked} - {*self.deps.issuers.names()}
+        if missing_issuers:
+            raise Conflict(
+                f"earlier versions of {id.key} are still valid, because their issuer '{min(missing_issuers)}' is no "
+                "longer configured. Ask an administrator to add that issuer again; the revocation is retried hourly"
+            )
 
     async def revoke_other_serials(
         self, id: CertificateId, serials: AbstractSet[str], reason: RevocationReason | None

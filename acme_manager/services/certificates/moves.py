@@ -9,8 +9,6 @@ from functools import partial
 import attrs
 from msgspec.structs import replace
 
-from acme_manager.config.model import AUTO
-from acme_manager.dns.challenge import build_txt_record_name, split_challenge_type_and_provider
 from acme_manager.domain.access.restrictions import build_administrator_token
 from acme_manager.domain.certificates.certificate import (
     RESERVED_OWNER_MESSAGE,
@@ -134,22 +132,20 @@ class CertificateMoves:
                 "certificate"
             )
         self.deps.issuers.solver_for(replace(moved, issuer=moved.next_issuer))
-        self._check_keeps_dns_credentials(current, moved.owner)
+        self._check_stays_renewable(current, moved)
 
-    def _check_keeps_dns_credentials(self, certificate: Certificate, new_owner: str) -> None:
-        """Raise InvalidRequest if renewals select DNS credentials automatically, and would find none afterwards."""
-        challenge, _ = self.deps.issuers.resolve_challenges(replace(certificate, issuer=certificate.next_issuer))
-        _, provider = split_challenge_type_and_provider(challenge)
-        if provider != AUTO:
-            return
-        has_credentials = self.deps.solvers.has_credentials_for
-        for identifier in certificate.identifiers:
-            record_name = build_txt_record_name(identifier)
-            if has_credentials(record_name, certificate.owner) and not has_credentials(record_name, new_owner):
-                raise InvalidRequest(
-                    f"'{new_owner}' may not use the DNS credentials that renew {identifier.value}: first add that "
-                    "owner to the credentials, or choose another challenge for the certificate"
-                )
+    def _check_stays_renewable(self, current: Certificate, moved: Certificate) -> None:
+        """Raise InvalidRequest if the new owner would have no credentials for a TXT record that renewals write."""
+        rule = self.deps.renewability.current_rule
+        issuer = self.deps.state.get_renewal_issuer(current)
+        before = rule.evaluate(current, issuer)
+        after = rule.evaluate(moved, issuer)
+        lost_records = before.writers.keys() - after.writers.keys()
+        if lost_records or (after.blocker and not before.blocker):
+            raise InvalidRequest(
+                f"'{moved.owner}' may not use the DNS credentials that renew {current.domain}: first add that owner "
+                "to the credentials, or choose another challenge for the certificate"
+            )
 
     def _check_no_client_uses_certificate(self, certificate: Certificate, new_owner: str) -> None:
         """Raise InvalidRequest if an agent or ACME client would order the certificate again for the old owner."""

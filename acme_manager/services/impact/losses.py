@@ -15,12 +15,11 @@ from itertools import islice
 import msgspec
 from msgspec.structs import replace
 
-from acme_manager.dns.challenge import is_within_zone, split_challenge_type_and_provider
 from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.certificates.names import parse_san_leniently
 from acme_manager.domain.cluster import formats
 from acme_manager.domain.hosts.verification import is_name_covered
-from acme_manager.errors import InvalidRequest, Unavailable
+from acme_manager.errors import Unavailable
 from acme_manager.services.runtime.dependencies import NodeDeps
 from acme_manager.services.state.tables import SharedMapRecords
 from acme_manager.util.concurrency import CooperativeIterator
@@ -92,14 +91,10 @@ class CertificateLosses:
     def _lacks_credentials(self, certificate: Certificate, loss: CertificateLoss) -> bool:
         if certificate.serial != loss.serial or certificate.http_challenge:  # renewed, or no longer meant for DNS-01
             return False
-        try:
-            challenge, _ = self._deps.issuers.resolve_challenges(replace(certificate, issuer=certificate.next_issuer))
-        except InvalidRequest:  # the certificate's own status reports a missing issuer
+        renewability = self._deps.renewability
+        outlook = renewability.evaluate(certificate)
+        # The certificate's own status reports a blocker.
+        if outlook.blocker is not None or not (outlook.http_challenge or outlook.doubtful_names):
             return False
-        solvers = self._deps.solvers
-        if split_challenge_type_and_provider(challenge)[1] != loss.credentials:
-            return not all(solvers.has_credentials_for(name, certificate.owner) for name in loss.names)
-        credentials = self._deps.context.settings.config.dns_credentials.get(loss.credentials)
-        if credentials is None or not solvers.can_owner_use_credentials(credentials, certificate.owner):
-            return True
-        return not all(any(is_within_zone(name, zone) for zone in credentials.zones) for name in loss.names)
+        rule = renewability.current_rule
+        return not all(rule.can_write(loss.credentials, name, certificate.owner) for name in loss.names)

@@ -15,8 +15,8 @@ from acme_manager.config.stored_issuer import IssuerParams
 from acme_manager.errors import Conflict, NotFound
 from acme_manager.services.impact.losses import CertificateLosses
 from acme_manager.services.impact.model import Impact
-from acme_manager.services.issuer_settings.deletion_impact import (
-    DeletionImpactAnalyzer,
+from acme_manager.services.issuer_settings.change_impact import (
+    SettingsImpactAnalyzer,
     describe_references,
     list_credentials_references,
     list_issuer_references,
@@ -37,7 +37,7 @@ class IssuerSettingsService:
     settings: Settings
     store: IssuerSettingsStore
     validator: IssuerSettingsValidator
-    deletion_impact: DeletionImpactAnalyzer
+    change_impact: SettingsImpactAnalyzer
     dns_status: DnsStatusRecords
     losses: CertificateLosses
 
@@ -49,6 +49,16 @@ class IssuerSettingsService:
 
         before, after = await self.store.update(add_issuer)
         return before.issuers.get(name), after.issuers[name]
+
+    async def restore_issuer(self, name: str, saved: IssuerParams, previous: IssuerParams) -> None:
+        """Undo `save_issuer`, unless the issuer has been changed again."""
+
+        def restore(record: IssuerSettingsRecord) -> IssuerSettingsRecord:
+            if record.issuers.get(name) != saved:
+                return record
+            return replace(record, issuers={**record.issuers, name: previous})
+
+        await self.store.update(restore)
 
     async def set_default_issuer(self, name: str, *, is_default: bool) -> tuple[str, str]:
         """Make an issuer the default, or end that. Return the previous and the new default, which may be empty."""
@@ -80,7 +90,7 @@ class IssuerSettingsService:
 
     async def delete_issuer(self, name: str, *, force: bool) -> IssuerParams:
         """Delete and return an issuer. With `force`, even if certificates depend on the issuer."""
-        impact = await self.deletion_impact.analyze_issuer(name)
+        impact = await self.change_impact.analyze_issuer(name)
 
         def remove_issuer(record: IssuerSettingsRecord) -> IssuerSettingsRecord:
             config = self.settings.config
@@ -96,7 +106,7 @@ class IssuerSettingsService:
 
     async def delete_dns_credentials(self, name: str, *, force: bool) -> DnsCredentialsParams:
         """Delete and return DNS credentials. With `force`, even if certificates depend on the credentials."""
-        impact = await self.deletion_impact.analyze_dns_credentials(name)
+        impact, losses = await self.change_impact.analyze_dns_credentials(name)
 
         def remove_credentials(record: IssuerSettingsRecord) -> IssuerSettingsRecord:
             config = self.settings.config
@@ -108,6 +118,7 @@ class IssuerSettingsService:
 
         before, _ = await self.store.update(remove_credentials)
         self.dns_status.forget(name)
+        await self.losses.record(losses)
         return before.dns_credentials[name]
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from acme_manager.services.impact.analysis import ImpactAnalyzer
 from acme_manager.services.impact.losses import CertificateLosses, LossKind
-from acme_manager.services.issuer_settings.deletion_impact import DeletionImpactAnalyzer
+from acme_manager.services.issuer_settings.change_impact import SettingsImpactAnalyzer
 from acme_manager.services.issuer_settings.service import IssuerSettingsService
 from acme_manager.services.issuer_settings.store import IssuerSettingsStore
 from acme_manager.services.issuer_settings.validation import IssuerSettingsValidator
@@ -30,6 +30,6 @@ def build_issuer_settings_service(deps: NodeDeps, impact: ImpactAnalyzer) -> Iss
         store=store,
         validator=IssuerSettingsValidator(deps, store),
         losses=CertificateLosses(deps, LossKind.DNS_CREDENTIALS),
-        deletion_impact=DeletionImpactAnalyzer(deps, impact, dns_status),
+        change_impact=SettingsImpactAnalyzer(deps, impact, dns_status),
         dns_status=dns_status,
     )

@@ -30,7 +30,7 @@ from acme_manager.issuance.issuer import AcmeIssuer, collect_issuer_settings
 from acme_manager.issuance.manual import ManualIssuer
 from acme_manager.ports.challenges import ChallengeSolver
 from acme_manager.ports.issuance import Issuer, IssuerMetadata
-from acme_manager.services.issuers.solvers import NullSolver
+from acme_manager.services.issuers.solvers import DnsChallengeMethods, NullSolver
 
 NO_ISSUER_MESSAGE = "this server has no issuer yet: an administrator must add an issuer first"
 
@@ -66,13 +66,13 @@ class IssuerRegistry:
         """Replace all issuers with these."""
         self._issuers = issuers
 
-    def with_config(self, config: IssuerConfig) -> IssuerRegistry:
-        """Return a copy in which an issuer has other settings, to preview an edit. Raises InvalidRequest."""
+    def with_settings(self, configs: Mapping[str, IssuerConfig], methods: DnsChallengeMethods) -> IssuerRegistry:
+        """Return a copy in which issuers and DNS credentials are edited or deleted, to preview that change."""
         return IssuerRegistry(
-            {**self._issuers, config.name: ConfiguredIssuer(config, self.get(config.name))},
+            {name: ConfiguredIssuer(configs[name], self.get(name)) for name in self._issuers if name in configs},
             http_solver=self._http_solver,
-            dns_solver=self._dns_solver,
-            has_dns_credentials=self._has_dns_credentials,
+            dns_solver=methods.create_solver,
+            has_dns_credentials=methods.dns.has_credentials_for,
         )
 
     def is_current(self, name: str, issuer: Issuer) -> bool:
@@ -109,9 +109,24 @@ class IssuerRegistry:
 
     def solver_for(self, certificate: Certificate) -> ChallengeSolver:
         """Return the solver for a certificate: its own choice, else the issuer's. Raises InvalidRequest."""
+        dns, http = self.select_challenges(certificate)
+        if dns:
+            return self.create_dns_solver(dns, certificate.owner)
+        return self._get_http_solver(http, certificate.issuer) if http else NullSolver()
+
+    def create_dns_solver(self, dns_challenge: str, owner: str) -> ChallengeSolver:
+        """Return the DNS solver for an owner's certificate. Raises InvalidRequest, ConfigInvalid."""
+        return self._dns_solver(dns_challenge, owner)
+
+    def _get_http_solver(self, http_challenge: str, issuer_name: str) -> ChallengeSolver:
+        issuer = self._issuers.get(issuer_name)
+        return self._http_solver(http_challenge, issuer.config.http_challenge_config if issuer else None)
+
+    def select_challenges(self, certificate: Certificate) -> tuple[str, str]:
+        """Like `resolve_challenges`, but raise InvalidRequest unless the challenge can validate all names."""
         dns, http = self.resolve_challenges(certificate)
         if not (dns or http):
-            return NullSolver()
+            return "", ""
         validate_names_share_challenge_type(certificate.identifiers)
         if dns:
             try:
@@ -119,16 +134,15 @@ class IssuerRegistry:
                     build_txt_record_name(identifier)
             except DnsFailed as error:
                 raise InvalidRequest(str(error), "dns_challenge") from error
-            return self._dns_solver(dns, certificate.owner)
-        issuer = self._issuers.get(certificate.issuer)
-        solver = self._http_solver(http, issuer.config.http_challenge_config if issuer else None)
+            return dns, ""
+        self._get_http_solver(http, certificate.issuer)
         if any(identifier.wildcard for identifier in certificate.identifiers):
             raise InvalidRequest(
                 "a wildcard requires dns-01: set the certificate's dns_challenge (in the web UI: More options, "
                 "Challenge) to a provider that the DNS providers page shows as configured",
                 "http_challenge",
             )
-        return solver
+        return "", http
 
     def resolve_challenges(self, certificate: Certificate) -> tuple[str, str]:
         """Return the effective `dns_challenge` and `http_challenge`, one of which is empty. Raises InvalidRequest.

@@ -258,7 +258,7 @@ class RenewalScheduler:
                 self._publish_renewal_state(key, corrected)
                 self._discarded_failure_count += 1
         times: list[datetime] = []
-        if self._renewal_issuer(certificate) not in self._settings.issuers:
+        if self._state.get_renewal_issuer(certificate) not in self._settings.issuers:
             times.append(now + timedelta(seconds=self._interval))  # it may be configured by then
         else:
             ari_poll_at = self._ari.next_poll_time(certificate)
@@ -272,14 +272,10 @@ class RenewalScheduler:
         else:
             self._timetable.remove(key)
 
-    def _renewal_issuer(self, certificate: Certificate) -> str:
-        """Return the issuer that is to renew a certificate."""
-        return self._state.bulk_requirements_for(certificate).move_to or certificate.next_issuer
-
     def _plan_if_schedulable(self, certificate: Certificate, now: datetime) -> RenewalPlan | None:
         """Return a certificate's plan; None if an ACME client renews it, or if it is already queued or in progress."""
         key = certificate.id.key
-        queue = self._queues.get(self._renewal_issuer(certificate))
+        queue = self._queues.get(self._state.get_renewal_issuer(certificate))
         if certificate.acme_account or key in self._in_progress or (queue is not None and key in queue):
             return None
         return self._plans.plan_renewal(certificate, now)
@@ -288,7 +284,7 @@ class RenewalScheduler:
         """Fetch a certificate's renewal window or queue its renewal, whichever is due, and reschedule it."""
         certificate = self._state.certificates.get(key)
         now = self._clock.now()
-        issuer = None if certificate is None else self._renewal_issuer(certificate)
+        issuer = None if certificate is None else self._state.get_renewal_issuer(certificate)
         if certificate is not None and issuer is not None and issuer in self._settings.issuers:
             ari_poll_at = self._ari.next_poll_time(certificate)
             if ari_poll_at is not None and ari_poll_at <= now:
@@ -318,7 +314,7 @@ class RenewalScheduler:
             planned = None if certificate is None else self._plan_if_schedulable(certificate, now)
             is_obsolete = (
                 certificate is None
-                or self._renewal_issuer(certificate) != issuer
+                or self._state.get_renewal_issuer(certificate) != issuer
                 or issuer not in self._settings.issuers
             )
             if certificate is None or is_obsolete or planned is None or planned.due > now:
@@ -356,13 +352,13 @@ class RenewalScheduler:
             else:
                 max_delay = compute_renewal_retry_delay(_FAILURES_AT_MAX_BACKOFF, remaining, None, key, lifetime)
             seconds = min(seconds, max_delay)
-        queue = self._queues.setdefault(self._renewal_issuer(certificate), IssuerPriorityQueue())
+        queue = self._queues.setdefault(self._state.get_renewal_issuer(certificate), IssuerPriorityQueue())
         queue.hold_back(key, _expiry_timestamp(certificate), limit, now.timestamp() + seconds)
 
     def _rate_limit_delay(self, certificate: Certificate, now: datetime) -> tuple[float, str]:
         """Return how many seconds a renewal has to wait for a rate limit of its CA, and the name of that limit."""
         validity = get_validity_period(certificate)
-        issuer = self._renewal_issuer(certificate)
+        issuer = self._state.get_renewal_issuer(certificate)
         urgent = validity is not None and (validity.end - now) <= validity.length * _URGENT_LIFETIME_FRACTION
         if urgent and self._settings.issuers[issuer].fallback:
             return 0.0, ""  # an order beyond the rate limits goes to a fallback issuer
@@ -413,7 +409,7 @@ class RenewalScheduler:
         previous = self._state.get_renewal_state(certificate)
         cause = classify_issuance_error(error)
         state = record_renewal_failure(previous, certificate, cause, self._clock.now())
-        self._metrics.count_failure(self._renewal_issuer(certificate), cause)
+        self._metrics.count_failure(self._state.get_renewal_issuer(certificate), cause)
         level = logging.INFO
         event = "renewal failed"
         if cause.cure is FailureRecovery.PERSON and (state.cause, state.error) != (previous.cause, previous.error):

@@ -21,6 +21,7 @@ from acme_manager.ports.cluster import ClusterPort
 from acme_manager.ports.storage import Storage
 from acme_manager.services.issuers.health import IssuerHealthRegistry
 from acme_manager.services.issuers.issuers import IssuerRegistry
+from acme_manager.services.issuers.renewability_monitor import RenewabilityMonitor
 from acme_manager.services.runtime.background_tasks import BackgroundTasks
 from acme_manager.services.runtime.jobs import JobRunner
 from acme_manager.services.settings import Settings
@@ -89,6 +90,7 @@ class NodeDeps:
     ring: ClusterPort
     issuers: IssuerRegistry
     solvers: DnsSolverFactory  # everything about DNS, shared by orders and preflight checks
+    renewability: RenewabilityMonitor
     state: ClusterState
     jobs: JobRunner
     tasks: BackgroundTasks

@@ -239,6 +239,10 @@ class ClusterState:
             return NO_REQUIREMENTS
         return compute_bulk_requirements(operations, certificate, self.get_renewal_state(certificate))
 
+    def get_renewal_issuer(self, certificate: Certificate) -> str:
+        """Return the issuer that is to renew a certificate, which may be the target of a running move."""
+        return self.bulk_requirements_for(certificate).move_to or certificate.next_issuer
+
     def bulk_revocation_reason_for(self, old: Certificate) -> RevocationReason | None:
         """Return the reason with which bulk operations revoke a certificate after its replacement, or None."""
         return find_required_revocation_reason(self.open_operations, old, self.get_renewal_state(old))

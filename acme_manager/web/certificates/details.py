@@ -261,6 +261,7 @@ def _build_actions_context(
     purpose_label = "Server and client" if has_both_purposes else ""
     return {
         "permitted": permitted,
+        "credentials_fix": find_credentials_fix(viewer, entry.certificate, entry.condition),
         "primary_action": choose_primary_action(entry, permitted, can_install=bool(guides)),
         "is_ordering": is_ordering,
         "tab": _get_selected_tab(has_guides=bool(guides)),

@@ -26,6 +26,7 @@ class PrimaryAction(enum.StrEnum):
     MOVE = "move"
     IMPORT = "import"
     EDIT = "edit"
+    FIX_DNS_CREDENTIALS = "fix_dns_credentials"
     VIEW_HOSTS = "view_hosts"
     INSTALL = "install"
 
@@ -66,6 +67,8 @@ def choose_primary_action(entry: CatalogueEntry, permitted: PermittedActions, *,
         return PrimaryAction.IMPORT
     if needs_another_issuer(condition, entry.certificate.next_issuer):
         return PrimaryAction.MOVE if permitted.move else PrimaryAction.NONE
+    if condition.code is ConditionCode.UNRENEWABLE and condition.remedy is ConditionRemedy.DNS:
+        return PrimaryAction.FIX_DNS_CREDENTIALS
     if condition.remedy in {ConditionRemedy.RENEW, ConditionRemedy.DNS} and permitted.renew:
         return PrimaryAction.RENEW
     if condition.remedy is ConditionRemedy.CHANGE and permitted.update:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import NamedTuple
 
 from acme_manager.actions.access.permissions import Viewer
@@ -11,7 +12,7 @@ from acme_manager.dns.challenge import is_within_zone, split_challenge_type_and_
 from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.certificates.names import guess_dns_zone
 from acme_manager.domain.certificates.titles import build_page_url
-from acme_manager.domain.health.condition import CertificateCondition
+from acme_manager.domain.health.condition import CertificateCondition, ConditionCode, ConditionRemedy
 from acme_manager.domain.text.comma_lists import split_comma_list
 from acme_manager.errors import DnsCredentialsMissing
 from acme_manager.http_server.requests.request import current_services
@@ -33,11 +34,13 @@ def get_dns_provider(certificate: Certificate) -> str:
 def find_credentials_fix(
     viewer: Viewer, certificate: Certificate | None, condition: CertificateCondition | None
 ) -> CredentialsLink | None:
-    """Return a link, if the viewer can fix a failed order by adding or editing credentials."""
+    """Return a link, if the viewer can fix a failed or blocked order by adding or editing credentials."""
     if not viewer.admin or certificate is None or condition is None:
         return None
     services = current_services()
     names = [name.removeprefix("*.") for name in (certificate.domain, *split_comma_list(certificate.san))]
+    if condition.code is ConditionCode.UNRENEWABLE and condition.remedy is ConditionRemedy.DNS:
+        return _build_link_for_blocked_renewal(certificate, names)
     if condition.runbook_key == DnsCredentialsMissing.runbook_key:
         dns = services.certificates.request_choices.dns
         uncovered = next((name for name in names if not dns.has_credentials_for(name, certificate.owner)), None)
@@ -56,6 +59,23 @@ def find_credentials_fix(
                 failing.append(credentials.name)
     link = build_credentials_link("", failing[0]) if len(failing) == 1 else None
     return link and link._replace(text="Edit DNS credentials")
+
+
+def _build_link_for_blocked_renewal(certificate: Certificate, names: Sequence[str]) -> CredentialsLink:
+    """Return a link to the credentials that exclude a certificate, or else to the list of all credentials."""
+    services = current_services()
+    credential_sets = services.settings.config.dns_credentials
+    dns = services.certificates.request_choices.dns
+    uncovered = [name for name in names if not dns.has_credentials_for(name, certificate.owner)]
+    reserved = (
+        credentials
+        for credentials in credential_sets.values()
+        if any(is_within_zone(name, zone) for name in uncovered for zone in credentials.zones)
+    )
+    excluding = credential_sets.get(get_dns_provider(certificate)) or next(reserved, None)
+    if excluding is not None and excluding.is_stored:
+        return CredentialsLink(build_page_url("dns-credentials-edit", edited=excluding.name), "Edit DNS credentials")
+    return CredentialsLink("dns", "Set up DNS credentials")
 
 
 def build_credentials_link(zone: str, provider: str) -> CredentialsLink | None:

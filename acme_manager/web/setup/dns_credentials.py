@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+import msgspec
 from quart import Blueprint, Response
 
 from acme_manager.actions.access.permissions import Viewer
+from acme_manager.actions.dns import DnsTestResult
 from acme_manager.actions.dns_credentials import (
     DnsCredentialsSettingsResponse,
     analyze_dns_credentials_deletion,
-    analyze_dns_credentials_update,
+    analyze_dns_credentials_updates,
     delete_dns_credentials_with_audit,
     get_dns_credentials,
     list_provider_forms,
@@ -19,7 +21,7 @@ from acme_manager.actions.get_started import has_user_certificates
 from acme_manager.build import format_install_command
 from acme_manager.config.dns_provider_forms import DNS_PROVIDER_FORMS
 from acme_manager.config.stored_dns_credentials import DnsCredentialsParams, DnsCredentialsUpdateParams
-from acme_manager.errors import Conflict, InvalidRequest, ValidationError, raise_validation_errors
+from acme_manager.errors import Conflict, InvalidRequest, SettingsTestFailed, ValidationError, raise_validation_errors
 from acme_manager.http_server.requests.request import current_services
 from acme_manager.web.rendering.forms import (
     SECRET_FIELD_PREFIX,
@@ -74,6 +76,7 @@ async def show_dns_credentials_form(viewer: Viewer, form: Form, error: BaseExcep
         },
         form=form,
         owners=sorted(current_services().access.owners.list_owners()),
+        has_failed_test=isinstance(error, SettingsTestFailed),
         unconfirmed=get_unconfirmed_impact(error),
         failure=error,
     )
@@ -87,26 +90,29 @@ async def submit_save_dns_credentials(viewer: Viewer, form: Form) -> Response:
     if form["edited"]:
         check_no_concurrent_edit(form, _credentials_to_form(get_dns_credentials(name)))
         update = DnsCredentialsUpdateParams(id=name, zones=params.zones, owners=params.owners)
-        require_confirmed_impact(form, await analyze_dns_credentials_update(update))
+        (impact,) = await analyze_dns_credentials_updates([update])
+        require_confirmed_impact(form, impact)
     elif name in current_services().settings.config.dns_credentials:
         raise InvalidRequest(f"The DNS credentials '{name}' exist. Edit them, or choose another name.", "name")
     try:
-        await save_dns_credentials_with_audit(name, params)
+        saved, _ = await save_dns_credentials_with_audit(name, params, keep_working=not form.is_checked("save_anyway"))
     except InvalidRequest as error:
         raise_validation_errors([_use_input_name(field_error, form) for field_error in error.validation_errors])
         raise
     with keep_audit_entry():
-        return await _test_and_render_result(viewer, name, was_saved=True)
+        result = await run_dns_credentials_test(name) if saved.test is msgspec.UNSET else saved.test
+        return await _render_test_result(viewer, name, result, was_saved=True)
 
 
 @form_handler(routes, "dns-credentials-test", "dns.test", admin=True)
 async def submit_test_dns_credentials(viewer: Viewer, form: Form) -> Response:
     """Test DNS credentials in each of their zones, and show the result."""
-    return await _test_and_render_result(viewer, form["name"], was_saved=False)
+    return await _render_test_result(
+        viewer, form["name"], await run_dns_credentials_test(form["name"]), was_saved=False
+    )
 
 
-async def _test_and_render_result(viewer: Viewer, name: str, *, was_saved: bool) -> Response:
-    result = await run_dns_credentials_test(name)
+async def _render_test_result(viewer: Viewer, name: str, result: DnsTestResult, *, was_saved: bool) -> Response:
     credentials = get_dns_credentials(name)
     return await render_page(
         "dns/credentials_test.html",

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+import msgspec
 from quart import Blueprint, Response
 
 from acme_manager.actions.access.permissions import Viewer
@@ -11,18 +12,21 @@ from acme_manager.actions.get_started import has_user_certificates
 from acme_manager.actions.issuer_settings import (
     IssuerSettingsResponse,
     analyze_issuer_deletion,
+    analyze_issuer_settings,
     delete_issuer_with_audit,
     get_issuer_settings,
     run_issuer_test,
     save_issuer_with_audit,
     set_default_issuer_with_audit,
+    validate_issuer,
 )
 from acme_manager.config.known_cas import KNOWN_CAS
 from acme_manager.config.model import AUTO, VAULT_PKI
 from acme_manager.config.stored_issuer import IssuerParams
-from acme_manager.errors import InvalidRequest
+from acme_manager.errors import InvalidRequest, SettingsTestFailed
 from acme_manager.http_server.requests.request import current_services
 from acme_manager.web.rendering.forms import Form, check_no_concurrent_edit, form_handler, form_page, rebase_form
+from acme_manager.web.rendering.impact_confirmation import get_unconfirmed_impact, require_confirmed_impact
 from acme_manager.web.rendering.page import redirect_to, render_page
 from acme_manager.web.setup.saving import keep_audit_entry, require_editable
 
@@ -63,6 +67,8 @@ async def show_issuer_form(viewer: Viewer, form: Form, error: BaseException | No
         form=form,
         challenge_options=_list_challenge_options(form["challenge"]),
         other_issuers=[name for name in sorted(config.issuers) if edited is None or name != edited.name],
+        has_failed_test=isinstance(error, SettingsTestFailed),
+        unconfirmed=get_unconfirmed_impact(error),
         failure=error,
     )
 
@@ -71,13 +77,15 @@ async def show_issuer_form(viewer: Viewer, form: Form, error: BaseException | No
 async def submit_save_issuer(viewer: Viewer, form: Form) -> Response:
     """Add an issuer, or save the changes to the issuer `edited`. Then test the issuer."""
     name = form["edited"] or form["name"]
+    params = _parse_issuer_form(form)
     if form["edited"]:
         check_no_concurrent_edit(form, _issuer_to_form(get_issuer_settings(name)))
+        require_confirmed_impact(form, await analyze_issuer_settings(name, validate_issuer(name, params)))
     elif name in current_services().settings.issuers:
         raise InvalidRequest("An issuer with this name exists. Edit that issuer, or choose another name.", "name")
-    saved, _ = await save_issuer_with_audit(name, _parse_issuer_form(form))
+    saved, _ = await save_issuer_with_audit(name, params, keep_working=not form.is_checked("save_anyway"))
     with keep_audit_entry():
-        return await _test_and_render_result(viewer, name, was_saved=True, warning=saved.warning)
+        return await _test_and_render_result(viewer, saved, was_saved=True)
 
 
 @form_handler(routes, "issuer-default", "issuer.set_default", admin=True)
@@ -91,17 +99,17 @@ async def submit_default_issuer(_viewer: Viewer, form: Form) -> Response:
 @form_handler(routes, "issuer-test", "issuer.test", admin=True)
 async def submit_test_issuer(viewer: Viewer, form: Form) -> Response:
     """Test an issuer, and show the result."""
-    return await _test_and_render_result(viewer, form["name"], was_saved=False)
+    return await _test_and_render_result(viewer, get_issuer_settings(form["name"]), was_saved=False)
 
 
-async def _test_and_render_result(viewer: Viewer, name: str, *, was_saved: bool, warning: str = "") -> Response:
+async def _test_and_render_result(viewer: Viewer, issuer: IssuerSettingsResponse, *, was_saved: bool) -> Response:
     return await render_page(
         "issuers/test.html",
         viewer,
-        result=await run_issuer_test(name),
-        issuer=get_issuer_settings(name),
+        result=await run_issuer_test(issuer.name),
+        issuer=issuer,
         was_saved=was_saved,
-        warning=warning,
+        has_impact=issuer.impact is not msgspec.UNSET,
         is_new_installation=not has_user_certificates(),
     )
 

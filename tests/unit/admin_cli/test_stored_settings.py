@@ -30,6 +30,9 @@ async def test_issuer_from_creation_to_deletion():
         assert "only partly tested" in output
         assert "config.yml" in await cli.text("issuer update test --max-days 90", expect=1)
         await cli.run("certificate request new.example --issuer lab --owner lab")
+        assert "will fail" in await cli.text(
+            "issuer update lab --dns-challenge auto --clear eab --ca letsencrypt --dry-run"
+        )
         assert "new.example" in await cli.text("issuer delete lab --yes", expect=1)
         await cli.confirm("issuer delete lab --force")
         assert "lab" not in settings.issuers
@@ -48,6 +51,8 @@ async def test_dns_secrets_never_come_from_arguments():
             assert SECRET not in await cli.text(f"{create} {option}", expect=2)
         assert "The test failed" in await cli.text(f"{create} --secret-file {SECRET_FIELD}=-", stdin=SECRET, expect=1)
         assert "failed" in await cli.text("dns list")
+        rotate = f"dns update lab --secret-file {SECRET_FIELD}=-"
+        assert "add --no-test" in await cli.text(rotate, stdin=SECRET.swapcase(), expect=1)
         await cli.run("dns update lab --owner shop --no-test")
         saved = cli.scene.services.settings.config.dns_credentials["lab"]
         assert (saved.zones, saved.owners, saved.env[SECRET_FIELD]) == (("lab.example",), ("shop",), SECRET)

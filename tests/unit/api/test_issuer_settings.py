@@ -257,8 +257,7 @@ async def test_default_issuer_applies_only_to_new_requests_that_omit_the_issuer(
         assert not (await send(api, "PUT /issuers/ca", 201, CA))["default"]
 
 
-@pytest.mark.parametrize("dns_challenge", ["", "zone"])
-async def test_loss_of_dns_credentials_is_reported_until_it_is_undone_or_a_renewal_succeeds(dns_challenge):
+async def test_switch_to_http_01_is_reported_until_it_is_undone_or_a_renewal_succeeds():
     async def has_alert():
         title = get_runbook_entry("lost credentials").format_title("zone")
         return title in repr(await send(api, "GET /alerts", 200))
@@ -266,7 +265,7 @@ async def test_loss_of_dns_credentials_is_reported_until_it_is_undone_or_a_renew
     async with open_api() as api:
         await send(api, "PUT /dns/credentials/zone", 201, DNS)
         await send(api, "PUT /issuers/ca", 201, CA)
-        params = certificate_params(issuer="ca", domain="www.example.com", dns_challenge=dns_challenge)
+        params = certificate_params(issuer="ca", domain="www.example.com")
         certificate = (await api.world.certificates.request(ALICE, params)).certificate
         await send(api, "PUT /dns/credentials/zone", 400, DNS | {"owners": ["bob"], "provider": "missing"})
         assert not await has_alert()

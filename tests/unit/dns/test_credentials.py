@@ -95,15 +95,12 @@ def test_a_mistyped_zone_is_suggested_if_the_owner_may_use_it() -> None:
         select_provider_bindings(credential_sets, AUTO, "_acme-challenge.exmaple.com", "alice")
 
 
-def test_credentials_are_hidden_from_other_owners() -> None:
+def test_credentials_are_refused_to_other_owners() -> None:
     credential_sets = by_name(make_credentials("corp", owners=("bob",)), make_credentials("rfc2136", owners=("bob",)))
     factory = DnsSolverFactory(DnsConfig(), {}, DnsMetrics(CollectorRegistry()), credentials=credential_sets)
-    refusals = []
-    for name in ("corp", "gone"):
-        with pytest.raises(InvalidRequest, match=f"DNS provider '{name}' does not exist; ") as refused:
-            factory.create_solver(name, "alice")
-        refusals.append(str(refused.value).replace(name, "…"))
-    assert refusals[0] == refusals[1]
+    with pytest.raises(InvalidRequest, match="'corp' are reserved for other owners") as refused:
+        factory.create_solver("corp", "alice")
+    assert "bob" not in str(refused.value)
     with pytest.raises(InvalidRequest):  # not with the variables of the environment instead
         factory.create_solver("rfc2136", "alice")
     assert factory.create_solver("corp", "bob").type == "dns-01"
@@ -118,7 +115,7 @@ def test_owner_match_is_case_sensitive_only_if_both_spellings_exist() -> None:
     twins = {"eve": ["Eve"], "Eve": ["eve"]}
     factory.find_confusable_owners = lambda owner: twins.get(owner, [])
     assert factory.create_solver("corp", "eve").type == factory.create_solver("corp", "Team-A").type == "dns-01"
-    with pytest.raises(InvalidRequest, match="'corp' does not exist"):
+    with pytest.raises(InvalidRequest, match="'corp' are reserved"):
         factory.create_solver("corp", "Eve")
     assert {factory.create_solver("sloppy", owner).type for owner in twins} == {"dns-01"}, (
         "nobody knows which one is meant"

@@ -28,6 +28,7 @@ FILES_THAT_CAUSE_ALERTS = (
     "unit/web/overview/test_dashboard.py",
     "unit/api/hosts/test_disconnects.py",
     "unit/api/test_issuer_settings.py",
+    "unit/api/test_renewability.py",
     "unit/services/impact/test_predictions.py",
     "unit/services/alerts/test_host_problems.py",
     "unit/services/alerts/test_crl_expiry.py",

@@ -11,10 +11,12 @@ from acme_manager.domain.alerts.severity import Severity
 from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.health.condition import (
     FAILED_REQUEST_RETENTION,
+    BlockingSetting,
     ConditionCode,
     ConditionInputs,
     ConditionRemedy,
     IssuanceAttempt,
+    SettingsBlocker,
     attempt_from_json,
 )
 from acme_manager.domain.health.condition_rules import evaluate_condition, evaluate_failed_request
@@ -27,6 +29,7 @@ HOUR = timedelta(hours=1)
 ISSUED = datetime(2026, 9, 1, tzinfo=UTC)
 VALIDITY = ValidityPeriod(ISSUED, ISSUED + 90 * DAY)
 PLAN = RenewalPlan(due=ISSUED + 65 * DAY, code="window", reason="", start=ISSUED + 60 * DAY, end=ISSUED + 70 * DAY)
+MISSING_ISSUER = SettingsBlocker(BlockingSetting.MISSING_ISSUER, "")
 EARLY = ISSUED + 30 * DAY
 DUE = PLAN.due
 WINDOW_END = PLAN.end
@@ -59,8 +62,8 @@ def attempt(outcome: str, began: datetime, **facts: Any) -> IssuanceAttempt:
             Severity.WARN,
             ConditionRemedy.RENEW,
         ),
-        ({"is_issuer_configured": False}, EARLY, ConditionCode.NO_ISSUER, Severity.WARN, ConditionRemedy.ISSUER),
-        ({"is_issuer_configured": False}, DUE, ConditionCode.NO_ISSUER, Severity.BAD, ConditionRemedy.ISSUER),
+        ({"blocker": MISSING_ISSUER}, EARLY, ConditionCode.NO_ISSUER, Severity.WARN, ConditionRemedy.ISSUER),
+        ({"blocker": MISSING_ISSUER}, DUE, ConditionCode.NO_ISSUER, Severity.BAD, ConditionRemedy.ISSUER),
         ({"renewal": WAITS}, DUE, ConditionCode.WAITING, Severity.BUSY, ConditionRemedy.NONE),
         ({"renewal": WAITS}, WINDOW_END, ConditionCode.WAITING, Severity.BAD, ConditionRemedy.NONE),
         (
@@ -321,7 +324,7 @@ def test_expired_condition_states_expiry_then_cause() -> None:
     for changes, remedy, sentence in (
         ({"renewal": DNS}, ConditionRemedy.DNS, "The certificate has expired. The renewal is failing: no such name"),
         (
-            {"is_issuer_configured": False},
+            {"blocker": MISSING_ISSUER},
             ConditionRemedy.ISSUER,
             "The certificate has expired. The issuer 'le' is not configured, so the certificate will not be renewed.",
         ),

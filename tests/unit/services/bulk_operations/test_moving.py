@@ -17,6 +17,7 @@ from acme_manager.domain.request_bodies import OperationParams, RenewParams
 from acme_manager.errors import AcmeProblemDocument, Conflict, InvalidRequest, IssuanceFailed
 from acme_manager.services.bulk_operations.preview import build_issuer_move_warnings
 from acme_manager.services.issuers.issuers import ConfiguredIssuer, IssuerRegistry
+from acme_manager.services.issuers.renewability import RenewabilityRule
 from acme_manager.services.issuers.solvers import BuiltinHttpSolver
 from acme_manager.services.preflight.validation import check_certificate_params
 from tests.fakes.dns import MemoryLookup
@@ -24,7 +25,7 @@ from tests.fakes.single_node import SingleNode
 from tests.unit.services.operating import open_operating
 from tests.unit.services.orders.fallback_ca import failing, second_ca
 from tests.unit.services.renewing import DAY
-from tests.unit.services.world import ALICE, certificate_params
+from tests.unit.services.world import ALICE, certificate_params, settings_with, unreachable_dns
 
 FIRST = CertificateId("alice", "test", "0.example")
 
@@ -185,11 +186,19 @@ async def test_preview_lists_changed_or_unsupported_validation_methods(
     certificates += [
         Certificate(owner="alice", issuer="old", domain=domain, dns_challenge="other") for domain in names[1]
     ]
-    against = partial(build_issuer_move_warnings, issuers, MemoryLookup({}))
+    dns = unreachable_dns()
+    dns.lookup = MemoryLookup({})
+    rule = RenewabilityRule(
+        config=settings_with(CommonConfig(), *(issuer.config for issuer in configured)).config,
+        issuers=issuers,
+        dns=dns,
+        get_record_targets=lambda _name: (),
+        has_needed_dns_records=lambda _certificate: False,
+    )
+    against = partial(build_issuer_move_warnings, rule)
     assert await against("new", certificates) == [
         "'new' validates names with http_challenge 'builtin', and not with dns_challenge 'rfc2136' as before: make sure"
-        " that this works for www.example, mail.example, or set another challenge for 'new' in config.yml on all nodes"
-        " (changes apply within 30 s)",
+        " that this works for www.example, mail.example, or set another challenge for 'new'",
         "'new' can't issue for *.example: a wildcard requires dns-01: set the certificate's dns_challenge"
         " (in the web UI: More options, Challenge) to a provider that the DNS providers page shows as configured",
     ]
