@@ -221,6 +221,7 @@ class DnsSolverFactory:
         that the owner may not use, and ConfigInvalid if the provider's variables are wrong.
         """
         if name in self._credentials and not self.can_owner_use_credentials(self._credentials[name], owner):
+            _log.info("the DNS credentials are restricted to other owners", credentials=name, owner=owner)
             raise DnsCredentialsReserved(name, owner)
         providers = {}
         if name != AUTO and not has_credential_sets(self._credentials, name):

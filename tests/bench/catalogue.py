@@ -38,7 +38,7 @@ from tests.bench.memory import for_each_certificate
 from tests.bench.ring_start import memory_of
 from tests.fakes.single_node import SingleNode
 from tests.fakes.storage import MemoryStorage
-from tests.unit.services.world import MovableClock, make_partial_deps
+from tests.unit.services.world import MovableClock, make_catalogue_deps
 
 _NOW = datetime(2026, 11, 24, 12, tzinfo=UTC)
 _LIFE = timedelta(days=90)
@@ -74,7 +74,7 @@ async def bench_catalogue(certificates: int, rounds: int) -> None:
     settings = Settings(
         Config(common=CommonConfig(), issuers={issuer.name: issuer for issuer in _ISSUERS}, vault=vault)
     )
-    base = make_partial_deps(MemoryStorage(clock), shared, clock, settings, state)
+    base = make_catalogue_deps(MemoryStorage(clock), shared, clock, settings, state)
     plans = RenewalPlanner(state, settings, clock)
     reports = HostReportRegistry(shared, clock)
     hosts = HostIndexes(HostEvaluator(state=state, reports=reports, plans=plans, clock=clock), settings)

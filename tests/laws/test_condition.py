@@ -11,11 +11,13 @@ from hypothesis import strategies as st
 from acme_manager.domain.health.condition import (
     CONDITION_CODES,
     SEVERITIES,
+    BlockingSetting,
     CertificateCondition,
     ConditionCode,
     ConditionInputs,
     ConditionRemedy,
     IssuanceAttempt,
+    SettingsBlocker,
 )
 from acme_manager.domain.health.condition_rules import evaluate_condition
 from acme_manager.domain.hosts.host_report import HostDeploymentStatus
@@ -53,7 +55,7 @@ def facts(draw: st.DrawFn) -> tuple[ConditionInputs, datetime]:
             cause=draw(st.sampled_from(("", "dns", "account"))),
             waits_for=draw(st.sampled_from(("", "a limit"))),
         ),
-        is_issuer_configured=not draw(_rarely),
+        blocker=SettingsBlocker(draw(st.sampled_from(BlockingSetting)), "of a setting") if draw(_rarely) else None,
         hold_reason="operation 1" if draw(_rarely) else "",
         **{name: draw(_rarely) for name in ("has_acme_client", "revoked", "disclosed", "host_key")},
         hosts=draw(st.dictionaries(st.sampled_from(HostDeploymentStatus), st.just(("web-1",)))),

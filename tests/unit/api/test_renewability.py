@@ -232,3 +232,11 @@ async def test_wrong_eab_credentials_do_not_replace_working_credentials():
         assert "unknown key ID" in await send(api, "PUT /issuers/ca?keep_working=true", 409, wrong)
         assert api.services.settings.issuers["ca"].hmac == SECRET
         await send(api, "PUT /issuers/ca", 200, wrong)
+
+
+async def test_restricted_token_learns_why_it_cannot_manage_silences():
+    async with open_api() as api:
+        token = {"username": "alice", "scope": ["read", "update"], "domains": ["*.example.com"]}
+        headers = {"Authorization": f"Bearer {(await send(api, 'POST /token', 201, token))['token']}"}
+        response = await api.client.delete("/api/v1/silences/any", headers=headers)
+        assert "use an unrestricted token" in await response.get_data(as_text=True)

@@ -27,7 +27,7 @@ from acme_manager.services.settings import Settings
 from acme_manager.services.state.state import ClusterState
 from tests.fakes.single_node import SingleNode
 from tests.fakes.storage import MemoryStorage
-from tests.unit.services.world import NOW, MovableClock, make_partial_deps, settings_with
+from tests.unit.services.world import NOW, MovableClock, make_catalogue_deps, settings_with
 
 DAY = timedelta(days=1)
 LE = IssuerConfig(name="le", ca_dir_url="https://ca.test/dir", dns_challenge="route53")
@@ -89,7 +89,7 @@ class CatalogueSetup:
 def _catalogue(
     shared: SingleNode, state: ClusterState, settings: Settings, clock: MovableClock, reports: HostReportRegistry
 ) -> CertificateCatalogue:
-    base = make_partial_deps(MemoryStorage(clock), shared, clock, settings, state)
+    base = make_catalogue_deps(MemoryStorage(clock), shared, clock, settings, state)
     plans = RenewalPlanner(state, settings, clock)
     hosts = HostIndexes(HostEvaluator(state=state, reports=reports, plans=plans, clock=clock), settings)
     return CertificateCatalogue(CatalogueRowCache(base, plans, reports, hosts))

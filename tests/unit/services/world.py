@@ -37,7 +37,8 @@ from acme_manager.services.certificates.actions import CertificateService
 from acme_manager.services.certificates.deletion import DeletionService
 from acme_manager.services.issuers.health import IssuerHealthRegistry
 from acme_manager.services.issuers.issuers import ConfiguredIssuer, IssuerRegistry
-from acme_manager.services.issuers.solvers import BuiltinHttpSolver, HttpSolverFactory
+from acme_manager.services.issuers.renewability_monitor import RenewabilityMonitor
+from acme_manager.services.issuers.solvers import BuiltinHttpSolver, HttpSolverFactory, NullSolver
 from acme_manager.services.leader.reconciler import StorageReconciler
 from acme_manager.services.leader.wiring import LeaderServices
 from acme_manager.services.limits.ca_budgets import CaRateLimitBudgets
@@ -135,6 +136,20 @@ def make_partial_deps(
     base.is_test_copy = False
     base.make_record_store = partial(NodeDeps.make_record_store, base)
     return cast("NodeDeps", base)
+
+
+def make_catalogue_deps(
+    storage: Storage, cluster: SingleNode, clock: Clock, settings: Settings, state: ClusterState
+) -> NodeDeps:
+    """Return the subset of NodeDeps that the catalogue needs. Every challenge has a solver."""
+    deps = make_partial_deps(storage, cluster, clock, settings, state)
+    issuers = IssuerRegistry(
+        {name: ConfiguredIssuer(config, MemoryCa()) for name, config in settings.issuers.items()},
+        http_solver=lambda *_: NullSolver(),
+        dns_solver=lambda *_: NullSolver(),
+    )
+    deps.renewability = RenewabilityMonitor(settings, state, issuers, unreachable_dns(), clock)
+    return deps
 
 
 def worker_runs(cluster: SingleNode | None = None, clock: Clock | None = None) -> WorkerRunTracker:

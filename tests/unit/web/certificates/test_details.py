@@ -101,7 +101,7 @@ async def test_non_http_explanation_url_is_not_a_link() -> None:
 
 async def test_attempts_show_steps_dns_records_and_ca_error() -> None:
     async with open_api() as api:
-        api.world.state.publish_certificate(CERTIFICATE)
+        api.world.state.publish_certificate(certificate("www.example", issuer="test", name="web"))
         failed = attempt("failed", "ordered", error="it was not seen", problem="dns: NXDOMAIN", records=[RECORD])
         done = attempt("issued", "ordered", "finalized", "issued", "stored", ago=9000)
         record_attempts(api, CERTIFICATE.id.key, failed, done)
