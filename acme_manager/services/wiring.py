@@ -231,7 +231,7 @@ def make_services(
         reports=activity.reports,
         acme_clients=acme_clients,
     )
-    lifecycle = build_certificate_services(deps, issuing, limits, access, audit)
+    lifecycle = build_certificate_services(deps, issuing, limits, access, audit, reports=activity.reports)
     renewal = build_renewal_services(deps, lifecycle.actions, issuing.store, limits.budgets)
     host_access = HostAccessInspector(
         deps=deps,

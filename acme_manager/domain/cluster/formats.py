@@ -80,6 +80,7 @@ written; `Cluster.get_data_format` returns it. Older versions stay readable fore
 | 24 | the shared map lists names and DNS credentials that certificates have lost; older nodes raise no alert |
 | 25 | the storage identity can mark a test copy; older nodes would run the copy as a production cluster |
 | 25 | the review of a restore lists further entries; older nodes work without this |
+| 25 | the shared map lists versions and endpoints with a compromised key; older nodes can't read such endpoints |
 """
 
 from __future__ import annotations
@@ -137,6 +138,7 @@ ALERT_PARTS = 24
 DEFAULT_ISSUER = 24
 CERTIFICATE_LOSSES = 24
 TEST_COPIES = 25
+LEAKED_VERSIONS = 25
 NEWEST = 25
 
 RECORD_OWNER = ".acme-manager"

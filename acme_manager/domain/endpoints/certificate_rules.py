@@ -126,17 +126,15 @@ def _check_purpose(served: ServedChain) -> Iterator[EndpointProblem]:
 
 
 def _check_version(served: ServedChain, now: datetime) -> Iterator[EndpointProblem]:
-    record = served.record
-    if record is None:
-        return
     if served.has_leaked_key and not served.is_revoked:  # only its CA can revoke an imported version
         yield EndpointProblem(
-            code=EndpointProblemCode.OUTDATED,
+            code=EndpointProblemCode.KEY_COMPROMISED,
             reason=f"the key of the served certificate (serial {served.serial}) was reported as compromised",
-            certificate="" if served.is_current else record.key,  # the record reports its own key
+            certificate=_get_record_key(served),
         )
         return
-    if served.is_current:
+    record = served.record
+    if record is None or served.is_current:
         return
     if record.acme_account and served.serial in find_previous_serials_in_use(record, to_unix_milliseconds(now)):
         return  # several ACME clients can share a record, and each client renews its own certificate

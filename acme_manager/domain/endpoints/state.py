@@ -23,6 +23,7 @@ class EndpointProblemCode(enum.StrEnum):
     REJECTED = "endpoint_rejected"
     UNTRUSTED = "endpoint_untrusted"
     OUTDATED = "endpoint_outdated"
+    KEY_COMPROMISED = "endpoint_key_compromised"
     UNREACHABLE = "endpoint_unreachable"
     NOT_CHECKED = "endpoint_not_checked"
 

@@ -204,6 +204,7 @@ class ConditionInputs(msgspec.Struct, frozen=True, kw_only=True):
     renewal_note: str = ""  # for that person
     expires_with_ca: bool = False  # `validity` ends with the CA certificate, before the leaf's own expiry
     hold_reason: str = ""  # why a bulk operation has put the renewal on hold
+    awaits_revocation: bool = False  # a bulk operation has to revoke and delete the certificate
     revoked: bool = False  # because the private key may be compromised
     revoked_at: datetime | None = None
     disclosed: bool = False  # the private key was reported as compromised, or pasted into a request
@@ -212,6 +213,7 @@ class ConditionInputs(msgspec.Struct, frozen=True, kw_only=True):
     predecessor_end: datetime | None = None  # the earliest expiry of the predecessors that hosts serve
     hosts_with_revoked: Sequence[str] = ()  # the outdated hosts whose version is revoked
     hosts_with_untrusted: Sequence[str] = ()  # the outdated hosts whose version has a chain that clients reject
+    hosts_with_leaked_key: Sequence[str] = ()  # the outdated hosts whose version has a compromised key
     hosts_without_chain: Sequence[str] = ()  # the hosts that don't send the intermediate
     never_delivered: Collection[str] = ()  # destinations whose first delivery failed: they have no predecessor
     is_verified_by_endpoints: bool = False  # it has monitored endpoints, and all serve its current version
@@ -269,7 +271,8 @@ class ConditionInputs(msgspec.Struct, frozen=True, kw_only=True):
     def is_past_deployment_deadline(self, now: datetime) -> bool:
         """Return True if the hosts have had enough time to install the certificate. A revocation leaves no time."""
         deadline = self.deployment_deadline
-        return deadline is None or now >= deadline or bool(self.hosts_with_revoked or self.hosts_with_untrusted)
+        is_urgent = bool(self.hosts_with_revoked or self.hosts_with_untrusted or self.hosts_with_leaked_key)
+        return deadline is None or now >= deadline or is_urgent
 
     def is_deployment_overdue(self, status: HostDeploymentStatus, now: datetime) -> bool:
         """Return True if a host with this status is overdue. Only a pending installation gets a grace period."""

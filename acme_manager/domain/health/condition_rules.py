@@ -274,7 +274,10 @@ def _check_manual_renewal_due(inputs: ConditionInputs, now: datetime) -> Certifi
         return None
     sentence = f"The imported certificate must be renewed manually by {format_utc_time(inputs.validity.end)}."
     advice = load_runbook_entries()["manual renewal"].advice
-    if plan.code == "forced":
+    if inputs.awaits_revocation:
+        sentence = f"The imported certificate must be revoked manually ({plan.reason})."
+        advice = "Revoke the certificate at its CA, and delete the certificate here. Then import any replacement."
+    elif plan.code == "forced":
         sentence = f"The imported certificate must be replaced manually ({plan.reason})."
         advice = f"{advice} Revoke the old certificate at its CA."
     elif inputs.expires_with_ca:
@@ -347,6 +350,7 @@ def _check_deployment_overdue(inputs: ConditionInputs, now: datetime) -> Certifi
     unserved_hosts = _format_host_names([overdue.get(HostDeploymentStatus.NOT_SERVED, ()), inputs.never_delivered])
     revoked_hosts = _format_host_names([inputs.hosts_with_revoked])
     untrusted_hosts = _format_host_names([inputs.hosts_with_untrusted])
+    leaked_key_hosts = _format_host_names([inputs.hosts_with_leaked_key])
     expiry_note = ""
     if inputs.predecessor_end is not None and inputs.predecessor_end <= now:
         expiry_note = f"The outdated certificate expired on {format_utc_time(inputs.predecessor_end)}."
@@ -355,6 +359,7 @@ def _check_deployment_overdue(inputs: ConditionInputs, now: datetime) -> Certifi
         expiry_note,
         f"The certificate on {revoked_hosts} is revoked." if revoked_hosts else "",
         f"The certificate on {untrusted_hosts} has no valid path to a trusted root." if untrusted_hosts else "",
+        f"The key on {leaked_key_hosts} was reported as compromised." if leaked_key_hosts else "",
         f"The certificate is not served by {unserved_hosts}." if unserved_hosts else "",
     )
     if HostDeploymentStatus.OLD_SERVED in overdue:

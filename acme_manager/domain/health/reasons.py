@@ -56,6 +56,7 @@ REASON_LABELS: Mapping[str, str] = {
     EndpointProblemCode.REJECTED.value: "Invalid at endpoint",
     EndpointProblemCode.UNTRUSTED.value: "Untrusted at endpoint",
     EndpointProblemCode.OUTDATED.value: "Outdated at endpoint",
+    EndpointProblemCode.KEY_COMPROMISED.value: "Key exposed at endpoint",
     EndpointProblemCode.UNREACHABLE.value: "Endpoint unreachable",
     EndpointProblemCode.NOT_CHECKED.value: "Endpoint not checked",
 }

@@ -22,6 +22,7 @@ class CountedDeployment(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     is_never_delivered: bool = False  # a destination whose first delivery has failed
     has_revoked_version: bool = False  # has installed or serves an earlier version that is revoked
     has_untrusted_version: bool = False  # the same for an earlier version whose chain clients reject
+    has_leaked_version: bool = False  # the same for an earlier version whose key is compromised
     lacks_chain: bool = False  # serves the certificate without its intermediate
     predecessor_expiry: datetime | None = None  # of the old certificate that the host serves
 
@@ -49,6 +50,8 @@ def _place_by_problem(deployment: CountedDeployment) -> Mapping[str, object]:
         places["revoked"] = deployment.host
     if deployment.has_untrusted_version:
         places["untrusted"] = deployment.host
+    if deployment.has_leaked_version:
+        places["leaked"] = deployment.host
     if deployment.lacks_chain:
         places["no chain"] = deployment.host
     if deployment.is_never_delivered:
@@ -111,6 +114,11 @@ class DeploymentTotals:
     def hosts_with_untrusted(self) -> Sequence[str]:
         """The sorted names of the hosts that still have an earlier version whose chain clients reject."""
         return self._by_problem.sort_keys.get("untrusted", ())
+
+    @property
+    def hosts_with_leaked_key(self) -> Sequence[str]:
+        """The sorted names of the hosts that still have an earlier version whose key is compromised."""
+        return self._by_problem.sort_keys.get("leaked", ())
 
     @property
     def hosts_without_chain(self) -> Sequence[str]:

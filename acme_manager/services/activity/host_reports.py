@@ -175,7 +175,11 @@ class HostReportRegistry:
     @contextmanager
     def subscribed(self) -> Iterator[None]:
         """Follow the shared map while the block runs."""
-        with self._entries.watch_changes(self._on_report_changed), self._revoked.watch_changes(self._on_revocation):
+        with (
+            self._entries.watch_changes(self._on_report_changed),
+            self._revoked.watch_changes(self._on_revocation),
+            self._revoked.watch_leaked_versions(self._on_serial_changed),
+        ):
             yield
 
     def accept_report(
@@ -349,6 +353,7 @@ class HostReportRegistry:
             self.is_not_served(installed, certificate)
             or self.has_revoked_version(installed, certificate)
             or self.has_untrusted_version(installed, certificate)
+            or self.has_leaked_version(installed, certificate)
         ):
             return CountedDeployment(host=host.report.host, status=HostDeploymentStatus.UNSEEN, is_unknown=True)
         status = self.deployment_state(host, installed, certificate)
@@ -361,6 +366,7 @@ class HostReportRegistry:
             is_never_delivered=status is HostDeploymentStatus.REFUSED and installed.never_delivered,
             has_revoked_version=status.is_outdated and self.has_revoked_version(installed, certificate),
             has_untrusted_version=status.is_outdated and self.has_untrusted_version(installed, certificate),
+            has_leaked_version=status.is_outdated and self.has_leaked_version(installed, certificate),
             lacks_chain=installed.served is not None and installed.served.lacks_chain,
             predecessor_expiry=installed.served.end if installed.served and status.is_outdated else None,
         )
@@ -405,6 +411,11 @@ class HostReportRegistry:
     def has_untrusted_version(self, installed: InstalledCertificate, certificate: Certificate) -> bool:
         """Return whether a host has installed or serves an earlier version whose chain clients reject."""
         return any(map(self.is_serial_untrusted, _list_old_serials(installed, certificate)))
+
+    def has_leaked_version(self, installed: InstalledCertificate, certificate: Certificate) -> bool:
+        """Return whether a host has installed or serves an earlier imported version whose key is compromised."""
+        old_serials = _list_old_serials(installed, certificate)
+        return any(self._revoked.is_leaked_version(certificate, serial) for serial in old_serials)
 
     def is_serial_untrusted(self, serial: str) -> bool:
         """Return whether clients reject the chain of the certificate with this serial number."""
@@ -557,6 +568,9 @@ class HostReportRegistry:
 
     def _on_revocation(self, serial: str, issuer: str) -> None:
         self._revoking_issuers.add(issuer)
+        self._on_serial_changed(serial)
+
+    def _on_serial_changed(self, serial: str) -> None:
         for host_key in tuple(self._hosts_by_old_serial.get(serial, ())):
             self._notify_listeners(host_key, self._reports[host_key])
         for listener in self._revocation_listeners:

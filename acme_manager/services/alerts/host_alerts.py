@@ -135,11 +135,11 @@ def _describe_affected_certificates(host: HostStatus) -> str:
 
 
 def _get_escalation_time(deployment: HostDeployment) -> datetime | None:
-    """Return a time for `Alert.worse` if the host's earlier version is revoked, untrusted or expired.
+    """Return a time for `Alert.worse` if the host's earlier version is revoked, untrusted, leaked or expired.
 
     The time of a revocation is not recorded. The installation time takes its place, and is the same on every leader.
     """
-    if deployment.is_rejected:
+    if deployment.is_rejected or deployment.has_leaked_key:
         return parse_timestamp(deployment.installed.installed_at)
     return deployment.until if deployment.is_expired_predecessor else None
 
@@ -150,12 +150,16 @@ def _build_outdated_alert(group: HostProblemGroup, forecast: OutageForecast) -> 
     old_count = sum(certificate.display_state.is_outdated for certificate in first.problem_deployments)
     revoked_count = sum(certificate.revoked for certificate in first.problem_deployments)
     untrusted_count = sum(certificate.untrusted for certificate in first.problem_deployments)
+    leaked_count = sum(certificate.has_leaked_key for certificate in first.problem_deployments)
     if revoked_count:
         verb = "serves" if is_single_host else "serve"
         subject = "a revoked certificate" if revoked_count == 1 else f"{revoked_count} revoked certificates"
     elif untrusted_count:
         verb = "serves" if is_single_host else "serve"
         subject = "an untrusted certificate" if untrusted_count == 1 else f"{untrusted_count} untrusted certificates"
+    elif leaked_count:
+        verb = "uses" if is_single_host else "use"
+        subject = "a compromised key" if leaked_count == 1 else f"{leaked_count} compromised keys"
     elif old_count:
         verb = "serves" if is_single_host else "serve"
         subject = "an old certificate" if old_count == 1 else f"{old_count} old certificates"

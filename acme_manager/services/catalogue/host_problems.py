@@ -48,6 +48,7 @@ def iter_host_problems(host: HostStatus) -> Iterator[HostProblem]:
     deployments = host.problem_deployments
     if deployments:
         subject = tuple(f"{deployment.use} {deployment.id.key}" for deployment in deployments)
+        subject += tuple(f"leaked {deployment.id.key}" for deployment in deployments if deployment.has_leaked_key)
         worst_rank = min(deployment.severity.rank for deployment in deployments)
         yield HostProblem(HostProblemKind.OUTDATED, subject, worst_rank)
     for deployment in host.deleted:

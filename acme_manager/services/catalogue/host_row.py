@@ -159,6 +159,8 @@ def _build_search_text(host: HostStatus) -> str:
         labels.add(DISCONNECTED_SEARCH_TERM)
     if any(deployment.is_expired_predecessor for deployment in host.certificates):
         labels.add("expired on host")
-    labels.update(deployment.label for deployment in host.certificates if deployment.is_rejected)
+    labels.update(
+        deployment.label for deployment in host.certificates if deployment.is_rejected or deployment.has_leaked_key
+    )
     titles = (deployment.title for deployment in host.certificates)
     return normalize_for_search(" ".join((host.name, host.owner, host.version, *labels, *host.senders, *titles)))

@@ -54,6 +54,7 @@ class HostDeployment(msgspec.Struct, frozen=True, kw_only=True):
     until: datetime | None = None
     revoked: bool = False  # the host still has a revoked version
     untrusted: bool = False  # the host has a version whose chain clients reject
+    has_leaked_key: bool = False  # the host has an earlier version whose key is compromised
 
     @property
     def display_state(self) -> HostDeploymentStatus:
@@ -65,6 +66,8 @@ class HostDeployment(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def label(self) -> str:
         """The label of the state."""
+        if self.has_leaked_key and not self.is_rejected:
+            return "Key exposed on host"
         if self.untrusted and not self.revoked:
             return "Untrusted on host"
         return "Revoked on host" if self.revoked else HOST_USE_LABELS[self.display_state]
@@ -82,7 +85,8 @@ class HostDeployment(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def is_expired_predecessor(self) -> bool:
         """Whether the host has an earlier version that has expired."""
-        return self.display_state.is_outdated and self.severity is Severity.BAD and not self.is_rejected
+        has_other_cause = self.is_rejected or self.has_leaked_key
+        return self.display_state.is_outdated and self.severity is Severity.BAD and not has_other_cause
 
     @property
     def sort_key(self) -> SortKey:
@@ -355,7 +359,8 @@ class HostEvaluator:
         else:
             revoked = self.reports.is_serial_revoked(installed.serial)
             untrusted = self.reports.is_serial_untrusted(installed.serial)
-        if revoked or untrusted:
+        has_leaked_key = use.is_outdated and self.reports.has_leaked_version(installed, facts.certificate)
+        if revoked or untrusted or has_leaked_key:
             severity = Severity.BAD
         elif use is HostDeploymentStatus.CURRENT:
             if facts.validity is None or facts.validity.end > now:
@@ -383,6 +388,7 @@ class HostEvaluator:
             until=until,
             revoked=revoked,
             untrusted=untrusted,
+            has_leaked_key=has_leaked_key,
         )
 
     def _evaluate_missing_certificate(

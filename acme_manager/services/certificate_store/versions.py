@@ -49,6 +49,7 @@ REVOKED_PREFIX = "revoked/"  # + serial/issuer; the value is the expiry in Unix 
 _REVOKED_CLIENT_PREFIX = "revoked-client/"  # the same, for certificates of ACME clients
 _AUTHORITY_PREFIX = "revoked-authority/"  # + serial/issuer: the authority key ID; not kept in storage
 _UNTRUSTED_PREFIX = "untrusted/"  # like REVOKED_PREFIX, for rejected chains; not kept in storage
+_LEAKED_VERSION_PREFIX = "leaked-version/"  # + serial/certificate ID; the value is the expiry; not kept in storage
 LEAKED_KEY_PREFIX = "leaked/"  # + hash of a compromised key; the value is when the entry expires
 _RETIRED_KEY_PREFIX = "retired/"  # the same, for the key of a certificate revoked in use, for any reason
 _RETIRED_KEY_RETENTION_AFTER_EXPIRY = timedelta(days=90)  # an agent may be offline for a long time
@@ -161,6 +162,27 @@ class RevokedSerials:
         until = to_unix_milliseconds(self._clock.now() + _LEAKED_KEY_RETENTION)
         self._shared.put(LEAKED_KEY_PREFIX + key_hash, str(until).encode())
 
+    def is_leaked_version(self, certificate: Certificate, serial: str) -> bool:
+        """Return True if `record_leaked_version` has recorded this serial number for the certificate."""
+        return self._shared.get(f"{_LEAKED_VERSION_PREFIX}{serial}/{certificate.key}") is not None
+
+    def record_leaked_version(self, certificate: Certificate, version: CertificateVersion) -> None:
+        """Publish to all nodes that an unexpired version has a compromised key.
+
+        The entry names the certificate, because an import can have the serial number of another owner's certificate.
+        """
+        if version.not_after is None or version.not_after <= self._clock.now():
+            return
+        if not self.is_leaked_version(certificate, version.serial):
+            expiry = str(to_unix_milliseconds(version.not_after)).encode()
+            self._shared.put(f"{_LEAKED_VERSION_PREFIX}{version.serial}/{certificate.key}", expiry)
+
+    @contextmanager
+    def watch_leaked_versions(self, listener: Callable[[str], None]) -> Iterator[None]:
+        """Call `listener` with the serial number of each leaked version that is recorded or removed."""
+        with self._shared.watch(_LEAKED_VERSION_PREFIX, lambda map_key, _value: listener(map_key.split("/")[1])):
+            yield
+
     def retire_key(self, stored: StoredCertificate) -> None:
         """Publish to all nodes that agents should not reuse the key of a revoked certificate."""
         leaf = x509.load_pem_x509_certificate(stored.cert.encode())
@@ -186,7 +208,7 @@ class RevokedSerials:
         now = to_unix_milliseconds(self._clock.certainly_passed_time())
         entries = [
             entry
-            for prefix in (REVOKED_PREFIX, _UNTRUSTED_PREFIX, *self.PERSISTED_PREFIXES)
+            for prefix in (REVOKED_PREFIX, _UNTRUSTED_PREFIX, _LEAKED_VERSION_PREFIX, *self.PERSISTED_PREFIXES)
             for entry in self._shared.items(prefix)
         ]
         for key, until in entries:

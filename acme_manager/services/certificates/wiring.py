@@ -19,6 +19,7 @@ from acme_manager.services.certificates.deleted_list import DeletedCertificateLi
 from acme_manager.services.certificates.deletion import DeletionService
 from acme_manager.services.certificates.identity_scan import schedule_identity_scan
 from acme_manager.services.certificates.leaked_keys import LeakedKeyTracker
+from acme_manager.services.certificates.leaked_versions import LeakedVersionFinder
 from acme_manager.services.certificates.pasted_keys import PastedKeyRemover
 from acme_manager.services.certificates.queued_requests import ApprovalRequestQueue
 from acme_manager.services.certificates.restoration import RestorationService
@@ -45,13 +46,20 @@ class CertificateServices:
     client_orders: AcmeClientOrders
     request_choices: RequestChoiceService
     leaked_keys: LeakedKeyTracker
+    leaked_versions: LeakedVersionFinder
     pasted_keys: PastedKeyRemover
     queued_requests: ApprovalRequestQueue
     shared_names: SharedNameMonitor
 
 
 def build_certificate_services(
-    deps: NodeDeps, issuing: IssuanceService, limits: LimitServices, access: AccessServices, audit: AuditLog
+    deps: NodeDeps,
+    issuing: IssuanceService,
+    limits: LimitServices,
+    access: AccessServices,
+    audit: AuditLog,
+    *,
+    reports: HostReportRegistry,
 ) -> CertificateServices:
     """Create the certificate services on top of the issuance service."""
     leader_tasks = deps.tasks.on_leader
@@ -79,6 +87,8 @@ def build_certificate_services(
         orders.orphaned_txt_records.run_once,
         deps.solvers.record_state.leftover_wakeup,
     )
+    leaked_versions = LeakedVersionFinder(deps=deps, reports=reports, revocations=orders.revocations)
+    leader_tasks.add_periodic_worker(_TASK_INTERVAL_SECONDS, "leaked versions", leaked_versions.run_once)
     schedule_identity_scan(deps, orders.revocations)
     removal = DeletionService(deps=deps, certificates=certificates, issuing=issuing)
     leader_tasks.add_periodic_worker(_TASK_INTERVAL_SECONDS, "deletions", removal.finish_pending_deletions)
@@ -111,6 +121,7 @@ def build_certificate_services(
             deps=deps, authorization=authorization, owners=access.owners, budgets=limits.budgets, dns=deps.solvers
         ),
         leaked_keys=_build_leaked_key_tracker(deps, issuing),
+        leaked_versions=leaked_versions,
         pasted_keys=pasted_keys,
         queued_requests=queued_requests,
         shared_names=shared_names,

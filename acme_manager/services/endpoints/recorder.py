@@ -16,6 +16,7 @@ from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.certificates.disclosure import hash_public_key
 from acme_manager.domain.certificates.keys import UNREADABLE_X509, compute_ari_certificate_id, extract_leaf_public_key
 from acme_manager.domain.certificates.names import collect_certificate_names, parse_identifier
+from acme_manager.domain.cluster import formats
 from acme_manager.domain.discovery.discovered import (
     ENDPOINT_REPORTER,
     ENDPOINT_SOURCE_TEMPLATE,
@@ -35,6 +36,7 @@ from acme_manager.domain.endpoints.probe_report import AddressProbeReport, Endpo
 from acme_manager.domain.endpoints.state import (
     AddressResult,
     EndpointProblem,
+    EndpointProblemCode,
     EndpointState,
     ServedCertificate,
     record_check,
@@ -91,6 +93,8 @@ class EndpointCheckRecorder:
             problems.append(build_missing_certificate_problem(endpoint.certificate))
         if self._registry.endpoints.get(endpoint.key) != endpoint:
             return
+        if self._deps.ring.get_data_format() < formats.LEAKED_VERSIONS:
+            problems = list(map(_convert_for_older_nodes, problems))
         state = record_check(
             self._registry.states.get(endpoint.key) or EndpointState(),
             [_build_address_result(probed, certificates.get(probed.chain)) for probed in report.addresses],
@@ -123,7 +127,7 @@ class EndpointCheckRecorder:
             managed=managed,
             expected=self._deps.state.certificates.get(endpoint.certificate),
             is_revoked=self._is_revoked(pem, fields["serial"], issuers),
-            has_leaked_key=managed is not None and self._has_leaked_key(pem, fields["serial"], managed),
+            has_leaked_key=self._has_leaked_key(pem, fields["serial"], managed),
         )
         certificate = ServedCertificate(
             names=sanitize_audit_text(format_truncated_name_list(fields["names"].split(","))),
@@ -136,10 +140,13 @@ class EndpointCheckRecorder:
         allow_untrusted = endpoint.allow_untrusted or not issuers.isdisjoint(trust.unreadable_issuers)
         return certificate, find_certificate_problems(served, now, allow_untrusted=allow_untrusted)
 
-    def _has_leaked_key(self, pem: str, serial: str, managed: Certificate) -> bool:
-        is_current_import = managed.imported and has_current_serial(managed, serial)
-        if is_current_import and self._deps.state.bulk_revocation_reason_for(managed) is RevocationReason.keyCompromise:
-            return True  # the key is recorded as leaked only at the next import
+    def _has_leaked_key(self, pem: str, serial: str, managed: Certificate | None) -> bool:
+        if (
+            managed is not None
+            and has_current_serial(managed, serial)
+            and self._deps.state.bulk_revocation_reason_for(managed) is RevocationReason.keyCompromise
+        ):
+            return True  # the key may be recorded as leaked only once its replacement is stored
         return self._revoked.is_key_hash_leaked(hash_public_key(extract_leaf_public_key(pem)))
 
     def _is_revoked(self, pem: str, serial: str, record_issuers: set[str]) -> bool:
@@ -173,6 +180,12 @@ class EndpointCheckRecorder:
             await self._discovery.record_submission(endpoint.owner, report, reporter=ENDPOINT_REPORTER)
         except (InvalidRequest, RateLimited) as error:
             _log.info("certificate of an endpoint not added to discovery", owner=endpoint.owner, error=str(error))
+
+
+def _convert_for_older_nodes(problem: EndpointProblem) -> EndpointProblem:
+    if problem.code is EndpointProblemCode.KEY_COMPROMISED:
+        return replace(problem, code=EndpointProblemCode.OUTDATED)
+    return problem
 
 
 def _build_address_result(probed: AddressProbeReport, certificate: ServedCertificate | None) -> AddressResult:

@@ -61,6 +61,7 @@ _WORKER_TITLES = {
     "map upkeep": "cluster state maintenance",
     "news of certificates": "discovery notifications",
     "operations": "bulk operations",
+    "leaked versions": "search for compromised keys on hosts",
     "pasted keys": "search for exposed private keys",
     "revocation lists": "CRL check",
     "deleted certificates": "count of deleted certificates",

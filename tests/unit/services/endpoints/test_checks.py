@@ -16,14 +16,16 @@ from acme_manager.domain.access.token import Scope
 from acme_manager.domain.certificates.client_validation import TrustStore
 from acme_manager.domain.certificates.disclosure import hash_public_key
 from acme_manager.domain.certificates.keys import extract_leaf_public_key
+from acme_manager.domain.cluster import formats
 from acme_manager.domain.endpoints.address_policy import LOOPBACK_ONLY
 from acme_manager.domain.endpoints.endpoint import MonitoredEndpoint
 from acme_manager.domain.endpoints.probe_report import AddressProbeReport, EndpointProbeReport
 from acme_manager.services.certificate_store.versions import RevokedSerials
 from acme_manager.tls_probe.starttls import TlsUnavailable
 from tests.fakes.hierarchy import make_ca, to_pem
+from tests.fakes.offline_ca import CA_BUNDLE, sign_csr
 from tests.unit.services.endpoints.monitoring import HANGS, INTERMEDIATE, SHOP, Monitor, issue_chain, open_monitor
-from tests.unit.services.imports.buyer import Buyer
+from tests.unit.services.imports.buyer import OWN_CSR, OWN_KEY, Buyer
 from tests.unit.services.world import NOW
 
 HEALTHY = ("healthy", [])
@@ -288,7 +290,7 @@ async def test_earlier_version_with_a_leaked_key_gets_no_deployment_period() -> 
         served_key = extract_leaf_public_key(str(monitor.network.servers["127.0.0.1"]))
         services = monitor.api.services
         RevokedSerials(services.cluster, services.clock).record_leaked_key_hash(hash_public_key(served_key))
-        assert await monitor.run_checks(hours=1) == ("at_risk", ["endpoint_outdated"])
+        assert await monitor.run_checks(hours=1) == ("at_risk", ["endpoint_key_compromised"])
 
 
 async def test_imported_certificate_with_a_leaked_key_is_a_risk_before_its_replacement() -> None:
@@ -299,7 +301,28 @@ async def test_imported_certificate_with_a_leaked_key_is_a_risk_before_its_repla
         await monitor.add(allow_untrusted=True)
         assert await monitor.run_checks(minutes=1) == HEALTHY
         await buyer.send("POST", "certificate/replace-key", 202, name="shop")
-        assert await monitor.run_checks(hours=1) == ("at_risk", ["endpoint_outdated"])
+        assert await monitor.run_checks(hours=1) == ("at_risk", ["endpoint_key_compromised"])
+
+        await buyer.buy()
+        (certificate,) = await buyer.send("GET", "certificates")
+        assert certificate["health"]["level"] == "at_risk"
+
+
+@pytest.mark.parametrize(
+    ("data_format", "code"),
+    [(formats.LEAKED_VERSIONS, "endpoint_key_compromised"), (formats.LEAKED_VERSIONS - 1, "endpoint_outdated")],
+)
+async def test_unmanaged_certificate_with_a_leaked_key_is_a_risk(
+    monkeypatch: pytest.MonkeyPatch, data_format: int, code: str
+) -> None:
+    async with open_monitor() as monitor:
+        monkeypatch.setattr(monitor.api.world.cluster, "get_data_format", lambda: data_format)
+        buyer = Buyer(monitor.api, monitor.api.token())
+        await buyer.upload(sign_csr(OWN_CSR), CA_BUNDLE, OWN_KEY)  # the key of the endpoint's certificate
+        await monitor.add()
+        assert await monitor.run_checks(minutes=1) == HEALTHY
+        await buyer.send("POST", "certificate/replace-key", 202, name="shop")
+        assert await monitor.run_checks(hours=1) == ("at_risk", [code])
 
 
 async def test_wrong_name_does_not_count_against_the_default_certificate_of_a_service() -> None:

@@ -4,6 +4,7 @@ from datetime import timedelta
 
 import pytest
 
+from acme_manager.domain.hosts.host_report import AgentHostReport, InstalledCertificate, ServedCertificateProbe
 from acme_manager.domain.imports.requests import CsrParams, ImportOptions
 from acme_manager.services.imports.uploads import UploadedFile
 from tests.fakes.hierarchy import make_ca, to_pem
@@ -91,3 +92,51 @@ async def test_leak_is_notified_after_a_reminder_and_despite_its_silence(leaked_
         assert await list_new_titles() == [title]
         assert not any(alert["silenced_until"] for alert in await buyer.send("GET", "alerts"))
         assert await buyer.send("GET", "silences") == []
+
+
+@pytest.mark.parametrize("reason", ["keyCompromise", "superseded"])
+async def test_leaked_key_on_an_outdated_host_is_critical_despite_a_silence(reason):
+    async with open_buyer() as buyer:
+        services = buyer.api.services
+
+        async def list_host_alerts(served):
+            current = await buyer.fetch()
+            probe = ServedCertificateProbe(
+                ok=served["serial"] == current["serial"], serial=served["serial"], not_after="2099-01-01T00:00:00Z"
+            )
+            fields = {field: current[field] for field in ("name", "issuer", "domain", "serial", "fingerprint")}
+            report = AgentHostReport(host="web-1", certificates=(InstalledCertificate(**fields, served=probe),))
+            services.activity.reports.accept_report("alice", report)
+            await buyer.send("GET", "alerts")  # fills the caches that the worker must invalidate
+            await services.certificates.leaked_versions.run_once()
+            services.clock.at += timedelta(minutes=1)
+            return [alert for alert in await buyer.send("GET", "alerts") if "web-1" in alert["title"]]
+
+        await buyer.upload(sign_csr(OWN_CSR), CA_BUNDLE, OWN_KEY)
+        first = await buyer.fetch()
+        await buyer.upload(sign_csr(OWN_CSR), CA_BUNDLE, OWN_KEY)
+        (outdated,) = await list_host_alerts(first)
+        await buyer.send("POST", f"alerts/{outdated['id']}/silence", 201, duration="2d", reason="Reload tonight")
+
+        await buyer.send("POST", "certificate/replace-key", 202, name="shop", reason=reason)
+        await buyer.buy()
+        (alert,) = await list_host_alerts(first)
+        if reason == "keyCompromise":
+            assert (alert["title"], alert["severity"]) == ("web-1 uses a compromised key", "critical")
+            assert not alert["silenced_until"]
+            (certificate,) = await buyer.send("GET", "certificates")
+            assert certificate["health"]["level"] == "at_risk"
+            assert "The key on web-1 was reported as compromised." in certificate["health"]["reasons"][0]["message"]
+        else:
+            assert alert["silenced_until"]
+        assert await list_host_alerts(await buyer.fetch()) == []
+
+
+async def test_pending_revocation_does_not_advise_the_csr_that_it_prevents():
+    async with open_buyer() as buyer:
+        await buyer.buy(labels="leaked=yes")
+        await buyer.admin.send("POST", "operations/revoke", 202, labels=["leaked=yes"], reason="keyCompromise")
+        await buyer.send("POST", "csrs", 409, name="shop")
+        (alert,) = await buyer.send("GET", "alerts")
+        assert "delete the certificate here" in str(alert)
+        assert "CSR" not in str(alert)
