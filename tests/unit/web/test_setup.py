@@ -96,6 +96,7 @@ async def test_zone_in_use_is_removed_only_after_its_impact_was_shown() -> None:
         await api.world.certificates.request(ALICE, certificate_params(domain="www.lab.example", dns_challenge="auto"))
         refused = await fill_in(admin, "dns-credentials-edit?edited=lab.example", zones="other.example")
         assert "Confirm this change" in refused.said
+        assert refused.body.index('id="impact"') < refused.body.index(f'name="{SECRET_INPUT}"')
         assert "www.lab.example" in refused.id("impact").text
         assert api.services.settings.config.dns_credentials["lab.example"].zones == ("lab.example",)
         await admin.submit(refused.form("dns-credentials-edit"))
