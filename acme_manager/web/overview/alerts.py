@@ -199,9 +199,7 @@ def _build_group_row(viewer: Viewer, group: CertificateProblemGroup, outage_at: 
     elif credentials_fix is not None:
         actions.insert(0, AlertAction(credentials_fix.text, credentials_fix.url))
     elif group.condition.cause == "credentials" and has_working_credentials(group.first.about):
-        explanation = replace(
-            explanation, cause=f"{explanation.cause} The credentials have worked since. Try again."
-        )
+        explanation = replace(explanation, cause=f"{explanation.cause} The credentials have worked since. Try again.")
     elif group.condition.cause == "credentials":
         actions.insert(0, AlertAction("Check DNS credentials", "dns"))
     elif remedy is ConditionRemedy.DNS:
