@@ -17,23 +17,11 @@ from acme_manager.domain.cluster import formats
 from acme_manager.errors import Conflict
 from acme_manager.storage import keys
 from tests.unit.api.audit.helpers import audited, entries
-from tests.unit.api.world import ADMIN, open_api
+from tests.unit.api.issuer_settings import CA, DNS, FIELDS, SECRET, send
+from tests.unit.api.world import open_api
 from tests.unit.services.world import ALICE, certificate_params
 
-SECRET = "aGlkZGVuLXNlY3JldA00"
-CA = {"ca_dir_url": "https://stored.test/dir"}
-FIELDS = {"RFC2136_NAMESERVER": "127.0.0.1:1", "RFC2136_TSIG_KEY": "key"}
-DNS = {"provider": "rfc2136", "zones": ["example.com"], "fields": FIELDS | {"RFC2136_TSIG_SECRET": SECRET}}
 RECORD_PATH = keys.ISSUER_SETTINGS.build_path("certificates")
-
-
-async def send(api, request, status, body=None):
-    method, path = request.split()
-    response = await api.client.open(f"/api/v1{path}", method=method, headers=ADMIN, json=body)
-    text = await response.get_data(as_text=True)
-    assert response.status_code == status, (body, text)
-    assert SECRET not in text
-    return json.loads(text or "null") if status < 400 else text
 
 
 async def test_secrets_are_write_only_and_never_follow_a_changed_address():

@@ -16,13 +16,13 @@ from acme_manager.domain.certificates.certificate import CertificateId
 from acme_manager.errors import AccountRefused, AcmeManagerError, DnsFailed
 from acme_manager.util.concurrency import run_in_background
 from tests.fakes.dns import MemoryLookup
-from tests.unit.api.test_issuer_settings import CA, DNS, FIELDS, SECRET, send
+from tests.unit.api.issuer_settings import CA, DNS, FIELDS, SECRET, send
 from tests.unit.api.world import ADMIN, open_api
 from tests.unit.dns.fakes import MemoryProvider
 from tests.unit.dns.samples import OFFLINE
 from tests.unit.services.world import ALICE, certificate_params
 from tests.unit.web.browser import administrator
-from tests.unit.web.test_setup import SECRET_INPUT, fill_in
+from tests.unit.web.setup_forms import SECRET_INPUT, fill_in
 
 ZONES = ["example.com", "example.org", "example.net"]
 DELEGATION = "_acme-challenge.delegated.test CNAME"

@@ -15,12 +15,10 @@ from tests.fakes.hierarchy import LEAF_KEY
 from tests.unit.api.audit.helpers import open_audited
 from tests.unit.api.world import open_api
 from tests.unit.services.world import ALICE, certificate_params
-from tests.unit.web.browser import Browser, Page, administrator
+from tests.unit.web.browser import administrator
 from tests.unit.web.routes import get_routes
+from tests.unit.web.setup_forms import SECRET, SECRET_INPUT, SERVER_INPUT, fill_in
 
-SECRET = "c2VjcmV0LXRoYXQtaXMtbmV2ZXItc2hvd24tYWdhaW4h"
-SERVER_INPUT = "fields.RFC2136_NAMESERVER"
-SECRET_INPUT = "secret.RFC2136_TSIG_SECRET"
 CREDENTIALS = {
     "zones": "lab.example",
     SERVER_INPUT: "127.0.0.1:1",
@@ -28,13 +26,6 @@ CREDENTIALS = {
     SECRET_INPUT: SECRET,
 }
 ISSUER = {"name": "lab", "ca_dir_url": "https://ca.test/lab", "kid": "key-1", "hmac": SECRET}
-
-
-async def fill_in(admin: Browser, address: str, **values: str) -> Page:
-    form_page = await admin.get(address)
-    result = await admin.submit(form_page.form(address.partition("?")[0]), **values)
-    assert SECRET not in form_page.body + result.body
-    return result
 
 
 async def test_issuer_form_keeps_the_secret_and_never_overwrites_other_changes() -> None:
