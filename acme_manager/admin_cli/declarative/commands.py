@@ -367,6 +367,8 @@ def _plan_files(session: Session, options: _PlanOptions) -> Plan:
         with show_progress(_COMPARING_MESSAGE):
             plan = compute_plan(session.client, request)
     if out:
+        if plan.changes and not session.client.is_admin:  # an administrator may apply the plan
+            request = request._replace(owners=[session.client.get("/whoami")["owner"]])
         save_plan(Path(out), session.context, request, plan)
         print_note(f"Saved the plan. To apply it: acme-manager apply --plan {shlex.quote(out)}")
     return plan

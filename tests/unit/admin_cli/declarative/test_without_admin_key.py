@@ -40,6 +40,14 @@ async def test_team_plans_applies_and_prunes_only_its_own_resources():
         assert "sections that this export lacks" in await cli.text("export -o all.yml", SHOP)
 
 
+async def test_administrator_applies_a_teams_plan_only_to_that_team():
+    async with open_cli() as cli:
+        await cli.run("certificate request kept.blog.example --issuer test", Principal.OTHER_TOKEN)
+        file = format_file(certificates=[*(await cli.json("export", SHOP))["certificates"], NEW])
+        await cli.run("diff -f - --prune --out plan.json", Principal.READ_TOKEN, stdin=file, expect=1)
+        assert "Plan: 1 to create." in await cli.text("apply --plan plan.json --yes")
+
+
 async def test_token_gets_no_rights_from_a_file():
     async with open_cli() as cli:
         before = cli.scene.snapshot()
