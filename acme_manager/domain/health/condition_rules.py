@@ -28,6 +28,9 @@ from acme_manager.domain.text.name_lists import format_truncated_name_list
 from acme_manager.domain.times import format_utc_time
 from acme_manager.errors import LEADER_LOG_HINT
 
+URGENT_REPLACEMENT_CODES = frozenset({ConditionCode.REVOKED, ConditionCode.KEY_DISCLOSED})
+"""The problems that a failing renewal must not hide."""
+
 
 def evaluate_condition(inputs: ConditionInputs, now: datetime) -> CertificateCondition:
     """Return the most urgent condition that applies."""
@@ -44,9 +47,9 @@ def select_condition(
 ) -> CertificateCondition:
     """Return the condition that represents a certificate, given the result of `list_conditions`."""
     result = conditions[0]
-    revocation = next((condition for condition in conditions if condition.code is ConditionCode.REVOKED), None)
-    if revocation is not None and result.code is ConditionCode.FAILING:
-        result = _add_revocation(result, revocation)
+    worse = next((condition for condition in conditions if condition.code in URGENT_REPLACEMENT_CODES), None)
+    if worse is not None and result.code is ConditionCode.FAILING:
+        result = _combine_with_failure(worse, result)
     if inputs.validity is not None and inputs.validity.end <= now:
         result = _build_expired_condition(result, inputs)
     until = min((at for at in inputs.iter_transition_times() if at is not None and at > now), default=None)
@@ -126,15 +129,15 @@ def _build_expired_condition(underlying: CertificateCondition, inputs: Condition
     return replace(underlying, code=ConditionCode.EXPIRED, severity=Severity.BAD, sentence=sentence)
 
 
-def _add_revocation(failure: CertificateCondition, revocation: CertificateCondition) -> CertificateCondition:
-    """Return the revocation, with the cause and the advice of the failure that prevents the replacement."""
+def _combine_with_failure(problem: CertificateCondition, failure: CertificateCondition) -> CertificateCondition:
+    """Return a problem, with the cause and the advice of the failure that prevents the certificate's replacement."""
     return replace(
         failure,
-        code=revocation.code,
-        severity=revocation.severity,
-        sentence=f"{revocation.sentence} {failure.sentence}",
-        outage_at=revocation.outage_at,
-        is_outage=True,
+        code=problem.code,
+        severity=problem.severity,
+        sentence=f"{problem.sentence} {failure.sentence}",
+        outage_at=problem.outage_at,
+        is_outage=problem.is_outage,
     )
 
 
@@ -170,7 +173,7 @@ def _check_issuer_missing(inputs: ConditionInputs, now: datetime) -> Certificate
     due = inputs.plan is not None and inputs.plan.due <= now
     return CertificateCondition(
         code=ConditionCode.NO_ISSUER,
-        severity=Severity.BAD if due else Severity.WARN,
+        severity=Severity.BAD if due or inputs.disclosed else Severity.WARN,
         sentence=f"The issuer '{inputs.issuer}' is not configured, so the certificate will not be renewed.",
         remedy=ConditionRemedy.ISSUER,
         advice="Ask an administrator to add the issuer on the Issuers page, or to move its certificates to "
@@ -242,7 +245,8 @@ def _check_chain_rejected(inputs: ConditionInputs, _now: datetime) -> Certificat
 
 
 def _check_key_disclosed(inputs: ConditionInputs, _now: datetime) -> CertificateCondition | None:
-    if not inputs.disclosed:
+    is_replacement_failing = inputs.awaits_key_replacement and bool(inputs.renewal.error)
+    if not inputs.disclosed and not is_replacement_failing:
         return None
     sentence = "The certificate's private key was reported as compromised, or was pasted into a request."
     return _build_new_key_required_condition(ConditionCode.KEY_DISCLOSED, sentence, inputs)

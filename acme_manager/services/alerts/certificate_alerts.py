@@ -16,7 +16,7 @@ from acme_manager.domain.alerts.severity import Severity
 from acme_manager.domain.certificates.names import guess_dns_zone
 from acme_manager.domain.certificates.titles import build_certificate_page_url, build_page_url
 from acme_manager.domain.health.condition import CertificateCondition, ConditionCode
-from acme_manager.domain.health.condition_rules import EXPIRED_SENTENCE
+from acme_manager.domain.health.condition_rules import EXPIRED_SENTENCE, URGENT_REPLACEMENT_CODES
 from acme_manager.domain.orders.causes import FailureRecovery
 from acme_manager.services.alerts.grouping import (
     HOST_CONDITION_CODES,
@@ -66,7 +66,7 @@ async def group_notified_problems(
 
     Alerts are not keyed by cause, because a certificate can fail for a different reason in each attempt, and expire
     meanwhile. Alerts that share a single cause are sent together. Failures that the alerts of the
-    `alerted_issuers` explain are left out, until a certificate expires or is revoked.
+    `alerted_issuers` explain are left out, until a certificate expires, is revoked or has an exposed key.
     """
     groups: dict[tuple[str, ...], list[CertificateProblem]] = defaultdict(list)
     async for entry in CooperativeIterator(problem_entries):
@@ -80,11 +80,11 @@ async def group_notified_problems(
             continue
         issuer = entry.certificate.next_issuer
         is_explained = issuer in alerted_issuers and is_caused_by_issuer(condition)
-        if is_explained and condition.code not in {ConditionCode.EXPIRED, ConditionCode.REVOKED}:
+        if is_explained and condition.code not in {ConditionCode.EXPIRED, *URGENT_REPLACEMENT_CODES}:
             continue
         kind = get_problem_kind(condition)
         group_key = issuer_wide_cause(condition, issuer) or (kind, issuer, guess_dns_zone(entry.certificate.domain))
-        if condition.code is ConditionCode.REVOKED:  # a failed replacement must not resolve the revocation's alert
+        if condition.code in URGENT_REPLACEMENT_CODES:  # a failed replacement must not resolve the alert
             group_key = (kind, issuer, guess_dns_zone(entry.certificate.domain))
         if entry.certificate.imported:  # each purchase needs its own reminder, with its own note
             group_key = (_RENEWAL_KIND if kind == ConditionCode.MANUAL_RENEWAL else kind, issuer, entry.certificate.key)

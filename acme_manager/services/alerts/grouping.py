@@ -14,6 +14,7 @@ from acme_manager.domain.certificates.certificate import Certificate, Certificat
 from acme_manager.domain.certificates.names import guess_dns_zone
 from acme_manager.domain.certificates.titles import format_certificate_title
 from acme_manager.domain.health.condition import CertificateCondition, ConditionCode
+from acme_manager.domain.health.condition_rules import URGENT_REPLACEMENT_CODES
 from acme_manager.domain.text.comma_lists import split_comma_list
 from acme_manager.domain.times import parse_go_time
 from acme_manager.services.catalogue.views import CatalogueEntry, DashboardOverview
@@ -73,7 +74,7 @@ class CertificateProblem(msgspec.Struct, frozen=True, kw_only=True):
         issuer = self.issuer
         if self.about.imported:  # the advice has the certificate's own renewal note
             return condition.code, self.id.key
-        if condition.code is ConditionCode.REVOKED and condition.cause:  # apart from failing but valid certificates
+        if condition.code in URGENT_REPLACEMENT_CODES and condition.cause:  # apart from ordinary failures
             return condition.code, condition.cause, issuer
         if condition.cause in _ZONE_CAUSES:
             return condition.cause, guess_dns_zone(self.domain)

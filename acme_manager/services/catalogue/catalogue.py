@@ -39,6 +39,7 @@ from acme_manager.domain.health.health import HealthLevel
 from acme_manager.domain.health.reasons import FAILED_RENEWAL_CODES
 from acme_manager.domain.hosts.host_report import HostDeploymentStatus
 from acme_manager.domain.renewal.plan import get_validity_period
+from acme_manager.domain.request_bodies import RevocationReason
 from acme_manager.domain.times import parse_timestamp
 from acme_manager.errors import CertificateNotFound
 from acme_manager.services.activity.attempts import REMOVED, make_unsuccessful_attempts_table
@@ -267,6 +268,7 @@ class CatalogueRowCache:
             awaits_revocation=bool(requirements.hold_reason) and self.state.is_scheduled_for_revocation(certificate),
             revoked=bool(certificate.revoked_at),
             revoked_at=parse_timestamp(certificate.revoked_at),
+            awaits_key_replacement=self.state.bulk_revocation_reason_for(certificate) is RevocationReason.keyCompromise,
             disclosed=self.state.is_key_disclosed(certificate),
             host_key=bool(certificate.csr),
             hosts=hosts,

@@ -61,7 +61,7 @@ def list_permitted_certificate_actions(viewer: Viewer, entry: CatalogueEntry, *,
 def choose_primary_action(entry: CatalogueEntry, permitted: PermittedActions, *, can_install: bool) -> PrimaryAction:
     """Return the action that fixes the most urgent problem. A healthy certificate that is in use needs none."""
     condition = entry.condition
-    if condition.code is ConditionCode.KEY_DISCLOSED and permitted.update:
+    if condition.code is ConditionCode.KEY_DISCLOSED and not condition.error and permitted.update:
         return PrimaryAction.REPLACE_KEY
     if entry.certificate.imported and condition.code in _IMPORT_CODES and permitted.update:
         return PrimaryAction.IMPORT

@@ -130,6 +130,21 @@ async def test_silence_of_a_host_group_covers_each_host_until_another_host_fails
         assert "the alert got worse" in entries
 
 
+@pytest.mark.parametrize("level", [FAILING, CRITICAL])
+async def test_leaked_key_ends_the_silence_of_a_failing_renewal(level: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    async with open_site(monkeypatch) as site:
+        await site.set_level("alice", "a.shop.test", level)
+        await site.silence("shop.test")
+        await site.dispatch(minutes=1)
+        selection = {"owners": ["alice"], "revoke": True, "reason": "keyCompromise"}
+        await site.call("POST", "operations/replace", status=202, **selection)
+        assert ("alice", "shop.test") in await site.dispatch(minutes=1)
+        assert await site.call("GET", "silences") == []
+        (alert,) = await site.call("GET", "alerts?q=shop.test")
+        assert (alert["severity"], alert["title"]) == ("critical", "Key exposed: a.shop.test")
+        assert "no zone" in str(alert)
+
+
 async def test_owner_learns_only_the_expiry_of_an_administrators_silence(monkeypatch: pytest.MonkeyPatch) -> None:
     async with open_site(monkeypatch) as site:
         await site.set_level("alice", "a.shop.test", FAILING)
