@@ -60,7 +60,6 @@ from acme_manager.observability.deduplication import DeduplicatingErrorLogger
 from acme_manager.ports.clock import Clock
 from acme_manager.ports.storage import Storage
 from acme_manager.services.certificate_store.versions import (
-    REVOKED_PREFIX,
     CertificateVersion,
     LoadedVersion,
     RevokedSerials,
@@ -69,6 +68,7 @@ from acme_manager.services.certificate_store.versions import (
 from acme_manager.services.certificates.actions import CertificateService
 from acme_manager.services.certificates.server_certificate import ManagedServerCertificate
 from acme_manager.services.runtime.dependencies import NodeDeps
+from acme_manager.services.state.revoking_issuers import REVOKED_PREFIX
 from acme_manager.services.state.state import ClusterState
 from acme_manager.services.wiring import Services
 from acme_manager.storage import keys

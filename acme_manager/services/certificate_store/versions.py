@@ -39,14 +39,13 @@ from acme_manager.ports.clock import Clock
 from acme_manager.ports.cluster import SharedMap
 from acme_manager.ports.storage import SecretVersionInfo
 from acme_manager.services.runtime.dependencies import NodeDeps
+from acme_manager.services.state.revoking_issuers import REVOKED_CLIENT_PREFIX, REVOKED_PREFIX
 from acme_manager.storage import keys
 from acme_manager.util.concurrency import map_concurrently
 
 _log = structlog.get_logger(__name__)
 
 _MAX_CONCURRENT_READS = 4
-REVOKED_PREFIX = "revoked/"  # + serial/issuer; the value is the expiry in Unix milliseconds
-_REVOKED_CLIENT_PREFIX = "revoked-client/"  # the same, for certificates of ACME clients
 _AUTHORITY_PREFIX = "revoked-authority/"  # + serial/issuer: the authority key ID; not kept in storage
 _UNTRUSTED_PREFIX = "untrusted/"  # like REVOKED_PREFIX, for rejected chains; not kept in storage
 _LEAKED_VERSION_PREFIX = "leaked-version/"  # + serial/certificate ID; the value is the expiry; not kept in storage
@@ -67,7 +66,7 @@ class RevokedSerials:
     # If storage is short of space, the last are dropped first.
     PERSISTED_PREFIXES = (
         LEAKED_KEY_PREFIX,
-        _REVOKED_CLIENT_PREFIX,
+        REVOKED_CLIENT_PREFIX,
         _RETIRED_KEY_PREFIX,
     )
 
@@ -78,7 +77,7 @@ class RevokedSerials:
     def is_revoked(self, serial: str, issuers: Iterable[str]) -> bool:
         """Return whether a certificate from one of these issuers was revoked."""
         now = to_unix_milliseconds(self._clock.now())
-        locations = product((REVOKED_PREFIX, _REVOKED_CLIENT_PREFIX), issuers)
+        locations = product((REVOKED_PREFIX, REVOKED_CLIENT_PREFIX), issuers)
         return any(int(self._shared.get(f"{prefix}{serial}/{issuer}") or 0) > now for prefix, issuer in locations)
 
     def is_untrusted(self, serial: str, issuers: Iterable[str]) -> bool:
@@ -106,7 +105,7 @@ class RevokedSerials:
 
         with (
             self._shared.watch(REVOKED_PREFIX, on_map_change),
-            self._shared.watch(_REVOKED_CLIENT_PREFIX, on_map_change),
+            self._shared.watch(REVOKED_CLIENT_PREFIX, on_map_change),
             self._shared.watch(_UNTRUSTED_PREFIX, on_map_change),
         ):
             yield
@@ -114,7 +113,7 @@ class RevokedSerials:
     def record_revocation(self, stored: StoredCertificate) -> None:
         """Publish to all nodes that a certificate was revoked."""
         cert_info = parse_leaf_certificate(stored.cert)
-        prefix = _REVOKED_CLIENT_PREFIX if stored.certificate.acme_account else REVOKED_PREFIX
+        prefix = REVOKED_CLIENT_PREFIX if stored.certificate.acme_account else REVOKED_PREFIX
         entry_key = f"{prefix}{cert_info.serial}/{stored.certificate.actual_issuer}"
         self._shared.put(entry_key, str(to_unix_milliseconds(cert_info.not_after)).encode())
         authority = compute_ari_certificate_id(stored.cert).partition(".")[0]
@@ -217,7 +216,7 @@ class RevokedSerials:
         for key, _ in list(self._shared.items(_AUTHORITY_PREFIX)):
             serial_and_issuer = key.removeprefix(_AUTHORITY_PREFIX)
             if not any(
-                self._shared.get(prefix + serial_and_issuer) for prefix in (REVOKED_PREFIX, _REVOKED_CLIENT_PREFIX)
+                self._shared.get(prefix + serial_and_issuer) for prefix in (REVOKED_PREFIX, REVOKED_CLIENT_PREFIX)
             ):
                 self._shared.remove(key)
         for key, _ in list(self._shared.items("cleanup/")):

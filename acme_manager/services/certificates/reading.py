@@ -116,11 +116,11 @@ class CertificateReader:
 
     def was_revoked(self, serial: str) -> bool:
         """Return whether a certificate that would still be valid was revoked here, whatever became of its record."""
-        return self._revoked.is_revoked(serial, self._deps.issuers.names())
+        return self._revoked.is_revoked(serial, self._deps.state.revoking_issuers)
 
     def was_revoked_by_authority(self, authority: str, serial: str) -> bool:
         """Like `was_revoked`, but only for the CA with an authority key identifier, in base64url."""
-        names = self._deps.issuers.names()
+        names = self._deps.state.revoking_issuers
         return self._revoked.is_revoked(
             serial, [name for name in names if self._revoked.may_be_signed_by(serial, name, authority)]
         )

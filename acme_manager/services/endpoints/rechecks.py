@@ -23,7 +23,7 @@ class RecheckScheduler:
 
     async def schedule_rechecks(self, now: int) -> None:
         """As the leader, make the newly affected endpoints due at a Unix time. Raises NotLeader, NoQuorum."""
-        issuers = tuple(self._deps.issuers.names())
+        issuers = self._deps.state.revoking_issuers.union(self._deps.issuers.names())
         affected_keys = {
             status.endpoint.key
             async for status in CooperativeIterator(self._registry.iter_all_statuses())

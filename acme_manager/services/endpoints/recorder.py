@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 
 import structlog
 import trio
@@ -13,6 +13,7 @@ from prometheus_client import Counter
 
 from acme_manager.domain.audit.entries import sanitize_audit_text
 from acme_manager.domain.certificates.certificate import Certificate
+from acme_manager.domain.certificates.client_validation import DefectKind
 from acme_manager.domain.certificates.disclosure import hash_public_key
 from acme_manager.domain.certificates.keys import UNREADABLE_X509, compute_ari_certificate_id, extract_leaf_public_key
 from acme_manager.domain.certificates.names import collect_certificate_names, parse_identifier
@@ -49,6 +50,7 @@ from acme_manager.services.discovery.inventory import DiscoveryInventory
 from acme_manager.services.endpoints.registry import EndpointRegistry
 from acme_manager.services.endpoints.trust import EndpointTrust, EndpointTrustLoader
 from acme_manager.services.runtime.dependencies import NodeDeps
+from acme_manager.services.state.tables import LazyCertificateIndex
 from acme_manager.util.concurrency import compute_in_thread
 
 _log = structlog.get_logger(__name__)
@@ -67,6 +69,10 @@ class EndpointCheckRecorder:
         self._trust = trust
         self._discovery = discovery
         self._revoked = RevokedSerials(deps.ring, deps.clock)
+        self._by_names = LazyCertificateIndex(
+            deps.state.certificates,
+            lambda record: [_hash_names(record.owner, collect_certificate_names(record.domain, record.san))],
+        )
         self._validating = trio.Lock()  # orders need the same thread, and must not wait behind a queue of chains
         self._checks = Counter(
             "acme_manager_endpoint_checks",
@@ -122,11 +128,14 @@ class EndpointCheckRecorder:
             verdict = await compute_in_thread(trust.validate, chain, names, now)
         managed = await self._find_managed_certificate(endpoint.owner, chain[0])
         issuers = {managed.issuer, managed.actual_issuer, managed.next_issuer} if managed else set()
+        is_revoked = self._is_revoked(pem, fields["serial"], issuers)
+        if managed is None and (is_revoked or verdict.describe_defects({DefectKind.REVOKED})):
+            managed = await self._find_replacement(endpoint, chain[0])
         served = ServedChain(
             verdict=verdict,
             managed=managed,
             expected=self._deps.state.certificates.get(endpoint.certificate),
-            is_revoked=self._is_revoked(pem, fields["serial"], issuers),
+            is_revoked=is_revoked,
             has_leaked_key=self._has_leaked_key(pem, fields["serial"], managed),
         )
         certificate = ServedCertificate(
@@ -150,10 +159,12 @@ class EndpointCheckRecorder:
         return self._revoked.is_key_hash_leaked(hash_public_key(extract_leaf_public_key(pem)))
 
     def _is_revoked(self, pem: str, serial: str, record_issuers: set[str]) -> bool:
-        """Return True if this server has revoked a certificate, even if the certificate's record is deleted."""
+        """Return True if this server has revoked a certificate, even if the record or the issuer is deleted."""
         authority = compute_ari_certificate_id(pem).partition(".")[0]
         signers = {
-            name for name in self._deps.issuers.names() if self._revoked.may_be_signed_by(serial, name, authority)
+            name
+            for name in self._deps.state.revoking_issuers
+            if self._revoked.may_be_signed_by(serial, name, authority)
         }
         return self._revoked.is_revoked(serial, record_issuers | signers)
 
@@ -170,6 +181,13 @@ class EndpointCheckRecorder:
                 return record
         return None
 
+    async def _find_replacement(self, endpoint: MonitoredEndpoint, revoked: x509.Certificate) -> Certificate | None:
+        """Return the owner's record with the same names. A record omits a version that was revoked before a renewal."""
+        for record in await self._by_names.get_all(_hash_names(endpoint.owner, extract_display_names(revoked))):
+            if record.owner == endpoint.owner and endpoint.certificate in {"", record.key}:
+                return record
+        return None
+
     async def _submit_to_discovery(self, endpoint: MonitoredEndpoint, address_by_chain: Mapping[str, str]) -> None:
         items = []
         for pem, address in address_by_chain.items():
@@ -180,6 +198,10 @@ class EndpointCheckRecorder:
             await self._discovery.record_submission(endpoint.owner, report, reporter=ENDPOINT_REPORTER)
         except (InvalidRequest, RateLimited) as error:
             _log.info("certificate of an endpoint not added to discovery", owner=endpoint.owner, error=str(error))
+
+
+def _hash_names(owner: str, names: Iterable[str]) -> int:
+    return hash((owner, frozenset(names)))
 
 
 def _convert_for_older_nodes(problem: EndpointProblem) -> EndpointProblem:

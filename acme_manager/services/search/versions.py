@@ -113,7 +113,7 @@ class VersionSearch:
                     record=record,
                     serial=serial,
                     expires_at=parse_timestamp(get_metadata_for_serial(record, serial).expires),
-                    is_revoked=revoked.is_revoked(serial, self._deps.issuers.names()),
+                    is_revoked=revoked.is_revoked(serial, self._deps.state.revoking_issuers),
                 )
         # After a restart of all nodes, only the history shows that a listed version was revoked.
         with coverage.limit_storage_step("Revocations"):

@@ -50,6 +50,7 @@ from acme_manager.domain.text.go_json import encode_go_json
 from acme_manager.errors import StillStarting
 from acme_manager.ports.cluster import Cluster, SharedMap
 from acme_manager.services.state.loading import CertificateLoadProgress
+from acme_manager.services.state.revoking_issuers import collect_revoking_issuers
 from acme_manager.services.state.tables import (
     CertificateAccessIndex,
     LazyCertificateIndex,
@@ -91,6 +92,7 @@ class ClusterState:
         self.certificates = ReplicatedTable(certificate_entries)
         self.access_index = CertificateAccessIndex(self.certificates)
         self.serials = LazyCertificateIndex(self.certificates, list_current_and_previous_serials)
+        self.revoking_issuers: set[str] = set()  # includes deleted issuers
         self.namesakes = ConfusableNameIndex()
         self.certificates.add_listener(self._on_certificate_changed)
         self.tokens = _make_json_replicated_table(
@@ -126,6 +128,7 @@ class ClusterState:
             self.operations.subscribed(),
             self.disclosures.subscribed(),
             self.teams.subscribed(),
+            collect_revoking_issuers(self._shared, self.revoking_issuers),
             self._shared.watch(_COMPLETE_KEY, lambda _key, value: self._complete.set() if value else None),
         ):
             yield

@@ -281,6 +281,31 @@ async def test_revoked_certificate_is_an_outage_although_its_record_is_deleted()
         assert monitor.network.connections == [], "a revocation causes only one early check"
 
 
+async def test_revocation_outlasts_its_issuer(monkeypatch: pytest.MonkeyPatch) -> None:
+    async with open_monitor() as monitor:
+        await serve_managed_certificate(monitor)
+        await monitor.add(allow_untrusted=True)
+        assert await monitor.run_checks() == HEALTHY
+        path = f"certificate/test/{SHOP}?name=shop&revoke=true"
+        await monitor.send("DELETE", path, headers=monitor.api.token(), status=204)
+        monkeypatch.setattr(type(monitor.api.services.issuers), "names", lambda _self: ())
+        assert await monitor.run_checks(minutes=1) == ("outage", ["endpoint_rejected"])
+
+
+async def test_served_revoked_certificate_is_an_outage_of_its_replacement() -> None:
+    async with open_monitor() as monitor:
+        await serve_managed_certificate(monitor)
+        path = f"certificate/test/{SHOP}?name=shop&revoke=true"
+        await monitor.send("DELETE", path, headers=monitor.api.token(), status=204)
+        for owner, name, san in (("bob", "shop", ""), ("alice", "other", "a.example.test"), ("alice", "shop", "")):
+            request = {"name": name, "issuer": "test", "domain": SHOP, "san": san, "dns_challenge": "x"}
+            await monitor.send("POST", f"certificate?owner={owner}", request, status=201)
+        await monitor.add(allow_untrusted=True)
+        await monitor.run_checks()
+        certificates = await monitor.send("GET", "certificates")
+        assert [entry["id"] for entry in certificates if entry["health"]["level"] == "outage"] == ["alice/shop"]
+
+
 async def test_earlier_version_with_a_leaked_key_gets_no_deployment_period() -> None:
     async with open_monitor() as monitor:
         await serve_managed_certificate(monitor)
