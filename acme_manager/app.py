@@ -126,7 +126,11 @@ async def open_cluster_membership(
                 on_forget=on_forget,
             ) as ring,
             run_in_background(
-                partial(markers.keep_current, lambda: "" if ring.storage.error else ring.storage.storage_id)
+                partial(
+                    markers.keep_current,
+                    lambda: "" if ring.storage.error else ring.storage.storage_id,
+                    ring.storage.get_data_format,
+                )
             ),
         ):
             yield ring

@@ -30,6 +30,7 @@ _log = structlog.get_logger(__name__)
 
 MARKER_FOLDER_NAME = "storage-markers"
 START_EMPTY_KEY = "start-empty"  # in the ConfigMap, with the meaning of -storage.start-empty
+FORMAT_KEY = "format"  # in the ConfigMap: CLUSTER_ID:FORMAT, with which the Helm chart rejects a downgrade
 _UNREADABLE_ID = "unknown"
 _CLUSTER_ID = re.compile(r"[0-9A-Za-z]{1,64}")
 _IDENTITY_POLL_SECONDS = 1.0
@@ -113,12 +114,13 @@ class StorageMarkers:
             f"-storage.start-empty={cluster_ids}{restart}"
         )
 
-    async def keep_current(self, get_cluster_id: Callable[[], str]) -> None:
+    async def keep_current(self, get_cluster_id: Callable[[], str], get_data_format: Callable[[], int]) -> None:
         """Write the markers whenever they differ from the cluster's ID, which is empty while unknown. Never returns."""
         logged_errors = set[str]()
         while True:
             cluster_id = get_cluster_id()
-            errors = await self._write_markers(cluster_id) if cluster_id else []
+            data_format = get_data_format()
+            errors = await self._write_markers(cluster_id, data_format) if cluster_id else []
             for error in set(errors) - logged_errors:
                 _log.warning(
                     "can't record that this cluster has data. The server works, but may start an empty cluster if the "
@@ -126,9 +128,13 @@ class StorageMarkers:
                     error=error,
                 )
             logged_errors = set(errors)
-            await trio.sleep(_REFRESH_INTERVAL_SECONDS if cluster_id else _IDENTITY_POLL_SECONDS)
+            # Only the ConfigMap has the format, which must be current before anyone can undo the upgrade.
+            poll_seconds = _IDENTITY_POLL_SECONDS if self.config_map or not cluster_id else _REFRESH_INTERVAL_SECONDS
+            with trio.move_on_after(_REFRESH_INTERVAL_SECONDS):
+                while (get_cluster_id(), get_data_format()) == (cluster_id, data_format):  # noqa: ASYNC110 no event exists
+                    await trio.sleep(poll_seconds)
 
-    async def _write_markers(self, cluster_id: str) -> Sequence[str]:
+    async def _write_markers(self, cluster_id: str, data_format: int) -> Sequence[str]:
         """Write the markers that are missing or outdated, and return the errors."""
         errors = []
         for folder in self.folders:
@@ -143,6 +149,9 @@ class StorageMarkers:
                 data = await self.config_map.read_config_map()
                 for name in self._select_outdated_names(data, cluster_id):
                     await self.config_map.update_config_map(name, cluster_id)
+                format_marker = f"{cluster_id}:{data_format}"
+                if data.get(FORMAT_KEY) != format_marker:
+                    await self.config_map.update_config_map(FORMAT_KEY, format_marker)
             except (StorageDenied, StorageUnavailable) as error:
                 errors.append(str(error))
         return errors

@@ -128,6 +128,8 @@ def install_with_defaults() -> None:
     require(run("sh", "-c", key_command) == MAIN.read_secrets()["api-key"], "the notes don't lead to the API key")
     MAIN.wait_for_storage_voters(3)
     MAIN.connect_as_owner()
+    read_format = (*_KUBECTL, "get", "configmap", f"{MAIN.name}-storage", "--output=jsonpath={.data.format}")
+    wait_until("the nodes have recorded the storage format", lambda: run(*read_format))
     run("helm", "test", MAIN.name, f"--namespace={NAMESPACE}", _TIMEOUT_OPTION)
     run(*MAIN.build_server_command(0, "-config-check"))
     run(*_KUBECTL, "exec", f"{MAIN.name}-0", "--", "acme-manager", "--help")

@@ -121,6 +121,8 @@ service:
   port: 8989
   # The port for HTTP-01 challenges.
   http01Port: 80
+  # Fixed ports for the types NodePort and LoadBalancer, such as {https: 30989, http01: 30080, acme: 30443}.
+  nodePorts: {}
   annotations: {}
   labels: {}
   externalTrafficPolicy: ""
@@ -171,7 +173,8 @@ podDisruptionBudget:
 networkPolicy:
   # Restricts the gossip and storage ports to the release's pods.
   enabled: false
-  # The peers that may reach the API, metrics and the ACME server. Default: all.
+  # The peers that may reach the API, metrics, the ACME server and the HTTP-01 responder. Include your Ingress
+  # controller or Gateway. Default: all.
   from: []
   # If set, the pods may reach only each other, DNS, and the targets of these rules. Allow the Kubernetes API server,
   # your CAs, your DNS providers and Vault.
@@ -270,3 +273,5 @@ jobs:
   podAnnotations: {}
   podLabels: {}
   affinity: {}
+  # Not for backup and restore. The other Jobs need 256Mi. Default: the nodes' `resources`.
+  resources: {}

@@ -10,6 +10,7 @@ import pytest
 import trio
 
 from acme_manager.storage.embedded.stateful_set import VOTERS_KEY
+from acme_manager.storage.markers import FORMAT_KEY
 from acme_manager.util.concurrency import run_in_background
 from tests.integration.site import eventually
 from tests.parts.kubernetes_api import SERVICE
@@ -107,7 +108,7 @@ async def test_pods_without_their_volumes_wait_until_an_empty_start_is_allowed(t
     async with open_pods(tmp_path) as pods:
 
         def list_recorded_clusters() -> set[str]:
-            return {value for key, value in pods.api.config_map.copy().items() if key != VOTERS_KEY}
+            return {value for key, value in pods.api.config_map.copy().items() if key not in {VOTERS_KEY, FORMAT_KEY}}
 
         async def is_recorded() -> bool:
             return bool(list_recorded_clusters() - {pods.api.config_map.get("start-empty")})

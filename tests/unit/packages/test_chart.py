@@ -220,6 +220,30 @@ def test_notes_show_how_to_test_the_backup_and_name_ignored_labels() -> None:
     assert re.findall("can't replace the label (.*),", result.stdout) == ["app.kubernetes.io/name"]
 
 
+@pytest.mark.parametrize(
+    ("address", "warns"), [("pki-acme-manager.tools.svc", True), ("pki-acme-manager:8443", False), ("acme.test", False)]
+)
+def test_notes_warn_if_the_service_lacks_the_port_of_the_acme_url(address, warns) -> None:
+    values = f"acmeServer: {{enabled: true, url: 'https://{address}', issuer: private-server}}"
+    result = run_helm("install", values, "--name-template=pki", "--dry-run=client")
+    assert result.returncode == 0, result.stderr
+    assert ("ACME clients can't connect" in result.stdout) == warns
+
+
+def test_only_hook_jobs_get_the_resources_for_jobs() -> None:
+    objects = render(VALUES["restore"], "--set=jobs.resources.limits.memory=256Mi")
+    for (kind, name), item in objects.items():
+        if kind in {"Job", "StatefulSet"}:
+            limit = item["spec"]["template"]["spec"]["containers"][0]["resources"]["limits"]["memory"]
+            assert limit == ("256Mi" if "helm.sh/hook" in item["metadata"].get("annotations", {}) else "1Gi"), name
+
+
+@pytest.mark.parametrize(("service_type", "node_port"), [("NodePort", 30080), ("ClusterIP", None)])
+def test_node_ports_apply_only_to_services_that_have_node_ports(service_type, node_port) -> None:
+    service = render(f"service: {{type: {service_type}, nodePorts: {{http01: 30080}}}}")["Service", "pki-acme-manager"]
+    assert [port.get("nodePort") for port in service["spec"]["ports"]] == [None, node_port]
+
+
 def test_scaling_leaves_the_pod_template_unchanged() -> None:
     name = ("StatefulSet", "pki-acme-manager")
     three = render(VALUES["everything"])[name]["spec"]

@@ -12,11 +12,15 @@ from unittest.mock import MagicMock
 import pytest
 
 from acme_manager.config.embedded import StorageSecret
+from acme_manager.domain.cluster import formats
+from acme_manager.errors import BackupInvalid
+from acme_manager.services.backup.backup import check_data_format_supported
 from acme_manager.storage.embedded.stateful_set import VOTERS_KEY
-from acme_manager.storage.markers import _derive_marker_names
+from acme_manager.storage.markers import FORMAT_KEY, _derive_marker_names
 from tests.parts.program import find_program
 from tests.unit.packages.chart import render
 
+capacity = import_module("config.helm.acme-manager.files.preflight.capacity")
 rules = import_module("config.helm.acme-manager.files.preflight.rules")
 trial = import_module("config.helm.acme-manager.files.preflight.trial")
 
@@ -61,7 +65,7 @@ def check(values, installed, secrets=(SECRET,)):
         ("fullnameOverride: other", "can't be renamed"),
         ("{nameOverride: other, fullnameOverride: pki-acme-manager}", "the selector"),
         ("persistence: {size: 2G}", "persistence.size can't change"),
-        ("persistence: {storageClass: fast}", "persistence.storageClass can't change"),
+        ("persistence: {storageClass: fast}", "are all Pending, uninstall"),
         ("persistence: {labels: {team: pki}}", "persistence.labels can't change"),
         ("clusterDomain: corp.local", "keep 'cluster.local'"),
         ("extraArgs: [-ring.instance-port, '7000']", "keep '7946'"),
@@ -101,6 +105,48 @@ def test_stopped_cluster_starts_only_with_its_quorum():
     assert not check("replicaCount: 1", {**install(ready=1), "markers": {VOTERS_KEY: PODS[0]}})
 
 
+def test_image_must_read_the_format_of_the_current_cluster():
+    def check_image(marker, old_values="", values="image: {tag: older}"):
+        installed = install(old_values)
+        installed["markers"][FORMAT_KEY] = marker
+        return check(values, installed)
+
+    newer = formats.NEWEST + 1
+    assert f"reads only formats up to {formats.NEWEST}" in check_image(f"cluster:{newer}")
+    assert not check_image(f"cluster:{formats.NEWEST}")
+    assert not check_image(f"replaced:{newer}")
+    assert not check_image(f"cluster:{newer}", old_values=RESTORE)
+    assert not check_image(f"cluster:{newer}", values="")
+
+
+@pytest.mark.parametrize(
+    ("message", "fits"),
+    [
+        ("exceeded quota: q, requested: limits.memory=2Gi, used: limits.memory=5Gi, limited: limits.memory=6Gi", True),
+        ("exceeded quota: q, requested: limits.memory=2Gi, used: limits.memory=5Gi, limited: limits.memory=6G", False),
+        ("exceeded quota: q, requested: cpu=1,pods=1, used: cpu=1300m,pods=4, limited: cpu=2,pods=4", False),
+        ("exceeded quota: q, requested: pods=1, used: pods=4, limited: pods=4", True),
+        ("0/3 nodes are available: 3 Insufficient memory.", True),
+        ("0/3 nodes are available: 3 Insufficient cpu.", False),
+    ],
+)
+def test_larger_pods_need_no_room_for_the_check(message, fits):
+    plan = render_plan("resources: {requests: {cpu: 1}, limits: {memory: 2Gi}}")
+    installed = rules.find_installed_release(plan, install())
+    new = rules.Release(plan["statefulSet"], plan["config"])
+    assert capacity.lacks_only_spare_capacity(message, installed, new, plan["jobResources"]) == fits
+
+
+def fail_vault_check(message):
+    return {"name": "vault-check", "state": {"terminated": {"exitCode": 1, "message": message}}}
+
+
+def describe_newer_format():
+    with pytest.raises(BackupInvalid) as raised:
+        check_data_format_supported(formats.NEWEST + 1, "storage")
+    return str(raised.value)
+
+
 def test_installations_migrations_and_repairs_are_accepted():
     assert not check("", render_plan("")["lookedUpObjects"], [])
     assert not check("persistence: {size: 2048Mi}", install())
@@ -113,6 +159,8 @@ def test_installations_migrations_and_repairs_are_accepted():
     ("containers", "event", "error"),
     [
         ([READY_SERVER], "", ""),
+        ([READY_SERVER, fail_vault_check("connection refused")], "", ""),
+        ([READY_SERVER, fail_vault_check(describe_newer_format())], "", "storage has data format"),
         ([READY_SERVER, {"name": "unchanged", "ready": False}], "", ""),
         ([READY_SERVER, {"name": "new", "ready": False}], "Readiness probe failed", "not ready: new"),
         ([{"name": "new", "ready": False, "state": {"waiting": {"reason": "ErrImagePull"}}}], "", "ErrImagePull"),

@@ -5,6 +5,7 @@ from __future__ import annotations
 import random
 import shutil
 from functools import partial
+from unittest.mock import AsyncMock
 
 import attrs
 import pytest
@@ -17,7 +18,7 @@ from acme_manager.errors import EmbeddedStorageUnusable, StorageUnavailable
 from acme_manager.storage.embedded.folder import DataMarker, open_storage_folder
 from acme_manager.storage.embedded.node import StorageNode
 from acme_manager.storage.embedded.stateful_set import StatefulSet
-from acme_manager.storage.markers import StorageMarkers
+from acme_manager.storage.markers import FORMAT_KEY, StorageMarkers
 from acme_manager.util.concurrency import run_in_background
 from tests.parts.kubernetes_api import SERVICE, kubernetes_api
 
@@ -36,7 +37,7 @@ def build_markers(folder, secret, previous_secret=None, start_empty=""):
 
 
 async def run_server(markers, cluster_id):
-    async with run_in_background(partial(markers.keep_current, lambda: cluster_id)):
+    async with run_in_background(partial(markers.keep_current, lambda: cluster_id, lambda: 25)):
         await trio.testing.wait_all_tasks_blocked()
 
 
@@ -85,16 +86,27 @@ async def test_missing_permissions_stop_nothing_but_an_api_outage_delays_creatio
         config = KubernetesConfig(service=SERVICE, service_account_path=api.service_account_path)
         markers = StorageMarkers(names=["name"], config_map=StatefulSet(config, "pod-0"), is_in_pod=True)
         for api.config_map_methods in ((), ("GET",)):
-            (error,) = await markers._write_markers("aaaa")
+            (error,) = await markers._write_markers("aaaa", 25)
             assert "the verbs 'get' and 'patch'" in error
             assert not await markers.explain_why_not_to_start_empty()
         api.config_map_methods = ("GET", "PATCH")
-        assert not await markers._write_markers("aaaa")
+        assert not await markers._write_markers("aaaa", 25)
         assert 'storage.startEmpty to "aaaa"' in await markers.explain_why_not_to_start_empty()
         assert not await attrs.evolve(markers, start_empty="aaaa").explain_why_not_to_start_empty()
         api.is_down = True
         with pytest.raises(StorageUnavailable):
             await markers.explain_why_not_to_start_empty()
+
+
+async def test_config_map_gets_a_new_format_at_once(autojump_clock):
+    data = {}
+    config_map = AsyncMock(**{"read_config_map.return_value": data, "update_config_map.side_effect": data.__setitem__})
+    markers = StorageMarkers(names=["name"], config_map=config_map)
+    data_format = 24
+    async with run_in_background(partial(markers.keep_current, lambda: "aaaa", lambda: data_format)):
+        for data_format in (24, 25):
+            await trio.sleep(2)
+            assert data == {"name": "aaaa", FORMAT_KEY: f"aaaa:{data_format}"}
 
 
 async def test_data_that_is_mounted_while_the_node_waits_is_not_erased(tmp_path):

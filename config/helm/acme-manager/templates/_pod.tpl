@@ -36,14 +36,30 @@ restartPolicy: Never
 {{- include "acme-manager.optionalFields" (list 0 (dict "affinity" (.Values.jobs).affinity)) }}
 {{- end }}
 
-{{/* The settings that all containers share. */}}
+{{/* The settings of the containers that handle the data. */}}
 {{- define "acme-manager.containerSettings" -}}
+{{ include "acme-manager.containerSettingsWithResources" (list . .Values.resources) }}
+{{- end }}
+
+{{/* The settings of the containers of hook Jobs, whose needs don't grow with the data. */}}
+{{- define "acme-manager.hookContainerSettings" -}}
+{{ include "acme-manager.containerSettingsWithResources" (list . (include "acme-manager.hookResources" . | fromJson)) }}
+{{- end }}
+
+{{- define "acme-manager.hookResources" -}}
+{{ (.Values.jobs).resources | default .Values.resources | default dict | toJson }}
+{{- end }}
+
+{{/* Takes a list of the root context and the container's resources. */}}
+{{- define "acme-manager.containerSettingsWithResources" -}}
+{{- with first . -}}
 image: {{ include "acme-manager.image" . | quote }}
 imagePullPolicy: {{ .Values.image.pullPolicy }}
 resources:
-  {{- toYaml .Values.resources | nindent 2 }}
+  {{- toYaml (last $) | nindent 2 }}
 securityContext:
   {{- include "acme-manager.withDefaults" (list "acme-manager.securityContext" .Values.securityContext) | nindent 2 }}
+{{- end }}
 {{- end }}
 
 {{- define "acme-manager.securityContext" -}}

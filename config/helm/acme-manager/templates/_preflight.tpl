@@ -50,6 +50,7 @@ secretName: {{ include "acme-manager.secretName" . | quote }}
 backup: {{ toJson .Values.backup }}
 isRestore: {{ .Values.restore.enabled }}
 trial: {{ include "acme-manager.trialName" . | quote }}
+jobResources: {{ include "acme-manager.hookResources" . }}
 hasParentChart: {{ contains "/charts/" .Template.BasePath }}
 extraObjectNames: {{ include "acme-manager.extraObjectNames" . }}
 {{- $ownNames := list }}
@@ -87,7 +88,7 @@ spec:
   {{- include "acme-manager.jobPodSettings" . | nindent 2 }}
   containers:
     - name: preflight
-      {{- include "acme-manager.containerSettings" . | nindent 6 }}
+      {{- include "acme-manager.hookContainerSettings" . | nindent 6 }}
       command: [python3, -u, -m, preflight]
       workingDir: /chart
       env:

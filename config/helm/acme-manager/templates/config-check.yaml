@@ -41,7 +41,7 @@ spec:
       {{- include "acme-manager.optionalFields" (list 6 (pick .Values "initContainers")) }}
       containers:
         - name: config-check
-          {{- include "acme-manager.containerSettings" . | nindent 10 }}
+          {{- include "acme-manager.hookContainerSettings" . | nindent 10 }}
           args:
             - -config-check
             {{- if not (.Values.configCheck).strict }}

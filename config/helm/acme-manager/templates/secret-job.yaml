@@ -54,6 +54,6 @@ spec:
       {{- include "acme-manager.jobPodSettings" . | nindent 6 }}
       containers:
         - name: setup
-          {{- include "acme-manager.containerSettings" . | nindent 10 }}
+          {{- include "acme-manager.hookContainerSettings" . | nindent 10 }}
           args: [kubernetes-secret, {{ $secret }}, {{ $name }}-ca]
 {{- end }}

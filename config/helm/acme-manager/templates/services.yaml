@@ -13,11 +13,12 @@ spec:
   selector:
     {{- include "acme-manager.selectorLabels" (list . "server") | nindent 4 }}
   ports:
-    - {name: https, port: {{ .Values.service.port }}, targetPort: https, appProtocol: https}
+    {{- $nodePorts := ternary dict (.Values.service.nodePorts | default dict) (eq .Values.service.type "ClusterIP") }}
+    - {name: https, port: {{ .Values.service.port }}, targetPort: https, appProtocol: https{{ with $nodePorts.https }}, nodePort: {{ . }}{{ end }}}
     # The nodes answer HTTP-01 challenges without TLS on their HTTPS port.
-    - {name: http-01, port: {{ include "acme-manager.http01Port" . }}, targetPort: https, appProtocol: http}
+    - {name: http-01, port: {{ include "acme-manager.http01Port" . }}, targetPort: https, appProtocol: http{{ with $nodePorts.http01 }}, nodePort: {{ . }}{{ end }}}
     {{- if .Values.acmeServer.enabled }}
-    - {name: acme, port: {{ .Values.acmeServer.port }}, targetPort: acme, appProtocol: https}
+    - {name: acme, port: {{ .Values.acmeServer.port }}, targetPort: acme, appProtocol: https{{ with $nodePorts.acme }}, nodePort: {{ . }}{{ end }}}
     {{- end }}
 ---
 apiVersion: v1

@@ -18,7 +18,7 @@ spec:
       {{- include "acme-manager.jobPodSettings" . | nindent 6 }}
       containers:
         - name: test
-          {{- include "acme-manager.containerSettings" . | nindent 10 }}
+          {{- include "acme-manager.hookContainerSettings" . | nindent 10 }}
           args:
             - -health
             - -health.rollout

@@ -25,10 +25,15 @@ def dig(document: Any, *keys: str) -> Any:
     return document
 
 
-def parse_bytes(quantity: object) -> int:
-    """Return the bytes of a Kubernetes quantity. The API server rewrites quantities, such as 1.5Gi to 1536Mi."""
+def parse_quantity(quantity: object) -> Decimal:
+    """Return the value of a Kubernetes quantity. The API server rewrites quantities, such as 1.5Gi to 1536Mi."""
     number = re.sub("[A-Za-z]+$", "", str(quantity))
-    return math.ceil(Decimal(number) * _UNIT_FACTORS[str(quantity).removeprefix(number)])
+    return Decimal(number) * _UNIT_FACTORS[str(quantity).removeprefix(number)]
+
+
+def parse_bytes(quantity: object) -> int:
+    """Return a Kubernetes quantity in whole bytes."""
+    return math.ceil(parse_quantity(quantity))
 
 
 @dataclass(frozen=True)

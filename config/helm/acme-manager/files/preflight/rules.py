@@ -6,6 +6,8 @@ import re
 import socket
 from base64 import b64decode
 from collections.abc import Iterator, Sequence
+from contextlib import suppress
+from importlib import import_module
 
 import pyrage
 import yaml
@@ -23,6 +25,7 @@ _CHART_SECRET_FILES = (
     "/etc/acme-manager/secrets/storage-secret",
     "/etc/acme-manager/secrets/previous-storage-secret",
 )
+_FORMAT_MODULES = ("acme_manager.domain.cluster.formats", "acme_manager.domain.formats")  # depends on the release
 _MIN_MEMORY_LIMIT = "256Mi"
 _OVERRIDE_ADVICE = "If you have prepared this change, make a backup and set configCheck.enabled=false"
 
@@ -71,6 +74,8 @@ def find_errors(plan: Object, objects: Object, secrets: Sequence[bytes]) -> Iter
         )
         return
     yield from _check_immutable_fields(installed, new)
+    if new.storage_type == "embedded" and not plan["isRestore"]:
+        yield from _check_data_format(installed, new, objects["markers"])
     if installed.has_working_settings and installed.config:
         yield from _check_storage(installed, new, is_restore=plan["isRestore"])
         yield from _check_members(installed, new)
@@ -136,12 +141,38 @@ def _check_immutable_fields(installed: Release, new: Release) -> Iterator[str]:
         yield f"persistence.size can't change: set the value to {size}. To grow the volumes, edit {claims}"
     storage_class = old_claim["spec"].get("storageClassName", "")
     if storage_class != new_claim["spec"].get("storageClassName", ""):
-        yield f"persistence.storageClass can't change: set the value to '{storage_class}'"
+        yield (
+            f"persistence.storageClass can't change from '{storage_class}'. If {claims} are all Pending, uninstall the "
+            "release, delete those claims, and install again. Otherwise, keep the value, or restore a backup into a "
+            "new release"
+        )
     for field in ("labels", "annotations"):
         # Additional entries in the installed claim may come from an admission webhook.
         for key, value in new_claim["metadata"].get(field, {}).items():
             if value != dig(old_claim, "metadata", field, key):
                 yield f"persistence.{field} can't change: undo the change of '{key}', and edit {claims} instead"
+
+
+def _check_data_format(installed: Release, new: Release, markers: Object) -> Iterator[str]:
+    """After a restore, the markers are outdated until a node runs. Older nodes then replace only the cluster's ID."""
+    cluster_id, _, data_format = markers.get("format", "").partition(":")
+    is_current = installed.spec["replicas"] and data_format.isdecimal() and cluster_id in markers.values()
+    if not is_current or installed.server["image"] == new.server["image"]:
+        return
+    readable_format = _find_readable_format()
+    if readable_format is not None and readable_format < int(data_format):
+        yield (
+            f"storage has format {data_format}, but {new.server['image']} reads only formats up to {readable_format}: "
+            "use a newer image. To downgrade, restore a backup from before the upgrade into a new release"
+        )
+
+
+def _find_readable_format() -> int | None:
+    """Return the newest storage format of the new image, in which this Job runs, or None if the format is unknown."""
+    for module in _FORMAT_MODULES:
+        with suppress(ImportError, AttributeError):
+            return int(import_module(module).NEWEST)
+    return None
 
 
 def _check_storage(installed: Release, new: Release, *, is_restore: bool) -> Iterator[str]:

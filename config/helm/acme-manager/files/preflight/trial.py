@@ -6,11 +6,13 @@ import re
 import time
 from dataclasses import dataclass
 
+from .capacity import lacks_only_spare_capacity
 from .cluster import Namespace, Object
 from .release import Release, dig
 from .rules import is_created_later
 
 _VAULT_CHECK = "vault-check"  # the only container that is meant to exit
+_FORMAT_ERROR = "this release reads only formats up to"
 _POLL_SECONDS = 1.0
 _TIMEOUT_SECONDS = 180.0  # leaves time for the other hooks within Helm's default timeout
 _ERROR_TIMEOUT_SECONDS = 20.0  # Kubernetes retries a pull or a mount within this time
@@ -18,9 +20,6 @@ _PROBE_TIMEOUT_SECONDS = 90.0
 _STABLE_SECONDS = 5.0
 _NORMAL_WAITING_REASONS = {None, "ContainerCreating", "PodInitializing"}
 _MISSING_OBJECT = re.compile(r'"([-.a-z0-9]+)" not found')
-_NO_CAPACITY = re.compile(
-    "exceeded quota|Insufficient |Too many pods|free ports|existing pods anti-affinity|Multi-Attach|ReadWriteOncePod"
-)
 
 
 @dataclass(frozen=True)
@@ -36,11 +35,12 @@ def run_trial(namespace: Namespace, plan: Object, installed: Release) -> list[st
     checksum = ("metadata", "annotations", "checksum/trial")
     if dig(installed.stateful_set, *checksum) == dig(plan["statefulSet"], *checksum):
         return []
+    new = Release(plan["statefulSet"], plan["config"])
     path = f"replicasets/{plan['trial']}"
     namespace.scale(path, 1)
     try:
         pod = namespace.read(path)["spec"]["template"]["spec"]
-        ignored_containers = _select_ignored_containers(pod, installed, Release(plan["statefulSet"], plan["config"]))
+        ignored_containers = _select_ignored_containers(pod, installed, new)
         message = _wait_until_ready(namespace, path, ignored_containers, _sum_probe_delays(pod))
     finally:
         namespace.scale(path, 0)
@@ -48,8 +48,7 @@ def run_trial(namespace: Namespace, plan: Object, installed: Release) -> list[st
         return []
     missing_names = _MISSING_OBJECT.findall(message)
     is_too_early = any(name in plan["ownObjectNames"] or is_created_later(plan, name) for name in missing_names)
-    lacks_spare_capacity = _NO_CAPACITY.search(message) and _list_resources(pod) == _list_resources(installed.pod)
-    if is_too_early or lacks_spare_capacity:
+    if is_too_early or lacks_only_spare_capacity(message, installed, new, plan["jobResources"]):
         print(f"warning: the new pod template was not tested, because no trial pod can start now: {message}")
         return []
     advice = "Correct the values. If this problem can't affect the nodes, set configCheck.trialPod=false"
@@ -72,10 +71,6 @@ def _describe_vault_login(release: Release) -> list[object]:
         [dig(source, "secret", "name") for source in sources],
         [variable for variable in release.server.get("env", ()) if variable["name"].startswith("VAULT_")],
     ]
-
-
-def _list_resources(pod: Object) -> list[Object]:
-    return [container.get("resources", {}) for container in pod["containers"] if container["name"] != _VAULT_CHECK]
 
 
 def _sum_probe_delays(pod: Object) -> int:
@@ -121,6 +116,8 @@ def _find_obstacle(
         )
     status = pods[0]["status"]
     containers = [*status.get("initContainerStatuses", ()), *status.get("containerStatuses", ())]
+    if obstacle := _find_format_error(containers):
+        return obstacle
     containers = [container for container in containers if container["name"] not in ignored_containers]
     for container in containers:
         if obstacle := _find_container_failure(container):
@@ -137,6 +134,16 @@ def _find_obstacle(
     if is_unscheduled or _MISSING_OBJECT.search(message) or "Multi-Attach" in message:
         return Obstacle(message)
     return Obstacle(f"the containers are starting. {message}", _TIMEOUT_SECONDS)
+
+
+def _find_format_error(containers: list[Object]) -> Obstacle | None:
+    """An image that is too old for the data in Vault would stop the nodes, even if the login is unchanged."""
+    for container in containers:
+        for state in ("state", "lastState"):
+            message = dig(container, state, "terminated", "message") or ""
+            if container["name"] == _VAULT_CHECK and _FORMAT_ERROR in message:
+                return Obstacle(message.strip(), 0)
+    return None
 
 
 def _has_succeeded(container: Object) -> bool:
