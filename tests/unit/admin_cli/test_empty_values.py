@@ -12,6 +12,7 @@ SETTINGS = {
     *("--csr", "--dns-challenge", "--duration", "--http-challenge", "--new-issuer", "--out", "--output"),
     *("--password-file", "--profile", "--purpose", "--reason", "--renewal-days", "--to", "--token-dir"),
     *("--new-key-type", "--rate-limit-window", "--renewable-for", "--renewal-note", "--secret-dir"),
+    *("--ca", "--ca-bundle", "--contact", "--description", "--eab-hmac-file", "--eab-kid", "--preferred-chain"),
 }
 SETTINGS_OF_ONE_COMMAND = {("certificate update", "--key-type"), ("token update", "--name")}
 
