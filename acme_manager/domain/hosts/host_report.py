@@ -23,6 +23,7 @@ MAX_NAMES_CHARACTERS = 1000
 MAX_UNDONE_ITEMS = 10
 MAX_CRLS = 100
 # Part of the protocol: released agents report a missing chain only with these words.
+REMOVED_NAME_ERROR = "the certificate no longer has that name"
 MISSING_CHAIN_WARNING = "sends the certificate without its intermediate CA certificate"
 _HOST_NAME = re.compile(r"[A-Za-z0-9._:-]{1,253}")
 _MAX_FIELD_CHARACTERS = 253
@@ -58,6 +59,11 @@ class ServedCertificateProbe:
     def lacks_chain(self) -> bool:
         """Whether the service presented the installed certificate without its intermediate."""
         return self.ok and MISSING_CHAIN_WARNING in self.why
+
+    @property
+    def lacks_name(self) -> bool:
+        """Whether the service still has a site for a name that was removed from the installed certificate."""
+        return not self.ok and REMOVED_NAME_ERROR in self.why
 
     @property
     def end(self) -> datetime | None:

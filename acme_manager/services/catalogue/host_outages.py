@@ -79,7 +79,7 @@ class HostOutagePredictor(msgspec.Struct, frozen=True, kw_only=True):
 
     def _predict_for_deleted_certificate(self, key: str, installed: InstalledCertificate) -> Iterator[HostOutage]:
         served = installed.served
-        if served is None or self.access.is_restricted:
+        if served is None or not self.evaluator.is_covered(self.host.owner, installed, self.access):
             return
         is_revoked = self.evaluator.reports.is_serial_revoked(served.serial)
         will_be_requested = not is_revoked and (get_agent_request_deadline(installed) or self.now) > self.now

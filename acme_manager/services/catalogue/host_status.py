@@ -304,7 +304,7 @@ class HostEvaluator:
         is_restricted = access.is_restricted
         visible = host.report.certificates
         if is_restricted:
-            visible = tuple(installed for installed in visible if self._is_covered(host, installed, access))
+            visible = tuple(installed for installed in visible if self.is_covered(host.owner, installed, access))
             if not visible:
                 return None
         certificates = [self.evaluate_deployment(host, installed) for installed in visible]
@@ -334,9 +334,13 @@ class HostEvaluator:
             for certificate in host.report.foreign
         )
 
-    def _is_covered(self, host: HostReport, installed: InstalledCertificate, access: CertificateAccessFilter) -> bool:
-        certificate = self.state.certificates.get(installed.build_certificate_key(host.owner))
-        return certificate is not None and access.covers(certificate)
+    def is_covered(self, owner: str, installed: InstalledCertificate, access: CertificateAccessFilter) -> bool:
+        """Return True if a filter covers an installed certificate. If the server lacks it, the report decides."""
+        certificate = self.state.certificates.get(installed.build_certificate_key(owner))
+        return access.covers(
+            certificate
+            or Certificate(owner=owner, issuer=installed.issuer, domain=installed.domain, name=installed.name)
+        )
 
     def can_dismiss_host(self, host: HostReport) -> bool:
         """Return True if a host is offline or disconnected, or all tokens that it has reported with are revoked."""
@@ -442,7 +446,7 @@ def serves_deleted_certificate(
         for report in reports.reports_of_host(certificate.owner, host.report.host)
         if report.at > host.at
     )
-    return served.shown and not any(later_reports)
+    return (served.shown or served.lacks_name) and not any(later_reports)
 
 
 def get_agent_request_deadline(installed: InstalledCertificate) -> datetime | None:

@@ -9,7 +9,7 @@ from operator import attrgetter
 from acme_manager import __version__
 from acme_manager.build import is_older_version
 from acme_manager.domain.access.filter import ALL_CERTIFICATES, CertificateAccessFilter
-from acme_manager.domain.certificates.certificate import Certificate, CertificateId
+from acme_manager.domain.certificates.certificate import CertificateId
 from acme_manager.domain.hosts.host_report import HostDeploymentStatus, InstalledCertificate
 from acme_manager.domain.text.search import parse_search_terms
 from acme_manager.services.activity.host_reports import HostReport
@@ -147,10 +147,7 @@ class HostCatalogue:
         certificate = self._evaluator.state.certificates.get(installed.build_certificate_key(owner))
         if certificate is None and not installed.domain:
             return True
-        return access.covers(
-            certificate
-            or Certificate(owner=owner, issuer=installed.issuer, domain=installed.domain, name=installed.name)
-        )
+        return self._evaluator.is_covered(owner, installed, access)
 
     def is_alert_of_dismissed_host(self, alert_key: str) -> bool:
         """Return True if an alert key belongs to a host that is no longer known."""

@@ -11,6 +11,7 @@ from acme_manager.domain.access.filter import ALL_CERTIFICATES, CertificateAcces
 from acme_manager.domain.alerts.runbook import get_runbook_entry
 from acme_manager.domain.alerts.severity import Severity
 from acme_manager.domain.hosts.host_report import (
+    REMOVED_NAME_ERROR,
     AgentHostReport,
     HostDeploymentStatus,
     InstalledCertificate,
@@ -225,6 +226,25 @@ async def test_host_that_changed_owner_is_not_reported_for_deleted_certificates(
     assert len(list(compute_host_alerts(await shelf.list_hosts()))) == 1
     shelf.report("bob", "web-1", has("d.example"))
     assert not list(compute_host_alerts(await shelf.list_hosts()))
+
+
+@pytest.mark.parametrize(
+    ("served", "severity"),
+    [
+        (ServedCertificateProbe(ok=True, serial="1"), Severity.WARN),
+        (ServedCertificateProbe(why=f"nginx still has a site for m.example, but {REMOVED_NAME_ERROR}"), Severity.BAD),
+    ],
+)
+async def test_restricted_viewers_are_alerted_only_to_their_deleted_certificates(
+    shelf: CatalogueSetup, served: ServedCertificateProbe, severity: Severity
+) -> None:
+    shelf.report("alice", "web-1", has("d.example", served=served))
+    shelf.report("alice", "web-2", has("e.example", served=served), InstalledCertificate(name="other", served=served))
+    for restriction in ({"domains": ("d.*",)}, {"keys": ("alice/le/d.example",)}):
+        (alert,) = compute_host_alerts(await shelf.list_hosts(CertificateAccessFilter("alice", **restriction)))
+        assert alert.title == get_runbook_entry("deleted").format_title("web-1", "d.example")
+        assert alert.severity is severity
+    assert not await shelf.list_hosts(CertificateAccessFilter("alice", issuers=("other",)))
 
 
 async def test_viewers_see_the_hosts_of_their_visible_certificates(shelf: CatalogueSetup) -> None:
