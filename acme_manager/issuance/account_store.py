@@ -16,12 +16,15 @@ from acme_manager.domain.certificates.keys import KeyType, generate_private_key,
 from acme_manager.domain.cluster import formats
 from acme_manager.domain.cluster.formats import RECORD_OWNER
 from acme_manager.domain.text.encoding import parse_json_or_none
+from acme_manager.domain.times import to_unix_milliseconds
 from acme_manager.errors import StaleVersion, StorageUnavailable
 from acme_manager.issuance.jws import AccountKey
+from acme_manager.ports.clock import Clock
 from acme_manager.ports.storage import Storage
 from acme_manager.util.files import read_text_file, write_text_atomically
 
 _PERSISTED_ACCOUNT_FIELDS = ("status", "contact", "termsOfServiceAgreed", "orders")
+_MAX_OTHER_CA_PERIODS = 20
 
 
 def generate_account_key() -> str:
@@ -81,6 +84,13 @@ class CaAccountRecord:
     registration: AccountRegistration | None = None
     origin: AccountOrigin = attrs.field(default=AccountOrigin(), eq=False)
     created_at: int = attrs.field(default=0, eq=False)  # time of registration, in Unix milliseconds; 0: unknown
+    # When the issuer left this account for another CA, and when it returned, in Unix milliseconds; the latest last.
+    other_ca_periods: tuple[tuple[int, int], ...] = ()
+
+    @property
+    def activation_times(self) -> Sequence[int]:
+        """The times at which the issuer began or resumed to use this account, in Unix milliseconds."""
+        return [self.created_at, *(end for _, end in self.other_ca_periods)]
 
     def has_key(self, key: AccountKey) -> bool:
         """Return whether `key` is the account's current key. Raises ValueError."""
@@ -119,6 +129,7 @@ def account_record_from_json(value: Mapping[str, Any]) -> CaAccountRecord:
         registration=AccountRegistration.from_document(value.get("account")),
         origin=AccountOrigin(str(directory), None if kid is None else str(kid)),
         created_at=int(value.get("created_at") or 0),
+        other_ca_periods=tuple((int(start), int(end)) for start, end in value.get("other_ca_periods") or ()),
     )
 
 
@@ -143,6 +154,8 @@ def account_record_to_json(record: CaAccountRecord, *, include_origin: bool = Fa
         value["kid"] = record.origin.kid
     if include_origin and record.created_at:
         value["created_at"] = record.created_at
+    if include_origin and record.other_ca_periods:
+        value["other_ca_periods"] = [list(period) for period in record.other_ca_periods]
     return value
 
 
@@ -195,6 +208,22 @@ def get_ca_switch_time(records: Sequence[CaAccountRecord], directory: str) -> in
     """
     creation_times = [record.created_at for record in records if record.origin.directory == directory]
     return min(creation_times, default=0) if len(creation_times) < len(records) else 0
+
+
+def _record_return_from_other_ca(
+    record: CaAccountRecord, records: Sequence[CaAccountRecord], now: int
+) -> CaAccountRecord:
+    """Return the record with a new period if the issuer has used another CA since it last used this record's CA."""
+    directory = record.origin.directory
+    if not directory or records[0].origin.directory == directory:
+        return record
+    times = [(at, stored.origin.directory) for stored in records for at in stored.activation_times]
+    last_used_at = max(at for at, used_directory in times if used_directory == directory)
+    left_at = min((at for at, _ in times if at > last_used_at), default=None)
+    if left_at is None:
+        return record
+    periods = (*record.other_ca_periods, (left_at, max(now, left_at)))
+    return attrs.evolve(record, other_ca_periods=periods[-_MAX_OTHER_CA_PERIODS:])
 
 
 def _drop_foreign_registration(directory: str, record: CaAccountRecord) -> CaAccountRecord:
@@ -254,15 +283,17 @@ class CaAccountStore:
     """
 
     def __init__(
-        self, location: AccountStorageLocation, files: LocalAccountFiles | None, origin: AccountOrigin
+        self, location: AccountStorageLocation, files: LocalAccountFiles | None, origin: AccountOrigin, clock: Clock
     ) -> None:
         self.origin = origin
+        self._clock = clock
         self._storage = location.storage
         self._key = location.key
         self._format = location.format
         self._files = files
         self._storage_has_origins = False  # once stored, origins are kept, whichever node writes next
         self.new_ca_since = 0  # when this CA replaced another CA, in Unix milliseconds; 0: never
+        self.other_ca_periods: tuple[tuple[int, int], ...] = ()  # of all accounts at this CA
         self._origin_missing = False  # storage does not record this account's origin yet
 
     async def load_or_create_account(self) -> CaAccountRecord:
@@ -288,7 +319,9 @@ class CaAccountStore:
             local_candidate = select_account_for_origin(importable, self.origin)
             record = choose_stored_or_local_account(select_account_for_origin(records, self.origin), local_candidate)
             imported = record is not None and record is local_candidate
-            return record or CaAccountRecord(key=generate_account_key())
+            if record is None:
+                return CaAccountRecord(key=generate_account_key())
+            return _record_return_from_other_ca(record, records, to_unix_milliseconds(self._clock.now()))
 
         record = await self._update_with_retries(select_or_create_record)
         if imported:
@@ -366,7 +399,7 @@ class CaAccountStore:
                 except StaleVersion:
                     continue
                 self._origin_missing = not include_origins
-                self.new_ca_since = get_ca_switch_time(updated_records, self.origin.directory)
+                self._update_ca_history(updated_records)
             self._save_local_copy(record)
             return record
         raise StorageUnavailable(f"can't save the ACME account '{self._key}': other nodes keep changing it; try again")
@@ -380,12 +413,17 @@ class CaAccountStore:
         except ValueError as error:
             raise ValueError(f"'{self._key}' in storage is not a valid ACME account: {error}") from error
         self._storage_has_origins = any(record.origin.directory for record in records)
-        self.new_ca_since = get_ca_switch_time(records, self.origin.directory)
+        self._update_ca_history(records)
         index = find_account_index(records, self.origin)
         self._origin_missing = (
             index is not None and with_inferred_origin(records[index], self.origin).origin != records[index].origin
         )
         return records, secret.version
+
+    def _update_ca_history(self, records: Sequence[CaAccountRecord]) -> None:
+        self.new_ca_since = get_ca_switch_time(records, self.origin.directory)
+        own_records = (record for record in records if record.origin.directory == self.origin.directory)
+        self.other_ca_periods = tuple(period for record in own_records for period in record.other_ca_periods)
 
     def _save_local_copy(self, record: CaAccountRecord) -> None:
         if self._files is None:

@@ -219,6 +219,7 @@ class AcmeIssuer(ConcurrencyLimitedIssuer):
             renewal_info=bool(await self._client.find_resource_url("renewalInfo")),
             account="" if self.config.unregister else (await self.accounts.get_account()).url,
             new_ca_since=self.accounts.store.new_ca_since,
+            other_ca_periods=self.accounts.store.other_ca_periods,
         )
 
     @override
@@ -287,7 +288,7 @@ async def open_acme_issuer(
         client = AcmeClient(transport, CaRetryPolicy.from_config(common))
         files = LocalAccountFiles(common.rootpath_account / config.name) if common.rootpath_account else None
         origin = AccountOrigin(config.ca_dir_url, config.kid if config.eab else "")
-        account_manager = CaAccountManager(client, config, CaAccountStore(account_location, files, origin))
+        account_manager = CaAccountManager(client, config, CaAccountStore(account_location, files, origin, clock))
         is_trusted = partial(is_trusted_root_name, config=config, environ=environ)
         yield AcmeIssuer(config, client, account_manager, metrics, clock, is_trusted)
 

@@ -84,6 +84,7 @@ class IssuerMetadata(msgspec.Struct, frozen=True, kw_only=True):
     account: str = ""  # URL of our account
     private_ca: bool = False  # whether it signs without validating names
     new_ca_since: int = 0  # when the issuer began to use this CA instead of another, in Unix milliseconds
+    other_ca_periods: tuple[tuple[int, int], ...] = ()  # the start and end of each later use of another CA
 
 
 class TrustBundle(msgspec.Struct, frozen=True, kw_only=True):

@@ -48,6 +48,7 @@ class IssuerHealthChecker:
         # triggers another check
         self._changed = changed
         self._recorded_start_times: dict[str, float] = {}  # of the check behind each issuer's result
+        self._other_ca_periods: dict[str, list[tuple[int, int]]] = {}  # by issuer, in Unix milliseconds
         self.check_in_progress = False
         self.blocked_by_storage = False  # a check needed the account while storage was unavailable
         self._change_count_at_recount = store.state.certificates.change_count
@@ -126,7 +127,11 @@ class IssuerHealthChecker:
             ) as scope:
                 await issuer.check_account(started_at + _QUICK_RETRY_SECONDS if is_quick else scope.deadline)
                 facts = await issuer.fetch_metadata(scope.deadline)
-                since = from_unix_milliseconds(facts.new_ca_since) if facts.new_ca_since else None
+                periods = [(0, facts.new_ca_since), *facts.other_ca_periods]
+                if self._issuers.is_current(name, issuer):
+                    self._other_ca_periods[name] = periods
+                switched_at = max(end for _, end in periods)
+                since = from_unix_milliseconds(switched_at) if switched_at else None
                 profile_counts, from_before, own_end = await self._scan_issuer_certificates(name, since)
                 # A CA that lists no profiles at all may accept them nevertheless.
                 withdrawn = {
@@ -189,7 +194,7 @@ class IssuerHealthChecker:
     async def _scan_issuer_certificates(
         self, name: str, new_ca_since: datetime | None
     ) -> tuple[Counter[str], int, datetime | None]:
-        """Scan an issuer's certificates. `new_ca_since` is when the issuer switched to this CA, if it did.
+        """Scan an issuer's certificates. `new_ca_since` is when the issuer last switched to this CA, if it did.
 
         Return the certificate count of each profile, the number of certificates from the previous CA, and the expiry of
         the CA's own certificate if that shortened the newest certificate.
@@ -197,12 +202,13 @@ class IssuerHealthChecker:
         profiles = Counter[str]()
         previous_ca_count = 0
         newest = None
+        periods = self._other_ca_periods.get(name, [])
         switched_at = 0 if new_ca_since is None else to_unix_milliseconds(new_ca_since)
         async for certificate in self._state.certificates.iter_records_cooperatively():
             if certificate.issuer == certificate.next_issuer == name and certificate.profile:
                 profiles[certificate.profile] += 1
             if certificate.actual_issuer == name:
-                if certificate.issued_at < switched_at:
+                if any(start <= certificate.issued_at < end for start, end in periods):
                     previous_ca_count += 1
                 if newest is None or certificate.issued_at > newest.issued_at:
                     newest = certificate

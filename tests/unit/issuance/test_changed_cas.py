@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from datetime import timedelta
 from pathlib import Path
 
 import pytest
@@ -75,6 +76,27 @@ async def test_new_ca_since_is_set_only_if_ca_does_not_know_the_account(autojump
     for _ in range(2):
         assert await since(another, ca_dir_url=f"{BASE}/another") == to_unix_milliseconds(NOW)
     assert await since(another, ca_dir_url=f"{BASE}/another", **NEW) == to_unix_milliseconds(NOW)
+
+
+async def test_each_return_from_another_ca_is_recorded_once(
+    autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    storage = new_storage()
+    test = FakeCa()
+    real = FakeCa(habits=CaQuirks(directory="/real"))
+
+    async def list_periods(second: int, ca: FakeCa, **settings: object) -> list[list[int]]:
+        monkeypatch.setattr(FixedClock, "now", lambda _self: NOW + timedelta(seconds=second))
+        async with open_test_issuer(ca, storage=storage, **settings) as issuer:  # type: ignore[arg-type]
+            periods = (await issuer.fetch_metadata()).other_ca_periods
+        return [[(at - to_unix_milliseconds(NOW)) // 1000 for at in period] for period in periods]
+
+    assert await list_periods(0, real, **REAL) == []
+    assert await list_periods(1, test) == []
+    assert await list_periods(2, real, **REAL) == [[1, 2]]
+    assert await list_periods(3, real, **REAL) == [[1, 2]]
+    assert await list_periods(4, test) == [[2, 4]]
+    assert await list_periods(5, real, **REAL) == [[1, 2], [4, 5]]
 
 
 async def test_account_is_found_at_new_directory_url_of_same_ca(autojump_clock: MockClock) -> None:

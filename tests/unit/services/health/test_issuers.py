@@ -165,6 +165,9 @@ async def test_certificates_from_the_ca_that_an_issuer_used_before_are_counted_u
         world.state.certificates.put(old.id.key, replace(old, issued_at=4000))
         await health.recount_affected_certificates()  # no check of the CA
         assert findings.all()[name] == replace(checked, from_before=0)
+        world.ca.said = replace(world.ca.said, other_ca_periods=((3500, 4500),))
+        await health.check_all_issuers()
+        assert findings.all()[name].from_before == 1
 
 
 async def test_alert_is_raised_when_ca_expiry_limits_all_certificates() -> None:
