@@ -161,6 +161,10 @@ class DnsSolverFactory:
         """Use the DNS credentials of this configuration from now on."""
         self._credentials = config.dns_credentials
 
+    def get_credentials(self, name: str) -> DnsCredentials | None:
+        """Return the current DNS credentials with this name, if any."""
+        return self._credentials.get(name)
+
     def with_credentials(self, credentials: Mapping[str, DnsCredentials]) -> DnsSolverFactory:
         """Return a factory with other credentials, to preview or test a change. The records in use stay shared."""
         factory = copy.copy(self)
@@ -202,6 +206,7 @@ class DnsSolverFactory:
             self.create_provider_for_binding,
             lambda name: self.select_provider_bindings(record.provider, name, "")[0],
             {},
+            get_credentials=self.get_credentials,
         )
         await writer.remove_record(record, retry_timeout=0.0)
 
@@ -299,6 +304,7 @@ class Dns01Solver:
             factory.create_provider_for_binding,
             lambda name: self.select_provider_bindings(name)[0],
             providers,
+            get_credentials=factory.get_credentials,
         )
         self.observer = DnsProgressObserver()
         # Called with a record's error, or with None once the record is in DNS.

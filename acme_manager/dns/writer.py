@@ -9,6 +9,7 @@ import structlog
 import trio
 from msgspec.structs import replace
 
+from acme_manager.config.model import DnsCredentials
 from acme_manager.dns.challenge import TxtRecord
 from acme_manager.dns.credentials import DnsProviderBinding
 from acme_manager.dns.metrics import DnsMetrics
@@ -31,6 +32,7 @@ class TxtRecordWriter:
     """Writes and removes the records of one order.
 
     `select_binding` returns the provider binding for a name. `providers` are the providers that are already set up.
+    `get_credentials` returns the current credentials with a name.
     """
 
     def __init__(
@@ -40,27 +42,44 @@ class TxtRecordWriter:
         create_provider: Callable[[DnsProviderBinding], Awaitable[DnsProviderWithTiming]],
         select_binding: Callable[[str], DnsProviderBinding],
         providers: Mapping[DnsProviderBinding, DnsProviderWithTiming],
+        *,
+        get_credentials: Callable[[str], DnsCredentials | None],
     ) -> None:
         self._state = state
         self._metrics = metrics
         self._create_provider = create_provider
         self._select_binding = select_binding
         self._providers = dict(providers)
+        self._get_credentials = get_credentials
+        self._initial_credentials: dict[DnsProviderBinding, DnsCredentials | None] = {}
+        self._retry_providers: dict[TxtRecord, DnsProviderWithTiming] = {}  # set up with edited credentials
 
     async def get_provider_for_record(self, record: TxtRecord) -> DnsProviderWithTiming:
         """Return a record's provider. The provider that wrote a record removes it, even after a reconfiguration."""
         binding = get_provider_binding(record)
         if binding not in self._providers:
-            try:
-                self._providers[binding] = await self._create_provider(binding)
-            except InputRejected as error:
-                raise DnsFailed(
-                    f"the TXT record {record.name} can't be changed: {error}", cause="credentials"
-                ) from error
-        provider = self._providers[binding]
+            self._initial_credentials[binding] = self._get_credentials(binding.credentials)
+            self._providers[binding] = await self._set_up_provider(record)
+        provider = self._retry_providers.get(record, self._providers[binding])
         if isinstance(provider, PluginDnsProvider):  # lego's programs need to know what the record was made from
             return replace(provider, source_record=record, is_name_in_use=self._state.ref_counts.is_name_in_use)
         return provider
+
+    async def _set_up_provider(self, record: TxtRecord) -> DnsProviderWithTiming:
+        try:
+            return await self._create_provider(get_provider_binding(record))
+        except InputRejected as error:
+            raise DnsFailed(f"the TXT record {record.name} can't be changed: {error}", cause="credentials") from error
+
+    async def _get_provider_for_retry(self, record: TxtRecord) -> DnsProviderWithTiming:
+        """Return the provider for another attempt to write a record, with the credentials as corrected meanwhile."""
+        binding = get_provider_binding(record)
+        provider = self._providers[binding]
+        has_session = isinstance(provider, PluginDnsProvider) and provider.sessions
+        was_edited = self._get_credentials(binding.credentials) != self._initial_credentials.get(binding)
+        if was_edited and not has_session and self._select_binding(record.name) == binding:
+            self._retry_providers[record] = await self._set_up_provider(record)
+        return await self.get_provider_for_record(record)
 
     async def write_record(self, record: TxtRecord, attempted: dict[TxtRecord, None]) -> TxtRecord:
         """Write a record, at its fallback name if necessary, and return the record as written. Raises DnsFailed.
@@ -74,8 +93,9 @@ class TxtRecordWriter:
             if record not in attempted:
                 attempted[record] = None
                 self._state.ref_counts.add_reference(record)
+            current_provider = await self._get_provider_for_retry(record) if failures else provider
             try:
-                await provider.put_txt(name, value)
+                await current_provider.put_txt(name, value)
             except DnsFailed as error:
                 failures.append(error)
                 raise
