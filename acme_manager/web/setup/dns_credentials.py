@@ -20,7 +20,11 @@ from acme_manager.actions.dns_credentials import (
 from acme_manager.actions.get_started import has_user_certificates
 from acme_manager.build import format_install_command
 from acme_manager.config.dns_provider_forms import DNS_PROVIDER_FORMS
-from acme_manager.config.stored_dns_credentials import DnsCredentialsParams, DnsCredentialsUpdateParams
+from acme_manager.config.stored_dns_credentials import (
+    DnsCredentialsParams,
+    DnsCredentialsUpdateParams,
+    normalize_dns_credentials_update,
+)
 from acme_manager.errors import Conflict, InvalidRequest, SettingsTestFailed, ValidationError, raise_validation_errors
 from acme_manager.http_server.requests.request import current_services
 from acme_manager.web.rendering.forms import (
@@ -86,7 +90,7 @@ async def show_dns_credentials_form(viewer: Viewer, form: Form, error: BaseExcep
 async def submit_save_dns_credentials(viewer: Viewer, form: Form) -> Response:
     """Add DNS credentials, or save the changes to the credentials `edited`. Then test the credentials."""
     params = _parse_credentials_form(form)
-    name = form["edited"] or form["name"] or "".join(params.zones[:1])
+    name = form["edited"] or form["name"] or _build_default_name(params)
     if form["edited"]:
         check_no_concurrent_edit(form, _credentials_to_form(get_dns_credentials(name)))
         update = DnsCredentialsUpdateParams(id=name, zones=params.zones, owners=params.owners)
@@ -156,6 +160,11 @@ def _credentials_to_form(credentials: DnsCredentialsSettingsResponse) -> Form:
         for field in provider.fields
     }
     return Form(fields).with_values(zones=" ".join(credentials.zones), owners=" ".join(credentials.owners))
+
+
+def _build_default_name(params: DnsCredentialsParams) -> str:
+    """Return the first zone as it would be stored. Raises InvalidRequest for missing or invalid zones."""
+    return normalize_dns_credentials_update(DnsCredentialsUpdateParams(id="", zones=params.zones)).zones[0]
 
 
 def _parse_credentials_form(form: Form) -> DnsCredentialsParams:

@@ -80,6 +80,13 @@ async def test_credentials_that_fail_their_test_are_saved_with_that_status() -> 
         assert not api.services.settings.config.dns_credentials
 
 
+async def test_invalid_zone_is_not_reported_as_an_invalid_default_name() -> None:
+    async with open_api() as api:
+        values = CREDENTIALS | {"zones": "*.lab.example"}
+        page = await fill_in(await administrator(api), "dns-credentials-edit?provider=rfc2136", **values)
+        assert list(page.wrong()) == ["zones"]
+
+
 async def test_zone_in_use_is_removed_only_after_its_impact_was_shown() -> None:
     async with open_api() as api:
         admin = await administrator(api)
