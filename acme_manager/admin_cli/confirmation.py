@@ -8,10 +8,10 @@ from http import HTTPStatus
 
 import click
 
-from acme_manager.admin_cli.client import ORDER_TIMEOUT_SECONDS, ApiClient, JsonObject
+from acme_manager.admin_cli.client import ApiClient, JsonObject
 from acme_manager.admin_cli.command import yes_option
 from acme_manager.admin_cli.errors import ApiError, CliError, ExitCode
-from acme_manager.admin_cli.impact import describe_impact, is_noteworthy
+from acme_manager.admin_cli.impact import describe_impact, is_noteworthy, post_impact_request
 from acme_manager.admin_cli.options import combine_options
 from acme_manager.admin_cli.output import can_prompt, confirm, print_note
 from acme_manager.admin_cli.session import Session
@@ -90,21 +90,20 @@ def end_if_dry_run(
 def request_impacts(session: Session, client: ApiClient, action: str, **objects: object) -> list[JsonObject]:
     """Return the impact of an action. Raises CliError only for a dry run, because the action needs no analysis."""
     try:
-        response = client.post("/impact", {"action": action, **objects}, timeout_seconds=ORDER_TIMEOUT_SECONDS)
+        impacts = post_impact_request(client, {"action": action, **objects})
     except ApiError as error:
         if session.is_dry_run:
             raise
         if error.status not in _ACCESS_STATUSES:  # the action itself reports those
             print_note(f"Warning: the server could not tell what this affects: {error.message}", "yellow")
         return []
-    impacts: list[JsonObject] = response["impacts"]
     session.impact_checks.append(partial(_require_same_impacts, client, {"action": action, **objects}, list(impacts)))
     return impacts
 
 
 def _require_same_impacts(client: ApiClient, request: JsonObject, shown_impacts: Sequence[JsonObject]) -> None:
     """Raise CliError if an object is no longer the one that the user has seen, or has further dependents."""
-    impacts = client.post("/impact", request, timeout_seconds=ORDER_TIMEOUT_SECONDS)["impacts"]
+    impacts = post_impact_request(client, request)
     for shown, current in zip(shown_impacts, impacts, strict=True):
         is_replaced = any(shown[field] != current[field] for field in ("exists", "serial"))
         has_grown = any(not set(current[field]) <= set(shown[field]) for field in ("hosts", "tokens"))

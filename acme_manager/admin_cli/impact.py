@@ -3,14 +3,28 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from http import HTTPStatus
 
-from acme_manager.admin_cli.client import ApiClient, JsonObject
+from acme_manager.admin_cli.client import ORDER_TIMEOUT_SECONDS, ApiClient, JsonObject
+from acme_manager.admin_cli.errors import ApiError
 from acme_manager.admin_cli.text import format_time
 
 DEFAULT_KEY_TYPE = "ec256"  # of a certificate that sets no key type
 _MAX_OBJECTS_PER_REQUEST = 1000
 _MAX_UPDATES_PER_REQUEST = 20  # each has lists of names, and a request can have 1 MiB
 _MAX_PRINTED_DEPENDENTS = 20
+
+
+def post_impact_request(client: ApiClient, body: JsonObject) -> list[JsonObject]:
+    """Return the impacts, without those of a new issuer if an older server rejects that field. Raises ApiError."""
+    try:
+        return list(client.post("/impact", body, timeout_seconds=ORDER_TIMEOUT_SECONDS)["impacts"])
+    except ApiError as error:
+        updates = body.get("certificate_updates", ())
+        if error.status != HTTPStatus.BAD_REQUEST or not any("issuer" in update for update in updates):
+            raise
+    older_updates = [{name: value for name, value in update.items() if name != "issuer"} for update in updates]
+    return post_impact_request(client, {**body, "certificate_updates": older_updates})
 
 
 def fetch_impacts(client: ApiClient, action: str, **objects_by_field: Sequence[object]) -> list[JsonObject]:
@@ -20,7 +34,7 @@ def fetch_impacts(client: ApiClient, action: str, **objects_by_field: Sequence[o
     for field, objects in objects_by_field.items():
         for start in range(0, len(objects), batch_size):
             body = {"action": action, field: objects[start : start + batch_size]}
-            impacts += client.post("/impact", body)["impacts"]
+            impacts += post_impact_request(client, body)
     return impacts
 
 

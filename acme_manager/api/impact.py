@@ -46,6 +46,7 @@ _FIELDS_BY_ACTION = {
 class CertificateUpdateParams:
     """A certificate's ID, and all names that the certificate would have.
 
+    - `issuer`: the new issuer, if the update changes the issuer.
     - `key_type` or `csr`: the new value, if the update changes the key.
     - `reuse_key`: the new value, if the update changes this setting.
     - `revocation_reason`: set this if the update revokes the old certificate.
@@ -53,6 +54,7 @@ class CertificateUpdateParams:
 
     id: str = ""
     names: tuple[str, ...] = ()
+    issuer: str = ""
     key_type: str = ""
     csr: str = limited_text_field(MAX_CSR_BYTES, converter=normalize_pasted_csr)
     reuse_key: bool | None = None
@@ -203,6 +205,7 @@ async def _analyze_certificate_update(viewer: Viewer, update: CertificateUpdateP
         certificate,
         viewer.read_access,
         names=update.names,
+        issuer=update.issuer,
         key_type=parse_key_type(update.key_type) if update.key_type else "",
         csr=update.csr,
         reuse_key=update.reuse_key,

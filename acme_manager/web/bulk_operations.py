@@ -22,6 +22,7 @@ from acme_manager.actions.bulk_operations import (
     start_bulk_operation_with_audit,
     transfer_certificates_with_audit,
 )
+from acme_manager.config.model import VAULT_PKI
 from acme_manager.domain.access.filter import ALL_CERTIFICATES
 from acme_manager.domain.bulk_operations.operation import (
     BulkOperationFailure,
@@ -291,10 +292,15 @@ async def show_bulk_operation_form(viewer: Viewer, form: Form, error: BaseExcept
         issuer_options=_list_facet_options(facets.issuers, draft.params.issuers),
         key_type_options=_list_facet_options(facets.key_types, draft.params.key_types, format_key_type),
         owners=[quote_owner_name(owner) for owner in facets.owners if owner],
-        target_issuer_options=[(name, name) for name in sorted(current_services().settings.issuers)],
+        target_issuer_options=_list_target_issuer_options(),
         labels=FIELD_LABELS,
         failure=error,
     )
+
+
+def _list_target_issuer_options() -> list[tuple[str, str]]:
+    issuers = current_services().settings.issuers
+    return [(name, f"{name} · private CA" if issuers[name].type == VAULT_PKI else name) for name in sorted(issuers)]
 
 
 def _list_facet_options(

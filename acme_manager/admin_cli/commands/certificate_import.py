@@ -10,10 +10,17 @@ import click
 from acme_manager.admin_cli.client import ORDER_TIMEOUT_SECONDS, ApiClient, JsonObject
 from acme_manager.admin_cli.command import command
 from acme_manager.admin_cli.commands.certificate_lookup import CertificateRef, find_certificate
-from acme_manager.admin_cli.confirmation import IRREVERSIBLE, confirm_action, confirmation_options, end_if_dry_run
+from acme_manager.admin_cli.confirmation import (
+    IRREVERSIBLE,
+    confirm_action,
+    confirmation_options,
+    end_if_dry_run,
+    request_impacts,
+)
 from acme_manager.admin_cli.durations import convert_day_range
 from acme_manager.admin_cli.errors import ApiError, InvalidInput
 from acme_manager.admin_cli.files import read_input_file, read_secret_file
+from acme_manager.admin_cli.impact import is_noteworthy
 from acme_manager.admin_cli.options import KEY_TYPES, limit_option, list_option, normalize_key_type, omit_unset
 from acme_manager.admin_cli.output import Columns, can_prompt, print_note, read_secret, show_progress
 from acme_manager.admin_cli.session import Session
@@ -207,8 +214,19 @@ def automate_renewal(session: Session, /, certificate: str, owner: str | None, y
         "imported"
     ):
         raise InvalidInput(f"{reference.id} is not an imported certificate")
+    updates = [
+        {"id": reference.id, "names": [stored["domain"], stored.get("san", "")], "issuer": issuer}
+        for stored in session.client.get("/certificate/metadata", reference.query)
+    ]
+    impacts = request_impacts(session, session.client, "update", certificate_updates=updates)
     warning = "Its clients must trust that CA."
-    confirm_action(session, f"Replace {reference.id} with a certificate from {issuer}", yes=yes, warning=warning)
+    confirm_action(
+        session,
+        f"Replace {reference.id} with a certificate from {issuer}",
+        yes=yes,
+        warning=warning,
+        impacts=list(filter(is_noteworthy, impacts)),
+    )
     with show_progress(f"Ordering from {issuer}"):
         record = _post(session.client, "/certificate/automate", reference.owner, body)
     session.print_result(

@@ -195,10 +195,13 @@ def update_certificate(
     current_settings = {name: stored[0][name] for name in _SETTING_FIELDS if name in stored[0] and name not in cleared}
     differences = describe_changes(stored[0], {**dict.fromkeys(cleared), **changes})
     impacts = []
-    if options["revoke_old"] or not {"domain", "san", "key_type", "csr", "reuse_key"}.isdisjoint({*changes, *cleared}):
+    analyzed_fields = {"issuer", "domain", "san", "key_type", "csr", "reuse_key"}
+    if options["revoke_old"] or not analyzed_fields.isdisjoint({*changes, *cleared}):
         update = _describe_update(
             reference, {"domain": stored[0]["domain"], **current_settings, **changes}, revoke=options["revoke_old"]
         )
+        if "issuer" in changes:
+            update["issuer"] = changes["issuer"]
         impacts = request_impacts(session, client, "update", certificate_updates=[update])
     if options["revoke_old"]:
         confirm_action(

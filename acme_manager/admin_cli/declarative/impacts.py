@@ -16,7 +16,7 @@ from acme_manager.admin_cli.text import format_count
 
 _STATUSES_OF_OLDER_SERVERS = {HTTPStatus.NOT_FOUND, HTTPStatus.METHOD_NOT_ALLOWED}
 _NARROWING_KEYS = {
-    CERTIFICATE.noun: {"domain", "san", "key_type", "reuse_key"},
+    CERTIFICATE.noun: {"issuer", "domain", "san", "key_type", "reuse_key"},
     TOKEN.noun: {"scope", "domains", "issuers"},
     DNS_CREDENTIALS.noun: {"zones", "owners"},
 }
@@ -106,6 +106,8 @@ def _describe_update(change: Change) -> JsonObject:
     settings = change.settings
     if change.kind is CERTIFICATE:
         update: JsonObject = {"id": _get_object_id(change), "names": [settings["domain"], *settings.get("san", ())]}
+        if "issuer" in change.changed_keys:
+            update["issuer"] = settings["issuer"]
         if "key_type" in change.changed_keys:
             update["key_type"] = settings.get("key_type") or DEFAULT_KEY_TYPE
         if "reuse_key" in change.changed_keys and not settings.get("reuse_key"):

@@ -51,6 +51,7 @@ from acme_manager.services.impact.analysis import ImpactAnalyzer
 from acme_manager.services.impact.model import Dependent, Impact, ImpactAction
 from acme_manager.services.issuers.issuers import IssuerRegistry
 from acme_manager.services.issuers.renewability import RenewabilityRule
+from acme_manager.services.issuers.trust_changes import describe_trust_changes
 from acme_manager.services.limits.ca_budgets import CaRateLimitBudgets
 from acme_manager.services.preflight.dns import evaluate_caa_for_names
 from acme_manager.services.runtime.dependencies import NodeDeps
@@ -446,10 +447,26 @@ _CA_TIMEOUT_SECONDS = 15.0
 async def build_issuer_move_warnings(
     rule: RenewabilityRule, target_issuer: str, certificates: Sequence[Certificate]
 ) -> Sequence[str]:
-    """Return a warning for each reason why the target issuer may not issue some names: challenges and CAA records."""
+    """Return a warning for each reason why a move may fail or break clients: trust, challenges and CAA records."""
     return [
+        *await _build_trust_warnings(rule, target_issuer, certificates),
         *await _build_challenge_warnings(rule, target_issuer, certificates),
         *await _build_caa_warnings(rule.issuers, rule.dns.lookup, target_issuer, certificates),
+    ]
+
+
+async def _build_trust_warnings(
+    rule: RenewabilityRule, target_issuer: str, certificates: Sequence[Certificate]
+) -> Sequence[str]:
+    """Return warnings about certificates whose clients probably don't trust the target issuer."""
+    target = rule.config.issuers.get(target_issuer)
+    domains_by_issuer = dict[str, list[str]]()
+    async for certificate in CooperativeIterator(certificates):
+        domains_by_issuer.setdefault(certificate.actual_issuer, []).append(certificate.domain)
+    return [
+        f"{warning}: {format_truncated_name_list(domains)}"
+        for issuer, domains in domains_by_issuer.items()
+        for warning in describe_trust_changes(rule.config.issuers.get(issuer), target)
     ]
 
 

@@ -21,17 +21,19 @@ from acme_manager.services.impact.analysis import ImpactAnalyzer
 from acme_manager.services.impact.holders import Holder
 from acme_manager.services.impact.losses import CertificateLoss, CertificateLosses, LossKind
 from acme_manager.services.impact.model import Dependent, DependentKind, Impact, ImpactAction
+from acme_manager.services.issuers.trust_changes import describe_trust_changes
 from acme_manager.util.concurrency import CooperativeIterator
 
 _NARROWED_ACCESS_EFFECT = "Its token no longer allows it to get the renewed certificate."
 
 
-async def analyze_certificate_update(
+async def analyze_certificate_update(  # noqa: PLR0913 one keyword for each edited setting
     analyzer: ImpactAnalyzer,
     certificate: Certificate,
     access: CertificateAccessFilter,
     *,
     names: Sequence[str],
+    issuer: str,
     key_type: str,
     csr: str,
     reuse_key: bool | None,
@@ -41,7 +43,7 @@ async def analyze_certificate_update(
 
     `key_type` is that of a key which the server generates. If `key_type` and `csr` are empty, the key is not edited.
     `revoke` is the reason for which the current certificate is revoked, if any. If `reuse_key` is None, that setting
-    is not edited.
+    is not edited. If `issuer` is empty, the issuer is not edited.
     """
     dropped_names, holders = await _find_dropped_names(analyzer, certificate, names)
     dependents = _describe_dropped_names(analyzer, dropped_names, holders)
@@ -56,9 +58,31 @@ async def analyze_certificate_update(
             f"Without 'reuse_key', the pinned key of {certificate.key} is replaced when the certificate is reissued "
             "or renewed. TLSA records and key pins that name the old key then stop matching."
         )
+    if issuer and (issuer != certificate.issuer or certificate.imported):
+        trust_warnings, affected = await _find_trust_changes(analyzer, certificate, issuer)
+        warnings += trust_warnings
+        dependents = dependents or affected
     return replace(
         analyzer.summarize("certificate", certificate.key, dependents), serial=certificate.serial, warnings=warnings
     )
+
+
+async def analyze_issuer_change(analyzer: ImpactAnalyzer, certificate: Certificate, issuer: str) -> Impact:
+    """Return the impact of reissuing an otherwise unchanged certificate from another issuer."""
+    warnings, dependents = await _find_trust_changes(analyzer, certificate, issuer)
+    return replace(analyzer.summarize("certificate", certificate.key, dependents), warnings=warnings)
+
+
+async def _find_trust_changes(
+    analyzer: ImpactAnalyzer, certificate: Certificate, issuer: str
+) -> tuple[list[str], list[Dependent]]:
+    """Return warnings about the peers that reject a certificate from another issuer, and the affected holders."""
+    issuers = analyzer.deps.context.settings.issuers
+    warnings = describe_trust_changes(issuers.get(certificate.actual_issuer), issuers.get(issuer))
+    holders = await analyzer.list_holders(certificate) if warnings else []
+    now = analyzer.deps.clock.now()
+    dependents = [holder.to_dependent("Its peers may reject the new certificate.", now) for holder in holders]
+    return [f"{warning}." for warning in warnings], dependents
 
 
 def _changes_key(certificate: Certificate, key_type: str, csr: str) -> bool:

@@ -352,6 +352,7 @@ async def _analyze_update(viewer: Viewer, current: Certificate, params: Certific
         current,
         viewer.read_access,
         names=[params.domain, params.san],
+        issuer=params.issuer,
         key_type=params.key_type or DEFAULT_KEY_TYPE,
         csr=params.csr,
         reuse_key=params.reuse_key,

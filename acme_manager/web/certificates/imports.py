@@ -14,6 +14,7 @@ from acme_manager.domain.certificates.certificate import Certificate, certificat
 from acme_manager.domain.certificates.titles import build_certificate_page_url
 from acme_manager.domain.imports.requests import AutomationParams, CsrParams, ImportedCertificateParams, ImportOptions
 from acme_manager.http_server.requests.request import current_services
+from acme_manager.services.impact.updates import analyze_issuer_change
 from acme_manager.services.imports.importer import UnacceptedWarnings
 from acme_manager.services.imports.uploads import UploadedFile
 from acme_manager.web.access.viewer import get_current_viewer
@@ -26,6 +27,7 @@ from acme_manager.web.certificates.form_helpers import (
     render_certificate_form,
 )
 from acme_manager.web.rendering.forms import Form, form_page
+from acme_manager.web.rendering.impact_confirmation import get_unconfirmed_impact, require_confirmed_impact
 from acme_manager.web.rendering.page import redirect_to, render_page
 from acme_manager.web.rendering.paging import paginate
 
@@ -139,6 +141,7 @@ async def show_automation_form(viewer: Viewer, form: Form, error: BaseException 
         certificate_to_json(certificate),
         error,
         field_aliases={**CHALLENGE_FIELD_ALIASES, "issuer": "new_issuer", "domain": "new_issuer"},
+        unconfirmed=get_unconfirmed_impact(error),
         **build_form_fields_context(form, choices, certificate=certificate),
     )
 
@@ -150,6 +153,9 @@ async def submit_automation(viewer: Viewer, form: Form) -> Response:
     dns_challenge, http_challenge = parse_challenge_fields(form)
     params = AutomationParams(issuer=form["new_issuer"], dns_challenge=dns_challenge, http_challenge=http_challenge)
     caller = viewer.get_acting_token(certificate.owner)
+    analyzer = current_services().impact
+    impact = await analyze_issuer_change(analyzer, certificate, params.issuer)
+    require_confirmed_impact(form, impact)
     await current_services().imports.automation.begin_switch(caller, certificate.id, params)
     return redirect_to(build_certificate_page_url(certificate, flash="renewing"))
 

@@ -9,6 +9,7 @@ import pytest
 import trio
 from msgspec.structs import replace
 
+from acme_manager.config.known_cas import KNOWN_CAS
 from acme_manager.config.model import CommonConfig, IssuerConfig
 from acme_manager.domain.bulk_operations.operation import BulkOperationKind, BulkOperationState
 from acme_manager.domain.certificates.certificate import Certificate, CertificateId
@@ -165,6 +166,41 @@ async def test_preview_lists_blocking_caa_records(autojump_clock: trio.abc.Clock
         await operating.start("move", all=True, to="second")
         await trio.sleep(10)
         assert [certificate.issued_by for certificate in operating.certificates] == ["second", "", "second", "second"]
+
+
+@pytest.mark.parametrize(
+    ("source", "target", "expected"),
+    [
+        ("public", "private", ["'private' is a private CA"]),
+        ("removed", "private", ["'private' is a private CA"]),
+        ("private", "public", ["'private' is a private CA"]),
+        ("public", "staging", ["'staging' uses a staging CA"]),
+        ("private", "same-root", []),
+        ("private", "mtls", ["'mtls' is not for server certificates"]),
+        ("staging", "public", []),
+    ],
+)
+async def test_preview_warns_if_clients_do_not_trust_the_new_issuer(
+    source: str, target: str, expected: list[str]
+) -> None:
+    configs = [
+        IssuerConfig(name="public", ca_dir_url="https://ca.test/dir"),
+        IssuerConfig(name="staging", ca_dir_url=KNOWN_CAS["letsencrypt-staging"].ca_dir_url),
+        IssuerConfig(name="mtls", type="vault-pki", role="clients"),
+        *(IssuerConfig(name=name, type="vault-pki", role="servers") for name in ("private", "same-root")),
+    ]
+    dns = unreachable_dns()
+    dns.lookup = MemoryLookup({})
+    issuers = {config.name: ConfiguredIssuer(config, second_ca()) for config in configs}
+    rule = RenewabilityRule(
+        config=settings_with(CommonConfig(), *configs).config,
+        issuers=IssuerRegistry(issuers, http_solver=lambda *_: None, dns_solver=lambda *_: None),
+        dns=dns,
+        get_record_targets=lambda _name: (),
+        has_needed_dns_records=lambda _certificate: False,
+    )
+    warnings = await build_issuer_move_warnings(rule, target, [Certificate(issuer=source, domain="www.example")])
+    assert [warning.partition(",")[0] for warning in warnings if "TLS " in warning] == expected
 
 
 async def test_preview_lists_changed_or_unsupported_validation_methods(
