@@ -10,7 +10,7 @@ from shlex import quote
 import trio
 
 from acme_manager.agent.verification.listeners import TcpListener
-from acme_manager.agent.verification.probe import TlsProbeResult
+from acme_manager.agent.verification.probe import TlsProbeResult, make_client_only_result
 from acme_manager.agent.verification.services import ServedCertificateObservation
 from acme_manager.domain.hosts.verification import ServedNameStatus, is_name_covered
 from acme_manager.domain.text.name_lists import format_truncated_name_list
@@ -28,6 +28,8 @@ async def combine_observations_into_result(
     """Combine the observations for the names of one certificate, with one message for each faulty service."""
     faults = sorted((observation for observation in observations if not observation.is_current), key=_fault_sort_key)
     if not faults:
+        if installed.client_only:
+            return make_client_only_result(str(observations[0].listener), installed)
         warnings = dict.fromkeys(
             installed.describe_missing_chain(observation.leaf, observation.listener, now)
             for observation in observations

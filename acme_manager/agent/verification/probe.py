@@ -245,12 +245,30 @@ def _is_stale_certificate(served: LeafCertificate, result: TlsProbeResult, expec
     return result.status is ServedNameStatus.EXPIRED
 
 
+def make_client_only_result(server: str, served: LeafCertificate) -> TlsProbeResult:
+    """Return the failure of a server that presents an installed certificate which is valid only for TLS clients."""
+    message = (
+        f"{server} serves a client certificate (no serverAuth in its extended key usage), so clients reject the "
+        "connection. Get the certificate from an issuer for servers"
+    )
+    return TlsProbeResult(
+        ok=False,
+        foreign=True,
+        status=ServedNameStatus.FOREIGN,
+        message=message,
+        serial=served.serial,
+        not_after=served.ends,
+    )
+
+
 def _evaluate_served_certificate(
     check: ProbeTarget, name: str, served: LeafCertificate, expectation: _ProbeExpectation
 ) -> TlsProbeResult:
     expected = expectation.leaf
     status = classify_served_certificate(name, served, expected, expectation.now)
     if served.fingerprint == expected.fingerprint:
+        if served.client_only:
+            return make_client_only_result(str(check), served)
         message = expected.describe_missing_chain(served, check, expectation.now)
         return TlsProbeResult(ok=True, status=status, message=message, serial=served.serial, not_after=served.ends)
     foreign = not is_name_covered(served.names, name)

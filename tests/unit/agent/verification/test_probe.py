@@ -345,3 +345,12 @@ def test_a_check_without_host_and_port_is_refused(text: str) -> None:
 def test_an_unknown_protocol_is_refused() -> None:
     with pytest.raises(InvalidRequest, match="'gopher' is not a supported STARTTLS protocol: use one of smtp"):
         parse_probe_target("localhost:70/gopher")
+
+
+async def test_check_fails_for_a_client_certificate(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("acme_manager.tls_probe.leaf._is_client_only", lambda _certificate: True)
+    served = leaf()
+    async with server(context(served)) as at:
+        result = await run_probe(at, "", pem(served))
+    assert not result.ok
+    assert "serves a client certificate" in result.message

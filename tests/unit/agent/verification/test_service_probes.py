@@ -11,6 +11,7 @@ from msgspec.structs import replace
 from trio.testing import MockClock
 
 from acme_manager.agent.verification import services
+from acme_manager.agent.verification.advice import combine_observations_into_result
 from acme_manager.agent.verification.installed import InstalledCertificateIndex
 from acme_manager.agent.verification.listeners import LocalServiceId, TcpListener
 from acme_manager.agent.verification.services import LocalServiceProber
@@ -263,6 +264,15 @@ async def test_placeholders_and_wildcards_of_others_raise_no_alarm(host: Host) -
     host.serve(NGINX, 443, **{"": named("*.example.test", issuer="Another CA")})
     assert await faults(host, ours=named("db.example.test", version=2, issuer="Our CA")) == {}
     assert len(host.sights.unmanaged) == 2
+
+
+async def test_served_client_certificate_is_a_failure(host: Host) -> None:
+    ours = named("a.test", client_only=True)
+    host.serve(NGINX, 443, **{"": ours})
+    observations = await host.sights.probe_services(InstalledCertificateIndex({"ours": ours}, {}, NOW))
+    result = await combine_observations_into_result(observations["ours"], ours, NOW)
+    assert result.is_failure
+    assert "serves a client certificate" in result.message
 
 
 async def test_client_certificate_does_not_replace_a_server_certificate(host: Host) -> None:
