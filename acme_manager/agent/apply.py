@@ -391,7 +391,8 @@ class PlanExecutor:
             raise PlannedStepFailed(
                 "the server has an older version of the imported certificate than this host, for example after a "
                 "restore. This host keeps the installed version. To fix this, import this host's certificate files "
-                "with 'acme-manager certificate import'. Include the key file only if the server had the key"
+                "with 'acme-manager certificate import'. Include the key file only if the server had the key. If the "
+                "certificate was renewed automatically, repeat 'acme-manager certificate automate' instead"
             )
         if self.pull_only or step.configured is None:
             raise PlannedStepFailed(

@@ -6,6 +6,7 @@ import hashlib
 from datetime import datetime
 
 import attrs
+from cryptography import x509
 
 from acme_manager.agent.config.model import CommonSection, ConfiguredCertificate
 from acme_manager.agent.state.model import CertificateStateEntry
@@ -70,7 +71,7 @@ def is_older_than_installed(
 
     An older version may have been revoked, which a restored server no longer knows. Both the server's clock and the
     CA's dates must show that the version is older: a clock may have been wrong, and some CAs backdate certificates to
-    midnight.
+    midnight. The dates of different CAs can't be compared, so the server's clock then decides, unless it was ahead.
     """
     try:
         local = parse_leaf_certificate(installed_pem)
@@ -84,7 +85,18 @@ def is_older_than_installed(
     recorded_issued_ms = entry.issued_at if entry and entry.fingerprint == hash_pem_text(installed_pem) else 0
     local_issued_ms = recorded_issued_ms or local.not_before.timestamp() * 1000
     # The Go original does not report when it issued a certificate.
-    return remote.not_before <= local.not_before and 0 < stored.certificate.issued_at < local_issued_ms
+    if not 0 < stored.certificate.issued_at < local_issued_ms:
+        return False
+    if remote.not_before <= local.not_before:
+        return True
+    is_record_reliable = bool(recorded_issued_ms) and not is_recorded_in_future(
+        recorded_issued_ms / 1000, now.timestamp()
+    )
+    return is_record_reliable and _read_issuer_name(stored.cert) != _read_issuer_name(installed_pem)
+
+
+def _read_issuer_name(pem: str) -> x509.Name:
+    return x509.load_pem_x509_certificate(pem.encode()).issuer
 
 
 def has_server_version_regressed(

@@ -21,6 +21,7 @@ from acme_manager.storage.records import list_record_paths
 from acme_manager.util.concurrency import map_concurrently
 
 _MAX_CONCURRENT_READS = 8
+_CERTIFICATE_DECISIONS = ("domain", "san", "issuer", "moved_to", "imported")
 _MAX_NAME_BYTES_PER_GROUP = 800  # all groups have to fit into one entry of the shared map
 
 Inventory = Mapping[tuple[str, str], bytes]
@@ -110,8 +111,33 @@ async def read_inventory(storage: Storage, prefix: str, *behaviors: keys.OnResto
             except (ValueError, LookupError, TypeError, AttributeError):  # a restore is the remedy for such damage
                 entries = [("Unreadable records", path, record.value)]
             for kind, name, content in entries:
-                inventory[kind, name] = hashlib.sha256(json.dumps(content, sort_keys=True).encode()).digest()
+                inventory[kind, name] = _compute_digest(content)
     return inventory
+
+
+async def read_certificate_inventory(storage: Storage, prefix: str) -> Inventory:
+    """Read each certificate's names, issuer and imported version. Automatic renewals change no entry."""
+    inventory = {}
+
+    async def add_certificate(path: str) -> None:
+        certificate_id = keys.parse_certificate_path(prefix, path)
+        if certificate_id is None:
+            return
+        record = (await storage.get(path)).value
+        if not record:
+            return
+        content = {field: record[field] for field in _CERTIFICATE_DECISIONS if record.get(field)}
+        if record.get("imported"):
+            content["serial"] = record.get("serial")
+        inventory["Certificates", certificate_id.key] = _compute_digest(content)
+
+    paths = await storage.list(prefix, skip=keys.build_internal_records_prefix(prefix))
+    await map_concurrently(add_certificate, paths, max_concurrency=_MAX_CONCURRENT_READS)
+    return inventory
+
+
+def _compute_digest(content: object) -> bytes:
+    return hashlib.sha256(json.dumps(content, sort_keys=True).encode()).digest()
 
 
 def compare_inventories(newer: Inventory | None, restored: Inventory) -> list[RestoredEntries]:

@@ -18,6 +18,7 @@ from acme_manager.services.backup.inventory import (
     RestoredEntries,
     compare_inventories,
     merge_entries,
+    read_certificate_inventory,
     read_inventory,
 )
 from acme_manager.services.certificate_store.versions import LEAKED_KEY_PREFIX
@@ -63,9 +64,15 @@ async def read_overwritten_state(storage: Storage, prefix: str, *, is_same_clust
     """Read what the review needs from the data that a restore is about to erase. Raises the errors of storage."""
     entries, _ = await make_persisted_entry_store(storage, prefix).get()
     return OverwrittenState(
-        inventory=await read_inventory(storage, prefix, *_REVIEWED_WITHOUT_NODES) if is_same_cluster else None,
+        inventory=await _read_reviewed_entries(storage, prefix, with_certificates=True) if is_same_cluster else None,
         leaked_keys={key: value for key, value in (entries or {}).items() if key.startswith(LEAKED_KEY_PREFIX)},
     )
+
+
+async def _read_reviewed_entries(storage: Storage, prefix: str, *, with_certificates: bool) -> Inventory:
+    entries = await read_inventory(storage, prefix, *_REVIEWED_WITHOUT_NODES)
+    certificates = await read_certificate_inventory(storage, prefix) if with_certificates else {}
+    return {**entries, **certificates}
 
 
 async def record_restore(
@@ -78,7 +85,7 @@ async def record_restore(
         persisted = make_persisted_entry_store(storage, prefix)
         restored_entries, _ = await persisted.get()
         await persisted.put(truncate_persisted_entries({**overwritten.leaked_keys, **(restored_entries or {})}.items()))
-    restored = await read_inventory(storage, prefix, *_REVIEWED_WITHOUT_NODES)
+    restored = await _read_reviewed_entries(storage, prefix, with_certificates=overwritten.inventory is not None)
     reviews = make_json_record_store(storage, prefix, keys.RESTORE_REVIEW, RestoreReview)
     earlier, _ = await reviews.get(REVIEW_KEY)  # a review that was open at the time of the backup
     review = earlier or RestoreReview(restored_at=now)

@@ -10,6 +10,7 @@ from typing import Any
 
 import attrs
 import pytest
+import trustme
 from msgspec.structs import replace
 
 from acme_manager.agent.config.model import (
@@ -519,6 +520,14 @@ def test_older_server_version_is_detected_from_server_clock_and_ca_dates(
     begins: int, issued_at: int, entry: CertificateStateEntry | None, older: bool
 ) -> None:
     assert is_older_than_installed(from_server(dated(begins, 90), issued_at), OURS, entry, ISSUED) is older
+
+
+@pytest.mark.parametrize(("hours", "older"), [(3, True), (0, False)], ids=["restored", "clock was ahead"])
+def test_server_clock_decides_between_versions_from_different_cas(hours: int, older: bool) -> None:
+    issued = trustme.CA().issue_cert("example.test", not_before=ISSUED + timedelta(hours=1))
+    stored = from_server(issued.cert_chain_pems[0].bytes().decode(), SINCE + 3_600_000)
+    backdated = attrs.evolve(RECORDED, issued_at=SINCE + 7_200_000)
+    assert is_older_than_installed(stored, OURS, backdated, ISSUED + timedelta(hours=hours)) is older
 
 
 def test_a_version_that_has_expired_is_older_than_one_that_has_not() -> None:

@@ -84,6 +84,20 @@ async def test_review_names_the_entries_of_a_restored_backup(replacing):
         ]
 
 
+async def test_review_names_imports_that_a_restore_has_undone():
+    storage = create_storage("production", "")
+    async with open_buyer(storage=storage) as buyer:
+        await buyer.buy()
+        backup = await create_backup_bytes(storage)
+        await buyer.buy()
+    await restore(backup, storage, replacing=True)
+    async with open_buyer(storage=storage) as buyer:
+        await buyer.api.services.resync()
+        await buyer.api.services.access.restore_reviews.load()
+        (group,) = (await buyer.admin.send("GET", "restore-review"))["entries"]
+    assert (group["kind"], group["change"], group["names"]) == ("Certificates", "reverted", ["alice/shop"])
+
+
 async def test_running_nodes_keep_their_entries_through_a_snapshot_restore(monkeypatch):
     async with open_buyer() as buyer:
         world = buyer.api.world
