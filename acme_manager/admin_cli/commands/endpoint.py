@@ -226,7 +226,8 @@ def _print_agent_requirements(endpoint: JsonObject) -> None:
     """Say what an agent needs, until its first check. The server doesn't know an agent's configuration."""
     if endpoint["agent"] and not endpoint["checked_at"]:
         print_note(
-            f"The agent on {endpoint['agent']} has not checked this endpoint yet. Checks start only if that host "
+            f"The agent on {endpoint['agent']} has sent no result since the endpoint was saved or the cluster was "
+            "started. The agent must be running and up to date, with a valid token. Checks start only if that host "
             f"belongs to '{endpoint['owner']}' (see 'acme-manager host list'), and if common.endpoint_networks in its "
             "client-config.yml includes the endpoint's address.",
             "yellow",

@@ -123,6 +123,9 @@ class EndpointStore:
         async for key in CooperativeIterator(states.records_of_owner_by_key(owner).keys() - endpoints.keys()):
             states.unpublish(key)
         async for key, endpoint in CooperativeIterator(endpoints.items()):
-            if table.get(key) != endpoint or states.get(key) is None:
-                states.publish(key, unchecked)
+            state = states.get(key)
+            if table.get(key) != endpoint or state is None:
+                # Only the next check can show that an edit has fixed a problem.
+                kept = state if state is not None and state.problems else unchecked
+                states.publish(key, msgspec.structs.replace(kept, due_at=unchecked.due_at))
                 table.publish(key, endpoint)

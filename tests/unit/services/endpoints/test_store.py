@@ -126,3 +126,11 @@ async def test_limits_apply_per_owner_and_removals_give_no_new_checks(monkeypatc
         await monitor.send("DELETE", path, status=204)
         await monitor.add("second.test", status=429)
         await monitor.add("second.test", owner="bob")
+
+
+async def test_edit_keeps_the_problems_until_the_next_check() -> None:
+    async with open_monitor() as monitor:
+        await monitor.add(agent="gateway")
+        await monitor.run_checks(hours=3)
+        await monitor.add(agent="gateway", allow_untrusted=True, status=200)
+        assert await monitor.run_checks() == ("at_risk", ["endpoint_not_checked"])
