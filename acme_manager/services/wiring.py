@@ -256,7 +256,7 @@ def make_services(
         lifecycle.authorization,
         acme_clients,
         side_effects,
-        endpoints.list_statuses_of_certificate,
+        endpoints,
     )
     operations = build_bulk_operations(
         deps, lifecycle, issuing.open_orders, renewal.scheduler, limits.budgets, activity.reports, impact

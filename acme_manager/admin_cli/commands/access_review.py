@@ -44,6 +44,11 @@ def print_access_review(review: JsonObject) -> None:
         [{"id": token_id} for token_id in review["unattributed_tokens"]],
         {"ID": "id"},
     )
+    print_section(
+        "Settings that the person added or edited. They stay: check their addresses, and rotate their secrets",
+        review.get("changed_settings", []),  # earlier servers don't send the field
+        {"Kind": "kind", "Name": "name"},
+    )
     if not review["history_complete"]:
         since = f"only back to {format_time(review['history_since'])}" if review["history_since"] else "incompletely"
         print_note(f"Warning: the audit log was searched {since}, so older logins, tokens and requests are missing.")

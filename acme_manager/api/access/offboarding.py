@@ -80,6 +80,13 @@ class CertificateIdList(msgspec.Struct, frozen=True, kw_only=True):
     ids: list[str]
 
 
+class ChangedSetting(msgspec.Struct, frozen=True, kw_only=True):
+    """A stored receiver, issuer or set of DNS credentials. `kind` is a label for people."""
+
+    kind: str
+    name: str
+
+
 class AccessReviewResponse(msgspec.Struct, frozen=True, kw_only=True):
     """The credentials of a person, token or team, and the certificates whose private keys they may have.
 
@@ -89,6 +96,7 @@ class AccessReviewResponse(msgspec.Struct, frozen=True, kw_only=True):
     - `deleted_certificates`: certificates of both kinds that were deleted without revocation, and are still valid.
     - `unattributed_tokens`: the IDs of tokens that a person may also know. Either an earlier release did not record
       who obtained the token or one of its ACME accounts, or the token's owner has the person's name.
+    - `changed_settings`: the stored settings that a person has added or edited. An offboarding does not change them.
     - `history_complete`: false if the search of the audit log ended early, so that older logins and tokens are missing.
     - `history_since`: the time of the oldest audit entry that was searched.
     """
@@ -101,6 +109,7 @@ class AccessReviewResponse(msgspec.Struct, frozen=True, kw_only=True):
     pending_csrs: CertificateIdList
     deleted_certificates: CertificateIdList
     unattributed_tokens: list[str]
+    changed_settings: list[ChangedSetting]
     history_complete: bool
     history_since: str | None
 
@@ -285,6 +294,9 @@ async def _convert_review(review: AccessReview) -> AccessReviewResponse:
         pending_csrs=_list_certificate_ids(review.pending_csrs),
         deleted_certificates=_list_certificate_ids(review.deleted_certificates),
         unattributed_tokens=[token.id for token in review.unattributed_tokens],
+        changed_settings=[
+            ChangedSetting(kind=kind, name=name) for kind, name in sorted(review.history.changed_settings)
+        ],
         history_complete=review.history.is_complete,
         history_since=format_unix_milliseconds(searched_back_to) if searched_back_to else None,
     )

@@ -18,6 +18,7 @@ _SEARCH_TIMEOUT_SECONDS = 10.0
 _PAGE_ENTRIES = 1000
 _NEW_SECRET_ACTIONS = frozenset({"token.create", "token.rotate", "token.replace", "token.hand_over"})
 _MOVE_ACTIONS = frozenset({"certificate.transfer", RENAME_ACTION, RESTORE_ACTION})
+_SETTING_KINDS = {"receiver": "Notification receiver", "issuer": "Issuer", "dns_credentials": "DNS credentials"}
 _ORDER_ACTIONS = frozenset({"certificate.request", "certificate.update"})
 
 
@@ -38,7 +39,10 @@ class AccessHistory:
     obtained_token_ids: set[str] = attrs.field(factory=set)
     installable_certificates: set[str] = attrs.field(factory=set)  # of the person's install commands
     requested_by_person: set[str] = attrs.field(factory=set)
+    imported_by_person: set[str] = attrs.field(factory=set)
+    changed_settings: set[tuple[str, str]] = attrs.field(factory=set)  # kind and name; saved by the person
     former_keys: defaultdict[str, set[str]] = attrs.field(factory=lambda: defaultdict(set))  # by key after transfers
+    _deleted_settings: set[tuple[str, str]] = attrs.field(factory=set, init=False)
     _keys_after_transfers: dict[str, set[str]] = attrs.field(factory=dict, init=False)
     _requested_by_token: defaultdict[str, set[str]] = attrs.field(factory=lambda: defaultdict(set), init=False)
 
@@ -52,6 +56,9 @@ class AccessHistory:
             self.owner_by_token.setdefault(entry.object, entry.owner)
         if entry.action in _ORDER_ACTIONS and entry.actor.startswith("token "):
             self._requested_by_token[entry.actor.removeprefix("token ")].add(entry.object)
+        setting = _identify_setting(entry, "delete")
+        if setting is not None and entry.status < 400:
+            self._deleted_settings.add(setting)
         if self.person is not None and self.person.has_actor_name(format_actor_name(entry.actor, entry.purpose)):
             self._add_entry_of_person(entry)
 
@@ -75,10 +82,21 @@ class AccessHistory:
             self.installable_certificates.add(entry.object)
         elif entry.action in _ORDER_ACTIONS:
             self.requested_by_person.add(entry.object)
+        elif entry.action == "certificate.import":
+            self.imported_by_person.add(entry.object)
+        setting = _identify_setting(entry, "change")
+        if setting is not None and setting not in self._deleted_settings:
+            self.changed_settings.add(setting)
 
     def list_requested_by_tokens(self, token_ids: Iterable[str]) -> set[str]:
         """Return the keys of the certificates that these tokens have requested or edited."""
         return {key for token_id in token_ids for key in self._requested_by_token.get(token_id, ())}
+
+
+def _identify_setting(entry: AuditRecord, verb: str) -> tuple[str, str] | None:
+    """Return the kind and name of the stored setting to which an entry has applied `verb`, if any."""
+    kind = _SETTING_KINDS.get(entry.action.removesuffix(f".{verb}"))
+    return None if kind is None else (kind, entry.object)
 
 
 async def read_access_history(audit: AuditLog, person: Person | None = None) -> AccessHistory:

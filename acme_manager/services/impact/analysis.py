@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import AsyncIterator, Callable, Collection, Iterable, Mapping, Sequence
 from datetime import datetime
 
@@ -165,10 +165,12 @@ class ImpactAnalyzer:
             token.id: token async for token in CooperativeIterator(tokens) if not has_token_expired(token, now)
         }
         dependents = defaultdict[str, list[Dependent]](list)
+        endpoint_counts = await self._count_endpoints_by_agent() if valid_tokens else {}
         async for host in CooperativeIterator(list(self.reports.all_reports().values())):
             for token_id in valid_tokens.keys() & host.senders:
                 if valid_tokens[token_id].username == host.owner:
-                    dependents[token_id].append(self._predict_loss_of_token(host, now))
+                    endpoint_count = endpoint_counts.get((host.owner, host.report.host), 0)
+                    dependents[token_id].append(self._predict_loss_of_token(host, endpoint_count, now))
         async for token_id, dependent in self._iter_acme_dependents(valid_tokens, now):
             if action is not ImpactAction.REPLACE:
                 dependents[token_id].append(dependent)
@@ -179,8 +181,15 @@ class ImpactAnalyzer:
                 dependents[token.id].append(_build_api_client_dependent(token, last_use, now))
         return dependents
 
-    def _predict_loss_of_token(self, host: HostReport, now: datetime) -> Dependent:
+    async def _count_endpoints_by_agent(self) -> Mapping[tuple[str, str], int]:
+        statuses = CooperativeIterator(self.holders.endpoints.iter_all_statuses())
+        return Counter([(status.endpoint.owner, status.endpoint.agent) async for status in statuses])
+
+    def _predict_loss_of_token(self, host: HostReport, endpoint_count: int, now: datetime) -> Dependent:
         """Return a host with the certificate that expires first on the host."""
+        effect = _LOST_ACCESS_EFFECTS[DependentKind.HOST]
+        if endpoint_count:
+            effect += f" The host stops checking its monitored endpoints ({endpoint_count})."
         holders = []
         for installed in host.report.certificates:
             certificate = self.deps.state.certificates.get(installed.build_certificate_key(host.owner))
@@ -188,7 +197,6 @@ class ImpactAnalyzer:
                 holders.append(self.holders.build_host_holder(host, installed, certificate, now))
         if holders:
             first_to_fail = min(holders, key=lambda holder: holder.get_earliest_expiry(now))
-            effect = _LOST_ACCESS_EFFECTS[DependentKind.HOST]
             other_keys = [holder.certificate.key for holder in holders if holder is not first_to_fail]
             if other_keys:
                 effect += f" It also has {format_truncated_name_list(other_keys)}."
@@ -198,7 +206,7 @@ class ImpactAnalyzer:
             owner=host.owner,
             name=host.report.host,
             last_seen=from_unix_milliseconds(host.at),
-            effect=_LOST_ACCESS_EFFECTS[DependentKind.HOST],
+            effect=effect,
             outage_at=None,
         )
 

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from datetime import UTC, datetime
+from typing import Protocol
 
 import attrs
 import msgspec
@@ -24,7 +25,15 @@ from acme_manager.services.impact.model import Dependent, DependentKind
 
 UNKNOWN_SERIAL = ""  # stands for an earlier version whose serial number the server does not know
 
-EndpointLookup = Callable[[str], Iterable[EndpointStatus]]  # by the key of a certificate
+
+class MonitoredEndpoints(Protocol):
+    """What the impact analysis needs to know about monitored endpoints."""
+
+    def list_statuses_of_certificate(self, certificate_key: str) -> Iterable[EndpointStatus]:
+        """Return the endpoints that serve a managed certificate, or should serve it."""
+
+    def iter_all_statuses(self) -> Iterator[EndpointStatus]:
+        """Yield the endpoints of all owners."""
 
 
 class Holder(msgspec.Struct, frozen=True, kw_only=True):
@@ -74,7 +83,7 @@ class HolderFinder:
     fetches: CertificateFetchLog
     host_access: HostAccessInspector
     authorization: CertificateAuthorizer
-    list_endpoints: EndpointLookup
+    endpoints: MonitoredEndpoints
 
     def iter_holders(self, certificate: Certificate, now: datetime) -> Iterator[Holder]:
         """Yield all holders. Offline hosts count, because their services keep running."""
@@ -83,7 +92,7 @@ class HolderFinder:
 
     def _iter_endpoints(self, certificate: Certificate) -> Iterator[Holder]:
         """Yield the monitored endpoints that have served a version of the certificate at their last check."""
-        for status in self.list_endpoints(certificate.key):
+        for status in self.endpoints.list_statuses_of_certificate(certificate.key):
             versions = {
                 normalize_serial(served.serial): datetime.fromtimestamp(served.not_after, UTC)
                 for served in status.state.certificates

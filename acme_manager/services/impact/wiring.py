@@ -7,7 +7,7 @@ from acme_manager.services.access.host_access import HostAccessInspector
 from acme_manager.services.access.issuance_policy import CertificateAuthorizer
 from acme_manager.services.activity.wiring import ActivityServices
 from acme_manager.services.impact.analysis import ImpactAnalyzer
-from acme_manager.services.impact.holders import EndpointLookup, HolderFinder
+from acme_manager.services.impact.holders import HolderFinder, MonitoredEndpoints
 from acme_manager.services.impact.losses import LOSS_PREFIX
 from acme_manager.services.impact.side_effects import SideEffectFinder
 from acme_manager.services.runtime.dependencies import NodeDeps
@@ -20,7 +20,7 @@ def build_impact_analyzer(
     authorization: CertificateAuthorizer,
     acme_clients: AcmeClientQueries,
     side_effects: SideEffectFinder,
-    list_endpoints: EndpointLookup,
+    endpoints: MonitoredEndpoints,
 ) -> ImpactAnalyzer:
     """Build the impact analyzer."""
     deps.tasks.persisted_prefixes.append(LOSS_PREFIX)
@@ -31,7 +31,7 @@ def build_impact_analyzer(
             fetches=activity.fetches,
             host_access=host_access,
             authorization=authorization,
-            list_endpoints=list_endpoints,
+            endpoints=endpoints,
         ),
         reports=activity.reports,
         fetches=activity.fetches,

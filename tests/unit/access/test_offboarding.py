@@ -14,10 +14,13 @@ import trio.testing
 
 from acme_manager.config.model import ApiKey
 from acme_manager.domain.access.approval import ApprovalParticipant
-from acme_manager.domain.access.origin import CredentialOrigin
+from acme_manager.domain.access.origin import CredentialOrigin, Person
 from acme_manager.domain.access.token import hash_secret
+from acme_manager.domain.audit.entries import AuditRecord
 from acme_manager.domain.cluster import formats
+from acme_manager.domain.endpoints.endpoint import MonitoredEndpoint
 from acme_manager.errors import AccessDenied, Conflict, LoginDenied, StorageUnavailable
+from acme_manager.services.access.access_history import AccessHistory
 from acme_manager.storage import keys
 from acme_manager.util.concurrency import run_in_background
 from tests.parts.admin_cli import run_cli
@@ -403,3 +406,32 @@ async def test_advice_during_an_upgrade_fits_the_holder_of_an_api_key(monkeypatc
         monkeypatch.setattr(site.api.world.cluster, "get_data_format", lambda: formats.OFFBOARDED_USERS - 1)
         with pytest.raises(Conflict, match="remove the key"):
             site.api.services.access.offboarding.users.require_cluster_support(has_api_key=True)
+
+
+def test_history_has_the_imports_of_a_person_and_the_settings_that_still_exist():
+    person = Person(name="ben", has_api_key=True)
+    history = AccessHistory(person=person)
+    newest_first = [
+        ("ann", "receiver.delete", "deleted", 204),
+        ("ann", "receiver.delete", "chat", 503),
+        ("ann", "issuer.change", "anns", 201),
+        ("ben", "receiver.change", "deleted", 201),
+        ("ben", "receiver.change", "chat", 201),
+        ("ben", "dns_credentials.change", "corp", 200),
+        ("ben", "issuer.change", "refused", 400),
+        ("ben", "certificate.import", "web/shop", 200),
+    ]
+    for holder, action, name, status in newest_first:
+        history.add_entry(AuditRecord(at=1, actor="API key", purpose=holder, action=action, object=name, status=status))
+    assert history.changed_settings == {("Notification receiver", "chat"), ("DNS credentials", "corp")}
+    assert history.imported_by_person == {"web/shop"}
+
+
+async def test_preview_of_a_revocation_counts_the_endpoints_that_a_host_checks():
+    async with open_site() as site:
+        endpoints = site.api.services.endpoints
+        await endpoints.store.save(TEAM, [MonitoredEndpoint(owner=TEAM, host="nas.test", port=443, agent="db1")])
+        response = await site.api.client.post(
+            "/api/v1/impact", json={"action": "revoke", "tokens": [site.tokens[0].id]}, headers=ADMIN
+        )
+        assert "stops checking its monitored endpoints (1)" in await response.get_data(as_text=True)
