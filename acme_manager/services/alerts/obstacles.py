@@ -25,7 +25,7 @@ from acme_manager.services.alerts.renewal_blockers import (
     RenewalBlockers,
     is_ca_expiry,
 )
-from acme_manager.services.alerts.system import SystemAlertContext, compute_system_alerts
+from acme_manager.services.alerts.system import DNS_CREDENTIALS_ALERT_PREFIX, SystemAlertContext, compute_system_alerts
 from acme_manager.services.catalogue.row import CatalogueRow
 from acme_manager.services.limits.ca_budgets import CaRateLimitBudgets
 from acme_manager.services.runtime.transitions import compute_coarse_version
@@ -127,6 +127,9 @@ def describe_obstacle(key: str) -> Alert:
     """Return the description of an obstacle whose alert has not begun, or is not visible."""
     if key in EXPIRING_DEPENDENCIES or key.startswith(EXPIRY_ALERT_PREFIX):
         return build_runbook_alert(key, key, key.removeprefix(EXPIRY_ALERT_PREFIX), severity=Severity.GOOD)
+    if key.startswith(DNS_CREDENTIALS_ALERT_PREFIX):
+        name = key.removeprefix(DNS_CREDENTIALS_ALERT_PREFIX)
+        return build_runbook_alert(key, "failed DNS credentials", name, for_owner=True)
     if key.startswith(TOKEN_ALERT_PREFIX):
         title = "A token that downloads the certificate will expire"
         detail = "Rotate the token before it expires."

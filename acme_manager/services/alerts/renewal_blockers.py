@@ -7,14 +7,18 @@ from collections.abc import Collection, Iterator, Mapping
 
 import attrs
 
-from acme_manager.dns.challenge import split_challenge_type_and_provider
+from acme_manager.dns.challenge import is_within_zone, split_challenge_type_and_provider
 from acme_manager.domain.alerts.forecast import (
     FORECAST_HORIZON_SECONDS,
 )
 from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.limits.ca_budget import ACCOUNT_BUCKET, get_pause_end
 from acme_manager.services.activity.fetches import CertificateFetchLog
-from acme_manager.services.alerts.system import SystemAlertContext, issuance_blocking_alerts
+from acme_manager.services.alerts.system import (
+    DNS_CREDENTIALS_ALERT_PREFIX,
+    SystemAlertContext,
+    issuance_blocking_alerts,
+)
 from acme_manager.services.catalogue.row import CatalogueRow
 from acme_manager.services.limits.ca_budgets import CaRateLimitBudgets
 from acme_manager.services.state.token_index import TokenIndex
@@ -48,6 +52,7 @@ class RenewalBlockers:
     _horizon: float = attrs.field(eq=False)
     owners_with_expiring_tokens: Collection[str]
     _of_choices: Mapping[tuple[str, str], str]  # alert keys, by profile or DNS provider
+    _failed_zones: Mapping[str, str]  # by the name of DNS credentials; an empty zone means all zones
 
     @classmethod
     def collect(
@@ -74,13 +79,16 @@ class RenewalBlockers:
             horizon=horizon,
             owners_with_expiring_tokens=tokens.list_owners_with_final_expiry_before(horizon),
             of_choices=_find_unusable_profiles_and_dns_providers(context),
+            failed_zones=_find_failed_zones(context),
         )
 
     @property
     def has_shared_blockers(self) -> bool:
         """Whether anything other than a token can block a certificate within the forecast's horizon."""
         deadlines = (until for blockers in self._of_issuers.values() for until in blockers.values())
-        return bool(self.pauses or self._of_choices) or any(until < self._horizon for until in deadlines)
+        return bool(self.pauses or self._of_choices or self._failed_zones) or any(
+            until < self._horizon for until in deadlines
+        )
 
     def find_deadlines(self, row: CatalogueRow) -> BlockerDeadlines:
         """Return the blockers of a certificate. A missing issuer is not a blocker, but a condition."""
@@ -96,7 +104,17 @@ class RenewalBlockers:
         if self._of_choices:
             refused = (self._of_choices.get(chosen) for chosen in self._profile_and_dns_provider_keys(certificate))
             blockers = {**blockers, **dict.fromkeys(filter(None, refused), ALREADY_BROKEN)}
+        if self._failed_zones:
+            blockers = {**blockers, **dict.fromkeys(self._iter_failed_credentials_keys(certificate), ALREADY_BROKEN)}
         return blockers
+
+    def _iter_failed_credentials_keys(self, certificate: Certificate) -> Iterator[str]:
+        """Yield the alert keys of the failed DNS credentials that a certificate's renewal needs."""
+        for record_name, writers in self.context.renewability.evaluate(certificate).writers.items():
+            for name in writers[:1]:  # an order continues without the additional providers
+                zone = self._failed_zones.get(name)
+                if zone is not None and (not zone or is_within_zone(record_name, zone)):
+                    yield DNS_CREDENTIALS_ALERT_PREFIX + name
 
     def _profile_and_dns_provider_keys(self, certificate: Certificate) -> Iterator[tuple[str, str]]:
         """Yield a certificate's lookup keys: (issuer, profile), then an empty string and the DNS provider."""
@@ -176,6 +194,15 @@ def _find_unusable_profiles_and_dns_providers(context: SystemAlertContext) -> Ma
     for name, finding in context.issuer_findings.all().items():
         alert_keys |= {(name, profile): f"{_ISSUER_WARNING_PREFIX}{name}" for profile in finding.withdrawn}
     return alert_keys
+
+
+def _find_failed_zones(context: SystemAlertContext) -> Mapping[str, str]:
+    """Return the zone in which each set of DNS credentials has failed; empty if the zone is unknown."""
+    failed_zones = {}
+    for name, status in context.dns_status.find_blocking_failures().items():
+        zones = context.settings.config.dns_credentials[name].zones
+        failed_zones[name] = max((zone for zone in zones if is_within_zone(status.domain, zone)), key=len, default="")
+    return failed_zones
 
 
 def _failing_dependencies(context: SystemAlertContext) -> Iterator[str]:

@@ -35,7 +35,9 @@ from acme_manager.services.activity.plain_http import PlainHttpMonitor
 from acme_manager.services.alerts.identities import identity_alerts
 from acme_manager.services.backup.backup import LastBackupMonitor
 from acme_manager.services.certificates.identity_scan import IdentityReports
+from acme_manager.services.issuers.dns_status import DnsStatusRecords
 from acme_manager.services.issuers.health import IssuerHealth, IssuerHealthRegistry
+from acme_manager.services.issuers.renewability_monitor import RenewabilityMonitor
 from acme_manager.services.limits.ca_budgets import IssuerBudget
 from acme_manager.services.renewal.ari import MovedRenewalWindows
 from acme_manager.services.runtime.background_tasks import WorkerRunTracker
@@ -49,6 +51,7 @@ from acme_manager.services.settings import Settings
 from acme_manager.services.state.tables import SharedMapRecords
 from acme_manager.storage.embedded.decisions import CLUSTER_COMPONENT, is_message_about_down_hosts
 
+DNS_CREDENTIALS_ALERT_PREFIX = "failed DNS credentials "
 NO_LEADER_ALERT_KEY = "leader"
 _READ_ONLY_MESSAGE = "Without a leader, certificates can be downloaded, but not requested, renewed or changed."
 PLAIN_HTTP_ALERT_KEY = "plain callers"  # operators know of this alert, since they are migrating to TLS
@@ -66,6 +69,8 @@ class SystemAlertContext:
     dependencies: DependencyHealthTracker
     backup: LastBackupMonitor
     issuer_findings: IssuerHealthRegistry
+    dns_status: DnsStatusRecords
+    renewability: RenewabilityMonitor
     worker_runs: WorkerRunTracker
     plain_http: PlainHttpMonitor
     node_status: NodeStatusExchange
@@ -89,6 +94,7 @@ def compute_system_alerts(
         alerts += [*_storage_rollback_alerts(context), *_cluster_member_alerts(context), *_dependency_alerts(context)]
         alerts += [
             *_background_worker_alerts(context),
+            *_dns_credentials_alerts(context),
             *_rate_limit_alerts(budgets),
             *_overdue_backup_alerts(context),
             *_moved_renewal_window_alerts(context),
@@ -155,6 +161,14 @@ def _issuer_health_alerts(context: SystemAlertContext, *, for_owner: bool) -> It
             yield alert(ISSUER_ALERT_PREFIX + name, runbook_key, name, reason=reason, since=finding.since)
         if finding.warning:
             yield alert(f"account at {name}", finding.warning_key, name, reason=finding.warning)
+
+
+def _dns_credentials_alerts(context: SystemAlertContext) -> Iterator[Alert]:
+    for name, status in context.dns_status.find_blocking_failures().items():
+        reason = f"The last {status.source} failed for {status.domain}: {status.error}"
+        yield build_runbook_alert(
+            DNS_CREDENTIALS_ALERT_PREFIX + name, "failed DNS credentials", name, reason=reason, page="dns"
+        )
 
 
 def _describe_failover(context: SystemAlertContext, issuer: str) -> str:

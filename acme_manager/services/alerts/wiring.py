@@ -21,6 +21,7 @@ from acme_manager.services.certificates.identity_scan import IdentityReports
 from acme_manager.services.dane.tlsa_monitor import TlsaMonitor
 from acme_manager.services.endpoints.registry import EndpointRegistry
 from acme_manager.services.health.wiring import HealthServices
+from acme_manager.services.issuers.dns_status import DnsStatusRecords
 from acme_manager.services.limits.ca_budgets import CaRateLimitBudgets
 from acme_manager.services.renewal.ari import moved_window_entries
 from acme_manager.services.runtime.dependencies import NodeDeps
@@ -65,6 +66,8 @@ def make_alert_services(  # noqa: PLR0913, PLR0917 one parameter for each source
         dependencies=health.dependencies,
         backup=health.backup,
         issuer_findings=context.issuer_health,
+        dns_status=DnsStatusRecords(deps.ring, context.settings, deps.clock),
+        renewability=deps.renewability,
         worker_runs=activity.worker_runs,
         plain_http=activity.plain_http,
         node_status=activity.node_status,

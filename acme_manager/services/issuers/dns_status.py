@@ -26,12 +26,16 @@ _MIN_REPUBLISH_INTERVAL = timedelta(minutes=1)  # for orders with the same outco
 
 
 class DnsCredentialsTest(msgspec.Struct, frozen=True, kw_only=True):
-    """The result of writing a TXT record for `domain`."""
+    """The result of writing a TXT record for `domain`.
+
+    `blocks_renewals` is true after a failed test, or if the provider has rejected the credentials in an order.
+    """
 
     ok: bool
     at: datetime
     domain: str
     error: str
+    blocks_renewals: bool = False
 
 
 class DnsCredentialsStatus(DnsCredentialsTest, frozen=True, kw_only=True):
@@ -65,11 +69,16 @@ class DnsStatusRecords:
             return None
         return DnsCredentialsStatus(**msgspec.structs.asdict(result), source="order" if order else "test")
 
+    def find_blocking_failures(self) -> dict[str, DnsCredentialsStatus]:
+        """Return the status of each set of credentials whose latest result blocks renewals, by name."""
+        statuses = {name: self.get_status(name) for name in self._settings.config.dns_credentials}
+        return {name: status for name, status in statuses.items() if status is not None and status.blocks_renewals}
+
     def record_test(self, tested: DnsCredentials, domain: str, error: str) -> None:
         """Publish a test's result, unless the credentials have changed during the test."""
         if self._can_publish(tested, formats.STORED_ISSUERS):
             with suppress(Unavailable):  # no longer the leader; the caller still gets the result
-                self._tests.put(tested.name, self._build_result(domain, error))
+                self._tests.put(tested.name, self._build_result(domain, error, blocks_renewals=bool(error)))
             _remove_result(self._orders, tested.name)
 
     def record_order(
@@ -81,9 +90,17 @@ class DnsStatusRecords:
             return
         if error is not None and (error.cause == "input" or (error.cause == "zone" and not credentials.zones)):
             return  # the requested name is at fault
-        result = self._build_result(record.domain or record.name, str(error or ""))
+        is_rejected = error is not None and error.cause == "credentials"
+        status = self.get_status(credentials.name)
+        if error is not None and not is_rejected and status is not None and status.blocks_renewals:
+            return  # another kind of failure does not show that the credentials work again
+        result = self._build_result(record.domain or record.name, str(error or ""), blocks_renewals=is_rejected)
         previous = self._orders.get(credentials.name)
-        if previous is None or previous.ok != result.ok or abs(result.at - previous.at) >= _MIN_REPUBLISH_INTERVAL:
+        if (
+            previous is None
+            or (previous.ok, previous.blocks_renewals) != (result.ok, is_rejected)
+            or abs(result.at - previous.at) >= _MIN_REPUBLISH_INTERVAL
+        ):
             with suppress(Unavailable):
                 self._orders.put(credentials.name, result)
 
@@ -96,9 +113,13 @@ class DnsStatusRecords:
         is_current = self._settings.config.dns_credentials.get(credentials.name) == credentials
         return is_current and self._ring.get_data_format() >= required_format
 
-    def _build_result(self, domain: str, error: str) -> DnsCredentialsTest:
+    def _build_result(self, domain: str, error: str, *, blocks_renewals: bool) -> DnsCredentialsTest:
         return DnsCredentialsTest(
-            ok=not error, at=self._clock.now(), domain=domain, error=truncate_text(error, _MAX_ERROR_CHARACTERS)
+            ok=not error,
+            at=self._clock.now(),
+            domain=domain,
+            error=truncate_text(error, _MAX_ERROR_CHARACTERS),
+            blocks_renewals=blocks_renewals,
         )
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import random
 from contextlib import asynccontextmanager
+from types import SimpleNamespace
 
 import attrs
 import pytest
@@ -12,6 +13,7 @@ import trio.testing
 from acme_manager.config.known_cas import KNOWN_CAS
 from acme_manager.dns.lookup import DnsLookup
 from acme_manager.dns.propagation import DnsPropagationChecker
+from acme_manager.domain.alerts.runbook import build_runbook_link
 from acme_manager.domain.certificates.certificate import CertificateId
 from acme_manager.errors import AccountRefused, AcmeManagerError, DnsFailed
 from acme_manager.util.concurrency import run_in_background
@@ -240,3 +242,31 @@ async def test_restricted_token_learns_why_it_cannot_manage_silences():
         headers = {"Authorization": f"Bearer {(await send(api, 'POST /token', 201, token))['token']}"}
         response = await api.client.delete("/api/v1/silences/any", headers=headers)
         assert "use an unrestricted token" in await response.get_data(as_text=True)
+
+
+@pytest.mark.parametrize("source", ["test", "order"])
+async def test_failed_dns_credentials_put_the_certificates_of_their_zone_at_risk(source, monkeypatch):
+    monkeypatch.setattr("acme_manager.domain.alerts.forecast.FORECAST_HORIZON_SECONDS", 400 * 86400)
+
+    async def list_blocked_names():
+        page = await send(api, "GET /certificates?reason=renewal_blocked", 200)
+        return [certificate["name"] for certificate in page]
+
+    async with open_api_with_dns() as api:
+        with api.services.catalogue.certificates.watch_state():
+            await request_wildcard(api)
+            await api.world.certificates.request(ALICE, certificate_params(issuer="ca", domain="*.example.org"))
+            statuses = api.services.issuer_settings.dns_status
+            credentials = api.services.settings.config.dns_credentials
+            record = SimpleNamespace(credentials="zone", domain="www.example.com")
+            statuses.record_order(credentials, record, DnsFailed("timeout", cause="propagation"))
+            assert await list_blocked_names() == []
+            if source == "test":
+                statuses.record_test(credentials["zone"], "example.com", "bad key")
+            else:
+                statuses.record_order(credentials, record, DnsFailed("bad key", cause="credentials"))
+            statuses.record_order(credentials, record, DnsFailed("timeout", cause="unavailable"))
+            assert await list_blocked_names() == ["web"]
+            assert build_runbook_link("failed DNS credentials") in str(await send(api, "GET /alerts", 200))
+            statuses.record_test(credentials["zone"], "example.com", "")
+            assert await list_blocked_names() == []
