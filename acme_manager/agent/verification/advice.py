@@ -12,6 +12,7 @@ import trio
 from acme_manager.agent.verification.listeners import TcpListener
 from acme_manager.agent.verification.probe import TlsProbeResult, make_client_only_result
 from acme_manager.agent.verification.services import ServedCertificateObservation
+from acme_manager.domain.hosts.host_report import REMOVED_NAME_ERROR
 from acme_manager.domain.hosts.verification import ServedNameStatus, is_name_covered
 from acme_manager.domain.text.name_lists import format_truncated_name_list
 from acme_manager.domain.times import format_utc_time
@@ -65,8 +66,8 @@ async def _describe_wrong_served_certificate(
     if observation.status is ServedNameStatus.FOREIGN:
         if not is_name_covered(installed.names, observation.name):
             return (
-                f"{observation.listener} still has a site for {observation.name}, but the certificate no longer has "
-                "that name, so clients get a hostname mismatch. Add the name to the certificate again, or give the "
+                f"{observation.listener} still has a site for {observation.name}, but {REMOVED_NAME_ERROR}, "
+                "so clients get a hostname mismatch. Add the name to the certificate again, or give the "
                 "site another certificate. If the name is retired, remove the name from the service's configuration"
             )
         if not is_name_covered(served.names, observation.name):

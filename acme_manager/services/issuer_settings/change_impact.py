@@ -23,6 +23,7 @@ from acme_manager.services.impact.losses import CertificateLoss
 from acme_manager.services.impact.model import Dependent, Impact, build_missing_impact
 from acme_manager.services.issuers.dns_status import DnsStatusRecords
 from acme_manager.services.issuers.renewal_risks import RenewalComparison, RenewalRisk
+from acme_manager.services.issuers.trust_changes import describe_trust_changes
 from acme_manager.services.runtime.dependencies import NodeDeps
 from acme_manager.util.concurrency import CooperativeIterator, map_concurrently
 
@@ -117,7 +118,18 @@ class SettingsImpactAnalyzer:
         )
         is_unchanged = updated == config.issuers[updated.name]
         risks = [] if is_unchanged else await self._find_risks(changed, issuer=updated.name)
-        return await self._build_impact("issuer", updated.name, risks, "affected by the change of")
+        impact = await self._build_impact("issuer", updated.name, risks, "affected by the change of")
+        trust_changes = describe_trust_changes(config.issuers[updated.name], updated)
+        if not trust_changes:
+            return impact
+        renewed = await self._find_certificates(
+            lambda certificate: self._deps.state.get_renewal_issuer(certificate) == updated.name
+        )
+        if not renewed:
+            return impact
+        warnings = [f"{change}: {_format_keys(renewed)}." for change in trust_changes]
+        summary = impact.summary if risks else "No renewal is expected to fail."
+        return replace(impact, summary=summary, warnings=[*warnings, *impact.warnings])
 
     async def analyze_dns_credentials(
         self, name: str, deleted_keys: Collection[str] = (), deleted_credentials: Collection[str] = ()

@@ -270,3 +270,11 @@ async def test_failed_dns_credentials_put_the_certificates_of_their_zone_at_risk
             assert build_runbook_link("failed DNS credentials") in str(await send(api, "GET /alerts", 200))
             statuses.record_test(credentials["zone"], "example.com", "")
             assert await list_blocked_names() == []
+
+
+async def test_preview_names_the_certificates_that_a_new_directory_will_renew():
+    async with open_api_with_dns() as api:
+        update = {"action": "update", "issuer_updates": [CA | {"id": "ca", "ca_dir_url": "https://other.test/dir"}]}
+        assert "must trust" not in str(await send(api, "POST /impact", 200, update))
+        await request_wildcard(api)
+        assert "trust that CA before the next renewal: alice/web" in str(await send(api, "POST /impact", 200, update))
