@@ -227,6 +227,15 @@ def undo_mistakes() -> None:
     run_playbook("--limit=web4", "mail.yml", expected_error="agent_allow_certificate_removal")
 
 
+def repair_drift() -> None:
+    """Damage the configuration of a node and of a host, and preview a new admin API key."""
+    _NODES[0].run("echo 'damaged: [' >>/etc/acme-manager/config.yml")
+    _WEB_HOSTS[0].run("echo 'damaged: [' >>/etc/acme-manager/client-config.yml")
+    run_playbook("--limit=node1", expected_error="config.yml is not valid YAML")
+    run_playbook("--limit=node1,web1", server_adopt=True)
+    run_playbook("--limit=node1,web1", "--check", acme_manager_api_key=_generate_secret())
+
+
 def retire() -> None:
     """Move a host to another owner, and retire the host. No token may stay valid, and nginx must keep its files."""
     host = _WEB_HOSTS[4]
@@ -406,6 +415,7 @@ STEPS = {
     "reconfigure": reconfigure,
     "hosts": change_hosts,
     "undo": undo_mistakes,
+    "drift": repair_drift,
     "retire": retire,
     "backups": schedule_backups,
     "adopt": enroll_and_adopt,

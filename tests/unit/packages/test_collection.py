@@ -251,6 +251,22 @@ def test_only_near_misses_count_as_misspelled_variables() -> None:
     assert settings.describe_misspelled_variables(unrelated, options) == []
 
 
+@pytest.mark.parametrize("text", ["", "damaged: [", "text", "- item"])
+def test_damaged_configuration_has_no_settings(text: str) -> None:
+    assert settings.parse_installed_config(text) == {}
+
+
+def test_token_of_a_host_without_certificates_is_restricted() -> None:
+    rights = settings.derive_token_rights([], pull_only=False)
+    assert rights == {"scope": ["read"], "domains": ["no-certificate.invalid"], "issuers": []}
+
+
+def test_certificates_whose_renewal_reloads_nothing_are_found() -> None:
+    config = {"common": {}, "certificate": [CERTIFICATES[0] | {"post_cmd_run": "reload"}, CERTIFICATES[1]]}
+    assert settings.list_certificates_without_hook(config) == ["wildcard"]
+    assert settings.list_certificates_without_hook(config | {"common": {"reload": True}}) == []
+
+
 def test_san_list_grants_the_same_names_as_text() -> None:
     entry = CERTIFICATES[0] | {"san": ["a.example.com", "b.example.com"]}
     rights = settings.derive_token_rights([entry], pull_only=False)

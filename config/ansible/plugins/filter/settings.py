@@ -15,6 +15,7 @@ PlaysByCertificate = Mapping[str, Sequence[str]]
 
 _HEADER = "# Managed by Ansible (acme_manager.deploy). The next run overwrites manual changes.\n"
 _COMMON_HOOK_SETTINGS = ("post_cmd_run", "post_cmd_timeout", "cmd_shell", "cmd_enabled")
+_UNUSED_NAME = "no-certificate.invalid"  # a token without names would be unrestricted
 _MIN_TYPO_SIMILARITY = 0.9
 _MAX_TYPO_LENGTH_DIFFERENCE = 1  # a longer name, such as agent_certificates_web, is the user's own variable
 
@@ -34,6 +35,15 @@ def _convert_to_plain_types(value: Any) -> Any:
         if isinstance(value, plain_type):
             return plain_type(value)
     return None if value is None else str.__str__(str(value))
+
+
+def parse_installed_config(text: str) -> Settings:
+    """Return the settings in a host's configuration file; empty if the file is missing or not a YAML mapping."""
+    try:
+        config = yaml.safe_load(text)
+    except yaml.YAMLError:
+        return {}
+    return config if isinstance(config, dict) else {}
 
 
 def is_unmanaged_file(text: str) -> bool:
@@ -113,6 +123,15 @@ def list_changed_hooks(old: Settings | None, new: Settings) -> list[str]:
     return [identity for identity, hooks in new_hooks.items() if old_hooks.get(identity, hooks) != hooks]
 
 
+def list_certificates_without_hook(config: Settings) -> list[str]:
+    """Return the certificates of an agent's configuration whose renewal reloads no service."""
+    common = config["common"]
+    if common.get("post_cmd_run") or common.get("reload"):
+        return []
+    entries = [entry for entry in config["certificate"] if not (entry.get("post_cmd_run") or entry.get("destinations"))]
+    return list_certificate_identities(entries)
+
+
 def _collect_hooks_by_identity(config: Settings) -> dict[str, tuple[object, ...]]:
     common = config.get("common") or {}
     return {
@@ -175,6 +194,8 @@ def _normalize_name(name: str) -> str:
 
 def derive_token_rights(certificates: Sequence[Settings], pull_only: bool) -> dict[str, list[str]]:
     """Return the least rights that an agent needs. A wildcard name does not grant the names below it."""
+    if not certificates:
+        return {"scope": ["read"], "domains": [_UNUSED_NAME], "issuers": []}
     names = set()
     for entry in map(join_san_list, certificates):
         alternative_names = re.findall(r"[^,;\s]+", str(entry.get("san") or ""))
@@ -215,11 +236,13 @@ class FilterModule:
         return {
             "certificate_changes": describe_certificate_changes,
             "certificate_identities": list_certificate_identities,
+            "certificates_without_hook": list_certificates_without_hook,
             "changed_hooks": list_changed_hooks,
             "changed_settings": list_changed_settings,
             "config_file": format_config_file,
             "foreign_removals": describe_foreign_removals,
             "host_port": join_host_port,
+            "installed_config": parse_installed_config,
             "is_unmanaged": is_unmanaged_file,
             "join_san_list": join_san_list,
             "misspelled_variables": describe_misspelled_variables,

@@ -24,6 +24,11 @@ def run_cli(module: AnsibleModule, *arguments: str) -> Any:
         "ACME_MANAGER_API_KEY": module.params["api_key"],
     }
     exit_code, output, error = run_command(module, ["acme-manager", *arguments, "--json"], variables)
+    if exit_code != 0 and "API Key not valid" in error:
+        module.fail_json(
+            msg="The server does not accept acme_manager_api_key. Correct the variable. If the key is new, first run "
+            "the role 'server' on all nodes."
+        )
     if exit_code != 0:
         module.fail_json(msg=f"'acme-manager {' '.join(arguments[:2])}' failed: {error.strip()}")
     return json.loads(output)

@@ -22,6 +22,8 @@ options:
     type: str
     choices: [installed, healthy, served]
     required: true
+  unserved: {description: Certificates that need not be in use., type: list, elements: str, default: []}
+  without_hook: {description: Certificates that cause a warning if in use., type: list, elements: str, default: []}
   retry: {description: Whether to make the agent retry failed orders and hooks once., type: bool, required: true}
   timeout: {description: The longest wait in seconds., type: int, required: true}
 """
@@ -40,8 +42,8 @@ def explain_unfinished_certificate(row: Mapping[str, Any], state: str) -> str:
         return to_do or "the certificate is not installed"
     if state == "served" and row.get("verification") != "current" and not is_delivered:
         return row.get("served") or (
-            "no service serves the certificate. Configure a service to use it, add 'check' to its entry, or set "
-            "agent_require_served to false"
+            "no service serves the certificate. Configure a service to use it, add 'check' to its entry, or list "
+            "a client certificate in agent_unserved_certificates"
         )
     return ""
 
@@ -55,7 +57,8 @@ def read_status(module: AnsibleModule) -> tuple[dict[str, Any], list[str]]:
     rows = {row["certificate"]: row for row in json.loads(output)}
     reasons = []
     for identity in module.params["certificates"]:
-        reason = explain_unfinished_certificate(rows.get(identity, {}), state)
+        required_state = "installed" if identity in module.params["unserved"] else state
+        reason = explain_unfinished_certificate(rows.get(identity, {}), required_state)
         if reason:
             reasons.append(f"{identity}: {reason}")
     if state != "installed":
@@ -76,6 +79,8 @@ def main() -> None:
     arguments = {
         "certificates": {"type": "list", "elements": "str", "required": True},
         "state": {"type": "str", "choices": ["installed", "healthy", "served"], "required": True},
+        "unserved": {"type": "list", "elements": "str", "default": []},
+        "without_hook": {"type": "list", "elements": "str", "default": []},
         "retry": {"type": "bool", "required": True},
         "timeout": {"type": "int", "required": True},
     }
@@ -93,6 +98,12 @@ def main() -> None:
             module.fail_json(msg=message, disconnected=exit_code == _EXIT_UNREACHABLE, stdout=output, stderr=error)
         time.sleep(_POLL_INTERVAL_SECONDS)
         rows, reasons = read_status(module)
+    for identity in module.params["without_hook"]:
+        if rows[identity].get("verification") == "current":
+            module.warn(
+                f"The certificate {identity} has no post_cmd_run. Unless the service rereads its files automatically, "
+                "add a hook that reloads the service after each renewal."
+            )
     undeclared = [name for name, row in rows.items() if row.get("names") and name not in module.params["certificates"]]
     module.exit_json(changed=is_retrying, undeclared=undeclared)
 

@@ -51,8 +51,9 @@ def find_token(module: AnsibleModule, purpose: str) -> dict[str, Any]:
     if installed_id and not module.params["reenroll"]:
         module.fail_json(
             msg=f"The host has a token that the server does not list as '{purpose}' of the owner '{owner}'. The token "
-            "was revoked or not created by this role, or agent_owner or the inventory name has changed. If you trust "
-            "the host, run the playbook once for this host with '-e agent_reenroll=true'."
+            "was revoked or not created by this role, or agent_owner or the inventory name has changed. If the "
+            "cluster was rebuilt, restore its backup, which has the token: see docs/reference/ansible.md. Otherwise, "
+            "if you trust the host, run the playbook once for this host with '-e agent_reenroll=true'."
         )
     return next(iter(tokens.values()), {})
 
@@ -100,7 +101,8 @@ def main() -> None:
     token = find_token(module, purpose)
     require_unshared_certificates(module, token.get("id"))
     current = {right: sorted(token.get(right) or ()) for right in _OPTIONS_BY_RIGHT}
-    declared = {right: sorted(set(params["rights"][right])) for right in _OPTIONS_BY_RIGHT}
+    # An empty list would remove the restriction.
+    declared = {right: sorted(set(params["rights"][right])) or current[right] for right in _OPTIONS_BY_RIGHT}
     wanted = declared
     if not params["exclusive"]:
         wanted = {right: sorted({*current[right], *declared[right]}) for right in _OPTIONS_BY_RIGHT}

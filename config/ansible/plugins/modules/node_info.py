@@ -71,6 +71,16 @@ def list_cluster_errors(module: AnsibleModule) -> list[str]:
     return [error for error in errors if error]
 
 
+def require_no_failed_start(module: AnsibleModule) -> None:
+    """Fail with the local server's last error if the server has exited, and systemd will not start it again."""
+    has_pending_job = bool(read_unit_property(module, "acme-manager", "Job"))
+    if has_pending_job or read_unit_property(module, "acme-manager", "ActiveState") != "failed":
+        return
+    command = ["journalctl", "_SYSTEMD_UNIT=acme-manager.service", "--output=cat", "--lines=1", "--quiet"]
+    _exit_code, last_line, _error = run_command(module, command)
+    module.fail_json(msg=f"The server has exited. 'journalctl -u acme-manager' ends with: {last_line.strip()}")
+
+
 def read_key_pin(module: AnsibleModule) -> tuple[str, bool]:
     """Return the pin of the local node's key, and whether `tls.secret` determines that key."""
     with socket.create_connection((_LOCAL_HOST, module.params["port"]), _REQUEST_TIMEOUT_SECONDS) as connection:
@@ -113,6 +123,7 @@ def main() -> None:
     module = AnsibleModule(arguments, supports_check_mode=True)
     deadline = time.monotonic() + module.params["timeout"]
     while errors := list_cluster_errors(module):
+        require_no_failed_start(module)
         if time.monotonic() > deadline:
             module.fail_json(
                 msg=f"{'. '.join(errors)}. The rollout stops after {module.params['timeout']} s of waiting. Run "

@@ -5,6 +5,7 @@ agent_certificates: []
 agent_config: {}
 agent_pull_only: false
 agent_require_served: true
+agent_unserved_certificates: []
 agent_url: ""
 agent_pinned_key: ""
 agent_flags: []

@@ -34,7 +34,7 @@ argument_specs:
         type: str
         required: true
       agent_state:
-        description: C(present) needs at least one certificate. C(absent) retires the agent, and keeps the certificate files.
+        description: C(present) needs a certificate, or C(common.trust) in C(agent_config). C(absent) retires the agent, and keeps the certificate files.
         type: str
         choices: [present, absent]
         default: present
@@ -52,9 +52,14 @@ argument_specs:
         type: bool
         default: false
       agent_require_served:
-        description: Fail unless a service serves each certificate. Turn this off for client certificates.
+        description: Fail unless a service serves each certificate.
         type: bool
         default: true
+      agent_unserved_certificates:
+        description: Exceptions to C(agent_require_served), such as client certificates, by name or as C(ISSUER/DOMAIN).
+        type: list
+        elements: str
+        default: []
       agent_url:
         description: The server's URL, such as that of a load balancer. If empty, the agent gets the addresses and the pin of the nodes.
         type: str
@@ -98,7 +103,7 @@ argument_specs:
         type: bool
         default: true
       agent_allow_certificate_removal:
-        description: Accept that this play removes certificates that only another play or playbook has listed.
+        description: Accept that this play removes certificates that only another play or playbook has listed, or all certificates.
         type: bool
         default: false
   install:

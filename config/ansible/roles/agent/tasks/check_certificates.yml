@@ -2,12 +2,23 @@
 - name: Require certificates
   ansible.builtin.assert:
     that:
-      - agent_certificates | length > 0 # a token without names would be unrestricted
+      - agent_certificates | length > 0 or _agent_trusted_roots | length > 0
       - agent_certificates | rejectattr('domain', 'defined') | length == 0
       - agent_certificates | rejectattr('issuer', 'defined') | length == 0
       - agent_config.certificate is undefined
-    fail_msg: List all certificates in agent_certificates, at least one, and each with a domain and an issuer. To retire the agent, set agent_state to absent.
+    fail_msg: >-
+      List all certificates in agent_certificates, each with a domain and an issuer. The list can be empty only with
+      agent_config.common.trust. To retire the agent, set agent_state to absent.
     quiet: true
+
+- name: Protect the certificates from a forgotten list
+  ansible.builtin.fail:
+    msg: >-
+      agent_certificates is empty, but the host has certificates. To remove all certificates from the agent's configuration,
+      run the playbook once with '-e agent_allow_certificate_removal=true'.
+  when:
+    - agent_certificates | length == 0 and not agent_allow_certificate_removal | bool
+    - _agent_old_config.certificate | default(_agent_old_plays, true) | length > 0
 
 - name: Refuse a second list of certificates for the host
   ansible.builtin.fail:

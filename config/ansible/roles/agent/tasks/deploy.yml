@@ -85,7 +85,7 @@
   block:
     - name: Wait until the certificates are installed
       acme_manager.deploy.agent_status:
-        certificates: "{{ _agent_identities }}"
+        certificates: "{{ _agent_identities or _agent_trusted_roots }}"
         state: installed
         retry: "{{ _agent_service is not changed }}"
         timeout: "{{ agent_timeout }}"

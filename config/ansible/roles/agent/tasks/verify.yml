@@ -6,6 +6,8 @@
       acme_manager.deploy.agent_status:
         certificates: "{{ _agent_identities }}"
         state: "{{ 'served' if agent_require_served | bool else 'healthy' }}"
+        unserved: "{{ agent_unserved_certificates }}"
+        without_hook: "{{ _agent_config_text | from_yaml | acme_manager.deploy.certificates_without_hook }}"
         retry: true
         timeout: "{{ agent_timeout }}"
       register: _agent_status

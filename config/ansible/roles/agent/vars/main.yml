@@ -6,7 +6,9 @@ _agent_node: >-
   {{ _agent_node_states.results | default([]) | selectattr('ready', 'defined') | selectattr('ready') | first | default({}) }}
 _agent_admin_url: "{{ 'https://localhost:' ~ _agent_port if _agent_nodes else agent_url }}"
 _agent_admin_pin: "{{ _agent_node.pin | default(agent_pinned_key) }}"
-_agent_has_server: "{{ _agent_node | length > 0 or _agent_nodes | length == 0 }}"
+_agent_has_server: >-
+  {{ _agent_nodes | length == 0
+     or (_agent_node | length > 0 and not hostvars[_agent_node.item]._server_lacks_api_key | default(false)) }}
 
 _agent_urls: >-
   {{ agent_url.split(',') | map('trim') if agent_url else
@@ -29,12 +31,13 @@ _agent_base_config:
   certificate: "{{ agent_certificates | map('acme_manager.deploy.join_san_list') | list }}"
 _agent_config_text: "{{ _agent_base_config | combine(agent_config, recursive=true) | acme_manager.deploy.config_file }}"
 _agent_identities: "{{ agent_certificates | acme_manager.deploy.certificate_identities }}"
+_agent_trusted_roots: "{{ agent_config.common.trust | default([], true) | map('regex_replace', '$', '/CA') | list }}"
 _agent_shares_keys: "{{ agent_pull_only | bool or agent_config.common.certificate_backup | default(false) | bool }}"
 
 _agent_old_config_text: "{{ _agent_old_files.results[0].content | default('') | b64decode }}"
 _agent_old_token_id: "{{ _agent_old_files.results[1].content | default('') | b64decode | acme_manager.deploy.token_id }}"
 _agent_is_unmanaged: "{{ _agent_old_config_text | acme_manager.deploy.is_unmanaged }}"
-_agent_old_config: "{{ _agent_old_config_text | from_yaml or {} }}"
+_agent_old_config: "{{ _agent_old_config_text | acme_manager.deploy.installed_config }}"
 _agent_changed_hooks: "{{ _agent_old_config | acme_manager.deploy.changed_hooks(_agent_config_text | from_yaml) }}"
 
 _agent_play: "the play '{{ ansible_play_name }}' of {{ query('acme_manager.deploy.playbook_names') | join(' ') }}"

@@ -18,6 +18,6 @@
     config: "{{ _server_config_text }}"
     variables: "{{ server_variables | acme_manager.deploy.variables_file }}"
     flags: "{{ _server_flags }}"
-    backup: "{{ _server_old_config_text | acme_manager.deploy.is_unmanaged }}"
+    backup: "{{ _server_old_config_text | acme_manager.deploy.is_unmanaged or _server_has_damaged_config }}"
     validate: "{{ not (ansible_check_mode and (packages_plan is changed or _server_written_files is changed)) }}"
   register: _server_written_config

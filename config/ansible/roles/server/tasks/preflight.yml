@@ -71,6 +71,28 @@
       service's flags into the role's variables, and run the playbook once with '-e server_adopt=true'.
     quiet: true
 
+- name: Require a readable configuration
+  ansible.builtin.fail:
+    msg: >-
+      /etc/acme-manager/config.yml is not valid YAML, so the role can't check for changed secrets and removed issuers. Correct
+      the file. To replace the file without these checks, run the playbook once with '-e server_adopt=true'.
+  when: _server_has_damaged_config and not server_adopt | bool
+
+# In check mode, the node does not get a new key, so the role `agent` can't preview tokens.
+- name: Record what the node lacks
+  ansible.builtin.set_fact:
+    _server_lacks_api_key: "{{ ansible_check_mode and _server_api_key_hash not in _server_old_config_text }}"
+    _server_is_new: "{{ _server_old_config_text | length == 0 }}"
+
+- name: Report a new cluster
+  ansible.builtin.debug:
+    msg: >-
+      No node has a configuration, so the role creates a new, empty cluster. If the nodes replace a lost cluster, follow
+      'Restore a lost cluster' in docs/reference/ansible.md before you enroll hosts.
+  when:
+    - _server_is_embedded and inventory_hostname == _server_nodes | first
+    - _server_nodes | map('extract', hostvars) | map(attribute='_server_is_new', default=false) is all
+
 - name: Protect the storage secret
   ansible.builtin.assert:
     that: _server_old_storage_secret in ['', _server_files['storage.secret'] | trim]
@@ -86,12 +108,12 @@
   when: _server_errors | length > 0
   vars:
     _server_errors: >-
-      {{ _server_old_config_text | from_yaml
+      {{ _server_old_config
          | acme_manager.deploy.unsafe_server_changes(_server_config_text | from_yaml, server_allow_new_tls_secret | bool) }}
 
 - name: List the settings that change
   ansible.builtin.debug:
-    msg: "{{ _server_old_config_text | from_yaml | acme_manager.deploy.changed_settings(_server_config_text | from_yaml) }}"
+    msg: "{{ _server_old_config | acme_manager.deploy.changed_settings(_server_config_text | from_yaml) }}"
   when: _server_old_config_text not in ['', _server_config_text]
 
 - name: Plan the packages
@@ -138,4 +160,4 @@
   vars:
     _server_unlisted_members: >-
       {{ _server_state.running_members | default([])
-         | acme_manager.deploy.unlisted_members(_server_old_config_text | from_yaml, _server_config_text | from_yaml) }}
+         | acme_manager.deploy.unlisted_members(_server_old_config, _server_config_text | from_yaml) }}

@@ -14,10 +14,11 @@ _server_managed_paths: >-
   {{ ['/etc/default/acme-manager']
      + (_server_files | list + ['.env', 'config.yml']) | map('regex_replace', '^', '/etc/acme-manager/') | list }}
 
+_server_api_key_hash: "{{ acme_manager_api_key | trim | hash('sha256') }}"
 _server_base_config:
   common:
     api_keys:
-      - hash: "{{ acme_manager_api_key | trim | hash('sha256') }}"
+      - hash: "{{ _server_api_key_hash }}"
         purpose: Ansible
     ring_keys: "{{ server_ring_keys }}"
     ring_members: "{{ _server_addresses | sort | map('acme_manager.deploy.host_port', 7946) }}"
@@ -30,8 +31,10 @@ _server_config_text: >-
      | acme_manager.deploy.config_file }}
 
 _server_old_config_text: "{{ _server_old_files.results[0].content | default('') | b64decode }}"
+_server_old_config: "{{ _server_old_config_text | acme_manager.deploy.installed_config }}"
+_server_has_damaged_config: "{{ _server_old_config_text | length > 0 and _server_old_config | length == 0 }}"
 _server_old_storage_secret: "{{ _server_old_files.results[1].content | default('') | b64decode | trim }}"
-_server_removed_issuers: "{{ _server_old_config_text | from_yaml | acme_manager.deploy.removed_issuers(server_config) }}"
+_server_removed_issuers: "{{ _server_old_config | acme_manager.deploy.removed_issuers(server_config) }}"
 _server_is_last_batch: "{{ ansible_play_hosts | select('in', _server_nodes) | last in _server_batch }}"
 _server_has_exited: "{{ 'control process exited' in _server_restart.msg | default('') }}"
 _server_needs_restart: "{{ _server_written_config.restart_required or _server_reloaded_state.restart_required }}"
