@@ -113,6 +113,7 @@ class CertificateMoves:
         if changes_owner:
             authorization.authorize_certificate(build_administrator_token(moved.owner), moved)
         if preview:
+            await self._reject_pending_csr(current)
             return moved
         if self.deps.jobs.is_running(moved.key):
             raise OperationInProgress
