@@ -362,7 +362,8 @@ def compute_bulk_requirements(
     renewing = [
         operation
         for operation in pending
-        if operation.kind is not BulkOperationKind.REVOKE and operation.state is BulkOperationState.RUNNING
+        if operation.kind is not BulkOperationKind.REVOKE
+        and (operation.state is BulkOperationState.RUNNING or _awaits_import_after_leak(operation, certificate))
     ]
     awaiting_key = next((operation for operation in pending if operation.requires_new_keys and certificate.csr), None)
     revoking = next((operation for operation in pending if operation.kind is BulkOperationKind.REVOKE), None)
@@ -392,6 +393,15 @@ def compute_bulk_requirements(
         revoke=min(reasons, key=lambda reason: reason is not RevocationReason.keyCompromise, default=None),
         move_to=next((operation.to for operation in renewing if operation.kind is BulkOperationKind.MOVE), ""),
         new_key_type=next((operation.new_key_type for operation in renewing if operation.new_key_type), ""),
+    )
+
+
+def _awaits_import_after_leak(operation: BulkOperation, certificate: Certificate) -> bool:
+    """Return True if a person has to replace a compromised key. A pause stops orders, but not that reminder."""
+    return (
+        certificate.imported
+        and operation.kind is BulkOperationKind.REPLACE
+        and operation.reason is RevocationReason.keyCompromise
     )
 
 

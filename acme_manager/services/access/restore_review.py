@@ -107,7 +107,9 @@ class RestoreReviews:
             raise NotFound("no restore is waiting for a review. No action is needed")
         return review
 
-    async def record_rollback(self, token_ids: Collection[str], teams: Collection[str]) -> None:
+    async def record_rollback(
+        self, token_ids: Collection[str], teams: Collection[str], certificates: Iterable[RestoredEntries] = ()
+    ) -> None:
         """Open a review after storage went back in time under running nodes, which know what came back."""
         await end_sessions_and_install_commands(self._deps.storage, self._deps.certificate_prefix)
         restored = await read_inventory(self._deps.storage, self._deps.certificate_prefix, keys.OnRestore.REVIEW)
@@ -123,7 +125,7 @@ class RestoreReviews:
                     restored_at=now,
                     token_ids=all_ids if is_list_known else None,
                     teams=listed_teams,
-                    entries=merge_entries([*earlier.entries, *compare_inventories(None, restored)]),
+                    entries=merge_entries([*earlier.entries, *certificates, *compare_inventories(None, restored)]),
                 )
             )
 

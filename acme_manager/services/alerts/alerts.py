@@ -26,6 +26,7 @@ from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.certificates.titles import build_page_url
 from acme_manager.domain.cluster import formats
 from acme_manager.domain.health.health import rate_outage
+from acme_manager.domain.request_bodies import RevocationReason
 from acme_manager.domain.times import from_unix_milliseconds
 from acme_manager.ports.acme_clients import AcmeClientQueries
 from acme_manager.services.access.approval_alerts import build_approval_alerts
@@ -331,13 +332,16 @@ async def _list_acme_client_alerts(
 async def _list_bulk_operation_alerts(
     collector: AlertCollector, snapshot: AlertSnapshot, audience: AlertAudience
 ) -> Iterable[Alert]:
-    """Return an alert for each bulk operation paused for a day: the certificates that it holds eventually expire."""
+    """Return an alert for each bulk operation paused for a day: the certificates that it holds eventually expire.
+
+    An operation for compromised keys gets a critical alert at once, because a restore pauses operations unasked.
+    """
     operations = collector.deps.state.open_operations if audience.is_admin else ()
     detail = "Resume or abort the operation. Until then, the certificates that it revokes or rekeys are not renewed."
     return [
         Alert(
             key=f"operation {operation.id}",
-            severity=Severity.WARN,
+            severity=Severity.BAD if operation.reason is RevocationReason.keyCompromise else Severity.WARN,
             title=f"Bulk operation {operation.id} is paused",
             detail=detail,
             since=from_unix_milliseconds(operation.since),
@@ -345,7 +349,10 @@ async def _list_bulk_operation_alerts(
         )
         for operation in operations
         if operation.state is BulkOperationState.PAUSED
-        and snapshot.overview.at - from_unix_milliseconds(operation.since) >= _MAX_QUIET_PAUSE
+        and (
+            operation.reason is RevocationReason.keyCompromise
+            or snapshot.overview.at - from_unix_milliseconds(operation.since) >= _MAX_QUIET_PAUSE
+        )
     ]
 
 

@@ -15,6 +15,7 @@ from acme_manager.domain.clock_skew import should_wait_until
 from acme_manager.domain.times import format_utc_time
 from acme_manager.ports.clock import Clock
 from acme_manager.ports.cluster import SharedMap
+from acme_manager.services.backup.inventory import RestoredEntries
 from acme_manager.services.runtime.readiness import HealthResults
 from acme_manager.services.state.tables import SharedMapRecords
 from acme_manager.util.concurrency import CooperativeIterator
@@ -171,6 +172,19 @@ class StorageRollbackTracker:
                 f"{rollback}. This notice is shown until {format_utc_time(rollback.at + _ROLLBACK_NOTICE_DURATION)}"
             )
         }
+
+
+def list_restored_certificates(
+    previous_keys: Mapping[str, Collection[str]], result: StorageResyncResult
+) -> list[RestoredEntries]:
+    """Return the certificates that a rollback has changed, for the review. Unlike the notice, a review is stored."""
+    return [
+        RestoredEntries.from_names(
+            "Certificates", "reverted" if difference.change == "older" else difference.change, difference.keys
+        )
+        for difference in _classify_differences(previous_keys, result)
+        if difference.kind == "certificate"
+    ]
 
 
 def _classify_differences(

@@ -30,7 +30,12 @@ from acme_manager.services.access.tokens import Tokens
 from acme_manager.services.bulk_operations.actions import BulkOperations
 from acme_manager.services.certificates.deletion import RemovalKind
 from acme_manager.services.certificates.wiring import CertificateServices
-from acme_manager.services.leader.differences import ResyncMetrics, StorageResyncResult, StorageRollbackTracker
+from acme_manager.services.leader.differences import (
+    ResyncMetrics,
+    StorageResyncResult,
+    StorageRollbackTracker,
+    list_restored_certificates,
+)
 from acme_manager.services.leader.retry import retry_forever
 from acme_manager.services.leader.token_reconciler import TokenReconciler
 from acme_manager.services.orders.issuing import IssuanceService
@@ -217,10 +222,12 @@ class StorageReconciler:
         )
         result.seconds = round(trio.current_time() - started_at, 3)
         if rolled_back:
-            await self.restore_reviews.record_rollback(result.tokens_changed, self.teams.reappeared_owners)
+            previous_keys = {"certificate": previous_certificate_keys, "token": compared_tokens.previous_ids}
+            await self.restore_reviews.record_rollback(
+                result.tokens_changed, self.teams.reappeared_owners, list_restored_certificates(previous_keys, result)
+            )
             self.teams.reappeared_owners.clear()
             self.metrics.rollbacks.inc()
-            previous_keys = {"certificate": previous_certificate_keys, "token": compared_tokens.previous_ids}
             await self.rollbacks.report_rollback(previous_keys, result)
             self.deps.ring.storage.acknowledge_rollback()
 

@@ -1,0 +1,58 @@
+"""A restore hides no compromised key, revocation or lost certificate."""
+
+from unittest.mock import AsyncMock
+
+import pytest
+
+from acme_manager.services.certificate_store.versions import RevokedSerials
+from acme_manager.services.runtime.stored_entries import make_persisted_entry_store
+from acme_manager.storage import keys
+from tests.unit.cli.backup_commands import create_storage
+from tests.unit.services.backup.helpers import create_backup_bytes, restore
+from tests.unit.services.imports.buyer import open_buyer
+
+
+async def test_paused_key_replacement_still_alerts_the_owner_and_the_administrators():
+    async with open_buyer() as buyer:
+        await buyer.buy()
+        started = await buyer.send("POST", "certificate/replace-key", 202, name="shop")
+        await buyer.admin.send("POST", f"operations/{started['operation']}/pause")
+        [certificate] = await buyer.send("GET", "certificates")
+        assert certificate["health"]["level"] == "at_risk"
+        alerts = await buyer.admin.send("GET", "alerts")
+        assert [alert["severity"] for alert in alerts if "is paused" in alert["title"]] == ["critical"]
+
+
+async def test_review_of_a_snapshot_names_lost_certificates(monkeypatch):
+    async with open_buyer() as buyer:
+        world = buyer.api.world
+        await buyer.buy()
+        await world.storage.purge("certificates/alice/shop")
+        monkeypatch.setattr(world.cluster.storage, "is_rolled_back", AsyncMock(return_value=True))
+        await buyer.api.services.resync()
+        [group] = (await buyer.admin.send("GET", "restore-review"))["entries"]
+        assert (group["kind"], group["change"], group["names"]) == ("Certificates", "lost", ["alice/shop"])
+
+
+async def test_replacing_restore_keeps_the_revocations_that_it_cannot_undo():
+    storage = create_storage("production")
+    backup = await create_backup_bytes(storage)
+    lasting = {"revoked/a1/public": "1", "revoked-client/a2/public": "1"}
+    await make_persisted_entry_store(storage, "certificates").put({**lasting, "revoked/b1/private": "1"})
+    storage.seed(keys.PRIVATE_CA_REVOKED.build_path("certificates", "b1"), {"pem": ""})
+    await restore(backup, storage, replacing=True)
+    entries, _ = await make_persisted_entry_store(storage, "certificates").get()
+    assert entries == lasting
+
+
+@pytest.mark.parametrize("is_row_cached", [True, False])
+async def test_stored_certificate_with_a_revoked_serial_number_is_an_outage(is_row_cached):
+    async with open_buyer() as buyer:
+        services = buyer.api.services
+        issued = await buyer.send("POST", "certificate", 201, issuer="test", domain="shop.example.com")
+        if is_row_cached:
+            await buyer.send("GET", "certificates")
+        until = services.clock.now().replace(year=2100)
+        RevokedSerials(services.cluster, services.clock).record_serial(issued["serial"], "test", until)
+        [certificate] = await buyer.send("GET", "certificates")
+        assert (certificate["status"], certificate["health"]["level"]) == ("revoked", "outage")
