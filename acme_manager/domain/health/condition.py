@@ -207,6 +207,7 @@ class ConditionInputs(msgspec.Struct, frozen=True, kw_only=True):
     awaits_revocation: bool = False  # a bulk operation has to revoke and delete the certificate
     revoked: bool = False  # because the private key may be compromised
     revoked_at: datetime | None = None
+    has_revoked_serial: bool = False  # the record may not show the revocation, as after a restore
     awaits_key_replacement: bool = False  # a bulk operation replaces the private key because of a compromise
     disclosed: bool = False  # the private key was reported as compromised, or pasted into a request
     host_key: bool = False  # the host generated the key, not the server

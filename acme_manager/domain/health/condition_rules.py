@@ -215,17 +215,25 @@ def _check_certificate_revoked(inputs: ConditionInputs, _now: datetime) -> Certi
     return replace(condition, outage_at=inputs.revoked_at, is_outage=True)
 
 
-def _check_revoked_by_ca(inputs: ConditionInputs, _now: datetime) -> CertificateCondition | None:
+def _check_revoked_by_ca(inputs: ConditionInputs, now: datetime) -> CertificateCondition | None:
     window = inputs.renewal.ari
-    if inputs.revoked or window is None or not window.revoked:
+    if inputs.revoked:
+        return None
+    if window is not None and window.revoked:
+        revoked_at = window.start
+        sentence = f"The CA revoked the certificate at {format_utc_time(revoked_at)}."
+    elif inputs.has_revoked_serial and not inputs.has_attempt_in_progress(now):
+        revoked_at = None
+        sentence = "The certificate was revoked, but is still the current version, for example after a restore."
+    else:
         return None
     return CertificateCondition(
         code=ConditionCode.REVOKED,
         severity=Severity.BAD,
-        sentence=f"The CA revoked the certificate at {format_utc_time(window.start)}.",
+        sentence=sentence,
         remedy=ConditionRemedy.HOSTS if inputs.has_acme_client else ConditionRemedy.RENEW,
         advice="Make the ACME client order a new certificate." if inputs.has_acme_client else _RENEW_NOW_ADVICE,
-        outage_at=window.start,
+        outage_at=revoked_at,
         is_outage=True,
     )
 

@@ -2,15 +2,21 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from datetime import datetime
 from operator import attrgetter
 
 import msgspec
 import trio
 
+from acme_manager.domain.access.origin import Person
 from acme_manager.domain.access.session import compute_truncated_sha256
+from acme_manager.domain.access.token import has_token_expired
+from acme_manager.domain.alerts.alert import Alert
+from acme_manager.domain.alerts.runbook_alerts import build_runbook_alert
+from acme_manager.domain.alerts.severity import Severity
 from acme_manager.domain.cluster import formats
+from acme_manager.domain.text.name_lists import format_truncated_name_list
 from acme_manager.errors import AccessDenied, Conflict, NotFound
 from acme_manager.services.runtime.dependencies import NodeDeps
 from acme_manager.services.runtime.stored_entries import ReplicatedRecordStore
@@ -87,6 +93,28 @@ class OffboardedUsers:
         self._deps.state.require_loaded()
         records = [record for record in self._records.iter_records() if record.is_offboarded]
         return sorted(records, key=attrgetter("sort_key"))
+
+    def build_alerts(self) -> Iterator[Alert]:
+        """Yield an alert if offboarded users have valid tokens, as after a crash during an offboarding or a restore."""
+        names_by_actor = {
+            Person(record.name).actor_name.casefold(): record.name
+            for record in self._records.iter_records()
+            if record.is_offboarded
+        }
+        if not names_by_actor:
+            return
+        now = self._deps.clock.now()
+        names = {
+            names_by_actor[actor.casefold()]
+            for token in self._deps.state.tokens.records()
+            for actor in (token.origin.creator, *token.provenance.enrolled_by)
+            if actor.casefold() in names_by_actor and not has_token_expired(token, now)
+        }
+        if names:
+            reason = f"Users: {format_truncated_name_list(sorted(names))}."
+            yield build_runbook_alert(
+                "offboarding", "offboarding", reason=reason, severity=Severity.BAD, page="offboarding", action="Review"
+            )
 
     def require_cluster_support(self, *, has_api_key: bool) -> None:
         """Raise Conflict unless every node refuses offboarded users."""

@@ -29,6 +29,7 @@ from acme_manager.observability.recent_warnings import LoggedWarning
 from acme_manager.ports.clock import Clock
 from acme_manager.ports.cluster import Cluster
 from acme_manager.ring.seeds import parse_seed
+from acme_manager.services.access.offboarded_users import OffboardedUsers
 from acme_manager.services.access.restore_review import RestoreReviews
 from acme_manager.services.activity.node_status import NodeStatusExchange
 from acme_manager.services.activity.plain_http import PlainHttpMonitor
@@ -77,6 +78,7 @@ class SystemAlertContext:
     moved_windows: SharedMapRecords[MovedRenewalWindows]
     identity_reports: IdentityReports
     restore_reviews: RestoreReviews
+    offboarded_users: OffboardedUsers
 
 
 def compute_system_alerts(
@@ -103,6 +105,7 @@ def compute_system_alerts(
         alerts += [*identity_alerts(context.identity_reports.latest()), *_previous_ca_certificate_alerts(context)]
         alerts += [
             *context.restore_reviews.build_alerts(),
+            *context.offboarded_users.build_alerts(),
             *_configuration_alerts(context),
             *_unencrypted_api_alerts(context),
             *_plain_http_caller_alerts(context),

@@ -74,6 +74,7 @@ def make_alert_services(  # noqa: PLR0913, PLR0917 one parameter for each source
         moved_windows=moved_window_entries(deps.ring),
         identity_reports=IdentityReports(deps.ring),
         restore_reviews=access.restore_reviews,
+        offboarded_users=access.offboarding.users,
     )
     catalogue.certificates.add_reason_source(tlsa)
     catalogue.certificates.add_reason_source(endpoints)

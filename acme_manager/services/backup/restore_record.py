@@ -27,10 +27,12 @@ from acme_manager.services.runtime.stored_entries import (
     make_persisted_entry_store,
     truncate_persisted_entries,
 )
+from acme_manager.services.state.revoking_issuers import REVOKED_CLIENT_PREFIX, REVOKED_PREFIX
 from acme_manager.storage import keys
 from acme_manager.storage.records import list_record_paths
 
 REVIEW_KEY = "latest"
+_REVOCATION_PREFIXES = (REVOKED_PREFIX, REVOKED_CLIENT_PREFIX)
 _REVIEWED_WITHOUT_NODES = (keys.OnRestore.KEEP, keys.OnRestore.REVIEW)
 
 
@@ -57,7 +59,7 @@ class OverwrittenState(msgspec.Struct, frozen=True, kw_only=True):
     """What storage held before a restore. `inventory` is None unless that was a later state of the backup's cluster."""
 
     inventory: Inventory | None = None
-    leaked_keys: Mapping[str, str] = {}
+    lasting_entries: Mapping[str, str] = {}
 
 
 async def read_overwritten_state(storage: Storage, prefix: str, *, is_same_cluster: bool) -> OverwrittenState:
@@ -65,7 +67,7 @@ async def read_overwritten_state(storage: Storage, prefix: str, *, is_same_clust
     entries, _ = await make_persisted_entry_store(storage, prefix).get()
     return OverwrittenState(
         inventory=await _read_reviewed_entries(storage, prefix, with_certificates=True) if is_same_cluster else None,
-        leaked_keys={key: value for key, value in (entries or {}).items() if key.startswith(LEAKED_KEY_PREFIX)},
+        lasting_entries=await _select_lasting_entries(storage, prefix, entries or {}),
     )
 
 
@@ -75,16 +77,34 @@ async def _read_reviewed_entries(storage: Storage, prefix: str, *, with_certific
     return {**entries, **certificates}
 
 
+async def _select_lasting_entries(storage: Storage, prefix: str, entries: Mapping[str, str]) -> Mapping[str, str]:
+    """Return the persisted entries that stay true after a restore: compromised keys, and revocations at other CAs.
+
+    A restore can revert the CRL of a private CA. An entry for that CA would keep a revocation from being repeated.
+    """
+    private_serials = {
+        path.rpartition("/")[2] for path in await storage.list(keys.PRIVATE_CA_REVOKED.build_path(prefix))
+    }
+    return {
+        key: value
+        for key, value in entries.items()
+        if key.startswith(LEAKED_KEY_PREFIX)
+        or (key.startswith(_REVOCATION_PREFIXES) and key.split("/")[1] not in private_serials)
+    }
+
+
 async def record_restore(
     storage: Storage, prefix: str, now: datetime, overwritten: OverwrittenState | None = None
 ) -> None:
     """Open the review of storage that was restored while no node was running. Raises the errors of storage."""
     await end_sessions_and_install_commands(storage, prefix)
     overwritten = overwritten or OverwrittenState()
-    if overwritten.leaked_keys:
+    if overwritten.lasting_entries:
         persisted = make_persisted_entry_store(storage, prefix)
         restored_entries, _ = await persisted.get()
-        await persisted.put(truncate_persisted_entries({**overwritten.leaked_keys, **(restored_entries or {})}.items()))
+        merged = {**overwritten.lasting_entries, **(restored_entries or {})}
+        revocations_last = sorted(merged.items(), key=lambda entry: entry[0].startswith(_REVOCATION_PREFIXES))
+        await persisted.put(truncate_persisted_entries(revocations_last))
     restored = await _read_reviewed_entries(storage, prefix, with_certificates=overwritten.inventory is not None)
     reviews = make_json_record_store(storage, prefix, keys.RESTORE_REVIEW, RestoreReview)
     earlier, _ = await reviews.get(REVIEW_KEY)  # a review that was open at the time of the backup

@@ -16,6 +16,7 @@ from msgspec.structs import replace
 from acme_manager.config.model import Config
 from acme_manager.domain.access.filter import ALL_CERTIFICATES, CertificateAccessFilter
 from acme_manager.domain.alerts.forecast import NEVER
+from acme_manager.domain.bulk_operations.operation import normalize_serial
 from acme_manager.domain.certificates.certificate import Certificate, CertificateId, is_server_certificate
 from acme_manager.domain.health.certificate_status import (
     evaluate_certificate_status,
@@ -71,6 +72,7 @@ from acme_manager.services.catalogue.views import (
     count_facets,
     search_catalogue_rows,
 )
+from acme_manager.services.certificate_store.versions import RevokedSerials
 from acme_manager.services.renewal.plans import RenewalPlanner
 from acme_manager.services.runtime.dependencies import NodeDeps
 from acme_manager.services.runtime.queues import DelayQueue, KeyBacklog
@@ -117,6 +119,8 @@ class CatalogueRowCache:
         self._config: Config | None = None  # the configuration that all rows are based on
         self._rows = ObservableTable[CatalogueRow]()
         self._dirty_keys = KeyBacklog()
+        self._revoked = RevokedSerials(deps.ring, deps.clock)
+        self._dirty_serials = KeyBacklog()
         self._refresh_schedule = DelayQueue()  # when conditions change with time
         self._refreshed_at = datetime.min.replace(tzinfo=UTC)
         self.health = CertificateHealthIndex(self._rows, hosts, self._mark_row_dirty)
@@ -130,6 +134,7 @@ class CatalogueRowCache:
             for watched in (state.renewals, state.disclosures, self.attempts, self.reports, self.renewability):
                 stack.enter_context(watched.watch_changes(self._mark_row_dirty))
             stack.enter_context(state.operations.watch_changes(lambda _id: self._mark_all_rows_dirty()))
+            stack.enter_context(self._revoked.watch_changes(self._on_revocation))
             stack.enter_context(self.attempts.subscribed())
             stack.enter_context(self.health.watch_sources())
             yield
@@ -139,6 +144,11 @@ class CatalogueRowCache:
         if attempt and not attempt.running and attempt.outcome != REMOVED and self.state.certificates.get(key) is None:
             self.attempts.remove(key)  # a failure no longer matters once the certificate has been removed on purpose
         self._mark_row_dirty(key)
+
+    def _on_revocation(self, serial: str, _issuer: str) -> None:
+        if self.is_active:
+            self._dirty_serials.add(serial)
+            self.update_needed.notify()
 
     def _mark_row_dirty(self, key: str) -> None:
         if self.is_active:
@@ -170,6 +180,9 @@ class CatalogueRowCache:
     async def refresh_dirty_rows(self) -> datetime:
         """Update the outdated rows, and return the time at which all rows are correct."""
         self._detect_outdated_rows()
+        async for serial in CooperativeIterator(self._dirty_serials.drain()):
+            for certificate in await self.state.serials.get_all(serial):
+                self._dirty_keys.add(certificate.key)
         await self.health.refresh_hosts()
         now = self.clock.now()
         if self._refreshed_at - now > _MAX_IGNORED_CLOCK_SETBACK:
@@ -269,6 +282,9 @@ class CatalogueRowCache:
             revoked=bool(certificate.revoked_at),
             revoked_at=parse_timestamp(certificate.revoked_at),
             awaits_key_replacement=self.state.bulk_revocation_reason_for(certificate) is RevocationReason.keyCompromise,
+            has_revoked_serial=self._revoked.is_revoked(
+                normalize_serial(certificate.serial), [certificate.actual_issuer]
+            ),
             disclosed=self.state.is_key_disclosed(certificate),
             host_key=bool(certificate.csr),
             hosts=hosts,

@@ -349,6 +349,15 @@ async def test_holder_of_an_api_key_is_offboarded_once_the_key_is_removed():
         assert result["ended"] == [(await created.get_json())["id"]]
 
 
+async def test_interrupted_offboarding_raises_an_alert_until_it_is_repeated():
+    async with open_site() as site:
+        users = site.api.services.access.offboarding.users
+        await users.offboard("Ann", "admin")
+        assert "still have valid tokens" in str(await site.administer("GET", "/alerts"))
+        await offboard(site, in_use="hand_over")
+        assert not list(users.build_alerts())
+
+
 async def test_command_line(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     async with open_site() as site, serving(site.api.app) as server:

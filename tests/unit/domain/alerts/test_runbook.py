@@ -50,6 +50,7 @@ UNTESTED = {
     "locked out": "nobody can open a page",
     "login": "the tests of single sign-on cover it",
     "login provider": "the tests of single sign-on cover it",
+    "offboarding": "tests/unit/access/test_offboarding.py follows the advice",
     "manual renewal": "tests/unit/services/imports/test_reminders.py follows the advice",
     **dict.fromkeys(("part", "late", "outage", "issuer check", "not deployed"), "it refers to more specific entries"),
 }
