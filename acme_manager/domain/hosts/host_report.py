@@ -22,7 +22,7 @@ MAX_UNMANAGED_CERTIFICATES = 100
 MAX_NAMES_CHARACTERS = 1000
 MAX_UNDONE_ITEMS = 10
 MAX_CRLS = 100
-# Part of the protocol: released agents report a missing chain only with these words.
+# Part of the protocol: released agents report a removed name and a missing chain only with these words.
 REMOVED_NAME_ERROR = "the certificate no longer has that name"
 MISSING_CHAIN_WARNING = "sends the certificate without its intermediate CA certificate"
 _HOST_NAME = re.compile(r"[A-Za-z0-9._:-]{1,253}")
