@@ -38,10 +38,15 @@ class DnsProviderRateLimiter:
     _blocked_until: float = attrs.field(default=-inf, init=False)
     _block_reason: str = attrs.field(default="", init=False)  # the error that had a `retry_after`
 
-    async def run_change_with_retries(self, change: Callable[[], Awaitable[None]], retry_timeout: float) -> None:
+    async def run_change_with_retries(
+        self,
+        change: Callable[[], Awaitable[None]],
+        retry_timeout: float,
+        on_retry: Callable[[DnsFailed], None] = lambda _error: None,
+    ) -> None:
         """Make a change, and retry transient failures until no change has succeeded for `retry_timeout` seconds.
 
-        Raises the last DnsFailed.
+        `on_retry` gets each failure that delays the change. Raises the last DnsFailed.
         """
         started_at = inf
         delays = iter(_RETRY_BACKOFF)
@@ -58,6 +63,7 @@ class DnsProviderRateLimiter:
             _log.info(
                 "DNS provider rejected a TXT record change; retrying automatically", error=str(failure), pause=delay
             )
+            on_retry(failure)
             await trio.sleep_until(retry_at)
 
     def get_error_if_blocked_until(self, deadline: float) -> DnsFailed | None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import copy
 from collections.abc import AsyncIterator, Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
+from functools import partial
 
 import attrs
 import structlog
@@ -72,6 +73,12 @@ _DIAGNOSIS_TIMEOUT_SECONDS = 5.0  # for the lookups that explain a failure
 
 class DnsProgressObserver:
     """Receives the progress of an order's records. Methods must neither block nor raise; the defaults do nothing."""
+
+    def on_write_delayed(self, record: TxtRecord, error: DnsFailed) -> None:
+        """Handle a temporary failure to write a record. The write will be retried."""
+
+    def on_write_ended(self, record: TxtRecord) -> None:
+        """Handle the end of all attempts to write a record, whatever the result."""
 
     def on_record_written(self, record: TxtRecord) -> None:
         """Handle a record that has been written."""
@@ -376,7 +383,9 @@ class Dns01Solver:
 
         async def write_record(record: TxtRecord) -> TxtRecord | None:
             try:
-                written = await self._writer.write_record(record, attempted)
+                written = await self._writer.write_record(
+                    record, attempted, partial(self.observer.on_write_delayed, record)
+                )
             except DnsFailed as error:
                 already_exists = not error.cause and is_record_exists_error(str(error))  # left by an earlier process
                 self.on_record_result(record, None if already_exists else error)
@@ -387,6 +396,8 @@ class Dns01Solver:
                 _log.warning(event, name=record.name, reason=str(error))
                 write_errors[str(error)] = None
                 return record if already_exists else None
+            finally:
+                self.observer.on_write_ended(record)
             self.observer.on_record_written(written)
             return written
 

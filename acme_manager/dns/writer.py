@@ -81,10 +81,15 @@ class TxtRecordWriter:
             self._retry_providers[record] = await self._set_up_provider(record)
         return await self.get_provider_for_record(record)
 
-    async def write_record(self, record: TxtRecord, attempted: dict[TxtRecord, None]) -> TxtRecord:
+    async def write_record(
+        self,
+        record: TxtRecord,
+        attempted: dict[TxtRecord, None],
+        on_retry: Callable[[DnsFailed], None] = lambda _error: None,
+    ) -> TxtRecord:
         """Write a record, at its fallback name if necessary, and return the record as written. Raises DnsFailed.
 
-        Records that may have to be removed later are added to `attempted`.
+        Records that may have to be removed later are added to `attempted`. `on_retry` gets each temporary failure.
         """
         provider = await self.get_provider_for_record(record)
         failures: list[DnsFailed] = []
@@ -110,14 +115,14 @@ class TxtRecordWriter:
             async with self._state.ref_counts.lock_record(record):
                 time_left = min(trio.current_effective_deadline() - trio.current_time(), DEFAULT_ORDER_TIMEOUT_SECONDS)
                 # The other half of the time is for propagation.
-                await self._run_rate_limited_change(record, "put", reference_and_write, time_left / 2)
+                await self._run_rate_limited_change(record, "put", reference_and_write, time_left / 2, on_retry)
         except DnsFailed as error:
             if error.is_refusal and not error.outcome_unknown:
                 forget_if_always_refused()
             if not error.is_refusal or not record.elsewhere:
                 raise
             try:
-                written = await self.write_record(self._move_to_fallback_name(record), attempted)
+                written = await self.write_record(self._move_to_fallback_name(record), attempted, on_retry)
             except DnsFailed:
                 raise error from None
             forget_if_always_refused()  # writing works, so the provider has refused the name itself
@@ -196,10 +201,11 @@ class TxtRecordWriter:
         action: str,
         change: Callable[[str, str], Awaitable[None]],
         retry_timeout: float,
+        on_retry: Callable[[DnsFailed], None] = lambda _error: None,
     ) -> None:
         async def run_measured_change() -> None:
             with self._metrics.measure_record_change(record.provider, action):
                 await change(record.name, record.value)
 
         rate_limiter = self._state.rate_limiters.setdefault(get_provider_binding(record), DnsProviderRateLimiter())
-        await rate_limiter.run_change_with_retries(run_measured_change, retry_timeout)
+        await rate_limiter.run_change_with_retries(run_measured_change, retry_timeout, on_retry)

@@ -55,6 +55,7 @@ class OrderAttemptResponse(msgspec.Struct, frozen=True, kw_only=True):
     - `reason`: why the attempt was started.
     - `error`, `cause`, `problem`: for a failed attempt, the error message, its category (`dns`, `credentials`,
       `read_rate_limit`, …) and the CA's response.
+    - `retry_error`: for a running attempt, why a DNS record could not be written yet. The server is retrying.
     - `request`: the requested settings, if the certificate does not exist yet.
     - `records`: the DNS-01 records; at most 20, with at most 8 name servers each.
     """
@@ -69,6 +70,7 @@ class OrderAttemptResponse(msgspec.Struct, frozen=True, kw_only=True):
     error: str = ""
     cause: str = ""
     problem: str = ""
+    retry_error: str = ""
     request: dict[str, Any] = {}
 
 

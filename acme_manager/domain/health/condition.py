@@ -50,6 +50,7 @@ class IssuanceAttempt(msgspec.Struct, frozen=True, kw_only=True):
     cause: str = ""  # of a failure (domain/orders/causes.py)
     runbook_key: str = ""  # of the advice for a failure; empty: the same as `cause`
     problem: str = ""  # the CA's error message
+    retry_error: str = ""  # the temporary error that delays a running attempt
     steps: tuple[tuple[str, datetime], ...] = ()
     request: Certificate | None = None  # the requested settings, until a certificate has them
 
@@ -72,7 +73,7 @@ class IssuanceAttempt(msgspec.Struct, frozen=True, kw_only=True):
         return None
 
 
-_ATTEMPT_TEXT_FIELDS = ("reason", "issuer", "error", "cause", "runbook_key", "problem")
+_ATTEMPT_TEXT_FIELDS = ("reason", "issuer", "error", "cause", "runbook_key", "problem", "retry_error")
 
 
 def attempt_from_json(record: Mapping[str, Any]) -> IssuanceAttempt:

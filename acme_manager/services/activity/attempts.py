@@ -32,7 +32,7 @@ from acme_manager.domain.limits.sizes import truncate_keeping_final_link, trunca
 from acme_manager.domain.orders.causes import classify_issuance_error
 from acme_manager.domain.renewal.plan import get_validity_period
 from acme_manager.domain.times import format_rfc3339
-from acme_manager.errors import LEADER_LOG_HINT, AcmeManagerError, IssuanceFailed, Unavailable
+from acme_manager.errors import LEADER_LOG_HINT, AcmeManagerError, DnsFailed, IssuanceFailed, Unavailable
 from acme_manager.ports.challenges import ChallengeSolver
 from acme_manager.ports.clock import Clock
 from acme_manager.ports.cluster import SharedMap
@@ -312,6 +312,16 @@ class IssuanceAttemptLog:
         if trio.current_time() - attempt.written_at >= _DNS_PUBLISH_INTERVAL_SECONDS:
             self._publish_attempt(key, attempt)
 
+    def set_retry_error(self, key: str, attempt: _ActiveAttempt, error: str) -> None:
+        """Record the temporary error that delays an attempt. An empty `error` ends the delay."""
+        previous_error = attempt.record.pop("retry_error", "")
+        if error:
+            attempt.record["retry_error"] = error
+        if bool(error) != bool(previous_error):
+            self._publish_attempt(key, attempt)
+        elif error != previous_error:
+            self.publish_progress_throttled(key, attempt)
+
     def _start_attempt(self, id: CertificateId, reason: str, previous: Certificate | None) -> _ActiveAttempt:
         earlier = self._entries.get(id.key) or []
         latest = earlier[0] if earlier else {}
@@ -366,6 +376,22 @@ class _AttemptDnsRecorder(DnsProgressObserver):
     attempts: IssuanceAttemptLog
     key: str
     attempt: _ActiveAttempt
+    _retry_errors: dict[TxtRecord, str] = attrs.field(factory=dict, init=False)
+
+    @override
+    def on_write_delayed(self, record: TxtRecord, error: DnsFailed) -> None:
+        """Record why the order is waiting."""
+        self._retry_errors[record] = truncate_keeping_final_link(str(error), _MAX_TEXT_CHARS)
+        self._update_retry_error()
+
+    @override
+    def on_write_ended(self, record: TxtRecord) -> None:
+        """Remove the record's temporary error."""
+        if self._retry_errors.pop(record, None) is not None:
+            self._update_retry_error()
+
+    def _update_retry_error(self) -> None:
+        self.attempts.set_retry_error(self.key, self.attempt, next(iter(self._retry_errors.values()), ""))
 
     @override
     def on_record_written(self, record: TxtRecord) -> None:
@@ -416,6 +442,7 @@ def _mark_running_as_interrupted(attempts: Sequence[dict[str, Any]]) -> bool:
     running = [attempt for attempt in attempts if attempt.get("outcome") == RUNNING]
     for attempt in running:
         attempt["outcome"] = INTERRUPTED
+        attempt.pop("retry_error", None)
     return bool(running)
 
 

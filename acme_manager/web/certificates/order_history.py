@@ -39,7 +39,7 @@ def format_attempt_for_template(record: Mapping[str, Any], now: datetime) -> dic
     severity, label = _OUTCOME_BADGES.get(outcome, (Severity.WARN, outcome))
     completed_at = {str(step.get("step")): parse_timestamp(step.get("at")) for step in record.get("steps", ())}
     return {
-        **dict.fromkeys(("reason", "issuer", "error", "problem", "records"), ""),
+        **dict.fromkeys(("reason", "issuer", "error", "retry_error", "problem", "records"), ""),
         **record,
         "severity": severity,
         "label": label,

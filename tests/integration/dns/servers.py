@@ -16,9 +16,10 @@ import trio
 from trio.testing import MockClock
 
 from acme_manager.config.model import DnsConfig
-from acme_manager.dns.challenge import TxtQueryResult, TxtRecord
+from acme_manager.dns.challenge import TxtQueryResult
 from acme_manager.dns.query import DnsServer as Server
 from acme_manager.dns.responses import NO_RESPONSE_YET
+from acme_manager.dns.solver import DnsProgressObserver
 from acme_manager.domain.access.token import Token
 from acme_manager.util.concurrency import run_in_background
 from tests.parts.dns_server import DnsServer
@@ -42,14 +43,12 @@ def config(server: DnsServer) -> DnsConfig:
 
 
 @attrs.define
-class TimeoutSkippingObserver:
+class TimeoutSkippingObserver(DnsProgressObserver):
     """Skips the propagation timeout once all servers have responded, `showing` of them with the record."""
 
     clock: MockClock
     showing: int
     answers: dict[Server, TxtQueryResult] = attrs.field(factory=dict)
-
-    def on_record_written(self, record: TxtRecord) -> None: ...
 
     def on_server_queried(self, name: str, server: Server, result: TxtQueryResult) -> None:
         self.answers[server] = result

@@ -13,7 +13,7 @@ from acme_manager.config.model import DnsZone
 from acme_manager.dns.challenge import TxtQueryResult, TxtRecord
 from acme_manager.dns.metrics import DnsMetrics
 from acme_manager.dns.query import DnsServer
-from acme_manager.dns.solver import DnsSolverFactory
+from acme_manager.dns.solver import DnsProgressObserver, DnsSolverFactory
 from acme_manager.domain.certificates.names import parse_identifier
 from acme_manager.errors import DnsFailed
 from acme_manager.ports.challenges import Challenge
@@ -26,7 +26,7 @@ WWW = Challenge(parse_identifier("www.corp.test"), "dns-01", "token", "token.thu
 
 
 @attrs.define
-class RecordingObserver:
+class RecordingObserver(DnsProgressObserver):
     records: list[TxtRecord] = attrs.field(factory=list)
     answers: dict[DnsServer, list[TxtQueryResult]] = attrs.field(factory=dict)
 

@@ -197,3 +197,23 @@ async def test_attempts_are_forgotten_after_two_weeks() -> None:
     clock.at = clock.at.replace(month=12, day=9)
     await tracker.delete_expired_attempts()
     assert tracker.latest_attempts(ID) == []
+
+
+async def test_all_nodes_show_the_error_only_while_a_dns_write_is_retried(autojump_clock: MockClock) -> None:
+    cluster = SingleNode()
+    tracker, reader = attempts(cluster), attempts(cluster)
+    shown = []
+
+    class UnreachableProvider(MemoryProvider):
+        async def put_txt(self, name: str, value: str) -> None:
+            shown.extend(attempt.get("retry_error") for attempt in reader.latest_attempts(ID))
+            raise DnsFailed("connection refused", cause="unavailable")
+
+    dns = memory_dns(MemoryLookup({}), {"memory": lambda _name, _environ, _lookup: UnreachableProvider()})
+    solver = dns.create_solver("memory")
+    with suppress(DnsFailed), tracker.record_attempt(ID, "requested"):
+        tracker.observe_solver(ID, "test", solver)
+        async with solver.present([TxtRecord("memory", "_acme-challenge.example.com", "value").to_challenge_record()]):
+            pytest.fail("the record can't be written")
+    assert set(shown) == {"connection refused"}
+    assert "retry_error" not in reader.latest_attempts(ID)[0]
