@@ -237,6 +237,7 @@ class CertificateVersion(msgspec.Struct, frozen=True, kw_only=True):
     - `fingerprint`: the same value as `fingerprint` in the certificate's metadata.
     - `key`: the key type, such as `ECDSA-256`.
     - `valid`: true until the version expires or this server revokes it.
+    - `revoked`: true if this server is known to have revoked the version. That may be unknown for a destroyed version.
     - `unrevoked`: why a requested revocation has not succeeded yet. The server keeps retrying.
     """
 
@@ -245,6 +246,7 @@ class CertificateVersion(msgspec.Struct, frozen=True, kw_only=True):
     deleted: bool = False
     destroyed: bool = False
     valid: bool = False
+    revoked: bool = False
     serial: str = ""
     fingerprint: str = ""
     issuer: str = ""
@@ -341,6 +343,10 @@ class CertificateVersionStore:
 
     def list_other_valid_certificates(self, current: LoadedVersion, id: CertificateId) -> Sequence[LoadedVersion]:
         """Return the other valid certificates listed in a record's current version. Their versions may be gone."""
+        return [version for version in self.list_other_certificates(current, id) if version.info.valid]
+
+    def list_other_certificates(self, current: LoadedVersion, id: CertificateId) -> Sequence[LoadedVersion]:
+        """Return the other certificates that were valid when a record's current version was written."""
         if current.stored is None:
             return ()
         try:
@@ -360,7 +366,7 @@ class CertificateVersionStore:
                 version=other.version, created=from_unix_milliseconds(other.issued_at), destroyed=True
             )
             versions.append(self._build_loaded_version(info, other.to_stored_certificate(id)))
-        return [version for version in versions if version.info.valid]
+        return versions
 
     async def list_destroyed_versions(self, id: CertificateId) -> AbstractSet[int]:
         """Return the numbers of the destroyed (e.g. revoked) versions; none if Vault denies reading the history."""
@@ -411,8 +417,9 @@ class CertificateVersionStore:
             info = with_certificate_details(version, stored, self.deps.clock.now())
         except ValueError as error:
             return LoadedVersion(info=replace(version, error=f"can't be read: {error}"), stored=stored)
-        valid = info.valid and not self.revoked.is_revoked(info.serial, (info.issuer,))
-        return LoadedVersion(info=replace(info, valid=valid), stored=stored, has_foreign_fields=has_foreign_fields)
+        is_revoked = self.revoked.is_revoked(info.serial, (info.issuer,))
+        info = replace(info, valid=info.valid and not is_revoked, revoked=is_revoked)
+        return LoadedVersion(info=info, stored=stored, has_foreign_fields=has_foreign_fields)
 
     def _storage_key(self, id: CertificateId) -> str:
         return keys.build_certificate_path(self.deps.certificate_prefix, id)

@@ -206,7 +206,12 @@ class CertificateReader:
         if not read_versions:
             raise CertificateNotFound(id.key)
         current_serial = read_versions[0].info.serial
-        versions = [version.info for version in read_versions]
+        others = self._revocations.versions.list_other_certificates(read_versions[0], id)
+        revoked_numbers = {other.info.version for other in others if other.info.revoked}
+        versions = [
+            replace(info, revoked=True) if not info.serial and info.version in revoked_numbers else info
+            for info in (version.info for version in read_versions)
+        ]
         replaced = [
             version
             for version in read_versions

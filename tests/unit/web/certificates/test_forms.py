@@ -136,7 +136,7 @@ async def test_replaced_versions_are_listed_and_revoked_after_confirmation() -> 
         assert done.goes_to == f"{history}&said=earlier-revoked"
         assert api.world.ca.revoked == [(first.cert, RevocationReason.superseded)]
         page = await alice.get(history)
-        assert "destroyed" in page.id("versions").text
+        assert "Revoked" in page.id("versions").text
         assert "Revoke earlier versions" not in page.text
 
 
