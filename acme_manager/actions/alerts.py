@@ -42,7 +42,7 @@ from acme_manager.services.alerts.grouping import (
 )
 from acme_manager.services.bulk_operations.progress import BulkOperationProgress
 from acme_manager.services.catalogue.host_status import parse_host_alert_owner
-from acme_manager.services.catalogue.views import DashboardOverview
+from acme_manager.services.catalogue.views import CatalogueQuery, DashboardOverview
 from acme_manager.services.limits.ca_budgets import IssuerBudget, report_issuer_budgets
 from acme_manager.util.concurrency import CooperativeIterator, map_concurrently
 
@@ -263,7 +263,17 @@ def _is_deployed(certificate_key: str) -> bool:
     return current_services().activity.reports.count_hosts_with_certificate(CertificateId.from_key(certificate_key)) > 0
 
 
-def find_issuer_to_leave(viewer: Viewer, alert: VisibleAlert) -> str:
+def find_certificate_to_restore(viewer: Viewer, alert: Alert) -> CertificateId | None:
+    """Return the deleted certificate of a visible alert, if the viewer is offered to restore the certificate."""
+    if not alert.deleted:
+        return None
+    certificate_id = CertificateId.from_key(alert.deleted)
+    # Only storage has a deleted certificate's names, but the alert has passed the viewer's restrictions on reading.
+    is_covered = viewer.read_access.is_restricted or not viewer.write_access.is_restricted
+    return certificate_id if is_covered and viewer.has_scope(Scope.DELETE, certificate_id.owner) else None
+
+
+async def find_issuer_to_leave(viewer: Viewer, alert: VisibleAlert) -> str:
     """Return the failing issuer, if the viewer can fix an alert by moving certificates to another issuer."""
     if isinstance(alert, Alert):
         issuer = get_failing_issuer(alert)
@@ -271,7 +281,16 @@ def find_issuer_to_leave(viewer: Viewer, alert: VisibleAlert) -> str:
         issuer = alert.issuer
     else:
         return ""
-    return issuer if can_move_from_issuer(viewer, issuer) else ""
+    if not issuer or not can_move_from_issuer(viewer, issuer):
+        return ""
+    if isinstance(alert, Alert) and not await _has_certificates(issuer):
+        return ""
+    return issuer
+
+
+async def _has_certificates(issuer: str) -> bool:
+    page = await current_services().catalogue.certificates.query_page(ALL_CERTIFICATES, CatalogueQuery(limit=1))
+    return bool(page.facets.issuers.get(issuer))
 
 
 def needs_another_issuer(condition: CertificateCondition, issuer: str) -> bool:

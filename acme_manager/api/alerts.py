@@ -19,6 +19,7 @@ from acme_manager.actions.alerts import (
     collect_all_visible_alerts,
     compute_alert_id,
     dismiss_failed_requests,
+    find_certificate_to_restore,
     find_group_outage_time,
     find_issuer_to_leave,
     find_visible_alert,
@@ -131,7 +132,10 @@ async def list_alerts() -> Response:
     async def list_matches() -> list[AlertResponse]:
         visible = await collect_all_visible_alerts(viewer)
         silences = await find_silences_by_alert_id(viewer, visible)
-        responses = (_build_response(viewer, alert, visible.forecast, silences) for alert in visible.list_all())
+        responses = [
+            await _build_response(viewer, alert, visible.forecast, silences)
+            async for alert in CooperativeIterator(visible.list_all())
+        ]
         return [
             alert
             async for alert in CooperativeIterator(responses)
@@ -149,7 +153,7 @@ async def get_alert(id: str) -> Response:
     visible = await collect_all_visible_alerts(viewer)
     alert = await find_visible_alert(visible, id)
     silences = await find_silences_by_alert_id(viewer, visible)
-    return json_response(_build_response(viewer, alert, visible.forecast, silences))
+    return json_response(await _build_response(viewer, alert, visible.forecast, silences))
 
 
 @routes.post("/<id>/retry")
@@ -213,7 +217,7 @@ def _build_search_text(alert: AlertResponse) -> str:
     return normalize_for_search(" ".join((alert.title, alert.detail, *certificate_ids)))
 
 
-def _build_response(
+async def _build_response(
     viewer: Viewer, alert: VisibleAlert, forecast: OutageForecast, silences: Mapping[str, Silence]
 ) -> AlertResponse:
     if isinstance(alert, Alert):
@@ -225,17 +229,16 @@ def _build_response(
         response,
         outage_confirmed=is_outage_confirmed(alert, forecast),
         silenced_until=format_optional_time(silence.expires_at if silence else None),
-        move_from_issuer=find_issuer_to_leave(viewer, alert),
+        move_from_issuer=await find_issuer_to_leave(viewer, alert),
     )
 
 
 def _convert_alert(viewer: Viewer, alert: Alert) -> AlertResponse:
     explanation = explain_alert(alert)
     actions = []
-    if alert.deleted:
-        deleted = CertificateId.from_key(alert.deleted)
-        if viewer.can_change_certificate(Scope.DELETE, deleted):
-            actions.append(_build_certificate_action("restore", "Restore", deleted))
+    deleted = find_certificate_to_restore(viewer, alert)
+    if deleted is not None:
+        actions.append(_build_certificate_action("restore", "Restore", deleted))
     return AlertResponse(
         id=compute_alert_id(alert),
         severity=SEVERITY_LEVELS[alert.severity],

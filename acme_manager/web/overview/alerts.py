@@ -20,6 +20,7 @@ from acme_manager.actions.alerts import (
     build_group_page_url,
     can_be_fixed_by_renewal,
     compute_alert_id,
+    find_certificate_to_restore,
     find_group_outage_time,
     find_issuer_to_leave,
     needs_another_issuer,
@@ -101,10 +102,10 @@ async def build_alert_rows(viewer: Viewer, visible: VisibleAlerts) -> Sequence[A
         *sorted(visible.groups, key=rank)[:MAX_LISTED_GROUPS],
     ]
     silences = await find_silences_by_alert_id(viewer, visible)
-    return [_build_row(viewer, alert, visible.forecast, silences) for alert in sorted(listed, key=rank)]
+    return [await _build_row(viewer, alert, visible.forecast, silences) for alert in sorted(listed, key=rank)]
 
 
-def _build_row(
+async def _build_row(
     viewer: Viewer, alert: VisibleAlert, forecast: OutageForecast, silences: Mapping[str, Silence]
 ) -> AlertRow:
     if isinstance(alert, Alert):
@@ -115,7 +116,7 @@ def _build_row(
     silence = silences.get(alert_id)
     actions = list(row.actions)
     if viewer.session is not None:
-        issuer = find_issuer_to_leave(viewer, alert)
+        issuer = await find_issuer_to_leave(viewer, alert)
         if issuer:
             actions.insert(0, _build_move_action(alert, issuer))
         if can_silence_alert(viewer, alert) and not row.key.endswith(_SUMMARY_KEY_SUFFIX):
@@ -164,10 +165,9 @@ def _build_summary_alert(kind: str, alerts: Sequence[Alert]) -> Alert:
 
 def _build_alert_row(viewer: Viewer, alert: Alert) -> AlertRow:
     actions = []
-    if alert.deleted:
-        deleted_id = CertificateId.from_key(alert.deleted)
-        if _may_change(viewer, Scope.DELETE, deleted_id):
-            actions.append(AlertAction("Restore…", build_certificate_page_url(deleted_id)))
+    deleted_id = find_certificate_to_restore(viewer, alert)
+    if deleted_id is not None and viewer.session is not None:
+        actions.append(AlertAction("Restore…", build_certificate_page_url(deleted_id)))
     if alert.page:
         link_text = _PAGE_LINK_TEXTS.get(alert.page.partition("?")[0], f"View {alert.link.lower()}")
         actions.append(AlertAction(alert.action or link_text, alert.page))

@@ -34,6 +34,7 @@ def test_outage_and_recovery_reach_every_node_and_survive_a_failover():
         client = followers[0].client
         headers = await create_token(leader, "web")
         await client.put("/api/v1/issuers/spare", json={"ca_dir_url": "https://ca.test/spare"}, headers=ADMIN)
+        await client.post("/api/v1/certificate", json={"issuer": ISSUER, "domain": "example.com"}, headers=headers)
         leader.server.services.issuers.get(ISSUER)._before = fail_step
         assert (await read_common_health(cluster.nodes))["ok"]
 

@@ -142,6 +142,9 @@ async def test_deleted_certificate_on_a_host_shows_expiry_and_restore_link() -> 
         assert get_runbook_entry("deleted").format_title("web-1", "example.com") in problem.text
         assert "Outage expected in 60 days" in problem.text
         assert status_title(page).startswith("Outage expected in")
+        for scopes in ((Scope.READ,), (Scope.READ, Scope.DELETE)):
+            restricted = await owner(api, *scopes, domains=("example.com",), limits_reading=True)
+            assert ("Restore…" in (await restricted.get()).text) is (Scope.DELETE in scopes)
         restore_link = next(link for link in page.root.all("a") if link.text.startswith("Restore…"))
         await admin.submit((await admin.get(restore_link["href"])).form("certificate-restore"))
         assert not (await admin.get()).id("alerts").all("li")

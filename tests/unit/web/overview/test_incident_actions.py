@@ -44,6 +44,16 @@ async def test_move_is_the_main_action_only_while_the_ca_is_down(tmp_path):
         assert MOVE not in await read_page(scene, "")
 
 
+async def test_move_is_not_offered_for_an_issuer_without_certificates(tmp_path):
+    async with open_scene(tmp_path) as scene:
+        await Caller(scene).send("PUT", "/issuers/mistyped", {"ca_dir_url": "https://ca.test/mistyped"}, 201)
+        scene.services.issuer_health.record_check("mistyped", IssuerUnavailable("no connection"))
+        (alert,) = await Caller(scene).get("/alerts?q=mistyped")
+        assert not alert["move_from_issuer"]
+        for address in ("", "issuer?name=mistyped"):
+            assert MOVE not in await read_page(scene, address)
+
+
 async def test_alert_of_an_unavailable_issuer_names_only_a_healthy_fallback(tmp_path):
     async with open_scene(tmp_path) as scene:
         settings = {"ca_dir_url": "https://ca.test/primary", "fallback": ["test"]}
