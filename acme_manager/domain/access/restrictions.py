@@ -17,8 +17,6 @@ from acme_manager.domain.text.name_lists import format_truncated_name_list
 from acme_manager.errors import NameNotAllowed
 
 _MAX_COMPARED_NAMES = 100  # when looking for a similar name to suggest
-_ISSUER_ADVICE = "; your access is limited to other issuers. Choose one of those, or ask an administrator for access"
-_NAMES_ADVICE = "; your access is limited to other names. Remove the listed names, or ask an administrator for access"
 
 
 def build_administrator_token(owner: str, actor: str = "administrator") -> Token:
@@ -41,14 +39,18 @@ def list_disallowed_names(patterns: tuple[str, ...], identifiers: Iterable[Ident
 def check_token_restrictions(token: Token, issuer: str, identifiers: Iterable[Identifier]) -> None:
     """Raise NameNotAllowed if the token's `issuers` or `domains` don't cover a certificate."""
     if not allows_issuer(token.issuers, issuer):
-        advice = format_did_you_mean(issuer, token.issuers) or _ISSUER_ADVICE
+        advice = format_did_you_mean(issuer, token.issuers) or _describe_restriction("issuers", token.issuers)
         raise NameNotAllowed(f"you may not use issuer '{issuer}'{advice}", issuer)
     refused = list_disallowed_names(token.domains, identifiers)
     if refused:
         suggestion = format_did_you_mean_domain(refused[:_MAX_COMPARED_NAMES], token.domains[:_MAX_COMPARED_NAMES])
-        raise NameNotAllowed(
-            f"you may not request: {format_truncated_name_list(refused)}{suggestion or _NAMES_ADVICE}", refused[0]
-        )
+        advice = suggestion or _describe_restriction("names", token.domains)
+        raise NameNotAllowed(f"you may not request: {format_truncated_name_list(refused)}{advice}", refused[0])
+
+
+def _describe_restriction(kind: str, patterns: tuple[str, ...]) -> str:
+    allowed = format_truncated_name_list(patterns, len(patterns))
+    return f"; use the {kind} that you have access to ({allowed}), or ask an administrator for access"
 
 
 def has_issuer_grant(token: Token, team: Team, issuer: str) -> bool:
