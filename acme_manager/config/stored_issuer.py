@@ -111,7 +111,7 @@ def normalize_issuer(params: IssuerParams, current: IssuerParams | None) -> Issu
     if not config.has_valid_contacts:
         problems.append(("contact", "must be an email address, like admin@example.com"))
     if params.default_days > params.max_days > 0:
-        problems.append(("default_days", f"must not exceed 'max_days' ({params.max_days})"))
+        problems.append(("default_days", f"must not exceed the maximum lifetime ({params.max_days})"))
     raise_validation_errors([ValidationError(field, f"'{field}' {problem}") for field, problem in problems])
     return params
 
@@ -137,7 +137,7 @@ def _normalize_ca_bundle(text: str) -> str:
         return "".join(map(certificate_to_pem, x509.load_pem_x509_certificates(text.encode())))
     except (ValueError, x509.InvalidVersion):
         raise InvalidRequest(
-            "'ca_bundle' must contain certificates in PEM: send the content of the file, not its path", "ca_bundle"
+            "'ca_bundle' must contain certificates in PEM: use the content of the file, not its path", "ca_bundle"
         ) from None
 
 

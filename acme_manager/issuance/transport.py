@@ -273,8 +273,11 @@ def build_unreachable_error(
         reason = f"the request timed out ({type(error).__name__})"
     verification_error = find_certificate_verification_error(error)
     if verification_error is not None:
-        bundle = "its root certificate" if is_stored else f"a file with its root certificate {IN_CONFIG_FILE_HINT}"
-        private_ca_advice = f"; for a private CA or a TLS proxy, set ca_bundle to {bundle}"
+        if is_stored:
+            fix = "add its root certificate to the issuer's CA bundle"
+        else:
+            fix = f"set ca_bundle to a file with its root certificate {IN_CONFIG_FILE_HINT}"
+        private_ca_advice = f"; for a private CA or a TLS proxy, {fix}"
         remedy = choose_untrusted_certificate_advice(verification_error, private_ca_advice)
         reason = f"the CA's TLS certificate is not trusted ({verification_error.verify_message}){remedy}"
     return CaUnreachable(

@@ -32,3 +32,10 @@ def format_challenge(challenge: str) -> str:
     if challenge_type == "dns":
         return f"DNS-01 ({solver})"
     return challenge.capitalize()
+
+
+def describe_challenge(dns_provider: str, http_provider: str) -> str:
+    """Return a challenge's type and provider, such as `DNS-01 (rfc2136)`; empty if there is no challenge."""
+    if dns_provider:
+        return f"DNS-01 ({dns_provider})"
+    return f"HTTP-01 ({to_display_challenge_name(http_provider)})" if http_provider else ""

@@ -39,7 +39,7 @@ from acme_manager.domain.limits.ca_rate_limits import (
     get_ca_request_rates,
 )
 from acme_manager.domain.orders.caa import CaaCheckResult
-from acme_manager.domain.orders.http_challenge import to_display_challenge_name
+from acme_manager.domain.orders.http_challenge import describe_challenge
 from acme_manager.domain.text.name_lists import format_truncated_name_list
 from acme_manager.domain.times import SECONDS_PER_DAY, to_unix_milliseconds
 from acme_manager.errors import AcmeManagerError, InvalidRequest
@@ -488,9 +488,10 @@ async def _build_challenge_warnings(
                 ": add credentials for their zones, unless CNAME records delegate the challenges",
             )
         elif before.blocker is None and any(new_challenge) and new_challenge != old_challenge:
+            contrast = f" instead of {describe_challenge(*old_challenge)}" if any(old_challenge) else ""
             warning_parts = (
-                f"'{target_issuer}' validates names with {_describe_challenge(*new_challenge)}, and not with "
-                f"{_describe_challenge(*old_challenge)} as before: make sure that this works for ",
+                f"'{target_issuer}' validates names with {describe_challenge(*new_challenge)}{contrast}: "
+                "make sure that this works for ",
                 f", or set another challenge for '{target_issuer}'",
             )
         else:
@@ -549,14 +550,6 @@ async def _group_names_by_challenge_type(
                 ).extend(sorted(names))
                 included |= names
     return names_by_type, True
-
-
-def _describe_challenge(dns_challenge: str, http_challenge: str) -> str:
-    if dns_challenge:
-        return f"dns_challenge '{dns_challenge}'"
-    if http_challenge:
-        return f"http_challenge '{to_display_challenge_name(http_challenge)}'"
-    return "no challenge"
 
 
 def _format_caa_warning(target_issuer: str, verdict: CaaCheckResult, names: Sequence[Identifier]) -> str:

@@ -43,7 +43,7 @@ from acme_manager.domain.certificates.lifetime import describe_shortened_lifetim
 from acme_manager.domain.certificates.titles import build_certificate_page_url, format_certificate_title
 from acme_manager.domain.health.condition import attempt_from_json
 from acme_manager.domain.health.condition_rules import evaluate_failed_request
-from acme_manager.domain.orders.http_challenge import to_display_challenge_name
+from acme_manager.domain.orders.http_challenge import describe_challenge
 from acme_manager.domain.times import format_approximate_duration, parse_timestamp
 from acme_manager.errors import (
     ApprovalPending,
@@ -190,7 +190,7 @@ async def _render_existing_certificate(
         certificate=record,
         stored=stored_data,
         renewal=renewal,
-        challenge=_describe_challenge(dns, http),
+        challenge=describe_challenge(dns, http),
         attempts=attempt_views,
         deployments=await current_services().catalogue.hosts.query_deployments(
             record.id, offset=page.offset, limit=page.limit, after=page.after
@@ -201,12 +201,6 @@ async def _render_existing_certificate(
         ),
         **_build_action_result_context(attempt_views),
     )
-
-
-def _describe_challenge(dns_provider: str, http_provider: str) -> str:
-    if dns_provider:
-        return f"DNS-01 ({dns_provider})"
-    return f"HTTP-01 ({to_display_challenge_name(http_provider)})" if http_provider else ""
 
 
 def _build_properties_context(viewer: Viewer, entry: CatalogueEntry, stored: StoredChainAndVersions) -> dict[str, Any]:

@@ -6,6 +6,7 @@ import hashlib
 
 import msgspec
 
+from acme_manager.http_server.requests.request import current_request
 from acme_manager.services.impact.model import Impact
 from acme_manager.web.rendering.forms import Form
 from acme_manager.web.rendering.page import ConfirmationRequired
@@ -27,6 +28,7 @@ def require_confirmed_impact(form: Form, impact: Impact) -> None:
     effects = sorted((dependent.label, dependent.certificate, dependent.effect) for dependent in impact.dependents)
     digest = hashlib.sha256(msgspec.json.encode([effects, impact.dependent_count, impact.warnings])).hexdigest()
     if form["confirmed_impact"] != digest:
+        current_request().audit_action = None  # a preview: nothing was changed or rejected
         raise ImpactNotConfirmed(impact, digest)
 
 

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import re
+
 import msgspec
 from quart import Blueprint, Response
 
@@ -101,7 +103,10 @@ async def submit_save_dns_credentials(viewer: Viewer, form: Form) -> Response:
     try:
         saved, _ = await save_dns_credentials_with_audit(name, params, keep_working=not form.is_checked("save_anyway"))
     except InvalidRequest as error:
-        raise_validation_errors([_use_input_name(field_error, form) for field_error in error.validation_errors])
+        raise_validation_errors([_adapt_error_to_form(field_error, form) for field_error in error.validation_errors])
+        raise
+    except SettingsTestFailed as error:
+        error.args = (_replace_variables_with_labels(str(error), params.provider),)
         raise
     with keep_audit_entry():
         result = await run_dns_credentials_test(name) if saved.test is msgspec.UNSET else saved.test
@@ -121,7 +126,9 @@ async def _render_test_result(viewer: Viewer, name: str, result: DnsTestResult, 
     return await render_page(
         "dns/credentials_test.html",
         viewer,
-        result=result,
+        result=msgspec.structs.replace(
+            result, error=_replace_variables_with_labels(result.error, credentials.provider)
+        ),
         credentials=credentials,
         permissions=next((form.permissions for form in list_provider_forms() if form.name == credentials.provider), ""),
         was_saved=was_saved,
@@ -181,7 +188,16 @@ def _parse_credentials_form(form: Form) -> DnsCredentialsParams:
     )
 
 
-def _use_input_name(error: ValidationError, form: Form) -> ValidationError:
-    """Return a validation error about a secret with the name of the secret's input."""
+def _adapt_error_to_form(error: ValidationError, form: Form) -> ValidationError:
+    """Return a validation error with the form's input names and labels."""
     variable = error.where.removeprefix(_PROVIDER_FIELD_PREFIX)
-    return ValidationError(SECRET_FIELD_PREFIX + variable, error.message) if variable in form.secrets else error
+    input_name = SECRET_FIELD_PREFIX + variable if variable in form.secrets else error.where
+    message = error.message.removeprefix(f"'{variable}' ").removeprefix(f"{variable}: ")
+    return ValidationError(input_name, _replace_variables_with_labels(message, form["provider"]))
+
+
+def _replace_variables_with_labels(message: str, provider: str) -> str:
+    fields = DNS_PROVIDER_FORMS[provider].fields if provider in DNS_PROVIDER_FORMS else ()
+    for field in fields:
+        message = re.sub(rf"'?\b{field.name}\b'?", f"'{field.label}'", message)
+    return message

@@ -170,3 +170,28 @@ async def test_order_history_names_a_single_sign_on_user_without_the_internal_pr
         await api.world.certificates.renew(certificate.id, "requested by token oidc anna")
         admin = await administrator(api)
         assert "requested by anna" in (await admin.get("certificate?owner=alice&name=www&tab=history")).body
+
+
+async def test_confirmation_step_is_not_audited() -> None:
+    async with open_audited() as api:
+        admin = await administrator(api)
+        await fill_in(admin, "dns-credentials-edit?provider=rfc2136", **CREDENTIALS)
+        await api.world.certificates.request(ALICE, certificate_params(domain="www.lab.example", dns_challenge="auto"))
+        preview = await fill_in(admin, "dns-credentials-edit?edited=lab.example", zones="other.example")
+        await admin.submit(preview.form("dns-credentials-edit"))
+        found = await api.services.audit.search(AuditSearchCriteria(action="dns_credentials.change"), limit=9)
+        assert [entry.refused for entry in found.entries] == [False, False]
+
+
+async def test_errors_name_fields_as_the_form_does() -> None:
+    async with open_api() as api:
+        admin = await administrator(api)
+        address = "dns-credentials-edit?provider=rfc2136"
+        invalid = await fill_in(admin, address, **CREDENTIALS | {SECRET_INPUT: "not base64!"})
+        assert "base64" in invalid.said
+        await fill_in(admin, address, **CREDENTIALS)
+        moved = await fill_in(admin, "dns-credentials-edit?edited=lab.example", **{SERVER_INPUT: "127.0.0.1:2"})
+        assert "RFC2136_" not in invalid.said + moved.said
+        assert "Primary name server" in moved.said
+        too_long = await fill_in(admin, "issuer-edit?ca=other", **ISSUER, default_days="9", max_days="3")
+        assert "the maximum lifetime (3)" in too_long.said

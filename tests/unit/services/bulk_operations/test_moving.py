@@ -233,7 +233,7 @@ async def test_preview_lists_changed_or_unsupported_validation_methods(
     )
     against = partial(build_issuer_move_warnings, rule)
     assert await against("new", certificates) == [
-        "'new' validates names with http_challenge 'builtin', and not with dns_challenge 'rfc2136' as before: make sure"
+        "'new' validates names with HTTP-01 (builtin) instead of DNS-01 (rfc2136): make sure"
         " that this works for www.example, mail.example, or set another challenge for 'new'",
         "'new' can't issue for *.example: a wildcard requires dns-01: set the certificate's dns_challenge"
         " (in the web UI: More options, Challenge) to a provider that the DNS providers page shows as configured",
