@@ -137,6 +137,7 @@ class LocalServiceProber:
         if len(self.file_reads) > _MAX_READERS:  # each login that reads a certificate is a service of its own
             for service in self.file_reads.keys() - {listener.service for listener in listening}:
                 del self.file_reads[service]
+        self._add_known_services(installed, listening)
         await self._add_configured_services(installed, listening)
         self._pending_names = {listener: set() for listener in listening}
         self._dropped_names = {}
@@ -178,6 +179,14 @@ class LocalServiceProber:
             if known and pending_names and (endpoint not in serving or known.names & pending_names):
                 unanswered.add(endpoint)
         return PortSurvey(serving=serving, unanswered=unanswered, listening=listening)
+
+    def _add_known_services(self, installed: InstalledCertificateIndex, listening: Sequence[TcpListener]) -> None:
+        """Count services as readers of the certificates that they have served, so that all their ports are probed."""
+        for listener in listening:
+            for identity, known_port in installed.known_ports[listener.endpoint].items():
+                if known_port.program == listener.program:
+                    self.file_reads[listener.service].setdefault(identity, 1)
+                    self._protocols[listener.service, listener.endpoint] = listener.processes, known_port.protocol
 
     async def _add_configured_services(
         self, installed: InstalledCertificateIndex, listening: Sequence[TcpListener]
@@ -268,14 +277,6 @@ class LocalServiceProber:
         self, installed: InstalledCertificateIndex, expected: Collection[str], listener: TcpListener
     ) -> None:
         port = listener.service, listener.endpoint
-        known = {
-            identity: known_port
-            for identity, known_port in installed.known_ports[listener.endpoint].items()
-            if known_port.program == listener.program
-        }
-        for identity, known_port in known.items():
-            self.file_reads[listener.service].setdefault(identity, 1)
-            self._protocols[port] = listener.processes, known_port.protocol
         protocol = await self._detect_starttls_protocol(listener)
         if protocol is None:
             return

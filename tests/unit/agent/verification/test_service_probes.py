@@ -12,6 +12,7 @@ from trio.testing import MockClock
 
 from acme_manager.agent.verification import services
 from acme_manager.agent.verification.advice import combine_observations_into_result
+from acme_manager.agent.verification.evidence import CertificateEvidence, KnownPort
 from acme_manager.agent.verification.installed import InstalledCertificateIndex
 from acme_manager.agent.verification.listeners import LocalServiceId, TcpListener
 from acme_manager.agent.verification.services import LocalServiceProber
@@ -108,6 +109,20 @@ async def test_new_user_of_a_certificate_is_probed_after_renewal(host: Host) -> 
     )
     assert [result.is_current for result in results["www"]] == [False]
     assert host.sights.outdated_identities == {"www"}
+
+
+async def test_first_run_probes_all_ports_of_a_known_service(host: Host, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def send_no_greeting(_place: ProbeTarget) -> None:
+        await trio.sleep_forever()
+
+    monkeypatch.setattr(services, "open_tcp_connection", send_no_greeting)
+    monkeypatch.setattr(services, "_GREETING_WAIT_SECONDS", 0)
+    host.serve(NGINX, 7001, **{"": leaf("nas")})
+    host.serve(NGINX, 443, **{"": leaf("www")})
+    evidence = CertificateEvidence(ports={host.listeners[1].endpoint: KnownPort(program="nginx")})
+    installed = InstalledCertificateIndex({"www": leaf("www")}, {}, NOW, evidence={"www": evidence})
+    await host.sights.probe_services(installed)
+    assert [discovered.names for discovered in host.sights.unmanaged] == ["nas"]
 
 
 async def test_unmanaged_certificate_is_probed_again_to_detect_its_renewal(
