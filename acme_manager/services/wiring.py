@@ -220,7 +220,8 @@ def make_services(
     certificate_audit = CertificateAudit(deps, audit)
     limits = build_limit_services(deps, activity.progress)
     revocations = build_revocation_service(deps, activity.progress, certificate_audit)
-    access = build_access_services(deps, audit, activity, acme_clients, revocations.unrevoked)
+    endpoints = EndpointRegistry(deps)
+    access = build_access_services(deps, audit, activity, acme_clients, revocations.unrevoked, endpoints.count_by_agent)
     issuing = build_issuance_service(
         deps,
         revocations,
@@ -248,7 +249,6 @@ def make_services(
         versions=revocations.versions,
         archive=revocations.archiver.archive,
     )
-    endpoints = EndpointRegistry(deps)
     impact = build_impact_analyzer(
         deps,
         activity,

@@ -4,13 +4,21 @@ from __future__ import annotations
 
 from acme_manager.admin_cli.client import JsonObject
 from acme_manager.admin_cli.output import Columns, print_line, print_note, print_section
-from acme_manager.admin_cli.text import format_relative_time, format_time
+from acme_manager.admin_cli.text import format_count, format_relative_time, format_time
+
+
+def _describe_use(token: JsonObject) -> str:
+    hosts = ", ".join(token["hosts"])
+    if token.get("endpoint_count"):  # earlier servers don't send the field
+        return f"{hosts} (checking {format_count(token['endpoint_count'], 'endpoint')})"
+    return hosts or ("yes" if token["in_use"] else "no")
+
 
 _TOKEN_COLUMNS: Columns = {
     "ID": "id",
     "Owner": "owner",
     "Description": "label",
-    "In use": lambda token: ", ".join(token["hosts"]) or ("yes" if token["in_use"] else "no"),
+    "In use": _describe_use,
     "On hand-over": lambda token: "keeps its secret" if token["keeps_secret"] else "gets a new secret",
 }
 _ACCOUNT_COLUMNS: Columns = {

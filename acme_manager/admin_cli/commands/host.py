@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+from http import HTTPStatus
 from typing import Any
 
 import click
@@ -221,6 +223,22 @@ def print_upgrade_command(session: Session) -> None:
     session.print_result(upgrade, upgrade["command"])
 
 
+def _describe_checked_endpoints(client: ApiClient, hosts: Iterable[JsonObject]) -> list[str]:
+    """Return a line for each monitored endpoint that the agent on one of the hosts checks."""
+    agents = {(host["owner"], host["name"]) for host in hosts}
+    try:
+        endpoints = client.get_all("/endpoints")
+    except ApiError as error:
+        if error.status != HTTPStatus.NOT_FOUND:  # earlier servers monitor no endpoints
+            raise
+        return []
+    return [
+        f"The endpoint {endpoint['title']} will not be checked: assign another agent, or remove the endpoint"
+        for endpoint in endpoints
+        if (endpoint["owner"], endpoint["agent"]) in agents
+    ]
+
+
 @group.command("remove", examples="acme-manager host remove web-3 --revoke-tokens")
 @_host_argument
 @click.option("--revoke-tokens", is_flag=True, help="Also revoke the token that the host got at its enrollment.")
@@ -235,7 +253,8 @@ def remove_host(session: Session, name: str, owner: str | None, revoke_tokens: b
     host = _find_host(client, name, owner)
     consequence = ", and revoke its tokens" if revoke_tokens else ""
     impacts = request_impacts(session, client, "revoke", tokens=host["token_ids"]) if revoke_tokens else []
-    confirm_action(session, f"Remove the host {name} of '{host['owner']}'{consequence}", yes=yes, impacts=impacts)
+    action = f"Remove the host {name} of '{host['owner']}'{consequence}"
+    confirm_action(session, action, yes=yes, objects=_describe_checked_endpoints(client, [host]), impacts=impacts)
     client.delete(build_path("hosts", host["owner"], name), {"revoke_tokens": revoke_tokens})
     session.print_result({"owner": host["owner"], "name": name}, f"Removed the host {name}.")
 
@@ -247,8 +266,9 @@ def prune_hosts(session: Session, yes: bool) -> None:
     """Remove all offline hosts from the list. A host reappears with its next report."""
     offline_hosts = session.client.get_all("/hosts", {"status": "offline"})
     objects = [f"{host['name']} of '{host['owner']}'" for host in offline_hosts]
+    objects += _describe_checked_endpoints(session.client, offline_hosts)
     confirm_action(
-        session, f"Remove {format_count(len(objects), 'offline host')} from the list", yes=yes, objects=objects
+        session, f"Remove {format_count(len(offline_hosts), 'offline host')} from the list", yes=yes, objects=objects
     )
     try:
         result = session.client.post("/hosts/dismiss-offline")

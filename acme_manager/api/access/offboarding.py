@@ -41,6 +41,7 @@ class ObtainedToken(msgspec.Struct, frozen=True, kw_only=True):
     """A token in an access review.
 
     - `hosts`: the hosts that have reported with the token.
+    - `endpoint_count`: the number of monitored endpoints that these hosts check.
     - `in_use`: true if hosts or ACME clients depend on the token.
     - `keeps_secret`: true if a hand-over keeps the secret, because the server has never shown it to the person.
     """
@@ -50,6 +51,7 @@ class ObtainedToken(msgspec.Struct, frozen=True, kw_only=True):
     label: str
     origin: CredentialOrigin
     hosts: list[str]
+    endpoint_count: int
     in_use: bool
     keeps_secret: bool
 
@@ -262,6 +264,7 @@ async def _convert_review(review: AccessReview) -> AccessReviewResponse:
             label=reviewed.token.token_name or reviewed.token.purpose,
             origin=reviewed.token.origin,
             hosts=list(reviewed.hosts),
+            endpoint_count=reviewed.endpoint_count,
             in_use=reviewed.is_in_use,
             keeps_secret=reviewed.keeps_secret_without(review.history.person),
         )

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence
 from itertools import chain
 
 import attrs
@@ -25,6 +25,8 @@ from acme_manager.services.revocation.revocation import UnrevokedCertificates
 from acme_manager.services.runtime.dependencies import NodeDeps
 from acme_manager.util.concurrency import CooperativeIterator
 
+AgentEndpointCounter = Callable[[], Awaitable[Mapping[tuple[str, str], int]]]  # by owner and host name
+
 
 @attrs.frozen(kw_only=True)
 class ReviewedToken:
@@ -32,6 +34,7 @@ class ReviewedToken:
 
     token: Token
     hosts: Sequence[str]
+    endpoint_count: int  # the monitored endpoints that these hosts check
     is_in_use: bool
 
     def keeps_secret_without(self, person: Person | None) -> bool:
@@ -93,6 +96,7 @@ class AccessReviewer:
     install_commands: InstallCommands
     unrevoked: UnrevokedCertificates
     csrs: PendingCsrStore
+    count_endpoints: AgentEndpointCounter
 
     async def find_credentials_of_person(self, person: Person) -> ObtainedCredentials:
         """Return a person's credentials. An account of unknown origin counts as that of its token's creator."""
@@ -187,12 +191,18 @@ class AccessReviewer:
             for token_id in report.senders:
                 hosts_by_token[token_id].append(report.report.host)
         now = self.deps.clock.now()
+        endpoint_counts = await self.count_endpoints()
         reviewed_tokens = []
         async for token in CooperativeIterator(tokens):
             hosts = sorted(hosts_by_token.get(token.id, ()))
             has_users = bool(hosts or token.host) or token.id in ids_with_clients
             reviewed_tokens.append(
-                ReviewedToken(token=token, hosts=hosts, is_in_use=has_users and not has_token_expired(token, now))
+                ReviewedToken(
+                    token=token,
+                    hosts=hosts,
+                    endpoint_count=sum(endpoint_counts.get((token.username, host), 0) for host in hosts),
+                    is_in_use=has_users and not has_token_expired(token, now),
+                )
             )
         accounts = list(filter(is_selected, all_accounts))
         return ObtainedCredentials(

@@ -9,7 +9,7 @@ import attrs
 from acme_manager.domain.access.throttle import FailedAuthenticationThrottle
 from acme_manager.oidc.providers import OidcClientCache
 from acme_manager.ports.acme_clients import AcmeClientAdministration
-from acme_manager.services.access.access_review import AccessReviewer
+from acme_manager.services.access.access_review import AccessReviewer, AgentEndpointCounter
 from acme_manager.services.access.api_key_audit import ApiKeyChangeAuditor
 from acme_manager.services.access.approval_store import LEGACY_APPROVAL_PREFIX
 from acme_manager.services.access.approvals import Approvals
@@ -62,6 +62,7 @@ def build_access_services(
     activity: ActivityServices,
     acme_clients: AcmeClientAdministration,
     unrevoked: UnrevokedCertificates,
+    count_endpoints: AgentEndpointCounter,
 ) -> AccessServices:
     """Build the access services and register their background tasks."""
     context = deps.context
@@ -106,6 +107,7 @@ def build_access_services(
         acme_clients=acme_clients,
         install_commands=install_commands,
         unrevoked=unrevoked,
+        count_endpoints=count_endpoints,
         csrs=csrs,
     )
     return AccessServices(

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections import Counter, defaultdict
+from collections import defaultdict
 from collections.abc import AsyncIterator, Callable, Collection, Iterable, Mapping, Sequence
 from datetime import datetime
 
@@ -165,7 +165,7 @@ class ImpactAnalyzer:
             token.id: token async for token in CooperativeIterator(tokens) if not has_token_expired(token, now)
         }
         dependents = defaultdict[str, list[Dependent]](list)
-        endpoint_counts = await self._count_endpoints_by_agent() if valid_tokens else {}
+        endpoint_counts = await self.holders.endpoints.count_by_agent() if valid_tokens else {}
         async for host in CooperativeIterator(list(self.reports.all_reports().values())):
             for token_id in valid_tokens.keys() & host.senders:
                 if valid_tokens[token_id].username == host.owner:
@@ -180,10 +180,6 @@ class ImpactAnalyzer:
             if last_use is not None and not dependents[token.id] and not has_acme_accounts:
                 dependents[token.id].append(_build_api_client_dependent(token, last_use, now))
         return dependents
-
-    async def _count_endpoints_by_agent(self) -> Mapping[tuple[str, str], int]:
-        statuses = CooperativeIterator(self.holders.endpoints.iter_all_statuses())
-        return Counter([(status.endpoint.owner, status.endpoint.agent) async for status in statuses])
 
     def _predict_loss_of_token(self, host: HostReport, endpoint_count: int, now: datetime) -> Dependent:
         """Return a host with the certificate that expires first on the host."""

@@ -32,8 +32,8 @@ class MonitoredEndpoints(Protocol):
     def list_statuses_of_certificate(self, certificate_key: str) -> Iterable[EndpointStatus]:
         """Return the endpoints that serve a managed certificate, or should serve it."""
 
-    def iter_all_statuses(self) -> Iterator[EndpointStatus]:
-        """Yield the endpoints of all owners."""
+    async def count_by_agent(self) -> Mapping[tuple[str, str], int]:
+        """Return the number of endpoints that each agent checks, by owner and host name."""
 
 
 class Holder(msgspec.Struct, frozen=True, kw_only=True):

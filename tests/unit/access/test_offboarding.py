@@ -444,3 +444,28 @@ async def test_preview_of_a_revocation_counts_the_endpoints_that_a_host_checks()
             "/api/v1/impact", json={"action": "revoke", "tokens": [site.tokens[0].id]}, headers=ADMIN
         )
         assert "stops checking its monitored endpoints (1)" in await response.get_data(as_text=True)
+
+
+async def test_previews_of_an_offboarding_and_a_host_removal_show_endpoint_checks():
+    async with open_site() as site, serving(site.api.app) as server:
+        for owner in (TEAM, "blog"):
+            endpoint = MonitoredEndpoint(owner=owner, host=f"{owner}.test", port=443, agent="db1")
+            await site.api.services.endpoints.store.save(owner, [endpoint])
+        environ = {"ACME_MANAGER_URL": server.url, "ACME_MANAGER_API_KEY": "admin"}
+        offboarding = await run_cli("user", "offboard", "ann", "--dry-run", environ=environ)
+        assert "db1 (checking 1 endpoint)" in offboarding.stdout + offboarding.stderr
+        removal = await run_cli("host", "remove", "db1", "--dry-run", environ=environ)
+        assert re.findall(r"The endpoint (\S+)", removal.stdout + removal.stderr) == [f"{TEAM}.test:443"]
+        page = await (await administrator(site.api)).get("user-offboard?user=ann")
+        assert "Needed to check 1 monitored endpoint." in page.text
+
+
+async def test_offboarding_page_lists_the_settings_that_a_person_has_saved(monkeypatch):
+    async def read_history(_audit, person):
+        return AccessHistory(person=person, changed_settings={("Issuer", "ca"), ("Notification receiver", "<chat>")})
+
+    monkeypatch.setattr("acme_manager.services.access.access_review.read_access_history", read_history)
+    async with open_site() as site:
+        page = await (await administrator(site.api)).get("user-offboard?user=ann")
+    assert "Issuer: ca" in page.id("changed-settings").text
+    assert "Notification receiver: <chat>" in page.id("changed-settings").text
