@@ -284,7 +284,9 @@ def _check_manual_renewal_due(inputs: ConditionInputs, now: datetime) -> Certifi
     plan = inputs.plan
     if not inputs.is_renewed_manually or plan is None or inputs.validity is None or now < plan.due:
         return None
-    sentence = f"The imported certificate must be renewed manually by {format_utc_time(inputs.validity.end)}."
+    has_expired = now >= inputs.validity.end
+    deadline = "now" if has_expired else f"by {format_utc_time(inputs.validity.end)}"
+    sentence = f"The imported certificate must be renewed manually {deadline}."
     advice = load_runbook_entries()["manual renewal"].advice
     if inputs.awaits_revocation:
         sentence = f"The imported certificate must be revoked manually ({plan.reason})."
@@ -293,7 +295,8 @@ def _check_manual_renewal_due(inputs: ConditionInputs, now: datetime) -> Certifi
         sentence = f"The imported certificate must be replaced manually ({plan.reason})."
         advice = f"{advice} Revoke the old certificate at its CA."
     elif inputs.expires_with_ca:
-        sentence = f"{sentence} That date is the expiry of its CA certificate."
+        if not has_expired:
+            sentence = f"{sentence} That date is the expiry of its CA certificate."
         advice = f"{advice} If the CA has renewed its own certificate, import this certificate with the new chain."
     if inputs.renewal_note:
         advice = f"{advice} Renewal note: {inputs.renewal_note}"

@@ -409,3 +409,9 @@ def test_a_timeline_places_everything_between_issuance_and_expiry() -> None:
     positions = {name: round(place, 3) for name, place in timeline.marker_positions.items()}
     assert positions == {"now": 0.5, "window_start": 0.667, "planned": 0.722, "window_end": 0.778}
     assert build_timeline(VALIDITY, None, VALIDITY.end + DAY).marker_positions == {"now": 1.0}
+
+
+def test_expired_import_has_no_renewal_deadline_in_the_past():
+    imported = replace(HEALTHY, is_renewed_manually=True)
+    assert "renewed manually by" in evaluate_condition(imported, DUE).sentence
+    assert evaluate_condition(imported, VALIDITY.end).sentence.endswith("must be renewed manually now.")
