@@ -342,6 +342,7 @@ class BackupRestorer:
         overwritten = await read_overwritten_state(
             self.storage,
             self.prefixes["certificate_prefix"],
+            header.cluster,
             is_same_cluster=existing is not None and existing.id == header.cluster,
         )
         await map_concurrently(self.storage.purge, existing_keys, max_concurrency=_MAX_CONCURRENT_REQUESTS)

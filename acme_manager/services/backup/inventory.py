@@ -155,6 +155,24 @@ def compare_inventories(newer: Inventory | None, restored: Inventory) -> list[Re
     return [RestoredEntries.from_names(kind, change, names) for (kind, change), names in groups.items()]
 
 
+def combine_consecutive_restores(
+    first: Collection[RestoredEntries], second: Collection[RestoredEntries]
+) -> Iterator[RestoredEntries]:
+    """Yield the entries that either restore has changed. The change is unknown if both restores may have a part."""
+    for groups, other_groups in ((first, second), (second, first)):
+        for group in groups:
+            same_kind = [other for other in other_groups if other.kind == group.kind]
+            if same_kind and (group.omitted or any(other.omitted for other in same_kind)):
+                yield replace(group, change="unknown")
+                continue
+            changed_twice = {name for other in same_kind for name in other.names if name in group.names}
+            if changed_twice:
+                yield RestoredEntries.from_names(group.kind, "unknown", changed_twice)
+            changed_once = tuple(name for name in group.names if name not in changed_twice)
+            if changed_once or group.omitted:
+                yield replace(group, names=changed_once)
+
+
 def merge_entries(groups: Iterable[RestoredEntries]) -> tuple[RestoredEntries, ...]:
     """Combine the groups of several restores into one sorted group for each kind and change."""
     merged = dict[tuple[str, str], RestoredEntries]()

@@ -16,12 +16,14 @@ from acme_manager.services.audit.segments import AuditSegmentStore
 from acme_manager.services.backup.inventory import (
     Inventory,
     RestoredEntries,
+    combine_consecutive_restores,
     compare_inventories,
     merge_entries,
     read_certificate_inventory,
     read_inventory,
 )
 from acme_manager.services.certificate_store.versions import LEAKED_KEY_PREFIX
+from acme_manager.services.issuers.dns_status import drop_successful_results
 from acme_manager.services.runtime.stored_entries import (
     make_json_record_store,
     make_persisted_entry_store,
@@ -45,6 +47,7 @@ class RestoreReview(msgspec.Struct, frozen=True, kw_only=True):
       truncated.
     - `entries`: the other entries that the restore has changed, or may have changed.
     - `may_lack_leaked_keys`: nothing shows which keys were reported as compromised after the backup.
+    - `compared_cluster`: the ID of the backup's cluster, if `entries` are the differences from that cluster's data.
     """
 
     restored_at: datetime
@@ -53,21 +56,35 @@ class RestoreReview(msgspec.Struct, frozen=True, kw_only=True):
     unknown_serials: tuple[str, ...] = ()
     entries: tuple[RestoredEntries, ...] = ()
     may_lack_leaked_keys: bool = False
+    compared_cluster: str = ""
 
 
 class OverwrittenState(msgspec.Struct, frozen=True, kw_only=True):
     """What storage held before a restore. `inventory` is None unless that was a later state of the backup's cluster."""
 
     inventory: Inventory | None = None
+    compared_cluster: str = ""
+    unreviewed_entries: tuple[RestoredEntries, ...] = ()  # of an earlier restore of the same cluster
     lasting_entries: Mapping[str, str] = {}
 
 
-async def read_overwritten_state(storage: Storage, prefix: str, *, is_same_cluster: bool) -> OverwrittenState:
+async def read_overwritten_state(
+    storage: Storage, prefix: str, backup_cluster: str, *, is_same_cluster: bool
+) -> OverwrittenState:
     """Read what the review needs from the data that a restore is about to erase. Raises the errors of storage."""
     entries, _ = await make_persisted_entry_store(storage, prefix).get()
+    lasting_entries = await _select_lasting_entries(storage, prefix, entries or {})
+    unreviewed_entries: tuple[RestoredEntries, ...] = ()
+    if not is_same_cluster:  # a restore changes the cluster's ID, but its open review has the original ID
+        review, _ = await make_json_record_store(storage, prefix, keys.RESTORE_REVIEW, RestoreReview).get(REVIEW_KEY)
+        if review is None or not backup_cluster or review.compared_cluster != backup_cluster:
+            return OverwrittenState(lasting_entries=lasting_entries)
+        unreviewed_entries = review.entries
     return OverwrittenState(
-        inventory=await _read_reviewed_entries(storage, prefix, with_certificates=True) if is_same_cluster else None,
-        lasting_entries=await _select_lasting_entries(storage, prefix, entries or {}),
+        inventory=await _read_reviewed_entries(storage, prefix, with_certificates=True),
+        compared_cluster=backup_cluster,
+        unreviewed_entries=unreviewed_entries,
+        lasting_entries=lasting_entries,
     )
 
 
@@ -99,21 +116,25 @@ async def record_restore(
     """Open the review of storage that was restored while no node was running. Raises the errors of storage."""
     await end_sessions_and_install_commands(storage, prefix)
     overwritten = overwritten or OverwrittenState()
-    if overwritten.lasting_entries:
-        persisted = make_persisted_entry_store(storage, prefix)
-        restored_entries, _ = await persisted.get()
-        merged = {**overwritten.lasting_entries, **(restored_entries or {})}
+    persisted = make_persisted_entry_store(storage, prefix)
+    restored_entries, _ = await persisted.get()
+    merged = {**overwritten.lasting_entries, **drop_successful_results(restored_entries or {})}
+    if merged != (restored_entries or {}):
         revocations_last = sorted(merged.items(), key=lambda entry: entry[0].startswith(_REVOCATION_PREFIXES))
         await persisted.put(truncate_persisted_entries(revocations_last))
     restored = await _read_reviewed_entries(storage, prefix, with_certificates=overwritten.inventory is not None)
     reviews = make_json_record_store(storage, prefix, keys.RESTORE_REVIEW, RestoreReview)
     earlier, _ = await reviews.get(REVIEW_KEY)  # a review that was open at the time of the backup
     review = earlier or RestoreReview(restored_at=now)
+    changes = compare_inventories(overwritten.inventory, restored)
     review = replace(
         review,
         restored_at=now,
         token_ids=None,
-        entries=merge_entries([*review.entries, *compare_inventories(overwritten.inventory, restored)]),
+        entries=merge_entries(
+            [*review.entries, *combine_consecutive_restores(overwritten.unreviewed_entries, changes)]
+        ),
+        compared_cluster=overwritten.compared_cluster,
         may_lack_leaked_keys=review.may_lack_leaked_keys or overwritten.inventory is None,
     )
     await reviews.put(review, REVIEW_KEY)

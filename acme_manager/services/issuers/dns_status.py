@@ -123,6 +123,19 @@ class DnsStatusRecords:
         )
 
 
+def drop_successful_results(entries: Mapping[str, str]) -> dict[str, str]:
+    """Return persisted entries without the results of credentials that worked. A restored secret may be outdated."""
+    remaining = dict(entries)
+    names = {key.partition("/")[2] for key in entries if key.startswith((DNS_TEST_PREFIX, DNS_ORDER_PREFIX))}
+    for name in names:
+        latest = entries.get(DNS_ORDER_PREFIX + name) or entries.get(DNS_TEST_PREFIX + name, "")
+        with suppress(msgspec.DecodeError):  # an unreadable result must not stop a restore
+            if msgspec.json.decode(latest, type=DnsCredentialsTest).ok:
+                remaining.pop(DNS_ORDER_PREFIX + name, None)
+                remaining.pop(DNS_TEST_PREFIX + name, None)
+    return remaining
+
+
 def _remove_result(results: SharedMapRecords[DnsCredentialsTest], name: str) -> None:
     if results.get(name) is not None:
         with suppress(Unavailable):

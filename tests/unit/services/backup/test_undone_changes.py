@@ -1,10 +1,16 @@
 """A restore keeps or names the decisions that were made after the backup."""
 
+import json
 from unittest.mock import AsyncMock
 
 import pytest
 
-from acme_manager.services.backup.inventory import ENTRY_READERS, RestoredEntries, read_inventory
+from acme_manager.services.backup.inventory import (
+    ENTRY_READERS,
+    RestoredEntries,
+    combine_consecutive_restores,
+    read_inventory,
+)
 from acme_manager.services.notifications.stored_receiver import StoredReceiver
 from acme_manager.services.runtime.stored_entries import make_persisted_entry_store
 from acme_manager.storage import keys
@@ -96,6 +102,49 @@ async def test_review_names_imports_that_a_restore_has_undone():
         await buyer.api.services.access.restore_reviews.load()
         (group,) = (await buyer.admin.send("GET", "restore-review"))["entries"]
     assert (group["kind"], group["change"], group["names"]) == ("Certificates", "reverted", ["alice/shop"])
+
+
+@pytest.mark.parametrize("had_newer_data", [True, False])
+async def test_second_restore_lists_what_either_restore_has_changed(had_newer_data):
+    storage = create_storage("production", "")
+    async with open_buyer(storage=storage) as buyer:
+        await add_entries(buyer)
+        older_backup = await create_backup_bytes(storage)
+        await buyer.admin.send("PUT", "issuers/added", 201, **CA)
+        newer_backup = await create_backup_bytes(storage)
+        await buyer.admin.send("PUT", "issuers/ca", **CA, restricted=True)
+    target = storage if had_newer_data else create_storage("", "")
+    await restore(older_backup, target, replacing=True)
+    await restore(newer_backup, target, replacing=True)
+    async with open_buyer(storage=target) as buyer:
+        await buyer.api.services.resync()
+        await buyer.api.services.access.restore_reviews.load()
+        groups = (await buyer.admin.send("GET", "restore-review"))["entries"]
+    issuers = {group["change"]: group["names"] for group in groups if group["kind"] == "Stored issuers"}
+    if had_newer_data:
+        assert issuers == {"reverted": ["ca"], "unknown": ["added"]}
+    else:
+        assert issuers == {"unknown": ["added", "ca", "untouched"]}
+
+
+def test_truncated_list_makes_the_changes_of_two_restores_unknown():
+    first = RestoredEntries(kind="Teams", change="lost", names=("blog",), omitted=1)
+    second = RestoredEntries(kind="Teams", change="back", names=("shop",))
+    assert list(combine_consecutive_restores([], [first])) == [first]
+    assert [group.change for group in combine_consecutive_restores([first], [second])] == ["unknown", "unknown"]
+
+
+async def test_restore_keeps_only_the_failures_of_dns_credentials():
+    result = {"at": "2026-01-01T00:00:00Z", "domain": "example.com", "error": ""}
+    passed = json.dumps({**result, "ok": True})
+    failed = json.dumps({**result, "ok": False})
+    kept = {"dns-test/broken": passed, "dns-order/broken": failed, "dns-test/damaged": "{", "leaked/key": "1"}
+    dropped = {"dns-test/tested": passed, "dns-test/used": failed, "dns-order/used": passed}
+    storage = create_storage("production", "")
+    await make_persisted_entry_store(storage, "certificates").put({**kept, **dropped})
+    await restore(await create_backup_bytes(storage), storage, replacing=True)
+    entries, _ = await make_persisted_entry_store(storage, "certificates").get()
+    assert entries == kept
 
 
 async def test_running_nodes_keep_their_entries_through_a_snapshot_restore(monkeypatch):
