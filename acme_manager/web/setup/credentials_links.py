@@ -48,7 +48,7 @@ def find_credentials_fix(
             return None
         link = build_credentials_link(guess_dns_zone(uncovered), get_dns_provider(certificate))
         return link and link._replace(text="Set up DNS credentials")
-    if condition.cause != "credentials":
+    if condition.cause != "credentials" and condition.runbook_key != "DNS provider unavailable":
         return None
     failing = []
     for credentials in services.settings.config.dns_credentials.values():

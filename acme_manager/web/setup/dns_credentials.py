@@ -192,7 +192,7 @@ def _adapt_error_to_form(error: ValidationError, form: Form) -> ValidationError:
     """Return a validation error with the form's input names and labels."""
     variable = error.where.removeprefix(_PROVIDER_FIELD_PREFIX)
     input_name = SECRET_FIELD_PREFIX + variable if variable in form.secrets else error.where
-    message = error.message.removeprefix(f"'{variable}' ").removeprefix(f"{variable}: ")
+    message = error.message.removeprefix(f"{variable}: ").removeprefix(f"{variable} ")
     return ValidationError(input_name, _replace_variables_with_labels(message, form["provider"]))
 
 

@@ -80,6 +80,10 @@ async def test_retry_is_the_main_action_once_the_dns_credentials_work_again(tmp_
         assert "Check DNS credentials" in await read_page(scene, "")
         scene.services.issuer_settings.dns_status.record_test(credentials, DOMAIN, "bad key")
         assert "Edit DNS credentials" in await read_page(scene, "")
+        unreachable = replace(failure, cause="dns", runbook_key="DNS provider unavailable")
+        scene.world.state.publish_renewal_state(scene.certificate.key, unreachable)
+        assert "Edit DNS credentials" in await read_page(scene, "")
+        scene.world.state.publish_renewal_state(scene.certificate.key, failure)
         scene.services.issuer_settings.dns_status.record_test(credentials, DOMAIN, "")
         overview = await read_page(scene, "")
         assert "Check DNS credentials" not in overview
