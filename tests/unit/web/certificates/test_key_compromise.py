@@ -57,6 +57,7 @@ async def test_the_rate_limit_is_shown_in_minutes_and_does_not_block_a_key_repla
         assert await send(api, "PUT", api.token(), csr=leaked, days=30) == 400
         assert await send(api, "PUT", api.token(), csr=csr_for("example.com")) == 200
         assert len(api.world.ca.revoked) == 1
+        assert "Revoked" in (await browser.get(f"certificate?{QUERY}&tab=history")).id("versions").text
         assert await send(api, "PUT", api.token(), csr=csr_for("example.com")) == 429, "the emergency is over"
         assert "certificate.replace_key" in {entry["action"] for entry in await entries(api)}
 
