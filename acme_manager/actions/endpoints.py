@@ -22,7 +22,6 @@ from acme_manager.services.endpoints.validation import (
     parse_endpoint,
     require_allowed_address,
     require_covered_name,
-    require_endpoint_access,
 )
 from acme_manager.util.concurrency import CooperativeIterator
 
@@ -71,10 +70,9 @@ def _build_search_text(status: EndpointStatus) -> str:
 
 def list_certificate_endpoints(viewer: Viewer, certificate_key: str) -> list[EndpointStatus]:
     """Return the visible endpoints of a managed certificate, the worst health first."""
-    statuses = (
-        () if viewer.public else current_services().endpoints.registry.list_statuses_of_certificate(certificate_key)
-    )
-    visible = (status for status in statuses if status.endpoint.is_covered_by(viewer.read_access))
+    registry = current_services().endpoints.registry
+    statuses = () if viewer.public else registry.list_statuses_of_certificate(certificate_key)
+    visible = (status for status in statuses if registry.is_accessible(status.endpoint, viewer.read_access))
     return sorted(visible, key=lambda status: status.sort_key)
 
 
@@ -88,7 +86,8 @@ def find_visible_certificate_id(viewer: Viewer, certificate_key: str) -> Certifi
 
 def can_change_endpoint(viewer: Viewer, scope: Scope, endpoint: MonitoredEndpoint) -> bool:
     """Return whether the viewer has a scope for an endpoint that the viewer's restrictions don't exclude."""
-    return viewer.has_scope(scope, endpoint.owner) and endpoint.is_covered_by(viewer.write_access)
+    registry = current_services().endpoints.registry
+    return viewer.has_scope(scope, endpoint.owner) and registry.is_accessible(endpoint, viewer.write_access)
 
 
 async def save_endpoint(viewer: Viewer, params: EndpointParams) -> tuple[EndpointStatus, bool]:
@@ -218,7 +217,7 @@ def _authorize_save(viewer: Viewer, endpoint: MonitoredEndpoint) -> None:
 
 
 def _require_permission(viewer: Viewer, scope: Scope, endpoint: MonitoredEndpoint) -> None:
-    require_endpoint_access(endpoint, viewer.write_access)
+    current_services().endpoints.registry.require_access(endpoint, viewer.write_access)
     viewer.require_scope(scope, endpoint.owner, endpoint.qualified_title)
 
 

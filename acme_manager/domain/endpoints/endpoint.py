@@ -89,7 +89,7 @@ class MonitoredEndpoint(msgspec.Struct, frozen=True, kw_only=True, omit_defaults
         return build_page_url("endpoint", id=self.id)
 
     def is_covered_by(self, access: CertificateAccessFilter) -> bool:
-        """Return True if a caller with this access to certificates has the same access to the endpoint."""
+        """Return True if this access to certificates covers the endpoint's owner and name."""
         if access.owner not in {None, self.owner} or access.keys:
             return False
         return not access.domains or matches_any_pattern(self.requested_name, access.domains)

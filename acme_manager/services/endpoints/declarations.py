@@ -7,7 +7,7 @@ from collections.abc import Iterable
 
 from acme_manager.domain.endpoints.endpoint import CHANGEABLE_FIELDS, EndpointParams
 from acme_manager.services.certificates.declarations import DeclarationChecker, DeclarationResult
-from acme_manager.services.endpoints.validation import parse_endpoint, require_allowed_address, require_endpoint_access
+from acme_manager.services.endpoints.validation import parse_endpoint, require_allowed_address
 from acme_manager.services.endpoints.wiring import EndpointServices
 from acme_manager.util.concurrency import CooperativeIterator
 
@@ -28,7 +28,7 @@ async def check_endpoint_declarations(
             owner = endpoint.owner
             checker.require_own_owner(owner)
             if checker.token is not None:
-                require_endpoint_access(endpoint, checker.token.write_access)
+                services.registry.require_access(endpoint, checker.token.write_access)
             current = table.get(endpoint.key)
             result.id = endpoint.qualified_title
             result.exists = current is not None

@@ -21,7 +21,7 @@ from acme_manager.domain.endpoints.status import (
     evaluate_endpoint,
 )
 from acme_manager.domain.health.health import HealthLevel, HealthProblem, HealthReason, SubjectKind
-from acme_manager.errors import NotFound
+from acme_manager.errors import AccessDenied, NotFound
 from acme_manager.services.runtime.dependencies import NodeDeps
 from acme_manager.services.state.tables import ReplicatedTable, SharedMapRecords
 from acme_manager.util.concurrency import CooperativeIterator, temporarily_append
@@ -57,11 +57,28 @@ class EndpointRegistry:
         """Call `listener` with the key of each managed certificate whose endpoints change, while the block runs."""
         return temporarily_append(listener, self._certificate_listeners)
 
+    def is_accessible(self, endpoint: MonitoredEndpoint, access: CertificateAccessFilter) -> bool:
+        """Return True if the access covers the endpoint's name, and its expected certificate if that exists."""
+        expected = self._deps.state.certificates.get(endpoint.certificate)
+        return endpoint.is_covered_by(access) and (expected is None or access.covers(expected))
+
+    def require_access(self, endpoint: MonitoredEndpoint, access: CertificateAccessFilter) -> None:
+        """Raise AccessDenied if a caller's restrictions exclude an endpoint's name, or its saved settings."""
+        if not endpoint.is_covered_by(access):
+            raise AccessDenied(
+                "your access is restricted to other names than this endpoint's: use a token for its name"
+            )
+        saved = self.endpoints.get(endpoint.key)
+        if saved is not None and not self.is_accessible(saved, access):
+            raise AccessDenied(
+                "this endpoint monitors a certificate outside your access: use a token for that certificate"
+            )
+
     def get_status(self, access: CertificateAccessFilter, endpoint_id: str) -> EndpointStatus:
         """Return an endpoint's status. Raises StillStarting, and NotFound also for a hidden endpoint."""
         self._deps.state.require_loaded()
         for status in self._iter_statuses([endpoint_id], self._deps.clock.now()):
-            if status.endpoint.is_covered_by(access):
+            if self.is_accessible(status.endpoint, access):
                 return status
         raise NotFound("the endpoint is not monitored, or you lack permission to view it: check the list of endpoints")
 
@@ -82,7 +99,7 @@ class EndpointRegistry:
         """Return the visible statuses, in no particular order. Raises StillStarting."""
         self._deps.state.require_loaded()
         statuses = CooperativeIterator(self.iter_all_statuses())
-        return [status async for status in statuses if status.endpoint.is_covered_by(access)]
+        return [status async for status in statuses if self.is_accessible(status.endpoint, access)]
 
     def list_statuses_of_certificate(self, certificate_key: str) -> list[EndpointStatus]:
         """Return the endpoints that serve a managed certificate, or should serve it. Health results may be old."""
@@ -112,14 +129,14 @@ class EndpointRegistry:
         problems = []
         async for endpoint_id in CooperativeIterator(tuple(self._problems)):
             status = self._get_current_status(endpoint_id, now)
-            if status is not None and status.health.reasons and status.endpoint.is_covered_by(access):
+            if status is not None and status.health.reasons and self.is_accessible(status.endpoint, access):
                 problems.append(self._problems[endpoint_id])
         return problems
 
     async def list_problem_statuses(self, access: CertificateAccessFilter) -> list[EndpointStatus]:
         """Return the statuses of the visible endpoints that have a problem."""
         statuses = CooperativeIterator(self._iter_statuses(sorted(self._problems), self._deps.clock.now()))
-        return [status async for status in statuses if status.endpoint.is_covered_by(access)]
+        return [status async for status in statuses if self.is_accessible(status.endpoint, access)]
 
     async def build_alerts(self, access: CertificateAccessFilter) -> Mapping[str, Sequence[Alert]]:
         """Return the alerts of the visible endpoints by owner: one alert for each kind of problem."""

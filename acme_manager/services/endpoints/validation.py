@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from ipaddress import ip_address
 
-from acme_manager.domain.access.filter import CertificateAccessFilter
 from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.certificates.names import IdentifierType, collect_certificate_names, parse_identifier
 from acme_manager.domain.endpoints.address_policy import LOOPBACK_ONLY, AddressPolicy
@@ -12,7 +11,7 @@ from acme_manager.domain.endpoints.endpoint import HTTPS_PORT, EndpointParams, M
 from acme_manager.domain.hosts.host_report import validate_host_name
 from acme_manager.domain.hosts.verification import is_name_covered
 from acme_manager.domain.limits.sizes import validate_field_sizes
-from acme_manager.errors import AccessDenied, InvalidRequest
+from acme_manager.errors import InvalidRequest
 from acme_manager.services.runtime.dependencies import NodeContext
 from acme_manager.tls_probe.handshake import is_ip_address
 from acme_manager.tls_probe.starttls import STARTTLS_PROTOCOLS
@@ -105,9 +104,3 @@ def _parse_name(text: str, field: str) -> str:
     if identifier.wildcard or identifier.type not in {IdentifierType.DNS, IdentifierType.IP}:
         raise InvalidRequest(f"'{field}' must be a single host, such as www.example.com", field)
     return identifier.value
-
-
-def require_endpoint_access(endpoint: MonitoredEndpoint, access: CertificateAccessFilter) -> None:
-    """Raise AccessDenied if a caller's restrictions exclude an endpoint."""
-    if not endpoint.is_covered_by(access):
-        raise AccessDenied("your access is restricted to other names than this endpoint's: use a token for its name")
