@@ -128,6 +128,13 @@ def export(session: Session, output: str | None, owners: Sequence[str]) -> None:
             f"Not exported: {format_count(len(existing[CERTIFICATE.section].others), 'certificate')} of agents, ACME "
             "clients, other key holders or the server itself, or from imports."
         )
+    for certificate in existing[CERTIFICATE.section].described:
+        if certificate.record.get("moved_to"):
+            print_note(
+                f"Warning: {certificate.name} was moved, and is renewed by '{certificate.record['moved_to']}'. "
+                f"The export has the original issuer '{certificate.settings['issuer']}'.",
+                "yellow",
+            )
 
 
 def _describe_omitted(content: bytes, owners: Sequence[str], exported_sections: Sequence[str]) -> str:

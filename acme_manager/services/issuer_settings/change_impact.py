@@ -110,7 +110,7 @@ class SettingsImpactAnalyzer:
         """Return the impact of an issuer's new settings, once the planned DNS credentials are saved."""
         config = self._deps.context.settings.config
         if updated.name not in config.issuers:
-            return build_missing_impact("issuer", updated.name)
+            return await self._analyze_new_issuer(updated.name)
         changed = attrs.evolve(
             config,
             issuers={**config.issuers, updated.name: updated},
@@ -122,9 +122,7 @@ class SettingsImpactAnalyzer:
         trust_changes = describe_trust_changes(config.issuers[updated.name], updated)
         if not trust_changes:
             return impact
-        renewed = await self._find_certificates(
-            lambda certificate: self._deps.state.get_renewal_issuer(certificate) == updated.name
-        )
+        renewed = await self._list_renewed_certificates(updated.name)
         if not renewed:
             return impact
         warnings = [f"{change}: {_format_keys(renewed)}." for change in trust_changes]
@@ -164,6 +162,23 @@ class SettingsImpactAnalyzer:
             else DnsCredentialsImpact(build_missing_impact("DNS credentials", update.id), {})
             for update in updates
         ]
+
+    async def _analyze_new_issuer(self, name: str) -> Impact:
+        """Warn about the certificates of a deleted issuer with this name, which may have been another CA."""
+        impact = build_missing_impact("issuer", name)
+        adopted = await self._list_renewed_certificates(name)
+        if not adopted:
+            return impact
+        warning = (
+            f"'{name}' will renew the certificates of an earlier issuer with this name: {_format_keys(adopted)}. "
+            "The server can't test whether the CA and the role are the same. If not, clients may reject the renewals."
+        )
+        return replace(impact, warnings=[warning])
+
+    async def _list_renewed_certificates(self, issuer: str) -> list[Certificate]:
+        return await self._find_certificates(
+            lambda certificate: self._deps.state.get_renewal_issuer(certificate) == issuer
+        )
 
     async def _find_risks(
         self, changed: Config, deleted_keys: Collection[str] = (), *, issuer: str = ""

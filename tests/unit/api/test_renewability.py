@@ -278,3 +278,11 @@ async def test_preview_names_the_certificates_that_a_new_directory_will_renew():
         assert "must trust" not in str(await send(api, "POST /impact", 200, update))
         await request_wildcard(api)
         assert "trust that CA before the next renewal: alice/web" in str(await send(api, "POST /impact", 200, update))
+
+
+async def test_new_issuer_names_the_certificates_that_it_takes_over():
+    async with open_api_with_dns() as api:
+        await request_wildcard(api)
+        await send(api, "DELETE /issuers/ca?force=true", 204)
+        assert not (await send(api, "PUT /issuers/other", 201, CA)).get("warning")
+        assert "alice/web" in (await send(api, "PUT /issuers/ca", 201, CA))["warning"]

@@ -6,6 +6,7 @@ import random
 from urllib.parse import quote
 
 import pytest
+from msgspec.structs import replace
 
 from tests.unit.admin_cli.declarative.site import open_site
 from tests.unit.api.world import ADMIN
@@ -78,3 +79,11 @@ async def test_every_export_matches_its_server(seed):
             exported = (await site.run("export", None, *options)).stdout
             result = await site.run("diff", exported, "--prune")
             assert result == (0, "No changes.\n", ""), result.stdout + result.stderr
+
+
+async def test_export_warns_about_a_moved_certificate() -> None:
+    async with open_site() as site:
+        await site.apply("{version: 1, certificates: [{owner: web, name: www, issuer: test, domain: a.example}]}")
+        certificates = site.server.api.world.state.certificates
+        certificates.put("web/www", replace(certificates.get("web/www"), moved_to="other"))
+        assert "web/www was moved, and is renewed by 'other'" in (await site.run("export")).stderr
