@@ -39,7 +39,7 @@ class DnsCredentialsSettingsResponse(msgspec.Struct, frozen=True, kw_only=True):
     - `test`: only in the response to an update whose new fields were tested because of `keep_working`.
     - `secrets_set`: the names of the secret fields that have a value.
     - `last_test`: null if the credentials have not been tested since they were saved.
-    - `status`: the result of the latest test or order since the credentials were saved, or null.
+    - `status`: a failure that blocks renewals in a zone, or else the result of the latest test or order, or null.
     """
 
     name: str
@@ -128,7 +128,7 @@ async def _test_changed_fields(name: str, params: DnsCredentialsParams) -> DnsTe
     candidate = build_dns_credentials(name, validate_dns_credentials(name, params))
     if current is None or current.env == candidate.env:
         return None
-    result = await _test_zones(candidate)
+    result = _summarize_tests(candidate, await _test_zones(candidate))
     if not result.ok:
         raise SettingsTestFailed(result.error)
     if current_services().settings.config.dns_credentials.get(name) != current:
@@ -140,22 +140,31 @@ async def run_dns_credentials_test(name: str) -> DnsTestResult:
     """Write and remove a test record in the zones of the credentials. Raises NotFound, InvalidRequest."""
     current_request().audit_object = name
     credentials = _find_credentials(name)
-    result = await _test_zones(credentials)
-    record_dns_test(result, credentials)
-    return result
+    results = await _test_zones(credentials)
+    for result in results:
+        record_dns_test(result, credentials)
+    summary = _summarize_tests(credentials, results)
+    record_dns_test(summary, credentials)
+    return summary
 
 
-async def _test_zones(credentials: DnsCredentials) -> DnsTestResult:
+async def _test_zones(credentials: DnsCredentials) -> Sequence[DnsTestResult]:
+    """Test the failed zones first, from the oldest failure, so that repeated tests reach every failed zone."""
     name = credentials.name
-    zones = credentials.zones[:_MAX_TESTED_ZONES]
+    failures = current_services().issuer_settings.dns_status.get_failures_by_zone(name)
+    failed_zones = sorted((zone for zone in credentials.zones if zone in failures), key=lambda zone: failures[zone].at)
+    zones = list(dict.fromkeys((*failed_zones, *credentials.zones)))[:_MAX_TESTED_ZONES]
     if not zones:
         raise InvalidRequest(f"the DNS credentials '{name}' list no zones: test them with a domain instead")
-    results = await map_concurrently(
+    return await map_concurrently(
         lambda zone: write_test_record(name, zone, "", credentials), zones, max_concurrency=_MAX_TESTED_ZONES
     )
+
+
+def _summarize_tests(credentials: DnsCredentials, results: Sequence[DnsTestResult]) -> DnsTestResult:
     steps = [step for result in results for step in result.steps]
-    if zones != credentials.zones:
-        steps.append(f"Only the first {len(zones)} of {len(credentials.zones)} zones were tested")
+    if len(results) < len(credentials.zones):
+        steps.append(f"Only {len(results)} of {len(credentials.zones)} zones were tested")
     reported = next((result for result in results if not result.ok), results[0])
     return replace(reported, steps=steps)
 

@@ -81,6 +81,7 @@ written; `Cluster.get_data_format` returns it. Older versions stay readable fore
 | 25 | the storage identity can mark a test copy; older nodes would run the copy as a production cluster |
 | 25 | the review of a restore lists further entries; older nodes work without this |
 | 25 | the shared map lists versions and endpoints with a compromised key; older nodes can't read such endpoints |
+| 25 | the shared map lists the failed zones of DNS credentials; older leaders would not end these failures |
 """
 
 from __future__ import annotations
@@ -139,6 +140,7 @@ DEFAULT_ISSUER = 24
 CERTIFICATE_LOSSES = 24
 TEST_COPIES = 25
 LEAKED_VERSIONS = 25
+DNS_ZONE_FAILURES = 25
 NEWEST = 25
 
 RECORD_OWNER = ".acme-manager"

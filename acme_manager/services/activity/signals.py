@@ -17,7 +17,7 @@ import trio
 from acme_manager.domain.clock_skew import CLOCK_ATTRIBUTE
 from acme_manager.ports.cluster import ClusterPort
 from acme_manager.services.activity import fetches
-from acme_manager.services.issuers.dns_status import DNS_ORDER_PREFIX, DNS_TEST_PREFIX
+from acme_manager.services.issuers.dns_status import DNS_STATUS_PREFIXES
 from acme_manager.services.issuers.health import IssuerHealthRegistry
 from acme_manager.services.state.state import ClusterState
 from acme_manager.util.concurrency import ChangeWaiters
@@ -74,7 +74,7 @@ class UiChangeNotifier:
                 stack.enter_context(watch(prefix, self._make_prefix_listener(prefix, topic)))
             for prefix in ("approval/", "asked/", "queued-request/"):
                 stack.enter_context(watch(prefix, lambda _key, _value: self._record_change(APPROVALS, _ALL_OWNERS)))
-            for prefix in (DNS_TEST_PREFIX, DNS_ORDER_PREFIX):
+            for prefix in DNS_STATUS_PREFIXES:
                 stack.enter_context(watch(prefix, lambda _key, _value: self._record_change(ISSUERS, _ALL_OWNERS)))
             stack.enter_context(watch("audit/", lambda _key, _value: self._record_change(AUDIT, _ALL_OWNERS)))
             for prefix in ("endpoint/", "endpoint-state/"):

@@ -52,7 +52,7 @@ class RenewalBlockers:
     _horizon: float = attrs.field(eq=False)
     owners_with_expiring_tokens: Collection[str]
     _of_choices: Mapping[tuple[str, str], str]  # alert keys, by profile or DNS provider
-    _failed_zones: Mapping[str, str]  # by the name of DNS credentials; an empty zone means all zones
+    _failed_zones: Mapping[str, Collection[str]]  # by the name of DNS credentials; an empty zone means all zones
 
     @classmethod
     def collect(
@@ -79,7 +79,7 @@ class RenewalBlockers:
             horizon=horizon,
             owners_with_expiring_tokens=tokens.list_owners_with_final_expiry_before(horizon),
             of_choices=_find_unusable_profiles_and_dns_providers(context),
-            failed_zones=_find_failed_zones(context),
+            failed_zones={name: set(zones) for name, zones in context.dns_status.find_blocking_failures().items()},
         )
 
     @property
@@ -112,8 +112,7 @@ class RenewalBlockers:
         """Yield the alert keys of the failed DNS credentials that a certificate's renewal needs."""
         for record_name, writers in self.context.renewability.evaluate(certificate).writers.items():
             for name in writers[:1]:  # an order continues without the additional providers
-                zone = self._failed_zones.get(name)
-                if zone is not None and (not zone or is_within_zone(record_name, zone)):
+                if any(not zone or is_within_zone(record_name, zone) for zone in self._failed_zones.get(name, ())):
                     yield DNS_CREDENTIALS_ALERT_PREFIX + name
 
     def _profile_and_dns_provider_keys(self, certificate: Certificate) -> Iterator[tuple[str, str]]:
@@ -194,15 +193,6 @@ def _find_unusable_profiles_and_dns_providers(context: SystemAlertContext) -> Ma
     for name, finding in context.issuer_findings.all().items():
         alert_keys |= {(name, profile): f"{_ISSUER_WARNING_PREFIX}{name}" for profile in finding.withdrawn}
     return alert_keys
-
-
-def _find_failed_zones(context: SystemAlertContext) -> Mapping[str, str]:
-    """Return the zone in which each set of DNS credentials has failed; empty if the zone is unknown."""
-    failed_zones = {}
-    for name, status in context.dns_status.find_blocking_failures().items():
-        zones = context.settings.config.dns_credentials[name].zones
-        failed_zones[name] = max((zone for zone in zones if is_within_zone(status.domain, zone)), key=len, default="")
-    return failed_zones
 
 
 def _failing_dependencies(context: SystemAlertContext) -> Iterator[str]:

@@ -41,7 +41,7 @@ def can_be_silenced(alert: Alert) -> bool:
 
 @attrs.frozen(eq=False, repr=False)
 class SubjectIndex:
-    """The subjects of one audience's alerts. An alert whose key is not in `by_alert_key` is its own subject."""
+    """The subjects of one audience's alerts. Outside `by_alert_key`, an alert and its parts are the subjects."""
 
     forecast: OutageForecast
     by_alert_key: Mapping[str, Sequence[AlertSubject]]
@@ -50,7 +50,10 @@ class SubjectIndex:
         """Return the subjects of an alert; none if the alert can't be silenced."""
         if not can_be_silenced(alert):
             return ()
-        return self.by_alert_key.get(alert.key) or [_build_subject(alert, self.forecast)]
+        keys = (alert.key, *(f"{alert.key} {part}" for part in alert.parts))
+        return self.by_alert_key.get(alert.key) or [
+            _build_subject(replace(alert, key=key), self.forecast) for key in keys
+        ]
 
 
 async def index_viewer_subjects(

@@ -19,6 +19,7 @@ from acme_manager.domain.alerts.runbook import get_runbook_entry, load_runbook_e
 from acme_manager.domain.alerts.runbook_alerts import build_runbook_alert, format_as_sentence
 from acme_manager.domain.alerts.severity import Severity
 from acme_manager.domain.certificates.titles import build_page_url
+from acme_manager.domain.cluster import formats
 from acme_manager.domain.limits.ca_budget import ACCOUNT_BUCKET, RateLimitBucket
 from acme_manager.domain.limits.ca_rate_limits import RateLimitKind
 from acme_manager.domain.orders.causes import PRIVATE_CA
@@ -167,10 +168,20 @@ def _issuer_health_alerts(context: SystemAlertContext, *, for_owner: bool) -> It
 
 
 def _dns_credentials_alerts(context: SystemAlertContext) -> Iterator[Alert]:
-    for name, status in context.dns_status.find_blocking_failures().items():
+    can_store_parts = context.cluster.get_data_format() >= formats.ALERT_PARTS
+    for name, failures in context.dns_status.find_blocking_failures().items():
+        status = max(failures.values(), key=lambda failure: failure.at)
         reason = f"The last {status.source} failed for {status.domain}: {status.error}"
+        if len(failures) > 1:
+            zones = (zone or failure.domain for zone, failure in failures.items())
+            reason = f"Failed zones: {format_truncated_name_list(zones, len(failures))}. {reason}"
         yield build_runbook_alert(
-            DNS_CREDENTIALS_ALERT_PREFIX + name, "failed DNS credentials", name, reason=reason, page="dns"
+            DNS_CREDENTIALS_ALERT_PREFIX + name,
+            "failed DNS credentials",
+            name,
+            reason=reason,
+            page="dns",
+            parts=tuple(failures) if can_store_parts else (),
         )
 
 

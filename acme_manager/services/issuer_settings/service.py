@@ -24,7 +24,7 @@ from acme_manager.services.issuer_settings.change_impact import (
 from acme_manager.services.issuer_settings.record import IssuerSettingsRecord
 from acme_manager.services.issuer_settings.store import IssuerSettingsStore
 from acme_manager.services.issuer_settings.validation import IssuerSettingsValidator, build_read_only_error
-from acme_manager.services.issuers.dns_status import DnsStatusRecords
+from acme_manager.services.issuers.dns_status import UNKNOWN_ZONE, DnsStatusRecords
 from acme_manager.services.settings import Settings
 
 T = TypeVar("T")
@@ -84,9 +84,13 @@ class IssuerSettingsService:
             return replace(record, dns_credentials={**record.dns_credentials, name: credentials})
 
         before, after = await self.store.update(add_credentials)
-        if before != after:
+        previous = before.dns_credentials.get(name)
+        saved = after.dns_credentials[name]
+        if previous is None or (previous.provider, previous.fields) != (saved.provider, saved.fields):
             self.dns_status.forget(name)
-        return before.dns_credentials.get(name), after.dns_credentials[name]
+        elif previous.zones != saved.zones:
+            self.dns_status.forget(name, unchanged_zones={UNKNOWN_ZONE, *saved.zones})
+        return previous, saved
 
     async def delete_issuer(self, name: str, *, force: bool) -> IssuerParams:
         """Delete and return an issuer. With `force`, even if certificates depend on the issuer."""

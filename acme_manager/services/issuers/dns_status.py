@@ -1,16 +1,16 @@
-"""The status of each set of DNS credentials: the result of the latest test or order, which every node shows."""
+"""The status of each set of DNS credentials: the latest result and the failed zones, which every node shows."""
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from contextlib import suppress
 from datetime import datetime, timedelta
-from typing import Literal
+from typing import Any, Literal
 
 import msgspec
 
 from acme_manager.config.model import DnsCredentials
-from acme_manager.dns.challenge import TxtRecord
+from acme_manager.dns.challenge import TxtRecord, is_within_zone
 from acme_manager.domain.cluster import formats
 from acme_manager.domain.limits.sizes import truncate_text
 from acme_manager.errors import DnsFailed, Unavailable
@@ -19,8 +19,12 @@ from acme_manager.ports.cluster import ClusterPort
 from acme_manager.services.settings import Settings
 from acme_manager.services.state.tables import SharedMapRecords
 
-DNS_TEST_PREFIX = "dns-test/"
-DNS_ORDER_PREFIX = "dns-order/"
+_TEST_PREFIX = "dns-test/"
+_ORDER_PREFIX = "dns-order/"
+_FAILURE_PREFIX = "dns-failure/"
+DNS_STATUS_PREFIXES = (_TEST_PREFIX, _ORDER_PREFIX, _FAILURE_PREFIX)
+UNKNOWN_ZONE = ""
+"""The zone of a name outside the listed zones, as with CNAME delegation. Such a failure counts for all zones."""
 _MAX_ERROR_CHARACTERS = 500
 _MIN_REPUBLISH_INTERVAL = timedelta(minutes=1)  # for orders with the same outcome, since every write reaches all nodes
 
@@ -47,39 +51,54 @@ class DnsCredentialsStatus(DnsCredentialsTest, frozen=True, kw_only=True):
 class DnsStatusRecords:
     """The results in the shared map. Only the leader writes.
 
-    A test removes the result of the last order, so no clock decides which result is newer.
+    A test removes the result of the last order, so no clock decides which result is newer. Providers grant
+    permissions per zone, so a failure that blocks renewals lasts until a success in the same zone.
     """
 
     def __init__(self, ring: ClusterPort, settings: Settings, clock: Clock) -> None:
         self._ring = ring
         self._settings = settings
         self._clock = clock
-        self._tests = SharedMapRecords(ring, DNS_TEST_PREFIX, DnsCredentialsTest)
-        self._orders = SharedMapRecords(ring, DNS_ORDER_PREFIX, DnsCredentialsTest)
+        self._tests = SharedMapRecords(ring, _TEST_PREFIX, DnsCredentialsTest)
+        self._orders = SharedMapRecords(ring, _ORDER_PREFIX, DnsCredentialsTest)
+        self._failures = SharedMapRecords(ring, _FAILURE_PREFIX, DnsCredentialsStatus)  # by NAME/ZONE
 
     def get_last_test(self, name: str) -> DnsCredentialsTest | None:
         """Return the last test's result, or None if the credentials have not been tested since they were saved."""
         return self._tests.get(name)
 
     def get_status(self, name: str) -> DnsCredentialsStatus | None:
-        """Return the latest result, or None if the credentials have not been used since they were saved."""
-        order = self._orders.get(name)
-        result = order or self._tests.get(name)
-        if result is None:
-            return None
-        return DnsCredentialsStatus(**msgspec.structs.asdict(result), source="order" if order else "test")
+        """Return a failure that blocks renewals, or else the latest result since the credentials were saved, if any."""
+        failures = self.get_failures_by_zone(name).values()
+        return max(failures, key=lambda failure: failure.at, default=self._get_latest_result(name))
 
-    def find_blocking_failures(self) -> dict[str, DnsCredentialsStatus]:
-        """Return the status of each set of credentials whose latest result blocks renewals, by name."""
-        statuses = {name: self.get_status(name) for name in self._settings.config.dns_credentials}
-        return {name: status for name, status in statuses.items() if status is not None and status.blocks_renewals}
+    def get_failures_by_zone(self, name: str) -> dict[str, DnsCredentialsStatus]:
+        """Return the failures of a set of credentials that block renewals."""
+        credentials = self._settings.config.dns_credentials.get(name)
+        if credentials is None:
+            return {}
+        recorded = {zone: self._failures.get(f"{name}/{zone}") for zone in (UNKNOWN_ZONE, *credentials.zones)}
+        latest = self._get_latest_result(name)
+        if latest is not None and latest.blocks_renewals:  # earlier releases record only the latest result
+            recorded[_find_zone(credentials, latest.domain)] = latest
+        return {zone: failure for zone, failure in recorded.items() if failure is not None}
+
+    def find_blocking_failures(self) -> dict[str, dict[str, DnsCredentialsStatus]]:
+        """Return the failures that block renewals, by the name of the credentials and then by zone."""
+        failures = {name: self.get_failures_by_zone(name) for name in self._settings.config.dns_credentials}
+        return {name: by_zone for name, by_zone in failures.items() if by_zone}
 
     def record_test(self, tested: DnsCredentials, domain: str, error: str) -> None:
         """Publish a test's result, unless the credentials have changed during the test."""
-        if self._can_publish(tested, formats.STORED_ISSUERS):
-            with suppress(Unavailable):  # no longer the leader; the caller still gets the result
-                self._tests.put(tested.name, self._build_result(domain, error, blocks_renewals=bool(error)))
-            _remove_result(self._orders, tested.name)
+        if not self._can_publish(tested, formats.STORED_ISSUERS):
+            return
+        result = self._build_result(domain, error, blocks_renewals=bool(error))
+        with suppress(Unavailable):  # no longer the leader; the caller still gets the result
+            self._update_zone(tested, _to_status(result, "test"))
+            self._tests.put(tested.name, result)
+        _remove_result(self._orders, tested.name)
+        if result.ok:
+            _remove_result(self._failures, f"{tested.name}/{UNKNOWN_ZONE}")
 
     def record_order(
         self, credentials_at_start: Mapping[str, DnsCredentials], record: TxtRecord, error: DnsFailed | None
@@ -95,6 +114,8 @@ class DnsStatusRecords:
         if error is not None and not is_rejected and status is not None and status.blocks_renewals:
             return  # another kind of failure does not show that the credentials work again
         result = self._build_result(record.domain or record.name, str(error or ""), blocks_renewals=is_rejected)
+        with suppress(Unavailable):
+            self._update_zone(credentials, _to_status(result, "order"))
         previous = self._orders.get(credentials.name)
         if (
             previous is None
@@ -104,10 +125,28 @@ class DnsStatusRecords:
             with suppress(Unavailable):
                 self._orders.put(credentials.name, result)
 
-    def forget(self, name: str) -> None:
-        """Remove the results of changed or deleted credentials."""
+    def forget(self, name: str, unchanged_zones: Collection[str] = ()) -> None:
+        """Remove the results of changed or deleted credentials, except for the failures in `unchanged_zones`."""
         _remove_result(self._tests, name)
         _remove_result(self._orders, name)
+        for key, _ in self._failures.items(f"{name}/"):
+            if key.removeprefix(f"{name}/") not in unchanged_zones:
+                _remove_result(self._failures, key)
+
+    def _get_latest_result(self, name: str) -> DnsCredentialsStatus | None:
+        order = self._orders.get(name)
+        result = order or self._tests.get(name)
+        return None if result is None else _to_status(result, "order" if order else "test")
+
+    def _update_zone(self, credentials: DnsCredentials, status: DnsCredentialsStatus) -> None:
+        """Record or end the failure of a result's zone. Raises Unavailable."""
+        key = f"{credentials.name}/{_find_zone(credentials, status.domain)}"
+        if status.ok:
+            _remove_result(self._failures, key)
+        elif status.blocks_renewals and self._can_publish(credentials, formats.DNS_ZONE_FAILURES):
+            previous = self._failures.get(key)
+            if previous is None or status.source == "test" or abs(status.at - previous.at) >= _MIN_REPUBLISH_INTERVAL:
+                self._failures.put(key, status)
 
     def _can_publish(self, credentials: DnsCredentials, required_format: int) -> bool:
         is_current = self._settings.config.dns_credentials.get(credentials.name) == credentials
@@ -126,17 +165,25 @@ class DnsStatusRecords:
 def drop_successful_results(entries: Mapping[str, str]) -> dict[str, str]:
     """Return persisted entries without the results of credentials that worked. A restored secret may be outdated."""
     remaining = dict(entries)
-    names = {key.partition("/")[2] for key in entries if key.startswith((DNS_TEST_PREFIX, DNS_ORDER_PREFIX))}
+    names = {key.partition("/")[2] for key in entries if key.startswith((_TEST_PREFIX, _ORDER_PREFIX))}
     for name in names:
-        latest = entries.get(DNS_ORDER_PREFIX + name) or entries.get(DNS_TEST_PREFIX + name, "")
+        latest = entries.get(_ORDER_PREFIX + name) or entries.get(_TEST_PREFIX + name, "")
         with suppress(msgspec.DecodeError):  # an unreadable result must not stop a restore
             if msgspec.json.decode(latest, type=DnsCredentialsTest).ok:
-                remaining.pop(DNS_ORDER_PREFIX + name, None)
-                remaining.pop(DNS_TEST_PREFIX + name, None)
+                remaining.pop(_ORDER_PREFIX + name, None)
+                remaining.pop(_TEST_PREFIX + name, None)
     return remaining
 
 
-def _remove_result(results: SharedMapRecords[DnsCredentialsTest], name: str) -> None:
-    if results.get(name) is not None:
+def _find_zone(credentials: DnsCredentials, domain: str) -> str:
+    return max((zone for zone in credentials.zones if is_within_zone(domain, zone)), key=len, default=UNKNOWN_ZONE)
+
+
+def _to_status(result: DnsCredentialsTest, source: Literal["test", "order"]) -> DnsCredentialsStatus:
+    return DnsCredentialsStatus(**msgspec.structs.asdict(result), source=source)
+
+
+def _remove_result(results: SharedMapRecords[Any], key: str) -> None:
+    if results.get(key) is not None:
         with suppress(Unavailable):
-            results.remove(name)
+            results.remove(key)
