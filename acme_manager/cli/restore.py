@@ -120,8 +120,9 @@ def _compare_clusters(file: Path, header: BackupHeader, identity: StorageIdentit
         print("The backup has no cluster ID, so it may be of another cluster than the data in storage.")
     elif cluster != identity.id:
         print(
-            f"Warning: the backup is of another cluster ({cluster}) than the data in storage ({identity.id}). A "
-            "cluster gets a new ID when it is restored or starts with empty storage.",
+            f"Warning: the cluster ID of the backup ({cluster}) differs from the ID in storage ({identity.id}). Every "
+            "restore changes the ID, so this is expected if you undo or repeat a restore. Otherwise, the backup is of "
+            "another cluster, or the cluster has since started with empty storage.",
             file=sys.stderr,
         )
 
@@ -237,8 +238,8 @@ def _describe_next_step(config: Config) -> str:
     if config.embedded.kubernetes is not None:
         return "Start the StatefulSet. All pods except the one with this volume must have empty volumes."
     return (
-        "Start the server on this host first. Other nodes get the data when they join with empty storage; do not copy "
-        "this node's data to them."
+        "Start the server on this host first. Then start the cluster's other nodes, or join new nodes with empty "
+        "storage. Do not copy this node's data to them."
     )
 
 

@@ -63,6 +63,7 @@ class OverwrittenState(msgspec.Struct, frozen=True, kw_only=True):
     """What storage held before a restore. `inventory` is None unless that was a later state of the backup's cluster."""
 
     inventory: Inventory | None = None
+    unrelated_inventory: Inventory = {}  # of data with another cluster ID, which shows only what the restore erases
     compared_cluster: str = ""
     unreviewed_entries: tuple[RestoredEntries, ...] = ()  # of an earlier restore of the same cluster
     lasting_entries: Mapping[str, str] = {}
@@ -75,13 +76,14 @@ async def read_overwritten_state(
     entries, _ = await make_persisted_entry_store(storage, prefix).get()
     lasting_entries = await _select_lasting_entries(storage, prefix, entries or {})
     unreviewed_entries: tuple[RestoredEntries, ...] = ()
+    inventory = await _read_reviewed_entries(storage, prefix, with_certificates=True)
     if not is_same_cluster:  # a restore changes the cluster's ID, but its open review has the original ID
         review, _ = await make_json_record_store(storage, prefix, keys.RESTORE_REVIEW, RestoreReview).get(REVIEW_KEY)
         if review is None or not backup_cluster or review.compared_cluster != backup_cluster:
-            return OverwrittenState(lasting_entries=lasting_entries)
+            return OverwrittenState(unrelated_inventory=inventory, lasting_entries=lasting_entries)
         unreviewed_entries = review.entries
     return OverwrittenState(
-        inventory=await _read_reviewed_entries(storage, prefix, with_certificates=True),
+        inventory=inventory,
         compared_cluster=backup_cluster,
         unreviewed_entries=unreviewed_entries,
         lasting_entries=lasting_entries,
@@ -127,6 +129,10 @@ async def record_restore(
     earlier, _ = await reviews.get(REVIEW_KEY)  # a review that was open at the time of the backup
     review = earlier or RestoreReview(restored_at=now)
     changes = compare_inventories(overwritten.inventory, restored)
+    if overwritten.unrelated_inventory:
+        certificates = await read_certificate_inventory(storage, prefix)
+        differences = compare_inventories(overwritten.unrelated_inventory, {**restored, **certificates})
+        changes += [group for group in differences if group.change == "lost"]
     review = replace(
         review,
         restored_at=now,

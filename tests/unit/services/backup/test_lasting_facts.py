@@ -4,8 +4,9 @@ from unittest.mock import AsyncMock
 
 import pytest
 
+from acme_manager.services.backup.restore_record import REVIEW_KEY, RestoreReview
 from acme_manager.services.certificate_store.versions import RevokedSerials
-from acme_manager.services.runtime.stored_entries import make_persisted_entry_store
+from acme_manager.services.runtime.stored_entries import make_json_record_store, make_persisted_entry_store
 from acme_manager.storage import keys
 from tests.unit.cli.backup_commands import create_storage
 from tests.unit.services.backup.helpers import create_backup_bytes, restore
@@ -56,3 +57,16 @@ async def test_stored_certificate_with_a_revoked_serial_number_is_an_outage(is_r
         RevokedSerials(services.cluster, services.clock).record_serial(issued["serial"], "test", until)
         [certificate] = await buyer.send("GET", "certificates")
         assert (certificate["status"], certificate["health"]["level"]) == ("revoked", "outage")
+
+
+async def test_review_names_lost_entries_although_an_earlier_restore_has_changed_the_cluster_id():
+    backup = await create_backup_bytes(create_storage("production", ""))
+    storage = create_storage("restored", "")
+    offboarding = {"record": '{"name": "ben", "is_offboarded": true}'}
+    storage.seed(keys.OFFBOARDED_USER.build_path("certificates", "ben"), offboarding)
+    await restore(backup, storage, replacing=True)
+    review, _ = await make_json_record_store(storage, "certificates", keys.RESTORE_REVIEW, RestoreReview).get(
+        REVIEW_KEY
+    )
+    assert [(group.kind, group.change, *group.names) for group in review.entries] == [("Offboardings", "lost", "ben")]
+    assert review.may_lack_leaked_keys
