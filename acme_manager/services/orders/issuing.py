@@ -45,6 +45,7 @@ from acme_manager.errors import (
     CertificateNotFound,
     CertificateRejected,
     HookFailed,
+    InputRejected,
     IssuanceTimedOut,
     OrderRejectedByHook,
     RecordTooLarge,
@@ -295,6 +296,8 @@ class IssuanceService:
             except AcmeManagerError as error:
                 if isinstance(error, CertificateRejected) and self.deps.issuers.is_private_ca(order.issuer):
                     await revoke_rejected(self.open_orders.revocations, order.record, error.chain)
+                if isinstance(error, InputRejected):  # the issuer or DNS provider of a resumed order may be gone
+                    self.open_orders.orphaned_txt_records.add_records_of_order(order.record)
                 failure = await self.fallback.add_diagnosis(error, order.record.ordered)
             first_failure = first_failure or failure
             requested = order.record.certificate

@@ -122,9 +122,11 @@ class OpenOrders:
         try:
             solver = self.deps.issuers.solver_for(record.ordered)
         except InputRejected as error:  # its issuer or its provider is no longer configured
+            self.orphaned_txt_records.add_records_of_order(record)
             _log.warning(
                 "the challenge responses of an abandoned order were not removed because its issuer or DNS provider is "
-                "no longer configured; delete stale _acme-challenge records manually",
+                "no longer configured; the removal of TXT records will be retried. If the DNS credentials were "
+                "deleted, delete stale _acme-challenge records manually",
                 key=record.certificate.id.key,
                 error=str(error),
             )
@@ -266,6 +268,14 @@ class OrphanedTxtRecords:
     prefix: str  # of the certificates in storage
     # By path: the time of the next attempt, and the backoff delays after that.
     _schedule: dict[str, tuple[float, Iterator[float]]] = attrs.field(factory=dict, init=False)
+
+    def add_records_of_order(self, record: OrderRecord) -> None:
+        """Queue the TXT records of an order that can't continue. Each names its provider, so no issuer is needed."""
+        state = self.solvers.record_state
+        for trace in record.order.traces:
+            with suppress(DnsFailed):  # the response to another type of challenge
+                state.leftover_records[parse_txt_challenge_record(trace)] = None
+                state.leftover_wakeup.notify()
 
     async def save(self) -> None:
         """Store the records that only this process knows of: the record of their order may be about to go.

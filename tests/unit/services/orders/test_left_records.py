@@ -4,15 +4,17 @@ from __future__ import annotations
 
 from datetime import timedelta
 from itertools import pairwise
+from unittest.mock import Mock
 
 import pytest
 import trio
+from msgspec.structs import replace
 from structlog.testing import capture_logs
 from trio.testing import MockClock
 
 from acme_manager.dns.challenge import parse_txt_challenge_record
 from acme_manager.dns.propagation import DnsPropagationChecker
-from acme_manager.errors import DnsFailed
+from acme_manager.errors import DnsFailed, InvalidRequest
 from acme_manager.ports.issuance import PlacedOrder
 from acme_manager.services.orders.records import OrderRecord
 from tests.fakes.zones import ServedLookup
@@ -130,3 +132,20 @@ async def test_leftover_records_are_stored_before_the_order_record_is_removed() 
         await orders.write(OrderRecord(certificate=stored.certificate, csr=b"csr", expected=1, order=order))
         await orders.withdraw(stored.certificate.id)
         assert len(await world.storage.list(LEFT)) == 3
+
+
+@pytest.mark.parametrize("is_resumed", [True, False])
+async def test_records_of_an_interrupted_order_are_tracked_after_its_issuer_was_deleted(is_resumed: bool) -> None:
+    async with open_world() as world:
+        orders = world.issuing.open_orders
+        stored = await world.certificates.request(ALICE, certificate_params())
+        requested = replace(stored.certificate, issuer="deleted")
+        order = PlacedOrder("https://ca/1", traces=tuple(challenge_records("a", "b")))
+        await orders.write(OrderRecord(certificate=requested, csr=b"csr", expected=0, order=order))
+        if is_resumed:
+            with pytest.raises(InvalidRequest, match="deleted"):
+                await world.issuing.issue(requested, Mock(), reason="resumed")
+        else:
+            await orders.withdraw(requested.id)
+        await orders.orphaned_txt_records.save()
+        assert len(await world.storage.list(LEFT)) == 2
