@@ -11,6 +11,7 @@ import structlog
 import trio
 
 from acme_manager.agent.metrics import AgentMetrics
+from acme_manager.agent.server.errors import ServerUnavailable
 from acme_manager.errors import AcmeManagerError
 
 _log = structlog.get_logger(__name__)
@@ -52,14 +53,17 @@ def isolate_optional_task(
         _log_and_count_task_failure(task, metrics, "timeout", err="timed out")
     except (AcmeManagerError, OSError) as error:
         outcome.failure = f"{task} failed: {error}"
-        _log_and_count_task_failure(task, metrics, "error", err=str(error))
+        alerted_as = "silent" if isinstance(error, ServerUnavailable) else ""  # an outage needs no action on the host
+        _log_and_count_task_failure(task, metrics, "error", alerted_as=alerted_as, err=str(error))
     except Exception as error:  # noqa: BLE001 a bug in optional work must not stop the main job
         description = f"{type(error).__name__}: {error}"
         outcome.failure = f"{task} failed: {description}. The agent's log has the traceback"
         _log_and_count_task_failure(task, metrics, "error", err=description, exc_info=error)
 
 
-def _log_and_count_task_failure(task: OptionalTask, metrics: AgentMetrics, reason: str, **log_fields: object) -> None:
+def _log_and_count_task_failure(
+    task: OptionalTask, metrics: AgentMetrics, reason: str, *, alerted_as: str = "", **log_fields: object
+) -> None:
     metrics.optional_failures.labels(task, reason).inc()
     if task is OptionalTask.VERIFICATION:
         _log.warning(
@@ -72,5 +76,6 @@ def _log_and_count_task_failure(task: OptionalTask, metrics: AgentMetrics, reaso
         _log.warning(
             f"{task} failed. Certificate installation is not affected. If this repeats, fix the cause shown in this "
             "log line",
+            alerted_as=alerted_as,
             **log_fields,
         )
