@@ -456,6 +456,9 @@ def _check_deployment_in_progress(inputs: ConditionInputs, now: datetime) -> Cer
         )
     if set(inputs.hosts) == {HostDeploymentStatus.UNSEEN}:  # such as disconnected hosts, where nothing is in progress
         return None
+    if set(inputs.hosts) == {HostDeploymentStatus.INSTALLED}:
+        sentence = "The certificate is installed on its hosts, but no agent has seen a service use it yet."
+        return CertificateCondition(code=ConditionCode.ARRIVING, severity=Severity.BUSY, sentence=sentence)
     pending_hosts = [names for status, names in inputs.hosts.items() if status.needs_attention]
     hosts = _format_host_names(pending_hosts) or "its hosts"
     sentence = (

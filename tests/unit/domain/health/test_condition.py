@@ -274,7 +274,7 @@ def test_most_urgent_condition_wins(
         (
             {"hosts": {HostDeploymentStatus.INSTALLED: "a"}},
             ISSUED,
-            "The certificate is being deployed to its hosts. This should finish by 2026-09-01 01:00 UTC.",
+            "The certificate is installed on its hosts, but no agent has seen a service use it yet.",
         ),
         ({"hosts": {HostDeploymentStatus.OLD_SERVED: "a"}}, EARLY, "The previous certificate is still served by a."),
         ({"hosts": {HostDeploymentStatus.NOT_SERVED: "b"}}, EARLY, "The certificate is not served by b."),
