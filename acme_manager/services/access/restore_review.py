@@ -220,9 +220,9 @@ class RestoreReviews:
         return last_use is not None and last_use > review.restored_at
 
     def build_alerts(self) -> Iterator[Alert]:
-        """Yield the alert for an open review."""
+        """Yield the alert for an open review, except in a test copy, where the review can't be completed."""
         review = self.get_open_review()
-        if review is None:
+        if review is None or self._deps.is_test_copy:
             return
         unused = [
             f"{token.username}/{token.token_name or token.host or token.id}"

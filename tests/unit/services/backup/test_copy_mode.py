@@ -89,3 +89,11 @@ def test_copy_refuses_the_addresses_of_other_nodes_except_in_a_pod(monkeypatch):
         require_isolated_test_copy(config, Flags(ring_join_members="127.0.0.2:7946"))
     monkeypatch.setenv("KUBERNETES_SERVICE_HOST", "127.0.0.1")
     require_isolated_test_copy(attrs.evolve(CONFIG, common=TEST_COPY), Flags(ring_join_members="127.0.0.2:7946"))
+
+
+@pytest.mark.parametrize("is_copy", [True, False])
+async def test_copy_does_not_ask_for_a_review_of_the_restore(is_copy):
+    async with open_api(common=CommonConfig(test_copy=is_copy)) as api:
+        reviews = api.services.access.restore_reviews
+        await reviews.record_rollback([], ["web"])
+        assert bool(list(reviews.build_alerts())) != is_copy
