@@ -273,7 +273,11 @@ class PlanExecutor:
         params = await self._build_order_params(configured, key)
         if revoke:
             params = params | {"revoke": True}
-        stored = await self.context.server_client.update_certificate(params)
+        try:
+            stored = await self.context.server_client.update_certificate(params)
+        except OrderInProgress:
+            await self._fail_if_imported_key_is_lost(step)
+            raise
         if step.new_key and configured.key_renewal is KeyRenewal.KEEP:
             _log.warning(
                 "the certificate has a new key, despite 'key_renewal: keep': update its TLSA records and key pins",
@@ -288,6 +292,20 @@ class PlanExecutor:
                 reason=step.revocation_skip_reason,
             )
         await self._store_received_certificate(step, stored, key)
+
+    async def _fail_if_imported_key_is_lost(self, step: PlannedStep) -> None:
+        """Raise PlannedStepFailed if the host has no usable files until a person answers the step's pending CSR."""
+        certificate = step.server_certificate
+        needs_key_file = self._installs_files and not _require_configured_certificate(step).device_key
+        if not (certificate and certificate.imported and needs_key_file):
+            return
+        installed = await self._read_installed_files(step)
+        if not key_matches_certificate(installed.key, installed.certificate):
+            raise PlannedStepFailed(
+                "the imported certificate's private key is missing, so services can't load the certificate. Restore "
+                f"the key file, or send the CSR from 'acme-manager certificate csr {certificate.key}' to the CA, and "
+                "import the new certificate"
+            )
 
     async def _update_certificate_settings(self, step: PlannedStep) -> None:
         configured = _require_configured_certificate(step)

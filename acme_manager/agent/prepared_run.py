@@ -13,6 +13,7 @@ from acme_manager.agent.context import RunContext
 from acme_manager.agent.files.backup import VaultKeyBackup
 from acme_manager.agent.files.layout import find_file_name_collisions
 from acme_manager.agent.planning.model import (
+    FailedServerQuery,
     PlanInput,
     PlannedStep,
 )
@@ -26,6 +27,17 @@ class PreparedRun(msgspec.Struct, frozen=True, kw_only=True):
     backup: VaultKeyBackup | None
     plan_input: PlanInput
     steps: Sequence[PlannedStep]
+
+    @property
+    def identities_to_verify(self) -> Sequence[str]:
+        """The host's certificates, starting with the certificates that the server no longer lists.
+
+        After a rename, the old and the new files have the same certificate, and verification credits a service to the
+        first identity. That must be the old identity, because the service may still read files that aren't renewed.
+        """
+        server = self.plan_input.server
+        listed = {} if isinstance(server, FailedServerQuery) else server
+        return sorted(self.plan_input.disk, key=lambda identity: identity in listed)
 
     @property
     def manual_actions(self) -> Mapping[str, str]:

@@ -544,7 +544,7 @@ class AgentRunner:
         """Verify that services serve the installed certificates. Return the results, and the problems among them."""
         context = prepared.context
         verification = await self.verifier.verify_deployments(
-            context.config, prepared.plan_input.disk, context.server_time, changed=deployed, read_only=False
+            context.config, prepared.identities_to_verify, context.server_time, changed=deployed, read_only=False
         )
         checked = dict(verification.checked)
         faults = {

@@ -54,7 +54,7 @@ async def show_status(runner: AgentRunner, names: Collection[str]) -> int:
         context = prepared.context
         state = context.state_file.state
         verification = await runner.verifier.verify_deployments(
-            context.config, prepared.plan_input.disk, context.server_time
+            context.config, prepared.identities_to_verify, context.server_time
         )
         to_do = {**prepared.manual_actions, _THIS_HOST: "; ".join(_list_host_problems(prepared))}
         crls = {

@@ -28,7 +28,7 @@ from acme_manager.domain.certificates.names import parse_san_leniently
 
 UNCONFIGURED_REASON = "the certificate is no longer in the configuration"
 NO_LONGER_ON_SERVER_REASON = (
-    "the server no longer lists the certificate for this agent: it was deleted, or the token lost access to it"
+    "the server no longer lists the certificate for this agent: it was deleted or renamed, or the token lost access"
 )
 _MAX_EXTRA_DELETION_DELAY_SECONDS = 30 * 86400.0  # `delay_before_delete` may have been longer before
 

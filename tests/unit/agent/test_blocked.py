@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import errno
 import os
+import shutil
 from datetime import timedelta
 from pathlib import Path
 from typing import Any
 from unittest.mock import AsyncMock
 
+import attrs
 import pytest
 import trio
 from cryptography import x509
@@ -211,3 +213,40 @@ async def test_names_that_only_the_configuration_has_in_pull_mode_are_in_the_pla
     async with host.runner(pull_only=True).prepare_run() as view:
         (step,) = view.steps
     assert step.reason.startswith("up to date, but the certificate lacks new.example.com: ")
+
+
+@pytest.mark.parametrize("edit", [{}, {"san": "new.example.com"}])
+async def test_lost_key_of_an_imported_certificate_is_reported_until_the_next_import(
+    host: Host, edit: dict[str, str]
+) -> None:
+    host.configure(WWW)
+    await host.run()
+    stored = host.server.stored[NAME]
+    host.server.stored[NAME] = attrs.evolve(stored, certificate=replace(stored.certificate, imported=True))
+    host.server.slow = True
+    host.configure(WWW | edit)
+    assert (await host.run()).exit_code == OK
+    shutil.rmtree(host.certificates)
+    await incomplete(host, "private key is missing")
+    assert "acme-manager certificate csr" in str(host.server.reports[-1])
+    host.server.slow = False
+    assert (await host.run()).exit_code == OK
+
+
+@pytest.mark.parametrize("new_name", ["a", "z"])
+async def test_service_counts_for_the_old_files_of_a_renamed_certificate(
+    host: Host, monkeypatch: pytest.MonkeyPatch, new_name: str
+) -> None:
+    host.configure(WWW | {"name": "old"})
+    await host.run()
+    leaf = LeafCertificate.from_pem_chain(host.text("old.crt"))
+    listener = TcpListener(LocalServiceId(), "caddy", "127.0.0.1", 443, frozenset())
+    monkeypatch.setattr(services, "fetch_served_certificate", AsyncMock(return_value=leaf))
+    monkeypatch.setattr(services, "find_tcp_listeners", lambda: [listener])
+    stored = host.server.stored.pop("old")
+    host.server.stored[new_name] = attrs.evolve(stored, certificate=replace(stored.certificate, name=new_name))
+    (host.certificates / f"{new_name}.key").write_text(host.text("old.key"))
+    host.configure()
+    await incomplete(host, "deleted or renamed", pull_only=True)
+    served = {entry["name"]: bool(entry.get("served")) for entry in host.server.reports[-1]["certificates"]}
+    assert served == {"old": True, new_name: False}
