@@ -276,7 +276,7 @@ class PlanExecutor:
         try:
             stored = await self.context.server_client.update_certificate(params)
         except OrderInProgress:
-            await self._fail_if_imported_key_is_lost(step)
+            await self._fail_if_imported_key_is_lost(step)  # noqa: ASYNC120 a cancelled run reports no result
             raise
         if step.new_key and configured.key_renewal is KeyRenewal.KEEP:
             _log.warning(
