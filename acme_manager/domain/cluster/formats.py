@@ -82,6 +82,7 @@ written; `Cluster.get_data_format` returns it. Older versions stay readable fore
 | 25 | the review of a restore lists further entries; older nodes work without this |
 | 25 | the shared map lists versions and endpoints with a compromised key; older nodes can't read such endpoints |
 | 25 | the shared map lists the failed zones of DNS credentials; older leaders would not end these failures |
+| 25 | CA accounts record when the issuer used another CA; older leaders drop that, and only an alert depends on it |
 """
 
 from __future__ import annotations
