@@ -145,8 +145,9 @@ async def save_issuer_with_audit(
         analysis = await analyze_issuer_settings(name, validate_issuer(name, params))
         if analysis.in_use:
             impact = analysis
-        if analysis.in_use or not analysis.exists:
             warnings += analysis.warnings
+        takeovers = await current_services().issuer_settings.change_impact.describe_takeovers([name])
+        warnings += takeovers.values()
     if await _replaces_hmac_of_registered_account(name, params):
         warnings.append(_UNTESTED_HMAC_WARNING)
     previous, issuer = await current_services().issuer_settings.save_issuer(name, params)

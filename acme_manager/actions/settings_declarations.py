@@ -81,6 +81,7 @@ async def check_issuer_declarations(
     saved = {entry.name: entry for entry in list_issuer_settings() if entry.source == "storage"}
     first_default = next((declared.name for declared in declarations if declared.default), "")
     planned_issuers = {declared.name for declared in declarations}
+    takeovers = await current_services().issuer_settings.change_impact.describe_takeovers(planned_issuers)
     results = []
     async for declared in CooperativeIterator(declarations):
         values = {field: getattr(declared, field) for field in attrs.fields_dict(IssuerParams) if field != "hmac"}
@@ -95,6 +96,8 @@ async def check_issuer_declarations(
             values = {field: getattr(normalized, field) for field in values}
             impact = await analyze_issuer_settings(declared.name, normalized, planned_credentials.values())
             result.warnings.extend(impact.warnings)
+            if declared.name in takeovers:
+                result.warnings.append(takeovers[declared.name])
             if declared.default:
                 current_services().issuer_settings.validator.require_default_issuer_support()
         if declared.default and declared.name != first_default:

@@ -110,7 +110,7 @@ class SettingsImpactAnalyzer:
         """Return the impact of an issuer's new settings, once the planned DNS credentials are saved."""
         config = self._deps.context.settings.config
         if updated.name not in config.issuers:
-            return await self._analyze_new_issuer(updated.name)
+            return build_missing_impact("issuer", updated.name)
         changed = attrs.evolve(
             config,
             issuers={**config.issuers, updated.name: updated},
@@ -122,7 +122,9 @@ class SettingsImpactAnalyzer:
         trust_changes = describe_trust_changes(config.issuers[updated.name], updated)
         if not trust_changes:
             return impact
-        renewed = await self._list_renewed_certificates(updated.name)
+        renewed = await self._find_certificates(
+            lambda certificate: self._deps.state.get_renewal_issuer(certificate) == updated.name
+        )
         if not renewed:
             return impact
         warnings = [f"{change}: {_format_keys(renewed)}." for change in trust_changes]
@@ -163,22 +165,23 @@ class SettingsImpactAnalyzer:
             for update in updates
         ]
 
-    async def _analyze_new_issuer(self, name: str) -> Impact:
-        """Warn about the certificates of a deleted issuer with this name, which may have been another CA."""
-        impact = build_missing_impact("issuer", name)
-        adopted = await self._list_renewed_certificates(name)
-        if not adopted:
-            return impact
-        warning = (
-            f"'{name}' will renew the certificates of an earlier issuer with this name: {_format_keys(adopted)}. "
+    async def describe_takeovers(self, issuer_names: Collection[str]) -> dict[str, str]:
+        """Return a warning for each new issuer that would renew the certificates of a deleted issuer, by name."""
+        new_names = set(issuer_names).difference(self._deps.context.settings.config.issuers)
+        if not new_names:
+            return {}
+        state = self._deps.state
+        state.require_loaded()
+        certificates_by_issuer: dict[str, list[Certificate]] = {}
+        async for certificate in state.certificates.iter_records_cooperatively():
+            issuer = state.get_renewal_issuer(certificate)
+            if issuer in new_names:
+                certificates_by_issuer.setdefault(issuer, []).append(certificate)
+        return {
+            name: f"'{name}' will renew the certificates of an earlier issuer with this name: {_format_keys(adopted)}. "
             "The server can't test whether the CA and the role are the same. If not, clients may reject the renewals."
-        )
-        return replace(impact, warnings=[warning])
-
-    async def _list_renewed_certificates(self, issuer: str) -> list[Certificate]:
-        return await self._find_certificates(
-            lambda certificate: self._deps.state.get_renewal_issuer(certificate) == issuer
-        )
+            for name, adopted in certificates_by_issuer.items()
+        }
 
     async def _find_risks(
         self, changed: Config, deleted_keys: Collection[str] = (), *, issuer: str = ""

@@ -284,5 +284,7 @@ async def test_new_issuer_names_the_certificates_that_it_takes_over():
     async with open_api_with_dns() as api:
         await request_wildcard(api)
         await send(api, "DELETE /issuers/ca?force=true", 204)
+        plan = await send(api, "POST /declarations/check", 200, {"issuers": [CA | {"name": "ca"}, CA | {"name": "b"}]})
+        assert ["alice/web" in str(result) for result in plan["issuers"]] == [True, False]
         assert not (await send(api, "PUT /issuers/other", 201, CA)).get("warning")
         assert "alice/web" in (await send(api, "PUT /issuers/ca", 201, CA))["warning"]
