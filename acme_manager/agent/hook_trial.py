@@ -13,7 +13,7 @@ from acme_manager.agent.state.model import LocalDeploymentState, group_deploymen
 
 
 class HookTrial(msgspec.Struct, frozen=True, kw_only=True):
-    """The commands to run, in order, and by identity why no command runs for the other certificates."""
+    """The commands to run, in order, and the reason for skipping each other certificate, by its identity."""
 
     identities_by_command: Mapping[HookCommand, Sequence[str]]
     skip_reasons: Mapping[str, str]

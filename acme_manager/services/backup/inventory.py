@@ -158,7 +158,7 @@ def compare_inventories(newer: Inventory | None, restored: Inventory) -> list[Re
 def combine_consecutive_restores(
     first: Collection[RestoredEntries], second: Collection[RestoredEntries]
 ) -> Iterator[RestoredEntries]:
-    """Yield the entries that either restore has changed. The change is unknown if both restores may have a part."""
+    """Yield the entries that either restore has changed. A change is unknown if both may have contributed."""
     for groups, other_groups in ((first, second), (second, first)):
         for group in groups:
             same_kind = [other for other in other_groups if other.kind == group.kind]

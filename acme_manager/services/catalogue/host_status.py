@@ -335,7 +335,7 @@ class HostEvaluator:
         )
 
     def is_covered(self, owner: str, installed: InstalledCertificate, access: CertificateAccessFilter) -> bool:
-        """Return True if a filter covers an installed certificate. If the server lacks it, the report decides."""
+        """Return True if a filter covers an installed certificate, as stored or else as the host reports it."""
         certificate = self.state.certificates.get(installed.build_certificate_key(owner))
         return access.covers(
             certificate

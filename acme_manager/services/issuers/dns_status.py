@@ -136,7 +136,9 @@ class DnsStatusRecords:
     def _get_latest_result(self, name: str) -> DnsCredentialsStatus | None:
         order = self._orders.get(name)
         result = order or self._tests.get(name)
-        return None if result is None else _to_status(result, "order" if order else "test")
+        if result is None:
+            return None
+        return _to_status(result, "order" if order else "test")
 
     def _update_zone(self, credentials: DnsCredentials, status: DnsCredentialsStatus) -> None:
         """Record or end the failure of a result's zone. Raises Unavailable."""

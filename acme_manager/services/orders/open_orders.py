@@ -270,7 +270,7 @@ class OrphanedTxtRecords:
     _schedule: dict[str, tuple[float, Iterator[float]]] = attrs.field(factory=dict, init=False)
 
     def add_records_of_order(self, record: OrderRecord) -> None:
-        """Queue the TXT records of an order that can't continue. Each names its provider, so no issuer is needed."""
+        """Queue the TXT records of an order that can't continue. Removing a record needs no issuer."""
         state = self.solvers.record_state
         for trace in record.order.traces:
             with suppress(DnsFailed):  # the response to another type of challenge
