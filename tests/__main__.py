@@ -64,14 +64,44 @@ _SLOW = (  # whole applications, agents and programs, and clusters or fleets in 
     *_without("tests/unit/domain/certificates/test_fields.py", "tests/unit/workers/test_event_loop.py"),
     "--ignore-glob=tests/unit/ring/test_*.py",
 )
+# These tests try every route, role or form, or long sequences of faults. They run in `all`, and therefore in CI, but
+# don't fit into the five minutes of the default selection.
+_WITHOUT_EXHAUSTIVE_TESTS = _without(
+    "tests/integration/api/test_fuzz.py",
+    "tests/unit/access/test_credential_model.py",
+    "tests/unit/access/test_matrix.py",
+    "tests/unit/access/test_paging.py",
+    "tests/unit/agent/destinations/test_distribution.py",
+    "tests/unit/agent/test_accidents.py",
+    "tests/unit/agent/test_damaged_folder.py",
+    "tests/unit/agent/verification/test_against_openssl.py",
+    "tests/unit/api/certificates/test_pasted_keys.py",
+    "tests/unit/api/search/test_model.py",
+    "tests/unit/api/test_addresses.py",
+    "tests/unit/api/test_destructive_routes.py",
+    "tests/unit/api/test_effort.py",
+    "tests/unit/api/test_renewability.py",
+    "tests/unit/domain/certificates/test_fields.py",
+    "tests/unit/growth",
+    "tests/unit/ring/protocol/test_streams.py",
+    "tests/unit/ring/storage_guard/test_driver.py",
+    "tests/unit/services/alerts/test_health_agreement.py",
+    "tests/unit/services/certificates/test_interrupted_requests.py",
+    "tests/unit/services/impact/test_predictions.py",
+    "tests/unit/web/access/test_isolation.py",
+    "tests/unit/web/access/test_limited_tokens.py",
+    "tests/unit/web/test_hostile.py",
+    "tests/unit/web/test_security.py",
+    "tests/unit/workers/test_event_loop.py",
+)
 SELECTIONS = {
     "quick": (Group((*_SERVICES, *_SLOW)), Group(("tests/unit", *_without(*_SERVICES), *_SLOW))),
     "usual": (
-        Group(("tests/integration/api", *_NODE_INTERFACES)),
-        Group(_NODE_INTERNALS, processes=2),  # the longest group, which would otherwise finish alone
-        Group(_AGENT),
-        Group(_WEB),
-        Group((*_OTHERS, *_without("tests/unit/growth")), late_processes=1),  # `all` has the growth tests
+        Group(("tests/integration/api", *_NODE_INTERFACES, *_WITHOUT_EXHAUSTIVE_TESTS)),
+        # The longest group, which would otherwise finish alone.
+        Group((*_NODE_INTERNALS, *_WITHOUT_EXHAUSTIVE_TESTS), processes=2),
+        Group((*_AGENT, *_WEB, *_WITHOUT_EXHAUSTIVE_TESTS)),
+        Group((*_OTHERS, *_WITHOUT_EXHAUSTIVE_TESTS), late_processes=1),
     ),
     # This group needs only Python, so CI starts it while it installs the programs for the other groups. The short unit
     # tests come last, so that its processes finish together.
