@@ -96,5 +96,4 @@ def _run_benches(names: Sequence[str], given: Namespace, sources: Sequence[Sourc
         before = machine.baseline()
         trio.run(benches[name])
         taken = statistics.mean((before, machine.baseline()))
-        times = f"{taken / machine.BASELINE:.2f} times as much as on the machine of docs/internals/performance.md"
-        say(f"baseline: {taken:.1f} ms of CPU to write and read 1,000 records, {times}: divide CPU times by that")
+        say(f"baseline: {taken:.1f} ms of CPU to write and read 1,000 records; compare with docs/internals/performance.md")

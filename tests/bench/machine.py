@@ -14,7 +14,7 @@ from pathlib import Path
 
 import attrs
 
-BASELINE = 15.5  # milliseconds of CPU that `baseline` takes on the machine of docs/internals/performance.md
+_REFERENCE_BASELINE_MS = 15.5  # the result of `baseline` on the reference machine, for which tests state CPU limits
 _TICKS = os.sysconf("SC_CLK_TCK")
 
 
@@ -57,8 +57,8 @@ def stolen() -> float:
 
 
 def slowness() -> float:
-    """Return this machine's CPU time relative to that of the machine in docs/internals/performance.md."""
-    return baseline() / BASELINE
+    """Return this machine's CPU time relative to that of the reference machine."""
+    return baseline() / _REFERENCE_BASELINE_MS
 
 
 def baseline() -> float:

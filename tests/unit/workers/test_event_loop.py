@@ -69,7 +69,7 @@ def test_each_blocking_stack_is_logged_once():
     assert ["block_elsewhere" in entry["stack_trace"] for entry in logs] == [False, True]
 
 
-_LIMIT = 0.05  # seconds of CPU on the machine of docs/internals/performance.md
+_LIMIT = 0.05  # seconds of CPU on the reference machine of tests/bench/machine.py
 _RUNS = 3  # a VM stall counts as CPU time, but only code that really blocks the loop is slow in every run
 
 
