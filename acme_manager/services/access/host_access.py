@@ -12,7 +12,8 @@ from acme_manager.errors import InvalidRequest, NotFound
 from acme_manager.ports.acme_clients import AcmeClientQueries
 from acme_manager.services.access.access_history import read_access_history
 from acme_manager.services.access.enrollment import HostEnrollment
-from acme_manager.services.activity.host_reports import HostReport, HostReportRegistry
+from acme_manager.services.activity.host_report_record import HostReport
+from acme_manager.services.activity.host_reports import HostReportRegistry
 from acme_manager.services.audit.log import AuditLog
 from acme_manager.services.certificate_store.pending_csrs import PendingCsrStore
 from acme_manager.services.revocation.revocation import RevocationService

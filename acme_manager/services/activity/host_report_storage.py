@@ -12,13 +12,13 @@ from msgspec.structs import replace
 
 from acme_manager.domain.hosts.host_report import AgentHostReport, InstalledCertificate
 from acme_manager.errors import InvalidRequest, RecordTooLarge, StorageDenied
-from acme_manager.services.activity.host_reports import (
+from acme_manager.services.activity.host_report_record import (
     REPORT_PREFIX,
     HostReport,
-    HostReportRegistry,
     decode_host_report,
     encode_host_report,
 )
+from acme_manager.services.activity.host_reports import HostReportRegistry
 from acme_manager.services.runtime.dependencies import NodeDeps
 from acme_manager.storage import keys
 from acme_manager.storage.records import RecordStore

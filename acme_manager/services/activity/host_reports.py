@@ -10,14 +10,13 @@ different names.
 
 from __future__ import annotations
 
-import json
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Iterator, KeysView, Mapping, Sequence
 from contextlib import contextmanager
-from datetime import datetime, timedelta
+from datetime import timedelta
 from itertools import compress, pairwise
 from operator import attrgetter, not_
-from typing import Any, TypeVar
+from typing import TypeVar
 
 import attrs
 import msgspec
@@ -30,19 +29,28 @@ from acme_manager.domain.certificates.certificate import Certificate, Certificat
 from acme_manager.domain.certificates.issued import find_previous_serials_in_use, iter_previous_certificates
 from acme_manager.domain.dane import HTTPS_PORT, SMTP_PORT, parse_check_ports
 from acme_manager.domain.hosts.host_report import (
-    MAX_CRLS,
     AgentHostReport,
     HostDeploymentStatus,
     InstalledCertificate,
-    host_report_to_json,
     validate_host_report,
 )
-from acme_manager.domain.limits.sizes import MAX_MAP_KEY_BYTES
-from acme_manager.domain.times import MILLISECONDS_PER_DAY, from_unix_milliseconds, to_unix_milliseconds
+from acme_manager.domain.times import MILLISECONDS_PER_DAY, to_unix_milliseconds
 from acme_manager.errors import InvalidRequest
 from acme_manager.ports.clock import Clock
 from acme_manager.ports.cluster import SharedMap
 from acme_manager.services.activity.deployment_totals import CountedDeployment, DeploymentTotals, HostDeploymentCounts
+from acme_manager.services.activity.host_report_record import (
+    OFFLINE_AFTER,
+    REPORT_PREFIX,
+    UNVERIFIED_AFTER,
+    HostReport,
+    check_report_size,
+    decode_host_report,
+    encode_host_report,
+    has_install_time_gone_backwards,
+    merge_crls_of_other_agents,
+    merge_hidden_certificates,
+)
 from acme_manager.services.certificate_store.versions import RevokedSerials
 from acme_manager.services.runtime.transitions import StablePeriod, TransitionSchedule, find_stable_period
 from acme_manager.services.state.tables import SharedMapRecords
@@ -52,71 +60,15 @@ _log = structlog.get_logger(__name__)
 T = TypeVar("T")
 
 HOSTS_WORKER = "hosts"  # reads the stored reports at the start of a term
-REPORT_PREFIX = "report/"  # followed by owner and host
 _MAX_HOSTS_PER_OWNER = 10_000
 _MAX_TOTAL_BYTES = 32 * 1024 * 1024  # of all reports: every node holds them in memory
 _RESERVE_SHARE = 1 / 8  # of the total limit: extra room, so that one owner can't block the reports of the others
-_MAX_REPORT_BYTES = 512 * 1024  # enough for the maximum number of certificates
 _REFRESH_INTERVAL_MS = 3600 * 1000  # an unchanged report is stored only if the last one is older
-OFFLINE_AFTER = timedelta(days=7)  # without a report
-UNVERIFIED_AFTER = timedelta(days=1)  # without a report; agents report once an hour
 _REDELIVERY_WINDOW_MS = 600 * 1000  # how long agents are notified of a redelivery request
 _OFFLINE_CHECK_INTERVAL_SECONDS = 60.0
 _MIN_HOSTS_FOR_CACHED_TOTALS = 4  # smaller totals are recomputed, because most certificates have a single host
 _MAX_SENDERS_PER_HOST = 100
 _NO_DEPLOYMENTS = DeploymentTotals()
-
-
-class HostReport(msgspec.Struct, frozen=True, kw_only=True):
-    """A host's latest report. `at` is its arrival time, in Unix milliseconds.
-
-    `redeliver` is the time of the last redelivery request, or 0. `setbacks` are the last two times at which a reported
-    installation time went backwards. `senders` are the IDs of the tokens that sent reports for this host name, which
-    several machines can share; it is empty if an earlier release received the reports.
-    """
-
-    owner: str
-    report: AgentHostReport
-    at: int
-    size: int  # bytes in the shared map
-    earlier: Mapping[str, int] = {}  # report times, by key, of certificates that the latest sender can't see
-    redeliver: int = 0
-    setbacks: tuple[int, ...] = ()
-    senders: tuple[str, ...] = ()
-    crl_senders: Mapping[str, str] = {}  # the ID of the token that last reported each issuer's CRLs
-    keeps_stream: bool = False  # the agent runs as a service, and has had an event stream
-    disconnected_at: int = 0  # when the leader concluded that this service is gone; 0 while the agent is there
-
-    @property
-    def key(self) -> str:
-        """The key of the report: `<owner>/<host>`."""
-        return f"{self.owner}/{self.report.host}"
-
-    def last_reported_at(self, installed: InstalledCertificate) -> int:
-        """Return when one of its certificates was reported last."""
-        if not self.earlier:
-            return self.at
-        return self.earlier.get(installed.build_certificate_key(self.owner), self.at)
-
-    def get_oldest_report_time(self, certificates: Iterable[InstalledCertificate]) -> int:
-        """Return the earliest of the times at which these certificates were reported last."""
-        if not self.earlier:
-            return self.at
-        return min(map(self.last_reported_at, certificates), default=self.at)
-
-    @property
-    def oldest_report_time(self) -> int:
-        """When the agent that has been silent for longest has reported, if the host has several agents."""
-        return min(self.earlier.values()) if self.earlier else self.at
-
-    def iter_transition_times(self) -> Iterator[float]:
-        """Yield the Unix times at which the host can become unverified or offline, or stop counting as duplicated."""
-        for reported_at in {self.at, *self.earlier.values()}:
-            for max_age in (UNVERIFIED_AFTER, OFFLINE_AFTER):
-                yield (reported_at + 1) / 1000 + max_age.total_seconds()
-        for setback in self.setbacks[-1:]:
-            yield (setback - MILLISECONDS_PER_DAY + 1) / 1000
-            yield (setback + MILLISECONDS_PER_DAY) / 1000
 
 
 class _CachedTotals(msgspec.Struct, kw_only=True, eq=False):
@@ -206,11 +158,11 @@ class HostReportRegistry:
                 report.certificates or any(visible) or report.crls or sender in previous.crl_senders.values()
             ):
                 return  # the host is another agent's
-            new = _merge_hidden_certificates(
+            new = merge_hidden_certificates(
                 sent, list(compress(previous.report.certificates, map(not_, visible))), previous
             )
             if can_see is not None:
-                new = _merge_crls_of_other_agents(new, previous, sender)
+                new = merge_crls_of_other_agents(new, previous, sender)
             oldest_report_time = min(
                 map(previous.last_reported_at, compress(previous.report.certificates, visible)), default=previous.at
             )
@@ -222,9 +174,9 @@ class HostReportRegistry:
             new = replace(new, redeliver=previous.redeliver, setbacks=previous.setbacks)
             if not is_agent_back:  # an agent that is back may run from cron now
                 new = replace(new, keeps_stream=previous.keeps_stream, disconnected_at=previous.disconnected_at)
-            if _has_install_time_gone_backwards(previous.report, report):
+            if has_install_time_gone_backwards(previous.report, report):
                 new = replace(new, setbacks=(*previous.setbacks[-1:], new.at))
-        _check_report_size(sent)
+        check_report_size(sent)
         crl_senders = {**new.crl_senders, **{crl.issuer: sender for crl in report.crls}}
         new = replace(new, senders=senders, crl_senders=crl_senders)
         self._evict_until_report_fits(new.key, previous, owner, len(encode_host_report(new)))
@@ -663,94 +615,3 @@ def _decrement_counts(counts: Counter[T], keys: Iterable[T]) -> None:
         counts[key] -= 1
         if not counts[key]:
             del counts[key]
-
-
-def _check_report_size(host: HostReport) -> None:
-    """Raise InvalidRequest if a report is too large."""
-    max_name_bytes = MAX_MAP_KEY_BYTES - len(f"{REPORT_PREFIX}/")
-    if len(f"{host.owner}{host.report.host}".encode()) > max_name_bytes:
-        message = f"the owner name and the host name together exceed {max_name_bytes} bytes: use a shorter host name"
-        raise InvalidRequest(message, "host")
-    size = len(encode_host_report(host))
-    if size > _MAX_REPORT_BYTES:
-        raise InvalidRequest(
-            f"the agent's status report has {size} bytes; at most {_MAX_REPORT_BYTES} are allowed per host: configure "
-            "fewer certificates in this host's agent",
-            "certificates",
-        )
-
-
-def _merge_hidden_certificates(
-    new: HostReport, hidden: Sequence[InstalledCertificate], previous: HostReport
-) -> HostReport:
-    """Return the new report plus the previously reported certificates that its sender can't see."""
-    if not hidden:
-        return new
-    certificates = sorted(
-        (*new.report.certificates, *hidden), key=lambda installed: installed.build_certificate_key(new.owner)
-    )
-    report = attrs.evolve(new.report, certificates=tuple(certificates))
-    return replace(
-        new,
-        report=report,
-        earlier={
-            installed.build_certificate_key(new.owner): previous.last_reported_at(installed) for installed in hidden
-        },
-    )
-
-
-def _merge_crls_of_other_agents(new: HostReport, previous: HostReport, sender: str) -> HostReport:
-    """Return the report with the CRLs that other agents of the same host have reported.
-
-    Such a CRL is forgotten a week after its expiry, because its agent may no longer exist.
-    """
-    reported = {crl.issuer for crl in new.report.crls}
-    forget_before = from_unix_milliseconds(new.at) - OFFLINE_AFTER
-    others = [
-        crl
-        for crl in previous.report.crls
-        if crl.issuer not in reported
-        and previous.crl_senders.get(crl.issuer, sender) != sender
-        and crl.expires_at > forget_before
-    ]
-    crls = sorted([*new.report.crls, *others][:MAX_CRLS], key=attrgetter("issuer", "next_update"))
-    crl_senders = {crl.issuer: previous.crl_senders[crl.issuer] for crl in others}
-    return replace(new, report=attrs.evolve(new.report, crls=tuple(crls)), crl_senders=crl_senders)
-
-
-def _has_install_time_gone_backwards(previous: AgentHostReport, new: AgentHostReport) -> bool:
-    """Return whether a certificate's reported installation time is earlier than in the previous report."""
-    previous_times = {
-        (installed.build_certificate_key(""), installed.fingerprint): installed.installed_at
-        for installed in previous.certificates
-        if installed.installed_at
-    }
-    times = (
-        (previous_times.get((installed.build_certificate_key(""), installed.fingerprint)), installed.installed_at)
-        for installed in new.certificates
-    )
-    return any(
-        datetime.fromisoformat(new_time) < datetime.fromisoformat(previous_time)
-        for previous_time, new_time in times
-        if previous_time and new_time and previous_time != new_time
-    )
-
-
-def encode_host_report(host: HostReport) -> bytes:
-    """Return a report as it is shared and stored."""
-    record = {"at": host.at, "report": host_report_to_json(host.report)}
-    optional_fields = {
-        name: getattr(host, name)
-        for name in ("earlier", "redeliver", "setbacks", "senders", "crl_senders", "keeps_stream", "disconnected_at")
-    }
-    return json.dumps(
-        record | {name: value for name, value in optional_fields.items() if value}, separators=(",", ":")
-    ).encode()
-
-
-def decode_host_report(key: str, value: bytes | str) -> HostReport:
-    """Parse a report. Raises ValueError."""
-    owner, _, host = key.partition("/")
-    record = msgspec.json.decode(value, type=dict[str, Any])
-    host_report = msgspec.convert({**record, "owner": owner, "size": len(value)}, HostReport)
-    return replace(host_report, report=attrs.evolve(host_report.report, host=host))

@@ -9,8 +9,9 @@ import attrs
 from acme_manager.services.activity.attempts import IssuanceAttemptLog, IssuanceStepPublisher
 from acme_manager.services.activity.counters import CertificateEventCounter
 from acme_manager.services.activity.fetches import CertificateFetchLog
+from acme_manager.services.activity.host_report_record import REPORT_PREFIX
 from acme_manager.services.activity.host_report_storage import HostReportPersister
-from acme_manager.services.activity.host_reports import HOSTS_WORKER, REPORT_PREFIX, HostReportRegistry
+from acme_manager.services.activity.host_reports import HOSTS_WORKER, HostReportRegistry
 from acme_manager.services.activity.long_poll import CertificateLongPoll
 from acme_manager.services.activity.node_status import NodeStatusExchange
 from acme_manager.services.activity.plain_http import PlainHttpMonitor

@@ -18,8 +18,9 @@ from acme_manager.domain.times import to_unix_milliseconds
 from acme_manager.errors import AcmeManagerError, Unavailable
 from acme_manager.ports.clock import Clock
 from acme_manager.ports.cluster import ClusterPort
+from acme_manager.services.activity.host_report_record import HostReport
 from acme_manager.services.activity.host_report_storage import HostReportPersister
-from acme_manager.services.activity.host_reports import HostReport, HostReportRegistry
+from acme_manager.services.activity.host_reports import HostReportRegistry
 from acme_manager.services.agent_streams.presence import HostPresence
 from acme_manager.util.concurrency import CooperativeIterator
 

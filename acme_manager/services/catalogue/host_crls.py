@@ -9,7 +9,7 @@ import msgspec
 
 from acme_manager.domain.hosts.installed_crl import InstalledCrl
 from acme_manager.domain.times import to_unix_milliseconds
-from acme_manager.services.activity.host_reports import UNVERIFIED_AFTER, HostReport
+from acme_manager.services.activity.host_report_record import UNVERIFIED_AFTER, HostReport
 
 
 class HostCrl(msgspec.Struct, frozen=True, kw_only=True):

@@ -10,7 +10,7 @@ from acme_manager.domain.certificates.certificate import CertificateId
 from acme_manager.domain.certificates.titles import build_host_page_url, format_certificate_title
 from acme_manager.domain.health.health import HealthProblem, HealthReason, SubjectKind, evaluate_health
 from acme_manager.domain.health.reasons import ReasonCode
-from acme_manager.services.activity.host_reports import HostReport
+from acme_manager.services.activity.host_report_record import HostReport
 from acme_manager.services.catalogue.host_outages import HostOutage, OutagePhase
 
 _LATEST_UNIX_TIME = datetime(9999, 1, 1, tzinfo=UTC).timestamp()  # hosts can report later times than datetime has

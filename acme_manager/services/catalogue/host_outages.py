@@ -17,7 +17,7 @@ from acme_manager.domain.certificates.issued import iter_previous_certificates
 from acme_manager.domain.health.condition import ConditionInputs
 from acme_manager.domain.hosts.host_report import HostDeploymentStatus, InstalledCertificate
 from acme_manager.domain.times import from_unix_milliseconds, to_unix_milliseconds
-from acme_manager.services.activity.host_reports import UNVERIFIED_AFTER, HostReport
+from acme_manager.services.activity.host_report_record import UNVERIFIED_AFTER, HostReport
 from acme_manager.services.catalogue.host_crls import is_crl_update_stuck
 from acme_manager.services.catalogue.host_status import (
     CertificateFacts,

@@ -7,7 +7,7 @@ from collections.abc import Mapping, Sequence
 import msgspec
 
 from acme_manager.domain.hosts.host_report import HostDeploymentStatus
-from acme_manager.services.activity.host_reports import HostReport
+from acme_manager.services.activity.host_report_record import HostReport
 from acme_manager.services.catalogue.host_status import HostDeployment, HostState, HostStatus
 from acme_manager.util.paging import PagePosition, SortKey
 

@@ -14,7 +14,7 @@ from acme_manager.domain.certificates.names import normalize_for_search
 from acme_manager.domain.health.health import IMMINENT_OUTAGE_PERIOD, HealthProblem
 from acme_manager.domain.health.status_labels import HOST_USE_LABELS
 from acme_manager.domain.hosts.host_report import InstalledCertificate
-from acme_manager.services.activity.host_reports import HostReport
+from acme_manager.services.activity.host_report_record import HostReport
 from acme_manager.services.catalogue.host_crls import iter_crl_transition_times
 from acme_manager.services.catalogue.host_health import evaluate_host_problem
 from acme_manager.services.catalogue.host_outages import HostOutage, HostOutagePredictor, OutagePhase

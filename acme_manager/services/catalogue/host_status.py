@@ -25,7 +25,8 @@ from acme_manager.domain.hosts.host_report import HostDeploymentStatus, Installe
 from acme_manager.domain.renewal.plan import ValidityPeriod, get_validity_period
 from acme_manager.domain.times import from_unix_milliseconds, parse_timestamp
 from acme_manager.ports.clock import Clock
-from acme_manager.services.activity.host_reports import HostReport, HostReportRegistry, iter_deployment_transition_times
+from acme_manager.services.activity.host_report_record import HostReport
+from acme_manager.services.activity.host_reports import HostReportRegistry, iter_deployment_transition_times
 from acme_manager.services.catalogue.host_crls import HostCrl, list_most_urgent_crls
 from acme_manager.services.renewal.plans import RenewalPlanner
 from acme_manager.services.state.state import ClusterState

@@ -12,7 +12,7 @@ from acme_manager.domain.access.filter import ALL_CERTIFICATES, CertificateAcces
 from acme_manager.domain.certificates.certificate import CertificateId
 from acme_manager.domain.hosts.host_report import HostDeploymentStatus, InstalledCertificate
 from acme_manager.domain.text.search import parse_search_terms
-from acme_manager.services.activity.host_reports import HostReport
+from acme_manager.services.activity.host_report_record import HostReport
 from acme_manager.services.catalogue.host_index import HostIndex
 from acme_manager.services.catalogue.host_indexes import HostIndexes
 from acme_manager.services.catalogue.host_queries import DeploymentPage, HostPage, HostQuery, HostTotals

@@ -17,7 +17,8 @@ from acme_manager.domain.text.name_lists import format_truncated_name_list
 from acme_manager.domain.times import from_unix_milliseconds
 from acme_manager.ports.acme_clients import AcmeClientQueries
 from acme_manager.services.activity.fetches import CertificateFetchLog
-from acme_manager.services.activity.host_reports import HostReport, HostReportRegistry
+from acme_manager.services.activity.host_report_record import HostReport
+from acme_manager.services.activity.host_reports import HostReportRegistry
 from acme_manager.services.impact.holders import Holder, HolderFinder, build_acme_client_holder
 from acme_manager.services.impact.model import (
     Dependent,

@@ -20,7 +20,8 @@ from acme_manager.domain.times import from_unix_milliseconds, to_unix_millisecon
 from acme_manager.services.access.host_access import HostAccessInspector
 from acme_manager.services.access.issuance_policy import CertificateAuthorizer
 from acme_manager.services.activity.fetches import CertificateFetch, CertificateFetchLog
-from acme_manager.services.activity.host_reports import UNVERIFIED_AFTER, HostReport, HostReportRegistry
+from acme_manager.services.activity.host_report_record import UNVERIFIED_AFTER, HostReport
+from acme_manager.services.activity.host_reports import HostReportRegistry
 from acme_manager.services.impact.model import Dependent, DependentKind
 
 UNKNOWN_SERIAL = ""  # stands for an earlier version whose serial number the server does not know

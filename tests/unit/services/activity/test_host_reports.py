@@ -20,7 +20,8 @@ from acme_manager.domain.times import to_unix_milliseconds
 from acme_manager.errors import InvalidRequest
 from acme_manager.services.activity import host_reports as module
 from acme_manager.services.activity.deployment_totals import HostDeploymentCounts
-from acme_manager.services.activity.host_reports import HostReportRegistry, encode_host_report
+from acme_manager.services.activity.host_report_record import encode_host_report
+from acme_manager.services.activity.host_reports import HostReportRegistry
 from tests.fakes.single_node import SingleNode
 from tests.unit.services.world import MovableClock
 
