@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import enum
 import hashlib
+import re
 from collections.abc import Iterable, Mapping, Sequence
 from datetime import UTC, datetime
 from sys import intern
@@ -35,6 +36,7 @@ from acme_manager.util.pki_files import PkiFile, PkiFileError
 
 AGENT_SOURCE_TEMPLATE = "agent on {}"  # the source name of a host's agent
 ENDPOINT_SOURCE_TEMPLATE = "endpoint {}"  # the source name of a monitored endpoint, with its ID
+_ENDPOINT_SOURCE_PATTERN = re.compile(ENDPOINT_SOURCE_TEMPLATE.format("[0-9a-f]{20}"))
 _FILES_SOURCE = "files"
 _LATEST_TIMESTAMP = 253402214400  # 9999-12-31
 _UNSEEN_RETENTION_SECONDS = 30 * SECONDS_PER_DAY
@@ -176,6 +178,8 @@ def build_discovery_report_from_file(
 
 def format_source(source: str) -> str:
     """Return the name of a source as pages and alerts show it."""
+    if _ENDPOINT_SOURCE_PATTERN.fullmatch(source):
+        return "endpoint monitoring"
     return "file import" if source == _FILES_SOURCE else source
 
 

@@ -10,6 +10,7 @@ from acme_manager.domain.endpoints.endpoint import EndpointParams
 from acme_manager.errors import InvalidRequest
 from acme_manager.services.endpoints.validation import parse_endpoint
 from tests.unit.services.endpoints.monitoring import HANGS, SHOP, Monitor, open_monitor
+from tests.unit.web.browser import administrator
 
 
 async def list_addresses(monitor: Monitor) -> list[str]:
@@ -48,6 +49,15 @@ def test_spellings_of_an_address_are_normalized(text: str, address: str) -> None
 def test_invalid_settings_are_refused(settings: dict[str, str]) -> None:
     with pytest.raises(InvalidRequest):
         parse_endpoint(EndpointParams(owner="alice", **settings))
+
+
+async def test_list_of_discovered_certificates_shows_no_endpoint_id() -> None:
+    async with open_monitor() as monitor:
+        endpoint = await monitor.add()
+        await monitor.run_checks()
+        page = await (await administrator(monitor.api)).get("findings")
+    assert "endpoint monitoring" in page.id("discovery-list").text
+    assert endpoint["id"] not in page.id("discovery-list").text
 
 
 async def test_endpoints_survive_their_team_and_a_cold_start_but_not_their_removal() -> None:
