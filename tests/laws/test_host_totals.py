@@ -241,6 +241,22 @@ async def test_incremental_host_totals_equal_a_full_recomputation(seed: int) -> 
             await check_crl_samples(setup, samples)
 
 
+@pytest.mark.parametrize("direction", [1, -1])
+async def test_cached_status_stays_correct_when_a_revoked_serial_of_another_record_expires(direction: int) -> None:
+    with open_catalogue(certificate(age=10)) as setup:
+        fleet = Fleet(setup, 0)
+        expires_at = setup.clock.at + direction * timedelta(minutes=1)
+        setup.shared.put("revoked/abc/le", str(to_unix_milliseconds(expires_at)).encode())
+        setup.report(
+            "alice", "web", InstalledCertificate(issuer="le", domain="a.example", fingerprint="f", serial="abc")
+        )
+        await check_viewer(fleet, ALL_CERTIFICATES)
+        setup.clock.at += direction * timedelta(minutes=2)
+        await check_viewer(fleet, ALL_CERTIFICATES)
+        setup.shared.remove("revoked/abc/le")
+        await check_viewer(fleet, ALL_CERTIFICATES)
+
+
 async def test_overview_lists_ten_alerts_of_a_kind_and_counts_all_hosts() -> None:
     with open_catalogue(certificate()) as setup:
         outdated = InstalledCertificate(issuer="le", domain="a.example", fingerprint="old")

@@ -375,7 +375,7 @@ class HostReportRegistry:
 
     def is_serial_revoked(self, serial: str) -> bool:
         """Return whether any issuer has revoked a serial number. Reports don't say which CA has signed a version."""
-        return self._revoked.is_revoked(normalize_serial(serial), self._revoking_issuers)
+        return self._revoked.has_revocation_entry(normalize_serial(serial), self._revoking_issuers)
 
     def _is_host_down_since_renewal(
         self, host: HostReport, installed: InstalledCertificate, certificate: Certificate

@@ -75,10 +75,23 @@ class RevokedSerials:
         self._clock = clock
 
     def is_revoked(self, serial: str, issuers: Iterable[str]) -> bool:
-        """Return whether a certificate from one of these issuers was revoked."""
+        """Return whether an unexpired certificate from one of these issuers was revoked."""
         now = to_unix_milliseconds(self._clock.now())
-        locations = product((REVOKED_PREFIX, REVOKED_CLIENT_PREFIX), issuers)
-        return any(int(self._shared.get(f"{prefix}{serial}/{issuer}") or 0) > now for prefix, issuer in locations)
+        return any(expires_at > now for expires_at in self._iter_expiry_times(serial, issuers))
+
+    def has_revocation_entry(self, serial: str, issuers: Iterable[str]) -> bool:
+        """Return whether a revocation is still recorded, even if the certificate has expired.
+
+        The result doesn't depend on the clock, so a cache stays correct until `watch_changes` reports the serial.
+        """
+        return any(self._iter_expiry_times(serial, issuers))
+
+    def _iter_expiry_times(self, serial: str, issuers: Iterable[str]) -> Iterator[int]:
+        """Yield the expiry time in each revocation entry for a serial number, in Unix milliseconds."""
+        for prefix, issuer in product((REVOKED_PREFIX, REVOKED_CLIENT_PREFIX), issuers):
+            entry = self._shared.get(f"{prefix}{serial}/{issuer}")
+            if entry:
+                yield int(entry)
 
     def is_untrusted(self, serial: str, issuers: Iterable[str]) -> bool:
         """Return whether clients reject the chain of a certificate, for example because its root is retired."""
