@@ -96,4 +96,4 @@ def _run_benches(names: Sequence[str], given: Namespace, sources: Sequence[Sourc
         before = machine.baseline()
         trio.run(benches[name])
         taken = statistics.mean((before, machine.baseline()))
-        say(f"baseline: {taken:.1f} ms of CPU to write and read 1,000 records; compare with docs/internals/performance.md")
+        say(f"baseline: {taken:.1f} ms of CPU to write and read 1,000 records (see docs/internals/performance.md)")
