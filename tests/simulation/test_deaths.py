@@ -9,6 +9,7 @@ import math
 from base64 import urlsafe_b64decode
 from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
+from functools import partial
 from typing import Any
 
 import attrs
@@ -22,6 +23,7 @@ from acme_manager.domain.audit.search import AuditSearchCriteria
 from acme_manager.domain.certificates.certificate import CertificateId
 from acme_manager.errors import CertificateExists, CertificateNotFound, OrderInProgress
 from acme_manager.services.audit.context import acting_for
+from acme_manager.util.concurrency import run_in_background
 from tests.fakes.clock import virtual_clock
 from tests.fakes.single_node import SingleNode
 from tests.fakes.storage import MemoryStorage
@@ -123,8 +125,10 @@ ERRANDS: Mapping[str, Errand] = {
 
 async def check_audit_log(world: World, errand: Errand, ca: Ca) -> None:
     """Check that each certificate that the CA has issued or revoked has one entry, which names the requester."""
-    with trio.move_on_after(10):
-        await world.audit(1)
+    async with run_in_background(partial(world.audit, 1)):
+        await trio.sleep(10)
+        await world.removal.revocations.run_once()  # the leader's periodic worker
+        await trio.sleep(10)
     entries = (await world.audit.search(AuditSearchCriteria(), limit=100)).entries
     issued = [entry.serial for entry in entries if entry.action == "certificate.issue"]
     assert len(issued) == len(set(issued)) == errand.csrs
@@ -195,7 +199,7 @@ async def live(errand: Errand, fatal: int, *, others: bool) -> int:
     return death.at
 
 
-@pytest.mark.parametrize("others", [False, pytest.param(True, marks=pytest.mark.long)])
+@pytest.mark.parametrize("others", [False, True])
 @pytest.mark.parametrize("scenario_name", ERRANDS)
 def test_started_work_is_finished_whenever_the_leader_dies(
     scenario_name: str, others: bool, pytestconfig: pytest.Config

@@ -6,7 +6,7 @@ The IDs of these entries are derived from the certificate, so a step that is rep
 from __future__ import annotations
 
 import math
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable, Iterable
 from contextlib import asynccontextmanager
 from http import HTTPStatus
 
@@ -113,6 +113,22 @@ class CertificateAudit:
         write_ahead.revocations.pop(entry.id, None)
         self._merge_or_record(entry)
         await self.log.commit()
+
+    def recover_confirmed_revocations(self, is_revoked: Callable[[str, Iterable[str]], bool]) -> None:
+        """Log the waiting entries of certificates that are known to be revoked, for which no retry will follow.
+
+        A leader may have published a revocation just before it died, or the CA's CRL may have confirmed a revocation
+        whose response was lost. `is_revoked` takes a serial number and the names of its possible issuers.
+        """
+        if not self.log.write_ahead.is_claimed:
+            return
+        revocations = self.log.write_ahead.revocations
+        all_issuers = self._deps.issuers.names()
+        for entry in tuple(revocations.values()):
+            issuers = [name for name in all_issuers if derive_entry_id(REVOKE_ACTION, name, entry.serial) == entry.id]
+            if is_revoked(entry.serial, issuers):
+                del revocations[entry.id]
+                self.log.adopt_entries([entry])
 
     def report_unconfirmed_revocations(self) -> None:
         """Log revocations with an unknown outcome if nobody has retried them for a day, or if there are too many."""
