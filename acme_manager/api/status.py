@@ -96,6 +96,8 @@ class OutageSummary(msgspec.Struct, frozen=True, kw_only=True):
 
     `crl_issuer` replaces `certificate` if the error is the expiry of that issuer's CRL on `host`. `subject` replaces
     `certificate` with the name of something that this server does not manage, such as a discovered certificate.
+
+    Among the outages that have begun, those of managed certificates without any known deployment come last.
     """
 
     at: str

@@ -205,7 +205,11 @@ async def check_api(fleet: Fleet, owner: str = "") -> None:
     assert +Counter(status["certificates"]["by_health"]) == Counter(select_managed(levels).values())
     assert status["ok"] == (status["alerts"]["total"] == 0) == (status["outage"] is None) == (not problems)
     if problems:
-        assert status["outage"]["at"] == (problems[0]["health"]["outage_at"] or status["at"])
+        # The status prefers an outage that clients notice to that of a certificate which no host has.
+        undeployed = {site.domain for site in fleet.sites if not site.has_host}
+        confirmed = [row for row in problems if levels[row["title"]] == "outage" and row["title"] not in undeployed]
+        first = (confirmed or problems)[0]
+        assert status["outage"]["at"] == (first["health"]["outage_at"] or status["at"])
         assert status["outage"]["begun"] == (worst == "outage")
 
 
@@ -254,7 +258,9 @@ async def check_notifications(fleet: Fleet) -> None:
     if "outage" in problems.values():
         assert any(alert.severity == "bad" for alert in notified)
     first_notified = min((format_rfc3339(alert.by) for alert in notified if alert.by), default=None)
-    assert first_notified == (listed[0]["outage_at"] if listed else None)
+    assert first_notified == min((alert["outage_at"] for alert in listed if alert["outage_at"]), default=None)
+    if listed:
+        assert listed[0]["outage_at"] == (await fleet.read("/api/v1/status"))["outage"]["at"]
 
 
 async def check_cli(fleet: Fleet) -> None:
@@ -285,7 +291,7 @@ FAULTS = ["renewal fails", "revocation", "host has a stale copy", "host is down"
 EVENTS = [*FAULTS, "renewal fails", *2 * ["CA fails or recovers"], *3 * ["two days pass", "repair"]]
 
 
-@pytest.mark.parametrize("seed", [1, 2, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(3, 20))])
+@pytest.mark.parametrize("seed", [1, 2, 3, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(4, 20))])
 async def test_all_interfaces_agree_after_random_faults_and_repairs(seed: int) -> None:
     rng = Random(seed)
     async with open_fleet() as fleet:
