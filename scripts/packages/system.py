@@ -7,11 +7,12 @@ import shlex
 import subprocess
 import time
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 SUITES = ("bookworm", "trixie")  # Debian 12 and 13
 _BOOT_TIMEOUT_SECONDS = 180.0  # booting normally takes 1 second
+_SHUTDOWN_TIMEOUT_SECONDS = 60.0
 # Kernel arguments for hosts with cgroup v1.
 _CGROUP_V1_ARGUMENTS = ("systemd.unified_cgroup_hierarchy=0", "SYSTEMD_CGROUP_ENABLE_LEGACY_FORCE=1")
 # With cgroup v1, two concurrent systemd instances would share their cgroups and could not stop the processes in them.
@@ -114,11 +115,20 @@ def boot_container(root: Path, *more: str, via: Sequence[str] = ()) -> Iterator[
         system.run("systemctl poweroff")
         process.wait(_BOOT_TIMEOUT_SECONDS)
     finally:
-        process.terminate()
-        process.wait(_BOOT_TIMEOUT_SECONDS)
+        _stop_container(process)
         for cgroup_path in Path("/sys/fs/cgroup").glob(f"*/{group}"):
             for folder, _, _ in os.walk(cgroup_path, topdown=False):
                 Path(folder).rmdir()
+
+
+def _stop_container(process: subprocess.Popen[bytes]) -> None:
+    """Stop systemd-nspawn. Its first SIGTERM requests a shutdown, which systemd ignores early in the boot."""
+    process.terminate()
+    try:
+        process.wait(_SHUTDOWN_TIMEOUT_SECONDS)
+    except subprocess.TimeoutExpired:
+        process.terminate()  # the second SIGTERM kills the container
+        process.wait(_SHUTDOWN_TIMEOUT_SECONDS)
 
 
 def _wait_for_init_pid(process: subprocess.Popen[bytes]) -> int:
@@ -126,8 +136,9 @@ def _wait_for_init_pid(process: subprocess.Popen[bytes]) -> int:
     children = Path(f"/proc/{process.pid}/task/{process.pid}/children")
     deadline = time.monotonic() + _BOOT_TIMEOUT_SECONDS
     while time.monotonic() < deadline and process.poll() is None:
-        child_pids = children.read_text().split()
-        if child_pids and Path(f"/proc/{child_pids[0]}/comm").read_text() == "systemd\n":
-            return int(child_pids[0])
+        for child_pid in children.read_text().split():
+            with suppress(FileNotFoundError, ProcessLookupError):  # the children that prepare the container exit
+                if Path(f"/proc/{child_pid}/comm").read_text() == "systemd\n":
+                    return int(child_pid)
         time.sleep(0.1)
     raise Failed("systemd-nspawn doesn't boot; see `systemd-nspawn --boot`")

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+from contextlib import suppress
 from pathlib import Path
 
 import trio
@@ -21,8 +22,11 @@ def alive(pid: int) -> bool:
 
 def children(pid: int) -> list[int]:
     """Return the children that any thread of the process has started."""
-    files = Path(f"/proc/{pid}/task").glob("*/children")
-    return [int(child) for file in files for child in file.read_text().split()]
+    child_pids = []
+    for file in Path(f"/proc/{pid}/task").glob("*/children"):
+        with suppress(FileNotFoundError, ProcessLookupError):  # the thread has exited
+            child_pids += map(int, file.read_text().split())
+    return child_pids
 
 
 async def until_gone(*pids: int) -> None:
