@@ -42,13 +42,22 @@ class Product:
     namespaces: bool = True
     counts_strings: bool = True  # and refuses a request with thousands of them
     standbys_read: bool = True  # rather than pass each request to the active server
+    # Vault 2.0.1 deadlocks in StopAutopilot if an autopilot interval elapses just as a seal or a restore begins.
+    allows_fast_autopilot: bool = True
 
 
 @cache
 def product() -> Product:
     """Return HashiCorp Vault if selected, otherwise OpenBao. Raises EmbeddedStorageUnusable if it is not installed."""
     if Path(_CHOSEN).name == "vault":
-        return Product(_CHOSEN, disk="file", namespaces=False, counts_strings=False, standbys_read=False)
+        return Product(
+            _CHOSEN,
+            disk="file",
+            namespaces=False,
+            counts_strings=False,
+            standbys_read=False,
+            allows_fast_autopilot=False,
+        )
     return Product(_CHOSEN or find_openbao_binary())
 
 

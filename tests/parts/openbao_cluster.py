@@ -21,8 +21,10 @@ T = TypeVar("T")
 _SIZE = 3
 _DELAY = "30ms"  # minimum replication lag of the last server
 _ACTIVE, _STANDBY = 200, 429  # statuses of sys/health
-_WAIT_TIMEOUT_SECONDS = 60.0  # less than ten seconds are needed on an idle machine
+_WAIT_TIMEOUT_SECONDS = 60.0  # about ten seconds are needed on an idle machine
 _POLL_INTERVAL_SECONDS = 0.05
+# With the default intervals, it takes 10 s before all servers have a vote.
+_FAST_AUTOPILOT = {"autopilot_reconcile_interval": "100ms", "autopilot_update_interval": "50ms"}
 
 
 @attrs.frozen
@@ -142,8 +144,7 @@ def _program(folder: Path, url: str, cluster_port: int, *, late: bool) -> Progra
         "path": str(here / "raft"),
         "node_id": url,
         "performance_multiplier": 1,  # or a new active node would take half a minute
-        "autopilot_reconcile_interval": "100ms",  # or it would take 10 s before all have a vote
-        "autopilot_update_interval": "50ms",
+        **(_FAST_AUTOPILOT if product().allows_fast_autopilot else {}),
         **({"apply_delay": _DELAY} if late else {}),
     }
     addresses = {"address": url.removeprefix("http://"), "cluster_address": f"{LOOPBACK}:{cluster_port}"}
