@@ -5,7 +5,7 @@ from itertools import islice
 from operator import itemgetter
 
 import pytest
-from hypothesis import given
+from hypothesis import example, given
 from hypothesis import strategies as st
 
 from acme_manager.domain.alerts.forecast import (
@@ -53,9 +53,13 @@ def test_no_outage_occurs_before_forecast_time(term, works, back) -> None:
 
 
 @given(terms(), st.floats(0.1, 1) | st.integers(1, 50))
+@example(CertificateRenewalCycle(expires=3 * DAY, due=0.0, lifetime=6 * DAY), 22)  # expires exactly at the horizon
 def test_forecast_is_exact_when_issuance_fails_just_before_renewal(term, ages) -> None:
     works = max(term.due, 0.0) + ages * next_age(term) + term.slack - 0.01
-    assert term.predict_expiry(works, 0.0) == pytest.approx(first_error(term, works, NEVER), abs=1)
+    # Times from the horizon on are infinite, which no tolerance would cover.
+    predicted = min(term.predict_expiry(works, 0.0), FORECAST_HORIZON_SECONDS)
+    simulated = min(first_error(term, works, NEVER), FORECAST_HORIZON_SECONDS)
+    assert predicted == pytest.approx(simulated, abs=1)
 
 
 @given(terms())
