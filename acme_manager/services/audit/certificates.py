@@ -125,6 +125,7 @@ class CertificateAudit:
         revocations = self.log.write_ahead.revocations
         all_issuers = self._deps.issuers.names()
         for entry in tuple(revocations.values()):
+            # An entry has no field for the issuer, but its ID is derived from the issuer and the serial number.
             issuers = [name for name in all_issuers if derive_entry_id(REVOKE_ACTION, name, entry.serial) == entry.id]
             if is_revoked(entry.serial, issuers):
                 del revocations[entry.id]
