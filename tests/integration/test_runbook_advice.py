@@ -44,7 +44,10 @@ class Operator:
 
     @asynccontextmanager
     async def expect_alert(self, alert_key: str, *names: str) -> AsyncIterator[RunbookEntry]:
-        """Wait until every interface shows an alert and its advice; after the block, wait until none does."""
+        """Wait until every interface shows an alert and its advice; after the block, wait until none does.
+
+        The caller has caused the fault, so a periodic check of the node may already have raised the alert.
+        """
         runbook = get_runbook_entry(alert_key)
 
         async def alert_by_interface() -> Mapping[str, bool]:
@@ -65,7 +68,6 @@ class Operator:
         async def nowhere() -> bool:
             return not any((await alert_by_interface()).values())
 
-        assert await nowhere()
         self.reload()
         await eventually(everywhere)
         assert alert_key not in ALERTS_IN_READINESS_PROBE or runbook.advice in self.site.node.program.log()
