@@ -48,6 +48,7 @@ from acme_manager.services.get_started import DismissedChecklistSteps
 from acme_manager.services.health.wiring import HealthServices, make_health_services
 from acme_manager.services.impact.analysis import ImpactAnalyzer
 from acme_manager.services.impact.side_effects import SideEffectFinder
+from acme_manager.services.impact.version_check import VersionChecker
 from acme_manager.services.impact.wiring import build_impact_analyzer
 from acme_manager.services.imports.wiring import ImportServices, build_import_services
 from acme_manager.services.issuer_settings.service import IssuerSettingsService
@@ -222,6 +223,13 @@ def make_services(
     revocations = build_revocation_service(deps, activity.progress, certificate_audit)
     endpoints = EndpointRegistry(deps)
     access = build_access_services(deps, audit, activity, acme_clients, revocations.unrevoked, endpoints.count_by_agent)
+    version_checker = VersionChecker(
+        deps=deps,
+        revoked=revocations.versions.revoked,
+        reports=activity.reports,
+        fetches=activity.fetches,
+        endpoints=endpoints,
+    )
     issuing = build_issuance_service(
         deps,
         revocations,
@@ -229,7 +237,7 @@ def make_services(
         activity.progress,
         activity.attempts,
         before_create=access.host_token_binder.unbind_reused_certificate_key,
-        reports=activity.reports,
+        version_checker=version_checker,
         acme_clients=acme_clients,
     )
     lifecycle = build_certificate_services(deps, issuing, limits, access, audit, reports=activity.reports)
@@ -256,7 +264,7 @@ def make_services(
         lifecycle.authorization,
         acme_clients,
         side_effects,
-        endpoints,
+        version_checker,
     )
     operations = build_bulk_operations(
         deps, lifecycle, issuing.open_orders, renewal.scheduler, limits.budgets, activity.reports, impact

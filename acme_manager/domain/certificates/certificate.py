@@ -69,6 +69,7 @@ _INTERNED_FIELDS = frozenset(
         "encryption",
         "key_type",
         "profile",
+        "ca",
     )
 )
 
@@ -159,6 +160,8 @@ class Certificate(
     imported: bool = False  # a person has imported this version, and has to import the next version too
     renewal_note: str = ""  # how to obtain the next version of an imported certificate
     expires_with_ca: bool = False  # imported, and `expires` is that of its CA certificate, which the leaf outlives
+    ca: str = ""  # the ID of the CA that issued this version; empty if imported, and in records of earlier releases
+    primary_ca: str = ""  # if a fallback issued this version: the ID of the CA to which renewals may return
 
     def __hash__(self) -> int:
         return hash((self.owner, self.domain, self.name, self.fingerprint, self.updated_at))

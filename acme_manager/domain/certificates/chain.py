@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence
+from contextlib import suppress
 from datetime import datetime
 from unicodedata import category, normalize
 
@@ -19,15 +20,18 @@ from cryptography.hazmat.primitives.serialization.pkcs12 import PBES, serialize_
 from cryptography.x509.oid import AuthorityInformationAccessOID, ExtendedKeyUsageOID, SignatureAlgorithmOID
 
 from acme_manager.domain.certificates.certificate import Certificate, StoredCertificate
+from acme_manager.domain.certificates.client_validation import is_issued_by
 from acme_manager.domain.certificates.keys import describe_public_key, find_x509_extension, read_private_key
 from acme_manager.domain.dane import build_recommended_tlsa_record
 from acme_manager.domain.discovery.pem_files import EXTENSION_PARSE_ERRORS
+from acme_manager.domain.limits.sizes import truncate_text
 from acme_manager.errors import InvalidRequest
 
 # PBKDF2 makes guessing a password expensive (20 ms). But a file's MAC also confirms a correct guess, and the library
 # always uses 2,048 rounds for the MAC. So only a long password protects a file.
 _PBKDF2_ROUNDS = 100_000
 _MAX_PASSWORD_CHARACTERS = 256
+_MAX_CA_NAME_CHARACTERS = 150
 _PUBLIC_TLS_POLICY = re.compile(r"2\.23\.140\.1\.[12]\b")  # server policies of the CA/Browser Forum
 
 
@@ -68,6 +72,24 @@ def describe_chain(pem: str) -> Sequence[ChainCertificate]:
         ]
     except (UnsupportedAlgorithm, TypeError, *EXTENSION_PARSE_ERRORS) as error:
         raise ValueError(f"the certificate can't be read: {error}") from error
+
+
+def describe_chain_gap(chain: Sequence[x509.Certificate]) -> str:
+    """Say what clients miss in a chain: the leaf's signer, or the SCTs that browsers require. Empty if nothing."""
+    leaf = chain[0]
+    issuer = repr(truncate_text(leaf.issuer.rfc4514_string(), _MAX_CA_NAME_CHARACTERS))
+    named = [certificate for certificate in chain if certificate.subject == leaf.issuer]
+    if not named:
+        return f"the chain is incomplete: the CA certificate {issuer} is missing"
+    if leaf not in named and not any(is_issued_by(leaf, ca) for ca in named):
+        return (
+            f"the CA certificate {issuer} has the right name, but does not match the signature, so one of the two "
+            "certificates is damaged or wrong"
+        )
+    with suppress(ValueError, TypeError, *EXTENSION_PARSE_ERRORS):  # such a certificate may still be valid
+        if _is_unlogged(leaf):
+            return "the certificate has no Certificate Transparency timestamps (SCTs), which browsers require"
+    return ""
 
 
 def is_leaf_unlogged(chain: str) -> bool:

@@ -155,6 +155,8 @@ def get_metadata_for_serial(certificate: Certificate, serial: str) -> Certificat
                 fingerprint="",
                 leaf_sha256="",
                 expires_with_ca=False,
+                ca="",
+                primary_ca="",
                 revoked_at=0,
                 others="",
             )

@@ -83,6 +83,7 @@ written; `Cluster.get_data_format` returns it. Older versions stay readable fore
 | 25 | the shared map lists versions and endpoints with a compromised key; older nodes can't read such endpoints |
 | 25 | the shared map lists the failed zones of DNS credentials; older leaders would not end these failures |
 | 25 | CA accounts record when the issuer used another CA; older leaders drop that, and only an alert depends on it |
+| 26 | versions record their CA (`ca`, `primary_ca`), and orders the accepted flaws; older leaders would drop both |
 """
 
 from __future__ import annotations
@@ -142,7 +143,8 @@ CERTIFICATE_LOSSES = 24
 TEST_COPIES = 25
 LEAKED_VERSIONS = 25
 DNS_ZONE_FAILURES = 25
-NEWEST = 25
+VERSION_CHECK = 26
+NEWEST = 26
 
 RECORD_OWNER = ".acme-manager"
 """The `owner` of records other than certificates.

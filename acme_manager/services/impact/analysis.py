@@ -13,8 +13,11 @@ from acme_manager.domain.access.filter import CertificateAccessFilter
 from acme_manager.domain.access.token import Token, has_token_expired
 from acme_manager.domain.bulk_operations.operation import normalize_serial
 from acme_manager.domain.certificates.certificate import Certificate, CertificateId
+from acme_manager.domain.certificates.names import collect_certificate_names
+from acme_manager.domain.hosts.verification import is_name_covered
 from acme_manager.domain.text.name_lists import format_truncated_name_list
 from acme_manager.domain.times import from_unix_milliseconds
+from acme_manager.domain.versions.model import FlawKind, Verdict
 from acme_manager.ports.acme_clients import AcmeClientQueries
 from acme_manager.services.activity.fetches import CertificateFetchLog
 from acme_manager.services.activity.host_report_record import HostReport
@@ -29,6 +32,7 @@ from acme_manager.services.impact.model import (
     build_missing_impact,
 )
 from acme_manager.services.impact.side_effects import SideEffectFinder
+from acme_manager.services.impact.version_check import VersionChecker
 from acme_manager.services.runtime.dependencies import NodeDeps
 from acme_manager.util.concurrency import CooperativeIterator
 
@@ -65,6 +69,7 @@ class ImpactAnalyzer:
     fetches: CertificateFetchLog
     acme_clients: AcmeClientQueries
     side_effects: SideEffectFinder
+    version_checker: VersionChecker
 
     async def analyze_certificate(
         self, certificate: Certificate, action: ImpactAction, access: CertificateAccessFilter
@@ -94,6 +99,31 @@ class ImpactAnalyzer:
         dependents = await self.list_dependents(Certificate(**asdict(certificate_id)), ImpactAction.REVOKE)
         impact = self.summarize("certificate", certificate_id.key, dependents)
         return replace(impact, exists=False) if impact.in_use else build_missing_impact("certificate", impact.id)
+
+    async def analyze_verdict(self, certificate: Certificate, verdict: Verdict) -> Impact:
+        """Return the impact of replacing a certificate's current version with a candidate that has these flaws."""
+        impact = self.summarize("certificate", certificate.key, await self.list_flaw_dependents(certificate, verdict))
+        reasons = verdict.list_reasons(set(FlawKind) - {FlawKind.NAME_IN_USE})  # the dependents have the names
+        warnings = [f"{reason[:1].upper()}{reason[1:]}." for reason in reasons]
+        return replace(impact, serial=certificate.serial, warnings=warnings)
+
+    async def list_flaw_dependents(self, certificate: Certificate, verdict: Verdict) -> list[Dependent]:
+        """Return the holders that the flaws of a candidate affect."""
+        if not verdict.flaws:
+            return []
+        now = self.deps.clock.now()
+        lost_names = set(verdict.lost_names)
+        lost_name_effect = f"The new certificate is not valid for {format_truncated_name_list(verdict.lost_names)}."
+        affects_all_names = not all(flaw.names for flaw in verdict.flaws)
+        names = collect_certificate_names(certificate.domain, certificate.san)
+        dependents = []
+        async for holder in CooperativeIterator(await self.list_holders(certificate)):
+            may_need_any_name = not is_name_covered(names, holder.requested_name)
+            if lost_names and (may_need_any_name or holder.requested_name in lost_names):
+                dependents.append(holder.to_dependent(lost_name_effect, now))
+            elif affects_all_names:
+                dependents.append(holder.to_dependent("Its peers may reject the new certificate.", now))
+        return dependents
 
     def summarize(self, kind: str, object_id: str, dependents: Iterable[Dependent]) -> Impact:
         """Return the impact on these dependents."""

@@ -7,9 +7,10 @@ from acme_manager.services.access.host_access import HostAccessInspector
 from acme_manager.services.access.issuance_policy import CertificateAuthorizer
 from acme_manager.services.activity.wiring import ActivityServices
 from acme_manager.services.impact.analysis import ImpactAnalyzer
-from acme_manager.services.impact.holders import HolderFinder, MonitoredEndpoints
+from acme_manager.services.impact.holders import HolderFinder
 from acme_manager.services.impact.losses import LOSS_PREFIX
 from acme_manager.services.impact.side_effects import SideEffectFinder
+from acme_manager.services.impact.version_check import VersionChecker
 from acme_manager.services.runtime.dependencies import NodeDeps
 
 
@@ -20,7 +21,7 @@ def build_impact_analyzer(
     authorization: CertificateAuthorizer,
     acme_clients: AcmeClientQueries,
     side_effects: SideEffectFinder,
-    endpoints: MonitoredEndpoints,
+    version_checker: VersionChecker,
 ) -> ImpactAnalyzer:
     """Build the impact analyzer."""
     deps.tasks.persisted_prefixes.append(LOSS_PREFIX)
@@ -31,10 +32,11 @@ def build_impact_analyzer(
             fetches=activity.fetches,
             host_access=host_access,
             authorization=authorization,
-            endpoints=endpoints,
+            endpoints=version_checker.endpoints,
         ),
         reports=activity.reports,
         fetches=activity.fetches,
         acme_clients=acme_clients,
         side_effects=side_effects,
+        version_checker=version_checker,
     )

@@ -145,6 +145,8 @@ def build_reissue_request(current: Certificate) -> Certificate:
         serial="",
         encryption="",
         issued_by="",
+        ca="",
+        primary_ca="",
         issued_at=0,
         updated_at=0,
         revoked_at=0,

@@ -60,6 +60,7 @@ from acme_manager.services.audit.certificates import CertificateAudit
 from acme_manager.services.audit.context import ChangeInProgress, acting_for, get_current_change, get_current_origin
 from acme_manager.services.certificate_store.store import CertificateStore
 from acme_manager.services.certificate_store.take_over import CertificateTakeOver
+from acme_manager.services.impact.version_check import VersionChecker
 from acme_manager.services.issuers.dns_status import DnsStatusRecords
 from acme_manager.services.limits.ca_budgets import CaRateLimitBudgets
 from acme_manager.services.orders import changes
@@ -97,6 +98,7 @@ class IssuanceService:
     fallback: IssuerFailover
     open_orders: OpenOrders
     key_reuse: KeyReusePolicy
+    version_checker: VersionChecker
 
     async def issue(
         self,

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from acme_manager.ports.acme_clients import AcmeClientQueries
 from acme_manager.services.activity.attempts import IssuanceAttemptLog, IssuanceStepPublisher
-from acme_manager.services.activity.host_reports import HostReportRegistry
 from acme_manager.services.certificate_store.store import BeforeCreateHook, CertificateStore
 from acme_manager.services.certificate_store.take_over import CertificateTakeOver
+from acme_manager.services.impact.version_check import VersionChecker
 from acme_manager.services.issuers.dns_status import DnsStatusRecords
 from acme_manager.services.limits.wiring import LimitServices
 from acme_manager.services.orders.fallback import IssuerFailover
@@ -26,7 +26,7 @@ def build_issuance_service(
     attempts: IssuanceAttemptLog,
     *,
     before_create: BeforeCreateHook,
-    reports: HostReportRegistry,
+    version_checker: VersionChecker,
     acme_clients: AcmeClientQueries,
 ) -> IssuanceService:
     """Create the service that runs orders, with its stores."""
@@ -64,5 +64,6 @@ def build_issuance_service(
         attempts=attempts,
         dns_status=DnsStatusRecords(deps.ring, context.settings, deps.clock),
         fallback=IssuerFailover(deps),
-        key_reuse=KeyReusePolicy(deps.state, reports, revocations.versions.revoked),
+        key_reuse=KeyReusePolicy(deps.state, version_checker.reports, revocations.versions.revoked),
+        version_checker=version_checker,
     )

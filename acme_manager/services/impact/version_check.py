@@ -1,0 +1,175 @@
+"""Gathers the inputs of the version check (domain/versions/check.py) from the cluster's state."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from contextlib import suppress
+
+import attrs
+from msgspec.structs import replace
+
+from acme_manager.config.model import IssuerConfig
+from acme_manager.domain.bulk_operations.operation import normalize_serial
+from acme_manager.domain.certificates.certificate import Certificate, StoredCertificate
+from acme_manager.domain.certificates.disclosure import derive_key_identifier, hash_public_key
+from acme_manager.domain.certificates.keys import (
+    UNREADABLE_X509,
+    extract_leaf_public_key,
+    parse_csr,
+    parse_leaf_certificate,
+)
+from acme_manager.domain.certificates.names import parse_san_leniently
+from acme_manager.domain.hosts.verification import is_name_covered
+from acme_manager.domain.request_bodies import RevocationReason
+from acme_manager.domain.versions.check import check_version, read_leaf_names
+from acme_manager.domain.versions.model import TRUST_FLAWS, Candidate, CurrentVersion, FlawKind, IssuingCa, Verdict
+from acme_manager.errors import InvalidRequest
+from acme_manager.services.activity.fetches import CertificateFetchLog
+from acme_manager.services.activity.host_reports import HostReportRegistry
+from acme_manager.services.certificate_store.versions import RevokedSerials
+from acme_manager.services.impact.holders import MonitoredEndpoints
+from acme_manager.services.issuers.ca_identity import derive_ca_id_from_download_url, identify_ca, parse_ca_id
+from acme_manager.services.runtime.dependencies import NodeDeps
+
+
+@attrs.frozen(kw_only=True, eq=False, repr=False)
+class VersionChecker:
+    """Runs the version check. Read-only, uses no storage, and works on every node."""
+
+    deps: NodeDeps
+    revoked: RevokedSerials
+    reports: HostReportRegistry
+    fetches: CertificateFetchLog
+    endpoints: MonitoredEndpoints
+
+    def check(
+        self,
+        current: StoredCertificate | None,
+        candidate: Candidate,
+        accepted: Collection[FlawKind] = (),
+        *,
+        revoke: RevocationReason | None = None,
+    ) -> Verdict:
+        """Check a candidate, with what the cluster knows about keys, revocations and hosts.
+
+        In a preview, `current` may have only its metadata. `revoke` is the reason for which `current` will be revoked.
+        """
+        now = self.deps.clock.now()
+        candidate = self._add_revocation_status(candidate, current)
+        if current is None:
+            return check_version(None, candidate, (), now, accepted)
+        version = CurrentVersion(
+            certificate=current.certificate,
+            chain=f"{current.cert}\n{current.ca_issuer}".strip(),
+            ca=self.find_ca_to_compare(current, candidate.ca.issuer) if candidate.ca else None,
+            is_withdrawn=revoke is RevocationReason.keyCompromise or self._is_withdrawn(current),
+        )
+        return check_version(version, candidate, self._list_names_in_use(current, candidate), now, accepted)
+
+    def plan(self, requested: Certificate) -> Candidate:
+        """Return the candidate that an order for a request is expected to yield. Raises InvalidRequest."""
+        return Candidate(
+            names=requested.identifiers,
+            ca=self.find_configured_ca(requested.next_issuer),
+            public_key=parse_csr(requested.csr).public_key_info if requested.csr else b"",
+        )
+
+    def preview_renewal(self, certificate: Certificate, issuer: IssuerConfig | None) -> Verdict:
+        """Check a renewal at an issuer with these settings, fast enough for previews of many certificates."""
+        try:
+            candidate = Candidate(
+                names=certificate.identifiers,
+                ca=identify_ca(issuer) if issuer else None,
+                is_key_compromised=bool(certificate.csr)
+                and self._has_compromised_key(StoredCertificate(certificate=certificate)),
+            )
+        except InvalidRequest:  # a record of another program, which can't be renewed at all
+            return Verdict()
+        return self.check(StoredCertificate(certificate=certificate), candidate)
+
+    def find_configured_ca(self, issuer: str) -> IssuingCa | None:
+        """Return the CA that an issuer uses now; None if the issuer is not configured."""
+        config = self.deps.context.settings.issuers.get(issuer)
+        return identify_ca(config) if config else None
+
+    def find_ca_to_compare(self, current: StoredCertificate, issuer: str) -> IssuingCa | None:
+        """Return the CA with which a candidate from an issuer is compared: usually the CA of the current version.
+
+        A return from a fallback is compared with the CA that the certificate's own issuer had before the failover.
+        """
+        certificate = current.certificate
+        if issuer == certificate.next_issuer != certificate.actual_issuer:
+            ca_id = certificate.primary_ca
+        else:
+            issuer = certificate.actual_issuer
+            ca_id = certificate.ca or derive_ca_id_from_download_url(current.url)
+        return parse_ca_id(ca_id, issuer) if ca_id else self.find_configured_ca(issuer)
+
+    def list_flaws_accepted_with_issuer(self, current: Certificate, issuer: str) -> frozenset[FlawKind]:
+        """Return the flaws that a person has accepted by choosing an issuer, or by configuring it as a fallback.
+
+        An administrator who saves a stored issuer gets the impact. Only a change in config.yml has no such preview.
+        """
+        config = self.deps.context.settings.issuers.get(issuer)
+        is_chosen = issuer != current.next_issuer or (config is not None and config.is_stored)
+        return TRUST_FLAWS if is_chosen else frozenset()
+
+    def _add_revocation_status(self, candidate: Candidate, current: StoredCertificate | None) -> Candidate:
+        public_key = candidate.public_key
+        if candidate.chain:
+            issuers = self.deps.issuers
+            # The CA of an import is unknown, but the serial numbers of private CAs are random.
+            signers = [candidate.ca.issuer] if candidate.ca else filter(issuers.is_private_ca, issuers.names())
+            with suppress(*UNREADABLE_X509, InvalidRequest):  # the check reports an unreadable chain
+                public_key = public_key or extract_leaf_public_key(candidate.chain)
+                if self.revoked.is_revoked(parse_leaf_certificate(candidate.chain).serial, signers):
+                    candidate = replace(candidate, is_revoked=True)
+        if public_key and self._is_key_compromised(hash_public_key(public_key), current):
+            return replace(candidate, is_key_compromised=True)
+        return candidate
+
+    def _is_key_compromised(self, key_hash: str, current: StoredCertificate | None) -> bool:
+        if self.revoked.is_key_hash_leaked(key_hash):
+            return True
+        if current is None or not self.deps.state.is_key_disclosed(current.certificate):
+            return False
+        return key_hash == _hash_key(current)
+
+    def _has_compromised_key(self, current: StoredCertificate) -> bool:
+        return self._is_key_compromised(_hash_key(current), current)
+
+    def _is_withdrawn(self, current: StoredCertificate) -> bool:
+        certificate = current.certificate
+        renewal = self.deps.state.get_renewal_state(certificate)
+        return (
+            bool(certificate.revoked_at or renewal.is_revoked or renewal.defect)
+            or self.revoked.is_revoked(normalize_serial(certificate.serial), [certificate.actual_issuer])
+            or self._has_compromised_key(current)
+        )
+
+    def _list_names_in_use(self, current: StoredCertificate, candidate: Candidate) -> set[str]:
+        """Return the names that holders may need. Only a monitored endpoint says which single name it needs."""
+        certificate = current.certificate
+        requested_names = parse_san_leniently(f"{certificate.domain},{certificate.san}")
+        names = set[str]()
+        hosts = list(self.reports.hosts_with_certificate(certificate.id))
+        needs_all_names = bool(hosts or certificate.acme_account or self.fetches.latest_fetches(certificate.id))
+        # Whether the CA adds the same names again shows only in an issued candidate.
+        valid_names = requested_names | read_leaf_names(current.cert) if candidate.chain else requested_names
+        for status in self.endpoints.list_statuses_of_certificate(certificate.key):
+            if not any(served.managed == certificate.key for served in status.state.certificates):
+                continue
+            if is_name_covered(valid_names, status.endpoint.requested_name):
+                names.add(status.endpoint.requested_name)
+            else:
+                needs_all_names = True
+        return names | requested_names if needs_all_names else names
+
+
+def _hash_key(stored: StoredCertificate) -> str:
+    """Return the hash of a version's public key; empty if the key is unknown."""
+    if stored.certificate.csr:
+        return derive_key_identifier(stored.certificate)
+    with suppress(*UNREADABLE_X509):
+        return hash_public_key(extract_leaf_public_key(stored.cert))
+    return ""
