@@ -31,10 +31,6 @@ _log = structlog.get_logger(__name__)
 _FALLBACK_CHECK_TIMEOUT_SECONDS = 15.0
 _DIAGNOSIS_TIMEOUT_SECONDS = 10.0
 _MAX_OTHER_TXT_RECORDS = 7  # so many fit beside ours in 512 bytes, the UDP size that all resolvers accept
-_SECONDARY_VALIDATION_MARKER = "secondary validation"  # as in the errors of Let's Encrypt
-_GEO_BLOCKING_ADVICE = (
-    "the CA validates from several countries: make sure that no firewall or geo-blocking rejects some of these requests"
-)
 
 
 @attrs.frozen(eq=False, repr=False)
@@ -114,35 +110,28 @@ class IssuerFailover:
         """Return an order's error, extended by its likely cause if one is found. Raises no errors."""
         if not isinstance(error, IssuanceFailed):
             return error
-        message = ""
+        hint = ""
         with trio.move_on_after(_DIAGNOSIS_TIMEOUT_SECONDS) as scope, suppress(AcmeManagerError):
             cause = classify_issuance_error(error).name
             uses_dns, _ = self.deps.issuers.resolve_challenges(ordered)
-            hint = ""
             if cause == CAA:
-                message = await self._diagnose_caa(ordered, scope.deadline)
+                hint = await self._diagnose_caa(ordered, scope.deadline)
             elif cause == CHALLENGE and uses_dns:
                 hint = await self._diagnose_excess_txt_records(ordered)
-            elif cause == CHALLENGE and _SECONDARY_VALIDATION_MARKER in str(error):
-                hint = _GEO_BLOCKING_ADVICE
             elif cause == "dns" and not uses_dns:
                 hint = await self._diagnose_missing_addresses(ordered)
-            if hint:
-                message = f"{error}; {hint}"
-        if message:
-            error.args = (message,)  # the error keeps its class, which determines its cause
+        if hint:
+            error.args = (f"{error}; {hint}",)  # the error keeps its class, which determines its cause
         return error
 
     async def _diagnose_caa(self, ordered: Certificate, deadline: float) -> str:
         """Describe the CAA record that forbids a certificate, and the fix; empty if no such record is found."""
         issuer_info = await self.deps.issuers.get(ordered.issuer).fetch_metadata(deadline)
         method = self.deps.issuers.solver_for(ordered).type
-        for name, verdict in (
-            await evaluate_caa_for_names(self._lookup, issuer_info, ordered.identifiers, method)
-        ).items():
+        verdicts = await evaluate_caa_for_names(self._lookup, issuer_info, ordered.identifiers, method)
+        for verdict in verdicts.values():
             if verdict.allowed is False:
-                problem = f"issuer '{ordered.issuer}': CAA records do not allow this CA to issue for {name}"
-                return f"{problem}: {verdict.reason}; {verdict.remedy}"
+                return f"{verdict.reason}; {verdict.remedy}"
         return ""
 
     async def _diagnose_missing_addresses(self, ordered: Certificate) -> str:

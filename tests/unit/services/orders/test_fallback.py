@@ -332,6 +332,7 @@ async def refused(record: str, *, silent: bool = False) -> str:
 async def test_caa_error_names_the_blocking_record_and_suggests_a_fix(parameter: str, reason: str, better: str) -> None:
     message = await refused(f'0 issue "ca.test; {parameter}"')
     assert f'{parameter}" at example.com {reason}; add the record: example.com. CAA 0 issue "ca.test; ' in message
+    assert message.startswith(CAS_WORDS)
     assert message.endswith(f'{better}"')
 
 
@@ -340,17 +341,6 @@ async def test_ca_error_is_unchanged_if_own_caa_check_finds_nothing(
 ) -> None:
     assert await refused('0 issue "ca.test"') == CAS_WORDS
     assert await refused('0 issue "other.test"', silent=True) == CAS_WORDS
-
-
-@pytest.mark.parametrize(("challenge", "about_firewalls"), [("http_challenge", True), ("dns_challenge", False)])
-async def test_error_suggests_a_firewall_that_blocks_some_ca_validators(challenge: str, about_firewalls: bool) -> None:
-    message = "During secondary validation: 192.0.2.1: Timeout during connect (likely firewall problem)"
-    ca = MemoryCa(refusing(AcmeProblemDocument("urn:ietf:params:acme:error:connection", message)))
-    async with open_world(ca=ca) as world:
-        with pytest.raises(IssuanceFailed) as caught:
-            await world.certificates.request(ALICE, certificate_params(**{challenge: "kvring"}))
-    assert message in str(caught.value)
-    assert ("no firewall or geo-blocking" in str(caught.value)) is about_firewalls
 
 
 @pytest.mark.parametrize(
