@@ -49,8 +49,10 @@ def _require_text(value: str) -> str:
     examples="""
     acme-manager certificate import shop.pfx --owner web --name shop
     acme-manager certificate import shop.key chain.p7b shop.cer --name shop --renewal-note 'Order in the CA portal'
-    # The CA's answer to 'certificate csr' needs no key
-    acme-manager certificate import download.zip --owner web --name shop
+    # The CA's answer to 'certificate csr' needs no key and no name
+    acme-manager certificate import download.zip --owner web
+    # Go back to an earlier version, whose key the server still has
+    acme-manager certificate import last-year.crt chain.p7b --owner web --name shop
     """,
 )
 @click.argument("file_names", nargs=-1, required=True, type=click.Path(readable=False), metavar="FILE...")
@@ -59,7 +61,7 @@ def _require_text(value: str) -> str:
     "--name",
     type=_require_text,
     metavar="NAME",
-    help="The certificate to create or renew. The default ID uses the domain.",
+    help="The certificate to create or renew. Default: the matching pending CSR, or else an ID with the domain.",
 )
 @click.option(
     "--domain",
@@ -233,7 +235,10 @@ def automate_renewal(session: Session, /, certificate: str, owner: str | None, y
         {"id": reference.id, **record},
         f"{reference.id} is now renewed automatically by {issuer}, and valid until {format_time(record['expires'])}.",
     )
-    print_note("The imported version stays valid. If its key has leaked, revoke that version at its CA.")
+    print_note(
+        "The imported version stays valid: to go back, import its files again. If its key has leaked, revoke that "
+        "version at its CA."
+    )
 
 
 def _identify(reference: CertificateRef) -> JsonObject:

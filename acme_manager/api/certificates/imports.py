@@ -47,9 +47,10 @@ class ImportParams(ImportOptions):
     """The body of POST `/api/v1/certificate/import`. An omitted setting keeps its current value.
 
     - `files`: the certificate, its chain and its private key, in any order. The key is not needed if the certificate
-      is for the pending CSR, or for the current key.
+      is for the pending CSR, or for the key of the current version or of an earlier version that is still stored.
     - `password`: of the PKCS#12 file or the encrypted key. The password is not stored.
-    - `name`: the certificate's name. Without a name, the ID is `OWNER/imported/DOMAIN`.
+    - `name`: the certificate's name. Without a name, the ID is `OWNER/imported/DOMAIN`. Files without a key need
+      neither `name` nor `domain` if they answer exactly one of the owner's pending CSRs.
     - `domain`: the primary name; by default the common name in the certificate.
     - `renewal_days`: how many days before expiry the reminders start; 45 by default.
     - `renewal_note`: how to obtain the next certificate. Reminders include the note.

@@ -12,7 +12,7 @@ import structlog
 from msgspec.structs import replace
 
 from acme_manager.domain.access.token import Token
-from acme_manager.domain.certificates.certificate import Certificate, StoredCertificate, encode_quoted_text
+from acme_manager.domain.certificates.certificate import Certificate, StoredCertificate
 from acme_manager.domain.certificates.keys import (
     KeyType,
     compute_effective_expiry,
@@ -30,6 +30,7 @@ from acme_manager.domain.text.name_lists import format_truncated_name_list
 from acme_manager.errors import InvalidRequest, Unavailable, ValidationError
 from acme_manager.net.system_roots import read_system_roots
 from acme_manager.services.certificate_store.versions import RevokedSerials
+from acme_manager.services.imports.keys import ImportKeyFinder, KeySource
 from acme_manager.services.imports.targets import ImportTarget, ImportTargets
 from acme_manager.services.imports.uploads import Upload, UploadedFile, UploadReader
 from acme_manager.services.orders.issuing import IssuanceService
@@ -63,21 +64,13 @@ class ImportResult:
     previous_needs_revocation: bool
 
 
-@attrs.frozen(kw_only=True)
-class _KeySource:
-    """The key of an imported certificate, and the settings that come with that key."""
-
-    settings: Certificate  # has a CSR if a host has the key
-    private_key: str = attrs.field(repr=False)
-    is_pending_csr: bool = False
-
-
 @attrs.frozen(kw_only=True, eq=False, repr=False)
 class CertificateImporter:
     """Validates an import completely, and then stores the certificate with a single write. Runs on the leader."""
 
     deps: NodeDeps
     targets: ImportTargets
+    keys: ImportKeyFinder
     issuing: IssuanceService
     orders: ManualOrders
     revoked: RevokedSerials
@@ -90,16 +83,18 @@ class CertificateImporter:
         upload = await self._reader.read(files, password)
         leaf = await compute_in_thread(find_leaf, upload.certificates, upload.private_keys)
         id = options.to_certificate_id(caller.username, leaf.names[0].value)
+        if not (options.name or options.domain or upload.private_keys):
+            id = await self.keys.find_certificate_id(caller, leaf, id)
         return await self.targets.run_as_job(caller, id, partial(self._import, caller, upload, leaf, options))
 
     async def _import(
         self, caller: Token, upload: Upload, leaf: ImportedLeaf, options: ImportOptions, target: ImportTarget
     ) -> ImportResult:
-        key = _find_key(leaf, upload, target)
+        key = await self.keys.find_key(caller, leaf, upload, target)
         chain = await compute_in_thread(self._build_chain, leaf, upload, target)
         settings = _choose_settings(leaf, key, options, target)
         requested = await self.targets.validate_settings(caller, target, key.settings, **settings)
-        self._reject_compromised_key(leaf, chain, target)
+        self._reject_compromised_key(leaf, chain, key, target)
         self._reject_revoked_certificate(leaf)
         # The record of a host's key has the names of its CSR, to which the CA may have added names.
         all_names = ",".join(name.value for name in (*requested.identifiers, *leaf.names))
@@ -142,12 +137,16 @@ class CertificateImporter:
             now=self.deps.clock.now(),
         )
 
-    def _reject_compromised_key(self, leaf: ImportedLeaf, chain: ImportedChain, target: ImportTarget) -> None:
+    def _reject_compromised_key(
+        self, leaf: ImportedLeaf, chain: ImportedChain, key: KeySource, target: ImportTarget
+    ) -> None:
         reason = ""
         if self.revoked.has_leaked_key(StoredCertificate(certificate=Certificate(), cert=chain.pem)):
             reason = "the key was reported as compromised"
         elif target.current is not None and extract_leaf_public_key(target.current.cert) == leaf.public_key:
             reason = self.issuing.key_reuse.find_reason_to_replace_key(target.current.certificate)
+        elif key.earlier_version is not None:
+            reason = self.issuing.key_reuse.find_reason_to_replace_key(key.earlier_version)
         if reason:
             raise InvalidRequest(
                 f"the certificate's key can't be used again, because {reason}: get a certificate for a new CSR", "files"
@@ -160,7 +159,7 @@ class CertificateImporter:
             raise InvalidRequest("the private CA has revoked this certificate: get a new certificate", "files")
 
     def _iter_warnings(
-        self, leaf: ImportedLeaf, chain: ImportedChain, key: _KeySource, target: ImportTarget
+        self, leaf: ImportedLeaf, chain: ImportedChain, key: KeySource, target: ImportTarget
     ) -> Iterator[str]:
         current = target.current
         if chain.warning:
@@ -173,6 +172,8 @@ class CertificateImporter:
         yield from iter_replacement_warnings(leaf, compute_effective_expiry(chain.pem, self.deps.clock.now()), current)
         if current.certificate.csr and key.private_key:
             yield "the current key exists only on its host, but the server will store the new key"
+        if key.earlier_version is not None and not key.private_key:
+            yield "the server never had this earlier key, so only a host that still has the key can use the certificate"
         has_new_key = extract_leaf_public_key(current.cert) != leaf.public_key
         if has_new_key and self.issuing.key_reuse.is_pinned(current.certificate):
             yield "the key changes although key reuse is on, so TLSA records and key pins stop matching"
@@ -193,41 +194,8 @@ def _has_same_leaf(current: StoredCertificate, chain: ImportedChain) -> bool:
     return split_chain(current.cert)[0] == split_chain(chain.pem)[0]
 
 
-def _find_key(leaf: ImportedLeaf, upload: Upload, target: ImportTarget) -> _KeySource:
-    """Find the certificate's key in the pending CSR, the current version or the upload. Raises InvalidRequest."""
-    if upload.private_keys and leaf.public_key not in upload.private_keys:
-        raise InvalidRequest(
-            "the private key does not match the certificate: add the key with which the CSR was created", "files"
-        )
-    current = target.current
-    pending = target.pending
-    has_current_key = current is not None and extract_leaf_public_key(current.cert) == leaf.public_key
-    if pending is not None and pending.public_key == leaf.public_key:
-        answers_earlier_csr = has_current_key and list_missing_names(leaf, pending.certificate.identifiers)
-        if not answers_earlier_csr:
-            settings = _merge_settings(pending.certificate, current.certificate) if current else pending.certificate
-            return _KeySource(settings=settings, private_key=pending.private_key, is_pending_csr=True)
-    if current is not None and has_current_key:
-        return _KeySource(settings=current.certificate, private_key=current.private_key)
-    if not upload.private_keys:
-        raise InvalidRequest(
-            f"the private key is missing: the certificate matches neither a pending CSR nor a current key of "
-            f"{target.id.key}. Add the key file, or give the owner and the name for which the CSR was created",
-            "files",
-        )
-    settings = replace(current.certificate, quoted_csr=encode_quoted_text("")) if current else Certificate()
-    return _KeySource(settings=settings, private_key=upload.private_keys[leaf.public_key])
-
-
-def _merge_settings(pending: Certificate, current: Certificate) -> Certificate:
-    """Return the settings for the answer to a CSR: those of the host's request, or else the current settings."""
-    if pending.csr:
-        return replace(pending, renewal_note=current.renewal_note)
-    return replace(current, domain=pending.domain, san=pending.san, quoted_csr=pending.quoted_csr)
-
-
 def _choose_settings(
-    leaf: ImportedLeaf, key: _KeySource, options: ImportOptions, target: ImportTarget
+    leaf: ImportedLeaf, key: KeySource, options: ImportOptions, target: ImportTarget
 ) -> dict[str, Any]:
     """Return the settings that the certificate and the options determine. Raises InvalidRequest."""
     given = {name: getattr(options, name) for name in ("labels", "renewal_days", "renewal_note", "bundle")}
@@ -260,7 +228,7 @@ def _choose_settings(
     }
 
 
-def _iter_notices(upload: Upload, chain: ImportedChain, key: _KeySource, target: ImportTarget) -> Iterator[str]:
+def _iter_notices(upload: Upload, chain: ImportedChain, key: KeySource, target: ImportTarget) -> Iterator[str]:
     if upload.skipped_files:
         yield f"files without a certificate or key were skipped: {format_truncated_name_list(upload.skipped_files)}"
     if chain.unused_subjects:

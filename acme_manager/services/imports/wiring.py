@@ -8,6 +8,7 @@ from acme_manager.services.certificates.actions import CertificateService
 from acme_manager.services.imports.automation import RenewalAutomation
 from acme_manager.services.imports.csrs import CsrService
 from acme_manager.services.imports.importer import CertificateImporter
+from acme_manager.services.imports.keys import ImportKeyFinder
 from acme_manager.services.imports.targets import ImportTargets
 from acme_manager.services.orders.issuing import IssuanceService
 from acme_manager.services.runtime.dependencies import NodeDeps
@@ -26,9 +27,13 @@ def build_import_services(deps: NodeDeps, issuing: IssuanceService, certificates
     """Create the services on top of the certificate actions."""
     targets = ImportTargets(deps=deps, certificates=certificates, store=issuing.store)
     orders = certificates.manual_orders
-    revoked = issuing.open_orders.revocations.versions.revoked
+    versions = issuing.open_orders.revocations.versions
+    revoked = versions.revoked
+    keys = ImportKeyFinder(csrs=orders.csrs, versions=versions)
     return ImportServices(
-        importer=CertificateImporter(deps=deps, targets=targets, issuing=issuing, orders=orders, revoked=revoked),
+        importer=CertificateImporter(
+            deps=deps, targets=targets, keys=keys, issuing=issuing, orders=orders, revoked=revoked
+        ),
         csrs=CsrService(deps=deps, targets=targets, store=orders.csrs, key_reuse=issuing.key_reuse, revoked=revoked),
         automation=RenewalAutomation(deps=deps, certificates=certificates),
     )

@@ -91,6 +91,7 @@ async def test_certificate_of_an_offline_ca_is_deployed_renewed_and_automated(tm
             assert "Ask Pat for the CA laptop" in (await client.get("/api/v1/alerts")).text
 
         with case("renewal"):
+            (tmp_path / "shop.cer").rename(tmp_path / "first.cer")
             await buy(200)
             await eventually(is_verified)
             assert "Ask Pat" not in (await client.get("/api/v1/alerts")).text
@@ -101,6 +102,12 @@ async def test_certificate_of_an_offline_ca_is_deployed_renewed_and_automated(tm
             details = await get_details()
             assert (details["issued_by"], details["key_source"]) == ("pebble", key_holder)
             assert details["settings"]["renewal_count"] == 2
+
+        for file_name in ("shop.cer", "first.cer"):
+            with case(f"rollback to {file_name}"):
+                await run_command(f"import {tmp_path}/{file_name} {tmp_path}/chain.p7b --name shop --yes")
+                await eventually(is_verified)
+                assert served_certificate(DOMAIN) == (tmp_path / file_name).read_bytes()
 
         with case("the CA renews its own certificate, and the host has a separate chain file"):
             await check_chain_renewal(agent, flags, run_command, tmp_path)
