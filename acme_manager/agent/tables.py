@@ -43,6 +43,7 @@ class StatusRow(msgspec.Struct, frozen=True, kw_only=True):
     names: Sequence[str] = ()
     days_left: int | None = None
     next_renewal: str | None = None
+    renewed_manually: bool = False  # `next_renewal` is then only the date of the first reminder
     installed: str | None = None
     served: str | None = None
     verification: str | None = None  # a code for `served`, for scripts
@@ -60,7 +61,13 @@ def build_status_row(identity: str, server_certificate: Certificate | None, now:
     with suppress(ValueError):
         days_left = days_until(parse_go_time(server_certificate.expires), now)
     renewal = server_certificate.renewal_date.split(" ")[0] or None
-    return StatusRow(certificate=identity, names=names, days_left=days_left, next_renewal=renewal)
+    return StatusRow(
+        certificate=identity,
+        names=names,
+        days_left=days_left,
+        next_renewal=renewal,
+        renewed_manually=server_certificate.imported,
+    )
 
 
 def days_until(end: datetime, now: datetime) -> int:
@@ -70,9 +77,11 @@ def days_until(end: datetime, now: datetime) -> int:
 
 def print_certificate_table(rows: Sequence[StatusRow], *, as_json: bool) -> None:
     """Print a table of certificates; columns without any values are left out."""
+    if not as_json:
+        rows = [msgspec.structs.replace(row, next_renewal="manual") if row.renewed_manually else row for row in rows]
     row_dicts = [msgspec.structs.asdict(row) for row in rows]
     columns = [name for name in StatusRow.__struct_fields__ if any(row[name] is not None for row in row_dicts)]
-    print_table_or_json(row_dicts, columns, as_json=as_json)
+    print_table_or_json(row_dicts, [name for name in columns if name != "renewed_manually"], as_json=as_json)
 
 
 def print_table_or_json(rows: Sequence[Mapping[str, Any]], columns: Sequence[str], *, as_json: bool) -> None:

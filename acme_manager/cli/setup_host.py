@@ -25,7 +25,8 @@ from acme_manager.cli.installed import InstalledPackageDefaults
 from acme_manager.cli.prompts import SettingPrompter, parse_yes_or_no, run_and_print_errors
 from acme_manager.config.flag_types import flag
 from acme_manager.domain.access.invitation_code import InvitationCode
-from acme_manager.domain.hosts.service_snippets import NGINX
+from acme_manager.domain.hosts.service_snippets import NGINX, get_entry_file_stem
+from acme_manager.domain.times import parse_go_time
 from acme_manager.errors import AcmeManagerError, Conflict, NotAuthenticated
 from acme_manager.observability.metrics import create_metrics_registry
 from acme_manager.setup import certbot
@@ -155,14 +156,12 @@ def _set_up_host(flags: SetupFlags) -> int:
             places.write_server_connection_settings(url, flags.pinned_key, token, os.environ)
         if flags.client_cert_file:
             places.write_client_certificate_flags(host.tls.client_cert_file, host.tls.client_key_file)
-        other_problems = _execute_setup_plan(plan, enrollment.names[0], host)
+        outcome = _execute_setup_plan(plan, enrollment.names[0], host)
     outcome_text = (
         f"{plan.server.kind.name} now serves it" if plan.server else f"these are its files: {' '.join(plan.paths)}"
     )
-    print(
-        f"\nThe certificate for {enrollment.names[0]} is installed"
-        f"{' and renews automatically' if places.has_systemd_service else ''}; {outcome_text}."
-    )
+    renewal_text = _describe_renewal(outcome, get_entry_file_stem(enrollment.entry), places)
+    print(f"\nThe certificate for {enrollment.names[0]} is installed{renewal_text}; {outcome_text}.")
     if not places.has_systemd_service:
         print(_NO_SERVICE_NOTICE)
     lineages = certbot.find_superseded_certbot_lineages(
@@ -170,9 +169,20 @@ def _set_up_host(flags: SetupFlags) -> int:
     )
     if lineages:
         print("", *certbot.format_stop_renewal_instructions(places.path, lineages), sep="\n")
-    if other_problems:
-        print("\nThe agent also reported these problems on this host:", *other_problems, sep="\n")
+    if outcome.problems:
+        print("\nThe agent also reported these problems on this host:", *outcome.problems, sep="\n")
     return 0
+
+
+def _describe_renewal(outcome: AgentRunResult, identity: str, places: AgentInstallation) -> str:
+    """Return the part of the summary that says who renews the certificate; empty if nothing can be promised."""
+    steps = (result.step for result in outcome.step_results)
+    certificate = next((step.server_certificate for step in steps if step.identity == identity), None)
+    if certificate is None:
+        return ""
+    if certificate.imported:
+        return f" and must be renewed manually before {parse_go_time(certificate.expires):%Y-%m-%d}"
+    return " and renews automatically" if places.has_systemd_service else ""
 
 
 def _build_agent_tls_flags(flags: SetupFlags, places: AgentInstallation) -> AgentFlags:
@@ -299,8 +309,8 @@ def _confirm_setup_plan(
     return dialogue.ask_setting("-yes", question, parse_yes_or_no, answer="yes" if assume_yes else "", default=default)
 
 
-def _execute_setup_plan(plan: HostSetupPlan, certificate_name: str, host: HostEnroller) -> Sequence[str]:
-    """Install the certificate and configure the web server to use it. Return the agent's other problems.
+def _execute_setup_plan(plan: HostSetupPlan, certificate_name: str, host: HostEnroller) -> AgentRunResult:
+    """Install the certificate and configure the web server to use it. Return the result of the agent's last run.
 
     Raises AcmeManagerError if either step fails.
     """
@@ -325,7 +335,7 @@ def _execute_setup_plan(plan: HostSetupPlan, certificate_name: str, host: HostEn
             run_host_command(["systemctl", "restart", AGENT_SERVICE])
     if outcome.problems and not served:
         raise Conflict("\n".join(outcome.problems))
-    return outcome.problems
+    return outcome
 
 
 @attrs.frozen(kw_only=True, eq=False, repr=False)

@@ -228,7 +228,10 @@ def _print_summary(details: JsonObject) -> None:
             ("SHA-256", details["sha256"]),
             ("Issued", format_time_with_distance(details["issued_at"])),
             ("Expires", format_time_with_distance(details["expires_at"])),
-            ("Renewal", format_time_with_distance(details["renews_at"])),
+            (
+                "First reminder" if details["settings"].get("imported") else "Renewal",
+                format_time_with_distance(details["renews_at"]),
+            ),
             ("Renewal reason", renewal.get("reason")),
             ("Renewal note", details["settings"].get("renewal_note")),
             ("Renewal error", renewal.get("last_error")),

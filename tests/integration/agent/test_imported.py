@@ -89,6 +89,7 @@ async def test_certificate_of_an_offline_ca_is_deployed_renewed_and_automated(tm
         with case("reminder"):
             assert (await get_details())["status"] == "manual_renewal"
             assert "Ask Pat for the CA laptop" in (await client.get("/api/v1/alerts")).text
+            assert b" manual " in (await agent.run("list")).stdout
 
         with case("renewal"):
             (tmp_path / "shop.cer").rename(tmp_path / "first.cer")

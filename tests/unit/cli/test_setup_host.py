@@ -9,9 +9,12 @@ from pathlib import Path
 import pytest
 import yaml
 
+from acme_manager.agent.apply import PlannedStepResult
+from acme_manager.agent.planning.model import CertificatePlanInput
 from acme_manager.agent.run import AgentRunResult
 from acme_manager.agent.server.client import HostEnrollment
 from acme_manager.cli import setup_host
+from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.setup.agent import AgentInstallation, HostSetupMetadata, record_changes_for_undo
 from acme_manager.setup.web_servers import change, nginx
 from acme_manager.setup.web_servers.change import WebServerDriver
@@ -78,6 +81,22 @@ def offer(monkeypatch: pytest.MonkeyPatch, root: Path, name: str, algorithm: str
     write_certificate(file, algorithm, ["a.test"])
     file.with_name(f"{name}.key").touch()
     return file
+
+
+@pytest.mark.parametrize(
+    ("imported", "promise"), [(False, "renews automatically"), (True, "must be renewed manually before 2031-05-06")]
+)
+def test_summary_says_who_renews_the_certificate(
+    setup: Setup, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, promise: str, *, imported: bool
+) -> None:
+    offer(monkeypatch, tmp_path, "shop", "ECDSA")
+    certificate = Certificate(imported=imported, expires="2031-05-06 07:08:09 +0000 UTC")
+    step = CertificatePlanInput(identity="shop", server_certificate=certificate).make_keep_step("up to date")
+    outcome = AgentRunResult(step_results=[PlannedStepResult(step=step)])
+    monkeypatch.setattr(setup_host.HostEnroller, "run_agent_once", lambda _: outcome)
+    monkeypatch.setattr(AgentInstallation, "has_systemd_service", True)
+    monkeypatch.setattr(setup_host, "run_host_command", lambda _: "")
+    assert f"is installed and {promise};" in setup("-web-server=none")[1]
 
 
 def test_taking_over_from_certbot_says_how_to_stop_it_and_removes_its_comments(
