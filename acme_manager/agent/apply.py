@@ -39,6 +39,7 @@ from acme_manager.agent.files.link_repair import repair_links
 from acme_manager.agent.files.retained_keys import read_reusable_key
 from acme_manager.agent.hooks import try_defer_revocation
 from acme_manager.agent.planning.model import PlanInput, PlannedStep, StepAction
+from acme_manager.agent.restore_advice import describe_older_server_version, find_lost_issuer_move
 from acme_manager.agent.server.client import build_request_from_config, build_request_params
 from acme_manager.agent.server.errors import KeyRefused, OrderFailed, ServerRejectedRequest
 from acme_manager.agent.server.report import list_other_hosts_using_certificate
@@ -404,20 +405,15 @@ class PlanExecutor:
         return has_matching_key and is_older_than_installed(stored, parts.certificate, entry, self.context.clock.now())
 
     async def _replace_older_server_version(self, step: PlannedStep, stored: StoredCertificate) -> None:
-        """Have the server reissue its older version for this host's key. The installed version stays until then."""
-        if stored.certificate.imported:
-            raise PlannedStepFailed(
-                "the server has an older version of the imported certificate than this host, for example after a "
-                "restore. This host keeps the installed version. To fix this, import this host's certificate files "
-                "with 'acme-manager certificate import'. Include the key file only if the server had the key. If the "
-                "certificate was renewed automatically, repeat 'acme-manager certificate automate' instead"
-            )
-        if self.pull_only or step.configured is None:
-            raise PlannedStepFailed(
-                "the server has an older version of the certificate than this host, for example after a restore, and "
-                "that version may have been revoked. This host keeps the installed version. To fix this, renew the "
-                "certificate on the server"
-            )
+        """Have the server reissue its older version for this host's key. The installed version stays until then.
+
+        Raises PlannedStepFailed if this host's configuration is not enough to repeat what the server has lost.
+        """
+        entry = self.context.state_file.entries.get(step.identity)
+        needs_person = stored.certificate.imported or find_lost_issuer_move(stored.certificate, entry)
+        if needs_person or self.pull_only or step.configured is None:
+            installed = await self._read_installed_files(step)
+            raise PlannedStepFailed(describe_older_server_version(stored, installed.certificate, entry))
         _log.info(
             "the server's copy of the certificate is older than the one on this host; requesting a new certificate",
             certificate=step.identity,
@@ -607,6 +603,7 @@ class PlanExecutor:
             doomed="" if previous_entry is None else previous_entry.doomed,
             fingerprint=installed_fingerprint,
             issued_at=metadata.issued_at,
+            next_issuer=metadata.next_issuer,
             files=files,
             installed_at=self.context.unix_now if files else 0.0,
         )

@@ -214,5 +214,5 @@ def _print_restore_review(review: JsonObject) -> None:
         {"Serial number": "serial"},
     )
     print_note(
-        "Repeat the revocations, offboardings, restrictions and key replacements since the backup. Then add --complete."
+        "Repeat every change since the backup, starting with revocations and token rotations. Then add --complete."
     )

@@ -82,6 +82,18 @@ async def test_newer_imported_certificate_is_kept_with_the_advice_to_import_it(h
     assert host.server.calls == []
 
 
+async def test_lost_move_is_reported_instead_of_renewing_at_the_former_issuer(host: Host) -> None:
+    host.configure(WWW)
+    await host.run()
+    snapshot = dict(host.server.stored)
+    moved = host.server.renew_by_itself(NAME)
+    host.server.stored[NAME] = attrs.evolve(moved, certificate=moved.certificate.with_renewal_issuer("new-ca"))
+    await host.run()
+    host.server.stored = snapshot
+    assert "--to new-ca`" in (await host.run()).problems[0]
+    assert read_installed_pair(host)[0] == moved.cert
+
+
 async def test_expired_certificate_does_not_replace_a_valid_one(host: Host) -> None:
     host.configure(WWW)
     await host.run()

@@ -1,0 +1,88 @@
+"""Finds the changes to a certificate that a restored server has lost, and the commands that repeat those changes.
+
+The installed version is the best record of the time since the backup. A plain renewal would order the names of the
+backup from the issuer of the backup. This module has no side effects.
+"""
+
+from __future__ import annotations
+
+import shlex
+
+from acme_manager.agent.state.model import CertificateStateEntry
+from acme_manager.domain.certificates.certificate import IMPORTED_ISSUER, Certificate, StoredCertificate
+from acme_manager.domain.certificates.keys import encryption_to_key_type, parse_leaf_certificate
+
+_PROBLEM = (
+    "the server has an older version of the certificate, for example after a restore, so this host keeps its version"
+)
+_IMPORT_ADVICE = (
+    "import this host's certificate files with `acme-manager certificate import`. Include the key file only if the "
+    "server had the key"
+)
+
+
+def find_lost_issuer_move(server_certificate: Certificate, entry: CertificateStateEntry | None) -> str:
+    """Return the issuer that the certificate was moved to after the server's version; empty if none is known."""
+    if entry is None:
+        return ""
+    # An edit of the issuer ends an earlier move.
+    is_issuer_edited = entry.issuer != server_certificate.issuer
+    unmoved_issuer = entry.issuer if is_issuer_edited else server_certificate.next_issuer
+    return "" if entry.next_issuer == unmoved_issuer else entry.next_issuer
+
+
+def describe_older_server_version(
+    stored: StoredCertificate, installed_pem: str, entry: CertificateStateEntry | None
+) -> str:
+    """Return the problem that the server's version is older than the installed version, and how to fix the problem."""
+    certificate = stored.certificate
+    next_issuer = entry.next_issuer if entry else ""
+    if next_issuer == IMPORTED_ISSUER and (certificate.imported or certificate.next_issuer != next_issuer):
+        return f"{_PROBLEM}. To fix this, {_IMPORT_ADVICE}"
+    if certificate.imported:  # the import comes first, because `automate` orders the names that the server has
+        automate = _format_command("certificate", "automate", certificate.key, "--to", next_issuer or "ISSUER")
+        return f"{_PROBLEM}. To fix this, {_IMPORT_ADVICE}. If the server renewed the certificate, then run {automate}"
+    commands = []
+    options = _list_update_options(stored, installed_pem, entry)
+    if options:
+        commands.append(_format_command("certificate", "update", certificate.key, *options))
+    moved_to = find_lost_issuer_move(certificate, entry)
+    if moved_to:
+        selection = ["--serial", certificate.serial]
+        if options:  # the update changes the serial number
+            selection = ["--owner", certificate.owner, "--name", certificate.name or certificate.domain]
+        commands.append(_format_command("operation", "move", *selection, "--to", moved_to))
+    if commands:
+        return f"{_PROBLEM}. Don't renew: the server has lost an edit. To fix this, run {' and then '.join(commands)}"
+    return f"{_PROBLEM}. To fix this, run {_format_command('certificate', 'renew', certificate.key)}"
+
+
+def _list_update_options(
+    stored: StoredCertificate, installed_pem: str, entry: CertificateStateEntry | None
+) -> list[str]:
+    """Return the options of `certificate update` that bring back the installed version's names, key type and issuer."""
+    installed_leaf = parse_leaf_certificate(installed_pem)
+    server_leaf = parse_leaf_certificate(stored.cert)
+    installed_names = set(map(str, installed_leaf.names))
+    server_names = set(map(str, server_leaf.names))
+    options = []
+    if entry and entry.domain != stored.certificate.domain:
+        for name in (entry.domain, *sorted(installed_names - {entry.domain})):
+            options += ["--domain", name]
+    else:
+        for name in sorted(installed_names - server_names):
+            options += ["--add-domain", name]
+        for name in sorted(server_names - installed_names):
+            options += ["--remove-domain", name]
+    has_other_key_type = installed_leaf.encryption != server_leaf.encryption
+    if stored.certificate.csr and (options or has_other_key_type):  # the CSR determines the names and the key
+        options += ["--csr", "LATEST_CSR_FILE"]
+    elif has_other_key_type:
+        options += ["--key-type", encryption_to_key_type(installed_leaf.encryption)]
+    if entry and entry.issuer != stored.certificate.issuer:
+        options += ["--new-issuer", entry.issuer]
+    return options
+
+
+def _format_command(*words: str) -> str:
+    return f"`acme-manager {shlex.join(words)}`"
