@@ -26,6 +26,8 @@ from acme_manager.setup.web_servers.key_types import (
     SiteCertificate,
     matches_any_name_pattern,
 )
+from acme_manager.web_config.model import Directive, WebConfigUnreadable
+from acme_manager.web_config.nginx import parse_nginx_config
 
 _CONFIG_FILE_HEADER = re.compile(r"^# configuration file (.+):$", re.MULTILINE)
 _CERTIFICATE_DIRECTIVE = "ssl_certificate"
@@ -39,9 +41,9 @@ class _NginxServerBlock(msgspec.Struct, frozen=True):
     """A `server` block in the `http` context, and the file that contains it."""
 
     path: Path
-    block: NginxDirective
+    block: Directive
 
-    def find_directives(self, name: str) -> Sequence[NginxDirective]:
+    def find_directives(self, name: str) -> Sequence[Directive]:
         return [directive for directive in self.block.children if directive.words[0] == name]
 
     @property
@@ -72,7 +74,10 @@ def plan_nginx_certificate_change(
         Path(name): read_text_losslessly(Path(name))
         for name in _CONFIG_FILE_HEADER.findall(run_host_command(["nginx", "-T"]))
     }
-    parsed = {path: parse_nginx_config(text) for path, text in files.items()}
+    try:
+        parsed = {path: parse_nginx_config(text, path) for path, text in files.items()}
+    except WebConfigUnreadable as error:
+        raise WebServerRefused(f"{error} with `nginx -t`") from error
     sites = [
         _NginxServerBlock(path, block)
         for path, directives in parsed.items()
@@ -126,7 +131,7 @@ def _quote_path_if_needed(path: str) -> str:
     return f'"{path}"' if re.search(r"[\s;{}#']", path) else path
 
 
-def _extract_certificate_key_paths(directives: Sequence[NginxDirective]) -> Sequence[_CertificateKeyPaths]:
+def _extract_certificate_key_paths(directives: Sequence[Directive]) -> Sequence[_CertificateKeyPaths]:
     """Return the certificates among the directives. nginx matches certificates and keys by their order."""
     certificates = [directive.words[1] for directive in directives if directive.words[0] == _CERTIFICATE_DIRECTIVE]
     keys = [directive.words[1] for directive in directives if directive.words[0] == _KEY_DIRECTIVE]
@@ -228,7 +233,7 @@ def _replace_certificate_directives(
     text: str, site: _NginxServerBlock, new_pair: _CertificateKeyPaths, staying: Collection[int]
 ) -> str:
     """Put the new pair in place of the first pair whose index is not in `staying`, and remove further such pairs."""
-    replacements: list[tuple[NginxDirective, str]] = []
+    replacements: list[tuple[Directive, str]] = []
     for name, line in zip((_CERTIFICATE_DIRECTIVE, _KEY_DIRECTIVE), new_pair.directive_lines, strict=True):
         first, *others = (
             directive for index, directive in enumerate(site.find_directives(name)) if index not in staying
@@ -251,7 +256,7 @@ def _derive_tls_listen_arguments(site: _NginxServerBlock) -> Sequence[str]:
     return list(dict.fromkeys(arguments)) or [str(_TLS_PORT)]
 
 
-def _get_proxy_protocol_options(listen: NginxDirective) -> Sequence[str]:
+def _get_proxy_protocol_options(listen: Directive) -> Sequence[str]:
     return [word for word in listen.words if word == "proxy_protocol"]
 
 
@@ -280,7 +285,7 @@ def _list_local_tls_addresses(site: _NginxServerBlock) -> Sequence[str]:
     return addresses
 
 
-def _iter_server_blocks(directives: Sequence[NginxDirective]) -> Iterator[NginxDirective]:
+def _iter_server_blocks(directives: Sequence[Directive]) -> Iterator[Directive]:
     for directive in directives:
         if directive.words[0] == "server" and directive.body_start:
             yield directive
@@ -296,65 +301,3 @@ WEB_SERVER = WebServerDriver(
     reload_command=["nginx", "-s", "reload"],
     plan_change=plan_nginx_certificate_change,
 )
-
-
-_TOKEN = re.compile(
-    r"""\s+|\#[^\n]*|(?P<sign>[;{}])
-    |(?P<word>"(?:\\.|[^"\\])*"|'(?:\\.|[^'\\])*'|(?:\\.|\$\{[^}]*\}|[^\s;{}\\])+)""",
-    re.VERBOSE | re.DOTALL,
-)
-_LUA_TOKEN = re.compile(
-    r"""--\[(=*)\[.*?\]\1\]|--[^\n]*|\[(=*)\[.*?\]\2\]|"(?:\\.|[^"\\])*"|'(?:\\.|[^'\\])*'|(?P<brace>[{}])""", re.DOTALL
-)
-
-
-class NginxDirective(msgspec.Struct, frozen=True):
-    """A directive: its words, its offsets in the text, and its children, whose block begins at `body_start`."""
-
-    words: Sequence[str]
-    start: int
-    end: int
-    children: Sequence[NginxDirective] = ()
-    body_start: int = 0
-
-
-def parse_nginx_config(text: str) -> Sequence[NginxDirective]:
-    """Parse an nginx configuration file. Raises WebServerRefused if it can't be parsed completely."""
-    stack = [(list[NginxDirective](), list[str](), 0, 0)]
-    words = list[str]()
-    start = 0
-    offset = 0
-    while offset < len(text) and (token := _TOKEN.match(text, offset)):
-        offset = token.end()
-        if token["word"]:
-            start = start if words else token.start()
-            words.append(token["word"].strip("\"'"))
-        elif token["sign"] == "{" and words and words[0].endswith("_by_lua_block"):
-            offset = _find_lua_block_end(text, offset)
-            words = []
-        elif token["sign"] == "{":
-            stack.append(([], words or [""], start, offset))
-            words = []
-        elif token["sign"] == "}" and len(stack) > 1:
-            children, block_words, block_start, body_start = stack.pop()
-            stack[-1][0].append(NginxDirective(block_words, block_start, offset, children, body_start))
-            words = []
-        elif token["sign"]:
-            if words:
-                stack[-1][0].append(NginxDirective(words, start, offset))
-            words = []
-    if offset < len(text) or len(stack) > 1 or words:
-        raise WebServerRefused(
-            f"the nginx configuration can't be parsed at `{text[start : start + 60].strip()}`: check it with `nginx -t`"
-        )
-    return stack[0][0]
-
-
-def _find_lua_block_end(text: str, body_start: int) -> int:
-    """Return the offset after a Lua block's closing brace, ignoring braces in Lua strings and comments."""
-    depth = 1
-    for token in _LUA_TOKEN.finditer(text, body_start):
-        depth += {"{": 1, "}": -1}.get(token["brace"] or "", 0)
-        if not depth:
-            return token.end()
-    return len(text)

@@ -1,0 +1,190 @@
+"""Parses HAProxy's configuration, and finds its TLS sites.
+
+HAProxy has no list of a site's names. The names are those in the rules of a frontend, and the SNI filters of
+its certificate lists.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator, Mapping, Sequence
+from itertools import pairwise, takewhile
+from pathlib import Path
+
+from msgspec.structs import replace
+
+from acme_manager.web_config.files import ConfigFiles
+from acme_manager.web_config.model import (
+    ANY_ADDRESS,
+    ANY_IPV4_ADDRESS,
+    ANY_IPV6_ADDRESS,
+    Directive,
+    Site,
+    SiteAddress,
+    list_arguments,
+)
+
+_LINE = re.compile(r"[^\n]+")
+_WORD = re.compile(r"""#.*|((?:"[^"]*+"?|'[^']*+'?|\\.|[^\s#"'])++)""")
+_QUOTES = re.compile("[\"']")
+_VARIABLE = re.compile(r"\$\{(\w+)(?:-([^${}]*))?\}|\$(\w+)")
+_SECTIONS = frozenset(
+    {"global", "defaults", "frontend", "listen", "backend", "peers", "resolvers", "userlist", "mailers", "program"}
+    | {"cache", "ring", "log-forward", "http-errors", "fcgi-app", "crt-store", "acme", "traces"}
+)
+_HOST_FETCH = re.compile(r"(?:%\[)?(?:(?:req\.)?f?hdr(?:_(\w+))?\(host\)|ssl_fc_sni(?:_(\w+))?)(?:,|$)", re.IGNORECASE)
+_MAP_FILE = re.compile(r",map(?:_str|_dom)?\(([^,)]+)")
+_TCP_ADDRESS = re.compile(r"(?:(?:ipv|tcp)([46]?)@)?([^@/]*):(\d+)(?:-\d+)?")
+_CRT_LIST_OPTIONS = re.compile(r"\[[^][]*\]")
+_COMPANION_EXTENSIONS = frozenset({".key", ".issuer", ".ocsp", ".sctl"})
+
+
+def parse_haproxy_config(text: str, path: Path) -> Sequence[Directive]:
+    """Parse one file into its sections. The offsets of a line include its indentation, but not its line feed."""
+    sections: list[tuple[Directive, list[Directive]]] = []
+    for line in _parse_lines(text, path):
+        if line.name in _SECTIONS:
+            sections.append((line, []))
+        elif sections:
+            sections[-1][1].append(line)
+    return [
+        replace(header, end=(lines or [header])[-1].end, children=lines, body_start=header.end)
+        for header, lines in sections
+    ]
+
+
+def _parse_lines(text: str, path: Path) -> Iterator[Directive]:
+    for line in _LINE.finditer(text):
+        words = [_QUOTES.sub("", word) for word in _WORD.findall(line[0]) if word]
+        if words:
+            yield Directive(words, path, *line.span())
+
+
+def read_haproxy_sites(
+    files: ConfigFiles, paths: Sequence[Path], *, folder: Path = Path("/"), environ: Mapping[str, str] | None = None
+) -> Sequence[Site]:
+    """Return a site for each `bind` with TLS. Raises WebConfigUnreadable.
+
+    `paths` are the files and folders of HAProxy's option -f, and `folder` is its working directory.
+    """
+    variables = dict(environ or {})
+    certificate_folder = folder
+    sites = []
+    for section in _read_sections(files, [folder / path for path in paths]):
+        lines = list(_substitute_variables(files, section.children, variables))
+        if section.name == "global":
+            certificate_folder = certificate_folder.joinpath(*list_arguments(lines, "crt-base")[-1:])
+        binds = [line for line in lines if line.name == "bind" and "ssl" in line.words[2:]]
+        if not binds or section.name not in {"frontend", "listen"}:
+            continue
+        routed_names = frozenset(_list_routed_names(files, lines, folder))
+        for bind in binds:
+            entries = list(_list_certificate_entries(files, bind, folder))
+            filters = {name.lower() for entry in entries for name in entry[1:] if not name.startswith("!")}
+            site = Site(
+                names=routed_names | (filters - {"*"}),
+                addresses=list(_parse_bind_addresses(bind)),
+                certificate_files=[
+                    file for entry in entries for file in expand_crt_path(files, certificate_folder / entry[0])
+                ],
+                block=bind,
+            )
+            sites.append(site)
+    return sites
+
+
+def expand_crt_path(files: ConfigFiles, path: Path) -> Sequence[Path]:
+    """Return the files that HAProxy loads for a path: the file, those in the folder, or those of a bundle."""
+    if files.is_folder(path):
+        return [file for file in files.list_folder(path) if file.suffix not in _COMPANION_EXTENSIONS]
+    if files.exists(path):
+        return [path]
+    return [file for file in (Path(f"{path}.rsa"), Path(f"{path}.ecdsa")) if files.exists(file)]
+
+
+def _read_sections(files: ConfigFiles, paths: Sequence[Path]) -> Iterator[Directive]:
+    for path in paths:
+        for file in files.list_folder(path, "*.cfg") if files.is_folder(path) else [path]:
+            yield from parse_haproxy_config(files.read_text(file), file)
+
+
+def _substitute_variables(
+    files: ConfigFiles, lines: Sequence[Directive], variables: dict[str, str]
+) -> Iterator[Directive]:
+    """Yield the lines with the values of their variables, and add the variables that the lines set."""
+
+    def look_up(reference: re.Match[str]) -> str:
+        value = variables.get(reference[1] or reference[3], reference[2] or "")
+        files.count_bytes(len(value))
+        return value
+
+    for line in lines:
+        words = [_VARIABLE.sub(look_up, word) for word in line.words]
+        match words:
+            case ["setenv", name, value]:
+                variables[name] = value
+            case ["presetenv", name, value]:
+                variables.setdefault(name, value)
+        yield replace(line, words=words)
+
+
+def _parse_bind_addresses(bind: Directive) -> Iterator[SiteAddress]:
+    for address in bind.words[1].split(","):
+        match = _TCP_ADDRESS.fullmatch(address)
+        if match:
+            version, host, port = match.groups()
+            if host in {"", ANY_ADDRESS}:
+                host = ANY_IPV6_ADDRESS if version == "6" else ANY_IPV4_ADDRESS
+            yield SiteAddress(host.strip("[]"), int(port), "accept-proxy" in bind.words)
+
+
+def _list_certificate_entries(files: ConfigFiles, bind: Directive, folder: Path) -> Iterator[Sequence[str]]:
+    """Yield the path of each certificate of a `bind`, followed by its SNI filters."""
+    for option, value in pairwise(bind.words):
+        if option in {"crt", "default-crt"}:
+            yield [value]
+        elif option == "crt-list":
+            text = _CRT_LIST_OPTIONS.sub(" ", files.read_text(folder / value))
+            yield from (line.words for line in _parse_lines(text, folder / value))
+
+
+def _list_routed_names(files: ConfigFiles, lines: Sequence[Directive], folder: Path) -> Iterator[str]:
+    """Yield the names that rules compare with the Host header or the SNI. Partial matches begin with `~`."""
+    for line in lines:
+        words = iter(line.words)
+        for word in words:
+            fetch = _HOST_FETCH.match(word)
+            if not fetch:
+                continue
+            map_file = _MAP_FILE.search(word)
+            if map_file:
+                yield from _read_name_list(files, folder / map_file[1])
+            elif not word.startswith("%"):
+                arguments = takewhile(lambda argument: argument != "}", words)
+                yield from _list_acl_patterns(files, arguments, fetch[1] or fetch[2] or "str", folder)
+
+
+def _list_acl_patterns(files: ConfigFiles, arguments: Iterator[str], method: str, folder: Path) -> Iterator[str]:
+    patterns: list[str] = []
+    for argument in arguments:
+        if argument == "-m":
+            method = next(arguments, method)
+        elif argument == "-f":
+            patterns += _read_name_list(files, folder / next(arguments, ""))
+        elif not argument.startswith("-"):
+            patterns.append(_normalize_host_header(argument))
+    for pattern in patterns:
+        if method == "end" and pattern.startswith("."):
+            yield f"*{pattern}"
+        elif method == "str" or (method in {"dom", "beg", "end"} and "." in pattern.strip(".")):
+            yield pattern
+        elif method in {"dom", "beg", "end", "sub", "reg"}:
+            yield f"~{pattern}"
+
+
+def _read_name_list(files: ConfigFiles, path: Path) -> list[str]:
+    return [_normalize_host_header(line.name) for line in _parse_lines(files.read_text(path), path)]
+
+
+def _normalize_host_header(host: str) -> str:
+    return host.lower().partition(":")[0]
