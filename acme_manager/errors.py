@@ -549,7 +549,7 @@ class IssuerRateLimited(IssuanceFailed):
 
 
 class BudgetSpent(IssuerRateLimited):
-    """The CA was not contacted, because its known rate limits and our recent orders predict `rateLimited`."""
+    """The CA was not contacted, because a configured limit is reached, or the CA's retry time has not passed."""
 
 
 class OrderRejectedByHook(AcmeManagerError):

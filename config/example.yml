@@ -163,8 +163,9 @@ issuer:
     # If a domain has CAA records, they must allow the CA of each fallback issuer.
     # fallback: [sectigo]
 
-    # The CA's rate limits, which the server stays within: letsencrypt, letsencrypt-staging or none, or a preset with
-    # your own values: COUNT/PERIOD or none. Default: the preset for ca_dir_url, or none for an unknown CA.
+    # The CA's rate limits: letsencrypt, letsencrypt-staging or none, or a preset with your own values: COUNT/PERIOD or
+    # none. A preset only paces renewals, but your own values are enforced for every order.
+    # Default: the preset for ca_dir_url, or none for an unknown CA.
     # limits:
     #   preset: letsencrypt
     #   new_orders: 300/3h

@@ -365,7 +365,7 @@ class AcmeOrderService:
             return  # another CA may issue the certificate
         await self._check_ca_available(issuer)
         order = self.state.describe_order_for_rate_limits(issuer, names, existing, self.services.limits.budgets.now())
-        wait_seconds, reason = self.services.limits.budgets.delay_for_order(issuer, order)
+        wait_seconds, reason = self.services.limits.budgets.enforced_delay(issuer, order)
         if wait_seconds > _MAX_RATE_LIMIT_WAIT_SECONDS:
             raise AcmeProblem(
                 "rateLimited",

@@ -254,9 +254,11 @@ class IssuerConfig:
     default_days: Count = 0  # lifetime if a request sets none; 0: `max_days`, or else the CA's own default
     max_days: Count = 0  # longer requests are shortened to this lifetime; 0: only the CA's own limit applies
     fallback: tuple[str, ...] = ()  # issuers that take over while this one can't issue, in order of preference
-    limits: CaRateLimits = attrs.field(  # the CA's rate limits, which we don't exceed
-        default=attrs.Factory(
-            lambda self: get_rate_limit_preset(urlsplit(self.ca_dir_url).hostname or ""), takes_self=True
+    limits: CaRateLimits = (
+        attrs.field(  # a preset's limits are estimates; limits that are set individually are enforced
+            default=attrs.Factory(
+                lambda self: get_rate_limit_preset(urlsplit(self.ca_dir_url).hostname or ""), takes_self=True
+            )
         )
     )
     is_stored: bool = False  # from storage (config/stored_entries.py), not from the file

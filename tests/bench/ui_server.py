@@ -27,6 +27,7 @@ from acme_manager.services.activity.attempts import PREFIX
 from tests.bench.figures import say
 from tests.unit.api.served import open_server
 from tests.unit.api.world import Api
+from tests.unit.services.limits.nodes import record_issuance
 from tests.unit.services.world import NOW, with_limits
 
 _LIVES = (6, 47, 90, 90, 90, 198, 398)  # days
@@ -122,7 +123,7 @@ def disturb(api: Api) -> None:
     )
     state.operations.put("3", operation)
     for _ in range(300):
-        api.world.budgets.spend("test", PlannedOrder(identifiers=records[0].identifiers))
+        record_issuance(api.world.budgets, "test", PlannedOrder(identifiers=records[0].identifiers))
     cluster.put("pass/renewal", json.dumps(_round("node-1", "")).encode())
     cluster.put("pass/cleanup", json.dumps(_round("node-1", "the store does not answer")).encode())
 

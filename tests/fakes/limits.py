@@ -6,7 +6,8 @@ Orders are counted on arrival, and certificates on issuance. Renewals are detect
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection
+from collections import Counter
+from collections.abc import Callable, Collection, Iterable
 from datetime import datetime, timedelta
 
 import attrs
@@ -15,6 +16,7 @@ from acme_manager.errors import AcmeProblemDocument, IssuerRateLimited
 
 HOUR = timedelta(hours=1)
 DAY = timedelta(days=1)
+MAX_REFUSALS_PER_LIMIT = 5
 _MICROSECOND = timedelta(microseconds=1)
 
 
@@ -161,6 +163,11 @@ class LetsEncrypt:
         message = f"{detail}, retry after some time: see https://letsencrypt.org/docs/rate-limits/"
         problem = AcmeProblemDocument("urn:ietf:params:acme:error:rateLimited", message, 429)
         raise IssuerRateLimited(message, problem, retry.total_seconds())
+
+
+def list_excessive_refusals(refusals: Iterable[str]) -> list[str]:
+    """Describe each limit for which the CA has refused more than a handful of orders."""
+    return [f"{limit} ({count} times)" for limit, count in Counter(refusals).items() if count > MAX_REFUSALS_PER_LIMIT]
 
 
 def _strip_wildcards(names: Collection[str]) -> set[str]:

@@ -46,7 +46,7 @@ async def test_orders_stay_within_the_limits_of_a_ca(tmp_path: Path) -> None:
         refused = await order("www.example.test", "two")
         assert (refused.status_code, refused.json()["type"].rpartition("/")[2]) == (503, "issuer-rate-limited")
         assert "1 certificate per hour for this exact set of names" in refused.json()["detail"]
-        assert 3700 <= int(refused.headers["Retry-After"]) <= 3780
+        assert 3500 <= int(refused.headers["Retry-After"]) <= 3600
         assert proxy.count("POST /order-plz") == 1
 
         proxy.plan(Answer(429, (), TOO_MANY), on="POST /order-plz", times=100)

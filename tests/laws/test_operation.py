@@ -200,7 +200,7 @@ def test_estimated_duration_matches_spending_tokens_one_by_one(
         at += limit.compute_wait_for_tokens(full_at, at, reserve=keep)
         if number < count - 1:
             full_at = limit.spend_token(full_at, at)
-    assert foretold <= at - _AT <= foretold + limit.lag * count
+    assert foretold == at - _AT
 
 
 def test_a_ca_wants_early_what_it_wants_by_now_or_in_the_first_half_of_its_life() -> None:

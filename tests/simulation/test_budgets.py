@@ -1,4 +1,4 @@
-"""Simulates weeks under Let's Encrypt's rate limits: budgets avoid all refusals and use nearly all capacity."""
+"""Simulates weeks under Let's Encrypt's rate limits: paced orders are rarely refused, and use nearly all capacity."""
 
 from __future__ import annotations
 
@@ -15,10 +15,10 @@ from acme_manager.config.model import CommonConfig, Config, IssuerConfig, VaultC
 from acme_manager.domain.certificates.names import Identifier, parse_identifier
 from acme_manager.domain.limits.ca_budget import PlannedOrder
 from acme_manager.domain.limits.ca_rate_limits import RATE_LIMIT_PRESETS
-from acme_manager.errors import AcmeProblemDocument, BudgetSpent, IssuanceFailed, IssuerRateLimited
+from acme_manager.errors import AcmeProblemDocument, IssuanceFailed, IssuerRateLimited
 from acme_manager.services.limits.ca_budgets import CaRateLimitBudgets
 from acme_manager.services.settings import Settings
-from tests.fakes.limits import DAY, HOUR, LetsEncrypt
+from tests.fakes.limits import DAY, HOUR, LetsEncrypt, list_excessive_refusals
 from tests.fakes.single_node import SingleNode
 
 START = datetime(2026, 11, 24, 12, tzinfo=UTC)
@@ -96,25 +96,27 @@ class World:
 
     def _request_order(self, job: Job) -> None:
         order = ExitStack()
-        try:
-            if self._obedient:
-                planned_order = PlannedOrder(identifiers=tuple(job.identifiers), renewal=job.renewal, ari=job.ari)
-                order.enter_context(self._budgets.charging_order("le", planned_order))
-        except BudgetSpent as error:
-            self.after(
-                (error.retry_after or 0) * SECOND + job.max_retry_jitter * self.rng.random(),
-                lambda: self._request_order(job),
-            )
-            return
+        on_placed: Callable[[], None] | None = None
+        if self._obedient:
+            planned_order = PlannedOrder(identifiers=tuple(job.identifiers), renewal=job.renewal, ari=job.ari)
+            seconds, _ = self._budgets.forecast_delay("le", planned_order)
+            if seconds:
+                self.after(
+                    seconds * SECOND + job.max_retry_jitter * self.rng.random(), lambda: self._request_order(job)
+                )
+                return
+            on_placed = order.enter_context(self._budgets.tracking_order(job.names[0], "le", planned_order))
         job.tries += 1
-        self.after(2 * SECOND * self.rng.random(), lambda: self._arrive(job, order))
+        self.after(2 * SECOND * self.rng.random(), lambda: self._arrive(job, order, on_placed))
 
-    def _arrive(self, job: Job, order: ExitStack) -> None:
+    def _arrive(self, job: Job, order: ExitStack, on_placed: Callable[[], None] | None) -> None:
         try:
             self.ca.new_order(job.names, self.at, replaces=job.ari)
         except IssuerRateLimited as error:
             self._end(job, order, error)
             return
+        if on_placed:
+            on_placed()
         outcome = self._issue if job.works else self._fail
         self.after((5 + 175 * self.rng.random()) * SECOND, lambda: outcome(job, order))
 
@@ -143,13 +145,13 @@ def crowd() -> list[Job]:
     return [Job((f"h{n}.crowd.example", f"*.h{n}.crowd.example"), 60 * DAY, max_retry_jitter=HOUR) for n in range(120)]
 
 
-def test_weeks_of_thousands_of_names_pass_without_a_refusal() -> None:
+def test_weeks_of_thousands_of_names_pass_with_few_refusals() -> None:
     world, short_lived, one_domain = World(), fleet(), crowd()
     greedy = Job(("greedy.example",), SECOND)
     broken = [Job((f"broken{n}.example",), DAY, works=False) for n in range(2)]
     world.run([*short_lived, *one_domain, greedy, *broken], 21 * DAY)
 
-    assert world.ca.refusals == []
+    assert list_excessive_refusals(world.ca.refusals) == []
     assert min(len(job.issued) for job in short_lived) >= 3
     # Nor is much given away: what the limits allow is used.
     first_hours = sum(job.issued[0] < START + 3 * HOUR for job in [*short_lived, *one_domain])

@@ -146,7 +146,6 @@ def simulate_rate_limited_orders(
     `start_at`.
     """
     interval = limit.interval.total_seconds()
-    lag = limit.lag.total_seconds()
     burst_seconds = max(0.0, interval * (limit.count * (1 - INTERACTIVE_RESERVE_SHARE) - 1))
     upcoming = [(cycle.due, cycle.expires, index) for index, cycle in enumerate(cycles)]
     heapify(upcoming)
@@ -160,7 +159,7 @@ def simulate_rate_limited_orders(
         expires, index = heappop(waiting)
         cycle = cycles[index]
         yield at, expires if at + cycle.slack > expires else NEVER, index
-        full_at = max(full_at, at + lag) + interval
+        full_at = max(full_at, at) + interval
         heappush(upcoming, (at + cycle.renewal_age, at + cycle.lifetime, index))
 
 

@@ -24,6 +24,8 @@ _PER_NAME_PROBLEM_CODES = _VALIDATION_PROBLEM_CODES | {"malformed", "unauthorize
 _PAUSE_KEY_PREFIX = "paused/"
 _RECORDED_AT_KEY_PREFIX = "noted/"
 
+CA_PAUSE_REASON = "the CA asked this server to wait before ordering again"
+
 
 class RateLimitBucket(msgspec.Struct, frozen=True):
     """A token bucket. `about` is a domain, a set of names or a name, or empty for the account."""
@@ -62,6 +64,10 @@ class RateLimitBucket(msgspec.Struct, frozen=True):
         """Return the bucket with this pause key; None if the key is not a pause key."""
         return cls.from_key(key.removeprefix(_PAUSE_KEY_PREFIX)) if key.startswith(_PAUSE_KEY_PREFIX) else None
 
+    def describe_pause(self) -> str:
+        """Describe a pause of the bucket for display."""
+        return f"{CA_PAUSE_REASON} ({self.display_name})" if self.about else CA_PAUSE_REASON
+
     def describe_limit(self, limit: TokenBucketLimit) -> str:
         """Describe the bucket's limit for display."""
         unit, scope = {
@@ -97,23 +103,29 @@ class PlannedOrder(msgspec.Struct, frozen=True, kw_only=True):
 
 
 INTERACTIVE_RESERVE_SHARE = 0.1
+_MAX_DELAY_FOR_RESERVED_TOKENS = timedelta(minutes=1)
 
 
 def compute_order_delay(
-    limits: CaRateLimits, ledger: BudgetLedger, order: PlannedOrder, now: datetime
+    limits: CaRateLimits,
+    ledger: BudgetLedger,
+    order: PlannedOrder,
+    now: datetime,
+    reserved: Mapping[RateLimitBucket, int] | None = None,
 ) -> tuple[timedelta, str]:
-    """Return how long until the CA accepts this order, and the reason, which is empty if there is no delay."""
-    buckets = _list_checked_buckets(limits, order) if ledger else []
+    """Return how long until an order fits the limits and the CA's pauses, and the reason; empty without a delay.
+
+    `reserved` counts the tokens that orders in progress will need. These orders may fail, so their delay is short.
+    """
+    if not ledger and not reserved:
+        return timedelta(), ""
+    buckets = _list_checked_buckets(limits, order)
     delay, reason = compute_batch_delay(limits, ledger, dict.fromkeys(buckets, 1), now, can_wait=order.can_wait)
-    for bucket in buckets:
-        pause_left = get_pause_end(ledger, bucket, now) - now
-        if pause_left > delay:
-            delay = pause_left
-            reason = (
-                "the CA asked this server to wait before ordering "
-                f"again{f' ({bucket.display_name})' if bucket.about else ''}"
-            )
-    return delay, reason
+    if delay or not reserved:
+        return delay, reason
+    needed = {bucket: reserved.get(bucket, 0) + 1 for bucket in buckets}
+    delay, reason = compute_batch_delay(limits, ledger, needed, now, can_wait=order.can_wait)
+    return min(delay, _MAX_DELAY_FOR_RESERVED_TOKENS), reason
 
 
 def record_ca_pause(buckets: Iterable[RateLimitBucket], seconds: float, now: datetime) -> dict[str, datetime]:
@@ -146,7 +158,7 @@ def list_expired_ledger_keys(ledger: BudgetLedger, now: datetime) -> list[str]:
 
 def list_required_buckets(limits: CaRateLimits, order: PlannedOrder) -> list[RateLimitBucket]:
     """Return the buckets that an order draws from and has to wait for."""
-    return [] if _is_exempt_by_ari(limits, order) else _list_charged_buckets(limits, order)
+    return [] if _is_exempt_by_ari(limits, order) else list_charged_buckets(limits, order)
 
 
 def compute_batch_delay(
@@ -158,9 +170,13 @@ def compute_batch_delay(
     can_wait: bool = True,
 ) -> tuple[timedelta, str]:
     """Return how long until a CA has accepted all orders, which are counted by bucket, and the reason for the delay."""
-    delay = get_pause_end(ledger, ACCOUNT_BUCKET, now) - now
-    reason = "the CA asked this server to wait before ordering again"
+    delay = timedelta()
+    reason = ""
     for bucket, count in orders.items():
+        pause_left = get_pause_end(ledger, bucket, now) - now
+        if pause_left > delay:
+            delay = pause_left
+            reason = bucket.describe_pause()
         limit = limits.get_limit(bucket.kind)
         if limit is not None:
             reserve = INTERACTIVE_RESERVE_SHARE if can_wait and bucket == ACCOUNT_BUCKET else 0
@@ -168,53 +184,14 @@ def compute_batch_delay(
             if bucket_delay > delay:
                 delay = bucket_delay
                 reason = bucket.describe_limit(limit)
-    return delay, reason if delay else ""
-
-
-def charge_order(limits: CaRateLimits, ledger: BudgetLedger, order: PlannedOrder, now: datetime) -> dict[str, datetime]:
-    """Return the ledger changes after this order is placed."""
-    return _draw_from_buckets(limits, ledger, _list_charged_buckets(limits, order), now)
-
-
-def list_refundable_buckets(
-    limits: CaRateLimits, ledger: BudgetLedger, order: PlannedOrder, now: datetime
-) -> list[RateLimitBucket]:
-    """Return the buckets that get their token back if this order, about to be placed, fails.
-
-    ARI renewals don't wait for tokens, so they take none from an empty bucket.
-    """
-    always_takes_token = not _is_exempt_by_ari(limits, order)
-    limited = (
-        (bucket, limits.get_limit(bucket.kind))
-        for bucket in _list_charged_buckets(limits, order)
-        if bucket != ACCOUNT_BUCKET
-    )
-    return [
-        bucket
-        for bucket, limit in limited
-        if limit and (always_takes_token or not limit.compute_wait_for_tokens(ledger.get(bucket.key, now), now))
-    ]
-
-
-def refund_failed_order(
-    limits: CaRateLimits, ledger: BudgetLedger, buckets: Iterable[RateLimitBucket], spent_at: datetime, now: datetime
-) -> dict[str, datetime]:
-    """Return the ledger changes after an order has failed: the CA counts only the certificates that it issues.
-
-    Tokens that have been refilled since `spent_at` are not refunded.
-    """
-    limited = ((bucket.key, limits.get_limit(bucket.kind)) for bucket in buckets if bucket.key in ledger)
-    elapsed = max(timedelta(), now - spent_at)
-    return {
-        key: ledger[key] - (limit.interval - elapsed) for key, limit in limited if limit and elapsed < limit.interval
-    }
+    return delay, reason
 
 
 def charge_failed_validations(
     limits: CaRateLimits, ledger: BudgetLedger, identifiers: Iterable[Identifier], now: datetime
 ) -> dict[str, datetime]:
     """Return the ledger changes after the validation of these names has failed."""
-    return _draw_from_buckets(limits, ledger, _list_failure_buckets(identifiers), now)
+    return draw_from_buckets(limits, ledger, _list_failure_buckets(identifiers), now)
 
 
 def list_keys_reset_by_validation(ledger: BudgetLedger, identifiers: Iterable[Identifier]) -> list[str]:
@@ -247,13 +224,13 @@ def _list_checked_buckets(limits: CaRateLimits, order: PlannedOrder) -> list[Rat
     if _is_exempt_by_ari(limits, order):
         return blocking
     return [
-        *_list_charged_buckets(limits, order),
+        *list_charged_buckets(limits, order),
         *iter_buckets_for_names(RateLimitKind.FAILURES, order.identifiers),
         *blocking,
     ]
 
 
-def _list_charged_buckets(limits: CaRateLimits, order: PlannedOrder) -> list[RateLimitBucket]:
+def list_charged_buckets(limits: CaRateLimits, order: PlannedOrder) -> list[RateLimitBucket]:
     """Return the buckets that an order and its certificate count towards. Exempt orders also count towards the set."""
     kinds = [RateLimitKind.ORDERS, RateLimitKind.DOMAIN, RateLimitKind.SET]
     if _is_exempt_by_ari(limits, order) or (limits.renewals_exempt is RenewalExemption.ALL and order.renewal):
@@ -274,9 +251,10 @@ def _list_failure_buckets(identifiers: Iterable[Identifier]) -> list[RateLimitBu
     ]
 
 
-def _draw_from_buckets(
+def draw_from_buckets(
     limits: CaRateLimits, ledger: BudgetLedger, buckets: Iterable[RateLimitBucket], now: datetime
 ) -> dict[str, datetime]:
+    """Return the ledger changes after one token is taken from each bucket."""
     limited = ((bucket, limits.get_limit(bucket.kind)) for bucket in buckets)
     return {
         bucket.key: limit.spend_token(ledger.get(bucket.key, now), now)
@@ -288,12 +266,13 @@ def _draw_from_buckets(
 def infer_exhausted_buckets(
     problem: AcmeProblemDocument | None, identifiers: Sequence[Identifier]
 ) -> list[RateLimitBucket]:
-    """Return the buckets that a `rateLimited` problem refers to; the account's bucket if that is unclear.
+    """Return the buckets that a `rateLimited` problem refers to; if that is unclear, only the order's set of names.
 
     RFC 8555 has no field for this, so the wording of Let's Encrypt and of CAs that follow it is matched.
     """
+    same_names = list(iter_buckets_for_names(RateLimitKind.SET, identifiers))
     if problem is None:
-        return [ACCOUNT_BUCKET]
+        return same_names
     reported_names = {part.identifier.removeprefix("*.") for part in _iter_problem_and_subproblems(problem)}
     named = [
         RateLimitBucket(RateLimitKind.CONSECUTIVE_FAILURES, identifier.base)
@@ -304,14 +283,17 @@ def infer_exhausted_buckets(
         return list(dict.fromkeys(named))
     detail = re.sub(r"https?://\S+", "", problem.detail.lower())
     if "exact set" in detail:
-        return list(iter_buckets_for_names(RateLimitKind.SET, identifiers))
+        return same_names
     kind = (
         RateLimitKind.CONSECUTIVE_FAILURES
         if "authorization" in detail or "prevented" in detail
         else RateLimitKind.DOMAIN
     )
     words = {word.strip("\"'.,:;()").removeprefix("*.") for word in detail.split()}
-    return [bucket for bucket in iter_buckets_for_names(kind, identifiers) if bucket.about in words] or [ACCOUNT_BUCKET]
+    mentioned = [bucket for bucket in iter_buckets_for_names(kind, identifiers) if bucket.about in words]
+    if mentioned:
+        return mentioned
+    return [ACCOUNT_BUCKET] if "too many new orders" in detail else same_names
 
 
 def list_failed_identifiers(problem: AcmeProblemDocument, identifiers: Sequence[Identifier]) -> list[Identifier]:

@@ -1,6 +1,6 @@
 """Rate limits of CAs: token buckets (the generic cell rate algorithm), their settings, and the published values.
 
-Let's Encrypt uses the same algorithm, so these buckets are a lower bound: the CA's always hold at least as many tokens.
+Let's Encrypt uses the same algorithm. Only the CA knows its real buckets, so the published values are estimates.
 """
 
 from __future__ import annotations
@@ -9,6 +9,7 @@ import enum
 import math
 from collections.abc import Collection, Mapping
 from datetime import datetime, timedelta
+from typing import Any
 
 import attrs
 import msgspec
@@ -16,7 +17,6 @@ import msgspec
 from acme_manager.domain.certificates.names import Identifier, IdentifierType
 from acme_manager.domain.clock_skew import TOLERATED_CLOCK_SKEW_SECONDS
 
-_MAX_COUNTING_LAG = timedelta(minutes=5)
 _SECONDS_BY_UNIT = {"d": 86400, "h": 3600, "m": 60, "s": 1}
 _UNIT_NAMES = {"d": "day", "h": "hour", "m": "minute", "s": "second"}
 
@@ -25,24 +25,19 @@ class TokenBucketLimit(msgspec.Struct, frozen=True):
     """A bucket of `count` tokens that refills one token at a time, completely within `period` seconds.
 
     The methods take `full_at`, the time when the bucket is full again. For an unused bucket, that is any past time.
+
+    `is_estimate` marks a built-in copy of a CA's limit, which serves forecasts and paces scheduled work, but refuses no
+    order. Any other limit was configured by an operator, and is enforced.
     """
 
     count: int
     period: float
+    is_estimate: bool = False
 
     @property
     def interval(self) -> timedelta:
         """The time until one token is refilled."""
         return timedelta(microseconds=-(-round(self.period * 10**6) // self.count))
-
-    @property
-    def lag(self) -> timedelta:
-        """How much later than this server the CA may count a token.
-
-        The CA counts orders when they arrive, and certificates when they are issued. The lag also covers clock
-        differences between nodes.
-        """
-        return min(_MAX_COUNTING_LAG, self._window / 20)
 
     @property
     def _window(self) -> timedelta:
@@ -60,13 +55,11 @@ class TokenBucketLimit(msgspec.Struct, frozen=True):
 
     def spend_token(self, full_at: datetime, now: datetime) -> datetime:
         """Return the new `full_at` after spending a token; an empty bucket stays empty."""
-        counted_at = now + self.lag
-        trusted_full_at = full_at if full_at <= self.compute_latest_plausible_full_time(now) else counted_at
-        return min(max(trusted_full_at, counted_at) + self.interval, counted_at + self._window)
+        return now + min(self._compute_time_until_full(full_at, now) + self.interval, self._window)
 
     def compute_latest_plausible_full_time(self, now: datetime) -> datetime:
         """Return the latest plausible `full_at`. A later value was recorded by a clock that was ahead."""
-        return now + self._window + self.lag + timedelta(seconds=TOLERATED_CLOCK_SKEW_SECONDS)
+        return now + self._window + timedelta(seconds=TOLERATED_CLOCK_SKEW_SECONDS)
 
     def count_available_tokens(self, full_at: datetime, now: datetime) -> int:
         """Return the number of available tokens."""
@@ -74,7 +67,7 @@ class TokenBucketLimit(msgspec.Struct, frozen=True):
 
     def _compute_time_until_full(self, full_at: datetime, now: datetime) -> timedelta:
         trusted_full_at = full_at if full_at <= self.compute_latest_plausible_full_time(now) else now
-        return max(timedelta(), min(trusted_full_at - now, self._window + self.lag))
+        return max(timedelta(), min(trusted_full_at - now, self._window))
 
     @property
     def period_text(self) -> str:
@@ -129,23 +122,32 @@ class CaRateLimits:
         limit: TokenBucketLimit | None = getattr(self, kind.value)
         return limit
 
+    def without_estimates(self) -> CaRateLimits:
+        """Return only the limits that an operator has configured."""
+        removed: dict[str, Any] = {}
+        for kind in RateLimitKind:
+            limit = self.get_limit(kind)
+            if limit is not None and limit.is_estimate:
+                removed[kind.value] = None
+        return attrs.evolve(self, **removed)
+
 
 _HOUR = 3600.0
 _DAY = 86400.0
 RATE_LIMIT_PRESETS = {
     "letsencrypt": CaRateLimits(
         preset="letsencrypt",
-        new_orders=TokenBucketLimit(300, 3 * _HOUR),
-        certificates_per_domain=TokenBucketLimit(50, 7 * _DAY),
-        certificates_per_set=TokenBucketLimit(5, 7 * _DAY),
-        failed_authorizations=TokenBucketLimit(5, _HOUR),
-        consecutive_failures=TokenBucketLimit(1152, 1152 * _DAY),
+        new_orders=TokenBucketLimit(300, 3 * _HOUR, is_estimate=True),
+        certificates_per_domain=TokenBucketLimit(50, 7 * _DAY, is_estimate=True),
+        certificates_per_set=TokenBucketLimit(5, 7 * _DAY, is_estimate=True),
+        failed_authorizations=TokenBucketLimit(5, _HOUR, is_estimate=True),
+        consecutive_failures=TokenBucketLimit(1152, 1152 * _DAY, is_estimate=True),
         renewals_exempt=RenewalExemption.ALL,
     ),
     "letsencrypt-staging": CaRateLimits(
         preset="letsencrypt-staging",
-        new_orders=TokenBucketLimit(1500, 3 * _HOUR),
-        failed_authorizations=TokenBucketLimit(200, _HOUR),
+        new_orders=TokenBucketLimit(1500, 3 * _HOUR, is_estimate=True),
+        failed_authorizations=TokenBucketLimit(200, _HOUR, is_estimate=True),
         renewals_exempt=RenewalExemption.ALL,
     ),
     "none": CaRateLimits(preset="none"),

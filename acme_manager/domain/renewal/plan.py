@@ -75,6 +75,10 @@ class RenewalState(msgspec.Struct, frozen=True, kw_only=True, gc=False):
         """Whether the CA's CRL lists the certificate."""
         return self.ari is not None and self.ari.revoked
 
+    def has_past_window(self, now: datetime) -> bool:
+        """Return True if the CA's renewal window has ended, which is how a CA announces a revocation."""
+        return self.ari is not None and self.ari.end <= now
+
     def for_fingerprint(self, fingerprint: str) -> RenewalState:
         """Return this state if it belongs to the certificate with this fingerprint, otherwise an empty state."""
         return self if self.leaf == fingerprint else RenewalState(leaf=fingerprint)

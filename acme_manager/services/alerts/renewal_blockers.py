@@ -13,6 +13,7 @@ from acme_manager.domain.alerts.forecast import (
 )
 from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.limits.ca_budget import ACCOUNT_BUCKET, get_pause_end
+from acme_manager.domain.limits.ca_rate_limits import RenewalExemption
 from acme_manager.services.activity.fetches import CertificateFetchLog
 from acme_manager.services.alerts.system import (
     DNS_CREDENTIALS_ALERT_PREFIX,
@@ -47,7 +48,7 @@ class RenewalBlockers:
     fetches: CertificateFetchLog
     _of_issuers: Mapping[str, BlockerDeadlines]  # by issuer; includes blockers of all certificates
     issuers_without_fallback: Collection[str]  # no healthy fallback CA
-    pauses: Mapping[str, float]  # until when each issuer accepts no orders
+    pauses: Mapping[str, float]  # until when each issuer accepts no renewals
     _tokens: TokenIndex
     _horizon: float = attrs.field(eq=False)
     owners_with_expiring_tokens: Collection[str]
@@ -64,7 +65,9 @@ class RenewalBlockers:
         global_blockers = _find_global_blockers(context)
         without_fallback = [name for name in context.settings.issuers if not _has_healthy_fallback_ca(context, name)]
         paused_until_by_issuer = {
-            name: get_pause_end(budgets.get_ledger(name), ACCOUNT_BUCKET, at) for name in without_fallback
+            name: get_pause_end(budgets.get_ledger(name), ACCOUNT_BUCKET, at)
+            for name in without_fallback
+            if budgets.get_limits(name).renewals_exempt is not RenewalExemption.ALL
         }
         issuer_blockers = {name: _find_issuer_blockers(context, name) for name in without_fallback}
         return cls(

@@ -1,13 +1,16 @@
 """Tracks the rate limit budgets of each CA, in the shared map so that the next leader continues from there.
 
-The map lasts as long as any node runs. After all nodes have stopped, budgets start full. If a CA disagrees, it rejects
-one order: its `Retry-After` takes precedence over everything else.
+A ledger records only what the CA has done: accepted orders, issued certificates, failed validations and refusals. An
+order is refused here only for a limit that an operator has configured, or until the retry time of a CA's refusal.
+
+The map lasts as long as any node runs. After all nodes have stopped, budgets start full.
 """
 
 from __future__ import annotations
 
 import heapq
-from collections.abc import Iterable, Iterator, Mapping
+from collections import Counter, defaultdict
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager
 from datetime import UTC, datetime, timedelta
 
@@ -32,7 +35,14 @@ from acme_manager.domain.limits.ca_budget import (
 from acme_manager.domain.limits.ca_rate_limits import RATE_LIMIT_PRESETS, CaRateLimits, RateLimitKind
 from acme_manager.domain.orders.causes import is_paused_names_problem
 from acme_manager.domain.times import format_utc_time
-from acme_manager.errors import AcmeManagerError, BudgetSpent, IssuanceFailed, IssuerRateLimited, Unavailable
+from acme_manager.errors import (
+    AcmeManagerError,
+    BudgetSpent,
+    CertificateRejected,
+    IssuanceFailed,
+    IssuerRateLimited,
+    Unavailable,
+)
 from acme_manager.observability.metrics import METRIC_PREFIX
 from acme_manager.ports.clock import Clock
 from acme_manager.ports.cluster import SharedMap
@@ -54,6 +64,9 @@ class CaRateLimitBudgets:
         self._clock = clock
         self._entries = SharedMapRecords(shared, "budget/", _decode_timestamp, lambda at: at.isoformat().encode())
         self._ledgers: dict[str, dict[str, datetime]] = {}
+        # The tokens that this node's orders in progress will need: by certificate key, and their sums by issuer.
+        self._reservations: dict[str, tuple[str, Sequence[RateLimitBucket]]] = {}
+        self._reserved_tokens = defaultdict[str, Counter[RateLimitBucket]](Counter)
         self._last_sweep_at = datetime.min.replace(tzinfo=UTC)
 
     def subscribed(self) -> AbstractContextManager[None]:
@@ -79,10 +92,20 @@ class CaRateLimitBudgets:
         """Return a view of an issuer's recorded usage and pauses."""
         return self._ledgers.get(issuer, {})
 
-    def delay_for_order(self, issuer: str, order: PlannedOrder) -> tuple[float, str]:
-        """Return the seconds until an order fits the limits, and the limit that delays it; 0.0 and "" if none does."""
+    def forecast_delay(self, issuer: str, order: PlannedOrder) -> tuple[float, str]:
+        """Return the seconds until an order fits all limits, and the limit that delays it; 0.0 and "" if none does.
+
+        The result includes estimates. Use it to warn and to pace scheduled work, but never to refuse an order.
+        """
+        return self._compute_delay(issuer, self.get_limits(issuer), order)
+
+    def enforced_delay(self, issuer: str, order: PlannedOrder) -> tuple[float, str]:
+        """Like `forecast_delay`, but only for configured limits, and for the CA's refusals that concern the order."""
+        return self._compute_delay(issuer, self.get_limits(issuer).without_estimates(), order)
+
+    def _compute_delay(self, issuer: str, limits: CaRateLimits, order: PlannedOrder) -> tuple[float, str]:
         delay, reason = budget.compute_order_delay(
-            self.get_limits(issuer), self.get_ledger(issuer), order, self._clock.now()
+            limits, self.get_ledger(issuer), order, self._clock.now(), self._reserved_tokens.get(issuer)
         )
         return delay.total_seconds(), reason
 
@@ -90,49 +113,75 @@ class CaRateLimitBudgets:
         """Format the absolute time at which a wait ends, since the message may be read days later."""
         return format_utc_time(self._clock.now() + timedelta(seconds=seconds + 60))
 
-    def spend(self, issuer: str, order: PlannedOrder) -> None:
-        """Record an order that is about to be placed. Raises NotLeader, NoQuorum."""
-        now = self._clock.now()
-        self._prune_ledgers(now)
-        self._write_ledger_changes(
-            issuer, budget.charge_order(self.get_limits(issuer), self.get_ledger(issuer), order, now)
-        )
+    def reserve(self, key: str, issuer: str, order: PlannedOrder) -> None:
+        """Reserve the tokens for a certificate's order until `release`, so that concurrent orders don't share them."""
+        self._reserve_buckets(key, issuer, budget.list_charged_buckets(self.get_limits(issuer), order))
 
-    def admit_order(self, issuer: str, order: PlannedOrder) -> None:
-        """Spend an order's budget, or raise BudgetSpent with the seconds until it is within the rate limits."""
-        seconds, reason = self.delay_for_order(issuer, order)
-        if seconds:
-            raise BudgetSpent(
-                f"rate limited until {self.format_wait_end(seconds)}: issuer '{issuer}': the order was not sent "
-                f"because it would exceed the CA's rate limit: {reason} (issuer.{issuer}.limits). Retry after that "
-                "time, or use another issuer",
-                retry_after=seconds,
-            )
-        self.spend(issuer, order)
+    def _reserve_buckets(self, key: str, issuer: str, buckets: Sequence[RateLimitBucket]) -> None:
+        self.release(key)
+        self._reservations[key] = (issuer, buckets)
+        self._reserved_tokens[issuer].update(buckets)
+
+    def release(self, key: str) -> None:
+        """End the reservation for a certificate's order, if there is one."""
+        if key not in self._reservations:
+            return
+        issuer, buckets = self._reservations.pop(key)
+        tokens = self._reserved_tokens[issuer]
+        for bucket in buckets:
+            tokens[bucket] -= 1
+            if not tokens[bucket]:
+                del tokens[bucket]
 
     @contextmanager
-    def charging_order(self, issuer: str, order: PlannedOrder, *, resumed: bool = False) -> Iterator[None]:
-        """Account for an order that is placed or resumed, and completed, inside this block.
+    def tracking_order(
+        self, key: str, issuer: str, order: PlannedOrder, *, resumed: bool = False
+    ) -> Iterator[Callable[[], None]]:
+        """Record the outcome of a certificate's order, which is placed or resumed, and completed, inside this block.
 
-        Raises BudgetSpent before the block starts. If the order fails, its charge against the certificate limits is
-        refunded, and the CA's error is applied to later orders.
+        Yields a function to call whenever the CA has accepted a new order. Raises BudgetSpent before the block starts
+        if a new order has an `enforced_delay`.
         """
-        started_at = self._clock.now()
-        refundable = budget.list_refundable_buckets(self.get_limits(issuer), self.get_ledger(issuer), order, started_at)
+        self.release(key)
         if not resumed:
-            self.admit_order(issuer, order)
+            self._raise_if_delayed(issuer, order)
+        buckets = budget.list_charged_buckets(self.get_limits(issuer), order)
+        certificate_buckets = [bucket for bucket in buckets if bucket != ACCOUNT_BUCKET]
+
+        def record_accepted_order() -> None:
+            self._reserve_buckets(key, issuer, certificate_buckets)
+            if ACCOUNT_BUCKET in buckets:
+                self._spend(issuer, [ACCOUNT_BUCKET])
+
+        self._reserve_buckets(key, issuer, certificate_buckets if resumed else buckets)
         try:
-            yield
-        except Unavailable:
-            raise  # the order may still succeed
+            yield record_accepted_order
+        except CertificateRejected:  # the CA has issued the certificate
+            self._spend(issuer, certificate_buckets)
+            raise
         except AcmeManagerError as error:
-            refund = budget.refund_failed_order(
-                self.get_limits(issuer), self.get_ledger(issuer), refundable, started_at, self._clock.now()
-            )
-            self._write_if_leader(issuer, refund)
             self.record_failure(issuer, order.identifiers, error)
             raise
+        finally:
+            self.release(key)
+        self._spend(issuer, certificate_buckets)
         self.record_success(issuer, order.identifiers)
+
+    def _raise_if_delayed(self, issuer: str, order: PlannedOrder) -> None:
+        seconds, reason = self.enforced_delay(issuer, order)
+        if not seconds:
+            return
+        if not reason.startswith(budget.CA_PAUSE_REASON):
+            reason = f"it would exceed a configured rate limit: {reason} (issuer.{issuer}.limits)"
+        raise BudgetSpent(
+            f"rate limited until {self.format_wait_end(seconds)}: issuer '{issuer}': the order was not sent "
+            f"because {reason}. Retry after that time, or use another issuer",
+            retry_after=seconds,
+        )
+
+    def _spend(self, issuer: str, buckets: Iterable[RateLimitBucket]) -> None:
+        changes = budget.draw_from_buckets(self.get_limits(issuer), self.get_ledger(issuer), buckets, self._clock.now())
+        self._write_if_leader(issuer, changes)
 
     def record_success(self, issuer: str, identifiers: Iterable[Identifier]) -> None:
         """Record that all of these names have been validated, which ends their series of consecutive failures."""
@@ -158,7 +207,7 @@ class CaRateLimitBudgets:
             error.retry_after = seconds  # for the caller: an earlier retry would get the same error
             error.args = (f"rate limited until {self.format_wait_end(seconds)}: {error}", *error.args[1:])
             buckets = infer_exhausted_buckets(error.problem, names)
-            affected = ", ".join(bucket.about for bucket in buckets) or "all orders"
+            affected = ", ".join(bucket.about for bucket in buckets) or "new orders"
             _log.warning(
                 "rate limited by the CA; affected orders are paused until the limit resets. To issue sooner, use "
                 "another issuer",
@@ -177,6 +226,7 @@ class CaRateLimitBudgets:
     def _write_if_leader(self, issuer: str, changes: Mapping[str, datetime | None]) -> None:
         """Write ledger changes. Losing the leadership is only logged, since the order's result must be reported."""
         try:
+            self._prune_ledgers(self._clock.now())
             self._write_ledger_changes(issuer, changes)
         except Unavailable as error:
             _log.info(

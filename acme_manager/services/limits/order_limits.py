@@ -167,7 +167,7 @@ class OrderRateLimiter:
             with self._progress.watch_steps(lambda _, step: steps.add(step), requested.id):
                 yield
         except IssuanceFailed as error:
-            refused = error.problem is not None  # by the CA
+            refused = error.problem is not None and IssuanceStep.ORDERED in steps  # after the CA accepted the order
             raise
         finally:
             if steps <= {IssuanceStep.ORDERED} and not refused:

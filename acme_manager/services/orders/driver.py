@@ -6,7 +6,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
 
 import attrs
@@ -222,6 +222,7 @@ class OrderDriver:
     issuer: Issuer
     solver: ChallengeSolver
     order: ActiveOrder
+    on_placed: Callable[[], None] = lambda: None  # called when the CA has accepted a new order
     _retry_times: dict[str, list[float]] = attrs.field(factory=dict, init=False)  # of challenges, by authorization
 
     async def issue(self, previous_order: PlacedOrder) -> IssuedChain:
@@ -238,18 +239,14 @@ class OrderDriver:
                     else None
                 )
                 try:
-                    return await self._complete_order(
-                        resumed or await issuer.place_order(order.request, order.deadline), previous_order.traces
-                    )
+                    return await self._complete_order(resumed or await self._place_order(), previous_order.traces)
                 except OrderLost as error:
                     _log.info(
                         "the CA can't continue the order; placing a new order. No action is needed",
                         issuer=order.issuer,
                         reason=str(error),
                     )
-                return await self._complete_order(
-                    await issuer.place_order(order.request, order.deadline), previous_order.traces
-                )
+                return await self._complete_order(await self._place_order(), previous_order.traces)
             finally:
                 with trio.move_on_after(_CLEANUP_TIMEOUT_SECONDS, shield=True) as scope:
                     await self._remove_challenge_responses(previous_order.traces)
@@ -259,6 +256,11 @@ class OrderDriver:
                         "records may remain in DNS. Delete such records manually",
                         issuer=order.issuer,
                     )
+
+    async def _place_order(self) -> CaOrder:
+        placed = await self.issuer.place_order(self.order.request, self.order.deadline)
+        self.on_placed()
+        return placed
 
     async def _complete_order(self, placed: CaOrder, previous_traces: Sequence[ChallengeRecord]) -> IssuedChain:
         order = self.order

@@ -333,7 +333,7 @@ class IssuanceService:
             dns_provider, _ = self.deps.issuers.resolve_challenges(ordered)
             await self._run_pre_issuance_hooks(ordered.identifiers, ordered.issuer, dns=bool(dns_provider))
         async with AsyncExitStack() as slot:
-            # Wait before the timeout starts and the budget is charged, since other orders cause the wait.
+            # Wait before the timeout starts and the budget is reserved, since other orders cause the wait.
             issuer = await self._acquire_issuer_slot(ordered.issuer, slot)
             await self.deps.ring.confirm_leadership(max_age=MAX_CONFIRMATION_AGE_SECONDS)
             state = self.deps.state
@@ -341,12 +341,16 @@ class IssuanceService:
             counted_order = state.describe_order_for_rate_limits(
                 ordered.issuer, ordered.identifiers, current, self.deps.clock.now()
             )
-            budget = self.budgets.charging_order(ordered.issuer, counted_order, resumed=bool(placed.url))
+            budget = self.budgets.tracking_order(
+                requested.id.key, ordered.issuer, counted_order, resumed=bool(placed.url)
+            )
             self.attempts.observe_solver(requested.id, ordered.issuer, solver)
             try:
                 async with order.running_at_ca(slot):
-                    with budget, self._record_status(ordered.issuer, issuer, solver):
-                        return await OrderDriver(issuer=issuer, solver=solver, order=order).issue(placed)
+                    with budget as on_placed, self._record_status(ordered.issuer, issuer, solver):
+                        return await OrderDriver(issuer=issuer, solver=solver, order=order, on_placed=on_placed).issue(
+                            placed
+                        )
             except (Unavailable, IssuanceTimedOut):
                 raise  # the order may still succeed, perhaps with the next leader: its record stays
             except AcmeManagerError:

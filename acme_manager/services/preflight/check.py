@@ -263,13 +263,18 @@ class PreflightChecker:
             return []  # the check of the names reports the problem
         order = self.deps.state.describe_order_for_rate_limits(issuer, request.names, existing, self.deps.clock.now())
         self.limits.rate_limits.check(request.caller, request.certificate)
-        seconds, limit = self.limits.budgets.delay_for_order(issuer, order)
-        if not seconds:
-            return [PreflightResult(check="budget", ok=True, detail="the request is within the CA's known rate limits")]
-        remedy = f"wait until {self.limits.budgets.format_wait_end(seconds)}, or use another issuer"
-        return [
-            PreflightResult(check="budget", ok=False, detail=f"the rate limit has been reached: {limit}", remedy=remedy)
-        ]
+        budgets = self.limits.budgets
+        seconds, limit = budgets.enforced_delay(issuer, order)
+        if seconds:
+            detail = f"the rate limit has been reached: {limit}"
+            remedy = f"wait until {budgets.format_wait_end(seconds)}, or use another issuer"
+            return [PreflightResult(check="budget", ok=False, detail=detail, remedy=remedy)]
+        seconds, limit = budgets.forecast_delay(issuer, order)
+        if seconds:
+            detail = f"the CA may refuse the order, because this server has counted up to its rate limit of {limit}"
+            remedy = f"if the CA refuses, wait until {budgets.format_wait_end(seconds)}, or use another issuer"
+            return [PreflightResult(check="budget", ok=None, detail=detail, remedy=remedy)]
+        return [PreflightResult(check="budget", ok=True, detail="the request is within the CA's known rate limits")]
 
     async def _check_existing_certificate(
         self, request: PreflightRequest, existing: Certificate | None

@@ -1,7 +1,8 @@
 """The leader's renewal loop: finds the certificates that are due, renews them, and records the results.
 
 The loop sleeps until the next certificate needs attention. Due certificates wait in the queue of their CA, most urgent
-first, and start within the CA's slots and rate limits, so that a slow or rate-limited CA delays no other.
+first, and start within the CA's slots and rate limits, so that a slow or rate-limited CA delays no other. Estimated
+limits pace only the renewals that can wait: for an urgent renewal, the CA is asked.
 """
 
 from __future__ import annotations
@@ -21,7 +22,9 @@ from prometheus_client import CollectorRegistry, Counter, Gauge
 
 from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.clock_skew import ClockJumpDetector
+from acme_manager.domain.limits.ca_budget import PlannedOrder
 from acme_manager.domain.orders.causes import (
+    REFUSED_KEY,
     FailureRecovery,
     IssuanceFailureCause,
     classify_issuance_error,
@@ -35,6 +38,7 @@ from acme_manager.domain.renewal.plan import (
     RenewalState,
     get_validity_period,
 )
+from acme_manager.domain.request_bodies import RevocationReason
 from acme_manager.errors import (
     LEADER_LOG_HINT,
     AcmeManagerError,
@@ -62,7 +66,7 @@ _CERTIFICATES_PER_CHECKPOINT = 50  # processed before yielding to other tasks
 _SHORT_RETRY_DELAY = timedelta(minutes=1)
 _MIN_RENEWAL_INTERVAL = timedelta(hours=1)  # between two renewals of a certificate
 _FAILURES_AT_MAX_BACKOFF = 9  # after so many failures, the backoff stops growing
-_URGENT_LIFETIME_FRACTION = 0.1  # with so little left, renewals may use the orders reserved for users
+_URGENT_LIFETIME_FRACTION = 0.1  # with so little left, a renewal is urgent
 
 
 class RenewalMetrics:
@@ -126,6 +130,7 @@ class RenewalScheduler:
     _queues: dict[str, IssuerPriorityQueue] = attrs.field(factory=dict, init=False)  # by issuer
     _slots_in_use: Tally[str] = attrs.field(factory=Tally, init=False)  # by issuer; slow orders have none
     _in_progress: set[str] = attrs.field(factory=set, init=False)
+    _paced: set[str] = attrs.field(factory=set, init=False)  # held back in a queue while they were not urgent
     _retry_not_before: dict[str, datetime] = attrs.field(factory=dict, init=False)  # set after a conflict
     _keys_to_reschedule: KeyBacklog = attrs.field(factory=KeyBacklog, init=False)
     _nursery: trio.Nursery | None = attrs.field(default=None, init=False)
@@ -212,6 +217,7 @@ class RenewalScheduler:
     def _reset_schedule(self) -> None:
         """Discard the schedule, so that the next run plans everything again from the current time."""
         self._queues.clear()
+        self._paced.clear()
         self._retry_not_before.clear()
         self._timetable = DelayQueue()
         self._scheduled_policy = None
@@ -257,6 +263,10 @@ class RenewalScheduler:
             if corrected is not renewal:
                 self._publish_renewal_state(key, corrected)
                 self._discarded_failure_count += 1
+        if key in self._paced and self._is_urgent(certificate, now):
+            self._paced.remove(key)
+            for queue in self._queues.values():
+                queue.remove(key)
         times: list[datetime] = []
         if self._state.get_renewal_issuer(certificate) not in self._settings.issuers:
             times.append(now + timedelta(seconds=self._interval))  # it may be configured by then
@@ -309,6 +319,7 @@ class RenewalScheduler:
             if entry is None:
                 break
             key = entry[1]
+            self._paced.discard(key)
             certificate = self._state.certificates.get(key)
             now = self._clock.now()
             planned = None if certificate is None else self._plan_if_schedulable(certificate, now)
@@ -321,7 +332,8 @@ class RenewalScheduler:
                 self._schedule_certificate(key)  # it has been renewed, updated or removed since
                 continue
             try:
-                seconds, limit = self._rate_limit_delay(certificate, now)
+                order = self._state.describe_order_for_rate_limits(issuer, certificate.identifiers, certificate, now)
+                seconds, limit = self._rate_limit_delay(certificate, order, now)
             except AcmeManagerError as error:  # names that can't be ordered, in a record of another program
                 self._record_failure(certificate, error)
                 self._schedule_certificate(key)
@@ -330,6 +342,7 @@ class RenewalScheduler:
                 self._defer_for_rate_limit(certificate, limit, seconds, now)
                 self._publish_renewal_state(key, replace(self._state.get_renewal_state(certificate), waits_for=limit))
             else:
+                self._budgets.reserve(key, issuer, order)
                 self._in_progress.add(key)
                 self._slots_in_use[issuer] += 1
                 nursery.start_soon(self._run_renewal, issuer, certificate, planned)
@@ -353,17 +366,36 @@ class RenewalScheduler:
                 max_delay = compute_renewal_retry_delay(_FAILURES_AT_MAX_BACKOFF, remaining, None, key, lifetime)
             seconds = min(seconds, max_delay)
         queue = self._queues.setdefault(self._state.get_renewal_issuer(certificate), IssuerPriorityQueue())
+        if self._is_urgent(certificate, now):
+            limit = f"{limit} (urgent)"  # a separate group, which does not wait behind paced renewals
+        else:
+            self._paced.add(key)
         queue.hold_back(key, _expiry_timestamp(certificate), limit, now.timestamp() + seconds)
 
-    def _rate_limit_delay(self, certificate: Certificate, now: datetime) -> tuple[float, str]:
+    def _rate_limit_delay(self, certificate: Certificate, order: PlannedOrder, now: datetime) -> tuple[float, str]:
         """Return how many seconds a renewal has to wait for a rate limit of its CA, and the name of that limit."""
-        validity = get_validity_period(certificate)
         issuer = self._state.get_renewal_issuer(certificate)
-        urgent = validity is not None and (validity.end - now) <= validity.length * _URGENT_LIFETIME_FRACTION
-        if urgent and self._settings.issuers[issuer].fallback:
+        if not self._is_urgent(certificate, now):
+            return self._budgets.forecast_delay(issuer, replace(order, can_wait=order.renewal))
+        if self._settings.issuers[issuer].fallback:
             return 0.0, ""  # an order beyond the rate limits goes to a fallback issuer
-        order = self._state.describe_order_for_rate_limits(issuer, certificate.identifiers, certificate, now)
-        return self._budgets.delay_for_order(issuer, replace(order, can_wait=order.renewal and not urgent))
+        return self._budgets.enforced_delay(issuer, order)
+
+    def _is_urgent(self, certificate: Certificate, now: datetime) -> bool:
+        """Return True if a certificate expires soon, is or may be revoked, or has a key that may have leaked."""
+        validity = get_validity_period(certificate)
+        if validity is not None and validity.end - now <= validity.length * _URGENT_LIFETIME_FRACTION:
+            return True
+        renewal = self._state.get_renewal_state(certificate)
+        if certificate.revoked_at or renewal.is_revoked or renewal.has_past_window(now):
+            return True
+        if renewal.forced or renewal.cause == REFUSED_KEY or self._state.is_key_disclosed(certificate):
+            return True
+        return any(
+            operation.is_pending_for(certificate, renewal)
+            for operation in self._state.open_operations
+            if operation.is_emergency or operation.reason is RevocationReason.keyCompromise
+        )
 
     async def _run_renewal(self, issuer: str, certificate: Certificate, planned: RenewalPlan) -> None:
         key = certificate.id.key
@@ -386,6 +418,7 @@ class RenewalScheduler:
             if operation_ids_at_start.issuperset(operation.id for operation in self._state.open_operations):
                 self._delay_if_already_due(key)
         finally:
+            self._budgets.release(key)
             self._in_progress.discard(key)
             self._request_reschedule(key)
 

@@ -157,7 +157,7 @@ class IssuerPriorityQueue:
     """
 
     def __init__(self) -> None:
-        self._keys: set[str] = set()
+        self._keys: dict[str, tuple[str, float]] = {}  # with the group and the urgency
         self._groups: dict[str, _RateLimitWaitGroup] = {}
         self._held_back_count = 0
         # Both may have outdated entries.
@@ -190,17 +190,25 @@ class IssuerPriorityQueue:
         if first is None:
             return None
         urgency, key, name = first
-        group = self._groups[name]
-        group.until = 0.0  # the next key that is held back begins a new wait
-        heapq.heappop(group.heap)
-        self._keys.remove(key)
+        self._groups[name].until = 0.0  # the next key that is held back begins a new wait
+        self.remove(key)
+        return urgency, key
+
+    def remove(self, key: str) -> None:
+        """Remove a key, even if it is held back. A key that is not queued is ignored."""
+        if key not in self._keys:
+            return
+        name, _ = self._keys.pop(key)
         if name:
             self._held_back_count -= 1
-        if group.heap:
-            self._push_group_head(name)
-        else:
-            del self._groups[name]
-        return urgency, key
+        heap = self._groups[name].heap
+        while heap:  # the entries of removed keys stay until they reach the top
+            urgency, first_key = heap[0]
+            if self._keys.get(first_key) == (name, urgency):
+                self._push_group_head(name)
+                return
+            heapq.heappop(heap)
+        del self._groups[name]
 
     def next_due_time(self) -> float | None:
         """Return the earliest time at which a key may be tried; None if the queue is empty."""
@@ -217,7 +225,7 @@ class IssuerPriorityQueue:
         return len(self._keys)
 
     def _enqueue(self, limit: str, key: str, urgency: float) -> None:
-        self._keys.add(key)
+        self._keys[key] = (limit, urgency)
         if limit:
             self._held_back_count += 1
         group = self._groups.setdefault(limit, _RateLimitWaitGroup())

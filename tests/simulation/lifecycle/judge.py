@@ -6,6 +6,7 @@ import math
 from collections.abc import Iterable, Sequence
 from datetime import timedelta
 
+from tests.fakes.limits import list_excessive_refusals
 from tests.simulation.lifecycle.book import Renewal
 from tests.simulation.lifecycle.fleet import DAY, HOUR
 from tests.simulation.lifecycle.year import Outcome
@@ -13,14 +14,17 @@ from tests.simulation.lifecycle.year import Outcome
 BINS = 10
 _CHI_SQUARE = 27.88  # with 9 degrees of freedom, exceeded by chance once in a thousand times
 _UNTIL_ASKED = 1.1 * DAY  # after a CA has moved a window: it is asked once a day, and a little later for the spread
-_EXPECTED_ALARMS = {"renewal failed, needs manual action"}
+_EXPECTED_ALARMS = {
+    "renewal failed, needs manual action",
+    "rate limited by the CA; affected orders are paused until the limit resets. To issue sooner, use another issuer",
+}
 
 
 def find_violations(outcome: Outcome) -> list[str]:
     """Return a description of every violated guarantee."""
     return [
         *(f"expired: {life.member.params.domain}" for life in outcome.expired),
-        *(f"refused by a CA: {refusal}" for refusal in outcome.refusals),
+        *(f"refused by a CA: {refusal}" for refusal in list_excessive_refusals(outcome.refusals)),
         *(f"revoked in service: {min(leaf.names)}" for leaf in outcome.book.revoked_in_service),
         *outcome.lost,
         *_errors_before_they_were_forecast(outcome),

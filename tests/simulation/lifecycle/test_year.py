@@ -48,7 +48,7 @@ _SHORT_LIVED = {"certificates": 20, "share_of_ari": 1, "share_of_short_lived": 1
         ),
     ],
 )
-def test_months_pass_without_an_expired_certificate_or_a_refusal(plan: Plan, min_counts: Mapping[str, int]) -> None:
+def test_months_pass_without_an_expired_certificate_or_many_refusals(plan: Plan, min_counts: Mapping[str, int]) -> None:
     outcome = simulate(plan)
     assert find_violations(outcome) == []
 
@@ -126,8 +126,8 @@ async def _nothing(*_: object) -> list[object]:
 
 BROKEN: Mapping[str, tuple[str, Any, Mapping[str, Any], str]] = {
     "limits are not obeyed": (
-        "services.limits.ca_budgets.CaRateLimitBudgets.admit_order",
-        lambda *_, **__: None,
+        "services.limits.ca_budgets.CaRateLimitBudgets._compute_delay",
+        lambda *_: (0.0, ""),
         {"crowd": 75, "length": 10 * DAY},
         "refused by a CA: too many certificates",
     ),

@@ -23,7 +23,7 @@ from acme_manager.domain.access.filter import ALL_CERTIFICATES
 from acme_manager.domain.certificates.certificate import CertificateId
 from acme_manager.domain.certificates.keys import PrivateKey, hash_pem_text
 from acme_manager.domain.cluster import formats
-from acme_manager.errors import AcmeManagerError, BudgetSpent, CertificateExists, StillStarting, Unavailable
+from acme_manager.errors import AcmeManagerError, CertificateExists, IssuerRateLimited, StillStarting, Unavailable
 from acme_manager.ring.storage_guard.identity import StorageIdentity, identity_to_json
 from tests.fakes.clock import virtual_clock
 from tests.fakes.single_node import SingleNode
@@ -219,7 +219,7 @@ class _Year:
                 pause = 2.0
             except CertificateExists:
                 return
-            except BudgetSpent as error:
+            except IssuerRateLimited as error:
                 pause = (error.retry_after or 0) + rng.uniform(0, 12 * 3600)
             except Unavailable as error:
                 pause = error.retry_after + rng.uniform(0, 600)

@@ -39,6 +39,7 @@ from tests.fakes.dns import MemoryLookup
 from tests.parts.old_csr import old_csr
 from tests.unit.acme_server.helpers import problem_type
 from tests.unit.acme_server.world import URL, AcmeTestServer, Client, csr_for, der, key_change, open_acme_test_server
+from tests.unit.services.limits.nodes import record_issuance
 from tests.unit.services.world import ALICE, certificate_params, preflight, with_limits
 
 
@@ -215,8 +216,8 @@ async def test_renewal_in_ari_window_is_exempt_from_rate_limits() -> None:
         client = await server.registered()
         await client.certificate("www.example.com")
         www = PlannedOrder(identifiers=(parse_identifier("www.example.com"),))
-        while not budgets.delay_for_order("test", www)[0]:
-            budgets.spend("test", www)
+        while not budgets.forecast_delay("test", www)[0]:
+            record_issuance(budgets, "test", www)
         assert (await client.order("www.example.com"))[0].status_code == 429
         ((key, present),) = state.certificates.items()
         now = budgets.now()

@@ -7,6 +7,7 @@ from acme_manager.domain.certificates.names import parse_identifier
 from acme_manager.domain.limits.ca_budget import PlannedOrder
 from acme_manager.errors import AcmeDirectoryUnavailable, AcmeProblemDocument, IssuerRateLimited, IssuerUnavailable
 from tests.unit.api.world import ADMIN, open_api
+from tests.unit.services.limits.nodes import record_issuance
 from tests.unit.services.world import with_limits
 
 
@@ -14,7 +15,7 @@ async def test_admin_sees_all_issuers_and_remaining_rate_limits() -> None:
     async with open_api() as api:
         with_limits(api.world.base.context.settings, "letsencrypt")
         for _ in range(4):
-            api.world.budgets.admit_order("test", PlannedOrder(identifiers=(parse_identifier("www.example.com"),)))
+            record_issuance(api.world.budgets, "test", PlannedOrder(identifiers=(parse_identifier("www.example.com"),)))
         too_many = AcmeProblemDocument("urn:ietf:params:acme:error:rateLimited", "too many", 429, "b.example.com")
         api.world.budgets.record_failure(
             "test", [parse_identifier("b.example.com")], IssuerRateLimited("too many", too_many, 600.0)

@@ -48,9 +48,17 @@ class FakeBudget:
         self.full: tuple[float, str] = (0.0, "")
         self.query_count = 0
 
-    def delay_for_order(self, _issuer: str, _planned_order: PlannedOrder) -> tuple[float, str]:
+    def forecast_delay(self, _issuer: str, _planned_order: PlannedOrder) -> tuple[float, str]:
         self.query_count += 1
         return self.full
+
+    enforced_delay = forecast_delay
+
+    def reserve(self, _key: str, _issuer: str, _planned_order: PlannedOrder) -> None:
+        """Reserve nothing: the test decides the delay."""
+
+    def release(self, _key: str) -> None:
+        """Release nothing."""
 
 
 @attrs.frozen(kw_only=True)

@@ -21,7 +21,7 @@ from acme_manager.dns.plugin import DnsPluginDescriptionCache
 from acme_manager.dns.solver import DnsSolverFactory
 from acme_manager.domain.access.token import Scope, Token, hash_secret
 from acme_manager.domain.certificates.certificate import CertificateParams
-from acme_manager.domain.limits.ca_rate_limits import RATE_LIMIT_PRESETS
+from acme_manager.domain.limits.ca_rate_limits import RATE_LIMIT_PRESETS, TokenBucketLimit
 from acme_manager.domain.request_bodies import TokenParams
 from acme_manager.plugin_runner import PluginMetrics, PluginRunner
 from acme_manager.ports.clock import Clock
@@ -74,9 +74,9 @@ def settings_with(common: CommonConfig, *issuers: IssuerConfig) -> Settings:
     return Settings(Config(common=common, issuers={issuer.name: issuer for issuer in issuers}, vault=vault))
 
 
-def with_limits(settings: Settings, preset: str, issuer: str = "test") -> Settings:
-    """Give an issuer the limits of a preset."""
-    limited = attrs.evolve(settings.issuers[issuer], limits=RATE_LIMIT_PRESETS[preset])
+def with_limits(settings: Settings, preset: str, issuer: str = "test", **configured: TokenBucketLimit) -> Settings:
+    """Give an issuer the limits of a preset, and `configured` limits, which are enforced."""
+    limited = attrs.evolve(settings.issuers[issuer], limits=attrs.evolve(RATE_LIMIT_PRESETS[preset], **configured))
     settings.apply_config(attrs.evolve(settings.config, issuers={**settings.issuers, issuer: limited}))
     return settings
 

@@ -17,6 +17,7 @@ from tests.fakes.ca import MemoryCa
 from tests.unit.access.private_cas import RecordingPrivateCas
 from tests.unit.api.world import Api, open_api
 from tests.unit.services.cataloguing import certificate
+from tests.unit.services.limits.nodes import record_issuance
 from tests.unit.services.world import with_limits
 from tests.unit.web.browser import Browser, Element, Page, administrator, owner
 
@@ -91,9 +92,9 @@ async def test_remaining_capacity_and_backoff_show_recovery_time() -> None:
         with_limits(settings_of(api), "letsencrypt")
         www = PlannedOrder(identifiers=(parse_identifier("www.example.com"),))
         for _ in range(4):
-            api.world.budgets.admit_order("test", www)
+            record_issuance(api.world.budgets, "test", www)
         refusal = IssuerRateLimited(
-            "too many", AcmeProblemDocument("urn:ietf:params:acme:error:rateLimited", "too many"), 600.0
+            "too many", AcmeProblemDocument("urn:ietf:params:acme:error:rateLimited", "too many new orders"), 600.0
         )
         api.world.budgets.record_failure("test", [parse_identifier("b.example.com")], refusal)
         admin = await administrator(api)

@@ -12,10 +12,11 @@ from acme_manager.domain.limits.ca_budget import (
     PlannedOrder,
     RateLimitBucket,
     charge_failed_validations,
-    charge_order,
     compute_order_delay,
+    draw_from_buckets,
     get_pause_end,
     infer_exhausted_buckets,
+    iter_buckets_for_names,
     list_expired_ledger_keys,
     list_failed_identifiers,
     list_keys_reset_by_validation,
@@ -27,6 +28,7 @@ from acme_manager.errors import AcmeProblemDocument
 NOW = datetime(2026, 11, 24, 12, tzinfo=UTC)
 NAMES = parse_san("a.example.com,*.b.example.com")
 PREFIX = "urn:ietf:params:acme:error:"
+SAME_NAMES = list(iter_buckets_for_names(RateLimitKind.SET, NAMES))
 DOMAIN = RateLimitBucket(RateLimitKind.DOMAIN, "example.com")
 FIRST_NAME = RateLimitBucket(RateLimitKind.CONSECUTIVE_FAILURES, "a.example.com")
 OTHER = RateLimitBucket(RateLimitKind.CONSECUTIVE_FAILURES, "b.example.com")
@@ -35,7 +37,8 @@ OTHER = RateLimitBucket(RateLimitKind.CONSECUTIVE_FAILURES, "b.example.com")
 @pytest.mark.parametrize(
     ("problem", "buckets"),
     [
-        (None, [ACCOUNT_BUCKET]),
+        (None, SAME_NAMES),
+        (AcmeProblemDocument("x", "quota exceeded"), SAME_NAMES),
         (
             AcmeProblemDocument("x", 'too many certificates (50) already issued for "example.com" in the last 168h'),
             [DOMAIN],
@@ -96,9 +99,9 @@ def test_deferrable_orders_leave_a_tenth_of_the_budget_unused() -> None:
         placed = 0
         order = PlannedOrder(identifiers=NAMES, can_wait=can_wait)
         while not compute_order_delay(limits, ledger, order, NOW)[0]:
-            ledger |= charge_order(limits, ledger, order, NOW)
+            ledger |= draw_from_buckets(limits, ledger, [ACCOUNT_BUCKET], NOW)
             placed += 1
-        assert max_orders - 1 <= placed <= max_orders
+        assert placed == max_orders
 
 
 def test_ledger_entries_expire_or_are_reset_by_validation() -> None:

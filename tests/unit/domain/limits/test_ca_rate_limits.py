@@ -68,10 +68,6 @@ def test_let_s_encrypt_has_the_limits_that_it_publishes() -> None:
     assert get_ca_request_rates("acme.zerossl.com").start <= get_ca_request_rates("acme.zerossl.com").max_rate < 7
 
 
-def test_limit_lag_scales_with_period_up_to_five_minutes() -> None:
-    assert [TokenBucketLimit(300, period).lag / timedelta(minutes=1) for period in (3600, 10800)] == [3, 5]
-
-
 def test_bucket_state_from_future_is_ignored() -> None:
     limit = TokenBucketLimit(5, 3600)
     now = datetime(2026, 11, 24, tzinfo=UTC)

@@ -18,7 +18,7 @@ from acme_manager.services.settings import Settings
 from tests.fakes.single_node import SingleNode
 from tests.unit.services.world import MovableClock
 
-HOUR, DAY, LAG = 3600.0, 86400.0, 300.0
+HOUR, DAY = 3600.0, 86400.0
 VAULT = VaultConfig(
     url="https://vault.example", role_id="r", secret_id="s", secret_engine="secret", certificate_prefix="certificates"
 )
@@ -43,10 +43,10 @@ class Node:
 
     def wait(self, *names: str, renewal: bool = False, ari: bool = False, urgent: bool = False) -> tuple[float, str]:
         can_wait = renewal and not urgent
-        return self.budgets.delay_for_order("le", order(*names, renewal=renewal, ari=ari, can_wait=can_wait))
+        return self.budgets.forecast_delay("le", order(*names, renewal=renewal, ari=ari, can_wait=can_wait))
 
     def order(self, *names: str, renewal: bool = False, ari: bool = False) -> None:
-        self.budgets.admit_order("le", order(*names, renewal=renewal, ari=ari))
+        record_issuance(self.budgets, "le", order(*names, renewal=renewal, ari=ari))
 
     def orders(self, number: int, *names: str, renewal: bool = False) -> None:
         """Place this many orders in a row, each as soon as the budget allows."""
@@ -56,6 +56,12 @@ class Node:
 
     def refused(self, *names: str, error: IssuanceFailed) -> None:
         self.budgets.record_failure("le", ids(*names), error)
+
+
+def record_issuance(budgets: CaRateLimitBudgets, issuer: str, planned_order: PlannedOrder) -> None:
+    """Record that the CA has accepted an order, and has issued its certificate."""
+    with budgets.tracking_order("certificate", issuer, planned_order) as on_placed:
+        on_placed()
 
 
 def ids(*names: str) -> tuple[Identifier, ...]:

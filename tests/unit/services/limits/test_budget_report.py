@@ -3,7 +3,7 @@ from __future__ import annotations
 from prometheus_client import CollectorRegistry
 
 from acme_manager.services.limits.ca_budgets import BudgetCollector, report_issuer_budgets
-from tests.unit.services.limits.nodes import HOUR, LAG, issuance_error, open_node, order, rate_limit_error
+from tests.unit.services.limits.nodes import HOUR, issuance_error, open_node, order, rate_limit_error
 
 
 def test_report_shows_full_budgets_before_any_order() -> None:
@@ -23,10 +23,9 @@ def test_report_shows_full_budgets_before_any_order() -> None:
             node.order(f"{number}.one.example")
         node.order("0.two.example")
         node.refused("0.two.example", error=issuance_error("dns", "0.two.example"))
-        node.clock.forward(LAG)
         assert (left("new_orders"), left("certificates_per_domain"), left("certificates_per_set")) == (296, 47, 4)
         assert (left("failed_authorizations"), left("consecutive_failures")) == (4, 1151)
-        node.refused("0.two.example", error=rate_limit_error("slow down", 60.0))
+        node.refused("0.two.example", error=rate_limit_error("too many new orders", 60.0))
         assert paused() == node.clock.at.timestamp() + 60
         node.clock.forward(60)
         assert paused() == 0
@@ -52,6 +51,6 @@ def test_name_set_is_shown_without_its_distinguishing_suffix() -> None:
         node.refused("b.example", "a.example", error=rate_limit_error(text, HOUR))
         (pause,) = report_issuer_budgets(node.budgets)["le"].pauses
         assert pause.about == "a.example and 1 more"
-        assert node.budgets.delay_for_order("le", order("a.example", "b.example", renewal=True))[1] == (
+        assert node.budgets.forecast_delay("le", order("a.example", "b.example", renewal=True))[1] == (
             "the CA asked this server to wait before ordering again (a.example and 1 more)"
         )

@@ -1,6 +1,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from contextlib import suppress
 from datetime import timedelta
 
 import attrs
@@ -18,19 +19,18 @@ from acme_manager.errors import (
     IssuanceFailed,
     IssuerRateLimited,
     IssuerUnavailable,
-    NotLeader,
 )
 from acme_manager.services.limits import ca_budgets as module
 from tests.unit.services.limits.nodes import (
     DAY,
     HOUR,
-    LAG,
     Node,
     ids,
     issuance_error,
     open_node,
     order,
     rate_limit_error,
+    record_issuance,
 )
 
 
@@ -40,35 +40,43 @@ def node() -> Iterator[Node]:
         yield opened
 
 
-def test_the_fifth_certificate_with_the_same_names_waits_for_the_lag_and_the_sixth_for_more_than_a_day(
-    node: Node,
-) -> None:
-    for _ in range(4):
+def test_preset_forecasts_a_wait_for_the_sixth_certificate_but_refuses_no_order(node: Node) -> None:
+    for _ in range(5):
         assert node.wait("a.example", "b.example") == (0.0, "")
         node.order("a.example", "b.example")
     limit = "5 certificates per 7 days for this exact set of names (a.example and 1 more)"
-    assert node.wait("b.example", "a.example") == (LAG, limit)
-    node.clock.forward(LAG)
-    node.order("b.example", "a.example")
-    assert node.wait("a.example", "b.example")[0] == 7 * DAY / 5
+    assert node.wait("b.example", "a.example") == (7 * DAY / 5, limit)
     assert node.wait("a.example") == (0.0, "")
+    node.order("b.example", "a.example")
 
 
-def test_a_registered_domain_has_a_budget_of_its_own(node: Node) -> None:
-    for number in range(49):
-        node.order(f"{number}.shop.example.co.uk")
-    assert node.wait("www.example.co.uk") == (LAG, "50 certificates per 7 days for names under example.co.uk")
-    assert node.wait("www.other.co.uk") == (0.0, "")
-    limit = r"issuer 'le'.*50 certificates per 7 days for names under example\.co\.uk.*le\.limits"
-    with pytest.raises(BudgetSpent, match=limit):
-        node.order("a.example.co.uk", "b.other.co.uk")
+def test_configured_limit_is_enforced_for_each_registered_domain() -> None:
+    limits = attrs.evolve(RATE_LIMIT_PRESETS["letsencrypt"], certificates_per_domain=TokenBucketLimit(50, 7 * DAY))
+    with open_node(limits) as node:
+        for number in range(50):
+            node.order(f"{number}.shop.example.co.uk")
+        node.order("www.other.co.uk")
+        limit = r"issuer 'le'.*50 certificates per 7 days for names under example\.co\.uk.*le\.limits"
+        with pytest.raises(BudgetSpent, match=limit):
+            node.order("a.example.co.uk", "b.other.co.uk")
+
+
+@pytest.mark.parametrize("kind", ["new_orders", "certificates_per_domain", "certificates_per_set"])
+def test_order_in_progress_holds_its_token_only_until_it_fails(kind: str) -> None:
+    with open_node(CaRateLimits(preset="none", **{kind: TokenBucketLimit(1, DAY)})) as node:
+        with suppress(IssuerUnavailable), node.budgets.tracking_order("first", "le", order("a.example")):
+            with pytest.raises(BudgetSpent) as caught:
+                node.order("a.example")
+            raise IssuerUnavailable("away")
+        assert caught.value.retry_after == 60
+        node.order("a.example")
 
 
 @pytest.mark.parametrize(("first", "other"), [("2001:db8::1", "2001:db8::ffff"), ("192.0.2.1", "192.0.2.1")])
 def test_addresses_are_counted_like_domains(first: str, other: str) -> None:
     with open_node(CaRateLimits(preset="none", certificates_per_domain=TokenBucketLimit(1, HOUR))) as node:
         node.order(first)
-        assert node.wait(other)[0] == HOUR + HOUR / 20
+        assert node.wait(other)[0] == HOUR
         assert node.wait("2001:db8:0:1::1", "192.0.2.2") == (0.0, "")
 
 
@@ -80,9 +88,9 @@ def test_renewals_are_exempt_from_what_the_ca_exempts_them_from() -> None:
         failed_authorizations=TokenBucketLimit(1, 60),
     )
     for exempt, waits in {
-        RenewalExemption.ALL: (0, 0, 63),
-        RenewalExemption.ARI: (1, 0, 63),
-        RenewalExemption.NONE: (1, 1, 63),
+        RenewalExemption.ALL: (0, 0, 60),
+        RenewalExemption.ARI: (1, 0, 60),
+        RenewalExemption.NONE: (1, 1, 60),
     }.items():
         with open_node(attrs.evolve(figures, renewals_exempt=exempt)) as node:
             node.order("a.example")
@@ -106,8 +114,7 @@ def test_last_tenth_of_orders_is_reserved_for_manual_and_urgent_requests() -> No
     with open_node(CaRateLimits(preset="none", new_orders=TokenBucketLimit(100, 100 * HOUR))) as node:
         for number in range(89):
             node.order(f"{number}.example")
-        assert node.wait("a.example", renewal=True) == (LAG, "100 new orders per 100 hours for this account")
-        node.clock.forward(LAG)
+        assert node.wait("a.example", renewal=True) == (0.0, "")
         node.order("a.example", renewal=True)
         assert node.wait("b.example", renewal=True)[0] == HOUR
         assert node.wait("b.example", renewal=True, urgent=True) == (0.0, "")
@@ -127,9 +134,8 @@ def test_failed_validations_count_for_the_names_that_failed(node: Node) -> None:
                 AcmeProblemDocument("urn:ietf:params:acme:error:rejectedIdentifier", "", 403, "c.example.com"),
             ),
         )
-    lag = HOUR / 20
-    assert node.wait("a.example.com") == (lag + HOUR / 5, "5 failed validations per hour for a.example.com")
-    assert node.wait("*.b.example.com")[0] == lag + HOUR / 5
+    assert node.wait("a.example.com") == (HOUR / 5, "5 failed validations per hour for a.example.com")
+    assert node.wait("*.b.example.com")[0] == HOUR / 5
     assert node.wait("c.example.com") == (0.0, "")
 
 
@@ -161,17 +167,17 @@ def test_success_resets_only_the_consecutive_failure_budget() -> None:
     with open_node(limits) as node:
         for _ in range(2):
             node.refused("a.example", error=issuance_error("dns", "a.example"))
-        assert node.wait("a.example") == (DAY + LAG, "2 consecutive failed validations per 2 days for a.example")
+        assert node.wait("a.example") == (DAY, "2 consecutive failed validations per 2 days for a.example")
         node.budgets.record_success("le", ids("a.example", "b.example"))
         seconds, reason = node.wait("a.example")
-        assert (seconds, reason) == (HOUR / 2 + HOUR / 20, "2 failed validations per hour for a.example")
+        assert (seconds, reason) == (HOUR / 2, "2 failed validations per hour for a.example")
 
 
 @pytest.mark.parametrize(
     ("detail", "problem", "stopped", "goes_on"),
     [
         ("too many new orders (300) from this account in the last 3h0m0s", {}, ["z.example"], []),
-        ("slow down", {}, ["z.example"], []),
+        ("slow down", {}, ["a.example.com,a.example.org"], ["a.example.com", "z.example"]),
         (
             'too many certificates (50) already issued for "example.com" in the last 168h0m0s, retry after 2026-11-25',
             {},
@@ -212,10 +218,12 @@ def test_ca_rate_limit_error_applies_to_its_scope(
     assert node.wait(*stopped[0].split(",")) == (0.0, "")
 
 
-def test_account_wide_ca_limit_applies_to_exempt_renewals_and_without_presets() -> None:
-    with open_node(RATE_LIMIT_PRESETS["none"]) as node:
-        node.refused("a.example", error=rate_limit_error("slow down", 60.0))
-        assert node.wait("b.example", renewal=True, ari=True)[0] == 60.0
+@pytest.mark.parametrize(("preset", "renewal_delay"), [("none", 60.0), ("letsencrypt", 0.0)])
+def test_refusal_of_new_orders_delays_no_exempt_renewal(preset: str, renewal_delay: float) -> None:
+    with open_node(RATE_LIMIT_PRESETS[preset]) as node:
+        node.refused("a.example", error=rate_limit_error("too many new orders", 60.0))
+        assert node.wait("b.example")[0] == 60.0
+        assert node.wait("b.example", renewal=True)[0] == renewal_delay
 
 
 @pytest.mark.parametrize(("retry_after", "believed"), [(None, 900.0), (10.0**9, 7 * DAY)])
@@ -236,10 +244,9 @@ def test_the_next_leader_goes_on_with_the_same_budgets(node: Node) -> None:
         assert next_leader.wait("b.example") == node.wait("b.example") != (0.0, "")
 
 
-def test_follower_cannot_spend_but_records_ca_errors_without_raising(node: Node) -> None:
+def test_former_leader_records_nothing_and_raises_no_error(node: Node) -> None:
     node.shared.leading = False
-    with pytest.raises(NotLeader):
-        node.order("a.example")
+    node.order("a.example")
     node.refused("a.example", error=rate_limit_error("slow down", 60.0))
     node.budgets.record_success("le", ids("a.example"))
     assert node.wait("a.example") == (0.0, "")
@@ -249,7 +256,7 @@ def test_refilled_entries_are_removed(node: Node) -> None:
     node.order("a.example")
     node.refused("a.example", error=rate_limit_error("busy", 60.0))
     assert len(list(node.shared.items("budget/le/"))) == 5
-    node.clock.forward(7 * DAY / 5 + LAG)
+    node.clock.forward(7 * DAY / 5)
     node.order("b.example")
     assert {key.partition("/le/")[2].rpartition(" #")[0] or key for key, _ in node.shared.items("budget/")} == {
         "budget/le/new_orders/",
@@ -265,7 +272,7 @@ def test_entries_of_a_removed_issuer_are_removed(node: Node) -> None:
     node.settings.apply_config(attrs.evolve(node.settings.config, issuers={"other": other}))
     assert node.wait("a.example") == (0.0, "")
     node.clock.forward(60)
-    node.budgets.spend("other", order("a.example"))
+    record_issuance(node.budgets, "other", order("a.example"))
     assert list(node.shared.items("budget/le/")) == []
 
 
@@ -292,14 +299,14 @@ def test_least_significant_entries_are_evicted_first(node: Node, monkeypatch: py
 def test_mass_renewal_evicts_neither_pauses_nor_account_usage(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(module, "_MAX_ENTRIES_PER_ISSUER", 10)
     node.orders(100, *(f"{number}.example" for number in range(2)))
-    node.refused("a.example", error=rate_limit_error("slow down", 600.0))
+    node.refused("a.example", error=rate_limit_error("too many new orders", 600.0))
     expected_entries = {
         key: at for key, at in node.budgets.get_ledger("le").items() if not key.startswith("certificates_per_set/")
     }
     for number in range(20):
-        node.budgets.spend("le", order(f"{number}.example", renewal=True, ari=True))
+        record_issuance(node.budgets, "le", order(f"{number}.example", renewal=True, ari=True))
     node.clock.forward(60)
-    node.budgets.spend("le", order("last.example", renewal=True, ari=True))
+    record_issuance(node.budgets, "le", order("last.example", renewal=True, ari=True))
     assert len(node.budgets.get_ledger("le")) == 11
     assert expected_entries.items() <= node.budgets.get_ledger("le").items()
     assert node.wait("a.example")[0] == 540
@@ -308,25 +315,7 @@ def test_mass_renewal_evicts_neither_pauses_nor_account_usage(node: Node, monkey
 @pytest.mark.parametrize("value", [b"tomorrow", b"\xff", b"9999-12-31T23:59:59", b"2027-11-24T12:00:00"])
 def test_unreadable_or_implausible_entry_does_not_block_orders_for_long(node: Node, value: bytes) -> None:
     node.shared.put("budget/le/new_orders/", value)
-    assert node.wait("a.example")[0] <= 36 + LAG
-
-
-def test_orders_that_fail_leave_the_limits_on_certificates_as_they_were(node: Node) -> None:
-    """Includes renewals: five failed renewals must not leave "0 of 5 certificates" for a first request."""
-    for _ in range(7):
-        with (
-            pytest.raises(IssuanceFailed),
-            node.budgets.charging_order("le", order("a.example", renewal=True, ari=True)),
-        ):
-            raise IssuanceFailed("no such profile")
-    with pytest.raises(IssuerUnavailable), node.budgets.charging_order("le", order("a.example")):
-        raise IssuerUnavailable("away")  # it may still succeed
-    resumed = node.budgets.charging_order("le", order("a.example"), resumed=True)
-    with pytest.raises(IssuanceFailed), resumed:
-        raise IssuanceFailed("no such profile")
-    for _ in range(4):
-        assert node.wait("a.example") == (0.0, "")
-        node.order("a.example")
+    assert node.wait("a.example")[0] <= 36
 
 
 def test_paused_names_can_be_ordered_right_after_unpausing(node: Node) -> None:

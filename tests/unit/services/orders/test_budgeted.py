@@ -9,6 +9,7 @@ import trio
 from trio.testing import MockClock
 
 from acme_manager.config.model import CommonConfig
+from acme_manager.domain.limits.ca_rate_limits import TokenBucketLimit
 from acme_manager.domain.renewal.plan import AriRenewalWindow, RenewalState
 from acme_manager.errors import (
     AcmeProblemDocument,
@@ -21,6 +22,7 @@ from acme_manager.errors import (
 )
 from acme_manager.services.issuers.issuers import ConfiguredIssuer
 from tests.fakes.ca import MemoryCa
+from tests.unit.services.limits.nodes import issuance_error, rate_limit_error
 from tests.unit.services.world import ALICE, NOW, World, certificate_params, open_world, with_limits
 
 
@@ -31,20 +33,35 @@ def left(world: World) -> dict[str, int]:
     for key, full_at in world.budgets.get_ledger("test").items():
         kind = key.partition("/")[0]
         limit = getattr(limits, kind)
-        remaining[kind] = limit.count_available_tokens(full_at - limit.lag, at)
+        remaining[kind] = limit.count_available_tokens(full_at, at)
     return remaining
 
 
-async def test_an_order_that_the_ca_would_refuse_is_not_placed() -> None:
+async def test_order_beyond_a_preset_limit_is_sent_to_the_ca() -> None:
     async with open_world() as world:
         with_limits(world.base.context.settings, "letsencrypt")
-        for number in range(4):
+        for number in range(6):
             await world.certificates.request(ALICE, certificate_params(name=f"n{number}"))
-        with pytest.raises(BudgetSpent, match="5 certificates per 7 days for this exact set of names") as caught:
-            await world.certificates.request(ALICE, certificate_params(name="n4"))
-        assert caught.value.retry_after == 300.0
-        assert len(world.ca.placed) == 4
-        assert left(world) == {"new_orders": 296, "certificates_per_domain": 46, "certificates_per_set": 1}
+        assert len(world.ca.placed) == 6
+        assert left(world) == {"new_orders": 294, "certificates_per_domain": 44, "certificates_per_set": 0}
+
+
+@pytest.mark.parametrize(
+    "error", [IssuerUnavailable("away"), issuance_error("rejectedIdentifier"), rate_limit_error("busy", 0.0)]
+)
+async def test_order_that_the_ca_never_accepted_counts_against_no_limit(error: Exception) -> None:
+    async def refuse(step: str) -> None:
+        if step == "order":
+            raise error
+
+    common = CommonConfig(rate_limit_enabled=True, rate_limit_max_requests=1)
+    async with open_world(before=refuse, common=common) as world:
+        with_limits(world.base.context.settings, "letsencrypt")
+        for _ in range(2):
+            with pytest.raises(type(error)):
+                await world.certificates.request(ALICE, certificate_params())
+        assert [key for key in world.budgets.get_ledger("test") if "paused/" not in key] == []
+        assert list(world.cluster.items("ratelimit/")) == []
 
 
 async def test_renewal_uses_only_the_budgets_that_the_ca_counts() -> None:
@@ -56,10 +73,10 @@ async def test_renewal_uses_only_the_budgets_that_the_ca_counts() -> None:
         assert left(world) == {**before, "certificates_per_set": before["certificates_per_set"] - 1}
 
 
-async def test_only_exempt_renewals_may_exceed_ca_limits() -> None:
+async def test_only_exempt_renewals_may_exceed_configured_limits() -> None:
     """Let's Encrypt exempts renewals in the window that it suggests, and others if the names are the same."""
     async with open_world() as world:
-        with_limits(world.base.context.settings, "letsencrypt")
+        with_limits(world.base.context.settings, "letsencrypt", certificates_per_set=TokenBucketLimit(4, 86400))
         await world.certificates.request(ALICE, certificate_params())
         before = left(world)
         await world.certificates.update(ALICE, certificate_params(san="www.example.com"))
@@ -90,21 +107,16 @@ async def test_a_certificate_for_other_names_is_no_renewal_for_the_ca() -> None:
 @pytest.mark.parametrize(
     ("error", "costs"),
     [
-        (DnsFailed("no such zone"), {"new_orders": 299, "certificates_per_domain": 50, "certificates_per_set": 5}),
+        (DnsFailed("no such zone"), {"new_orders": 299}),
         (
             IssuanceFailed("failed", AcmeProblemDocument("urn:ietf:params:acme:error:dns", "", 400, "example.com")),
             {
                 "new_orders": 299,
-                "certificates_per_domain": 50,
-                "certificates_per_set": 5,
                 "failed_authorizations": 4,
                 "consecutive_failures": 1151,
             },
         ),
-        (  # the order may still succeed
-            IssuerUnavailable("away"),
-            {"new_orders": 299, "certificates_per_domain": 49, "certificates_per_set": 4},
-        ),
+        (IssuerUnavailable("away"), {"new_orders": 299}),
     ],
 )
 async def test_failed_order_uses_no_certificate_budget(error: Exception, costs: dict[str, int]) -> None:
@@ -130,9 +142,10 @@ async def test_resumed_order_is_not_counted_again() -> None:
         with_limits(world.base.context.settings, "letsencrypt")
         with pytest.raises(IssuerUnavailable):
             await world.certificates.request(ALICE, certificate_params())
-        before, down[0] = left(world), False
+        down[0] = False
         await world.certificates.request(ALICE, certificate_params())
-        assert (len(world.ca.resumed), left(world)) == (1, before)
+        assert len(world.ca.resumed) == 1
+        assert left(world) == {"new_orders": 299, "certificates_per_domain": 49, "certificates_per_set": 4}
 
 
 async def test_ca_retry_after_is_respected() -> None:
@@ -144,8 +157,10 @@ async def test_ca_retry_after_is_respected() -> None:
         with pytest.raises(IssuerRateLimited, match="slow down"):
             await world.certificates.request(ALICE, certificate_params())
         with pytest.raises(BudgetSpent, match="the CA asked this server to wait before ordering again") as caught:
-            await world.certificates.request(ALICE, certificate_params(domain="other.example"))
+            await world.certificates.request(ALICE, certificate_params())
         assert caught.value.retry_after == 60.0
+        with pytest.raises(IssuerRateLimited, match="slow down"):  # the CA is asked about other names
+            await world.certificates.request(ALICE, certificate_params(domain="other.example"))
 
 
 async def test_waiting_for_a_free_slot_takes_neither_time_nor_budget(autojump_clock: MockClock) -> None:
@@ -161,8 +176,7 @@ async def test_waiting_for_a_free_slot_takes_neither_time_nor_budget(autojump_cl
                 params = certificate_params(domain=f"{number}.example.com")
                 nursery.start_soon(world.certificates.request, ALICE, params)
             await trio.sleep(60)
-            spent = [key for key, _ in world.cluster.items("budget/") if "certificates_per_set" in key]
-            assert len(spent) == 2
+            assert left(world)["new_orders"] == 298
         assert len(world.state.certificates) == 4
 
 

@@ -33,6 +33,7 @@ from tests.fakes.csr import for_clients
 from tests.fakes.dns import MemoryLookup, memory_dns
 from tests.unit.api.served import Follower
 from tests.unit.dns.fakes import MemoryProvider
+from tests.unit.services.limits.nodes import record_issuance
 from tests.unit.services.world import ALICE, NOW, World, certificate_params, open_world, preflight, with_limits
 
 LETS_ENCRYPT = IssuerMetadata(
@@ -188,7 +189,7 @@ async def test_no_check_crashes_without_a_valid_name(
     preflight_setup: PreflightSetup, challenge: dict[str, str]
 ) -> None:
     with_limits(preflight_setup.world.base.context.settings, "letsencrypt")
-    preflight_setup.world.budgets.spend("test", PlannedOrder(identifiers=(parse_identifier("example.com"),)))
+    record_issuance(preflight_setup.world.budgets, "test", PlannedOrder(identifiers=(parse_identifier("example.com"),)))
     with capture_logs() as logs:
         results = await preflight_setup.run_checks(domain="not_a..name", **challenge)
     assert [result.check for result in results if result.ok is False] == ["names"]
@@ -420,11 +421,13 @@ async def test_exhausted_budget_fails_the_check_with_the_wait_time(preflight_set
     with_limits(preflight_setup.world.base.context.settings, "letsencrypt")
     assert (await preflight_setup.only("budget")).ok is True
     for _ in range(5):
-        preflight_setup.world.budgets.spend("test", PlannedOrder(identifiers=(parse_identifier("example.com"),)))
+        record_issuance(
+            preflight_setup.world.budgets, "test", PlannedOrder(identifiers=(parse_identifier("example.com"),))
+        )
     result = await preflight_setup.only("budget")
-    assert result.ok is False
+    assert result.ok is None
     assert "5 certificates per 7 days for this exact set of names" in result.detail
-    assert result.remedy.startswith(f"wait until {NOW + timedelta(hours=34):%Y-%m-%d} ")
+    assert result.remedy.startswith(f"if the CA refuses, wait until {NOW + timedelta(hours=34):%Y-%m-%d} ")
     assert (await preflight_setup.only("budget", san="www.example.com")).ok is True
     present = Certificate(owner="alice", issuer="test", domain="example.com", fingerprint="f")
     preflight_setup.world.state.publish_certificate(present)

@@ -171,12 +171,12 @@ async def test_ca_pause_recorded_during_clock_error_ends_after_correction(autoju
         there.append(renewing)
         async with wrong_for_a_minute(renewing, timedelta(days=75)):
             assert (
-                renewing.world.budgets.delay_for_order(
+                renewing.world.budgets.forecast_delay(
                     "test", PlannedOrder(identifiers=current_certificate(renewing).identifiers)
                 )[0]
                 > 1800
             )
-        assert renewing.world.budgets.delay_for_order(
+        assert renewing.world.budgets.forecast_delay(
             "test", PlannedOrder(identifiers=current_certificate(renewing).identifiers)
         ) == (
             0.0,
