@@ -113,7 +113,7 @@ def test_orders_reserve_a_tenth_of_limit_and_half_a_day_for_deployment() -> None
     orders = simulate_rate_limited_orders(
         [CertificateRenewalCycle(expires=30 * DAY, due=0.0, lifetime=90 * DAY)] * 10, few, 0.0, 0.0
     )
-    assert [round(at / DAY, 3) for at, *_ in islice(orders, 10)] == [0] * 8 + [0.003, 10.003], "the CA may count later"
+    assert [round(at / DAY, 3) for at, *_ in islice(orders, 10)] == [0] * 9 + [10]
     assert can_renew_all_in_time(1000, 1.1 * DAY, many)
     assert not can_renew_all_in_time(1000, DAY, many)
 

@@ -241,6 +241,7 @@ class CaCapabilities(msgspec.Struct, frozen=True, kw_only=True):
     keys: frozenset[str] = frozenset()  # kinds of keys that it certifies, as domain/certificates/keys.py writes them
     client_auth: ClientAuthSupport = ClientAuthSupport.UNKNOWN
     address_as_common_name: bool = True  # accepts CSRs whose common name is an IP address
+    redundant_names: bool = True  # accepts a wildcard together with a name that the wildcard covers
     needs_contact: bool = False  # accepts only accounts with a contact
     reuses_authorizations: bool = False  # accepts an earlier validation of a name instead of a new one, for some days
 
@@ -270,6 +271,7 @@ _CAPABILITIES_BY_CAA_IDENTITY = {
         keys=frozenset({"RSA-2048", "RSA-3072", "RSA-4096", "ECDSA-256", "ECDSA-384"}),
         client_auth=ClientAuthSupport.LEFT_OUT,
         address_as_common_name=False,
+        redundant_names=False,
         reuses_authorizations=True,
     ),
     "pki.goog": CaCapabilities(  # https://pki.goog/updates/may2025-clientauth.html

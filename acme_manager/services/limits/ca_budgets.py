@@ -198,8 +198,6 @@ class CaRateLimitBudgets:
         if is_paused_names_problem(error.problem):  # waiting does not help: a user has to unpause them
             self.record_success(issuer, names)
             return
-        if isinstance(error, IssuerRateLimited) and error.problem is None and error.retry_after is None:
-            return  # a proxy before the CA limits requests, not orders (issuance/rate_limiter.py)
         if isinstance(error, IssuerRateLimited):
             seconds = min(
                 _DEFAULT_PAUSE_SECONDS if error.retry_after is None else error.retry_after, budget.MAX_CA_PAUSE_SECONDS

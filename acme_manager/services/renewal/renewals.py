@@ -445,7 +445,10 @@ class RenewalScheduler:
         self._metrics.count_failure(self._state.get_renewal_issuer(certificate), cause)
         level = logging.INFO
         event = "renewal failed"
-        if cause.cure is FailureRecovery.PERSON and (state.cause, state.error) != (previous.cause, previous.error):
+        if state.cure == FailureRecovery.PERSON.value and (state.cause, state.error) != (
+            previous.cause,
+            previous.error,
+        ):
             level = logging.ERROR
             event = "renewal failed, needs manual action"
         _log.log(

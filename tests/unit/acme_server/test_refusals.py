@@ -27,6 +27,7 @@ from acme_manager.domain.certificates.keys import KeyType, generate_private_key,
 from acme_manager.domain.certificates.names import parse_identifier
 from acme_manager.domain.cluster import formats
 from acme_manager.domain.limits.ca_budget import PlannedOrder
+from acme_manager.domain.limits.ca_rate_limits import TokenBucketLimit
 from acme_manager.domain.renewal.plan import AriRenewalWindow, RenewalState
 from acme_manager.domain.request_bodies import OperationParams
 from acme_manager.domain.text.encoding import encode_base64url
@@ -218,6 +219,9 @@ async def test_renewal_in_ari_window_is_exempt_from_rate_limits() -> None:
         www = PlannedOrder(identifiers=(parse_identifier("www.example.com"),))
         while not budgets.forecast_delay("test", www)[0]:
             record_issuance(budgets, "test", www)
+        await client.certificate("www.example.com")  # a preset refuses no order
+        configured = TokenBucketLimit(5, 7 * 86400)
+        with_limits(server.world.base.context.settings, "letsencrypt", certificates_per_set=configured)
         assert (await client.order("www.example.com"))[0].status_code == 429
         ((key, present),) = state.certificates.items()
         now = budgets.now()

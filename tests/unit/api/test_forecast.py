@@ -11,7 +11,7 @@ from acme_manager.domain.hosts.host_report import AgentHostReport, InstalledCert
 from acme_manager.domain.limits.ca_rate_limits import CaRateLimits, TokenBucketLimit
 from acme_manager.domain.renewal.plan import RenewalState
 from acme_manager.domain.times import format_go_time, to_unix_milliseconds
-from acme_manager.errors import IssuerRateLimited, IssuerUnavailable
+from acme_manager.errors import IssuerUnavailable
 from tests.unit.api.cluster.forecasts import (
     DAY,
     MAIL,
@@ -24,6 +24,7 @@ from tests.unit.api.cluster.forecasts import (
     store_certificates,
 )
 from tests.unit.api.world import Api
+from tests.unit.services.limits.nodes import pause_new_orders
 from tests.unit.services.world import NOW, MovableClock
 
 __all__ = ["api", "clock"]  # fixtures
@@ -120,11 +121,9 @@ async def test_failing_renewal_worker_and_long_ca_backoff_are_forecast(
     times = {"expires": format_go_time(NOW + 3 * DAY), "renewal_date": format_go_time(NOW + DAY)}
     store_certificates(api, issued("short.example", age=3, days=6, **times))
     for days, until in ((2, None), (4, 3)):
-        api.world.budgets.record_failure(
-            "test", [], IssuerRateLimited("too many", retry_after=days * DAY.total_seconds())
-        )
+        pause_new_orders(api.world.budgets, "test", days * DAY.total_seconds())
         assert (await forecast(api)).get("until") == until
-    api.world.budgets.record_failure("test", [], IssuerRateLimited("too many", retry_after=0))
+    pause_new_orders(api.world.budgets, "test", 0)
     assert "until" not in await forecast(api)
     with (
         pytest.raises(IssuerUnavailable),

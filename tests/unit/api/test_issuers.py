@@ -14,7 +14,7 @@ from tests.unit.services.world import with_limits
 async def test_admin_sees_all_issuers_and_remaining_rate_limits() -> None:
     async with open_api() as api:
         with_limits(api.world.base.context.settings, "letsencrypt")
-        for _ in range(4):
+        for _ in range(5):
             record_issuance(api.world.budgets, "test", PlannedOrder(identifiers=(parse_identifier("www.example.com"),)))
         too_many = AcmeProblemDocument("urn:ietf:params:acme:error:rateLimited", "too many", 429, "b.example.com")
         api.world.budgets.record_failure(
@@ -41,13 +41,13 @@ async def test_admin_sees_all_issuers_and_remaining_rate_limits() -> None:
         "renewals_exempt": "all",
     }
     assert test["budget"] == [
-        {"limit": "new_orders", "count": 300, "left": 287},  # 4, and the lag of 5 minutes
+        {"limit": "new_orders", "count": 300, "left": 295},
         {
             "limit": "certificates_per_set",
             "about": "www.example.com",
             "count": 5,
             "left": 0,
-            "next_free": "2026-11-24T12:05:00Z",
+            "next_free": "2026-11-25T21:36:00Z",
         },
     ]
     assert test["paused"] == [{"about": "b.example.com", "until": "2026-11-24T12:10:00Z"}]

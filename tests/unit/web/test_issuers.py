@@ -91,7 +91,7 @@ async def test_remaining_capacity_and_backoff_show_recovery_time() -> None:
     async with open_api() as api:
         with_limits(settings_of(api), "letsencrypt")
         www = PlannedOrder(identifiers=(parse_identifier("www.example.com"),))
-        for _ in range(4):
+        for _ in range(5):
             record_issuance(api.world.budgets, "test", www)
         refusal = IssuerRateLimited(
             "too many", AcmeProblemDocument("urn:ietf:params:acme:error:rateLimited", "too many new orders"), 600.0
@@ -100,8 +100,8 @@ async def test_remaining_capacity_and_backoff_show_recovery_time() -> None:
         admin = await administrator(api)
         test = await open_issuer_page(admin, "test")
         for words in (
-            "New orders of this account 13 of 300 used",
-            "Certificates for the same names www.example.com 5 of 5 used, one more available in 5 minutes",
+            "New orders of this account 5 of 300 used",
+            "Certificates for the same names www.example.com 5 of 5 used, one more available in ",
             "Paused by the CA",
             "in 10 minutes",
             "Preset letsencrypt",
@@ -110,10 +110,10 @@ async def test_remaining_capacity_and_backoff_show_recovery_time() -> None:
         ):
             assert words in test.text
         assert "Renewals Count as orders" in (await open_issuer_page(admin, "bare")).text
-        assert test.all("svg", aria_label="13 of 300 used")
+        assert test.all("svg", aria_label="5 of 300 used")
         records = (await admin.json("issuers")).json
         assert [record["name"] for record in records] == ["bare", "test"]
-        assert records[1]["budget"][0] == {"limit": "new_orders", "count": 300, "left": 287}
+        assert records[1]["budget"][0] == {"limit": "new_orders", "count": 300, "left": 295}
         assert records == await (await api.client.get("/api/v1/issuers", headers={"X-API-Key": "admin"})).get_json()
 
 

@@ -64,6 +64,11 @@ def record_issuance(budgets: CaRateLimitBudgets, issuer: str, planned_order: Pla
         on_placed()
 
 
+def pause_new_orders(budgets: CaRateLimitBudgets, issuer: str, seconds: float) -> None:
+    """Record that the CA refuses the account's new orders for some time."""
+    budgets.record_failure(issuer, ids("a.example"), rate_limit_error("too many new orders", seconds))
+
+
 def ids(*names: str) -> tuple[Identifier, ...]:
     return tuple(parse_identifier(name) for name in names)
 

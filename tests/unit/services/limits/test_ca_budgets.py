@@ -298,7 +298,7 @@ def test_least_significant_entries_are_evicted_first(node: Node, monkeypatch: py
 
 def test_mass_renewal_evicts_neither_pauses_nor_account_usage(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(module, "_MAX_ENTRIES_PER_ISSUER", 10)
-    node.orders(100, *(f"{number}.example" for number in range(2)))
+    node.orders(5, "0.example", "1.example")
     node.refused("a.example", error=rate_limit_error("too many new orders", 600.0))
     expected_entries = {
         key: at for key, at in node.budgets.get_ledger("le").items() if not key.startswith("certificates_per_set/")

@@ -95,9 +95,16 @@ async def test_other_certificates_and_other_owners_have_counts_of_their_own() ->
 
 
 @pytest.mark.parametrize(
-    "error", [StorageUnavailable("sealed"), CertificateExists("x"), IssuerUnavailable("away"), IssuanceFailed("budget")]
+    "error",
+    [
+        StorageUnavailable("sealed"),
+        CertificateExists("x"),
+        IssuerUnavailable("away"),
+        IssuanceFailed("refused", REJECTION),
+        IssuerRateLimited("too many", REJECTION, 60),
+    ],
 )
-async def test_failure_before_contacting_the_ca_is_not_counted(error: Exception) -> None:
+async def test_order_that_the_ca_never_accepted_is_not_counted(error: Exception) -> None:
     async with _setting() as at:
         with pytest.raises(type(error)):
             at.order(fails=error, placed=False)
@@ -105,19 +112,11 @@ async def test_failure_before_contacting_the_ca_is_not_counted(error: Exception)
         at.order()
 
 
-@pytest.mark.parametrize(
-    ("error", "placed"),
-    [
-        (IssuerUnavailable("no certificate yet"), True),
-        (IssuanceFailed("invalid"), True),
-        (IssuanceFailed("refused", REJECTION), False),
-        (IssuerRateLimited("too many", REJECTION, 60), False),
-    ],
-)
-async def test_order_sent_to_the_ca_is_counted_regardless_of_outcome(error: Exception, placed: bool) -> None:
+@pytest.mark.parametrize("error", [IssuerUnavailable("no certificate yet"), IssuanceFailed("invalid", REJECTION)])
+async def test_order_that_the_ca_accepted_is_counted_regardless_of_outcome(error: Exception) -> None:
     async with _setting() as at:
         with pytest.raises(type(error)):
-            at.order(fails=error, placed=placed)
+            at.order(fails=error, placed=True)
         assert at.counts() == [1]
         with pytest.raises(RateLimited):
             at.order()

@@ -22,6 +22,7 @@ from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.certificates.keys import DEFAULT_KEY_TYPE, PrivateKey, create_csr, generate_private_key
 from acme_manager.domain.certificates.names import Identifier, parse_identifier
 from acme_manager.domain.limits.ca_budget import PlannedOrder
+from acme_manager.domain.limits.ca_rate_limits import TokenBucketLimit
 from acme_manager.domain.renewal.plan import AriRenewalWindow, RenewalState
 from acme_manager.domain.request_bodies import PreflightResult
 from acme_manager.errors import ConfigInvalid, DnsFailed, IssuerUnavailable, ValidationError
@@ -417,7 +418,7 @@ async def test_running_operation_fails_the_check_only_on_the_leader(preflight_se
     assert "node-b" in result.detail
 
 
-async def test_exhausted_budget_fails_the_check_with_the_wait_time(preflight_setup: PreflightSetup) -> None:
+async def test_exhausted_budget_warns_and_fails_only_for_a_configured_limit(preflight_setup: PreflightSetup) -> None:
     with_limits(preflight_setup.world.base.context.settings, "letsencrypt")
     assert (await preflight_setup.only("budget")).ok is True
     for _ in range(5):
@@ -431,6 +432,8 @@ async def test_exhausted_budget_fails_the_check_with_the_wait_time(preflight_set
     assert (await preflight_setup.only("budget", san="www.example.com")).ok is True
     present = Certificate(owner="alice", issuer="test", domain="example.com", fingerprint="f")
     preflight_setup.world.state.publish_certificate(present)
+    configured = TokenBucketLimit(5, 7 * 86400)
+    with_limits(preflight_setup.world.base.context.settings, "letsencrypt", certificates_per_set=configured)
     assert (await preflight_setup.only("budget")).ok is False
     window = AriRenewalWindow(start=NOW, end=NOW + timedelta(days=1))
     preflight_setup.world.state.publish_renewal_state(present.id.key, RenewalState(leaf="f", ari=window))

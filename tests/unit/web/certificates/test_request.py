@@ -13,7 +13,7 @@ from acme_manager.domain.access.token import Scope
 from acme_manager.domain.audit.search import AuditSearchCriteria
 from acme_manager.domain.certificates.certificate import CertificateId
 from acme_manager.domain.certificates.names import parse_identifier
-from acme_manager.errors import InvalidRequest, IssuerRateLimited, StorageUnavailable
+from acme_manager.errors import InvalidRequest, StorageUnavailable
 from acme_manager.http_server.forwarding.forward import ForwardingTimeouts
 from acme_manager.ports.issuance import IssuerMetadata
 from acme_manager.services.certificates.choices import RequestChoiceService
@@ -25,6 +25,7 @@ from tests.unit.api.served import Follower
 from tests.unit.api.world import ADMIN, open_api
 from tests.unit.services.cataloguing import certificate
 from tests.unit.services.certificates.helpers import csr_for
+from tests.unit.services.limits.nodes import pause_new_orders
 from tests.unit.services.world import ALICE, certificate_params, preflight
 from tests.unit.web.browser import Browser, Page, administrator, owner
 
@@ -271,8 +272,7 @@ async def test_issuer_choices_show_status_in_html_and_json() -> None:
         api.world.ca.said = IssuerMetadata(profiles={"shortlived": "six days"})
         api.world.issuer_health.record_check("test", None)
         api.world.issuer_health.record_check("bare", StorageUnavailable("the account can't be read"))
-        error = IssuerRateLimited("slow down", retry_after=3600)
-        api.services.limits.budgets.record_failure("other", EXAMPLE_NAMES, error)
+        pause_new_orders(api.services.limits.budgets, "other", 3600)
         alice = await owner(api)
         page = await alice.get(FORM)
         assert page.id("in-issuer").one("option", value="test").text == "test"

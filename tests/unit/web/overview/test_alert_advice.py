@@ -32,6 +32,7 @@ from tests.fakes.single_node import SingleNode
 from tests.integration.site import case
 from tests.unit.api.cluster.forecasts import issued
 from tests.unit.api.world import Api, open_api
+from tests.unit.services.limits.nodes import pause_new_orders
 from tests.unit.services.world import ALICE, NOW, MovableClock, certificate_params
 from tests.unit.web.browser import Browser, administrator, owner
 
@@ -331,7 +332,7 @@ async def test_every_node_alert_shows_remedy_until_fixed() -> None:
             moved_window_entries(api.world.cluster).put("test", windows)
             async with view.expect_alert("windows", "test"):
                 moved_window_entries(api.world.cluster).remove("test")
-            api.world.budgets.record_failure("test", [], errors.IssuerRateLimited("too many", retry_after=60))
+            pause_new_orders(api.world.budgets, "test", 60)
             async with view.expect_alert("rate_limit", "test"):
                 clock.at += timedelta(minutes=2)
 
