@@ -33,6 +33,11 @@ dry_run_option = click.option(
     help="Show what the command would do, and change nothing.",
 )
 confirmation_options = combine_options(dry_run_option, yes_option)
+allow_in_use_option = click.option(
+    "--allow-in-use",
+    is_flag=True,
+    help="Continue even if names in use are lost, or clients may reject the certificate.",
+)
 
 
 def confirm_action(
@@ -71,6 +76,16 @@ def confirm_update(
     else:
         for line in _describe_details(objects, impacts=()):
             print_note(line)
+
+
+def reject_lost_names(preview: JsonObject, advice: str) -> None:
+    """Raise CliError if a certificate's next version lacks names in use. For commands that can't ask a person."""
+    if not preview.get("lost_names"):  # an older server does not send the field
+        return
+    heading = f"names in use would stop working: {', '.join(preview['lost_names'])}. Nothing was changed."
+    raise CliError(
+        "\n".join([heading, *describe_impact(preview["impact"])]), f"{advice} To continue anyway, add --allow-in-use."
+    )
 
 
 def end_if_dry_run(

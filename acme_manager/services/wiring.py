@@ -350,7 +350,7 @@ def make_services(
         host_access=host_access,
         impact=impact,
         certificate_moves=moves,
-        imports=build_import_services(deps, issuing, lifecycle.actions),
+        imports=build_import_services(deps, issuing, lifecycle.actions, impact),
         metadata_changes=BulkMetadataChanges(operations=operations, certificates=lifecycle.actions, moves=moves),
         cleanup=build_storage_cleanup(deps, revocations.revoker, activity.reports, audit),
         dismissed_checklist_steps=DismissedChecklistSteps(deps),

@@ -45,8 +45,8 @@ async def import_certificate(
         request.audit_action = None
     result = await current_services().imports.importer.import_files(caller, files, password, options)
     request.audit_object = result.certificate.key
-    if result.warnings:
-        request.audit_detail = f"accepted warnings: {'; '.join(result.warnings)}"
+    if result.review.warnings:
+        request.audit_detail = f"accepted warnings: {'; '.join(result.review.warnings)}"
     return result
 
 

@@ -12,9 +12,11 @@ from acme_manager.admin_cli.command import command
 from acme_manager.admin_cli.commands.certificate_lookup import CertificateRef, find_certificate
 from acme_manager.admin_cli.confirmation import (
     IRREVERSIBLE,
+    allow_in_use_option,
     confirm_action,
     confirmation_options,
     end_if_dry_run,
+    reject_lost_names,
     request_impacts,
 )
 from acme_manager.admin_cli.durations import convert_day_range
@@ -84,6 +86,7 @@ def _require_text(value: str) -> str:
 @click.option("--renewal-note", metavar="TEXT", help="How to obtain the next certificate. Reminders include the note.")
 @click.option("--bundle/--no-bundle", default=None, help="Include the chain in the file that agents install.")
 @list_option("--label", "labels", metavar="KEY=VALUE", help="Labels for searches and bulk operations.")
+@allow_in_use_option
 @confirmation_options
 @click.pass_obj
 def import_certificate(
@@ -98,19 +101,23 @@ def import_certificate(
     """Import a purchased certificate, or its next version.
 
     Give the certificate, its chain and its private key in any order, as PEM, DER, PKCS#7, PKCS#12 or ZIP files. The
-    files are sent to the server. The command asks for confirmation if, for example, names would be dropped.
+    files are sent to the server. The command asks for confirmation if, for example, names would be dropped. If
+    hosts or clients use these names, --yes also needs --allow-in-use.
     """
     client = session.client if owner else session.token_client
     if client.is_admin and not owner:
         raise InvalidInput(
             "an admin API key owns no certificates", "Add --owner OWNER, with the name of a team or service."
         )
+    allow_in_use = settings.pop("allow_in_use")
     body = {
         **omit_unset(settings),
         "labels": ",".join(settings["labels"] or ()),
         "files": [{"name": name, "base64": base64.b64encode(read_input_file(name)).decode()} for name in file_names],
         "password": read_secret_file(password_file) if password_file else "",
     }
+    if allow_in_use:  # an older server refuses the field
+        body["allow_in_use"] = True
     try:
         preview = _post(client, "/certificate/import", owner, {**body, "preview": True})
     except ApiError as error:
@@ -123,11 +130,15 @@ def import_certificate(
 
     action = f"Import {preview['id']}, valid until {format_time(preview['settings']['expires'])}"
     warnings = [f"Warning: {warning}" for warning in preview["warnings"]]
+    impact = preview.get("impact")
+    impacts = [impact] if impact and impact["in_use"] else []
     for notice in preview["notices"]:
         print_note(f"Note: {notice}.")
-    end_if_dry_run(session, action, objects=[f"Names: {', '.join(preview['names'])}", *warnings])
+    end_if_dry_run(session, action, objects=[f"Names: {', '.join(preview['names'])}", *warnings], impacts=impacts)
+    if not allow_in_use and (yes or not can_prompt()):
+        reject_lost_names(preview, "Check the files and --name.")
     if warnings:
-        confirm_action(session, action, yes=yes, objects=warnings)
+        confirm_action(session, action, yes=yes, objects=warnings, impacts=impacts)
     result = _post(client, "/certificate/import", owner, {**body, "accept_warnings": bool(warnings)})
     session.print_result(result, f"Imported {result['id']}, valid until {format_time(result['settings']['expires'])}.")
     if result["previous_needs_revocation"]:

@@ -27,6 +27,7 @@ from acme_manager.http_server.requests.request import current_request, current_s
 from acme_manager.http_server.responses.json import json_response
 from acme_manager.http_server.responses.paging import PageQuery, paginate_as_json
 from acme_manager.services.certificate_store.pending_csrs import PendingCsr
+from acme_manager.services.impact.model import Impact
 from acme_manager.services.imports.uploads import UploadedFile
 
 routes = Blueprint("imported_certificates", __name__, url_prefix="/api/v1")
@@ -56,7 +57,9 @@ class ImportParams(ImportOptions):
     - `renewal_note`: how to obtain the next certificate. Reminders include the note.
     - `labels`, `bundle`: as in POST `/api/v1/certificate`.
     - `accept_warnings`: import the certificate even if, for example, names are dropped or it expires sooner.
-    - `preview`: only validate the files, and return the warnings.
+    - `allow_in_use`: accept the warnings, and also a certificate that clients would reject, for example because its
+      chain is incomplete. A compromised key is never accepted.
+    - `preview`: only validate the files, and return the warnings and the impact.
     """
 
     files: tuple[ImportedFile, ...] = limited_list_field(MAX_BODY_BYTES, MAX_IMPORTED_FILES)
@@ -75,12 +78,16 @@ class ImportResponse(CertificateReference, frozen=True, kw_only=True):
 
     - `settings`: the stored record, as in `/api/v1/certificate/metadata`.
     - `warnings`: the possible mistakes, which need `accept_warnings`. `notices` say which input was not used.
+    - `lost_names`: the names in use for which the certificate is not valid.
+    - `impact`: the hosts and clients that the import may break; null for a new certificate.
     - `previous_needs_revocation`: a bulk operation requires you to revoke the previous version at its CA.
     """
 
     names: list[str]
     settings: Certificate
     warnings: list[str]
+    lost_names: list[str]
+    impact: Impact | None
     notices: list[str]
     previous_needs_revocation: bool
 
@@ -119,7 +126,9 @@ async def import_certificate() -> Response:
             **msgspec.structs.asdict(build_certificate_reference(result.certificate)),
             names=[name.value for name in result.certificate.identifiers],
             settings=result.certificate,
-            warnings=list(result.warnings),
+            warnings=list(result.review.warnings),
+            lost_names=list(result.review.lost_names),
+            impact=result.review.impact,
             notices=list(result.notices),
             previous_needs_revocation=result.previous_needs_revocation,
         )

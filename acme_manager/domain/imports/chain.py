@@ -1,25 +1,32 @@
-"""Finds the leaf among uploaded certificates, and builds and validates its chain."""
+"""Finds the leaf among uploaded certificates, and builds its chain."""
 
 from __future__ import annotations
 
 import re
-from collections.abc import Container, Iterator, Sequence
+from collections.abc import Container, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from datetime import datetime
 
 import msgspec
 from cryptography import x509
 
-from acme_manager.domain.certificates.client_validation import TrustStore, is_issued_by, validate_as_client
+from acme_manager.domain.certificates.client_validation import (
+    UNKNOWN_ROOTS,
+    TrustStore,
+    is_issued_by,
+    validate_as_client,
+)
 from acme_manager.domain.certificates.keys import (
     UNREADABLE_X509,
     describe_key_weakness,
     encode_public_key_info,
     list_common_names,
     parse_leaf_certificate,
+    split_chain,
 )
 from acme_manager.domain.certificates.names import Identifier, parse_identifier
 from acme_manager.domain.discovery.pem_files import is_ca_certificate
+from acme_manager.domain.hosts.verification import is_name_covered
 from acme_manager.domain.limits.sizes import KIB, MAX_IMPORTED_CHAIN_BYTES, truncate_text
 from acme_manager.domain.text.name_lists import format_truncated_name_list
 from acme_manager.errors import InvalidRequest
@@ -37,13 +44,23 @@ class ImportedLeaf(msgspec.Struct, frozen=True, kw_only=True):
     names: tuple[Identifier, ...]
     has_alternative_names: bool
 
+    def list_missing_names(self, expected: Iterable[Identifier]) -> list[str]:
+        """Return the expected names that the certificate does not cover, not even with a wildcard."""
+        names = {name.value for name in self.names}
+        return [name.value for name in expected if not is_name_covered(names, name.value)]
+
 
 class ImportedChain(msgspec.Struct, frozen=True, kw_only=True):
     """The chain that services send, leaf first. `warning` says why clients may not trust the chain."""
 
     pem: str
+    trust: TrustStore  # against which the version check validates the chain
     warning: str
     unused_subjects: Sequence[str]  # of the uploaded certificates that are neither in the chain nor roots
+
+    def has_leaf_of(self, other_pem: str) -> bool:
+        """Return True if another chain starts with the same certificate."""
+        return split_chain(self.pem)[0] == split_chain(other_pem)[0]
 
 
 @contextmanager
@@ -107,32 +124,26 @@ def build_chain(
     system_roots: Sequence[x509.Certificate],
     now: datetime,
 ) -> ImportedChain:
-    """Sort the chain, and complete it from the CAs of the current version. Raises InvalidRequest for any defect."""
+    """Sort the chain, and complete it from the CAs of the current version. Raises InvalidRequest."""
     current_cas = x509.load_pem_x509_certificates(current_chain.encode()) if current_chain.strip() else []
     available = [*uploaded, *current_cas]
     roots = [*filter(_is_self_issued, available), *system_roots]
     path = validate_as_client([leaf, *available], now, trust=TrustStore(roots)).path
     anchor = path[-1]
+    served = _select_served_certificates(path, available, now)
+    trust = TrustStore([anchor])
     warning = ""
     if _is_self_issued(leaf):
         warning = "the certificate is self-signed, so only clients that trust this exact certificate accept it"
     elif anchor == leaf:
-        raise InvalidRequest(
-            f"the chain is incomplete: add the CA certificate {_quote(leaf.issuer)} that has signed the certificate. "
-            "CAs offer that file as the intermediate certificate, the chain or the CA bundle",
-            "files",
-        )
+        # The version check tells a missing CA certificate from a CA certificate that does not match the signature.
+        served = [leaf, *(ca for ca in uploaded if ca.subject == leaf.issuer)]
+        trust = UNKNOWN_ROOTS
     elif anchor not in roots and anchor not in current_cas:
         warning = (
             f"the chain is incomplete unless {_quote(anchor.issuer)} is a root that your clients trust. To have the "
             "chain checked, add that CA's certificate to the files"
         )
-    defects = validate_as_client(path, now, trust=TrustStore([anchor])).describe_defects()
-    if defects:
-        raise InvalidRequest(
-            f"clients would reject the certificate: {defects}. Check that the files are right", "files"
-        )
-    served = _select_served_certificates(path, available, now)
     pem = to_pem(served)
     if len(pem) > MAX_IMPORTED_CHAIN_BYTES:
         raise InvalidRequest(
@@ -140,7 +151,9 @@ def build_chain(
             "files",
         )
     unused = [certificate for certificate in uploaded if certificate not in served and certificate not in roots]
-    return ImportedChain(pem=pem, warning=warning, unused_subjects=[_quote(other.subject) for other in unused])
+    return ImportedChain(
+        pem=pem, trust=trust, warning=warning, unused_subjects=[_quote(other.subject) for other in unused]
+    )
 
 
 def _select_served_certificates(

@@ -42,6 +42,7 @@ class ImportOptions(ImportedCertificateParams):
     renewal_note: str = ""
     bundle: bool | None = None
     accept_warnings: bool = False
+    allow_in_use: bool = False
     preview: bool = False
 
 

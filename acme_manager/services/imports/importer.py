@@ -15,22 +15,20 @@ from acme_manager.domain.access.token import Token
 from acme_manager.domain.certificates.certificate import Certificate, StoredCertificate
 from acme_manager.domain.certificates.keys import (
     KeyType,
-    compute_effective_expiry,
     describe_public_key,
     encryption_to_key_type,
-    extract_leaf_public_key,
     split_chain,
 )
 from acme_manager.domain.certificates.names import normalize_name
 from acme_manager.domain.imports.chain import ImportedChain, ImportedLeaf, build_chain, find_leaf
-from acme_manager.domain.imports.replacement import iter_leaf_warnings, iter_replacement_warnings, list_missing_names
 from acme_manager.domain.imports.requests import ImportOptions
 from acme_manager.domain.request_bodies import RevocationReason
 from acme_manager.domain.text.name_lists import format_truncated_name_list
-from acme_manager.errors import InvalidRequest, Unavailable, ValidationError
+from acme_manager.errors import InvalidRequest, Unavailable
 from acme_manager.net.system_roots import read_system_roots
 from acme_manager.services.certificate_store.versions import RevokedSerials
 from acme_manager.services.imports.keys import ImportKeyFinder, KeySource
+from acme_manager.services.imports.review import ImportReview, ImportReviewer
 from acme_manager.services.imports.targets import ImportTarget, ImportTargets
 from acme_manager.services.imports.uploads import Upload, UploadedFile, UploadReader
 from acme_manager.services.orders.issuing import IssuanceService
@@ -42,24 +40,12 @@ from acme_manager.util.concurrency import compute_in_thread
 _log = structlog.get_logger(__name__)
 
 
-class UnacceptedWarnings(InvalidRequest):
-    """An import has warnings that the caller has not accepted."""
-
-    def __init__(self, warnings: Sequence[str]) -> None:
-        super().__init__(
-            f"nothing was imported: {'; '.join(warnings)}. To import the certificate anyway, set 'accept_warnings'",
-            "accept_warnings",
-            [ValidationError("accept_warnings", warning) for warning in warnings],
-        )
-        self.warnings = warnings
-
-
 @attrs.frozen(kw_only=True)
 class ImportResult:
-    """The imported certificate. `warnings` need the caller's consent, and `notices` don't."""
+    """The imported certificate. `notices` need no confirmation."""
 
     certificate: Certificate
-    warnings: Sequence[str]
+    review: ImportReview
     notices: Sequence[str]
     previous_needs_revocation: bool
 
@@ -71,6 +57,7 @@ class CertificateImporter:
     deps: NodeDeps
     targets: ImportTargets
     keys: ImportKeyFinder
+    reviewer: ImportReviewer
     issuing: IssuanceService
     orders: ManualOrders
     revoked: RevokedSerials
@@ -79,7 +66,7 @@ class CertificateImporter:
     async def import_files(
         self, caller: Token, files: Sequence[UploadedFile], password: str, options: ImportOptions
     ) -> ImportResult:
-        """Import a certificate. Raises UnacceptedWarnings, and the errors of `ImportTargets.run_as_job`."""
+        """Import a certificate. Raises ImportNotConfirmed, and the errors of `ImportTargets.run_as_job`."""
         upload = await self._reader.read(files, password)
         leaf = await compute_in_thread(find_leaf, upload.certificates, upload.private_keys)
         id = options.to_certificate_id(caller.username, leaf.names[0].value)
@@ -94,14 +81,14 @@ class CertificateImporter:
         chain = await compute_in_thread(self._build_chain, leaf, upload, target)
         settings = _choose_settings(leaf, key, options, target)
         requested = await self.targets.validate_settings(caller, target, key.settings, **settings)
-        self._reject_compromised_key(leaf, chain, key, target)
-        self._reject_revoked_certificate(leaf)
+        review = await self.reviewer.review(leaf, chain, key, target.current)
         # The record of a host's key has the names of its CSR, to which the CA may have added names.
         all_names = ",".join(name.value for name in (*requested.identifiers, *leaf.names))
         self.targets.authorize_names(caller, replace(requested, san=all_names), request_approval=not options.preview)
+        review.require_confirmation(options)
 
         current = target.current
-        if current is not None and current.certificate.imported and _has_same_leaf(current, chain):
+        if current is not None and current.certificate.imported and chain.has_leaf_of(current.cert):
             revocation_reason = None
             stored = self.orders.build_edited_version(requested, chain.pem, current, target.version)
         else:
@@ -110,14 +97,12 @@ class CertificateImporter:
             revocation_reason = self.deps.state.bulk_revocation_reason_for(current.certificate) if current else None
         result = ImportResult(
             certificate=stored.certificate,
-            warnings=list(self._iter_warnings(leaf, chain, key, target)),
+            review=review,
             notices=list(_iter_notices(upload, chain, key, target)),
             previous_needs_revocation=revocation_reason is not None,
         )
         if options.preview:
             return result
-        if result.warnings and not options.accept_warnings:
-            raise UnacceptedWarnings(result.warnings)
         await self._store(stored, target)
         if current is not None and current.certificate.imported and result.previous_needs_revocation:
             report_unrevoked_import(target.id, current.certificate.serial)
@@ -137,47 +122,6 @@ class CertificateImporter:
             now=self.deps.clock.now(),
         )
 
-    def _reject_compromised_key(
-        self, leaf: ImportedLeaf, chain: ImportedChain, key: KeySource, target: ImportTarget
-    ) -> None:
-        reason = ""
-        if self.revoked.has_leaked_key(StoredCertificate(certificate=Certificate(), cert=chain.pem)):
-            reason = "the key was reported as compromised"
-        elif target.current is not None and extract_leaf_public_key(target.current.cert) == leaf.public_key:
-            reason = self.issuing.key_reuse.find_reason_to_replace_key(target.current.certificate)
-        elif key.earlier_version is not None:
-            reason = self.issuing.key_reuse.find_reason_to_replace_key(key.earlier_version)
-        if reason:
-            raise InvalidRequest(
-                f"the certificate's key can't be used again, because {reason}: get a certificate for a new CSR", "files"
-            )
-
-    def _reject_revoked_certificate(self, leaf: ImportedLeaf) -> None:
-        """Raise InvalidRequest if a private CA, whose serial numbers are random, has revoked the certificate."""
-        private_cas = filter(self.deps.issuers.is_private_ca, self.deps.issuers.names())
-        if self.revoked.is_revoked(f"{leaf.certificate.serial_number:x}", private_cas):
-            raise InvalidRequest("the private CA has revoked this certificate: get a new certificate", "files")
-
-    def _iter_warnings(
-        self, leaf: ImportedLeaf, chain: ImportedChain, key: KeySource, target: ImportTarget
-    ) -> Iterator[str]:
-        current = target.current
-        if chain.warning:
-            yield chain.warning
-        expected_names = key.settings.identifiers if key.is_pending_csr else ()
-        if current is None:
-            yield from iter_leaf_warnings(leaf, expected_names)
-            return
-        yield from iter_leaf_warnings(leaf, (*expected_names, *current.certificate.identifiers))
-        yield from iter_replacement_warnings(leaf, compute_effective_expiry(chain.pem, self.deps.clock.now()), current)
-        if current.certificate.csr and key.private_key:
-            yield "the current key exists only on its host, but the server will store the new key"
-        if key.earlier_version is not None and not key.private_key:
-            yield "the server never had this earlier key, so only a host that still has the key can use the certificate"
-        has_new_key = extract_leaf_public_key(current.cert) != leaf.public_key
-        if has_new_key and self.issuing.key_reuse.is_pinned(current.certificate):
-            yield "the key changes although key reuse is on, so TLSA records and key pins stop matching"
-
     async def _store(self, stored: StoredCertificate, target: ImportTarget) -> None:
         certificate = stored.certificate
         with self.targets.certificates.authorization.reserve_quota(certificate):
@@ -190,10 +134,6 @@ class CertificateImporter:
         _log.info("certificate imported", key=certificate.key, serial=certificate.serial, expires=certificate.expires)
 
 
-def _has_same_leaf(current: StoredCertificate, chain: ImportedChain) -> bool:
-    return split_chain(current.cert)[0] == split_chain(chain.pem)[0]
-
-
 def _choose_settings(
     leaf: ImportedLeaf, key: KeySource, options: ImportOptions, target: ImportTarget
 ) -> dict[str, Any]:
@@ -201,7 +141,7 @@ def _choose_settings(
     given = {name: getattr(options, name) for name in ("labels", "renewal_days", "renewal_note", "bundle")}
     settings = {name: value for name, value in given.items() if value not in {"", None}}
     if key.settings.csr:  # an agent requests another certificate if the record differs from its configuration
-        missing = list_missing_names(leaf, key.settings.identifiers)
+        missing = leaf.list_missing_names(key.settings.identifiers)
         if missing:
             raise InvalidRequest(
                 f"the certificate does not cover {format_truncated_name_list(missing)}, which its host has requested. "
@@ -237,7 +177,7 @@ def _iter_notices(upload: Upload, chain: ImportedChain, key: KeySource, target: 
         yield "private keys of other certificates were skipped"
     if upload.private_keys and not key.private_key:
         yield "the private key was not stored, because the host that generated the key keeps it"
-    if target.current is not None and _has_same_leaf(target.current, chain):
+    if target.current is not None and chain.has_leaf_of(target.current.cert):
         yield "this certificate is already the current version, so the import does not renew it"
         if not target.current.certificate.bundle and target.current.ca_issuer != split_chain(chain.pem)[1]:
             yield (

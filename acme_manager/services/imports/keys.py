@@ -22,7 +22,6 @@ from acme_manager.domain.certificates.certificate import (
 from acme_manager.domain.certificates.issued import IssuedCertificate, parse_stored_previous_certificates
 from acme_manager.domain.certificates.keys import extract_leaf_public_key
 from acme_manager.domain.imports.chain import ImportedLeaf
-from acme_manager.domain.imports.replacement import list_missing_names
 from acme_manager.domain.text.name_lists import format_truncated_name_list
 from acme_manager.errors import CertificateNotFound, InvalidRequest, NameNotAllowed, StorageDenied
 from acme_manager.services.certificate_store.pending_csrs import PendingCsrStore
@@ -80,7 +79,7 @@ class ImportKeyFinder:
         pending = target.pending
         has_current_key = current is not None and extract_leaf_public_key(current.cert) == leaf.public_key
         if pending is not None and pending.public_key == leaf.public_key:
-            answers_earlier_csr = has_current_key and list_missing_names(leaf, pending.certificate.identifiers)
+            answers_earlier_csr = has_current_key and leaf.list_missing_names(pending.certificate.identifiers)
             if not answers_earlier_csr:
                 settings = _merge_settings(pending.certificate, current)
                 return KeySource(settings=settings, private_key=pending.private_key, is_pending_csr=True)

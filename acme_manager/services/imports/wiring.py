@@ -5,10 +5,12 @@ from __future__ import annotations
 import attrs
 
 from acme_manager.services.certificates.actions import CertificateService
+from acme_manager.services.impact.analysis import ImpactAnalyzer
 from acme_manager.services.imports.automation import RenewalAutomation
 from acme_manager.services.imports.csrs import CsrService
 from acme_manager.services.imports.importer import CertificateImporter
 from acme_manager.services.imports.keys import ImportKeyFinder
+from acme_manager.services.imports.review import ImportReviewer
 from acme_manager.services.imports.targets import ImportTargets
 from acme_manager.services.orders.issuing import IssuanceService
 from acme_manager.services.runtime.dependencies import NodeDeps
@@ -23,16 +25,19 @@ class ImportServices:
     automation: RenewalAutomation
 
 
-def build_import_services(deps: NodeDeps, issuing: IssuanceService, certificates: CertificateService) -> ImportServices:
+def build_import_services(
+    deps: NodeDeps, issuing: IssuanceService, certificates: CertificateService, analyzer: ImpactAnalyzer
+) -> ImportServices:
     """Create the services on top of the certificate actions."""
     targets = ImportTargets(deps=deps, certificates=certificates, store=issuing.store)
     orders = certificates.manual_orders
     versions = issuing.open_orders.revocations.versions
     revoked = versions.revoked
     keys = ImportKeyFinder(csrs=orders.csrs, versions=versions)
+    reviewer = ImportReviewer(deps=deps, analyzer=analyzer, key_reuse=issuing.key_reuse)
     return ImportServices(
         importer=CertificateImporter(
-            deps=deps, targets=targets, keys=keys, issuing=issuing, orders=orders, revoked=revoked
+            deps=deps, targets=targets, keys=keys, reviewer=reviewer, issuing=issuing, orders=orders, revoked=revoked
         ),
         csrs=CsrService(deps=deps, targets=targets, store=orders.csrs, key_reuse=issuing.key_reuse, revoked=revoked),
         automation=RenewalAutomation(deps=deps, certificates=certificates),

@@ -15,7 +15,7 @@ from acme_manager.domain.certificates.titles import build_certificate_page_url
 from acme_manager.domain.imports.requests import AutomationParams, CsrParams, ImportedCertificateParams, ImportOptions
 from acme_manager.http_server.requests.request import current_services
 from acme_manager.services.impact.updates import analyze_issuer_change
-from acme_manager.services.imports.importer import UnacceptedWarnings
+from acme_manager.services.imports.review import ImportNotConfirmed
 from acme_manager.services.imports.uploads import UploadedFile
 from acme_manager.web.access.viewer import get_current_viewer
 from acme_manager.web.certificates.form_helpers import (
@@ -44,7 +44,7 @@ async def show_import_form(viewer: Viewer, form: Form, error: BaseException | No
         form=form,
         certificate=_authorize_and_find_certificate(viewer, form),
         owners=_list_selectable_owners(viewer),
-        warnings=error.warnings if isinstance(error, UnacceptedWarnings) else (),
+        review=error.review if isinstance(error, ImportNotConfirmed) else None,
     )
 
 
@@ -61,6 +61,7 @@ async def submit_import(viewer: Viewer, form: Form) -> Response:
         renewal_days=form["renewal_days"],
         renewal_note=form["renewal_note"],
         accept_warnings=form.is_checked("accept_warnings"),
+        allow_in_use=form.is_checked("allow_in_use"),
     )
     password = form.sent.get("password", "")
     result = await imports.import_certificate(viewer, _get_owner(viewer, form), files, password, options)

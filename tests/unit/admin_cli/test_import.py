@@ -40,6 +40,29 @@ async def test_purchase_from_a_pkcs12_file_to_automatic_renewal(tmp_path):
         assert advice in await cli.text("certificate revoke web/shop --yes")
 
 
+async def test_import_that_breaks_a_host_needs_allow_in_use_and_can_be_undone(tmp_path):
+    (tmp_path / "blog.pem").write_bytes(sign_csr(OWN_CSR, names=["blog.example.com"]) + OWN_KEY)
+    async with open_cli() as cli:
+        csr = (await cli.run("certificate csr web/shop --domain shop.example.com")).stdout
+        (tmp_path / "shop.pem").write_bytes(sign_csr(csr) + CA_BUNDLE)
+        original = await cli.json("certificate import --owner web shop.pem")
+        installed = InstalledCertificate(name="shop", issuer="imported", domain="shop.example.com", fingerprint="f")
+        report = AgentHostReport(host="web9", certificates=(installed,))
+        cli.scene.services.activity.reports.accept_report("web", report, sender="")
+
+        command = "certificate import --owner web --name shop"
+        effect = "The new certificate is not valid for shop.example.com"
+        before = cli.scene.snapshot()
+        for option, exit_code in (("--dry-run", 0), ("", 1), ("--yes", 1)):
+            output = await cli.text(f"{command} blog.pem {option}", expect=exit_code)
+            assert "web9" in output
+            assert effect in output
+        assert cli.scene.snapshot() == before
+        assert effect in await cli.confirm(f"{command} blog.pem --allow-in-use")
+        restored = await cli.json(f"{command} shop.pem --yes --allow-in-use")
+        assert restored["settings"]["serial"] == original["settings"]["serial"]
+
+
 async def test_lock_out_does_not_promise_to_revoke_an_imported_certificate(tmp_path):
     (tmp_path / "shop.pem").write_bytes(sign_csr(OWN_CSR) + CA_BUNDLE + OWN_KEY)
     async with open_cli() as cli:

@@ -9,6 +9,7 @@ import attrs
 
 from acme_manager.domain.certificates.keys import create_csr, csr_to_pem, key_to_pem
 from acme_manager.domain.certificates.names import parse_san
+from acme_manager.domain.hosts.host_report import AgentHostReport, InstalledCertificate
 from tests.fakes.hierarchy import LEAF_KEY
 from tests.fakes.offline_ca import CA_BUNDLE, sign_csr
 from tests.unit.api.world import ADMIN, Api, open_api
@@ -43,6 +44,11 @@ class Buyer:
 
     async def buy(self, **fields):
         return await self.upload(sign_csr(await self.get_csr(**NAMES)), CA_BUNDLE, **fields)
+
+    def install_on_host(self, host: str) -> None:
+        installed = InstalledCertificate(name="shop", issuer="imported", domain=NAMES["domain"], fingerprint="f")
+        report = AgentHostReport(host=host, certificates=(installed,))
+        self.api.services.activity.reports.accept_report("alice", report, sender="")
 
     async def fetch(self):
         return await self.send("GET", "certificate/shop")

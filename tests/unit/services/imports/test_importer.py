@@ -70,8 +70,8 @@ async def test_mistake_changes_nothing():
             "several certificates": [sign_csr(csr), sign_csr(csr)],
             "certificate expired": [sign_csr(csr, end=NOW - DAY)],
             "not valid before": [sign_csr(csr, start=EXPIRY - DAY)],
-            "add the CA certificate 'CN=Other CA'": [sign_csr(csr, ca=other_ca), CA_BUNDLE],
-            "add the CA certificate 'CN=Offline": [sign_csr(csr, ca=make_ca("Offline Issuing CA")), CA_BUNDLE],
+            "'CN=Other CA' is missing": [sign_csr(csr, ca=other_ca), CA_BUNDLE],
+            "does not match the signature": [sign_csr(csr, ca=make_ca("Offline Issuing CA")), CA_BUNDLE],
             "'CN=Old CA' expired": [sign_csr(csr, ca=expired_ca), to_pem(expired_ca.certificate).encode(), CA_BUNDLE],
             "incomplete unless": [sign_csr(csr, ca=other_ca), to_pem(other_ca.certificate).encode()],
             "does not cover www.example.com": [sign_csr(csr, names=["shop.example.com"])],
@@ -84,6 +84,26 @@ async def test_mistake_changes_nothing():
         assert len((await buyer.upload(shorter, preview=True))["warnings"]) == 1
         assert (await buyer.fetch(), await buyer.send("GET", "csrs")) == before
         assert (await buyer.upload(shorter, accept_warnings=True))["names"] == ["*.example.com"]
+
+
+async def test_certificate_that_clients_reject_needs_more_than_accepted_warnings():
+    async with open_buyer() as buyer:
+        good_leaf = sign_csr(OWN_CSR)
+        await buyer.upload(good_leaf, CA_BUNDLE, OWN_KEY)
+        buyer.install_on_host("web9")
+        for defect in (
+            {"end": NOW - DAY},
+            {"start": EXPIRY - DAY},
+            {"ca": make_ca("Other CA", ROOT)},
+            {"ca": make_ca("Offline Issuing CA")},
+        ):
+            files = (sign_csr(OWN_CSR, **defect), CA_BUNDLE)
+            for preview in (True, False):
+                problem = await buyer.upload(*files, status=400, accept_warnings=True, preview=preview)
+                assert "allow_in_use" in problem["detail"]
+            assert (await buyer.upload(*files, allow_in_use=True))["impact"]["in_use"]
+            assert (await buyer.fetch())["cert"] == files[0].decode()
+            assert not (await buyer.upload(good_leaf, CA_BUNDLE, accept_warnings=True))["impact"]["in_use"]
 
 
 async def test_cross_signed_root_is_served_and_a_repeated_import_is_no_renewal():
@@ -103,6 +123,7 @@ async def test_client_certificate_without_a_domain_can_be_renewed_deleted_and_re
         for _ in range(2):
             leaf = sign_csr(await buyer.get_csr(), names=[], usage=ExtendedKeyUsageOID.CLIENT_AUTH)
             assert (await buyer.upload(leaf, CA_BUNDLE))["names"] == ["partner-17"]
+            buyer.install_on_host("web9")
         assert len((await buyer.send("GET", "certificates/details?name=shop"))["versions"]) == 2
         stored = await buyer.fetch()
         assert "at the CA that issued it" in (await buyer.send("DELETE", "certificate/shop?revoke=true", 400))["detail"]
@@ -231,7 +252,8 @@ async def test_key_replacement_waits_for_an_import_with_another_key():
 
         assert (await buyer.buy())["previous_needs_revocation"]
         assert (await buyer.send("GET", "certificates"))[0]["status"] != "manual_renewal"
-        assert "compromised" in (await buyer.upload(sign_csr(leaked_csr), leaked_key, status=400))["detail"]
+        problem = await buyer.upload(sign_csr(leaked_csr), leaked_key, status=400, allow_in_use=True)
+        assert "compromised" in problem["detail"]
 
 
 @pytest.mark.parametrize(("reason", "status"), [("keyCompromise", 400), ("superseded", 200)])
@@ -320,5 +342,5 @@ async def test_certificate_that_the_private_ca_has_revoked_is_refused(monkeypatc
         leaf = sign_csr(await buyer.get_csr(**NAMES))
         serial = f"{x509.load_pem_x509_certificate(leaf).serial_number:x}"
         RevokedSerials(services.cluster, services.clock).record_serial(serial, "test", EXPIRY)
-        problem = await buyer.upload(leaf, CA_BUNDLE, status=400, accept_warnings=True)
+        problem = await buyer.upload(leaf, CA_BUNDLE, status=400, allow_in_use=True)
         assert "has revoked this certificate" in problem["detail"]

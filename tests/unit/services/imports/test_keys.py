@@ -162,7 +162,7 @@ async def test_earlier_file_does_not_undo_a_key_replacement(reason):
         _, leaf, _ = await buy_and_keep_files(buyer)
         await buyer.send("POST", "certificate/replace-key", 202, name="shop", reason=reason)
         await buyer.buy()
-        assert "can't be used again" in (await buyer.upload(leaf, status=400, accept_warnings=True))["detail"]
+        assert "can't be used again" in (await buyer.upload(leaf, status=400, allow_in_use=True))["detail"]
 
 
 async def test_answer_to_one_pending_csr_needs_no_name():

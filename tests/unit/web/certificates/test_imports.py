@@ -5,6 +5,7 @@ from structlog.testing import capture_logs
 
 from acme_manager.domain.access.token import Scope
 from acme_manager.domain.hosts.host_report import AgentHostReport, InstalledCertificate
+from tests.fakes.hierarchy import make_ca
 from tests.fakes.offline_ca import CA_BUNDLE, sign_csr
 from tests.unit.api.audit.helpers import audited
 from tests.unit.services.imports.buyer import NAMES, OWN_CSR, OWN_KEY, Buyer, open_buyer
@@ -17,7 +18,7 @@ async def test_upload_edit_and_renewal_with_a_warning():
         form = (await browser.get("certificate-import")).form("certificate-import")
         files = {"shop.key": OWN_KEY, "shop.crt": sign_csr(OWN_CSR)}
         refused = await browser.upload(form, files, name="shop")
-        assert "chain is incomplete" in refused.wrong()["files"]
+        assert "chain is incomplete" in refused.text
         assert OWN_KEY.decode().splitlines()[1] not in refused.text
         page = await browser.follow(await browser.upload(form, files | {"ca.pem": CA_BUNDLE}, name="shop"))
         assert not page.has_form("certificate-renew")
@@ -32,6 +33,20 @@ async def test_upload_edit_and_renewal_with_a_warning():
         warned = await browser.upload(form, {"": b""}, text=sign_csr(csr, names=["shop.example.com"]).decode())
         assert "does not cover www.example.com" in warned.text
         await browser.upload(warned.form("certificate-import"), {"": b""}, accept_warnings="on")
+        assert (await buyer.fetch())["renewal_count"] == 1
+
+
+async def test_import_shows_the_affected_hosts_and_can_be_confirmed():
+    async with open_buyer() as buyer:
+        await buyer.buy()
+        buyer.install_on_host("web9")
+        browser = await owner(buyer.api)
+        form = (await browser.get("certificate-import?owner=alice&name=shop")).form("certificate-import")
+        files = {"shop.pem": sign_csr(OWN_CSR, names=[NAMES["domain"]], ca=make_ca("Other CA")) + OWN_KEY}
+        warned = await browser.upload(form, files)
+        for text in ("web9", "not valid for www.example.com", "chain is incomplete"):
+            assert text in warned.text
+        await browser.upload(warned.form("certificate-import"), files, allow_in_use="on")
         assert (await buyer.fetch())["renewal_count"] == 1
 
 
