@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from pathlib import Path
+from typing import Any
 
 import attrs
 from msgspec.structs import replace
@@ -61,7 +62,7 @@ def _split_words(line: str) -> list[str]:
     return ["".join(groups) for groups in _WORD.findall(line)]
 
 
-def read_apache_sites(
+def read_apache_directives(
     files: ConfigFiles,
     main_file: Path,
     *,
@@ -70,8 +71,8 @@ def read_apache_sites(
     environ: Mapping[str, str] | None = None,
     before: str = "",
     after: str = "",
-) -> Sequence[Site]:
-    """Return the virtual hosts with TLS. Raises WebConfigUnreadable.
+) -> tuple[Sequence[Directive], Path]:
+    """Return the directives that are in effect, and the final server root. Raises WebConfigUnreadable.
 
     `defines`, `before` and `after` are Apache's options -D, -C and -c.
     """
@@ -83,6 +84,16 @@ def read_apache_sites(
         for text in (before, files.read_text(main_file), after)
         for directive in preprocessor.expand(parse_apache_config(text, main_file), {})
     ]
+    return directives, preprocessor.server_root
+
+
+def read_apache_sites(files: ConfigFiles, main_file: Path, **options: Any) -> Sequence[Site]:
+    """Return the virtual hosts with TLS. Has the options and errors of `read_apache_directives`."""
+    return list_tls_sites(*read_apache_directives(files, main_file, **options))
+
+
+def list_tls_sites(directives: Sequence[Directive], server_root: Path) -> Sequence[Site]:
+    """Return the virtual hosts with TLS among the directives of a whole configuration."""
     inherited = {
         name: list_arguments(directives, name) for name in ("sslengine", "sslcertificatefile", "remoteipproxyprotocol")
     }
@@ -93,16 +104,21 @@ def read_apache_sites(
         settings = {name: list_arguments(block.children, name) or default for name, default in inherited.items()}
         if not _is_on(settings["sslengine"]):
             continue
-        names = list_arguments(block.children, "servername")[-1:] + list_arguments(block.children, "serveralias")
         proxy_protocol = _is_on(settings["remoteipproxyprotocol"])
         site = Site(
-            names=frozenset(name.lower().rpartition("://")[2].partition(":")[0] for name in names),
+            names=frozenset(list_server_names(block)),
             addresses=[_parse_address(word, proxy_protocol=proxy_protocol) for word in block.words[1:]],
-            certificate_files=[preprocessor.server_root / file for file in settings["sslcertificatefile"]],
+            certificate_files=[server_root / file for file in settings["sslcertificatefile"]],
             block=block,
         )
         sites.append(site)
     return sites
+
+
+def list_server_names(block: Directive) -> Sequence[str]:
+    """Return the name and the aliases of a virtual host, in lower case."""
+    names = list_arguments(block.children, "servername")[-1:] + list_arguments(block.children, "serveralias")
+    return [name.lower().rpartition("://")[2].partition(":")[0] for name in names]
 
 
 def _is_on(arguments: Sequence[str]) -> bool:

@@ -42,7 +42,7 @@ _COMPANION_EXTENSIONS = frozenset({".key", ".issuer", ".ocsp", ".sctl"})
 def parse_haproxy_config(text: str, path: Path) -> Sequence[Directive]:
     """Parse one file into its sections. The offsets of a line include its indentation, but not its line feed."""
     sections: list[tuple[Directive, list[Directive]]] = []
-    for line in _parse_lines(text, path):
+    for line in parse_lines(text, path):
         if line.name in _SECTIONS:
             sections.append((line, []))
         elif sections:
@@ -53,7 +53,8 @@ def parse_haproxy_config(text: str, path: Path) -> Sequence[Directive]:
     ]
 
 
-def _parse_lines(text: str, path: Path) -> Iterator[Directive]:
+def parse_lines(text: str, path: Path) -> Iterator[Directive]:
+    """Yield the lines of a configuration or a list, without comments."""
     for line in _LINE.finditer(text):
         words = [_QUOTES.sub("", word) for word in _WORD.findall(line[0]) if word]
         if words:
@@ -145,7 +146,7 @@ def _list_certificate_entries(files: ConfigFiles, bind: Directive, folder: Path)
             yield [value]
         elif option == "crt-list":
             text = _CRT_LIST_OPTIONS.sub(" ", files.read_text(folder / value))
-            yield from (line.words for line in _parse_lines(text, folder / value))
+            yield from (line.words for line in parse_lines(text, folder / value))
 
 
 def _list_routed_names(files: ConfigFiles, lines: Sequence[Directive], folder: Path) -> Iterator[str]:
@@ -183,7 +184,7 @@ def _list_acl_patterns(files: ConfigFiles, arguments: Iterator[str], method: str
 
 
 def _read_name_list(files: ConfigFiles, path: Path) -> list[str]:
-    return [_normalize_host_header(line.name) for line in _parse_lines(files.read_text(path), path)]
+    return [_normalize_host_header(line.name) for line in parse_lines(files.read_text(path), path)]
 
 
 def _normalize_host_header(host: str) -> str:

@@ -93,7 +93,7 @@ def read_nginx_http_context(files: ConfigFiles, main_file: Path) -> Sequence[Dir
 def read_nginx_sites(files: ConfigFiles, main_file: Path) -> Sequence[Site]:
     """Return the `server` blocks that accept HTTPS. Raises WebConfigUnreadable."""
     http = read_nginx_http_context(files, main_file)
-    servers = [(block, dict(_parse_listen_directives(block))) for block in http if block.name == "server"]
+    servers = [(block, dict(parse_listen_directives(block))) for block in http if block.name == "server"]
     socket_options: dict[tuple[str, int], set[str]] = {}  # an option of one block applies to all blocks at the address
     for _, listens in servers:
         for address, options in listens.items():
@@ -106,7 +106,7 @@ def read_nginx_sites(files: ConfigFiles, main_file: Path) -> Sequence[Site]:
             continue
         certificate_files = list_arguments(block.children, "ssl_certificate") or inherited_files
         site = Site(
-            names=frozenset(_list_server_names(block)),
+            names=frozenset(list_server_names(block)),
             addresses=[
                 SiteAddress(host, port, "proxy_protocol" in socket_options[host, port])
                 for host, port in tls_addresses
@@ -120,7 +120,7 @@ def read_nginx_sites(files: ConfigFiles, main_file: Path) -> Sequence[Site]:
     return sites
 
 
-def _parse_listen_directives(server: Directive) -> Iterator[tuple[tuple[str, int], set[str]]]:
+def parse_listen_directives(server: Directive) -> Iterator[tuple[tuple[str, int], set[str]]]:
     """Yield the host and port of each `listen` except for QUIC, with its options."""
     implied_options = {"ssl"} if "on" in list_arguments(server.children, "ssl") else set()
     for directive in server.children:
@@ -130,7 +130,8 @@ def _parse_listen_directives(server: Directive) -> Iterator[tuple[tuple[str, int
                 yield (ANY_IPV4_ADDRESS if host in {"", ANY_ADDRESS} else host, port), {*options, *implied_options}
 
 
-def _list_server_names(server: Directive) -> Iterator[str]:
+def list_server_names(server: Directive) -> Iterator[str]:
+    """Yield the names and patterns of a `server` block, in lower case."""
     for name in map(str.lower, list_arguments(server.children, "server_name")):
         if name.startswith("."):
             yield name[1:]
