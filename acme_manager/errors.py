@@ -515,7 +515,7 @@ class RevocationFailed(IssuanceFailed):
 
 
 class CertificateRejected(IssuanceFailed):
-    """An issued certificate has failed validation, and must not be stored. `chain` is its PEM text.
+    """A certificate has failed the version check. `chain` is its PEM text if its private CA has to revoke it.
 
     `ca_at_fault` is false if the request itself has to change, so that no fallback CA is asked.
     """
@@ -525,13 +525,15 @@ class CertificateRejected(IssuanceFailed):
         self.chain = chain
         self.ca_at_fault = ca_at_fault
 
-    def with_issuer_name(self, name: str) -> CertificateRejected:
-        """Return the same error, with the issuer's name in its message."""
-        return CertificateRejected(f"issuer '{name}': {self}", self.chain, ca_at_fault=self.ca_at_fault)
+
+class StaleOrder(CertificateRejected):
+    """The CA has answered with the certificate of an earlier request, so a new order may succeed."""
 
 
-class CertificateNotYetValid(CertificateRejected):
-    """The validity period of an issued certificate has not begun, so the certificate can only be used later."""
+class OrderHeld(CertificateRejected):
+    """No order was placed, because its certificate would fail the version check."""
+
+    runbook_key = "held"
 
 
 class IssuanceTimedOut(IssuanceFailed):

@@ -143,7 +143,7 @@ async def save_issuer_with_audit(
     impact: Impact | msgspec.UnsetType = msgspec.UNSET
     with suppress(InvalidRequest, Conflict, StillStarting):  # saving validates again, and needs no certificates
         analysis = await analyze_issuer_settings(name, validate_issuer(name, params))
-        if analysis.in_use:
+        if analysis.in_use or analysis.warnings:
             impact = analysis
             warnings += analysis.warnings
         takeovers = await current_services().issuer_settings.change_impact.describe_takeovers([name])

@@ -380,12 +380,6 @@ def normalize_chain(pem: bytes, csr: bytes) -> str:
     return "".join(certificate.public_bytes(Encoding.PEM).decode() for certificate in (*ordered, *remaining))
 
 
-def find_missing_issuer(chain: str) -> x509.Name | None:
-    """Return the issuer name of a chain's leaf if the chain lacks the issuer's certificate, otherwise None."""
-    leaf, *others = x509.load_pem_x509_certificates(chain.encode())
-    return None if leaf.issuer in {certificate.subject for certificate in (leaf, *others)} else leaf.issuer
-
-
 def get_root_common_name(chain: str) -> str:
     """Return the common name of the issuer of a chain's topmost certificate."""
     top = x509.load_pem_x509_certificates(chain.encode())[-1]

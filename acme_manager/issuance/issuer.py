@@ -9,6 +9,7 @@ from copy import copy
 from functools import lru_cache, partial
 from typing import Any, TypeVar
 
+import attrs
 import httpx
 import structlog
 from cryptography import x509
@@ -19,7 +20,7 @@ from typing_extensions import override
 
 from acme_manager.config.model import CommonConfig, Config, IssuerConfig
 from acme_manager.domain.alerts.runbook import load_runbook_entries
-from acme_manager.domain.certificates.chain import is_leaf_unlogged
+from acme_manager.domain.certificates.chain import describe_chain_gap
 from acme_manager.domain.certificates.keys import read_private_key
 from acme_manager.domain.orders.order import CaOrder
 from acme_manager.domain.text.encoding import encode_base64url
@@ -30,7 +31,6 @@ from acme_manager.issuance.base import ConcurrencyLimitedIssuer
 from acme_manager.issuance.client import AcmeClient, CaRetryPolicy
 from acme_manager.issuance.documents import (
     CaInternalError,
-    find_missing_issuer,
     parse_caa_identities,
     parse_directory_profiles,
     parse_renewal_info,
@@ -113,7 +113,10 @@ class AcmeIssuer(ConcurrencyLimitedIssuer):
         issued = await self._run_step_with_account(
             lambda steps: steps.download_certificate(order, request), deadline, order_exists=True
         )
-        missing = self._describe_missing_chain_part(issued.chain)
+        chain = x509.load_pem_x509_certificates(issued.chain.encode())
+        if len(chain) == 1 and self._is_trusted_root(chain[0].issuer):
+            return attrs.evolve(issued, is_signed_by_root=True)
+        missing = describe_chain_gap(chain)
         if missing:
             self._metrics.incomplete.labels(self.config.name).inc()
             _log.error(
@@ -123,15 +126,6 @@ class AcmeIssuer(ConcurrencyLimitedIssuer):
                 remedy=load_runbook_entries()["chain"].advice,
             )
         return issued
-
-    def _describe_missing_chain_part(self, chain: str) -> str:
-        """Name what a chain lacks (the issuer certificate, or the SCTs that browsers require); empty if complete."""
-        issuer_name = find_missing_issuer(chain)
-        if issuer_name is not None and not self._is_trusted_root(issuer_name):
-            return issuer_name.rfc4514_string()
-        if is_leaf_unlogged(chain):
-            return "Certificate Transparency timestamps (SCTs)"
-        return ""
 
     @override
     async def abandon_challenges(self, challenges: Sequence[Challenge]) -> None:

@@ -17,12 +17,10 @@ from acme_manager.config.model import IssuerConfig
 from acme_manager.domain.certificates.chain import describe_chain
 from acme_manager.domain.certificates.keys import load_der_csr, requests_client_auth
 from acme_manager.domain.certificates.validation import check_csr_for_private_ca
-from acme_manager.domain.private_ca.builtin import is_root_ca
 from acme_manager.domain.renewal.plan import MAX_LIFETIME_DAYS
 from acme_manager.domain.times import format_utc_time
-from acme_manager.errors import AccountRefused, CertificateRejected, IssuanceFailed, PrivateCaFault, PrivateCaRefused
-from acme_manager.issuance.acceptance import accept_issued_chain
-from acme_manager.issuance.pki_engine import PkiEngineApi, PrivateCaApi
+from acme_manager.errors import AccountRefused, IssuanceFailed, PrivateCaFault, PrivateCaRefused
+from acme_manager.issuance.pki_engine import PkiEngineApi
 from acme_manager.ports.clock import Clock
 from acme_manager.ports.issuance import OrderRequest
 
@@ -45,21 +43,18 @@ class PkiSigner:
     `built_in` is true if this server sets up the engine itself, which may still be in progress at its first start.
     """
 
-    def __init__(
-        self, config: IssuerConfig, engine: PkiEngineApi, ca: PrivateCaApi, clock: Clock, *, built_in: bool
-    ) -> None:
+    def __init__(self, config: IssuerConfig, engine: PkiEngineApi, clock: Clock, *, built_in: bool) -> None:
         self._config = config
         self._engine = engine
-        self._ca = ca
         self._clock = clock
         self.ca_chain: Sequence[x509.Certificate] = ()
         """The signing CA and the CAs above it, as of the last `check_role_can_sign`; empty if unknown."""
         self._set_up_deadline = math.inf if built_in else -math.inf
 
     async def sign_csr(self, request: OrderRequest, deadline: float) -> str:
-        """Return the validated chain in PEM, without the root if there is an intermediate.
+        """Return the chain in PEM, with all CA certificates that the engine sends.
 
-        Raises InvalidRequest for a CSR with other identities, PrivateCaFault, CertificateRejected, IssuanceFailed if
+        Raises InvalidRequest for a CSR with other identities, PrivateCaFault, IssuanceFailed if
         the role does not allow the request, and StorageUnavailable.
         """
         check_csr_for_private_ca(request.csr, request.identifiers)
@@ -68,7 +63,6 @@ class PkiSigner:
         authorities = signed.get("ca_chain") or [signed["issuing_ca"]]
         # An issuer can be configured to sign past its expiry.
         self._check_ca_not_expired(_parse_certificate_expiry(authorities[0]))
-        await self._validate_issued_chain(_join_pem_certificates(leaf, *authorities), request)
         if signed.get("lease_id"):  # the engine revokes this certificate itself, when the lease ends
             raise self._build_generate_lease_error()
         if requests_client_auth(request.csr) and "client auth" not in describe_chain(leaf)[0].usages:
@@ -77,8 +71,6 @@ class PkiSigner:
                 "PKI role with client_flag=true",
                 issuer=self._config.name,
             )
-        if len(authorities) > 1 and is_root_ca(authorities[-1]):
-            authorities = authorities[:-1]
         return _join_pem_certificates(leaf, *authorities)
 
     async def check_role_can_sign(self, deadline: float) -> None:
@@ -152,14 +144,6 @@ class PkiSigner:
             if isinstance(error, PrivateCaFault | AccountRefused) or _NOT_SET_UP_ERROR.search(str(error)):
                 raise self._build_ca_fault(str(error)) from error
             raise PrivateCaRefused(f"issuer '{self._config.name}': {error}") from error
-
-    async def _validate_issued_chain(self, chain: str, request: OrderRequest) -> None:
-        name = self._config.name
-        trust = await self._ca.read_trust_store(x509.load_pem_x509_certificates(chain.encode())[1:])
-        try:
-            accept_issued_chain(name, chain, request, self._clock.now(), trust=trust, private_ca=True)
-        except CertificateRejected as rejection:
-            raise rejection.with_issuer_name(name) from rejection
 
     def _check_ca_not_expired(self, ca_expiry: datetime) -> None:
         if ca_expiry <= self._clock.now():

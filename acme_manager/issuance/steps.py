@@ -17,7 +17,12 @@ import trio
 from msgspec.structs import replace
 
 from acme_manager.config.model import IssuerConfig
-from acme_manager.domain.certificates.keys import compute_ari_certificate_id, requests_client_auth
+from acme_manager.domain.certificates.keys import (
+    compute_ari_certificate_id,
+    encode_public_key_info,
+    load_der_csr,
+    requests_client_auth,
+)
 from acme_manager.domain.certificates.names import Identifier, IdentifierType
 from acme_manager.domain.limits.ca_rate_limits import ClientAuthSupport, get_ca_capabilities
 from acme_manager.domain.orders.order import (
@@ -29,19 +34,18 @@ from acme_manager.domain.orders.order import (
 )
 from acme_manager.domain.text.encoding import encode_base64url
 from acme_manager.domain.times import format_rfc3339
+from acme_manager.domain.versions.check import check_version
+from acme_manager.domain.versions.model import Candidate
 from acme_manager.errors import (
     AccountRefused,
     AcmeManagerError,
     AcmeProblemDocument,
-    CertificateNotYetValid,
-    CertificateRejected,
     DomainValidationFailed,
     IssuanceFailed,
     IssuerRateLimited,
     IssuerUnavailable,
     OrderLost,
 )
-from acme_manager.issuance.acceptance import accept_issued_chain
 from acme_manager.issuance.client import AcmeClient, AmbiguousCaError, to_transient_error
 from acme_manager.issuance.documents import (
     CaAuthorization,
@@ -87,7 +91,6 @@ _CLEANUP_TIMEOUT_SECONDS = 10.0
 _FAILURE_LOOKUP_TIMEOUT_SECONDS = 5.0  # for asking the CA why an order failed
 _DNS_RETRY_DELAYS_SECONDS = (2.0, 4.0, 8.0, 16.0, 30.0)  # before a challenge is answered again: resolvers cache misses
 _HTTP_RETRY_DELAYS_SECONDS = _DNS_RETRY_DELAYS_SECONDS[:2]  # fewer, since no resolver caches these responses
-_EARLY_CERTIFICATE_RETRY_SECONDS = 60.0
 _CA_RETRY_POLL_DELAYS_SECONDS = (5.0,) * 24  # while a CA repeats a failed validation itself; Vault does for 105 s
 _ALTERNATE_CHAINS_TIMEOUT_SECONDS = 15.0  # for finding the preferred chain
 
@@ -371,16 +374,6 @@ class AcmeOrderSteps(msgspec.Struct, frozen=True, kw_only=True):
     async def download_certificate(self, order: CaOrder, request: OrderRequest) -> IssuedChain:
         """Fetch the certificate, with the preferred chain if the CA has it."""
         chain, alternate_urls = await self._fetch_chain(order.certificate, request.csr)
-        try:
-            self._validate_issued_chain(chain, request)
-        except CertificateNotYetValid as rejection:  # the download is repeated: a new order would be just as early
-            raise IssuerUnavailable(
-                f"issuer '{self.config.name}': {rejection}", _EARLY_CERTIFICATE_RETRY_SECONDS
-            ) from rejection
-        except CertificateRejected as rejection:
-            if rejection.__cause__ is not None:  # the certificate is unreadable: a new order would not help
-                raise self._build_issuance_error(str(rejection)) from rejection
-            raise OrderLost(f"issuer '{self.config.name}': {rejection}") from rejection
         preferred = self.config.preferred_chain
         if not preferred:
             return IssuedChain(chain, order.certificate)
@@ -389,8 +382,13 @@ class AcmeOrderSteps(msgspec.Struct, frozen=True, kw_only=True):
             return IssuedChain(chain, order.certificate)
         return await self._find_preferred_chain(root, alternate_urls, request) or IssuedChain(chain, order.certificate)
 
-    def _validate_issued_chain(self, chain: str, request: OrderRequest) -> None:
-        accept_issued_chain(self.config.name, chain, request, self.clock.now(), private_ca=False)
+    def _reject_flawed_alternate(self, chain: str, request: OrderRequest) -> None:
+        """Raise ValueError if an alternate chain has a flaw, so that the default chain gets its chance."""
+        public_key = encode_public_key_info(load_der_csr(request.csr))
+        candidate = Candidate(names=request.identifiers, chain=chain, public_key=public_key)
+        flaws = check_version(None, candidate, (), self.clock.now()).flaws
+        if flaws:
+            raise ValueError(flaws[0].reason)
 
     async def _find_preferred_chain(
         self, default_root: str, alternate_urls: Sequence[str], request: OrderRequest
@@ -406,7 +404,7 @@ class AcmeOrderSteps(msgspec.Struct, frozen=True, kw_only=True):
                     chain, _ = await self._fetch_chain(url, request.csr, retries=1)
                     offered.append(get_root_common_name(chain))
                     if offered[-1] == preferred:
-                        self._validate_issued_chain(chain, request)
+                        self._reject_flawed_alternate(chain, request)
                         return IssuedChain(chain, url)
                 except (ValueError, AcmeManagerError) as error:
                     _log.info(

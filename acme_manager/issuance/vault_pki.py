@@ -16,6 +16,7 @@ from typing_extensions import override
 from acme_manager.config.model import IssuerConfig
 from acme_manager.domain.certificates.keys import encode_public_key_info, read_private_key
 from acme_manager.domain.orders.order import AcmeStatus, CaOrder
+from acme_manager.domain.private_ca.builtin import is_root_ca
 from acme_manager.errors import AcmeDirectoryUnavailable, IssuanceFailed, StorageUnavailable
 from acme_manager.issuance.base import ConcurrencyLimitedIssuer
 from acme_manager.issuance.metrics import IssuanceMetrics
@@ -24,6 +25,7 @@ from acme_manager.issuance.pki_signing import PkiSigner
 from acme_manager.ports.challenges import Challenge
 from acme_manager.ports.clock import Clock
 from acme_manager.ports.issuance import IssuedChain, IssuerMetadata, OrderRequest, RenewalInfo, TrustBundle
+from acme_manager.util.pki_files import to_pem
 
 
 class PkiIssuer(ConcurrencyLimitedIssuer):
@@ -41,7 +43,7 @@ class PkiIssuer(ConcurrencyLimitedIssuer):
     ) -> None:
         """For `built_in`, see PkiSigner."""
         super().__init__(config, metrics)
-        self._signer = PkiSigner(config, engine, ca, clock, built_in=built_in)
+        self._signer = PkiSigner(config, engine, clock, built_in=built_in)
         self.ca = ca
 
     async def check_signing_ca(self) -> SigningCaStatus | None:
@@ -78,7 +80,14 @@ class PkiIssuer(ConcurrencyLimitedIssuer):
     @override
     async def download_certificate(self, order: CaOrder, request: OrderRequest, deadline: float) -> IssuedChain:
         serial = format_serial_number(self._parse_leaf_certificate(order.certificate).serial_number)
-        return IssuedChain(order.certificate, f"{self.config.ca_dir_url}/{serial}")
+        leaf, *authorities = x509.load_pem_x509_certificates(order.certificate.encode())
+        trust = await self.ca.read_trust_store(authorities)
+        omitted_root = ""
+        if len(authorities) > 1 and is_root_ca(to_pem(authorities[-1:])):
+            omitted_root = to_pem([authorities.pop()])
+        return IssuedChain(
+            to_pem([leaf, *authorities]), f"{self.config.ca_dir_url}/{serial}", omitted_root=omitted_root, trust=trust
+        )
 
     @override
     async def abandon_challenges(self, challenges: Sequence[Challenge]) -> None:

@@ -12,6 +12,7 @@ from typing import Protocol
 import attrs
 import msgspec
 
+from acme_manager.domain.certificates.client_validation import UNKNOWN_ROOTS, TrustStore
 from acme_manager.domain.certificates.names import Identifier
 from acme_manager.domain.orders.order import CaOrder
 from acme_manager.domain.private_ca.retired_root import RetiredRoot
@@ -35,8 +36,7 @@ class OrderRequest:
     """What to order from a CA. `csr` is DER; 0 `days` and empty strings leave the choice to the CA.
 
     `replaces` is the PEM leaf that the new certificate replaces (RFC 9773 section 5). If the CA does not support this,
-    or says that the leaf has already been replaced, the order is placed without it. `current_chain` is the PEM chain
-    that is in use, from any CA: while that chain works, a certificate that clients would reject is refused.
+    or says that the leaf has already been replaced, the order is placed without it.
     """
 
     identifiers: tuple[Identifier, ...]
@@ -45,7 +45,6 @@ class OrderRequest:
     not_after: datetime | None = None  # an exact expiry, which `days` approximates; for CAs that can honor it
     profile: str = ""
     replaces: str = attrs.field(default="", repr=False)
-    current_chain: str = attrs.field(default="", repr=False)
 
 
 class PlacedOrder(msgspec.Struct, frozen=True):
@@ -57,10 +56,16 @@ class PlacedOrder(msgspec.Struct, frozen=True):
 
 @attrs.frozen
 class IssuedChain:
-    """A certificate from a CA: the chain as PEM, leaf first, and the URL from which it can be fetched again."""
+    """A certificate from a CA: the chain as PEM, leaf first, and the URL from which it can be fetched again.
+
+    The other fields are what the issuer knows about the CA's roots, for the version check.
+    """
 
     chain: str = attrs.field(repr=False)
     url: str
+    omitted_root: str = attrs.field(default="", repr=False)  # PEM; services don't send the root
+    trust: TrustStore = attrs.field(default=UNKNOWN_ROOTS, repr=False, eq=False)
+    is_signed_by_root: bool = False  # the leaf comes alone, and a trusted root has signed the leaf
 
 
 class RenewalInfo(msgspec.Struct, frozen=True, kw_only=True):
@@ -158,11 +163,11 @@ class Issuer(Protocol):
     async def finalize_order(self, order: CaOrder, request: OrderRequest, deadline: float) -> CaOrder:
         """Send the CSR. It is sent again only if the CA has evidently not accepted it.
 
-        A private CA raises InvalidRequest for a CSR with other identities, and CertificateRejected.
+        A private CA raises InvalidRequest for a CSR with other identities.
         """
 
     async def download_certificate(self, order: CaOrder, request: OrderRequest, deadline: float) -> IssuedChain:
-        """Fetch the certificate and validate it against the request. Raises OrderLost if validation fails."""
+        """Fetch the certificate. The caller runs the version check."""
 
     async def abandon_challenges(self, challenges: Sequence[Challenge]) -> None:
         """Tell the CA that the challenges will not be solved. Errors of the CA are ignored."""

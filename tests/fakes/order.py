@@ -7,10 +7,17 @@ from collections.abc import Awaitable, Callable
 import attrs
 import trio
 
+from acme_manager.domain.certificates.certificate import Certificate
+from acme_manager.domain.certificates.keys import encode_public_key_info, load_der_csr
+from acme_manager.domain.versions.check import check_version
+from acme_manager.domain.versions.model import CaKind, Candidate, CurrentVersion, IssuingCa
 from acme_manager.errors import IssuerUnavailable
 from acme_manager.ports.challenges import ChallengeSolver
 from acme_manager.ports.issuance import IssuanceStep, IssuedChain, Issuer, OrderRequest, PlacedOrder
+from acme_manager.services.issuers.ca_identity import identify_ca
+from acme_manager.services.orders.acceptance import AcceptedChain, build_refusal_error, with_issued_chain
 from acme_manager.services.orders.driver import OrderDriver
+from acme_manager.util.clock import SystemClock
 
 CERTIFICATE_TIMEOUT = 30.0  # seconds
 _STATUS = {IssuanceStep.VALIDATED: "ready", IssuanceStep.FINALIZED: "processing"}
@@ -26,6 +33,7 @@ class FakeOrder:
     step: Callable[[IssuanceStep], None]
     told: Callable[[float], Awaitable[None]] | None
     client_lost: bool
+    ca: IssuingCa | None = None
     deadline: float = attrs.field(factory=trio.current_effective_deadline)
     issuer: str = "ca"
     status: str = "pending"
@@ -36,6 +44,22 @@ class FakeOrder:
     def report_step(self, step: IssuanceStep) -> None:
         self.status = _STATUS.get(step, self.status)
         self.step(step)
+
+    def accept(self, issued: IssuedChain) -> AcceptedChain:
+        """Run the version check. The current version has no dates, so only a mismatch with the request counts."""
+        request = self.request
+        planned = Candidate(
+            names=request.identifiers,
+            ca=self.ca,
+            csr=request.csr,
+            public_key=encode_public_key_info(load_der_csr(request.csr)),
+        )
+        current = CurrentVersion(certificate=Certificate(), chain=request.replaces, ca=self.ca)
+        verdict = check_version(current, with_issued_chain(planned, issued), (), SystemClock().now())
+        if verdict.blocking:
+            is_private_ca = self.ca is not None and self.ca.kind is CaKind.PRIVATE
+            raise build_refusal_error(verdict, verdict.blocking[0].reason, issued.chain, is_private_ca=is_private_ca)
+        return AcceptedChain(issued=issued, tolerated=verdict.tolerated)
 
     def is_client_lost(self) -> bool:
         return self.client_lost
@@ -62,5 +86,8 @@ async def obtain(
     """Obtain a certificate from an issuer, reporting progress to the callbacks."""
     config = getattr(issuer, "config", None)
     certificate_timeout = config.certificate_timeout if config else CERTIFICATE_TIMEOUT
-    order = FakeOrder(request, certificate_timeout, placed, step, late, client_lost)
-    return await OrderDriver(issuer=issuer, solver=solver, order=order).issue(resume or PlacedOrder(""))  # type: ignore[arg-type]
+    order = FakeOrder(
+        request, certificate_timeout, placed, step, late, client_lost, identify_ca(config) if config else None
+    )
+    driver = OrderDriver(issuer=issuer, solver=solver, order=order)  # type: ignore[arg-type]
+    return (await driver.issue(resume or PlacedOrder(""))).issued

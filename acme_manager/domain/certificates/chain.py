@@ -92,14 +92,6 @@ def describe_chain_gap(chain: Sequence[x509.Certificate]) -> str:
     return ""
 
 
-def is_leaf_unlogged(chain: str) -> bool:
-    """Return True if a PEM chain's leaf is from a public CA, but has no SCTs. False if the leaf can't be read."""
-    try:
-        return _is_unlogged(x509.load_pem_x509_certificate(chain.encode()))
-    except (ValueError, TypeError, *EXTENSION_PARSE_ERRORS):  # such a certificate may still be valid
-        return False
-
-
 def _is_unlogged(certificate: x509.Certificate) -> bool:
     policies = find_x509_extension(certificate, x509.CertificatePolicies) or ()
     if not any(_PUBLIC_TLS_POLICY.match(policy.policy_identifier.dotted_string) for policy in policies):

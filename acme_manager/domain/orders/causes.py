@@ -130,8 +130,8 @@ def _find_specific_runbook_key(error: errors.AcmeManagerError, cause: str) -> st
     match error:
         case errors.DnsFailed():
             return _RUNBOOK_KEY_BY_DNS_CAUSE.get(error.cause, error.runbook_key)
-        case errors.OrderLost(__cause__=errors.CertificateRejected()):
-            return _WRONG_CERTIFICATE
+        case errors.CertificateRejected(ca_at_fault=False):
+            return error.runbook_key or _WRONG_CERTIFICATE
         case errors.OrderLost(problem=None):
             return "order failed"
         case errors.IssuanceFailed(problem=errors.AcmeProblemDocument() as problem):

@@ -19,9 +19,14 @@ from acme_manager.domain.certificates.client_validation import (
     validate_as_client,
 )
 from acme_manager.domain.certificates.issued import iter_previous_certificates
-from acme_manager.domain.certificates.keys import UNREADABLE_X509, encode_public_key_info, parse_leaf_certificate
+from acme_manager.domain.certificates.keys import (
+    UNREADABLE_X509,
+    encode_public_key_info,
+    load_der_csr,
+    parse_leaf_certificate,
+)
 from acme_manager.domain.certificates.names import Identifier
-from acme_manager.domain.certificates.validation import list_unrequested_identities
+from acme_manager.domain.certificates.validation import list_addresses_as_dns_names, list_unrequested_identities
 from acme_manager.domain.hosts.verification import is_name_covered
 from acme_manager.domain.renewal.plan import get_validity_period
 from acme_manager.domain.text.name_lists import format_truncated_name_list
@@ -105,12 +110,14 @@ def _find_flaws(
     current: CurrentVersion | None, candidate: Candidate, names_in_use: Collection[str], now: datetime
 ) -> Iterator[Flaw]:
     if candidate.is_key_compromised:
-        reason = "the key was reported as compromised, and can't be used again: create another key and a new CSR"
+        reason = "the key was reported as compromised, so the certificate needs a CSR for another key"
         yield Flaw(FlawKind.COMPROMISED_KEY, Hold.ALWAYS, reason)
     names = candidate.names
     if candidate.chain is not None:
         names = parse_leaf_certificate(candidate.chain).names
         current_chain = current.chain if current else ""
+        if candidate.ca is not None and candidate.ca.kind is CaKind.PRIVATE:
+            yield from _check_added_identities(candidate, candidate.chain, current_chain)
         yield from _compare_with_request(candidate, candidate.chain, names)
         if current is not None:
             yield from _compare_with_earlier_versions(current, candidate.chain)
@@ -134,18 +141,25 @@ def _compare_trust(current: CurrentVersion, candidate: Candidate) -> Iterable[Fl
     return compare_purposes(current_certificates[0], x509.load_pem_x509_certificate(candidate.chain.encode()))
 
 
+def _check_added_identities(candidate: Candidate, chain: str, current_chain: str) -> Iterator[Flaw]:
+    """Check a private CA, which validates no names. An ACME CA validates each name, and may add names."""
+    addresses = list_addresses_as_dns_names(x509.load_pem_x509_certificate(chain.encode()), candidate.names)
+    # Old clients need an address as a DNS name, so a CSR may ask for that, and a renewal may keep the name.
+    if addresses and candidate.csr:
+        addresses -= list_addresses_as_dns_names(load_der_csr(candidate.csr), candidate.names)
+    for current_leaf in _parse_if_readable(current_chain)[:1]:
+        addresses -= list_addresses_as_dns_names(current_leaf, candidate.names)
+    unrequested = [*list_unrequested_identities(chain, candidate.names), *sorted(addresses)]
+    if unrequested:
+        reason = f"the certificate has identities that were not requested: {format_truncated_name_list(unrequested)}"
+        yield Flaw(FlawKind.UNREQUESTED_IDENTITY, Hold.ALWAYS, reason)
+
+
 def _compare_with_request(candidate: Candidate, chain: str, leaf_names: Sequence[Identifier]) -> Iterator[Flaw]:
-    """Check the key and the names. ACME CAs validate each name and may add names, but a private CA validates none."""
+    """Check that the leaf has the requested key and names, and is not revoked."""
     leaf = x509.load_pem_x509_certificate(chain.encode())
     if candidate.public_key and encode_public_key_info(leaf) != candidate.public_key:
         yield Flaw(FlawKind.WRONG_KEY, Hold.ALWAYS, "the certificate is for a different key than the CSR")
-    if candidate.ca is not None and candidate.ca.kind is CaKind.PRIVATE:
-        unrequested = list_unrequested_identities(chain, candidate.names)
-        if unrequested:
-            reason = (
-                f"the certificate has identities that were not requested: {format_truncated_name_list(unrequested)}"
-            )
-            yield Flaw(FlawKind.UNREQUESTED_IDENTITY, Hold.ALWAYS, reason)
     if candidate.is_revoked:
         yield Flaw(FlawKind.REVOKED, Hold.ALWAYS, "the CA has revoked this certificate: get a new certificate")
     missing = _list_uncovered((name.value for name in candidate.names), leaf_names)

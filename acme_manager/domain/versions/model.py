@@ -47,6 +47,7 @@ class Candidate(msgspec.Struct, frozen=True, kw_only=True):
     ca: IssuingCa | None = None  # None: imported
     chain: str | None = None
     public_key: bytes = b""  # of the CSR; empty if there is no CSR
+    csr: bytes = b""  # DER, as sent to the CA
     trust: TrustStore = UNKNOWN_ROOTS
     is_signed_by_root: bool = False  # a trusted root has signed the leaf, which therefore needs no chain
     is_key_compromised: bool = False

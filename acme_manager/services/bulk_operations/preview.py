@@ -9,6 +9,7 @@ import math
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
+from itertools import islice
 from urllib.parse import urlsplit
 
 import attrs
@@ -42,6 +43,7 @@ from acme_manager.domain.orders.caa import CaaCheckResult
 from acme_manager.domain.orders.http_challenge import describe_challenge
 from acme_manager.domain.text.name_lists import format_truncated_name_list
 from acme_manager.domain.times import SECONDS_PER_DAY, to_unix_milliseconds
+from acme_manager.domain.versions.model import FlawKind
 from acme_manager.errors import AcmeManagerError, InvalidRequest
 from acme_manager.services.access.issuance_policy import CertificateAuthorizer
 from acme_manager.services.bulk_operations.imported import build_manual_step_warnings, list_manual_steps
@@ -51,7 +53,6 @@ from acme_manager.services.impact.analysis import ImpactAnalyzer
 from acme_manager.services.impact.model import Dependent, Impact, ImpactAction
 from acme_manager.services.issuers.issuers import IssuerRegistry
 from acme_manager.services.issuers.renewability import RenewabilityRule
-from acme_manager.services.issuers.trust_changes import describe_trust_changes
 from acme_manager.services.limits.ca_budgets import CaRateLimitBudgets
 from acme_manager.services.preflight.dns import evaluate_caa_for_names
 from acme_manager.services.runtime.dependencies import NodeDeps
@@ -188,6 +189,7 @@ class BulkOperationPreviewer:
                 *self._build_schedule_warnings(operation, seconds > spread_seconds),
                 *(await tracker.describe_unmatched_serials()),
                 *_build_earlier_version_warnings(len(tracker.beside)),
+                *(await self._describe_version_flaws(operation, selected)),
                 *move_warnings,
                 *(await self._describe_side_effects(operation, selected, tracker.beside)),
                 *(await build_selection_warnings(deps, operation, selected)),
@@ -200,6 +202,20 @@ class BulkOperationPreviewer:
             ),
             untold=bool(issuers_without_ari) and len(issuers_without_ari) == issuer_count,
         )
+
+    async def _describe_version_flaws(self, operation: BulkOperation, selected: Sequence[Certificate]) -> list[str]:
+        """Return what the version check says about the planned certificates."""
+        if operation.kind is BulkOperationKind.REVOKE:
+            return []
+        kinds = set(FlawKind)
+        if operation.requires_new_keys:
+            kinds.remove(FlawKind.COMPROMISED_KEY)
+        target = self.deps.context.settings.issuers.get(operation.to)
+        affected = await self.impact.version_checker.preview_renewals(selected, target, kinds)
+        return [
+            f"{reason}: {format_truncated_name_list(certificate.domain for certificate in certificates)}"
+            for reason, certificates in islice(affected.items(), _MAX_LISTED_REASONS)
+        ]
 
     async def _describe_side_effects(
         self, operation: BulkOperation, selected: Sequence[Certificate], keys_of_earlier_versions: Collection[str]
@@ -447,26 +463,10 @@ _CA_TIMEOUT_SECONDS = 15.0
 async def build_issuer_move_warnings(
     rule: RenewabilityRule, target_issuer: str, certificates: Sequence[Certificate]
 ) -> Sequence[str]:
-    """Return a warning for each reason why a move may fail or break clients: trust, challenges and CAA records."""
+    """Return a warning for each reason why a move may fail: challenges and CAA records."""
     return [
-        *await _build_trust_warnings(rule, target_issuer, certificates),
         *await _build_challenge_warnings(rule, target_issuer, certificates),
         *await _build_caa_warnings(rule.issuers, rule.dns.lookup, target_issuer, certificates),
-    ]
-
-
-async def _build_trust_warnings(
-    rule: RenewabilityRule, target_issuer: str, certificates: Sequence[Certificate]
-) -> Sequence[str]:
-    """Return warnings about certificates whose clients probably don't trust the target issuer."""
-    target = rule.config.issuers.get(target_issuer)
-    domains_by_issuer = dict[str, list[str]]()
-    async for certificate in CooperativeIterator(certificates):
-        domains_by_issuer.setdefault(certificate.actual_issuer, []).append(certificate.domain)
-    return [
-        f"{warning}: {format_truncated_name_list(domains)}"
-        for issuer, domains in domains_by_issuer.items()
-        for warning in describe_trust_changes(rule.config.issuers.get(issuer), target)
     ]
 
 

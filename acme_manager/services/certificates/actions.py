@@ -41,6 +41,7 @@ from acme_manager.domain.orders.causes import (
 from acme_manager.domain.renewal.plan import compute_renewal_date
 from acme_manager.domain.request_bodies import RenewParams, RevocationReason, parse_revocation_reason
 from acme_manager.domain.times import to_unix_milliseconds
+from acme_manager.domain.versions.model import FlawKind
 from acme_manager.errors import (
     AcmeManagerError,
     CertificateExists,
@@ -342,20 +343,26 @@ class CertificateService(CertificateReader):
         )
 
     async def renew_for_caller(
-        self, caller: Token, params: RenewParams, *, versions: Container[str] | None = None
+        self, caller: Token, params: RenewParams, *, versions: Container[str] | None = None, allow_in_use: bool = False
     ) -> StoredCertificate:
         """Renew one of the caller's certificates on demand; `versions` is as for `update`.
+
+        With `allow_in_use`, the caller confirms the flaws that the version check has reported.
 
         Raises InvalidRequest if no certificate is specified, NameNotAllowed, Outdated and the errors of `renew`.
         """
         id = params.to_certificate_id(caller.username)
-        return await self.validate_and_run(id, partial(self._build_caller_renewal_work, caller, id, versions))
+        return await self.validate_and_run(
+            id, partial(self._build_caller_renewal_work, caller, id, versions, allow_in_use=allow_in_use)
+        )
 
     async def renew_for_administrator(
-        self, id: CertificateId, *, versions: Container[str] | None = None
+        self, id: CertificateId, *, versions: Container[str] | None = None, allow_in_use: bool = False
     ) -> StoredCertificate:
         """Renew any certificate on demand, regardless of its owner's rate limits. Raises as `renew_for_caller` does."""
-        return await self.validate_and_run(id, partial(self._build_caller_renewal_work, None, id, versions))
+        return await self.validate_and_run(
+            id, partial(self._build_caller_renewal_work, None, id, versions, allow_in_use=allow_in_use)
+        )
 
     async def renew(self, id: CertificateId, reason: str, *, quiet: bool = False) -> StoredCertificate:
         """Reissue a certificate unchanged: with the caller's CSR if there was one, else with a new key.
@@ -376,7 +383,9 @@ class CertificateService(CertificateReader):
         """Wait, without a timeout, for an order that `renew` has left in progress. Raises the order's error."""
         await self._deps.jobs.wait_until_finished(self.resolve_id(id).key)
 
-    async def begin_renewal(self, caller: Token | None, id: CertificateId) -> CertificateId:
+    async def begin_renewal(
+        self, caller: Token | None, id: CertificateId, *, allow_in_use: bool = False
+    ) -> CertificateId:
         """Start renewing a certificate, for its owner or (None) for an administrator.
 
         The renewal replaces an order that has been pending at the CA for so long that it may never finish.
@@ -384,7 +393,7 @@ class CertificateService(CertificateReader):
         Raises CertificateNotFound if the certificate belongs to another owner, and the immediate errors of
         `renew_for_caller` and `renew`.
         """
-        build_work = partial(self._build_caller_renewal_work, caller, id)
+        build_work = partial(self._build_caller_renewal_work, caller, id, allow_in_use=allow_in_use)
         if self._deps.jobs.is_stalled(self.resolve_id(id).key):
             stale_id = build_work().id
             await self._deps.jobs.run_or_join(
@@ -395,21 +404,38 @@ class CertificateService(CertificateReader):
     def retry_failed_renewals(self, ids: Iterable[CertificateId]) -> None:
         """As the leader, retry failed renewals soon, within the limits of their CAs. Raises OutcomeUnknown."""
         for id in ids:
+            certificate = self._state.certificates.get(id.key)
+            if certificate is not None:
+                self._issuing.acceptance.forget_refusals(certificate)
             renewal = self._state.renewals.get(id.key)
             if renewal is not None and renewal.retry_at is not None:
                 self._state.publish_renewal_state(id.key, clear_renewal_failures(renewal))
 
     def _build_caller_renewal_work(
-        self, caller: Token | None, id: CertificateId, versions: Container[str] | None = None
+        self,
+        caller: Token | None,
+        id: CertificateId,
+        versions: Container[str] | None = None,
+        *,
+        allow_in_use: bool = False,
     ) -> CertificateJobSpec[StoredCertificate]:
         current = self.get_for_change(id, caller)
         if versions is not None and current.version not in versions:
             raise EditConflict(current.version)
         requester = "an administrator" if caller is None else f"token {caller.id}"
-        return self._build_renewal_work(id, REQUESTED_RENEWAL_REASON_PREFIX + requester, caller=caller)
+        accepted_flaws = self._issuing.acceptance.list_flaws_accepted_by_renewal(current, confirmed=allow_in_use)
+        return self._build_renewal_work(
+            id, REQUESTED_RENEWAL_REASON_PREFIX + requester, caller=caller, accepted_flaws=accepted_flaws
+        )
 
     def _build_renewal_work(
-        self, id: CertificateId, reason: str, *, quiet: bool = False, caller: Token | None = None
+        self,
+        id: CertificateId,
+        reason: str,
+        *,
+        quiet: bool = False,
+        caller: Token | None = None,
+        accepted_flaws: frozenset[FlawKind] = frozenset(),
     ) -> CertificateJobSpec[StoredCertificate]:
         """Validate a renewal and return its work. With a `caller`, it counts towards that caller's rate limits."""
         current = self._store.get_metadata(self.resolve_id(id))
@@ -433,11 +459,12 @@ class CertificateService(CertificateReader):
             raise InvalidRequest(f"{message}. {_NEW_KEY_ADVICE}", "csr")
         renewal = self._state.get_renewal_state(current)
         if renewal.cause == REFUSED_KEY or renewal.is_revoked:
-            self.validate_csr_key(requested.csr)  # a leaked key may be the cause
-            self.reject_revoked_key(requested.csr)  # or an administrator's revocation by serial number
+            self.reject_revoked_key(requested.csr)  # an administrator may have revoked the serial number
         self._deps.issuers.get(requested.next_issuer)
         revoke_reason = self._state.bulk_revocation_reason_for(current)
-        work = self.build_order_work(caller, requested, revoke=revoke_reason, reason=reason, quiet=quiet)
+        work = self.build_order_work(
+            caller, requested, revoke=revoke_reason, reason=reason, quiet=quiet, accepted_flaws=accepted_flaws
+        )
         return (
             work if quiet else attrs.evolve(work, run=partial(self._renew_and_record_key_rejection, current, work.run))
         )
@@ -480,6 +507,7 @@ class CertificateService(CertificateReader):
         revoke: RevocationReason | None = None,
         reason: str = REQUEST_REASON,
         quiet: bool = False,
+        accepted_flaws: frozenset[FlawKind] = frozenset(),
     ) -> CertificateJobSpec[StoredCertificate]:
         """Return the work that orders a validated certificate. Without a `caller`, no limits apply.
 
@@ -522,6 +550,7 @@ class CertificateService(CertificateReader):
                     revoke=revoke,
                     reason=reason,
                     applied_operation_ids=applied_operation_ids,
+                    accepted_flaws=accepted_flaws,
                 )
 
         open_order = find_matching_open_order()

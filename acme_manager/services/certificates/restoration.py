@@ -17,6 +17,7 @@ from acme_manager.domain.certificates.certificate import (
     is_server_certificate,
 )
 from acme_manager.domain.times import to_unix_milliseconds
+from acme_manager.domain.versions.model import CONFIRMABLE_FLAWS, Candidate
 from acme_manager.errors import CertificateExists, CertificateNotFound, InputRejected, InvalidRequest, Unavailable
 from acme_manager.services.access.restore_review import RestoreReviews
 from acme_manager.services.certificate_store.archive import ArchivedCertificate
@@ -24,6 +25,7 @@ from acme_manager.services.certificate_store.archiver import CertificateArchiver
 from acme_manager.services.certificate_store.store import CertificateStore
 from acme_manager.services.certificates.actions import CertificateService
 from acme_manager.services.certificates.deletion import DeletionService
+from acme_manager.services.impact.version_check import VersionChecker
 from acme_manager.services.preflight.validation import (
     check_certificate_name,
     check_new_certificate_id,
@@ -45,6 +47,7 @@ class RestorationService:
     removal: DeletionService
     revocations: RevocationService
     restore_reviews: RestoreReviews
+    version_checker: VersionChecker
 
     async def restore(
         self, id: CertificateId, caller: Token, *, deletion_id: str = "", new_name: str = ""
@@ -86,6 +89,7 @@ class RestorationService:
             check_token_may_modify(attrs.evolve(caller, certificates=()), original)
         if self.archiver.is_revoked(original):
             raise InputRejected("the certificate was revoked, so it can't be restored: request a new certificate")
+        self._check_version(archived.stored)
         self.restore_reviews.reject_held_names(None, original, original)
         if is_renamed:
             self._check_new_name(caller, original, restored)
@@ -129,6 +133,13 @@ class RestorationService:
         raise CertificateNotFound(
             id.key, advice="no such deleted certificate can be restored. See the list of deleted certificates"
         )
+
+    def _check_version(self, stored: StoredCertificate) -> None:
+        """Raise InputRejected for a flaw that nobody can confirm. The caller has chosen this exact version."""
+        candidate = Candidate(names=(), chain=f"{stored.cert}\n{stored.ca_issuer}")
+        blocking = self.version_checker.check(None, candidate, CONFIRMABLE_FLAWS).blocking
+        if blocking:
+            raise InputRejected(f"the certificate can't be restored, because {blocking[0].reason}")
 
     def _check_new_name(self, caller: Token, original: Certificate, restored: Certificate) -> None:
         """Raise InvalidRequest unless a deleted certificate can get another name."""

@@ -105,6 +105,7 @@ def build_certificate_services(
         actions=certificates,
         deletion=removal,
         restoration=RestorationService(
+            version_checker=issuing.version_checker,
             deps=deps,
             certificates=certificates,
             store=issuing.store,

@@ -103,27 +103,30 @@ class ImpactAnalyzer:
     async def analyze_verdict(self, certificate: Certificate, verdict: Verdict) -> Impact:
         """Return the impact of replacing a certificate's current version with a candidate that has these flaws."""
         impact = self.summarize("certificate", certificate.key, await self.list_flaw_dependents(certificate, verdict))
-        reasons = verdict.list_reasons(set(FlawKind) - {FlawKind.NAME_IN_USE})  # the dependents have the names
-        warnings = [f"{reason[:1].upper()}{reason[1:]}." for reason in reasons]
-        return replace(impact, serial=certificate.serial, warnings=warnings)
+        return replace(impact, serial=certificate.serial, warnings=describe_flaws(verdict))
 
     async def list_flaw_dependents(self, certificate: Certificate, verdict: Verdict) -> list[Dependent]:
         """Return the holders that the flaws of a candidate affect."""
-        if not verdict.flaws:
-            return []
+        effect = f"The new certificate is not valid for {format_truncated_name_list(verdict.lost_names)}."
+        if all(flaw.names for flaw in verdict.flaws):
+            holders = await self.list_holders_of_names(certificate, set(verdict.lost_names))
+        else:
+            holders = await self.list_holders(certificate)
+        if not verdict.lost_names:
+            effect = "Its peers may reject the new certificate."
         now = self.deps.clock.now()
-        lost_names = set(verdict.lost_names)
-        lost_name_effect = f"The new certificate is not valid for {format_truncated_name_list(verdict.lost_names)}."
-        affects_all_names = not all(flaw.names for flaw in verdict.flaws)
-        names = collect_certificate_names(certificate.domain, certificate.san)
-        dependents = []
-        async for holder in CooperativeIterator(await self.list_holders(certificate)):
-            may_need_any_name = not is_name_covered(names, holder.requested_name)
-            if lost_names and (may_need_any_name or holder.requested_name in lost_names):
-                dependents.append(holder.to_dependent(lost_name_effect, now))
-            elif affects_all_names:
-                dependents.append(holder.to_dependent("Its peers may reject the new certificate.", now))
-        return dependents
+        return [holder.to_dependent(effect, now) for holder in holders]
+
+    async def list_holders_of_names(self, certificate: Certificate, names: Collection[str]) -> list[Holder]:
+        """Return the holders that may need any of these names: all but the endpoints for the other names."""
+        if not names:
+            return []
+        all_names = collect_certificate_names(certificate.domain, certificate.san)
+        return [
+            holder
+            for holder in await self.list_holders(certificate)
+            if holder.requested_name in names or not is_name_covered(all_names, holder.requested_name)
+        ]
 
     def summarize(self, kind: str, object_id: str, dependents: Iterable[Dependent]) -> Impact:
         """Return the impact on these dependents."""
@@ -255,6 +258,12 @@ class ImpactAnalyzer:
                     _LOST_ACCESS_EFFECTS[DependentKind.ACME_CLIENT], holder.get_earliest_expiry(now)
                 )
                 yield token_id_by_account[certificate.acme_account], dependent
+
+
+def describe_flaws(verdict: Verdict) -> list[str]:
+    """Return the warnings of an impact. Its dependents have the lost names."""
+    reasons = verdict.list_reasons(set(FlawKind) - {FlawKind.NAME_IN_USE})
+    return [f"{reason[:1].upper()}{reason[1:]}." for reason in reasons]
 
 
 def _predict_effect(holder: Holder, action: ImpactAction, now: datetime) -> Dependent:

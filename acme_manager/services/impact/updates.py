@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Sequence
+from contextlib import suppress
 
 import attrs
 from msgspec.structs import replace
@@ -11,17 +12,16 @@ from msgspec.structs import replace
 from acme_manager.domain.access.filter import CertificateAccessFilter
 from acme_manager.domain.access.token import Scope, Token
 from acme_manager.domain.bulk_operations.operation import get_key_type
-from acme_manager.domain.certificates.certificate import Certificate
-from acme_manager.domain.certificates.keys import csrs_have_same_key
-from acme_manager.domain.certificates.names import parse_san_leniently
-from acme_manager.domain.hosts.verification import is_name_covered
+from acme_manager.domain.certificates.certificate import Certificate, StoredCertificate
+from acme_manager.domain.certificates.keys import csrs_have_same_key, parse_csr
+from acme_manager.domain.certificates.names import parse_identifier, parse_san_leniently
 from acme_manager.domain.request_bodies import RevocationReason
-from acme_manager.domain.text.name_lists import format_truncated_name_list
-from acme_manager.services.impact.analysis import ImpactAnalyzer
+from acme_manager.domain.versions.model import Candidate, Verdict
+from acme_manager.errors import InvalidRequest
+from acme_manager.services.impact.analysis import ImpactAnalyzer, describe_flaws
 from acme_manager.services.impact.holders import Holder
 from acme_manager.services.impact.losses import CertificateLoss, CertificateLosses, LossKind
 from acme_manager.services.impact.model import Dependent, DependentKind, Impact, ImpactAction
-from acme_manager.services.issuers.trust_changes import describe_trust_changes
 from acme_manager.util.concurrency import CooperativeIterator
 
 _NARROWED_ACCESS_EFFECT = "Its token no longer allows it to get the renewed certificate."
@@ -45,8 +45,9 @@ async def analyze_certificate_update(  # noqa: PLR0913 one keyword for each edit
     `revoke` is the reason for which the current certificate is revoked, if any. If `reuse_key` is None, that setting
     is not edited. If `issuer` is empty, the issuer is not edited.
     """
-    dropped_names, holders = await _find_dropped_names(analyzer, certificate, names)
-    dependents = _describe_dropped_names(analyzer, dropped_names, holders)
+    is_new_issuer = bool(issuer) and (issuer != certificate.issuer or certificate.imported)
+    verdict = _check_edit(analyzer, certificate, names, issuer if is_new_issuer else certificate.next_issuer, csr)
+    dependents = await analyzer.list_flaw_dependents(certificate, verdict)
     warnings: list[str] = []
     if revoke is not None:
         dependents = dependents or await analyzer.list_dependents(certificate, ImpactAction.REPLACE)
@@ -58,10 +59,7 @@ async def analyze_certificate_update(  # noqa: PLR0913 one keyword for each edit
             f"Without 'reuse_key', the pinned key of {certificate.key} is replaced when the certificate is reissued "
             "or renewed. TLSA records and key pins that name the old key then stop matching."
         )
-    if issuer and (issuer != certificate.issuer or certificate.imported):
-        trust_warnings, affected = await _find_trust_changes(analyzer, certificate, issuer)
-        warnings += trust_warnings
-        dependents = dependents or affected
+    warnings += describe_flaws(verdict)
     return replace(
         analyzer.summarize("certificate", certificate.key, dependents), serial=certificate.serial, warnings=warnings
     )
@@ -69,20 +67,25 @@ async def analyze_certificate_update(  # noqa: PLR0913 one keyword for each edit
 
 async def analyze_issuer_change(analyzer: ImpactAnalyzer, certificate: Certificate, issuer: str) -> Impact:
     """Return the impact of reissuing an otherwise unchanged certificate from another issuer."""
-    warnings, dependents = await _find_trust_changes(analyzer, certificate, issuer)
-    return replace(analyzer.summarize("certificate", certificate.key, dependents), warnings=warnings)
+    verdict = _check_edit(analyzer, certificate, [certificate.domain, certificate.san], issuer)
+    return await analyzer.analyze_verdict(certificate, verdict)
 
 
-async def _find_trust_changes(
-    analyzer: ImpactAnalyzer, certificate: Certificate, issuer: str
-) -> tuple[list[str], list[Dependent]]:
-    """Return warnings about the peers that reject a certificate from another issuer, and the affected holders."""
-    issuers = analyzer.deps.context.settings.issuers
-    warnings = describe_trust_changes(issuers.get(certificate.actual_issuer), issuers.get(issuer))
-    holders = await analyzer.list_holders(certificate) if warnings else []
-    now = analyzer.deps.clock.now()
-    dependents = [holder.to_dependent("Its peers may reject the new certificate.", now) for holder in holders]
-    return [f"{warning}." for warning in warnings], dependents
+def _check_edit(
+    analyzer: ImpactAnalyzer, certificate: Certificate, names: Sequence[str], issuer: str = "", csr: str = ""
+) -> Verdict:
+    """Run the version check on the result of an edit. Invalid names are skipped: the edit itself reports them."""
+    identifiers = []
+    for name in parse_san_leniently(",".join(names)):
+        with suppress(InvalidRequest):
+            identifiers.append(parse_identifier(name))
+    checker = analyzer.version_checker
+    candidate = Candidate(
+        names=identifiers,
+        ca=checker.find_configured_ca(issuer),
+        public_key=parse_csr(csr).public_key_info if csr else b"",
+    )
+    return checker.check(StoredCertificate(certificate=certificate), candidate)
 
 
 def _changes_key(certificate: Certificate, key_type: str, csr: str) -> bool:
@@ -98,35 +101,14 @@ async def report_dropped_names(
 
     There is no alert if the caller has the key and is the only user, as when an agent follows its configuration.
     """
-    dropped_names, holders = await _find_dropped_names(analyzer, previous, names)
-    if not holders:
+    verdict = _check_edit(analyzer, previous, names)
+    if not verdict.lost_names:
         return None
+    holders = await analyzer.list_holders_of_names(previous, set(verdict.lost_names))
     if not previous.csr or any(caller.id not in holder.token_ids for holder in holders):
-        loss = CertificateLoss(at=analyzer.deps.clock.now(), serial=previous.serial, names=tuple(dropped_names))
+        loss = CertificateLoss(at=analyzer.deps.clock.now(), serial=previous.serial, names=tuple(verdict.lost_names))
         await CertificateLosses(analyzer.deps, LossKind.NAMES).record({previous.key: loss})
-    return analyzer.summarize("certificate", previous.key, _describe_dropped_names(analyzer, dropped_names, holders))
-
-
-async def _find_dropped_names(
-    analyzer: ImpactAnalyzer, certificate: Certificate, names: Sequence[str]
-) -> tuple[list[str], list[Holder]]:
-    """Return the names that a certificate loses, and the holders that may need these names."""
-    new_names = parse_san_leniently(",".join(names))
-    dropped_names = sorted(
-        name
-        for name in parse_san_leniently(f"{certificate.domain},{certificate.san}")
-        if name not in new_names and f"*.{name.partition('.')[2]}" not in new_names
-    )
-    holders = await analyzer.list_holders(certificate) if dropped_names else []
-    return dropped_names, [holder for holder in holders if not is_name_covered(new_names, holder.requested_name)]
-
-
-def _describe_dropped_names(
-    analyzer: ImpactAnalyzer, dropped_names: Sequence[str], holders: Sequence[Holder]
-) -> list[Dependent]:
-    effect = f"The new certificate is not valid for {format_truncated_name_list(dropped_names)}."
-    now = analyzer.deps.clock.now()
-    return [holder.to_dependent(effect, now) for holder in holders]
+    return await analyzer.analyze_verdict(previous, verdict)
 
 
 async def analyze_new_rights(

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Collection, Iterable
 from contextlib import suppress
 
 import attrs
@@ -30,6 +30,7 @@ from acme_manager.services.certificate_store.versions import RevokedSerials
 from acme_manager.services.impact.holders import MonitoredEndpoints
 from acme_manager.services.issuers.ca_identity import derive_ca_id_from_download_url, identify_ca, parse_ca_id
 from acme_manager.services.runtime.dependencies import NodeDeps
+from acme_manager.util.concurrency import CooperativeIterator
 
 
 @attrs.frozen(kw_only=True, eq=False, repr=False)
@@ -74,18 +75,22 @@ class VersionChecker:
             public_key=parse_csr(requested.csr).public_key_info if requested.csr else b"",
         )
 
-    def preview_renewal(self, certificate: Certificate, issuer: IssuerConfig | None) -> Verdict:
-        """Check a renewal at an issuer with these settings, fast enough for previews of many certificates."""
-        try:
-            candidate = Candidate(
-                names=certificate.identifiers,
-                ca=identify_ca(issuer) if issuer else None,
-                is_key_compromised=bool(certificate.csr)
-                and self._has_compromised_key(StoredCertificate(certificate=certificate)),
-            )
-        except InvalidRequest:  # a record of another program, which can't be renewed at all
-            return Verdict()
-        return self.check(StoredCertificate(certificate=certificate), candidate)
+    async def preview_renewals(
+        self, certificates: Iterable[Certificate], issuer: IssuerConfig | None, kinds: Collection[FlawKind]
+    ) -> dict[str, list[Certificate]]:
+        """Group certificates by the reasons of the flaws that a renewal at `issuer`, or else at their own, has."""
+        affected: dict[str, list[Certificate]] = {}
+        async for certificate in CooperativeIterator(certificates):
+            current = StoredCertificate(certificate=certificate)
+            with suppress(InvalidRequest):  # invalid names in a record of another program
+                candidate = Candidate(
+                    names=certificate.identifiers,
+                    ca=identify_ca(issuer) if issuer else self.find_configured_ca(certificate.next_issuer),
+                    is_key_compromised=bool(certificate.csr) and self._has_compromised_key(current),
+                )
+                for reason in self.check(current, candidate).list_reasons(kinds):
+                    affected.setdefault(reason, []).append(certificate)
+        return affected
 
     def find_configured_ca(self, issuer: str) -> IssuingCa | None:
         """Return the CA that an issuer uses now; None if the issuer is not configured."""

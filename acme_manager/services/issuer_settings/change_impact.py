@@ -17,13 +17,14 @@ from acme_manager.config.stored_dns_credentials import DnsCredentialsUpdateParam
 from acme_manager.dns.challenge import split_challenge_type_and_provider
 from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.text.name_lists import format_truncated_name_list
+from acme_manager.domain.versions.model import TRUST_FLAWS
 from acme_manager.errors import Unavailable
 from acme_manager.services.impact.analysis import ImpactAnalyzer
 from acme_manager.services.impact.losses import CertificateLoss
 from acme_manager.services.impact.model import Dependent, Impact, build_missing_impact
+from acme_manager.services.issuers.ca_identity import identify_ca
 from acme_manager.services.issuers.dns_status import DnsStatusRecords
 from acme_manager.services.issuers.renewal_risks import RenewalComparison, RenewalRisk
-from acme_manager.services.issuers.trust_changes import describe_trust_changes
 from acme_manager.services.runtime.dependencies import NodeDeps
 from acme_manager.util.concurrency import CooperativeIterator, map_concurrently
 
@@ -119,15 +120,15 @@ class SettingsImpactAnalyzer:
         is_unchanged = updated == config.issuers[updated.name]
         risks = [] if is_unchanged else await self._find_risks(changed, issuer=updated.name)
         impact = await self._build_impact("issuer", updated.name, risks, "affected by the change of")
-        trust_changes = describe_trust_changes(config.issuers[updated.name], updated)
-        if not trust_changes:
+        if identify_ca(updated) == identify_ca(config.issuers[updated.name]):
             return impact
         renewed = await self._find_certificates(
             lambda certificate: self._deps.state.get_renewal_issuer(certificate) == updated.name
         )
-        if not renewed:
+        affected = await self._impact.version_checker.preview_renewals(renewed, updated, TRUST_FLAWS)
+        if not affected:
             return impact
-        warnings = [f"{change}: {_format_keys(renewed)}." for change in trust_changes]
+        warnings = [f"{reason}: {_format_keys(certificates)}." for reason, certificates in affected.items()]
         summary = impact.summary if risks else "No renewal is expected to fail."
         return replace(impact, summary=summary, warnings=[*warnings, *impact.warnings])
 

@@ -25,6 +25,7 @@ from acme_manager.domain.orders.order import (
     WaitForOrderStep,
     choose_next_order_step,
 )
+from acme_manager.domain.versions.model import IssuingCa
 from acme_manager.errors import (
     AcmeClientLost,
     ChallengeFailed,
@@ -36,11 +37,13 @@ from acme_manager.errors import (
     OrderInProgress,
     OrderLost,
     OrderStalled,
+    StaleOrder,
 )
 from acme_manager.ports.challenges import Challenge, ChallengeRecord, ChallengeSolver
 from acme_manager.ports.issuance import IssuanceStep, IssuedChain, Issuer, OrderRequest, PlacedOrder
 from acme_manager.services.activity.attempts import IssuanceStepPublisher
 from acme_manager.services.orders import changes
+from acme_manager.services.orders.acceptance import AcceptedChain, OrderAcceptance
 from acme_manager.services.orders.open_orders import OpenOrders
 from acme_manager.services.orders.records import OrderRecord
 from acme_manager.services.runtime.jobs import InterimJobResponse, Job
@@ -81,7 +84,9 @@ class ActiveOrder:
     open_orders: OpenOrders
     progress: IssuanceStepPublisher
     max_background_seconds: float  # how long the order may continue without its callers
-    current_chain: str = ""  # as in OrderRequest
+    acceptance: OrderAcceptance
+    current: StoredCertificate | None  # the version that the order replaces
+    ca: IssuingCa | None = None  # the CA that has the order, even if the configuration changes meanwhile
     _timeout_scope: trio.CancelScope = attrs.field(factory=trio.CancelScope, init=False)
     _slot: AsyncExitStack = attrs.field(factory=AsyncExitStack, init=False)
     _stage: str = attrs.field(default="", init=False)
@@ -96,7 +101,7 @@ class ActiveOrder:
     @property
     def request(self) -> OrderRequest:
         """The request for that issuer, adjusted to its configured lifetime limits."""
-        request = attrs.evolve(self.record.request, current_chain=self.current_chain)
+        request = self.record.request
         config = self.settings.issuers.get(self.issuer)
         if config is None:
             return request
@@ -148,6 +153,10 @@ class ActiveOrder:
         self.record = attrs.evolve(self.record, order=placed)
         await self.open_orders.write(self.record)
         self._stage = self._stage or _STAGE_PRESENTING
+
+    def accept(self, issued: IssuedChain) -> AcceptedChain:
+        """Run the version check on the order's certificate. Raises CertificateRejected, IssuerUnavailable."""
+        return self.acceptance.accept(self.record, self.current, self.ca, issued)
 
     def is_client_lost(self) -> bool:
         """Return True if the order is for an ACME client that has lost its connection."""
@@ -225,7 +234,7 @@ class OrderDriver:
     on_placed: Callable[[], None] = lambda: None  # called when the CA has accepted a new order
     _retry_times: dict[str, list[float]] = attrs.field(factory=dict, init=False)  # of challenges, by authorization
 
-    async def issue(self, previous_order: PlacedOrder) -> IssuedChain:
+    async def issue(self, previous_order: PlacedOrder) -> AcceptedChain:
         """Obtain a certificate, resuming the order of an earlier process if that is still usable."""
         order = self.order
         issuer = self.issuer
@@ -240,7 +249,7 @@ class OrderDriver:
                 )
                 try:
                     return await self._complete_order(resumed or await self._place_order(), previous_order.traces)
-                except OrderLost as error:
+                except (OrderLost, StaleOrder) as error:
                     _log.info(
                         "the CA can't continue the order; placing a new order. No action is needed",
                         issuer=order.issuer,
@@ -262,7 +271,7 @@ class OrderDriver:
         self.on_placed()
         return placed
 
-    async def _complete_order(self, placed: CaOrder, previous_traces: Sequence[ChallengeRecord]) -> IssuedChain:
+    async def _complete_order(self, placed: CaOrder, previous_traces: Sequence[ChallengeRecord]) -> AcceptedChain:
         order = self.order
         with self.issuer.reserve_order(placed):
             order.report_step(IssuanceStep.ORDERED)
@@ -418,7 +427,7 @@ class OrderDriver:
                 )
             await trio.sleep(_CLIENT_POLL_SECONDS)
 
-    async def _wait_and_download_certificate(self, placed: CaOrder) -> IssuedChain:
+    async def _wait_and_download_certificate(self, placed: CaOrder) -> AcceptedChain:
         now = trio.current_time()
         order = self.order
         poller = OrderPollTimer(
@@ -428,7 +437,7 @@ class OrderDriver:
         while True:
             placed = await self._poll_until_ready(placed, poller)
             async with poller.polling_attempt():
-                return await self.issuer.download_certificate(placed, order.request, order.deadline)
+                return order.accept(await self.issuer.download_certificate(placed, order.request, order.deadline))
 
     async def _poll_until_ready(self, placed: CaOrder, poller: OrderPollTimer) -> CaOrder:
         """Poll an order until it can proceed, however long the CA takes."""

@@ -35,10 +35,10 @@ from acme_manager.domain.certificates.keys import (
 )
 from acme_manager.domain.certificates.lifetime import describe_shortened_lifetime
 from acme_manager.domain.certificates.names import Identifier
-from acme_manager.domain.certificates.validation import validate_issued_certificate
 from acme_manager.domain.renewal.plan import compute_renewal_date, get_validity_period
 from acme_manager.domain.request_bodies import RevocationReason
 from acme_manager.domain.times import format_go_time, to_unix_milliseconds
+from acme_manager.domain.versions.model import FlawKind
 from acme_manager.errors import (
     LEADER_LOG_HINT,
     AcmeManagerError,
@@ -64,6 +64,7 @@ from acme_manager.services.impact.version_check import VersionChecker
 from acme_manager.services.issuers.dns_status import DnsStatusRecords
 from acme_manager.services.limits.ca_budgets import CaRateLimitBudgets
 from acme_manager.services.orders import changes
+from acme_manager.services.orders.acceptance import AcceptedChain, OrderAcceptance, log_tolerated_flaws
 from acme_manager.services.orders.driver import ActiveOrder, OrderDriver
 from acme_manager.services.orders.fallback import IssuerFailover
 from acme_manager.services.orders.key_reuse import KeyReusePolicy
@@ -99,6 +100,7 @@ class IssuanceService:
     open_orders: OpenOrders
     key_reuse: KeyReusePolicy
     version_checker: VersionChecker
+    acceptance: OrderAcceptance
 
     async def issue(
         self,
@@ -109,6 +111,7 @@ class IssuanceService:
         revoke: RevocationReason | None = None,
         reason: str,
         applied_operation_ids: tuple[str, ...] = (),
+        accepted_flaws: frozenset[FlawKind] = frozenset(),
     ) -> StoredCertificate:
         """Obtain and store a certificate. If `revoke` gives a reason, then revoke the certificate that it replaces.
 
@@ -133,17 +136,24 @@ class IssuanceService:
                 requested, current, version, applied_operation_ids, revoke
             )
             order = ActiveOrder(
-                record=attrs.evolve(record, revoke=revoke, reason=record.reason or reason),
+                record=attrs.evolve(
+                    record,
+                    revoke=revoke,
+                    reason=record.reason or reason,
+                    accepted_flaws=record.accepted_flaws | accepted_flaws,
+                ),
                 job=job,
                 settings=self.deps.context.settings,
                 open_orders=self.open_orders,
                 progress=self.progress,
                 max_background_seconds=self._max_background_seconds(current),
-                current_chain=f"{current.cert}\n{current.ca_issuer}" if current else "",
+                acceptance=self.acceptance,
+                current=current,
             )
-            issued = await self._order_with_fallback(order)
+            accepted = await self._order_with_fallback(order)
             job.set_interim_response(None)
-            stored = await self._store_issued_certificate(order, issued, change)
+            stored = await self._store_issued_certificate(order, accepted, change)
+            log_tolerated_flaws(order.record, accepted)
             self.progress.publish_step(requested.id, IssuanceStep.STORED)
             await self.open_orders.finish_stored_order(order.record)
             _log.info(
@@ -166,7 +176,7 @@ class IssuanceService:
                     issuer=order.issuer,
                     notice=notice,
                 )
-            if find_limiting_issuer_expiry(issued.chain) is not None:
+            if find_limiting_issuer_expiry(accepted.issued.chain) is not None:
                 _log.warning(
                     "the certificate is only usable until the CA's own certificate expires; renew the CA's "
                     "certificate, or use another issuer",
@@ -288,34 +298,68 @@ class IssuanceService:
             order=PlacedOrder(""),
         )
 
-    async def _order_with_fallback(self, order: ActiveOrder) -> IssuedChain:
-        """Order from the certificate's own CA, then from its fallback CAs. Raises the error of the first CA."""
-        first_failure: AcmeManagerError | None = None
+    async def _order_with_fallback(self, order: ActiveOrder) -> AcceptedChain:
+        """Order from the certificate's own CA, then from its fallback CAs. Raises the error of the first CA.
+
+        If no current version works, a certificate that clients reject is used, unless a fallback CA has a better one.
+        """
         tried = {order.issuer}
+        accepted = await self._order_until_accepted(order, tried)
+        if not accepted.certain_defect:
+            return accepted
+        record = order.record
+        if not await self._switch_to_fallback(order, CertificateRejected(accepted.certain_defect, ""), tried):
+            return accepted
+        try:
+            replacement = await self._order_until_accepted(order, tried)
+        except AcmeManagerError:
+            order.record = record
+            await self.open_orders.write(record)
+            return accepted
+        if self.deps.issuers.is_private_ca(record.ordered.issuer):
+            await revoke_rejected(self.open_orders.revocations, record, accepted.issued.chain)
+        return replacement
+
+    async def _order_until_accepted(self, order: ActiveOrder, tried: set[str]) -> AcceptedChain:
+        first_failure: AcmeManagerError | None = None
         while True:
             try:
+                await self._check_before_order(order)
                 return await self._run_order_at_ca(order)
             except AcmeManagerError as error:
-                if isinstance(error, CertificateRejected) and self.deps.issuers.is_private_ca(order.issuer):
+                if isinstance(error, CertificateRejected) and error.chain:
                     await revoke_rejected(self.open_orders.revocations, order.record, error.chain)
                 if isinstance(error, InputRejected):  # the issuer or DNS provider of a resumed order may be gone
                     self.open_orders.orphaned_txt_records.add_records_of_order(order.record)
                 failure = await self.fallback.add_diagnosis(error, order.record.ordered)
             first_failure = first_failure or failure
-            requested = order.record.certificate
-            next_request = await self.fallback.next_fallback_request(failure, requested, tried)
-            if next_request is None:
+            if not await self._switch_to_fallback(order, failure, tried):
                 raise first_failure
-            # The next order will replace this one in storage, so remove this one's DNS records first.
-            failed_record = self.open_orders.get_record(requested.id)
-            if failed_record is not None:
-                await self.open_orders.try_remove_challenge_responses(failed_record)
-            fallback_request = next_request if next_request != requested else None
-            order.record = attrs.evolve(
-                order.record, fallback_request=fallback_request, replaces="", order=PlacedOrder("")
-            )
 
-    async def _run_order_at_ca(self, order: ActiveOrder) -> IssuedChain:
+    async def _switch_to_fallback(self, order: ActiveOrder, failure: AcmeManagerError, tried: set[str]) -> bool:
+        """Direct an order to the next issuer. Return False if no other issuer can help."""
+        requested = order.record.certificate
+        next_request = await self.fallback.next_fallback_request(failure, requested, tried)
+        if next_request is None:
+            return False
+        # The next order will replace this one in storage, so remove this one's DNS records first.
+        failed_record = self.open_orders.get_record(requested.id)
+        if failed_record is not None:
+            await self.open_orders.try_remove_challenge_responses(failed_record)
+        fallback_request = next_request if next_request != requested else None
+        order.record = attrs.evolve(order.record, fallback_request=fallback_request, replaces="", order=PlacedOrder(""))
+        return True
+
+    async def _check_before_order(self, order: ActiveOrder) -> None:
+        """Run the version check on the planned certificate, and abandon a resumed order that fails the check."""
+        try:
+            self.acceptance.check_before_order(order.record, order.current)
+        except AcmeManagerError:
+            if order.record.order.url:
+                await self.open_orders.abandon(order.record)
+            raise
+
+    async def _run_order_at_ca(self, order: ActiveOrder) -> AcceptedChain:
         record = order.record
         requested = record.certificate
         ordered = record.ordered
@@ -325,8 +369,7 @@ class IssuanceService:
             spooled_chain = self.spool.load(requested.id, placed.url)
             if spooled_chain and leaf_matches_csr_key(spooled_chain, record.csr):
                 await solver.remove_records(placed.traces)
-                await self._validate_spooled_chain(order, spooled_chain)
-                return IssuedChain(spooled_chain, "")
+                return await self._accept_spooled_chain(order, spooled_chain)
         else:  # first, because hooks can be slow, and can refuse
             if isinstance(solver, Dns01Solver):
                 solver.raise_if_provider_rate_limited()
@@ -335,6 +378,7 @@ class IssuanceService:
         async with AsyncExitStack() as slot:
             # Wait before the timeout starts and the budget is reserved, since other orders cause the wait.
             issuer = await self._acquire_issuer_slot(ordered.issuer, slot)
+            order.ca = self.version_checker.find_configured_ca(ordered.issuer)
             await self.deps.ring.confirm_leadership(max_age=MAX_CONFIRMATION_AGE_SECONDS)
             state = self.deps.state
             current = state.certificates.get(requested.id.key) if record.replaces else None
@@ -376,27 +420,16 @@ class IssuanceService:
             raise
         record_outcome(None)
 
-    async def _validate_spooled_chain(self, order: ActiveOrder, chain: str) -> None:
-        """Validate a certificate from the spool, which an earlier release may have left. Raises CertificateRejected."""
-        record = order.record
-        request = order.request
-        issuer = record.ordered.issuer
-        private_ca = self.deps.issuers.is_private_ca(issuer)
+    async def _accept_spooled_chain(self, order: ActiveOrder, chain: str) -> AcceptedChain:
+        """Check a certificate from the spool, which an earlier release may have left. Raises CertificateRejected."""
+        order.ca = self.version_checker.find_configured_ca(order.issuer)
         try:
-            validate_issued_certificate(
-                chain,
-                request.csr,
-                request.identifiers,
-                self.deps.clock.now(),
-                replaces=request.replaces,
-                current_chain=request.current_chain,
-                private_ca=private_ca,
-            )
-        except CertificateRejected as rejection:
+            return order.accept(IssuedChain(chain, ""))
+        except CertificateRejected:
             with trio.move_on_after(_RECORD_DELETE_TIMEOUT_SECONDS, shield=True):
-                await self.open_orders.delete_record(record)
-            self.spool.remove(record.certificate.id)
-            raise rejection.with_issuer_name(issuer) from rejection
+                await self.open_orders.delete_record(order.record)
+            self.spool.remove(order.record.certificate.id)
+            raise
 
     async def _run_pre_issuance_hooks(self, identifiers: Iterable[Identifier], issuer: str, *, dns: bool) -> None:
         """Run all pre-issuance hooks. Raises OrderRejectedByHook at the first hook that rejects the order or fails.
@@ -431,7 +464,13 @@ class IssuanceService:
             await slot.aclose()  # a configuration reload replaced the issuer
 
     def build_stored_certificate(
-        self, record: OrderRecord, issued: IssuedChain, issued_at: datetime | None = None
+        self,
+        record: OrderRecord,
+        issued: IssuedChain,
+        issued_at: datetime | None = None,
+        *,
+        ca: str = "",
+        primary_ca: str = "",
     ) -> StoredCertificate:
         """Return the record to store for a completed order. By default, the certificate has just been issued."""
         requested = record.certificate
@@ -450,6 +489,8 @@ class IssuanceService:
             leaf_sha256=cert_info.sha256,
             updated_at=to_unix_milliseconds(issued_at),
             issued_by=record.fallback_request.issuer if record.fallback_request else "",
+            ca=ca,
+            primary_ca=primary_ca,
         )
         effective_issued_at = self.deps.state.effective_issue_time(
             certificate,
@@ -468,12 +509,15 @@ class IssuanceService:
         )
 
     async def _store_issued_certificate(
-        self, order: ActiveOrder, issued: IssuedChain, change: ChangeInProgress | None
+        self, order: ActiveOrder, accepted: AcceptedChain, change: ChangeInProgress | None
     ) -> StoredCertificate:
         record = order.record
         url = order.record.order.url
         id = record.certificate.id
-        stored = self.build_stored_certificate(record, issued)
+        build_version = partial(
+            self.build_stored_certificate, issued=accepted.issued, ca=accepted.ca, primary_ca=accepted.primary_ca
+        )
+        stored = build_version(record)
         with acting_for(change or record.origin):
             self.audit.record_issuance(stored, record.origin, record.reason)
         chain = stored.cert if stored.certificate.bundle else stored.cert + stored.ca_issuer
@@ -484,7 +528,7 @@ class IssuanceService:
             await self.deps.ring.confirm_leadership()
             current, version = await self.store.read_version(id)
             edited = await self._merge_metadata_edits(record, current, version) if current is not None else None
-            return self.build_stored_certificate(edited or record, issued), version
+            return build_version(edited or record), version
 
         def spool_and_notify_callers(error: Exception) -> None:
             self.spool.save(id, url, chain)

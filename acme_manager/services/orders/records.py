@@ -37,6 +37,7 @@ from acme_manager.domain.certificates.names import domain_to_file_name
 from acme_manager.domain.cluster import formats
 from acme_manager.domain.request_bodies import RevocationReason
 from acme_manager.domain.times import from_unix_milliseconds
+from acme_manager.domain.versions.model import FlawKind
 from acme_manager.errors import RecordTooLarge, StorageDenied
 from acme_manager.ports.challenges import ChallengeRecord
 from acme_manager.ports.issuance import OrderRequest, PlacedOrder
@@ -61,6 +62,7 @@ class OrderRecord:
     applied_operation_ids: tuple[str, ...] = ()  # the bulk operations that were open at the request
     origin: AuditOrigin = SYSTEM_ORIGIN  # who has requested the certificate
     reason: str = ""  # why the certificate was requested
+    accepted_flaws: frozenset[FlawKind] = frozenset()  # by the person who has requested a renewal
     order: PlacedOrder
 
     @property
@@ -106,10 +108,13 @@ class OrderRecordStore:
 
         Raises StaleVersion if another process has written one that this one has not read.
         """
+        value = _record_to_json(record)
+        if record.accepted_flaws and self._get_format() >= formats.VERSION_CHECK:
+            value["order_accepted_flaws"] = sorted(kind.value for kind in record.accepted_flaws)
         if self._get_format() >= formats.COMPACT:
-            await self._put_with_version_check(record, _record_to_json(record))
+            await self._put_with_version_check(record, value)
             return
-        value = _record_to_json(record) | {  # as nodes of the first release read it
+        value |= {  # as nodes of the first release read it
             "order_csr": base64.b64encode(record.csr).decode(),
             "order_replaces": record.replaces,
             "order_stand_in": certificate_to_json(record.fallback_request) if record.fallback_request else None,
@@ -233,6 +238,7 @@ def _record_from_json(value: Mapping[str, Any]) -> OrderRecord:
             applied_operation_ids=tuple(value.get("order_heeded") or ()),
             origin=msgspec.convert(value.get("order_origin") or {}, AuditOrigin),
             reason=value.get("order_reason") or "",
+            accepted_flaws=frozenset(kind for kind in FlawKind if kind in value.get("order_accepted_flaws", ())),
             order=PlacedOrder(value["order_url"], tuple(traces)),
         )
     except Exception as error:

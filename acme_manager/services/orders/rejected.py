@@ -1,4 +1,4 @@
-"""Revocation of a certificate that a private CA has issued, and that has failed validation."""
+"""Revocation of a certificate that a private CA has issued, and that has failed the version check."""
 
 from __future__ import annotations
 
@@ -23,8 +23,6 @@ async def revoke_rejected(revocations: RevocationService, record: OrderRecord, c
     """
     try:
         leaf, _ = split_chain(chain)
-        if leaf == record.replaces:  # the CA has returned the certificate that is in use
-            return
         certificate = replace(record.certificate, issued_by=record.ordered.issuer)
         await _revoke_or_queue(revocations, StoredCertificate(certificate=certificate, cert=leaf))
     except (AcmeManagerError, ValueError) as error:

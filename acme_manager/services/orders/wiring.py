@@ -9,6 +9,7 @@ from acme_manager.services.certificate_store.take_over import CertificateTakeOve
 from acme_manager.services.impact.version_check import VersionChecker
 from acme_manager.services.issuers.dns_status import DnsStatusRecords
 from acme_manager.services.limits.wiring import LimitServices
+from acme_manager.services.orders.acceptance import OrderAcceptance
 from acme_manager.services.orders.fallback import IssuerFailover
 from acme_manager.services.orders.issuing import IssuanceService
 from acme_manager.services.orders.key_reuse import KeyReusePolicy
@@ -66,4 +67,5 @@ def build_issuance_service(
         fallback=IssuerFailover(deps),
         key_reuse=KeyReusePolicy(deps.state, version_checker.reports, revocations.versions.revoked),
         version_checker=version_checker,
+        acceptance=OrderAcceptance(version_checker, store),
     )

@@ -10,6 +10,7 @@ from structlog.testing import capture_logs
 from acme_manager.domain.alerts.runbook import get_runbook_entry
 from acme_manager.domain.certificates.certificate import CertificateId
 from acme_manager.domain.cluster import formats
+from acme_manager.domain.versions.model import Verdict
 from acme_manager.errors import StorageUnavailable
 from acme_manager.services.certificates import identity_scan
 from acme_manager.services.certificates.identity_scan import IdentityScan
@@ -23,7 +24,7 @@ from tests.unit.web.browser import administrator, owner
 @contextmanager
 def as_earlier_release():
     with without_csr_checks(), pytest.MonkeyPatch.context() as patch:
-        patch.setattr("acme_manager.issuance.acceptance.validate_issued_certificate", lambda *_, **__: ())
+        patch.setattr("acme_manager.services.impact.version_check.check_version", lambda *_: Verdict())
         yield
 
 

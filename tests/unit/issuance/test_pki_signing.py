@@ -15,7 +15,7 @@ from acme_manager.issuance.pki_signing import SET_UP_TIMEOUT_SECONDS, PkiSigner
 
 async def test_slow_start_of_storage_does_not_shorten_the_wait_for_the_ca(autojump_clock) -> None:
     engine = AsyncMock()
-    signer = PkiSigner(IssuerConfig(name="private", role="servers"), engine, Mock(), Mock(), built_in=True)
+    signer = PkiSigner(IssuerConfig(name="private", role="servers"), engine, Mock(), built_in=True)
     engine.send_request.side_effect = StorageUnavailable("no active node")
     with pytest.raises(StorageUnavailable):
         await signer.check_role_can_sign(math.inf)
