@@ -209,7 +209,10 @@ class OrderAcceptance:
 
 
 def _plan(record: OrderRecord, ca: IssuingCa | None) -> Candidate:
-    public_key = encode_public_key_info(load_der_csr(record.csr))
+    try:
+        public_key = encode_public_key_info(load_der_csr(record.csr))
+    except ValueError as error:
+        raise InvalidRequest(f"the CSR of the unfinished order is damaged: {error}. Repeat the request") from error
     return Candidate(names=record.certificate.identifiers, ca=ca, public_key=public_key, csr=record.csr)
 
 

@@ -15,6 +15,7 @@ from acme_manager.domain.bulk_operations.operation import BulkOperationKind, Bul
 from acme_manager.domain.certificates.certificate import Certificate, CertificateId
 from acme_manager.domain.cluster import formats
 from acme_manager.domain.request_bodies import OperationParams, RenewParams
+from acme_manager.domain.versions.model import TRUST_FLAWS
 from acme_manager.errors import AcmeProblemDocument, Conflict, InvalidRequest, IssuanceFailed
 from acme_manager.services.bulk_operations.preview import build_issuer_move_warnings
 from acme_manager.services.issuers.issuers import ConfiguredIssuer, IssuerRegistry
@@ -26,7 +27,7 @@ from tests.fakes.single_node import SingleNode
 from tests.unit.services.operating import open_operating
 from tests.unit.services.orders.fallback_ca import failing, second_ca
 from tests.unit.services.renewing import DAY
-from tests.unit.services.world import ALICE, certificate_params, settings_with, unreachable_dns
+from tests.unit.services.world import ALICE, certificate_params, open_world, settings_with, unreachable_dns
 
 FIRST = CertificateId("alice", "test", "0.example")
 
@@ -189,17 +190,12 @@ async def test_preview_warns_if_clients_do_not_trust_the_new_issuer(
         IssuerConfig(name="mtls", type="vault-pki", role="clients"),
         *(IssuerConfig(name=name, type="vault-pki", role="servers") for name in ("private", "same-root")),
     ]
-    dns = unreachable_dns()
-    dns.lookup = MemoryLookup({})
-    issuers = {config.name: ConfiguredIssuer(config, second_ca()) for config in configs}
-    rule = RenewabilityRule(
-        config=settings_with(CommonConfig(), *configs).config,
-        issuers=IssuerRegistry(issuers, http_solver=lambda *_: None, dns_solver=lambda *_: None),
-        dns=dns,
-        get_record_targets=lambda _name: (),
-        has_needed_dns_records=lambda _certificate: False,
-    )
-    warnings = await build_issuer_move_warnings(rule, target, [Certificate(issuer=source, domain="www.example")])
+    async with open_world() as world:
+        settings = world.base.context.settings
+        settings.apply_config(settings_with(CommonConfig(), *configs).config)
+        warnings = await world.issuing.version_checker.preview_renewals(
+            [Certificate(issuer=source, domain="www.example")], settings.issuers[target], TRUST_FLAWS
+        )
     assert [warning.partition(",")[0] for warning in warnings if "TLS " in warning] == expected
 
 

@@ -349,7 +349,8 @@ async def test_compromised_key_is_refused_for_every_requester() -> None:
                 for result in findings
                 if result.check == "key" and result.ok is False and "keyCompromise" in result.detail
             ]
-        await world.certificates.renew(CertificateId("alice", name="renewed"), "due")  # as the last release did
+        with pytest.raises(InvalidRequest, match="compromised"):
+            await world.certificates.renew(CertificateId("alice", name="renewed"), "due")
         await world.certificates.update(ALICE, certificate_params(csr=leaked, name="renewed", labels="env=prod"))
 
 
