@@ -84,6 +84,7 @@ written; `Cluster.get_data_format` returns it. Older versions stay readable fore
 | 25 | the shared map lists the failed zones of DNS credentials; older leaders would not end these failures |
 | 25 | CA accounts record when the issuer used another CA; older leaders drop that, and only an alert depends on it |
 | 26 | versions record their CA (`ca`, `primary_ca`), and orders the accepted flaws; older leaders would drop both |
+| 26 | host reports list the names that only the host's version has (`extra_names`); older nodes work without this |
 """
 
 from __future__ import annotations

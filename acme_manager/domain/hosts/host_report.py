@@ -82,6 +82,8 @@ class InstalledCertificate:
     - `unseen`: why the agent could not verify the deployment; replaces `served`.
     - `listed`: true if the certificate is in the agent's configuration, so the agent would request it again.
     - `keep_key`: true if the agent's configuration asks to keep the private key at renewals.
+    - `extra_names`: if the host has a version that the server has lost, the names that only that version has, separated
+      by commas.
     """
 
     issuer: str = ""
@@ -95,6 +97,7 @@ class InstalledCertificate:
     unseen: str = ""
     listed: bool = False
     keep_key: bool = False
+    extra_names: str = ""
 
     @property
     def never_delivered(self) -> bool:
@@ -245,9 +248,12 @@ def _validate_installed_certificate(installed: InstalledCertificate, path: str) 
 
 def _validate_text_fields(path: str, texts: Mapping[str, str]) -> Iterable[ValidationError]:
     for field, text in texts.items():
-        max_length = {"why": MAX_REASON_CHARACTERS, "unseen": MAX_REASON_CHARACTERS, "names": MAX_NAMES_CHARACTERS}.get(
-            field, _MAX_FIELD_CHARACTERS
-        )
+        max_length = {
+            "why": MAX_REASON_CHARACTERS,
+            "unseen": MAX_REASON_CHARACTERS,
+            "names": MAX_NAMES_CHARACTERS,
+            "extra_names": MAX_NAMES_CHARACTERS,
+        }.get(field, _MAX_FIELD_CHARACTERS)
         if len(text) > max_length or not text.isprintable():
             yield ValidationError(path + field, f"'{path}{field}' must have at most {max_length} printable characters")
         elif text and field in _TIME_FIELDS and not _is_rfc3339_time(text):
@@ -278,6 +284,7 @@ def _build_comparison_key(installed: InstalledCertificate) -> tuple[object, ...]
         installed.unseen,
         installed.listed,
         installed.keep_key,
+        installed.extra_names,
     )
 
 

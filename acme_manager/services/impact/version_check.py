@@ -21,6 +21,7 @@ from acme_manager.domain.certificates.keys import (
 from acme_manager.domain.certificates.names import parse_san_leniently
 from acme_manager.domain.hosts.verification import is_name_covered
 from acme_manager.domain.request_bodies import RevocationReason
+from acme_manager.domain.text.comma_lists import split_comma_list
 from acme_manager.domain.versions.check import check_version, read_leaf_names
 from acme_manager.domain.versions.model import TRUST_FLAWS, Candidate, CurrentVersion, FlawKind, IssuingCa, Verdict
 from acme_manager.errors import InvalidRequest
@@ -156,8 +157,8 @@ class VersionChecker:
         """Return the names that holders may need. Only a monitored endpoint says which single name it needs."""
         certificate = current.certificate
         requested_names = parse_san_leniently(f"{certificate.domain},{certificate.san}")
-        names = set[str]()
-        hosts = list(self.reports.hosts_with_certificate(certificate.id))
+        hosts = self.reports.hosts_with_certificate(certificate.id)
+        names = {name for _, installed in hosts for name in split_comma_list(installed.extra_names)}
         needs_all_names = bool(hosts or certificate.acme_account or self.fetches.latest_fetches(certificate.id))
         # Whether the CA adds the same names again shows only in an issued candidate.
         valid_names = requested_names | read_leaf_names(current.cert) if candidate.chain else requested_names
