@@ -53,7 +53,7 @@ class RateLimitBudgetResponse(msgspec.Struct, frozen=True, kw_only=True, omit_de
 class IssuerPauseResponse(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """A pause that a CA has imposed with a rate limit error: no orders are placed before `until`.
 
-    `about` is the affected domain or name. Without `about`, the pause applies to all orders.
+    `about` is the affected domain or name. Without `about`, the pause applies to the account's new orders.
     """
 
     about: str = ""

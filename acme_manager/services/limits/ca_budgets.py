@@ -305,7 +305,7 @@ class Level(msgspec.Struct, frozen=True, kw_only=True):
 class Pause(msgspec.Struct, frozen=True, kw_only=True):
     """A pause that the CA itself has asked for."""
 
-    about: str  # as above; empty for all orders
+    about: str  # as above; empty for the account's new orders
     until: datetime
 
 

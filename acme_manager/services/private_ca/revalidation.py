@@ -27,7 +27,7 @@ from acme_manager.services.certificate_store.store import CertificateStore
 from acme_manager.services.certificate_store.versions import CertificateVersionStore
 from acme_manager.services.private_ca.engine_ca import EnginePrivateCa
 from acme_manager.services.private_ca.publication import PublishedCaState
-from acme_manager.services.renewal.ari import CrlRevocationChecker
+from acme_manager.services.renewal.crls import CrlRevocationChecker
 from acme_manager.services.runtime.background_tasks import WorkerStats
 from acme_manager.services.runtime.dependencies import NodeDeps
 from acme_manager.util.concurrency import CooperativeIterator, WakeupEvent, map_concurrently

@@ -1,29 +1,21 @@
-"""Finds out which certificates a CA wants renewed: from renewal information (ARI, RFC 9773), or else from its CRL."""
+"""Finds out which certificates a CA wants renewed, from its renewal information (ARI, RFC 9773)."""
 
 from __future__ import annotations
 
 import logging
-from collections import defaultdict
-from collections.abc import Awaitable, Callable, Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable
 from datetime import datetime, timedelta
 from functools import partial
-from typing import Any, cast
 
-import attrs
 import msgspec
 import structlog
 import trio
-from cryptography import x509
-from cryptography.hazmat.primitives.serialization import Encoding, load_der_public_key
 from msgspec.structs import replace
-from prometheus_client import CollectorRegistry, Counter
+from prometheus_client import Counter
 
-from acme_manager.config.model import VAULT_PKI, IssuerConfig
-from acme_manager.domain.certificates.certificate import Certificate, StoredCertificate
-from acme_manager.domain.certificates.chain import describe_chain
-from acme_manager.domain.certificates.keys import compute_ari_certificate_id, encode_public_key_info
+from acme_manager.domain.certificates.certificate import Certificate
+from acme_manager.domain.certificates.keys import compute_ari_certificate_id
 from acme_manager.domain.clock_skew import should_wait_until
-from acme_manager.domain.private_ca.crl_bundle import CRL_PEM_BLOCK
 from acme_manager.domain.renewal.plan import (
     AriRenewalWindow,
     RenewalState,
@@ -32,22 +24,15 @@ from acme_manager.domain.renewal.plan import (
 )
 from acme_manager.domain.times import to_unix_milliseconds
 from acme_manager.errors import AcmeManagerError, IssuanceFailed
-from acme_manager.issuance.crl import CrlRevocation, fetch_crl, find_revoked_serials
-from acme_manager.observability.metrics import METRIC_PREFIX, initialize_counter_labels
 from acme_manager.ports.clock import Clock
 from acme_manager.ports.cluster import SharedMap
 from acme_manager.ports.issuance import RenewalInfo
 from acme_manager.services.certificate_store.store import CertificateStore
-from acme_manager.services.certificate_store.versions import RevokedSerials
 from acme_manager.services.issuers.issuers import IssuerRegistry
-from acme_manager.services.revocation.revoked_keys import require_new_key
-from acme_manager.services.runtime.background_tasks import WorkerStats
-from acme_manager.services.runtime.dependencies import NodeDeps
 from acme_manager.services.runtime.queues import PerIssuerWorkQueue
 from acme_manager.services.state.state import ClusterState
 from acme_manager.services.state.tables import SharedMapRecords
 from acme_manager.util.backoff import Backoff
-from acme_manager.util.concurrency import CooperativeIterator, run_in_thread_if
 
 _log = structlog.get_logger(__name__)
 
@@ -150,6 +135,8 @@ class AriPoller:
             return None
         polling_since = max(self._started_at, self._ari_supported_since.get(issuer, self._started_at))
         state = self._state.get_renewal_state(certificate).without_future_attempts(self._clock.now())
+        if state.is_revoked:
+            return None
         if state.ask_at is not None:
             at = state.ask_at
         elif certificate.issued_at > to_unix_milliseconds(polling_since - _RECENTLY_ISSUED_AGE):
@@ -291,198 +278,6 @@ class AriPoller:
             return  # replaced in the meantime
         now = self._clock.now()
         renewal: RenewalState = self._state.get_renewal_state(certificate).without_future_attempts(now)
+        if renewal.is_revoked:
+            return  # the revocation takes the place of the window
         self._state.publish_renewal_state(key, replace(renewal, noted_at=now, **changes))
-
-
-_CRL_CHECK_INTERVAL_SECONDS = 86400.0
-_INITIAL_CRL_CHECK_DELAY_SECONDS = 3600.0  # a new leader has more urgent work to do first
-_MAX_INLINE_CRL_BYTES = 100_000  # parsed in a few milliseconds; larger CRLs go to a thread
-_GOOD = "good"
-_REVOKED = "revoked"
-_UNKNOWN = "unknown"
-_RESULTS = (_GOOD, _REVOKED, _UNKNOWN)
-
-CrlFetcher = Callable[[str, IssuerConfig, Mapping[str, str]], Awaitable[bytes]]
-
-
-class _CrlSource(msgspec.Struct, frozen=True):
-    """The CRL URLs named in an issuer's certificates, and the public key that signs both the certificates and the CRL.
-
-    Certificates of a private CA may have no URL.
-    """
-
-    issuer: str
-    urls: tuple[str, ...]
-    key: bytes
-
-
-@attrs.frozen(kw_only=True, eq=False, repr=False)
-class CrlRevocationChecker:
-    """Checks the CRLs of CAs without ARI once a day, and schedules the renewal of revoked certificates.
-
-    A CRL that can't be fetched or has expired is ignored until the next day. Revocations by private CAs are noticed
-    sooner, by private_ca/revalidation.py.
-    """
-
-    deps: NodeDeps
-    store: CertificateStore
-    revoked: RevokedSerials
-    result_counter: Counter
-    fetch: CrlFetcher = fetch_crl
-
-    @staticmethod
-    def create_result_counter(registry: CollectorRegistry) -> Counter:
-        """Create the metric for `result_counter`."""
-        help_text = (
-            "Revocation checks against the CRL of CAs without renewal information (ARI), by result: good, revoked "
-            "or unknown"
-        )
-        return Counter(f"{METRIC_PREFIX}_crl_lookups", help_text, ["issuer", "result"], registry=registry)
-
-    async def __call__(self) -> None:
-        """Check the CRLs at intervals. Never returns."""
-        initialize_counter_labels(self.result_counter, self.deps.issuers.names(), _RESULTS)
-        await trio.sleep(_INITIAL_CRL_CHECK_DELAY_SECONDS)
-        await self.deps.tasks.on_leader.make_periodic_loop(
-            _CRL_CHECK_INTERVAL_SECONDS, "revocation lists", self.run_once
-        )()
-
-    async def run_once(self) -> WorkerStats:
-        """Check all certificates. Raises StorageUnavailable, StorageDenied."""
-        records = self.deps.state.certificates.iter_records_cooperatively()
-        return await self.check_certificates([certificate async for certificate in records])
-
-    async def check_certificates(self, records: Sequence[Certificate]) -> WorkerStats:
-        """Fetch each CRL once, and look up its certificates. Raises StorageUnavailable, StorageDenied."""
-        counts = dict.fromkeys(_RESULTS, 0)
-        for source, certificates in (await self._group_certificates_by_crl(records)).items():
-            revocations = await self._find_revocations_in_crl(source, certificates)
-            for serial, certificate in certificates.items():
-                if revocations is None:
-                    result = _UNKNOWN
-                elif serial in revocations:
-                    result = _REVOKED
-                else:
-                    result = _GOOD
-                self.result_counter.labels(source.issuer, result).inc()
-                counts[result] += 1
-                if revocations and serial in revocations:
-                    await self._schedule_replacement(certificate, revocations[serial])
-        return counts
-
-    async def _group_certificates_by_crl(
-        self, records: Sequence[Certificate]
-    ) -> Mapping[_CrlSource, Mapping[int, Certificate]]:
-        """Return the certificates to check, by CRL source and serial number."""
-        candidates = [
-            certificate async for certificate in CooperativeIterator(records) if self.may_be_revoked(certificate)
-        ]
-        issuers_without_ari = {
-            name
-            for name in {certificate.actual_issuer for certificate in candidates}
-            if await self.deps.issuers.is_without_ari(name)
-        }
-        private_issuers = {
-            name for name, config in self.deps.context.settings.issuers.items() if config.type == VAULT_PKI
-        }
-        by_source = defaultdict[_CrlSource, dict[int, Certificate]](dict)
-        for certificate in candidates:
-            if certificate.actual_issuer in issuers_without_ari:
-                stored, _ = await self.store.read_version(certificate.id)
-                for source, serial in _iter_crl_sources(stored) if stored else ():
-                    if source.urls or source.issuer in private_issuers:
-                        by_source[source][serial] = certificate
-        return by_source
-
-    def may_be_revoked(self, certificate: Certificate) -> bool:
-        """Return True if the CA may have revoked a certificate unnoticed. Our own revocations are deleted or marked."""
-        validity = get_validity_period(certificate)
-        now = self.deps.clock.now()
-        suggestion = self.deps.state.get_renewal_state(certificate).ari
-        return not certificate.revoked_at and validity is not None and validity.end > now and suggestion is None
-
-    async def _find_revocations_in_crl(
-        self, source: _CrlSource, serials: Collection[int]
-    ) -> Mapping[int, CrlRevocation] | None:
-        """Return which of these certificates were revoked; None if no CRL can be read."""
-        config = self.deps.context.settings.issuers.get(source.issuer)
-        if config is None:
-            return None
-        # A private CA's URL leads to this server, whose TLS certificate this node may not trust.
-        for url in ("",) if config.type == VAULT_PKI else source.urls:
-            try:
-                if url:
-                    crl = await self.fetch(url, config, self.deps.context.settings.environ)
-                else:
-                    crl = await self._read_private_ca_crl(source)
-                return await run_in_thread_if(
-                    len(crl) > _MAX_INLINE_CRL_BYTES,
-                    find_revoked_serials,
-                    crl,
-                    source.key,
-                    serials,
-                    self.deps.clock.now(),
-                )
-            except (AcmeManagerError, ValueError) as error:
-                _log.warning(
-                    "the CA's CRL can't be read, so revoked certificates may go unnoticed. "
-                    "If this persists, check that this node can download the CRL",
-                    issuer=source.issuer,
-                    url=url,
-                    error=str(error),
-                )
-        return None
-
-    async def _read_private_ca_crl(self, source: _CrlSource) -> bytes:
-        """Return the CRL (DER) of a private CA. Raises ValueError if it has none, and the errors of `Issuer.trust`."""
-        trust = await self.deps.issuers.get(source.issuer).fetch_trust_bundle()
-        key = cast("Any", load_der_public_key(source.key))
-        pems = CRL_PEM_BLOCK.findall(trust.revoked) if trust else ()
-        for pem in pems:
-            crl = x509.load_pem_x509_crl(pem.encode())
-            if crl.is_signature_valid(key):
-                return crl.public_bytes(Encoding.DER)
-        raise ValueError("the private CA has no CRL")
-
-    async def _schedule_replacement(self, revoked: Certificate, revocation: CrlRevocation) -> None:
-        """Schedule the renewal of a revoked certificate, unless it was renewed meanwhile. A leaked key is not reused.
-
-        Raises StorageUnavailable, StorageDenied, NotLeader, NoQuorum, OutcomeUnknown.
-        """
-        stored, _ = await self.store.read_version(revoked.id)
-        current = self.deps.state.certificates.get(revoked.key)
-        if stored is None or current is None or current.fingerprint != revoked.fingerprint:
-            return
-        issuer = revoked.actual_issuer
-        revoked_at = revocation.at
-        _log.warning(
-            "certificate revoked by its CA, scheduling a replacement. Act only if leaked=true: the private key is "
-            "then compromised, so also replace other certificates that use that key",
-            key=revoked.key,
-            issuer=issuer,
-            revoked=revoked_at,
-            leaked=revocation.key_compromised,
-        )
-        self.revoked.record_revocation(stored)  # hosts may still serve the certificate after its renewal
-        if revocation.key_compromised:
-            self.revoked.record_leaked_key(stored)
-        suggestion = AriRenewalWindow(start=revoked_at, end=revoked_at + timedelta(seconds=1), revoked=True)
-        self.deps.state.publish_renewal_state(
-            revoked.key, replace(self.deps.state.get_renewal_state(current), ari=suggestion)
-        )
-        if self.deps.issuers.is_private_ca(issuer) and current.csr and not current.acme_account:
-            require_new_key(self.deps, current, "the private CA has revoked the certificate")
-
-
-def _iter_crl_sources(stored: StoredCertificate) -> Iterator[tuple[_CrlSource, int]]:
-    """Yield a certificate's CRL source and serial number; nothing if it has no chain."""
-    try:
-        leaf, *chain = x509.load_pem_x509_certificates(f"{stored.cert}\n{stored.ca_issuer}".encode())
-        urls = tuple(url for url in describe_chain(stored.cert)[0].crl_urls if url.lower().startswith("http"))
-    except ValueError:  # edited manually
-        return
-    issuer_keys = [
-        encode_public_key_info(ca_certificate) for ca_certificate in chain if ca_certificate.subject == leaf.issuer
-    ]
-    if issuer_keys:
-        yield _CrlSource(stored.certificate.actual_issuer, urls, issuer_keys[0]), leaf.serial_number

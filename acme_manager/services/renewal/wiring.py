@@ -10,7 +10,8 @@ from acme_manager.services.certificate_store.store import CertificateStore
 from acme_manager.services.certificate_store.versions import RevokedSerials
 from acme_manager.services.certificates.actions import CertificateService
 from acme_manager.services.limits.ca_budgets import CaRateLimitBudgets
-from acme_manager.services.renewal.ari import AriPoller, CrlRevocationChecker, record_moved_window
+from acme_manager.services.renewal.ari import AriPoller, record_moved_window
+from acme_manager.services.renewal.crls import CrlRevocationChecker
 from acme_manager.services.renewal.plans import RenewalPlanner
 from acme_manager.services.renewal.renewals import RenewalMetrics, RenewalScheduler
 from acme_manager.services.runtime.background_tasks import wrap_loop_in_context

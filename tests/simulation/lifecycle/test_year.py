@@ -129,7 +129,7 @@ BROKEN: Mapping[str, tuple[str, Any, Mapping[str, Any], str]] = {
         "services.limits.ca_budgets.CaRateLimitBudgets._compute_delay",
         lambda *_: (0.0, ""),
         {"crowd": 75, "length": 10 * DAY},
-        "refused by a CA: too many certificates",
+        "refused by a CA: too many",
     ),
     "the windows of a CA do not count": (
         "domain.renewal.plan._apply_ari_window",

@@ -1,4 +1,4 @@
-"""CAs without renewal information that revoke certificates."""
+"""CAs that revoke certificates, with or without renewal information."""
 
 from __future__ import annotations
 
@@ -10,16 +10,19 @@ import pytest
 import trio
 from cryptography import x509
 from msgspec.structs import replace
+from structlog.testing import capture_logs
 
 from acme_manager.config.model import VAULT_PKI, IssuerConfig
+from acme_manager.domain.certificates.certificate import StoredCertificate
 from acme_manager.errors import InvalidRequest, IssuerUnavailable
-from acme_manager.ports.issuance import IssuerMetadata
+from acme_manager.ports.issuance import RenewalInfo
 from acme_manager.services.certificate_store.versions import RevokedSerials
-from acme_manager.services.renewal.ari import CrlRevocationChecker
+from acme_manager.services.renewal.crls import CrlRevocationChecker
 from acme_manager.util.concurrency import run_in_background
 from tests.fakes.ca import MemoryCa
 from tests.unit.services.certificates.helpers import csr_for
-from tests.unit.services.renewing import DAY, Renewing, open_renewing
+from tests.unit.services.operating import open_operating
+from tests.unit.services.renewing import DAY, HOUR, Renewing, open_renewing
 from tests.unit.services.world import ALICE, certificate_params
 
 URL = "http://ca.test/crl"
@@ -138,13 +141,11 @@ async def test_unusable_crl_raises_no_alert(defect: str) -> None:
         assert renewing.world.state.renewals.get(stored.certificate.key) is None
 
 
-async def test_crl_is_skipped_with_ari_or_for_an_already_reported_revocation() -> None:
+async def test_crl_is_skipped_for_an_already_reported_revocation() -> None:
     async with open_renewing(ari=True) as renewing:
         renewing.ca.crl_url, fetched = URL, list[str]()
         stored = await renewing.world.certificates.request(ALICE, certificate_params())
         crls = worker(renewing, _away, fetched)
-        await crls.run_once()
-        renewing.ca.said = IssuerMetadata(renewal_info=False)
         renewing.world.state.publish_certificate(replace(stored.certificate, revoked_at=1))
         await crls.run_once()
         assert fetched == []
@@ -159,3 +160,110 @@ async def test_revoked_certificate_is_due_although_it_has_just_been_renewed() ->
         await worker(renewing, lambda: renewing.ca.crl(renewed.cert), []).run_once()
         now = renewing.world.base.clock.now()
         assert renewing.plans.plan_renewal(renewed.certificate, now).due < now + timedelta(minutes=1)
+
+
+def move_window_into_past(renewing: Renewing, stored: StoredCertificate) -> None:
+    """Make the CA answer as Let's Encrypt does for a revoked certificate, and make the leader ask."""
+    start = renewing.ca.now() - timedelta(hours=1)
+    window = RenewalInfo(start=start, end=start + timedelta(minutes=30), ask_again=6 * HOUR)
+    renewing.ca.windows[stored.certificate.serial] = window
+    renewing.renewals.request_ari_refresh([stored.certificate])
+
+
+@pytest.mark.parametrize("crl_lag", [0, 2 * HOUR])
+@pytest.mark.parametrize("case", ["just renewed", "replaced first", "reused key", "own key", "own key, just renewed"])
+async def test_past_window_leads_to_the_revocation_in_the_crl(
+    autojump_clock: trio.abc.Clock, case: str, crl_lag: float
+) -> None:
+    async with open_renewing(ari=True) as renewing:
+        certificates = renewing.world.certificates
+        ca = renewing.ca
+        ca.crl_url = URL
+        csr = csr_for("example.com") if "own key" in case else ""
+        stored = await certificates.request(ALICE, certificate_params(csr=csr, reuse_key=case == "reused key"))
+        if "just renewed" in case:
+            stored = await certificates.renew(stored.certificate.id, "test")
+        listed = list[str]()
+        crls = worker(renewing, lambda: ca.crl(*listed, reason=x509.ReasonFlags.key_compromise), [])
+        with capture_logs() as logs:
+            async with run_in_background(renewing.run, crls):
+                await trio.sleep(10)
+                move_window_into_past(renewing, stored)
+                if crl_lag:
+                    await trio.sleep(crl_lag)
+                listed.append(stored.cert)
+                await trio.sleep(crl_lag / 4 + 10)
+        assert crls.revoked.is_revoked(stored.certificate.serial, ["test"])
+        assert crls.revoked.has_leaked_key(stored)
+        assert [entry["log_level"] for entry in logs if entry.get("leaked")] == ["error"]
+        current = await certificates.get(stored.certificate.id)
+        if csr:
+            assert renewing.plans.describe_renewal(current.certificate)["new_key_wanted"]
+        else:
+            assert not crls.revoked.has_leaked_key(current)
+
+
+async def test_later_window_does_not_hide_a_revocation(autojump_clock: trio.abc.Clock) -> None:
+    async with open_renewing(ari=True) as renewing:
+        renewing.ca.crl_url = URL
+        stored = await renewing.world.certificates.request(ALICE, certificate_params(csr=csr_for("example.com")))
+        await worker(
+            renewing, lambda: renewing.ca.crl(stored.cert, reason=x509.ReasonFlags.key_compromise), []
+        ).run_once()
+        async with run_in_background(renewing.run):
+            await trio.sleep(10)
+            move_window_into_past(renewing, stored)
+            await trio.sleep(10)
+        assert renewing.world.state.get_renewal_state(stored.certificate).is_revoked
+
+
+async def test_only_the_shards_with_past_windows_are_watched_and_only_for_a_day(autojump_clock: trio.abc.Clock) -> None:
+    async with open_renewing(ari=True) as renewing:
+        issued = []
+        for number in range(10):
+            renewing.ca.crl_url = f"{URL}/{number % 2}"
+            issued.append(
+                await renewing.world.certificates.request(ALICE, certificate_params(domain=f"h{number}.test"))
+            )
+        fetched = list[str]()
+        async with run_in_background(renewing.run, worker(renewing, renewing.ca.crl, fetched)):
+            await trio.sleep(10)
+            for stored in issued[::2]:
+                move_window_into_past(renewing, stored)
+                await trio.sleep(0.5)
+            await trio.sleep(30)
+            assert fetched == [f"test {URL}/0"] * 2
+            await trio.sleep(DAY + 2 * HOUR)
+            assert len(fetched) < 70
+            fetched.clear()
+            await trio.sleep(DAY)
+        assert sorted(fetched) == [f"test {URL}/0", f"test {URL}/1"]
+
+
+async def test_daily_check_covers_earlier_versions_and_reads_storage_once(monkeypatch: pytest.MonkeyPatch) -> None:
+    async with open_renewing(ari=True) as renewing:
+        renewing.ca.crl_url = URL
+        first = await renewing.world.certificates.request(ALICE, certificate_params())
+        await renewing.world.certificates.renew(first.certificate.id, "test")
+        crls = worker(renewing, lambda: renewing.ca.crl(first.cert), [])
+        assert await crls.run_once() == {"good": 1, "revoked": 1, "unknown": 0}
+        assert not crls.revoked.has_leaked_key(first)
+        monkeypatch.delattr(type(crls.store), "read_version")
+        assert await crls.run_once() == {"good": 1, "revoked": 0, "unknown": 0}
+
+
+async def test_revocation_releases_a_renewal_that_a_preset_limit_holds_back(autojump_clock: trio.abc.Clock) -> None:
+    async with open_operating(limits="letsencrypt") as operating:
+        renewing = operating.renewing
+        renewing.ca.crl_url = URL
+        issued = [
+            await renewing.world.certificates.request(ALICE, certificate_params(name=f"n{number}"))
+            for number in range(5)
+        ]
+        await trio.sleep(10)
+        await operating.start(all=True)
+        await trio.sleep(HOUR)
+        assert len(renewing.ca.placed) == 5
+        await worker(renewing, lambda: renewing.ca.crl(issued[3].cert), []).run_once()
+        await trio.sleep(10)
+        assert [request.replaces for request in renewing.ca.requests[5:]] == [issued[3].cert]

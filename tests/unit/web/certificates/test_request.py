@@ -12,7 +12,6 @@ from acme_manager.config.model import CommonConfig
 from acme_manager.domain.access.token import Scope
 from acme_manager.domain.audit.search import AuditSearchCriteria
 from acme_manager.domain.certificates.certificate import CertificateId
-from acme_manager.domain.certificates.names import parse_identifier
 from acme_manager.errors import InvalidRequest, StorageUnavailable
 from acme_manager.http_server.forwarding.forward import ForwardingTimeouts
 from acme_manager.ports.issuance import IssuerMetadata
@@ -29,7 +28,6 @@ from tests.unit.services.limits.nodes import pause_new_orders
 from tests.unit.services.world import ALICE, certificate_params, preflight
 from tests.unit.web.browser import Browser, Page, administrator, owner
 
-EXAMPLE_NAMES = (parse_identifier("example.com"),)
 EXAMPLE = CertificateId("alice", "test", "example.com")
 LIMITED = CommonConfig(rate_limit_enabled=True, rate_limit_window=3600, rate_limit_max_requests=1)
 FORM = "certificate-request"
