@@ -10,12 +10,12 @@ import attrs
 import msgspec
 from cryptography import x509
 
-from acme_manager.domain.certificates.certificate import Certificate, StoredCertificate
+from acme_manager.domain.certificates.certificate import Certificate, StoredCertificate, stored_certificate_from_json
 from acme_manager.domain.certificates.chain import describe_chain
 from acme_manager.domain.certificates.issued import IssuedCertificate, parse_stored_previous_certificates
 from acme_manager.domain.certificates.keys import compute_ari_certificate_id, encode_public_key_info, split_chain
-from acme_manager.services.certificate_store.store import CertificateStore
 from acme_manager.services.runtime.dependencies import NodeDeps
+from acme_manager.storage.keys import build_certificate_path
 from acme_manager.util.concurrency import CooperativeIterator
 
 
@@ -45,7 +45,6 @@ class CrlSourceIndex:
     """Reads a certificate from storage once for each renewal. Methods raise StorageUnavailable and StorageDenied."""
 
     deps: NodeDeps
-    store: CertificateStore
     # By the certificate's key, with the fingerprint that was current when storage was read.
     _lookups: dict[str, tuple[str, Sequence[CrlLookup]]] = attrs.field(factory=dict, init=False)
     _sources: dict[CrlSource, CrlSource] = attrs.field(factory=dict, init=False)  # so that lookups share one object
@@ -57,7 +56,7 @@ class CrlSourceIndex:
         cached = self._lookups.get(certificate.key)
         if cached is not None and cached[0] == certificate.fingerprint:
             return cached[1]
-        stored, _ = await self.store.read_version(certificate.id)
+        stored = await self.read_record(certificate)
         if stored is None:
             return ()
         candidates = [self._build_lookup(certificate.key, stored)]
@@ -69,6 +68,15 @@ class CrlSourceIndex:
         lookups = tuple(lookup for lookup in candidates if lookup is not None)
         self._lookups[certificate.key] = (stored.certificate.fingerprint, lookups)
         return lookups
+
+    async def read_record(self, certificate: Certificate, version: int | None = None) -> StoredCertificate | None:
+        """Return None for a record that is missing or damaged, so that the other certificates are still checked."""
+        path = build_certificate_path(self.deps.certificate_prefix, certificate.id)
+        value = (await self.deps.storage.get(path, version)).value
+        try:
+            return None if value is None else stored_certificate_from_json(value)
+        except ValueError:
+            return None
 
     async def remove_deleted_certificates(self) -> None:
         """Free the memory for certificates that no longer exist."""
@@ -83,7 +91,7 @@ class CrlSourceIndex:
             lookup = self._build_lookup(certificate.key, previous.to_stored_certificate(certificate.id))
             if lookup is not None:
                 return lookup
-        stored, _ = await self.store.read_version(certificate.id, previous.version)
+        stored = await self.read_record(certificate, previous.version)
         if stored is None or stored.certificate.fingerprint != previous.fingerprint:
             return None
         return self._build_lookup(certificate.key, stored)

@@ -31,7 +31,6 @@ from acme_manager.domain.renewal.plan import (
 from acme_manager.errors import AcmeManagerError
 from acme_manager.issuance.crl import CrlRevocation, fetch_crl, find_revoked_serials
 from acme_manager.observability.metrics import METRIC_PREFIX, initialize_counter_labels
-from acme_manager.services.certificate_store.store import CertificateStore
 from acme_manager.services.certificate_store.versions import RevokedSerials
 from acme_manager.services.renewal.crl_sources import CrlLookup, CrlSource, CrlSourceIndex, find_version
 from acme_manager.services.revocation.revoked_keys import require_new_key
@@ -84,12 +83,11 @@ class CrlRevocationChecker:
     """
 
     deps: NodeDeps
-    store: CertificateStore
     revoked: RevokedSerials
     result_counter: Counter
     fetch: CrlFetcher = fetch_crl
     _index: CrlSourceIndex = attrs.field(
-        default=attrs.Factory(lambda self: CrlSourceIndex(self.deps, self.store), takes_self=True), init=False
+        default=attrs.Factory(lambda self: CrlSourceIndex(self.deps), takes_self=True), init=False
     )
     # The certificate key and fingerprint of each version with a past window whose CRL is not watched yet.
     _suspects: set[tuple[str, str]] = attrs.field(factory=set, init=False)
@@ -287,7 +285,7 @@ class CrlRevocationChecker:
         certificate = self.deps.state.certificates.get(key)
         if certificate is None:
             return
-        stored, _ = await self.store.read_version(certificate.id)
+        stored = await self._index.read_record(certificate)
         version = find_version(stored, lookup.fingerprint) if stored else None
         if version is None or not self._needs_check(lookup):
             return
@@ -325,7 +323,7 @@ class CrlRevocationChecker:
             return
         current = state.certificates.get(key)
         if current is not None and self.may_be_revoked(current):
-            stored, _ = await self.store.read_version(current.id)
+            stored = await self._index.read_record(current)
             if state.certificates.get(key) != current:
                 return
             if stored is not None and self.revoked.has_leaked_key(stored):

@@ -54,7 +54,7 @@ def build_renewal_services(
     )
     revoked = RevokedSerials(deps.ring, clock)
     results = CrlRevocationChecker.create_result_counter(context.registry)
-    crl_worker = CrlRevocationChecker(deps=deps, store=store, revoked=revoked, result_counter=results)
+    crl_worker = CrlRevocationChecker(deps=deps, revoked=revoked, result_counter=results)
     renewal_worker = tasks.on_leader.make_periodic_loop(interval, "renewal", renewals.run_once, renewals.wakeup)
     tasks.on_leader.add_loops(wrap_loop_in_context(renewals.leadership_term, renewal_worker), crl_worker)
     return RenewalServices(plans=plans, scheduler=renewals, crls=crl_worker)

@@ -39,7 +39,6 @@ def worker(renewing: Renewing, answer: Callable[[], bytes], fetched: list[str]) 
     world = renewing.world
     return CrlRevocationChecker(
         deps=world.base,
-        store=world.issuing.store,
         revoked=RevokedSerials(world.cluster, world.base.clock),
         result_counter=CrlRevocationChecker.create_result_counter(renewing.registry),
         fetch=fetch,
@@ -248,7 +247,7 @@ async def test_daily_check_covers_earlier_versions_and_reads_storage_once(monkey
         crls = worker(renewing, lambda: renewing.ca.crl(first.cert), [])
         assert await crls.run_once() == {"good": 1, "revoked": 1, "unknown": 0}
         assert not crls.revoked.has_leaked_key(first)
-        monkeypatch.delattr(type(crls.store), "read_version")
+        monkeypatch.setattr(type(crls.deps.storage), "get", None)
         assert await crls.run_once() == {"good": 1, "revoked": 0, "unknown": 0}
 
 
