@@ -16,7 +16,15 @@ from cryptography.hazmat.primitives.serialization import Encoding
 from acme_manager.config.model import IssuerConfig
 from acme_manager.domain.certificates.chain import describe_chain
 from acme_manager.domain.certificates.keys import load_der_csr, requests_client_auth
+from acme_manager.domain.certificates.names import IdentifierType
 from acme_manager.domain.certificates.validation import check_csr_for_private_ca
+from acme_manager.domain.private_ca.common_name import (
+    EXPLICIT_NAMES_ROLE_SUFFIX,
+    find_common_name_without_san,
+    has_address_read_as_domain,
+    may_copy_common_name_to_sans,
+    permits_only_some_domains,
+)
 from acme_manager.domain.renewal.plan import MAX_LIFETIME_DAYS
 from acme_manager.domain.times import format_utc_time
 from acme_manager.errors import AccountRefused, IssuanceFailed, PrivateCaFault, PrivateCaRefused
@@ -30,6 +38,7 @@ _log = structlog.get_logger(__name__)
 SET_UP_TIMEOUT_SECONDS = 30.0  # for the leader to mount the engine of the built-in CA, at its first start
 SET_UP_POLL_SECONDS = 0.25
 MIN_LIFETIME_SECONDS = 60
+_SAN_PARAMETERS = {IdentifierType.DNS: "alt_names", IdentifierType.IP: "ip_sans", IdentifierType.URI: "uri_sans"}
 
 # The engine reports its errors only as text.
 _CA_EXPIRY_ERROR = re.compile(r"beyond the expiration of the CA certificate at ([\dT:-]+Z)")
@@ -47,6 +56,7 @@ class PkiSigner:
         self._config = config
         self._engine = engine
         self._clock = clock
+        self._built_in = built_in
         self.ca_chain: Sequence[x509.Certificate] = ()
         """The signing CA and the CAs above it, as of the last `check_role_can_sign`; empty if unknown."""
         self._set_up_deadline = math.inf if built_in else -math.inf
@@ -58,13 +68,17 @@ class PkiSigner:
         the role does not allow the request, and StorageUnavailable.
         """
         check_csr_for_private_ca(request.csr, request.identifiers)
-        signed = await self._retry_until_engine_is_set_up(lambda: self._request_signature(request), deadline)
+        role, names = await self._choose_role_and_names(request, deadline)
+        signed = await self._retry_until_engine_is_set_up(
+            lambda: self._request_signature(role, names, request), deadline
+        )
         leaf = signed["certificate"]
         authorities = signed.get("ca_chain") or [signed["issuing_ca"]]
         # An issuer can be configured to sign past its expiry.
         self._check_ca_not_expired(_parse_certificate_expiry(authorities[0]))
         if signed.get("lease_id"):  # the engine revokes this certificate itself, when the lease ends
             raise self._build_generate_lease_error()
+        self._check_common_name_is_permitted(_join_pem_certificates(leaf, *authorities))
         if requests_client_auth(request.csr) and "client auth" not in describe_chain(leaf)[0].usages:
             _log.warning(
                 "the certificate was issued without the requested clientAuth usage; for client certificates, use a "
@@ -94,7 +108,7 @@ class PkiSigner:
     async def _probe_sign_endpoint(self) -> None:
         """Send a request without a CSR. The engine reports the missing CSR only after finding role, CA and key."""
         try:
-            await self._post_sign_request({})
+            await self._post_sign_request(self._config.role, {})
         except PrivateCaFault:
             raise
         except IssuanceFailed as error:
@@ -117,17 +131,59 @@ class PkiSigner:
                 self._set_up_deadline = -math.inf
                 return result
 
-    async def _request_signature(self, request: OrderRequest) -> Mapping[str, Any]:
-        csr = load_der_csr(request.csr).public_bytes(Encoding.PEM).decode()
+    async def _choose_role_and_names(self, request: OrderRequest, deadline: float) -> tuple[str, Mapping[str, str]]:
+        """Return the role and the name parameters that yield exactly the requested names. Raises PrivateCaRefused.
+
+        The issuer's role reads the names from the CSR. Only the built-in CA has a role that can correct them.
+        """
+        csr = load_der_csr(request.csr)
+        missing_san = find_common_name_without_san(csr)
+        if missing_san is not None and not self._built_in:
+            raise PrivateCaRefused(
+                f"issuer '{self._config.name}': the CSR has {missing_san} only as its common name. Create the CSR with "
+                f"{missing_san.type.name}:{missing_san} in subjectAltName"
+            )
+        omit_common_name = False
+        if self._built_in and has_address_read_as_domain(csr):
+            await self.check_role_can_sign(deadline)  # reads the current chain
+            omit_common_name = permits_only_some_domains(self.ca_chain)
+        if missing_san is None and not omit_common_name:
+            return self._config.role, {}
+        names = {
+            parameter: ",".join(name.value for name in request.identifiers if name.type is name_type)
+            for name_type, parameter in _SAN_PARAMETERS.items()
+        }
+        names["common_name"] = "" if omit_common_name else str(missing_san)
+        return self._config.role + EXPLICIT_NAMES_ROLE_SUFFIX, names
+
+    def _check_common_name_is_permitted(self, chain: str) -> None:
+        """Raise CertificateRejected if an operator's role has copied a common name that clients would reject."""
+        leaf, *authorities = x509.load_pem_x509_certificates(chain.encode())
+        if permits_only_some_domains(authorities) and has_address_read_as_domain(leaf):
+            raise CertificateRejected(
+                f"issuer '{self._config.name}': OpenSSL would reject the new certificate, because the CA's DNS name "
+                "constraints do not permit an IP address as the common name. Create the CSR without a common name, or "
+                "use a PKI role with use_csr_common_name=false and require_cn=false",
+                chain,
+                ca_at_fault=False,
+            )
+
+    async def _request_signature(self, role: str, names: Mapping[str, str], request: OrderRequest) -> Mapping[str, Any]:
+        csr = load_der_csr(request.csr)
+        body = {
+            "csr": csr.public_bytes(Encoding.PEM).decode(),
+            "exclude_cn_from_sans": not may_copy_common_name_to_sans(csr),
+            **names,
+        }
         try:
-            return await self._post_sign_request({"csr": csr, **self._build_ttl_parameter(request)})
+            return await self._post_sign_request(role, {**body, **self._build_ttl_parameter(request)})
         except IssuanceFailed as error:
             # By default, an engine refuses a lifetime beyond that of its CA instead of shortening it.
             ca_expiry = _CA_EXPIRY_ERROR.search(str(error))
             if ca_expiry is None:
                 raise
             self._check_ca_not_expired(datetime.fromisoformat(ca_expiry[1]))
-            return await self._post_sign_request({"csr": csr, "not_after": ca_expiry[1]})
+            return await self._post_sign_request(role, {**body, "not_after": ca_expiry[1]})
 
     def _build_ttl_parameter(self, request: OrderRequest) -> Mapping[str, str]:
         """Return the parameter for the lifetime. Vault limits `ttl` to the role's maximum, but not `not_after`."""
@@ -137,9 +193,9 @@ class PkiSigner:
             return {"ttl": f"{max(seconds, MIN_LIFETIME_SECONDS)}s"}
         return {"ttl": f"{24 * request.days}h"} if request.days else {}
 
-    async def _post_sign_request(self, body: Mapping[str, Any]) -> Mapping[str, Any]:
+    async def _post_sign_request(self, role: str, body: Mapping[str, Any]) -> Mapping[str, Any]:
         try:
-            return await self._engine.send_request("POST", f"sign/{self._config.role}", body)
+            return await self._engine.send_request("POST", f"sign/{role}", body)
         except IssuanceFailed as error:
             if isinstance(error, PrivateCaFault | AccountRefused) or _NOT_SET_UP_ERROR.search(str(error)):
                 raise self._build_ca_fault(str(error)) from error

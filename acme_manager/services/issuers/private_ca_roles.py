@@ -10,6 +10,7 @@ from cryptography import x509
 
 from acme_manager.config.model import IssuerConfig
 from acme_manager.domain.private_ca.builtin import MAX_LEAF_DAYS, can_sign_crls
+from acme_manager.domain.private_ca.common_name import EXPLICIT_NAMES_ROLE_SUFFIX
 from acme_manager.domain.private_ca.crl_location import build_crl_url
 from acme_manager.errors import IssuanceFailed
 from acme_manager.issuance.pki_engine import PkiEngineApi
@@ -46,7 +47,10 @@ async def write_roles(engine: PkiEngineApi, issuers: Collection[IssuerConfig]) -
     for name, role in ROLES.items():
         configured = [issuer.max_days or issuer.default_days for issuer in issuers if issuer.role == name]
         max_days = min(max([DEFAULT_ROLE_MAX_DAYS, *configured]), MAX_LEAF_DAYS)
-        await engine.send_request("POST", f"roles/{name}", {**role, "max_ttl": f"{24 * max_days}h"})
+        settings = {**role, "max_ttl": f"{24 * max_days}h"}
+        variant_settings = {**settings, "use_csr_common_name": False, "use_csr_sans": False}
+        await engine.send_request("POST", f"roles/{name}{EXPLICIT_NAMES_ROLE_SUFFIX}", variant_settings)
+        await engine.send_request("POST", f"roles/{name}", settings)
 
 
 async def set_distribution_point(engine: PkiEngineApi, issuer_id: str, base_url: str) -> None:
