@@ -55,6 +55,7 @@ from acme_manager.services.preflight.request import (
     check_name_and_labels,
     check_names_valid,
     check_profile,
+    check_redundant_names,
     check_request_key,
     check_requested_lifetime,
     collect_validation_failures,
@@ -190,6 +191,7 @@ class PreflightChecker:
         hidden = existing is not None and not request.caller.read_access.covers(existing)
         return [
             ("issuer", partial(check_issuer_available, issuer)),
+            ("names", partial(check_redundant_names, request, issuer)),
             ("profile", partial(check_profile, request, issuer)),
             ("key", partial(check_csr_accepted_by_ca, request, issuer)),
             ("lifetime", partial(check_requested_lifetime, request, issuer, self.deps.context.settings)),

@@ -20,6 +20,7 @@ from acme_manager.domain.certificates.labels import validate_labels
 from acme_manager.domain.certificates.lifetime import compute_lifetime_days_to_request
 from acme_manager.domain.certificates.names import Identifier, IdentifierType, get_registered_domain, parse_identifier
 from acme_manager.domain.certificates.validation import check_csr_for_private_ca
+from acme_manager.domain.hosts.verification import get_covering_wildcard
 from acme_manager.domain.limits.ca_rate_limits import ClientAuthSupport, get_ca_capabilities
 from acme_manager.domain.orders.causes import PRIVATE_CA
 from acme_manager.domain.request_bodies import PreflightResult
@@ -274,6 +275,17 @@ async def check_profile(request: PreflightRequest, issuer: IssuerMetadataCache) 
     subject = "a" if limits.common_name else "no"
     detail = f"the profile allows up to {limits.names} names; the certificate will have {subject} common name"
     return errors or [PreflightResult(check="profile", ok=True, detail=detail)]
+
+
+async def check_redundant_names(request: PreflightRequest, issuer: IssuerMetadataCache) -> list[PreflightResult]:
+    """Report names that a wildcard in the same request covers, if the CA is known to refuse them."""
+    wildcards = {name.value for name in request.names if name.wildcard}
+    domains = [name for name in request.names if name.type is IdentifierType.DNS and not name.wildcard]
+    redundant = [name for name in domains if get_covering_wildcard(name.value) in wildcards]
+    if not redundant or get_ca_capabilities((await issuer.require_metadata()).caa_identities).redundant_names:
+        return []
+    detail = f"the CA refuses names that a wildcard in the request covers: {format_truncated_name_list(redundant)}"
+    return [PreflightResult(check="names", ok=False, detail=detail, remedy="remove these names, or the wildcard")]
 
 
 async def check_csr_accepted_by_ca(request: PreflightRequest, issuer: IssuerMetadataCache) -> list[PreflightResult]:

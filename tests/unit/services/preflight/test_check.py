@@ -363,6 +363,15 @@ async def test_a_csr_has_to_be_for_the_names(preflight_setup: PreflightSetup) ->
     assert (await preflight_setup.only("key", csr=csr, san="no..name")).ok is None
 
 
+async def test_name_below_a_wildcard_fails_only_at_a_ca_that_refuses_it(preflight_setup: PreflightSetup) -> None:
+    san = "*.example.com,www.example.com,a.b.example.com"
+    refused = (await preflight_setup.about("names", san=san))[-1]
+    assert refused.ok is False
+    assert refused.detail.endswith("covers: www.example.com")
+    preflight_setup.ca.said = IssuerMetadata(account="https://ca.test/acct/1")
+    assert (await preflight_setup.only("names", san=san)).ok is True
+
+
 async def test_a_key_that_the_ca_refuses_is_found_before_the_order(preflight_setup: PreflightSetup) -> None:
     csr = _csr(parse_identifier("example.com"), key=ec.generate_private_key(ec.SECP521R1()))
     refused = (await preflight_setup.about("key", csr=csr))[-1]
