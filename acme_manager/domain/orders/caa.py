@@ -147,16 +147,17 @@ def _evaluate_caa_records(record_set: CaaRecordSet, ca: CaIdentity, *, wildcard:
             return CaaCheckResult(allowed=True, reason=f"CAA {record} at {record_set.at} allows this CA")
         refusals.append(f"CAA {record} at {record_set.at} {refusal}")
     suggested_record = _suggest_caa_record(record_set.at, tag, restricting, ca)
-    return CaaCheckResult(
-        allowed=False, reason="; ".join(refusals), remedy=f"add the record: {suggested_record}", record=suggested_record
-    )
+    remedy = f"add the record: {suggested_record}"
+    if not suggested_record:
+        remedy = f"allow this issuer's ACME account and validation method in the CAA records at {record_set.at}"
+    return CaaCheckResult(allowed=False, reason="; ".join(refusals), remedy=remedy, record=suggested_record)
 
 
 def _explain_caa_refusal(record: CaaRecord, ca: CaIdentity, *, strict: bool) -> str:
     """Return why a record forbids issuance, worded to follow the record in a sentence; empty if it allows issuance."""
     grant = parse_caa_grant(record.value, case_sensitive=strict)
     if grant is None:
-        return "is malformed, so it allows no CA"
+        return f"is malformed ({_describe_syntax_error(record.value)}), so it allows no CA"
     if not grant.domain:
         return "allows no CA"
     if grant.domain not in {identity.lower().rstrip(".") for identity in ca.identities}:
@@ -174,13 +175,28 @@ def _explain_caa_refusal(record: CaaRecord, ca: CaIdentity, *, strict: bool) -> 
     return ""
 
 
+def _describe_syntax_error(value: str) -> str:
+    """Return the first fault in a value that `parse_caa_grant` rejects."""
+    domain, *parameters = (part.strip(" \t") for part in value.split(";"))
+    if domain and not _DOMAIN.fullmatch(domain):
+        return "the CA's name ends with a dot" if domain.endswith(".") else f"{domain!a} is not a domain name"
+    parameter = next(parameter for parameter in parameters if not _PARAMETER.fullmatch(parameter))
+    if not parameter:
+        return "no parameter follows a semicolon"
+    if _PARAMETER.fullmatch("".join(parameter.split())):
+        return f"{parameter!a} contains a space"
+    return f"{parameter!a} does not have the form name=value in ASCII"
+
+
 def _suggest_caa_record(domain: str, tag: str, existing_records: Sequence[CaaRecord], ca: CaIdentity) -> str:
-    """Return a record that would allow issuance, as strict about accounts and methods as the existing ones."""
-    grants = [parse_caa_grant(record.value) for record in existing_records]
-    used_parameters = {name for grant in grants if grant for name, _ in grant.parameters}
+    """Return a record that would allow issuance, and restricts accounts and methods if an existing record does.
+
+    Malformed records count too, because they show the intention. Empty if the value for a restriction is not known.
+    """
     value = ca.identities[0]
-    if "accounturi" in used_parameters and ca.account:
-        value += f"; accounturi={ca.account}"
-    if "validationmethods" in used_parameters and ca.method:
-        value += f"; validationmethods={ca.method}"
+    for parameter, own_value in (("accounturi", ca.account), ("validationmethods", ca.method)):
+        if any(parameter in record.value.lower() for record in existing_records):
+            if not own_value:
+                return ""
+            value += f"; {parameter}={own_value}"
     return f"{domain}. CAA {CaaRecord(tag=tag, value=value)}"

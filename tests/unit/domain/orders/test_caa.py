@@ -146,3 +146,21 @@ def test_record_is_formatted_in_zone_file_syntax() -> None:
 
 def test_grant_preserves_parameter_order() -> None:
     assert parse_caa_grant("ca.test; b=2 ;a=1=x") == CaaGrant(domain="ca.test", parameters=(("b", "2"), ("a", "1=x")))
+
+
+@pytest.mark.parametrize(
+    ("value", "fault", "suggestion"),
+    [
+        (f"ca.test; accounturi={ACCOUNT_URL};", "follows a semicolon", f"ca.test; accounturi={ACCOUNT_URL}"),
+        ("ca.test; validationmethods=dns-01, http-01", "contains a space", "ca.test; validationmethods=dns-01"),
+        ("ca.test.; validationmethods=dns-01", "ends with a dot", "ca.test; validationmethods=dns-01"),
+        (f"ca.test accounturi={ACCOUNT_URL}", "not a domain name", f"ca.test; accounturi={ACCOUNT_URL}"),
+        ("ca.test; validationmethods:dns-01", "name=value", "ca.test; validationmethods=dns-01"),
+    ],
+)
+def test_malformed_record_is_explained_and_keeps_its_restriction(value: str, fault: str, suggestion: str) -> None:
+    result = check_caa(f"0 issue {value}")
+    assert fault in result.reason
+    assert result.record == f'example.com. CAA 0 issue "{suggestion}"'
+    assert check_caa(f"0 issue {value}", f"0 issue {suggestion}").allowed
+    assert not check_caa(f"0 issue {value}", identity=CaIdentity(identities=("ca.test",))).record
