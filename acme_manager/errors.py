@@ -400,7 +400,7 @@ class EmbeddedStorageUnusable(EmbeddedStorageFailed):
 
 
 class IssuerUnavailable(Unavailable):
-    """The CA can't be reached, or returns a 5xx status."""
+    """The CA can't be reached, gives no ACME response, or reports a server error."""
 
 
 class OrderInProgress(IssuerUnavailable):

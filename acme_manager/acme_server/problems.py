@@ -10,7 +10,7 @@ import msgspec
 
 from acme_manager import errors
 from acme_manager.domain.acme_server.client_behaviors import AcmeClientBehavior
-from acme_manager.domain.limits.sizes import truncate_text
+from acme_manager.domain.limits.sizes import truncate_keeping_final_link
 from acme_manager.domain.orders.causes import CHALLENGE, classify_issuance_error
 from acme_manager.errors import AcmeManagerError, InputRejected
 
@@ -105,9 +105,12 @@ class StoredAcmeProblem(msgspec.Struct, frozen=True, kw_only=True, omit_defaults
 
 
 def to_short_ascii_line(text: str) -> str:
-    """Return a text as one line of ASCII with a limited length: some clients can't display anything else."""
+    """Return a text as one line of ASCII with a limited length: some clients can't display anything else.
+
+    A link at the end stays whole.
+    """
     ascii_text = unicodedata.normalize("NFKD", text.translate(_ASCII_PUNCTUATION)).encode("ascii", "ignore").decode()
-    return truncate_text(" ".join(ascii_text.split()), _MAX_DETAIL_LENGTH).replace("…", "...")
+    return truncate_keeping_final_link(" ".join(ascii_text.split()), _MAX_DETAIL_LENGTH).replace("…", "...")
 
 
 _ASCII_PUNCTUATION = str.maketrans(
@@ -157,7 +160,10 @@ def to_acme_problem(error: AcmeManagerError) -> AcmeProblem:
     retry_after = error.retry_after or (5.0 if status == 503 else 0.0)
     subproblems = []
     if ca_problem:
-        ca_fields = {"type": ca_problem.type, "detail": truncate_text(ca_problem.detail, 2 * _MAX_DETAIL_LENGTH)}
+        ca_fields = {
+            "type": ca_problem.type,
+            "detail": truncate_keeping_final_link(ca_problem.detail, 2 * _MAX_DETAIL_LENGTH),
+        }
         subproblems.append({name: text for name, text in ca_fields.items() if text})
     return AcmeProblem(error_type, detail, status=status, retry_after=retry_after, subproblems=subproblems)
 

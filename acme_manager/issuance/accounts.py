@@ -6,6 +6,7 @@ The account is loaded from storage, otherwise looked up by its key, otherwise re
 from __future__ import annotations
 
 import json
+import re
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from typing import Any
@@ -37,8 +38,9 @@ from acme_manager.issuance.account_store import (
     generate_account_key,
 )
 from acme_manager.issuance.client import AcmeClient
-from acme_manager.issuance.documents import CaInternalError, parse_caa_identities
+from acme_manager.issuance.documents import parse_caa_identities
 from acme_manager.issuance.jws import AccountKey, CaAccount, build_external_account_binding
+from acme_manager.issuance.responses import CaInternalError, NonAcmeResponse
 from acme_manager.issuance.transport import CaResponse
 from acme_manager.util.concurrency import FastAcquire
 
@@ -52,14 +54,8 @@ _ACCOUNT_REJECTED_CODES = frozenset({_ACCOUNT_DOES_NOT_EXIST, "unauthorized"})
 _INCOMPLETE_LOOKUP_CODES = frozenset({_EAB_REQUIRED, "malformed", "userActionRequired"})
 _KEY_USED_IN_OTHER_VAULT_DIRECTORY = "account part of different ACME directory path"
 _HTTP_CREATED = 201
-_NEW_ACCOUNT_ADVICE = (
-    f"to register a new account, set 'unregister: true' for the issuer {IN_CONFIG_FILE_HINT}, wait for 'account "
-    "deactivated' in the server log, then remove the setting"
-)
-_NEW_STORED_ACCOUNT_ADVICE = (
-    "to register a new account, enter EAB credentials with a new key ID, or add a second issuer on the Issuers page "
-    "and move the certificates there"
-)
+_MENTIONS_CLOSED_ACCOUNT = re.compile(r"deactivated|revoked|not active", re.IGNORECASE)
+_MENTIONS_BINDING = re.compile(r"external ?account|\beab\b", re.IGNORECASE)
 _CONTACT_UPDATE_TIMEOUT_SECONDS = 10.0  # orders also work without the update
 _LOOKUP_TIMEOUT_SECONDS = 5.0  # for checking whether the account caused an error
 
@@ -119,11 +115,12 @@ class CaAccountManager:
 
         An account may have been deactivated or revoked, which is permanent (section 7.1.6).
         """
-        advice = _NEW_STORED_ACCOUNT_ADVICE if self._config.is_stored else _NEW_ACCOUNT_ADVICE
+        advice = _advise_on_new_account(self._config)
         try:
             status = (await self._fetch_account_details(account)).get("status") or "valid"
         except IssuanceFailed as error:
-            raise AccountRefused(f"{error}; {advice}", error.problem) from error
+            message = f"{error}; {advice}" if _reports_closed_account(error.problem) else str(error)
+            raise AccountRefused(message, error.problem) from error
         if status != "valid":
             message = f"the CA reports that the ACME account {account.url} is {status}"
             raise AccountRefused(f"issuer '{self._config.name}': {message}; {advice}")
@@ -211,7 +208,9 @@ class CaAccountManager:
                     await self._client.post_signed("key change", url, inner_jws, account)
                 except IssuerRateLimited:
                     raise  # the CA may accept the new key later
-                except IssuanceFailed:
+                except (IssuanceFailed, NonAcmeResponse) as error:
+                    if isinstance(error, NonAcmeResponse) and not error.is_refusal:
+                        raise  # the request may still reach the CA
                     # If this call is cancelled, the next key stays in storage, as if the process had died.
                     await self._discard_next_key(next_key)  # noqa: ASYNC120
                     raise
@@ -467,6 +466,25 @@ def _parse_account_object(response: CaResponse) -> Mapping[str, Any]:
     return parse_json_object_or_none(response.body) or {}
 
 
+def _reports_closed_account(problem: AcmeProblemDocument | None) -> bool:
+    """Return whether the CA says that the account is permanently closed. `unauthorized` has other causes too."""
+    if problem is None or problem.code != "unauthorized":
+        return False
+    return _MENTIONS_CLOSED_ACCOUNT.search(problem.detail) is not None
+
+
+def _advise_on_new_account(config: IssuerConfig) -> str:
+    """Return the way to replace the account that works for this issuer."""
+    if not config.is_stored:
+        return (
+            f"to register a new account, set 'unregister: true' for the issuer {IN_CONFIG_FILE_HINT}, wait for "
+            "'account deactivated' in the server log, then remove the setting"
+        )
+    if config.eab:
+        return "to register a new account, enter EAB credentials with a new key ID on the Issuers page"
+    return "to register a new account, add a second issuer on the Issuers page, and move the certificates there"
+
+
 def _suggest_config_fix(config: IssuerConfig, problem: AcmeProblemDocument | None) -> str:
     """Return advice on which issuer setting to change after an account error, or "" if there is none."""
     code = problem.code if problem else ""
@@ -477,11 +495,10 @@ def _suggest_config_fix(config: IssuerConfig, problem: AcmeProblemDocument | Non
         return f"get EAB credentials from the CA, and set the issuer's 'eab', 'kid' and 'hmac' {IN_CONFIG_FILE_HINT}"
     if not config.contacts and (code == _EAB_REQUIRED or "contact" in detail or "email" in detail):
         return "set the issuer's 'contact' on the Issuers page"  # without a contact, ZeroSSL reports an EAB error
-    if config.eab and code in {_EAB_REQUIRED, "unauthorized"}:
-        return (
-            "get new EAB credentials ('kid' and 'hmac') from the CA: most CAs accept them only once, and some only "
-            "for a few days"
-        )
+    if config.eab and (code == _EAB_REQUIRED or _MENTIONS_BINDING.search(detail)):
+        return "check the issuer's 'kid' and 'hmac', or get new EAB credentials from the CA"
+    if _reports_closed_account(problem):
+        return _advise_on_new_account(config)
     return ""
 
 

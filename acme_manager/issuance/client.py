@@ -29,9 +29,15 @@ from acme_manager.errors import (
     IssuerRateLimited,
     IssuerUnavailable,
 )
-from acme_manager.issuance.documents import build_ca_error, parse_error_body
 from acme_manager.issuance.jws import CaAccount
 from acme_manager.issuance.metrics import IssuanceMetrics
+from acme_manager.issuance.responses import (
+    CaResourceNotFound,
+    NonAcmeResponse,
+    build_response_error,
+    find_acme_problem,
+    is_acme_success,
+)
 from acme_manager.issuance.transport import CaResponse, CaTransport, CaUnreachable, open_ca_transport
 from acme_manager.util.backoff import Backoff
 from acme_manager.util.clock import SystemClock
@@ -44,12 +50,7 @@ _MAX_CACHED_NONCES = 32  # CAs forget old nonces; with more, a larger share woul
 _NONCE_PATTERN = re.compile(r"[A-Za-z0-9_-]{1,512}={0,2}")
 _DIRECTORY_PROBE_TIMEOUT_SECONDS = 20.0  # for a CA that is not configured yet
 MAX_RETRY_WAIT_SECONDS = 120.0  # an order that waits longer blocks other orders
-_NOT_FOUND_STATUSES = frozenset({404, 410})
 _BUSY_STATUSES = frozenset({429, 503})
-
-
-class AmbiguousCaError(IssuanceFailed):
-    """An error that may be unrelated to the request, such as a 404 from a lagging replica or a proxy's page."""
 
 
 @attrs.define(eq=False)
@@ -108,11 +109,11 @@ class AcmeClient:
         return url if isinstance(url, str) else ""
 
     async def get_unsigned(self, action: str, url: str) -> CaResponse | None:
-        """Fetch a resource that requires no signature. Return None if the CA answers 404."""
+        """Fetch a resource that requires no signature. Return None if the CA reports that there is none."""
         response = await self._send_with_retries(
             action, self.retry_policy, partial(self.transport.send_request, "GET", url)
         )
-        if response.status == 404:
+        if response.status == 404 and find_acme_problem(response) is not None:
             return None
         if not response.ok:
             raise self._handle_error_response(action, response)
@@ -149,10 +150,10 @@ class AcmeClient:
         )
         try:
             response = await self._send_with_retries(action, policy, send_attempt, find_lost_response)
-            if response.ok:
+            if is_acme_success(response):
                 return response
             raise self._handle_error_response(action, response)
-        except (AmbiguousCaError, IssuerRateLimited) as error:
+        except (CaResourceNotFound, IssuerRateLimited) as error:
             if not expect_replica_lag:
                 raise
             raise to_transient_error(error) from error
@@ -192,7 +193,7 @@ class AcmeClient:
             else:
                 if not policy.should_retry_status(response.status):
                     return response
-                error = self.error_from_response(action, response)
+                error = build_response_error(self.issuer, action, response)
                 retry_after = response.retry_after
                 may_have_succeeded = response.status >= 500 and response.status not in _BUSY_STATUSES
             if retries >= policy.max_retries or (
@@ -207,15 +208,6 @@ class AcmeClient:
             await trio.sleep(wait_seconds)
             retries += 1
 
-    def error_from_response(self, action: str, response: CaResponse) -> AcmeManagerError:
-        """Return the error to raise for an unsuccessful response."""
-        problem = parse_error_body(response.body, response.status)
-        error = build_ca_error(
-            self.issuer, action, response.status, problem, response.retry_after, response.page_description
-        )
-        is_ambiguous = type(error) is IssuanceFailed and (problem is None or response.status in _NOT_FOUND_STATUSES)
-        return AmbiguousCaError(str(error), problem) if is_ambiguous else error
-
     def parse_json_response(
         self,
         action: str,
@@ -228,26 +220,22 @@ class AcmeClient:
         try:
             return parser(self._require_json_object(action, response), *args, **kwargs)
         except ValueError as error:
+            if not response.has_nonce:
+                raise NonAcmeResponse(self.issuer, action, response, f"unexpected content ({error})") from error
             message = f"issuer '{self.issuer}': {action}: the CA's response can't be read: {error}"
             raise IssuerUnavailable(message, response.retry_after or 5.0) from error
 
     def _require_json_object(self, action: str, response: CaResponse) -> Mapping[str, Any]:
         document = parse_json_object_or_none(response.body)
         if document is None:
-            description = response.page_description or "not a JSON object"
-            raise IssuerUnavailable(f"issuer '{self.issuer}': {action}: the CA's response is {description}")
+            raise NonAcmeResponse(self.issuer, action, response)
         return document
 
-    def _handle_error_response(self, action: str, response: CaResponse) -> AcmeManagerError:
+    def _handle_error_response(self, action: str, response: CaResponse) -> IssuanceFailed | IssuerUnavailable:
         """Return the error for a final response, and expire the cached directory after a 404 or 405."""
-        if 300 <= response.status < 400:
-            return AmbiguousCaError(
-                f"issuer '{self.issuer}': {action}: the CA redirects to {response.headers.get('location', 'nowhere')}; "
-                "redirects are not followed, so check the issuer's ca_dir_url"
-            )
         if response.status in {404, 405}:
             self._cache.stale_at = 0.0  # the CA may have moved its resources
-        return self.error_from_response(action, response)
+        return build_response_error(self.issuer, action, response)
 
     async def _sign_and_send(
         self, url: str, content: bytes, payload: Any, account: CaAccount, accept: str, *, at_most_once: bool
@@ -268,10 +256,7 @@ class AcmeClient:
                 if nonce is None and self.retry_policy.should_retry_status(response.status):
                     return response
                 if nonce is None:
-                    raise IssuerUnavailable(
-                        f"issuer '{self.issuer}': the CA returned no nonce (HTTP {response.status}); if this persists, "
-                        "check the CA's status, and that no proxy removes the Replay-Nonce header"
-                    )
+                    raise self._build_missing_nonce_error(response)
             body = account.key.sign_jws(url, content, nonce=nonce, kid=account.url)
             response = await self.transport.send_request("POST", url, body, accept=accept, payload=payload)
             nonce = response.headers.get("replay-nonce")
@@ -286,30 +271,34 @@ class AcmeClient:
             if attempts == _MAX_NONCE_ATTEMPTS:
                 return response
 
+    def _build_missing_nonce_error(self, response: CaResponse) -> IssuerUnavailable:
+        """Return the error for a newNonce response without a nonce, which is no verdict on the request to be signed."""
+        if response.ok:
+            return NonAcmeResponse(self.issuer, "new nonce", response, "no Replay-Nonce header")
+        error = self._handle_error_response("new nonce", response)
+        return to_transient_error(error) if isinstance(error, IssuanceFailed) else error
+
     async def _request_new_nonce(self) -> CaResponse:
         """Request a nonce with HEAD, or with GET if a proxy rejects HEAD (RFC 8555 section 7.2 allows both)."""
         url = await self.require_resource_url("newNonce")
         if not self._cache.rejects_head:
             response = await self.transport.send_request("HEAD", url)
-            if "replay-nonce" in response.headers or self.retry_policy.should_retry_status(response.status):
+            if response.has_nonce or self.retry_policy.should_retry_status(response.status):
                 return response
         response = await self.transport.send_request("GET", url)
-        self._cache.rejects_head = "replay-nonce" in response.headers
+        self._cache.rejects_head = response.has_nonce
         return response
 
     async def _fetch_directory(self) -> messages.Directory:
-        url = str(self.transport.directory_url)
-        setting = "its ca_dir_url" if self.transport.is_stored else f"its ca_dir_url {IN_CONFIG_FILE_HINT}"
-        response = await self.get_unsigned("directory", url)
-        if response is None:
-            message = f"no ACME directory at {url} (404); enable ACME at the CA, or correct {setting}"
-            raise IssuanceFailed(f"issuer '{self.issuer}': {message}")
+        """Fetch the directory. Raises only IssuerUnavailable: no error here is a verdict on an order or an account."""
+        send_attempt = partial(self.transport.send_request, "GET", str(self.transport.directory_url))
         try:
-            document = dict(self._require_json_object("directory", response))
-        except IssuerUnavailable as error:  # a web page: from the CA, or from a proxy while the CA is down
-            raise IssuerUnavailable(f"{error}; if this persists, correct {setting} ({url})") from error
-        if not isinstance(document.get("newOrder"), str):
-            raise IssuanceFailed(f"issuer '{self.issuer}': {url} is not an ACME directory; correct {setting}")
+            response = await self._send_with_retries("directory", self.retry_policy, send_attempt)
+        except IssuanceFailed as error:
+            raise to_transient_error(error) from error
+        document = dict(parse_json_object_or_none(response.body) or {})
+        if not response.ok or not isinstance(document.get("newOrder"), str):
+            raise self._build_directory_error(response)
         try:
             self.transport.register_directory(document)
             return messages.Directory.from_json(document | {"meta": document.get("meta") or {}})
@@ -318,14 +307,20 @@ class AcmeClient:
                 f"issuer '{self.issuer}': the CA's ACME directory can't be read: {error}; check the issuer's ca_dir_url"
             ) from error
 
+    def _build_directory_error(self, response: CaResponse) -> IssuerUnavailable:
+        error = build_response_error(self.issuer, "directory", response)
+        setting = "its ca_dir_url" if self.transport.is_stored else f"its ca_dir_url {IN_CONFIG_FILE_HINT}"
+        error.args = (f"{error}; check that the CA serves an ACME directory there, or correct {setting}",)
+        return to_transient_error(error) if isinstance(error, IssuanceFailed) else error
+
 
 def to_transient_error(error: IssuanceFailed) -> IssuerUnavailable:
-    """Convert a rejection that is known to be temporary to IssuerUnavailable."""
+    """Convert a rejection that is temporary, or is not about the order, to IssuerUnavailable."""
     return IssuerUnavailable(str(error), error.retry_after or 5.0)
 
 
 def _is_bad_nonce_error(response: CaResponse) -> bool:
-    problem = None if response.ok else parse_error_body(response.body, response.status)
+    problem = find_acme_problem(response)
     return problem is not None and problem.code == "badNonce"
 
 
@@ -337,7 +332,7 @@ def _may_be_stale_nonce_error(response: CaResponse) -> bool:
     """
     if response.ok or response.status in _BUSY_STATUSES or _is_bad_nonce_error(response):
         return False
-    return "replay-nonce" not in response.headers or b"nonce" in response.body.lower()
+    return not response.has_nonce or b"nonce" in response.body.lower()
 
 
 class CaRetryPolicy(msgspec.Struct, frozen=True, kw_only=True):

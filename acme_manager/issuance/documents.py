@@ -23,80 +23,23 @@ from acme_manager.domain.certificates.keys import load_der_csr
 from acme_manager.domain.limits.sizes import truncate_keeping_final_link
 from acme_manager.domain.orders.order import AcmeStatus, CaOrder
 from acme_manager.domain.text.encoding import parse_json_or_none
-from acme_manager.errors import (
-    AcmeDirectoryUnavailable,
-    AcmeManagerError,
-    AcmeProblemDocument,
-    IssuanceFailed,
-    IssuerRateLimited,
-    IssuerUnavailable,
-)
+from acme_manager.errors import AcmeProblemDocument
 from acme_manager.ports.issuance import RenewalInfo
 
 _MAX_SUBPROBLEM_DEPTH = 3
 _MAX_SUBPROBLEMS = 100
 _MAX_TEXT_LENGTH = 2000
-_POSSIBLE_LIFETIME_ERROR_CODES = frozenset({"malformed", "unauthorized", "about:blank"})
-_LIFETIME_ADVICE = (
-    "the order requests a lifetime, which this CA may not allow: remove 'days' from the request ('cert_days' in the "
-    "agent's configuration)"
-)
-# Vault and OpenBao report these configuration errors as internal errors. The keys are parts of their messages.
-_VAULT_CONFIGURATION_ADVICE = {
-    "role not allowed by ACME policy": "add the role to 'allowed_roles' in the PKI engine's config/acme",
-    "issuer not allowed by ACME policy": "add the PKI issuer to 'allowed_issuers' in the PKI engine's config/acme",
-    "directory not allowed by ACME policy": "change 'default_directory_policy' in the PKI engine's config/acme",
-    "NoStore is set to true": "set 'no_store=false' on the PKI engine's role",
-}
 _FAILED_STATUSES = frozenset({AcmeStatus.INVALID, AcmeStatus.DEACTIVATED, AcmeStatus.EXPIRED, AcmeStatus.REVOKED})
-_WRONG_RESPONSE_CODES = frozenset({"unauthorized", "rejectedIdentifier"})  # in a challenge; step-ca uses the second
 # step-ca sends only the generic text of the code, which suggests that its policy forbids the name.
 _STEP_CA_MISMATCH_DETAIL = "The server will not issue certificates for the identifier"
 _STEP_CA_MISMATCH_EXPLANATION = (
-    "the CA received a response that does not match the challenge, such as a default page or an old TXT record. "
-    "step-ca and Caddy report this as"
+    "step-ca and Caddy report this for a response that does not match the challenge, such as a default page or an old "
+    "TXT record"
 )
 # For a failed authorization without an error, as ZeroSSL often sends it.
-_UNEXPLAINED_FAILURE = AcmeProblemDocument("urn:ietf:params:acme:error:incorrectResponse", "no reason was given")
-
-# Explanations of ACME error codes, since "caa" or "dnssec" alone doesn't help a user who needs a certificate.
-_ERROR_EXPLANATIONS = {
-    "accountDoesNotExist": "the CA does not know the issuer's ACME account",
-    "alreadyRevoked": "the certificate is already revoked",
-    "badCSR": "the CA does not accept the CSR (a weak key, or names that differ from the order's)",
-    "badPublicKey": "the CA does not accept the key",
-    "badSignatureAlgorithm": "the CA does not accept the account key's signature algorithm",
-    "caa": "CAA records in DNS do not allow this CA to issue for the name",
-    "connection": "the CA could not connect to the domain's server",
-    "dns": "the CA could not look up the name in DNS (a public CA uses only public DNS)",
-    "dnssec": "the DNSSEC validation of the name failed",
-    "externalAccountRequired": "the CA requires External Account Binding (EAB)",
-    "incorrectResponse": "the CA did not receive the challenge response that it expected",
-    "invalidContact": "the CA does not accept the issuer's contact",
-    "invalidProfile": "the CA does not offer the profile",
-    "malformed": "the CA could not understand the request",
-    "orderNotReady": "the order is not ready to be finalized",
-    "rateLimited": "a rate limit of the CA has been reached",
-    "rejectedIdentifier": "the CA does not issue for the name",
-    "serverInternal": "the CA has an internal error",
-    "tls": "the CA encountered a TLS error at the domain's server",
-    "unauthorized": "the CA denied authorization",
-    "unsupportedContact": "the CA does not accept this kind of contact",
-    "unsupportedIdentifier": "the CA does not issue for this kind of name",
-    "userActionRequired": "the CA requires manual action, for example agreeing to new terms",
-}
-
-
-class CaInternalError(IssuerUnavailable):
-    """The CA answered with HTTP 500. Some CAs also use this status to reject a request."""
-
-    runbook_key = "CA error"
-
-
-class CaDirectoryForbidden(AcmeDirectoryUnavailable):
-    """The CA's configuration does not allow the directory in the issuer's `ca_dir_url`."""
-
-    runbook_key = "CA directory"
+_UNEXPLAINED_FAILURE = AcmeProblemDocument(
+    "urn:ietf:params:acme:error:incorrectResponse", "the validation failed, and the CA gave no reason"
+)
 
 
 def parse_problem(document: Any, status: int | None = None, depth: int = 0) -> AcmeProblemDocument | None:
@@ -130,81 +73,17 @@ def _truncate_text_field(value: Any) -> str:
     return truncate_keeping_final_link(value, _MAX_TEXT_LENGTH) if isinstance(value, str) else ""
 
 
-def parse_error_body(body: bytes, status: int) -> AcmeProblemDocument | None:
-    """Parse the body of an error response, or return None if the body is not a problem document."""
-    return parse_problem(parse_json_or_none(body), status)
-
-
 def format_problem(problem: AcmeProblemDocument, *, validating: bool = False) -> str:
-    """Format a problem for users: an explanation of its code, and the CA's detail for each name.
+    """Return the CA's own sentences, for the problem and for each name. Set `validating` for a challenge's error.
 
-    Set `validating` for challenge validation, where most CAs use other codes for a missing or wrong response.
+    Error codes are not paraphrased, because CAs use each code for many unrelated errors.
     """
-    code = "incorrectResponse" if validating and problem.code in _WRONG_RESPONSE_CODES else problem.code
-    explanation = _ERROR_EXPLANATIONS.get(code, "")
+    message = problem.detail or f"the CA reports the error '{problem.code}'"
     if validating and problem.detail == _STEP_CA_MISMATCH_DETAIL:
-        explanation = _STEP_CA_MISMATCH_EXPLANATION
+        message += f" ({_STEP_CA_MISMATCH_EXPLANATION})"
     prefix = f"{problem.identifier}: " if problem.identifier else ""
-    message = ": ".join(part for part in (explanation, problem.detail) if part) or problem.type
     subproblem_messages = [format_problem(subproblem, validating=validating) for subproblem in problem.subproblems]
     return "; ".join([prefix + message, *subproblem_messages])
-
-
-def add_lifetime_advice(error: IssuanceFailed | IssuerUnavailable, *, lifetime_requested: bool) -> None:
-    """Append advice to the error of a rejected order if the requested lifetime may be the cause.
-
-    Many CAs don't let clients choose the lifetime, and report only `malformed` or an internal error.
-    """
-    problem = error.problem if isinstance(error, IssuanceFailed) else None
-    is_ambiguous = problem.code in _POSSIBLE_LIFETIME_ERROR_CODES if problem else isinstance(error, CaInternalError)
-    if lifetime_requested and is_ambiguous:
-        error.args = (f"{error}; {_LIFETIME_ADVICE}", *error.args[1:])
-
-
-def build_lifetime_rejected_error(error: CaInternalError) -> IssuanceFailed:
-    """Return the error for a CA that answers HTTP 500 whenever it should issue with the requested lifetime.
-
-    step-ca and Caddy give no other reason, and fail only after all names are validated.
-    """
-    return IssuanceFailed(f"{error}; {_LIFETIME_ADVICE}", AcmeProblemDocument("about:blank", str(error), 500))
-
-
-def build_ca_error(
-    issuer: str,
-    action: str,
-    status: int,
-    problem: AcmeProblemDocument | None,
-    retry_after: float | None,
-    page_description: str = "",
-) -> AcmeManagerError:
-    """Return the error to raise for an unsuccessful response.
-
-    `action` describes the request, such as `new order`. `page_description` describes a web page that arrived instead of
-    a problem document, usually from a proxy.
-    """
-    if problem is None:
-        message = (
-            f"issuer '{issuer}': {action}: the CA answered "
-            f"{status}{f' with {page_description}' if page_description else ''}"
-        )
-        if status == 429:
-            return IssuerRateLimited(message, None, retry_after)
-        return _build_unavailable_error(message, status, retry_after) if status >= 500 else IssuanceFailed(message)
-    message = f"issuer '{issuer}': {action}: {format_problem(problem)}"
-    # Let's Encrypt sends `rateLimited` with 503 when it is overloaded, regardless of the account.
-    if status != 503 and (problem.code == "rateLimited" or status == 429):
-        return IssuerRateLimited(message, problem, retry_after)
-    if status >= 500 and problem.code in {"serverInternal", "about:blank", "rateLimited"}:
-        for detail, advice in _VAULT_CONFIGURATION_ADVICE.items():
-            if detail in problem.detail:
-                return CaDirectoryForbidden(f"{message}; {advice}", retry_after or 5.0)
-        return _build_unavailable_error(message, status, retry_after)
-    return IssuanceFailed(message, problem)
-
-
-def _build_unavailable_error(message: str, status: int, retry_after: float | None) -> IssuerUnavailable:
-    error_class = CaInternalError if status == 500 else IssuerUnavailable
-    return error_class(message, retry_after or 5.0)
 
 
 Document = Mapping[str, Any]

@@ -30,13 +30,13 @@ from acme_manager.issuance.accounts import CaAccountManager
 from acme_manager.issuance.base import ConcurrencyLimitedIssuer
 from acme_manager.issuance.client import AcmeClient, CaRetryPolicy
 from acme_manager.issuance.documents import (
-    CaInternalError,
     parse_caa_identities,
     parse_directory_profiles,
     parse_renewal_info,
 )
 from acme_manager.issuance.jws import AccountKey, CaAccount
 from acme_manager.issuance.metrics import IssuanceMetrics
+from acme_manager.issuance.responses import CaInternalError
 from acme_manager.issuance.steps import AcmeOrderSteps
 from acme_manager.issuance.transport import CA_CONNECTION_ENV_VARS, is_trusted_root_name, open_ca_transport
 from acme_manager.ports.challenges import Challenge
@@ -46,13 +46,6 @@ from acme_manager.util.concurrency import map_concurrently
 
 T = TypeVar("T")
 _log = structlog.get_logger(__name__)
-_REVOCATION_HINTS = {
-    "malformed": (
-        "the CA may not know this certificate, because the CA was reinstalled or the issuer used another CA earlier "
-        "(see the server log)"
-    ),
-    "badPublicKey": "a CA that has blocked a compromised key revokes all certificates with that key itself",
-}
 _BAD_REVOCATION_REASON = "badRevocationReason"
 _UNKNOWN_CERTIFICATE_AT_VAULT = "no global cert entry found"  # Vault and OpenBao send this refusal with status 500
 
@@ -316,12 +309,9 @@ async def revoke_certificate(
     except CaInternalError as error:
         if _UNKNOWN_CERTIFICATE_AT_VAULT not in str(error):
             raise
-        raise IssuanceFailed(f"{error}; {_REVOCATION_HINTS['malformed']}") from error
+        raise IssuanceFailed(str(error)) from error
     except IssuanceFailed as error:
         error_code = error.problem.code if error.problem else ""
-        hint = _REVOCATION_HINTS.get(error_code, "")
-        if hint and (error_code == "malformed" or not account.url):
-            raise IssuanceFailed(f"{error}; {hint}", error.problem) from error
         if error_code != "alreadyRevoked" and not (error_code == _BAD_REVOCATION_REASON and reason is not None):
             raise
     if error_code == _BAD_REVOCATION_REASON:

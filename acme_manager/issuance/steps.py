@@ -24,7 +24,7 @@ from acme_manager.domain.certificates.keys import (
     requests_client_auth,
 )
 from acme_manager.domain.certificates.names import Identifier, IdentifierType
-from acme_manager.domain.limits.ca_rate_limits import ClientAuthSupport, get_ca_capabilities
+from acme_manager.domain.limits.ca_rate_limits import CaCapabilities, ClientAuthSupport, get_ca_capabilities
 from acme_manager.domain.orders.order import (
     AbandonOrderStep,
     AcmeStatus,
@@ -46,21 +46,17 @@ from acme_manager.errors import (
     IssuerUnavailable,
     OrderLost,
 )
-from acme_manager.issuance.client import AcmeClient, AmbiguousCaError, to_transient_error
+from acme_manager.issuance.client import AcmeClient, to_transient_error
 from acme_manager.issuance.documents import (
     CaAuthorization,
-    CaInternalError,
     OfferedChallenge,
     UnreadableResponse,
-    add_lifetime_advice,
-    build_lifetime_rejected_error,
     extract_link_urls,
     format_problem,
     get_root_common_name,
     normalize_chain,
     parse_authorization,
     parse_caa_identities,
-    parse_directory_profiles,
     parse_offered_challenge,
     parse_order,
     parse_order_identifiers,
@@ -68,6 +64,13 @@ from acme_manager.issuance.documents import (
     parse_orders_url,
 )
 from acme_manager.issuance.jws import CaAccount
+from acme_manager.issuance.refusals import (
+    add_order_advice,
+    find_lifetime_rejection,
+    list_names_failing_caa_recheck,
+    may_be_caused_by_replaces,
+)
+from acme_manager.issuance.responses import CaResourceNotFound, NonAcmeResponse
 from acme_manager.issuance.transport import CaResponse
 from acme_manager.ports.challenges import Challenge
 from acme_manager.ports.clock import Clock
@@ -81,7 +84,6 @@ _PEM_CHAIN_MEDIA_TYPE = "application/pem-certificate-chain"
 _UNKNOWN_ORDER_CODES = frozenset({"malformed", "orderNotReady", "unauthorized"})
 # With 4xx: the CSR is rejected, although acme2certifier leaves the order `processing` afterwards.
 _REJECTED_CSR_CODES = frozenset({"badCSR", "badPublicKey", "caa", "rejectedIdentifier", "serverInternal"})
-_REJECTED_NAME_CODES = frozenset({"rejectedIdentifier", "unsupportedIdentifier"})
 # Limits for searching an account's order list.
 _MAX_ORDER_LIST_PAGES = 5
 _MAX_ORDERS_INSPECTED = 20
@@ -93,12 +95,6 @@ _DNS_RETRY_DELAYS_SECONDS = (2.0, 4.0, 8.0, 16.0, 30.0)  # before a challenge is
 _HTTP_RETRY_DELAYS_SECONDS = _DNS_RETRY_DELAYS_SECONDS[:2]  # fewer, since no resolver caches these responses
 _CA_RETRY_POLL_DELAYS_SECONDS = (5.0,) * 24  # while a CA repeats a failed validation itself; Vault does for 105 s
 _ALTERNATE_CHAINS_TIMEOUT_SECONDS = 15.0  # for finding the preferred chain
-
-# Error codes with which CAs reject `replaces`: the certificate has already been replaced, is unknown (RFC 9773 section
-# 5), or belongs to another account. Some CAs give no useful code.
-_POSSIBLE_REPLACES_ERROR_CODES = frozenset(
-    {"about:blank", "alreadyReplaced", "conflict", "malformed", "serverInternal", "unauthorized"}
-)
 
 
 class AcmeOrderSteps(msgspec.Struct, frozen=True, kw_only=True):
@@ -119,15 +115,13 @@ class AcmeOrderSteps(msgspec.Struct, frozen=True, kw_only=True):
 
         Let's Encrypt returns an existing pending order for the same names, even if another task has reserved it.
         """
+        capabilities = await self._fetch_capabilities()
         while True:
             try:
                 order = await self._request_order(request)
             except IssuanceFailed as error:
-                if error.problem is None or error.problem.code not in _REJECTED_NAME_CODES:
-                    raise
-                raise IssuanceFailed(
-                    f"{error}; {await self._advise_on_rejected_names(request)}", error.problem
-                ) from error
+                add_order_advice(error, request, capabilities)
+                raise
             if order.url not in self.reserved_orders:
                 return await self._raise_if_order_failed(order)
             _log.info(
@@ -135,14 +129,9 @@ class AcmeOrderSteps(msgspec.Struct, frozen=True, kw_only=True):
             )
             await self.reserved_orders[order.url].wait()
 
-    async def _advise_on_rejected_names(self, request: OrderRequest) -> str:
-        """Return what to do about an order whose names the CA has rejected."""
-        meta = (await self.client.get_directory())["meta"]
-        capabilities = get_ca_capabilities(parse_caa_identities(meta.caa_identities))
-        profile_advice = capabilities.suggest_profile_for_addresses(
-            request.identifiers, request.profile, parse_directory_profiles(meta.profiles)
-        )
-        return profile_advice or "internal names and addresses need a private CA"
+    async def _fetch_capabilities(self) -> CaCapabilities:
+        directory = await self.client.get_directory()
+        return get_ca_capabilities(parse_caa_identities(directory["meta"].caa_identities))
 
     async def _request_order(self, request: OrderRequest) -> CaOrder:
         """Request an order, first with the ARI `replaces` field if possible. The CA may return an existing order."""
@@ -161,18 +150,12 @@ class AcmeOrderSteps(msgspec.Struct, frozen=True, kw_only=True):
         if replaced_id:
             try:
                 return await self._post_new_order({**payload, "replaces": replaced_id})
-            except IssuerRateLimited:
-                raise
-            except (IssuanceFailed, CaInternalError) as error:
-                if (
-                    isinstance(error, IssuanceFailed)
-                    and error.problem
-                    and error.problem.code not in _POSSIBLE_REPLACES_ERROR_CODES
-                ):
+            except (IssuanceFailed, IssuerUnavailable) as error:
+                if not may_be_caused_by_replaces(error):
                     raise
                 # If the error has another cause, the CA also rejects the order without `replaces`.
                 _log.info(
-                    "the CA rejected an order that names the previous certificate (ARI 'replaces' field); "
+                    "an order that names the previous certificate (ARI 'replaces' field) has failed; "
                     "ordering again without 'replaces'. No action is needed",
                     issuer=self.config.name,
                     reason=str(error),
@@ -198,8 +181,7 @@ class AcmeOrderSteps(msgspec.Struct, frozen=True, kw_only=True):
         """Reject a clientAuth CSR early if the CA is known to reject it only after all challenges."""
         if not requests_client_auth(csr):
             return
-        directory = await self.client.get_directory()
-        client_auth = get_ca_capabilities(parse_caa_identities(directory["meta"].caa_identities)).client_auth
+        client_auth = (await self._fetch_capabilities()).client_auth
         if client_auth is ClientAuthSupport.REFUSED:
             message = (
                 "the CSR requests clientAuth, but the CA issues no client certificates; create the CSR without "
@@ -352,14 +334,17 @@ class AcmeOrderSteps(msgspec.Struct, frozen=True, kw_only=True):
                 current_order = await self._send_csr(order, request.csr)
                 break
             except (IssuanceFailed, IssuerUnavailable) as error:
-                if isinstance(error, IssuanceFailed) and error.problem and error.problem.code in _REJECTED_CSR_CODES:
-                    raise
                 finalize_error = error
+            problem = finalize_error.problem if isinstance(finalize_error, IssuanceFailed) else None
+            if problem is not None and problem.code in _REJECTED_CSR_CODES:
+                await self._revalidate_after_caa_recheck(order, problem)
+                raise finalize_error
             current_order = await self._refresh_order(order)
             if not current_order.is_csr_accepted and isinstance(finalize_error, IssuerUnavailable):
                 failures += 1
-                if failures > 1 and request.days and isinstance(finalize_error, CaInternalError):
-                    raise build_lifetime_rejected_error(finalize_error)
+                lifetime_rejection = find_lifetime_rejection(finalize_error, request)
+                if failures > 1 and lifetime_rejection is not None:
+                    raise lifetime_rejection
                 wait_seconds = max(finalize_error.retry_after, 2.0**failures)
                 if self.client.retry_policy.can_wait(wait_seconds):
                     await trio.sleep(wait_seconds)  # the CA may be issuing, despite the error or lost response
@@ -423,7 +408,7 @@ class AcmeOrderSteps(msgspec.Struct, frozen=True, kw_only=True):
         return None
 
     async def deactivate_authorization(self, authorization_url: str) -> None:
-        """Deactivate an authorization, as pending authorizations count towards the CA's limits.
+        """Deactivate an authorization, so that the CA neither reuses it nor counts it towards its limits.
 
         Errors are ignored: a failed authorization can't be deactivated, and need not be.
         """
@@ -449,8 +434,22 @@ class AcmeOrderSteps(msgspec.Struct, frozen=True, kw_only=True):
         if problems:
             raise self._build_validation_error(order, problems)
         problem = order.problem or AcmeProblemDocument("about:blank", step.reason)
+        await self._revalidate_after_caa_recheck(order, problem)
         was_validating = order.answered and not order.finalized and problem.code == "unauthorized"
         raise self._build_order_error(order, problem, validating=was_validating)
+
+    async def _revalidate_after_caa_recheck(self, order: CaOrder, problem: AcmeProblemDocument) -> None:
+        """Deactivate reused authorizations that CAA records no longer allow, and raise OrderLost if there are any.
+
+        The CA checks CAA against the method of the earlier validation, and would reuse that validation for weeks.
+        """
+        names = list_names_failing_caa_recheck(problem)
+        if not names:
+            return
+        authorizations = await map_concurrently(self._fetch_authorization, order.authorizations)
+        urls = [authorization.url for authorization in authorizations if authorization.name in names]
+        await map_concurrently(self.deactivate_authorization, urls)
+        raise OrderLost(f"issuer '{self.config.name}': {format_problem(problem)}", problem)
 
     def _build_validation_error(self, order: CaOrder, problems: Sequence[AcmeProblemDocument]) -> IssuanceFailed:
         """Return the error for the failed challenges of an order, which have one problem each."""
@@ -491,9 +490,8 @@ class AcmeOrderSteps(msgspec.Struct, frozen=True, kw_only=True):
             response = await self.client.post_signed(
                 "new order", url, payload, self.account, find_lost_response=find_lost_response
             )
-        except (IssuanceFailed, IssuerUnavailable) as error:
-            add_lifetime_advice(error, lifetime_requested="notAfter" in payload)
-            if isinstance(error, IssuanceFailed) and error.problem and error.problem.code == "unauthorized":
+        except IssuanceFailed as error:
+            if error.problem and error.problem.code == "unauthorized":
                 raise AccountRefused(str(error), error.problem) from error  # no challenge has failed yet
             raise
         url = response.location if response is not recovered_response else str(response.url)
@@ -555,8 +553,12 @@ class AcmeOrderSteps(msgspec.Struct, frozen=True, kw_only=True):
             response = await self.client.post_signed(
                 "resume order", url, None, self.account, max_retries=max_retries, expect_replica_lag=True
             )
+        except NonAcmeResponse as error:
+            if error.is_refusal:  # the URL may never work again; a new order shows whether the CA can be reached
+                return None
+            raise
         except IssuerUnavailable as error:
-            if isinstance(error.__cause__, AmbiguousCaError):  # no replica has the order
+            if isinstance(error.__cause__, CaResourceNotFound):  # no replica has the order
                 return None
             raise
         except IssuanceFailed as error:
@@ -588,13 +590,13 @@ class AcmeOrderSteps(msgspec.Struct, frozen=True, kw_only=True):
             response = await self.client.post_signed(
                 "answer challenge", challenge.url, {}, self.account, expect_replica_lag=True
             )
-        except IssuanceFailed as error:
+        except (IssuanceFailed, NonAcmeResponse) as error:
             request_error = error
         else:
             with suppress(IssuerUnavailable):  # some CAs send a web page or nothing: the order shows the result
                 return self.client.parse_json_response("answer challenge", response, parse_offered_challenge)
             return None
-        # The CA rejects a retry if the first request did arrive, so check whether validation has started.
+        # The request, or an earlier attempt, may have arrived nevertheless: check whether validation has started.
         offer = await self._fetch_challenge(challenge)
         if offer is not None and offer.status is AcmeStatus.PENDING:
             raise request_error

@@ -71,6 +71,11 @@ class CaResponse:
         return 200 <= self.status < 300
 
     @property
+    def has_nonce(self) -> bool:
+        """Whether the response has a Replay-Nonce header, which only ACME servers send."""
+        return "replay-nonce" in self.headers
+
+    @property
     def page_description(self) -> str:
         """A description of the web page that arrived instead of JSON, usually from a proxy; otherwise empty."""
         return describe_html_page(self.headers.get("content-type", ""), self.body.decode(errors="replace"))

@@ -22,6 +22,7 @@ from acme_manager.domain.renewal.plan import RenewalState, compute_jitter_fracti
 _MAX_ERROR_CHARACTERS = 500  # of an error that every node stores, not counting its link
 _MENTIONS_KEY = re.compile(r"(?<![^\W_])keys?(?![^\W_])", re.IGNORECASE)  # also in KEY_REUSE_NOT_ALLOWED
 _UNPAUSE_URL = re.compile(r"https://\S+/unpause\b")  # boulder, wfe2/wfe.go: NewOrder
+_SECONDARY_VALIDATION = "During secondary validation"  # boulder, va/va.go: the primary validation has succeeded
 
 _BACKOFF_STEPS_SECONDS = (60.0, 600.0, 6000.0, 86400.0)  # the last step repeats
 _BACKOFF_LIFETIME_DIVISOR = 10  # the longest delay is the remaining lifetime divided by this
@@ -135,7 +136,10 @@ def _find_specific_runbook_key(error: errors.AcmeManagerError, cause: str) -> st
         case errors.OrderLost(problem=None):
             return "order failed"
         case errors.IssuanceFailed(problem=errors.AcmeProblemDocument() as problem):
-            codes = [leaf.code for leaf in _iter_leaf_problems(problem)]
+            leaves = list(_iter_leaf_problems(problem))
+            if cause in {"dns", CHALLENGE} and all(_SECONDARY_VALIDATION in leaf.detail for leaf in leaves):
+                return "secondary validation"
+            codes = [leaf.code for leaf in leaves]
             deciding = next((code for code in codes if _CAUSE_BY_ACME_PROBLEM.get(code, _REJECTED)[0] == cause), "")
             return _RUNBOOK_KEY_BY_PROBLEM.get(deciding, error.runbook_key)
     return error.runbook_key
@@ -222,6 +226,8 @@ def record_renewal_failure(
 ) -> RenewalState:
     """Return the renewal state after another failed attempt, with the error and the time of the next retry."""
     state = state.without_future_attempts(now)
+    if cause.name == REFUSED_KEY and not certificate.csr:  # the server generates a new key for the next attempt
+        cause = replace(cause, cure=FailureRecovery.TIME, runbook_key="generated key")
     failures = state.failures + 1 if cause.counted else state.failures
     validity = get_validity_period(certificate)
     if validity:

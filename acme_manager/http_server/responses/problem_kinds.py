@@ -301,7 +301,7 @@ _MALFORMED_ORDER_KIND = HttpProblemKind(
     400,
     "issuance-malformed",
     "The CA rejected the request as malformed",
-    "Correct the request according to the CA's error: usually an unsupported name, or a CSR that the CA can't read.",
+    "Correct the request according to the CA's error.",
 )
 
 ALL_PROBLEM_KINDS = (*PROBLEM_KINDS.values(), _MALFORMED_ORDER_KIND)

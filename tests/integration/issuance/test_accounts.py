@@ -165,8 +165,8 @@ async def test_valid_eab_credentials_are_accepted(tmp_path: Path, hmac: str) -> 
     ("settings", "message"),
     [
         ({}, "set the issuer's 'eab', 'kid' and 'hmac'"),
-        ({"eab": True, "kid": "kid-1", "hmac": "A" * 64}, "denied authorization"),
-        ({"eab": True, "kid": "kid-2", "hmac": EAB_KEY}, "denied authorization"),
+        ({"eab": True, "kid": "kid-1", "hmac": "A" * 64}, "external account"),
+        ({"eab": True, "kid": "kid-2", "hmac": EAB_KEY}, "external account"),
         ({"eab": True, "kid": "kid-1", "hmac": "QUJD"}, "'hmac' has 3 bytes"),
     ],
 )

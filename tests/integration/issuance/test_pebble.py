@@ -176,7 +176,7 @@ async def test_failed_validation_reports_name_and_reason(tmp_path: Path) -> None
         pebble(tmp_path, dns=world.dns) as ca,
         opened(ca.directory, tmp_path, ca=ca.ca_pem) as issuer,
     ):
-        pattern = r"www\.example\.org: the CA did not receive the challenge response .*Correct value not found"
+        pattern = r"www\.example\.org: Correct value not found"
         with pytest.raises(IssuanceFailed, match=pattern) as caught:
             await issue(issuer, make_request("www.example.org"), DnsSolver(world, lying=True))
         with pytest.raises(IssuanceFailed) as several:

@@ -151,7 +151,10 @@ def test_ca_error_suggests_a_flag_while_no_config_exists(run: Run) -> None:
             code, output = run(VAULT[0], "-contact=me@example.com", f"-ca={address}")
         finally:
             server.shutdown()
-    assert (code, f"no ACME directory at {address} (404); enable ACME at the CA, or correct -ca\n" in output) == (
+    assert (
+        code,
+        f"{address}: HTTP 404; check that the CA serves an ACME directory there, or correct -ca\n" in output,
+    ) == (
         1,
         True,
     )

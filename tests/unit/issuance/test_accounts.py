@@ -168,7 +168,7 @@ async def test_storage_outage_blocks_only_nodes_without_loaded_account(
         await issue(loaded)
         await loaded.check_account()
         ca.faults = [lambda _: problem("unauthorized", 403)]
-        with pytest.raises(IssuanceFailed, match="denied authorization"):  # most likely it isn't about the account
+        with pytest.raises(IssuanceFailed, match="unauthorized"):  # most likely it isn't about the account
             await issue(loaded)
         ca.forget_accounts()
         with pytest.raises(type(error)):

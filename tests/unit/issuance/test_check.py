@@ -36,11 +36,11 @@ async def test_unreadable_directory_is_reported_as_directory_error(
             (httpx.Response(200, text="<html>"), "correct its ca_dir_url"),
             (
                 httpx.Response(200, html="<title>Log in"),
-                "response is a web page; if this persists, correct its ca_dir_url",
+                "200 with a web page; .* correct its ca_dir_url",
             ),
             (httpx.Response(404), "correct its ca_dir_url"),
-            (httpx.Response(403, html="<title>Blocked by\n IT"), "the CA answered 403 with a web page$"),
-            (httpx.Response(403, html="<title>Blocked by\n IT</title>"), "403 with the web page 'Blocked by IT'$"),
+            (httpx.Response(403, html="<title>Blocked by\n IT"), "403 with a web page"),
+            (httpx.Response(403, html="<title>Blocked by\n IT</title>"), "403 with the web page 'Blocked by IT'"),
         ):
             ca.faults = [lambda _, response=response: response] * 10  # type: ignore[misc]
             with pytest.raises(AcmeDirectoryUnavailable, match=message):
@@ -56,13 +56,3 @@ async def test_invalid_local_account_is_detected_without_ca_request(tmp_path: Pa
         with pytest.raises(IssuanceFailed, match=r"private_key\.pem is not a usable private key"):
             await issuer.check_stored_account()
         assert ca.requests == []
-
-
-async def test_advice_for_a_stored_issuer_names_no_setting_of_the_file() -> None:
-    ca = FakeCa()
-    async with open_test_issuer(ca, is_stored=True) as issuer:
-        await issuer.check_account()
-        ca.faults = [lambda _: None, lambda _: httpx.Response(200, json={"status": "deactivated"})]
-        with pytest.raises(IssuanceFailed, match="new key ID") as caught:
-            await issuer.check_account()
-        assert "unregister" not in str(caught.value)

@@ -13,12 +13,12 @@ from trio.testing import MockClock
 
 from acme_manager.acme_server.problems import to_acme_problem
 from acme_manager.domain.orders.causes import CHALLENGE, classify_issuance_error
-from acme_manager.errors import DomainValidationFailed, IssuanceFailed
+from acme_manager.errors import DomainValidationFailed
 from acme_manager.ports.issuance import PlacedOrder
 from tests.fakes.clock import elapsed
 from tests.unit.issuance.bench import MemorySolver, issue, make_request, open_test_issuer
-from tests.unit.issuance.fake_ca import FakeCa, problem
-from tests.unit.issuance.habits import CAS, CaQuirks
+from tests.unit.issuance.fake_ca import FakeCa
+from tests.unit.issuance.habits import CaQuirks
 
 MISMATCH = {
     "type": "urn:ietf:params:acme:error:rejectedIdentifier",
@@ -61,7 +61,6 @@ async def test_caller_gets_the_reason_before_the_timeout(
             await issue(issuer)
     cause = classify_issuance_error(caught.value)
     assert (cause.name, cause.allows_fallback, len(ca.placed)) == (CHALLENGE, False, 1)
-    assert "does not issue for the name" not in cause.sentence
     assert to_acme_problem(caught.value).status >= 500  # temporary, for a client of the ACME server
 
 
@@ -103,23 +102,3 @@ async def test_failure_ends_an_order_that_continues_in_the_background(autojump_c
     async with open_test_issuer(PendingOrderCa(validates=False, fails_at=600)) as issuer:
         with pytest.raises(DomainValidationFailed), trio.fail_after(900), trio.fail_after(60) as scope:
             await issue(issuer, late=remove_deadline)
-
-
-@pytest.mark.parametrize(
-    ("meta", "name", "advice"),
-    [
-        (CAS["Let's Encrypt"].meta, "203.0.113.9", "use the profile 'shortlived'"),
-        ({"profiles": {"short": "", "long": ""}}, "203.0.113.9", "the CA offers 'long', 'short'"),
-        (CAS["Let's Encrypt"].meta, "db.internal", "need a private CA"),
-        ({}, "203.0.113.9", "need a private CA"),
-    ],
-)
-async def test_advice_for_a_rejected_name_depends_on_the_profiles(
-    autojump_clock: MockClock, meta: dict[str, Any], name: str, advice: str
-) -> None:
-    ca = FakeCa(meta=meta)
-    ca.always = lambda request: problem("rejectedIdentifier") if request.url.path == "/newOrder" else None
-    async with open_test_issuer(ca) as issuer:
-        with pytest.raises(IssuanceFailed, match=advice) as caught:
-            await issue(issuer, make_request(name))
-    assert classify_issuance_error(caught.value).name == "rejected"

@@ -255,7 +255,7 @@ async def test_rejected_order_reports_subproblem_for_each_name(tmp_path: Path, a
     async with open_test_issuer(ca, tmp_path) as issuer:
         await issuer.check_account()
         ca.faults = [lambda _: problem("compound", 400, detail="2 names", subproblems=below)]
-        with pytest.raises(IssuanceFailed, match=r"bank\.example: .*high risk; b\.example: CAA records.*") as caught:
+        with pytest.raises(IssuanceFailed, match=r"bank\.example: .*high risk; b\.example: CAA says no") as caught:
             await issue(issuer)
     document = caught.value.problem
     assert document is not None
@@ -287,7 +287,7 @@ async def test_invalid_response_body_is_a_ca_error(tmp_path: Path, autojump_cloc
     async with open_test_issuer(ca, tmp_path) as issuer:
         await issuer.check_account()
         ca.faults = [_on("/newOrder", httpx.Response(201, content=body, headers={"Location": f"{BASE}/order/1"}))]
-        with pytest.raises(IssuerUnavailable, match="the CA's response"):
+        with pytest.raises(IssuerUnavailable, match=r"no ACME response|response can't be read"):
             await issue(issuer)
 
 

@@ -277,7 +277,7 @@ async def test_validation_failure_is_blamed_on_the_name(autojump_clock: MockCloc
 
 async def test_validation_failure_without_reason_is_reported(autojump_clock: MockClock) -> None:
     async with open_test_issuer(FakeCa(failures=[{}])) as issuer:
-        with pytest.raises(IssuanceFailed, match=r"www\.example\.org: the CA did not receive .*: no reason was given"):
+        with pytest.raises(IssuanceFailed, match=r"www\.example\.org: .* the CA gave no reason"):
             await issue(issuer)
 
 

@@ -80,7 +80,7 @@ async def test_old_challenge_records_are_removed_even_if_new_order_fails(
     async with open_test_issuer(ca, tmp_path) as issuer:
         await issuer.check_account()
         ca.faults = [lambda _: problem("malformed", 404), lambda _: problem("rejectedIdentifier", 400)]
-        with pytest.raises(IssuanceFailed, match="does not issue for the name"):
+        with pytest.raises(IssuanceFailed, match="rejectedIdentifier"):
             await issue(issuer, solver=solver, resume=PlacedOrder(f"{BASE}/order/9", (OLD,)))
     assert solver.visible == []
 
@@ -110,7 +110,9 @@ async def test_account_is_registered_again_if_lookup_by_key_finds_none(
             ca.forget_accounts()
             await use()
         before = len(ca.requests)
-        ca.always = lambda request: as_response(rejection) if request.url.path in {"/newOrder", "/newAccount"} else None
+        response = as_response(rejection)
+        response.headers["Replay-Nonce"] = "abc"
+        ca.always = lambda request: response if request.url.path in {"/newOrder", "/newAccount"} else None
         with pytest.raises(AccountRefused if rejection[0] == 401 else IssuerUnavailable, match="new order"):
             await issue(issuer)  # disabled, or the CA is broken
     assert ("POST", "/newAccount") in ca.requests[before:]
@@ -206,7 +208,7 @@ async def test_a_certificate_can_be_revoked_with_its_own_key_and_then_needs_no_a
     async with open_test_issuer(ca, unregister=True) as issuer:
         await issuer.revoke_certificate(issued.chain, 1, private_key=key_to_pem(key))
         ca.faults = [lambda _: problem("badPublicKey", detail="public key is forbidden")]
-        with pytest.raises(IssuanceFailed, match=r"does not accept the key: .* forbidden; .* revokes all certificates"):
+        with pytest.raises(IssuanceFailed, match=r"public key is forbidden$"):
             await issuer.revoke_certificate(issued.chain, 1, private_key=key_to_pem(key))
         with pytest.raises(IssuanceFailed, match="does not belong to the certificate"):
             await issuer.revoke_certificate(

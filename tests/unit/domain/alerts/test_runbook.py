@@ -43,6 +43,7 @@ UNTESTED = {
     "two leaders": "storage lets only one leader write",
     "chain": "it needs a CA that repairs its chain",
     "revocation": "it resolves automatically",
+    "generated key": "it resolves automatically",
     "revoked": "it resolves automatically",
     "messages": "it resolves automatically",
     "overloaded": "it needs a machine without CPU time",

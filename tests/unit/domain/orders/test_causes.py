@@ -176,3 +176,12 @@ def test_clearing_failures_keeps_other_renewal_state() -> None:
     failed = replace(EMPTY_RENEWAL_STATE, failures=2, error="e", cause="dns", cure="wait", retry_at=now, noted_at=now)
     assert clear_renewal_failures(failed) == EMPTY_RENEWAL_STATE
     assert clear_renewal_failures(replace(failed, ask_at=now)) == replace(EMPTY_RENEWAL_STATE, ask_at=now, noted_at=now)
+
+
+@pytest.mark.parametrize(("csr", "cure", "runbook_key"), [("", "time", "generated key"), ("a CSR", "person", "")])
+def test_refused_key_needs_a_person_only_if_the_server_cannot_replace_it(csr: str, cure: str, runbook_key: str) -> None:
+    refusal = errors.AcmeProblemDocument("urn:ietf:params:acme:error:badCSR", "public key is forbidden")
+    cause = classify_issuance_error(errors.IssuanceFailed("refused", refusal))
+    now = datetime(2026, 1, 1, tzinfo=UTC)
+    state = record_renewal_failure(EMPTY_RENEWAL_STATE, replace(CERTIFICATE, csr=csr), cause, now)
+    assert (state.cause, state.cure, state.runbook_key) == ("key", cure, runbook_key)

@@ -13,6 +13,7 @@ from functools import partial
 from typing import Any
 
 import attrs
+import httpx
 import pytest
 
 from acme_manager import errors
@@ -22,7 +23,8 @@ from acme_manager.domain.alerts.runbook import build_runbook_link, get_runbook_e
 from acme_manager.domain.certificates.disclosure import KeyDisclosure, derive_key_identifier
 from acme_manager.domain.hosts.host_report import AgentHostReport, InstalledCertificate, ServedCertificateProbe
 from acme_manager.errors import AcmeProblemDocument
-from acme_manager.issuance.documents import CaDirectoryForbidden, CaInternalError
+from acme_manager.issuance.responses import CaDirectoryForbidden, CaInternalError, NonAcmeResponse
+from acme_manager.issuance.transport import CaResponse
 from acme_manager.services.alerts.system import compute_system_alerts
 from acme_manager.services.backup.backup import LastBackupRecord
 from acme_manager.services.health.monitors import check_foreign_cluster_nodes, check_gossip_encryption
@@ -91,7 +93,11 @@ async def test_every_request_failure_shows_remedy_until_request_succeeds() -> No
                 assert (await admin.json()).json["wrong"] == []
 
 
+GATEWAY_RESPONSE = CaResponse(403, httpx.Headers(), b"", NOW, httpx.URL("https://ca.test/new-order"))
+DISTANT_FAILURE = AcmeProblemDocument(f"{ACME}dns", "During secondary validation: query timed out")
 SPECIFIC_CAUSES = {
+    "not ACME": ("ca_unavailable", NonAcmeResponse("test", "new order", GATEWAY_RESPONSE)),
+    "secondary validation": ("dns", errors.DomainValidationFailed("refused", DISTANT_FAILURE)),
     "CA stalled": ("ca_unavailable", errors.OrderStalled("the CA is still validating the names")),
     "CA directory": ("ca_unavailable", CaDirectoryForbidden("specified role not allowed by ACME policy")),
     "CA error": ("ca_unavailable", CaInternalError("the CA answered 500")),
