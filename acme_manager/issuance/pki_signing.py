@@ -15,7 +15,7 @@ from cryptography.hazmat.primitives.serialization import Encoding
 
 from acme_manager.config.model import IssuerConfig
 from acme_manager.domain.certificates.chain import describe_chain
-from acme_manager.domain.certificates.keys import load_der_csr, requests_client_auth
+from acme_manager.domain.certificates.keys import list_common_names, load_der_csr, requests_client_auth
 from acme_manager.domain.certificates.names import IdentifierType
 from acme_manager.domain.certificates.validation import check_csr_for_private_ca
 from acme_manager.domain.private_ca.common_name import (
@@ -27,7 +27,7 @@ from acme_manager.domain.private_ca.common_name import (
 )
 from acme_manager.domain.renewal.plan import MAX_LIFETIME_DAYS
 from acme_manager.domain.times import format_utc_time
-from acme_manager.errors import AccountRefused, IssuanceFailed, PrivateCaFault, PrivateCaRefused
+from acme_manager.errors import AccountRefused, CertificateRejected, IssuanceFailed, PrivateCaFault, PrivateCaRefused
 from acme_manager.issuance.pki_engine import PkiEngineApi
 from acme_manager.ports.clock import Clock
 from acme_manager.ports.issuance import OrderRequest
@@ -64,7 +64,7 @@ class PkiSigner:
     async def sign_csr(self, request: OrderRequest, deadline: float) -> str:
         """Return the chain in PEM, with all CA certificates that the engine sends.
 
-        Raises InvalidRequest for a CSR with other identities, PrivateCaFault, IssuanceFailed if
+        Raises InvalidRequest for a CSR with other identities, PrivateCaFault, CertificateRejected, IssuanceFailed if
         the role does not allow the request, and StorageUnavailable.
         """
         check_csr_for_private_ca(request.csr, request.identifiers)
@@ -78,7 +78,7 @@ class PkiSigner:
         self._check_ca_not_expired(_parse_certificate_expiry(authorities[0]))
         if signed.get("lease_id"):  # the engine revokes this certificate itself, when the lease ends
             raise self._build_generate_lease_error()
-        self._check_common_name_is_permitted(_join_pem_certificates(leaf, *authorities))
+        self._check_common_name_is_permitted(request, _join_pem_certificates(leaf, *authorities))
         if requests_client_auth(request.csr) and "client auth" not in describe_chain(leaf)[0].usages:
             _log.warning(
                 "the certificate was issued without the requested clientAuth usage; for client certificates, use a "
@@ -131,7 +131,7 @@ class PkiSigner:
                 self._set_up_deadline = -math.inf
                 return result
 
-    async def _choose_role_and_names(self, request: OrderRequest, deadline: float) -> tuple[str, Mapping[str, str]]:
+    async def _choose_role_and_names(self, request: OrderRequest, deadline: float) -> tuple[str, Mapping[str, Any]]:
         """Return the role and the name parameters that yield exactly the requested names. Raises PrivateCaRefused.
 
         The issuer's role reads the names from the CSR. Only the built-in CA has a role that can correct them.
@@ -139,6 +139,8 @@ class PkiSigner:
         csr = load_der_csr(request.csr)
         missing_san = find_common_name_without_san(csr)
         if missing_san is not None and not self._built_in:
+            if request.replaces:  # clients may rely on the common name, so the version check decides
+                return self._config.role, {}
             raise PrivateCaRefused(
                 f"issuer '{self._config.name}': the CSR has {missing_san} only as its common name. Create the CSR with "
                 f"{missing_san.type.name}:{missing_san} in subjectAltName"
@@ -147,19 +149,22 @@ class PkiSigner:
         if self._built_in and has_address_read_as_domain(csr):
             await self.check_role_can_sign(deadline)  # reads the current chain
             omit_common_name = permits_only_some_domains(self.ca_chain)
+        names: dict[str, Any] = {"exclude_cn_from_sans": not may_copy_common_name_to_sans(csr)}
         if missing_san is None and not omit_common_name:
-            return self._config.role, {}
-        names = {
+            return self._config.role, names
+        names |= {
             parameter: ",".join(name.value for name in request.identifiers if name.type is name_type)
             for name_type, parameter in _SAN_PARAMETERS.items()
         }
         names["common_name"] = "" if omit_common_name else str(missing_san)
         return self._config.role + EXPLICIT_NAMES_ROLE_SUFFIX, names
 
-    def _check_common_name_is_permitted(self, chain: str) -> None:
+    def _check_common_name_is_permitted(self, request: OrderRequest, chain: str) -> None:
         """Raise CertificateRejected if an operator's role has copied a common name that clients would reject."""
+        if not has_address_read_as_domain(load_der_csr(request.csr)):
+            return
         leaf, *authorities = x509.load_pem_x509_certificates(chain.encode())
-        if permits_only_some_domains(authorities) and has_address_read_as_domain(leaf):
+        if permits_only_some_domains(authorities) and list_common_names(leaf):
             raise CertificateRejected(
                 f"issuer '{self._config.name}': OpenSSL would reject the new certificate, because the CA's DNS name "
                 "constraints do not permit an IP address as the common name. Create the CSR without a common name, or "
@@ -168,13 +173,8 @@ class PkiSigner:
                 ca_at_fault=False,
             )
 
-    async def _request_signature(self, role: str, names: Mapping[str, str], request: OrderRequest) -> Mapping[str, Any]:
-        csr = load_der_csr(request.csr)
-        body = {
-            "csr": csr.public_bytes(Encoding.PEM).decode(),
-            "exclude_cn_from_sans": not may_copy_common_name_to_sans(csr),
-            **names,
-        }
+    async def _request_signature(self, role: str, names: Mapping[str, Any], request: OrderRequest) -> Mapping[str, Any]:
+        body = {"csr": load_der_csr(request.csr).public_bytes(Encoding.PEM).decode(), **names}
         try:
             return await self._post_sign_request(role, {**body, **self._build_ttl_parameter(request)})
         except IssuanceFailed as error:

@@ -32,14 +32,14 @@ def find_common_name_without_san(csr: x509.CertificateSigningRequest) -> Identif
     return None
 
 
-def has_address_read_as_domain(document: x509.CertificateSigningRequest | x509.Certificate) -> bool:
+def has_address_read_as_domain(csr: x509.CertificateSigningRequest) -> bool:
     """Return whether the common name is an IPv4 address to which OpenSSL applies DNS name constraints.
 
     OpenSSL does that to a common name with dots, unless there is a DNS name among the alternative names.
     """
-    if any(isinstance(name, x509.DNSName) for name in list_subject_alternative_names(document)):
+    if any(isinstance(name, x509.DNSName) for name in list_subject_alternative_names(csr)):
         return False
-    return any(parse_identifier(name).type is IdentifierType.IP and "." in name for name in list_common_names(document))
+    return any(parse_identifier(name).type is IdentifierType.IP and "." in name for name in list_common_names(csr))
 
 
 def permits_only_some_domains(cas: Iterable[x509.Certificate]) -> bool:

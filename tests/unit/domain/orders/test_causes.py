@@ -6,7 +6,7 @@ import pytest
 from msgspec.structs import replace
 
 from acme_manager import errors
-from acme_manager.domain.certificates.certificate import Certificate
+from acme_manager.domain.certificates.certificate import Certificate, encode_quoted_text
 from acme_manager.domain.orders.causes import (
     FailureRecovery,
     classify_issuance_error,
@@ -183,5 +183,7 @@ def test_refused_key_needs_a_person_only_if_the_server_cannot_replace_it(csr: st
     refusal = errors.AcmeProblemDocument("urn:ietf:params:acme:error:badCSR", "public key is forbidden")
     cause = classify_issuance_error(errors.IssuanceFailed("refused", refusal))
     now = datetime(2026, 1, 1, tzinfo=UTC)
-    state = record_renewal_failure(EMPTY_RENEWAL_STATE, replace(CERTIFICATE, csr=csr), cause, now)
+    state = record_renewal_failure(
+        EMPTY_RENEWAL_STATE, replace(CERTIFICATE, quoted_csr=encode_quoted_text(csr)), cause, now
+    )
     assert (state.cause, state.cure, state.runbook_key) == ("key", cure, runbook_key)
