@@ -50,10 +50,11 @@ from acme_manager.setup.web_servers.change import (
     WebServerDriver,
 )
 from acme_manager.setup.web_servers.key_types import (
-    CertificateRetentionPolicy,
+    NewCertificate,
     format_key_algorithm_notes,
     get_key_algorithm,
 )
+from acme_manager.setup.web_servers.routing import format_outcome_notes
 from acme_manager.util.clock import SystemClock
 
 _ENROLLMENT_TOKEN_VARIABLE = "ACME_MANAGER_CODE"  # noqa: S105 not a secret
@@ -156,7 +157,7 @@ def _set_up_host(flags: SetupFlags) -> int:
             places.write_server_connection_settings(url, flags.pinned_key, token, os.environ)
         if flags.client_cert_file:
             places.write_client_certificate_flags(host.tls.client_cert_file, host.tls.client_key_file)
-        outcome = _execute_setup_plan(plan, enrollment.names[0], host)
+        outcome = _execute_setup_plan(plan, host)
     outcome_text = (
         f"{plan.server.kind.name} now serves it" if plan.server else f"these are its files: {' '.join(plan.paths)}"
     )
@@ -164,8 +165,9 @@ def _set_up_host(flags: SetupFlags) -> int:
     print(f"\nThe certificate for {enrollment.names[0]} is installed{renewal_text}; {outcome_text}.")
     if not places.has_systemd_service:
         print(_NO_SERVICE_NOTICE)
+    change = plan.change or WebServerConfigChange(edits=(), check="")
     lineages = certbot.find_superseded_certbot_lineages(
-        places.path, enrollment.names, plan.change.previous if plan.change else ()
+        places.path, enrollment.names, change.previous, change.served_files
     )
     if lineages:
         print("", *certbot.format_stop_renewal_instructions(places.path, lineages), sep="\n")
@@ -212,6 +214,7 @@ class HostSetupPlan(msgspec.Struct, frozen=True, kw_only=True):
     initial_config: str
     final_config: str
     notes: Sequence[str] = ()
+    probe_name: str = ""  # a name for which the web server will serve the certificate
 
 
 def _plan_host_setup(
@@ -226,27 +229,39 @@ def _plan_host_setup(
         return HostSetupPlan(
             server=None, change=None, paths=paths, initial_config=initial_config, final_config=initial_config
         )
-    policy = CertificateRetentionPolicy(
+    new = NewCertificate(
+        names=enrollment.names,
+        paths=paths,
         algorithm=get_key_algorithm(enrollment.key_type),
         managed_folder=places.get_certificate_dir(),
         now=SystemClock().now(),
     )
-    change = server.plan_change(enrollment.names, paths, policy)
+    change = server.plan_change(new)
     _require_server_can_serve_tls(server, change.check)
     check = {"check": change.check} if change.check else {}
     final_config = places.render_config_with_certificate(
         {**entry, **check, "post_cmd_run": " ".join(server.build_reload_command())}, facts.common
     )
-    displaced = [
-        certificate.path for certificate in change.previous if certificate.managed and not certificate.is_retained
-    ]
+    displaced = sorted(
+        {certificate.path for certificate in change.previous if certificate.managed} - change.served_files
+    )
     notes = [
-        *format_key_algorithm_notes(change.previous, policy.algorithm),
+        *format_outcome_notes(change.outcomes, new.read_certificate(new.file)),
+        *format_key_algorithm_notes(change.previous, new.algorithm),
         *(_DISPLACED_NOTICE.format(file=file, name=enrollment.names[0]) for file in displaced),
     ]
     final_config = places.remove_deployment_check(final_config, change.check, displaced)
+    served_names = [
+        outcome.name for outcome in change.outcomes if outcome.gets_file(new.file) and new.match(outcome.name)
+    ]
     return HostSetupPlan(
-        server=server, change=change, paths=paths, initial_config=initial_config, final_config=final_config, notes=notes
+        server=server,
+        change=change,
+        paths=paths,
+        initial_config=initial_config,
+        final_config=final_config,
+        notes=notes,
+        probe_name=min(served_names, key=lambda name: "*" in name),
     )
 
 
@@ -285,7 +300,7 @@ def _print_web_server_changes(plan: HostSetupPlan, certificate_name: str) -> Non
         print(f"\n{plan.server.kind.name} needs these changes to serve {certificate_name}:")
         print_edit_diffs(plan.change.edits)
     for note in plan.notes:
-        print(f"\n{note}")
+        print(f"\n{note}", flush=True)  # flush before any output on stderr
 
 
 def _print_setup_dry_run(plan: HostSetupPlan, certificate_name: str, places: AgentInstallation) -> None:
@@ -309,7 +324,7 @@ def _confirm_setup_plan(
     return dialogue.ask_setting("-yes", question, parse_yes_or_no, answer="yes" if assume_yes else "", default=default)
 
 
-def _execute_setup_plan(plan: HostSetupPlan, certificate_name: str, host: HostEnroller) -> AgentRunResult:
+def _execute_setup_plan(plan: HostSetupPlan, host: HostEnroller) -> AgentRunResult:
     """Install the certificate and configure the web server to use it. Return the result of the agent's last run.
 
     Raises AcmeManagerError if either step fails.
@@ -326,7 +341,7 @@ def _execute_setup_plan(plan: HostSetupPlan, certificate_name: str, host: HostEn
             plan.server.apply_config_change(plan.change)
             if plan.change.check:  # the web server needs a moment to switch certificates
                 certificate = Path(plan.paths[0]).read_text(encoding="utf-8")
-                served = trio.run(is_certificate_served, plan.change.check, certificate, certificate_name)
+                served = trio.run(is_certificate_served, plan.change.check, certificate, plan.probe_name)
     finally:  # even after a failure the agent must run, so that the web UI shows the cause
         write_config_file_atomically(places.config, plan.final_config.encode())
         outcome = host.run_agent_once()

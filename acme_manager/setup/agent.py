@@ -293,7 +293,7 @@ class UndoableHostSetup(msgspec.Struct, frozen=True, kw_only=True):
         for path in map(Path, self.metadata.edited):
             current_text = read_text_losslessly(path) if path.exists() else ""
             reverted_text = revert_text_change(
-                read_text_losslessly(self._get_saved_copy_path(_BEFORE_DIR, path)),
+                self._read_saved_copy(_BEFORE_DIR, path) or "",
                 self._read_saved_copy(_AFTER_DIR, path) or "",
                 current_text,
             )

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import re
 import shlex
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from pathlib import Path
 
-from acme_manager.setup.web_servers.key_types import SiteCertificate, matches_any_name_pattern, read_leaf_certificate
+from acme_manager.domain.hosts.verification import is_name_covered
+from acme_manager.setup.web_servers.key_types import SiteCertificate, read_leaf_certificate
 
 _CERTBOT_LIVE_DIR = "etc/letsencrypt/live"
 _CERTBOT_COMMENT = re.compile(r"[ \t]*# managed by Certbot[ \t]*(?=\r?$)", re.MULTILINE)
@@ -26,15 +27,15 @@ def get_certbot_lineage_dir(file: Path) -> Path | None:
 
 
 def find_superseded_certbot_lineages(
-    root: Path, names: Sequence[str], previous: Sequence[SiteCertificate]
+    root: Path, names: Sequence[str], previous: Sequence[SiteCertificate], served_files: Iterable[Path]
 ) -> Sequence[Path]:
-    """Return certbot's folders whose certificates the new one replaces in the web server, or covers completely."""
+    """Return certbot's folders whose certificates the new one replaces or covers, unless still in `served_files`."""
     lineages = [get_certbot_lineage_dir(certificate.path) for certificate in previous]
     for file in sorted((root / _CERTBOT_LIVE_DIR).glob("*/cert.pem")):
         leaf = read_leaf_certificate(file)
-        if leaf is not None and all(matches_any_name_pattern(names, str(name)) for name in leaf.names):
+        if leaf is not None and all(is_name_covered(names, str(name)) for name in leaf.names):
             lineages.append(file.parent)
-    staying = {get_certbot_lineage_dir(certificate.path) for certificate in previous if certificate.is_retained}
+    staying = set(map(get_certbot_lineage_dir, served_files))
     return [folder for folder in dict.fromkeys(lineages) if folder is not None and folder not in staying]
 
 

@@ -25,7 +25,7 @@ def find_executable(program: str) -> str | None:
     return which(program, path=build_program_search_path(os.environ))
 
 
-def run_host_command(command: Sequence[str]) -> str:
+def run_host_command(command: Sequence[str], *, with_stderr: bool = False) -> str:
     """Run a command and return its standard output. Raises HostCommandFailed with the end of its output."""
     program, *arguments = command
     try:
@@ -45,4 +45,4 @@ def run_host_command(command: Sequence[str]) -> str:
     if result.returncode:
         output_tail = (result.stderr.strip() or result.stdout.strip())[-500:]
         raise HostCommandFailed(f"`{' '.join(command)}` failed: {output_tail or f'exit code {result.returncode}'}")
-    return result.stdout
+    return result.stdout + result.stderr if with_stderr else result.stdout

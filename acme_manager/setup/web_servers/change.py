@@ -9,14 +9,14 @@ from pathlib import Path
 import msgspec
 
 from acme_manager.domain.hosts.service_snippets import WebServerSnippet
+from acme_manager.domain.hosts.verification import is_name_covered
 from acme_manager.errors import AcmeManagerError
 from acme_manager.setup.files import write_config_file_atomically
 from acme_manager.setup.host_commands import SYSTEMD_RUNTIME_DIR, find_executable, run_host_command
-from acme_manager.setup.web_servers.key_types import (
-    CertificateRetentionPolicy,
-    SiteCertificate,
-    matches_any_name_pattern,
-)
+from acme_manager.setup.root_only import require_writable_only_by_root
+from acme_manager.setup.web_servers.key_types import NameMatch, NewCertificate, SiteCertificate, find_best_match
+from acme_manager.setup.web_servers.routing import Address, Listener, NameOutcome, compare_listeners
+from acme_manager.web_config.files import ConfigFiles
 
 _SYSTEMD_UNIT_DIR = Path("/usr/lib/systemd/system")
 RELOAD_IF_RUNNING = "try-reload-or-restart"  # a stopped web server reads its files when it starts
@@ -27,7 +27,7 @@ class WebServerRefused(AcmeManagerError):
 
 
 class ConfigFileEdit(msgspec.Struct, frozen=True, kw_only=True):
-    """The content of a file before and after a change."""
+    """The content of a file before and after a change. An empty text stands for a missing file."""
 
     path: Path
     before: str
@@ -41,32 +41,77 @@ class ConfigFileEdit(msgspec.Struct, frozen=True, kw_only=True):
         return "\n".join(line for line in list(unified_diff(old, new, lineterm="", n=1))[2:] if line[:2] != "@@")
 
 
-def build_file_edits(new_texts: Mapping[Path, str]) -> Sequence[ConfigFileEdit]:
-    """Return the edits that give the files these texts, omitting files that are unchanged."""
-    edits = [
-        ConfigFileEdit(path=path, before=read_text_losslessly(path), after=text) for path, text in new_texts.items()
-    ]
+class Replacement(msgspec.Struct, frozen=True):
+    """The text that replaces the characters between two offsets."""
+
+    start: int
+    end: int
+    text: str
+
+
+def apply_replacements(text: str, replacements: Iterable[Replacement]) -> str:
+    """Return the text with replacements that don't overlap. Insertions at the same offset keep their order."""
+    parts = []
+    offset = 0
+    for replacement in sorted(dict.fromkeys(replacements), key=lambda item: (item.start, item.end)):
+        parts += [text[offset : replacement.start], replacement.text]
+        offset = replacement.end
+    return "".join(parts) + text[offset:]
+
+
+def build_file_edits(replacements_by_file: Mapping[Path, Iterable[Replacement]]) -> Sequence[ConfigFileEdit]:
+    """Return the edits that make these replacements, omitting files that are unchanged."""
+    edits = []
+    for path, replacements in replacements_by_file.items():
+        before = read_text_losslessly(path) if path.exists() else ""
+        edits.append(ConfigFileEdit(path=path, before=before, after=apply_replacements(before, replacements)))
     return [edit for edit in edits if edit.after != edit.before]
+
+
+class PlannedConfigFiles(ConfigFiles):
+    """A configuration as it will be after some edits."""
+
+    def __init__(self, edits: Iterable[ConfigFileEdit] = ()) -> None:
+        super().__init__()
+        self._texts = {edit.path: edit.after for edit in edits}
+
+    def read_text(self, path: Path) -> str:
+        """Return a file's planned text."""
+        if path not in self._texts:
+            self._texts[path] = super().read_text(path)
+        return self._texts[path]
 
 
 class WebServerConfigChange(msgspec.Struct, frozen=True, kw_only=True):
     """The edits that make a web server use a certificate, and the `host:port` at which it then serves it.
 
-    `module` is an Apache module to enable. `previous` lists the other certificates that the changed sites had.
+    `module` is an Apache module to enable. `previous` lists the certificates that the changed sites had.
     """
 
     edits: Sequence[ConfigFileEdit]
     check: str
     module: str = ""
     previous: Sequence[SiteCertificate] = ()
+    outcomes: Sequence[NameOutcome] = ()
+
+    @property
+    def served_files(self) -> frozenset[Path]:
+        """The certificate files that the web server serves for any of their names after the change."""
+        return frozenset(
+            certificate.path
+            for outcome in self.outcomes
+            for certificate in outcome.after
+            if is_name_covered(certificate.names, outcome.name)
+        )
 
 
 class WebServerDriver(msgspec.Struct, frozen=True, kw_only=True):
     """Detects, configures and reloads one kind of web server.
 
     `test_command` validates the configuration, and `reload_command` is for hosts without systemd. `process_names` are
-    the names of the process and the service, which differ between systems. `plan_change` returns the change that serves
-    some domains with some files; it raises WebServerRefused.
+    the names of the process and the service, which differ between systems. `plan_edits` returns the change that serves
+    a certificate, and `read_listeners` predicts what a configuration serves. `list_code_files` reads the whole
+    configuration, and returns the modules and scripts that the web server loads.
     """
 
     kind: WebServerSnippet
@@ -74,7 +119,10 @@ class WebServerDriver(msgspec.Struct, frozen=True, kw_only=True):
     process_names: Sequence[str]
     test_command: Sequence[str]
     reload_command: Sequence[str]
-    plan_change: Callable[[Sequence[str], Sequence[str], CertificateRetentionPolicy], WebServerConfigChange]
+    plan_edits: Callable[[ConfigFiles, NewCertificate], WebServerConfigChange]
+    read_listeners: Callable[[ConfigFiles, NewCertificate], Mapping[Address, Listener]]
+    list_code_files: Callable[[ConfigFiles], Iterable[Path]]
+    helper_programs: Sequence[str] = ()  # other programs that the commands run
 
     @property
     def is_installed(self) -> bool:
@@ -93,14 +141,51 @@ class WebServerDriver(msgspec.Struct, frozen=True, kw_only=True):
         shipped = (name for name in self.process_names if (_SYSTEMD_UNIT_DIR / f"{name}.service").exists())
         return ["systemctl", systemctl_verb, next(shipped, self.process_names[0])]
 
+    def plan_change(self, new: NewCertificate) -> WebServerConfigChange:
+        """Return the change that serves a certificate, with the outcome for every name. Raises AcmeManagerError."""
+        self._require_safe_to_run(())
+        change = self.plan_edits(PlannedConfigFiles(), new)
+        before = self.read_listeners(PlannedConfigFiles(), new)
+        after = self.read_listeners(PlannedConfigFiles(change.edits), new)
+        outcomes = compare_listeners(before, after, new.names)
+        self._require_intended_outcomes(outcomes, new)
+        previous = [certificate for certificate in dict.fromkeys(change.previous) if certificate.path != new.file]
+        return msgspec.structs.replace(change, previous=previous, outcomes=outcomes)
+
+    def _require_intended_outcomes(self, outcomes: Sequence[NameOutcome], new: NewCertificate) -> None:
+        """Raise WebServerRefused if no name gets the new certificate, or a wildcard displaces an exact certificate."""
+        served = [outcome for outcome in outcomes if outcome.gets_file(new.file) and new.match(outcome.name)]
+        if not served:
+            raise WebServerRefused(
+                f"{self.kind.name} would not serve the certificate, because another site answers for {new.names[0]}: "
+                "put the site for that name before the other site, and run the install command again"
+            )
+        for outcome in served:
+            had_exact = find_best_match(outcome.before, outcome.name) is NameMatch.EXACT
+            if had_exact and find_best_match(outcome.after, outcome.name) is not NameMatch.EXACT:
+                raise WebServerRefused(
+                    f"the wildcard would displace {outcome.before[0].path}, the certificate for {outcome.name}: give "
+                    "that name its own site with that certificate, and run the install command again"
+                )
+
+    def _require_safe_to_run(self, edits: Sequence[ConfigFileEdit]) -> None:
+        """Raise WritableByOtherUser unless only root can change the programs, and the configuration with the edits."""
+        programs = map(find_executable, (self.program, *self.process_names, *self.helper_programs))
+        require_writable_only_by_root(self.kind.name, [Path(program) for program in programs if program])
+        files = PlannedConfigFiles(edits)
+        code_files = list(self.list_code_files(files))
+        paths = {*files.accessed_paths, *code_files, *(edit.path for edit in edits)}
+        require_writable_only_by_root(self.kind.name, sorted(paths))
+
     def apply_config_change(self, change: WebServerConfigChange) -> None:
         """Write the files and reload the web server. If the web server rejects them, restore the previous files.
 
-        Raises HostCommandFailed and OSError.
+        Raises AcmeManagerError and OSError.
         """
+        self._require_safe_to_run(change.edits)
         try:
             for edit in change.edits:
-                write_config_file_atomically(edit.path, edit.after.encode("utf-8", "surrogateescape"))
+                _write_or_remove_file(edit.path, edit.after)
             if change.module:
                 run_host_command(["a2enmod", "-q", change.module])
             run_host_command(self.test_command)
@@ -109,25 +194,18 @@ class WebServerDriver(msgspec.Struct, frozen=True, kw_only=True):
             if change.module:
                 run_host_command(["a2dismod", "-q", change.module])
             for edit in change.edits:
-                write_config_file_atomically(edit.path, edit.before.encode("utf-8", "surrogateescape"))
+                _write_or_remove_file(edit.path, edit.before)
             raise
 
 
-def exclude_certificate_at_path(path: str, certificates: Iterable[SiteCertificate]) -> Sequence[SiteCertificate]:
-    """Return the certificates without the one at `path`, and without duplicates."""
-    return list(dict.fromkeys(certificate for certificate in certificates if certificate.path != Path(path)))
-
-
-def require_served_names_covered(
-    served_names: Iterable[str], certificate_names: Sequence[str], move_target_hint: str
-) -> None:
-    """Raise WebServerRefused if a site also serves names that the new certificate doesn't cover."""
-    others = sorted({name for name in served_names if not matches_any_name_pattern(certificate_names, name)})
-    if others:
-        raise WebServerRefused(
-            f"one site serves {certificate_names[0]} together with {', '.join(others)}, which this certificate lacks: "
-            f"request a certificate for all of these names, or move the other names to {move_target_hint}"
-        )
+def _write_or_remove_file(path: Path, text: str) -> None:
+    if not text:
+        path.unlink(missing_ok=True)
+        return
+    is_new = not path.exists()
+    write_config_file_atomically(path, text.encode("utf-8", "surrogateescape"))
+    if is_new:  # the web server may start as another user
+        path.chmod(0o644)
 
 
 def _read_process_name(proc_dir: Path) -> str:

@@ -1,14 +1,26 @@
-"""Decide which of a site's certificates stay when a new one is installed: a site can serve RSA beside ECDSA."""
+"""Decides which certificate a name gets: an exact name precedes a wildcard, and RSA can stay beside ECDSA."""
 
 from __future__ import annotations
 
+import enum
 from collections.abc import Iterable, Sequence
 from datetime import datetime
 from pathlib import Path
 
+import attrs
 import msgspec
+from cryptography import x509
 
 from acme_manager.domain.certificates.keys import LeafCertificateInfo, parse_leaf_certificate
+from acme_manager.domain.hosts.verification import get_covering_wildcard
+
+
+class NameMatch(enum.IntEnum):
+    """How specific a certificate is for a name. The certificate with the higher value takes precedence."""
+
+    NONE = 0
+    WILDCARD = 1
+    EXACT = 2
 
 
 class SiteCertificate(msgspec.Struct, frozen=True, kw_only=True):
@@ -19,29 +31,58 @@ class SiteCertificate(msgspec.Struct, frozen=True, kw_only=True):
     names: tuple[str, ...] = ()
     expired: bool = False
     managed: bool = False  # the agent renews it
+    is_placeholder: bool = False  # self-signed and unmanaged, as packages create them
     is_retained: bool = False
 
+    def match(self, name: str) -> NameMatch:
+        """Return how the certificate matches a name. The apex of a wildcard counts as a part of the wildcard."""
+        if self.expired:
+            return NameMatch.NONE
+        if get_covering_wildcard(name) in self.names:
+            return NameMatch.WILDCARD
+        if name not in self.names:
+            return NameMatch.NONE
+        return NameMatch.WILDCARD if f"*.{name}" in self.names else NameMatch.EXACT
 
-class CertificateRetentionPolicy(msgspec.Struct, frozen=True, kw_only=True):
-    """Decides which of a site's certificates are retained beside a new certificate.
 
-    `algorithm` is the key algorithm of the new certificate, or empty if unknown. `managed_folder` has the agent's
-    certificates.
+def find_best_match(certificates: Iterable[SiteCertificate], name: str) -> NameMatch:
+    """Return the most specific match for a name. A placeholder never takes precedence."""
+    matches = (certificate.match(name) for certificate in certificates if not certificate.is_placeholder)
+    return max(matches, default=NameMatch.NONE)
+
+
+@attrs.frozen(kw_only=True, eq=False)
+class NewCertificate:
+    """The certificate to install, whose files need not exist yet.
+
+    `paths` are the certificate file and, if separate, the key file. `algorithm` is empty if unknown. `managed_folder`
+    has the agent's certificates.
     """
 
+    names: Sequence[str]
+    paths: Sequence[str]
     algorithm: str = ""
     managed_folder: Path | None = None
     now: datetime | None = None
+    _certificates_by_file: dict[Path, SiteCertificate] = attrs.field(factory=dict, init=False)
 
-    def mark_retained_certificates(
-        self, files: Iterable[Path], new_file: str, names: Sequence[str]
-    ) -> Sequence[SiteCertificate]:
-        """Return a site's certificates, in order, each marked as staying or not. The new file itself does not stay.
+    @property
+    def file(self) -> Path:
+        """The certificate file."""
+        return Path(self.paths[0])
 
-        A valid certificate of the other algorithm stays if the agent manages it, or if the site already serves both
-        algorithms. A site's only certificate is replaced otherwise: nothing would renew it.
+    def match(self, name: str) -> NameMatch:
+        """Return how the new certificate matches a name."""
+        return self.read_certificate(self.file).match(name)
+
+    def mark_retained_certificates(self, files: Iterable[Path], names: Sequence[str]) -> Sequence[SiteCertificate]:
+        """Return a site's certificates, in order, marked if they stay beside the new certificate for these names.
+
+        A certificate of the other algorithm stays only if it matches the names like the new certificate, because
+        clients may prefer either. The agent must also manage that certificate, unless the site already serves both
+        algorithms: nothing else would renew the certificate.
         """
-        certificates = [self._read_site_certificate(file) for file in files]
+        certificates = [self.read_certificate(file) for file in files]
         serves_both = len({certificate.algorithm for certificate in certificates if certificate.algorithm}) > 1
         covered_algorithms = {"", self.algorithm}
         reviewed = []
@@ -49,9 +90,7 @@ class CertificateRetentionPolicy(msgspec.Struct, frozen=True, kw_only=True):
             stays = (
                 bool(self.algorithm)
                 and certificate.algorithm not in covered_algorithms
-                and certificate.path != Path(new_file)
-                and not certificate.expired
-                and have_common_name(certificate.names, names)
+                and all(certificate.match(name) == self.match(name) for name in names)
                 and (certificate.managed or serves_both)
             )
             if stays:
@@ -59,21 +98,28 @@ class CertificateRetentionPolicy(msgspec.Struct, frozen=True, kw_only=True):
             reviewed.append(msgspec.structs.replace(certificate, is_retained=stays))
         return reviewed
 
-    def _read_site_certificate(self, file: Path) -> SiteCertificate:
+    def read_certificate(self, file: Path) -> SiteCertificate:
+        """Return the certificate that a file has once the new certificate is installed."""
+        if file not in self._certificates_by_file:
+            self._certificates_by_file[file] = self._load_certificate(file)
+        return self._certificates_by_file[file]
+
+    def _load_certificate(self, file: Path) -> SiteCertificate:
+        if file == self.file:
+            return SiteCertificate(path=file, algorithm=self.algorithm, names=tuple(self.names), managed=True)
         managed = self.managed_folder is not None and file.is_relative_to(self.managed_folder)
         leaf = read_leaf_certificate(file)
         if leaf is None:
             return SiteCertificate(path=file, managed=managed)
+        parsed = x509.load_pem_x509_certificate(file.read_bytes())
         return SiteCertificate(
             path=file,
             algorithm=leaf.encryption.partition("-")[0],
             names=tuple(map(str, leaf.names)),
             expired=self.now is not None and leaf.not_after <= self.now,
             managed=managed,
+            is_placeholder=parsed.issuer == parsed.subject and not managed,
         )
-
-
-REPLACE_ALL = CertificateRetentionPolicy()
 
 
 def get_key_algorithm(key_type: str) -> str:
@@ -89,22 +135,6 @@ def read_leaf_certificate(file: Path) -> LeafCertificateInfo | None:
         return parse_leaf_certificate(file.read_text(errors="replace"))
     except (OSError, ValueError):
         return None
-
-
-def matches_any_name_pattern(patterns: Iterable[str], name: str) -> bool:
-    """Return True if a pattern matches the name. Patterns may begin with `*.` or `.`, as in nginx's `server_name`."""
-    wildcard = f"*.{name.partition('.')[2]}"
-    return any(
-        pattern in {name, wildcard} or (pattern.startswith(".") and f".{name}".endswith(pattern))
-        for pattern in patterns
-    )
-
-
-def have_common_name(first: Sequence[str], second: Sequence[str]) -> bool:
-    """Return True if two certificates are valid for at least one common name."""
-    return any(matches_any_name_pattern(first, name) for name in second) or any(
-        matches_any_name_pattern(second, name) for name in first
-    )
 
 
 def format_key_algorithm_notes(previous: Iterable[SiteCertificate], algorithm: str) -> Sequence[str]:
@@ -125,7 +155,7 @@ def format_key_algorithm_notes(previous: Iterable[SiteCertificate], algorithm: s
             )
         elif other not in remaining:
             notes.append(
-                f"The {other} certificate {certificate.path} is replaced, so clients that support only {other} can no "
-                f"longer connect. If you have such clients, {advice}."
+                f"The {other} certificate {certificate.path} is replaced for the new certificate's names, so clients "
+                f"that support only {other} can no longer connect. If you have such clients, {advice}."
             )
     return list(dict.fromkeys(notes))

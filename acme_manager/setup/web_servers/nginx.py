@@ -1,9 +1,10 @@
-"""Parses nginx's configuration, and edits `server` blocks to serve a certificate."""
+"""Edits nginx's `server` blocks to serve a certificate."""
 
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Collection, Iterator, Sequence
+from collections import defaultdict
+from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 
 import msgspec
@@ -12,285 +13,274 @@ from acme_manager.domain.hosts.service_snippets import NGINX
 from acme_manager.setup.certbot import get_certbot_lineage_dir, strip_certbot_comments
 from acme_manager.setup.host_commands import run_host_command
 from acme_manager.setup.web_servers.change import (
+    Replacement,
     WebServerConfigChange,
     WebServerDriver,
     WebServerRefused,
+    apply_replacements,
     build_file_edits,
-    exclude_certificate_at_path,
-    read_text_losslessly,
-    require_served_names_covered,
 )
-from acme_manager.setup.web_servers.key_types import (
-    REPLACE_ALL,
-    CertificateRetentionPolicy,
-    SiteCertificate,
-    matches_any_name_pattern,
+from acme_manager.setup.web_servers.key_types import NewCertificate
+from acme_manager.setup.web_servers.routing import (
+    Address,
+    Listener,
+    choose_local_address,
 )
-from acme_manager.web_config.model import Directive, WebConfigUnreadable
-from acme_manager.web_config.nginx import parse_nginx_config
+from acme_manager.setup.web_servers.sites import (
+    EditableSite,
+    SiteEdit,
+    SiteFinder,
+    build_site_listeners,
+    plan_site_edits,
+)
+from acme_manager.web_config.files import ConfigFiles
+from acme_manager.web_config.model import (
+    ANY_IPV4_ADDRESS,
+    Directive,
+    list_arguments,
+    split_host_and_port,
+)
+from acme_manager.web_config.nginx import (
+    list_server_names,
+    parse_listen_directives,
+    parse_nginx_config,
+    read_nginx_http_context,
+)
 
-_CONFIG_FILE_HEADER = re.compile(r"^# configuration file (.+):$", re.MULTILINE)
+_DEFAULT_PREFIX = "/usr/local/nginx"
+_DEFAULT_MAIN_FILE = "conf/nginx.conf"
+_BUILD_OPTION = re.compile(r"(?<!\S)--(prefix|conf-path)=(\S+)")
 _CERTIFICATE_DIRECTIVE = "ssl_certificate"
 _KEY_DIRECTIVE = "ssl_certificate_key"
+_FILE_DIRECTIVES = (_CERTIFICATE_DIRECTIVE, _KEY_DIRECTIVE)
+_CODE_DIRECTIVES = {"load_module", "init_by_lua_file", "perl_modules"}
 _TLS_PORT = 443
-_COPIED_LISTEN_OPTIONS = {"ssl", "http2", "proxy_protocol"}  # kept when a `listen` is copied to a new block
-_LISTEN_ADDRESS = re.compile(r"(?:(?P<address>\[[^\]]*\]|[^:]+):)?(?P<port>\d+)")
+_DEFAULT_SERVER_OPTIONS = {"default_server", "default"}
+_COPIED_LISTEN_OPTIONS = {"ssl", "http2", "quic", "proxy_protocol"}  # the others may appear only once per address
+_NAMED_GROUP = re.compile(r"\(\?p?<\w+>")
 
 
-class _NginxServerBlock(msgspec.Struct, frozen=True):
-    """A `server` block in the `http` context, and the file that contains it."""
+def _locate_configuration() -> tuple[Path, Path]:
+    """Return nginx's prefix and main file. `nginx -V` reads no configuration."""
+    options = dict(_BUILD_OPTION.findall(run_host_command(["nginx", "-V"], with_stderr=True)))
+    prefix = Path(options.get("prefix", _DEFAULT_PREFIX))
+    return prefix, prefix / options.get("conf-path", _DEFAULT_MAIN_FILE)
 
-    path: Path
-    block: Directive
 
-    def find_directives(self, name: str) -> Sequence[Directive]:
-        return [directive for directive in self.block.children if directive.words[0] == name]
+def _list_code_files(files: ConfigFiles) -> Iterator[Path]:
+    prefix, main_file = _locate_configuration()
+    visited = {main_file}
+    pending = list(parse_nginx_config(files.read_text(main_file), main_file))
+    while pending:
+        directive = pending.pop()
+        pending += directive.children
+        if directive.name in _CODE_DIRECTIVES:
+            yield prefix / directive.words[-1]
+        elif directive.name == "include":
+            for path in set(files.expand(main_file.parent / directive.words[-1])) - visited:
+                visited.add(path)
+                pending += parse_nginx_config(files.read_text(path), path)
 
-    @property
-    def server_names(self) -> frozenset[str]:
-        names = (word.lower() for directive in self.find_directives("server_name") for word in directive.words[1:])
-        return frozenset(name for name in names if name not in {"", "_"})
 
-    @property
-    def has_tls(self) -> bool:
-        return any("ssl" in listen.words for listen in self.find_directives("listen"))
-
-    @property
-    def is_default_server(self) -> bool:
-        return any({"default_server", "default"} & set(listen.words) for listen in self.find_directives("listen"))
-
-    @property
-    def is_redirect_only(self) -> bool:
-        return any(
-            directive.words[1:2] and directive.words[1].startswith("30") for directive in self.find_directives("return")
+def _list_sites(http: Sequence[Directive], folder: Path) -> Sequence[EditableSite]:
+    servers = [(block, dict(parse_listen_directives(block))) for block in http if block.name == "server"]
+    all_tls_addresses = {address for _, listens in servers for address in listens if "ssl" in listens[address]}
+    inherited_files = list_arguments(http, _CERTIFICATE_DIRECTIVE)
+    sites = []
+    for block, listens in servers:
+        default_addresses = [address for address in listens if listens[address] & _DEFAULT_SERVER_OPTIONS]
+        files = list_arguments(block.children, _CERTIFICATE_DIRECTIVE) or inherited_files
+        rejects_clients = "on" in list_arguments(block.children, "ssl_reject_handshake")
+        site = EditableSite(
+            block=block,
+            names=list(dict.fromkeys(list_server_names(block))),
+            tls_addresses=[address for address in listens if address in all_tls_addresses],
+            certificate_files=[] if rejects_clients else [folder / file for file in files],
+            default_addresses=default_addresses,
+            is_template=(bool(default_addresses) or len(servers) == 1) and not rejects_clients,
+            is_redirect_only=any(code.startswith("30") for code in list_arguments(block.children, "return")[:1]),
         )
+        sites.append(site)
+    return sites
 
 
-def plan_nginx_certificate_change(
-    names: Sequence[str], paths: Sequence[str], policy: CertificateRetentionPolicy = REPLACE_ALL
-) -> WebServerConfigChange:
-    """Return the change that makes nginx serve these names with a certificate and key. Raises WebServerRefused."""
-    files = {
-        Path(name): read_text_losslessly(Path(name))
-        for name in _CONFIG_FILE_HEADER.findall(run_host_command(["nginx", "-T"]))
-    }
+def _index_sites(sites: Sequence[EditableSite]) -> SiteFinder:
+    """Match as nginx does: the exact name, the longest `*.suffix`, the longest `prefix.*`, then regular expressions."""
+    by_name = {name: site for site in reversed(sites) for name in site.names}
+    expressions = [(name, site) for site in sites for name in site.names if name.startswith("~")]
+
+    def find_site(name: str) -> EditableSite | None:
+        dots = [index for index, character in enumerate(name) if character == "."]
+        for key in (name, *(f"*{name[dot:]}" for dot in dots), *(f"{name[:dot]}.*" for dot in reversed(dots))):
+            if key in by_name:
+                return by_name[key]
+        return next((site for expression, site in expressions if _matches_expression(expression, name)), None)
+
+    return find_site
+
+
+def _matches_expression(expression: str, name: str) -> bool:
     try:
-        parsed = {path: parse_nginx_config(text, path) for path, text in files.items()}
-    except WebConfigUnreadable as error:
-        raise WebServerRefused(f"{error} with `nginx -t`") from error
-    sites = [
-        _NginxServerBlock(path, block)
-        for path, directives in parsed.items()
-        for block in _iter_server_blocks(directives)
-    ]
-    target_sites, edit_block = _select_server_blocks_to_edit(sites, names)
-    main_file = next(iter(files))
-    inherited = [directive for block in parsed[main_file] if block.words[0] == "http" for directive in block.children]
-    texts = {site.path: files[site.path] for site in target_sites}
-    previous: list[SiteCertificate] = []
-    for site in reversed(target_sites):  # from the end, so that earlier offsets stay valid
-        existing_pairs = _extract_certificate_key_paths(site.block.children) or (
-            _extract_certificate_key_paths(inherited) if site.has_tls else []
-        )
-        reviewed = policy.mark_retained_certificates(
-            (main_file.parent / pair.certificate for pair in existing_pairs), paths[0], names
-        )
-        staying = [pair for pair, certificate in zip(existing_pairs, reviewed, strict=True) if certificate.is_retained]
-        before = texts[site.path]
-        after = edit_block(before, site, names, _CertificateKeyPaths(*paths), staying)
-        if edit_block is _set_certificate_in_server_block:
-            previous += reviewed
-            if not any(
-                get_certbot_lineage_dir(certificate.path) for certificate in reviewed if certificate.is_retained
-            ):
-                block_end = site.block.end + len(after) - len(before)
-                block = strip_certbot_comments(after[site.block.start : block_end])
-                after = after[: site.block.start] + block + after[block_end:]
-        texts[site.path] = after
-    check_address = next((address for site in target_sites for address in _list_local_tls_addresses(site)), "")
+        return bool(name and re.search(_NAMED_GROUP.sub("(", expression.removeprefix("~")), name))
+    except re.error:
+        raise WebServerRefused(
+            f"the effect of the change on `server_name {expression}` can't be predicted. To configure nginx yourself, "
+            "end the install command with `sudo sh -s -- -web-server=none`"
+        ) from None
+
+
+def _read_listeners(files: ConfigFiles, new: NewCertificate) -> Mapping[Address, Listener]:
+    _, main_file = _locate_configuration()
+    sites = _list_sites(read_nginx_http_context(files, main_file), main_file.parent)
+    return build_site_listeners(sites, new, _index_sites)
+
+
+def _plan_edits(files: ConfigFiles, new: NewCertificate) -> WebServerConfigChange:
+    _, main_file = _locate_configuration()
+    http = read_nginx_http_context(files, main_file)
+    inherited_pairs = _list_file_pairs(http)
+    edits = plan_site_edits(_list_sites(http, main_file.parent), new, _index_sites)
+    replacements = defaultdict(list)
+    for edit in edits:
+        if edit.is_applied(new):
+            continue
+        block = edit.site.block
+        existing = zip(_list_file_pairs(block.children) or inherited_pairs, edit.previous, strict=False)
+        pairs = [new.paths, *(pair for pair, certificate in existing if certificate.is_retained)]
+        text = _BlockEditor(files, main_file.parent, edit).render(pairs)
+        replacements[block.path].append(Replacement(block.start, block.end, text))
     return WebServerConfigChange(
-        edits=build_file_edits(texts), check=check_address, previous=exclude_certificate_at_path(paths[0], previous)
+        edits=build_file_edits(replacements),
+        check=choose_local_address([address for edit in edits for address in _list_probe_addresses(edit.site)]),
+        previous=[certificate for edit in edits for certificate in edit.previous],
     )
 
 
-class _CertificateKeyPaths(msgspec.Struct, frozen=True):
-    """The files of a certificate and its key, as the configuration names them."""
-
-    certificate: str
-    key: str
-
-    @property
-    def directive_lines(self) -> Sequence[str]:
-        return [
-            f"{_CERTIFICATE_DIRECTIVE} {_quote_path_if_needed(self.certificate)};",
-            f"{_KEY_DIRECTIVE} {_quote_path_if_needed(self.key)};",
-        ]
+def _list_file_pairs(directives: Sequence[Directive]) -> Sequence[Sequence[str]]:
+    """Return each certificate file with its key file. nginx matches certificates and keys by their order."""
+    return list(zip(*(list_arguments(directives, name) for name in _FILE_DIRECTIVES), strict=False))
 
 
-def _quote_path_if_needed(path: str) -> str:
-    return f'"{path}"' if re.search(r"[\s;{}#']", path) else path
+def _list_probe_addresses(site: EditableSite) -> Iterator[Address]:
+    """Yield the TLS addresses that a site will have, without those that need the PROXY protocol."""
+    for (host, port), options in parse_listen_directives(site.block):
+        if "proxy_protocol" in options or host.startswith("unix:"):
+            continue
+        if not site.tls_addresses:
+            yield host, _TLS_PORT
+        elif (host, port) in site.tls_addresses:
+            yield host, port
 
 
-def _extract_certificate_key_paths(directives: Sequence[Directive]) -> Sequence[_CertificateKeyPaths]:
-    """Return the certificates among the directives. nginx matches certificates and keys by their order."""
-    certificates = [directive.words[1] for directive in directives if directive.words[0] == _CERTIFICATE_DIRECTIVE]
-    keys = [directive.words[1] for directive in directives if directive.words[0] == _KEY_DIRECTIVE]
-    return [_CertificateKeyPaths(certificate, key) for certificate, key in zip(certificates, keys, strict=False)]
+class _BlockEditor(msgspec.Struct, frozen=True):
+    """Applies one edit to the text of a `server` block. Relative includes start at `folder`."""
+
+    files: ConfigFiles
+    folder: Path
+    edit: SiteEdit
+
+    def render(self, pairs: Sequence[Sequence[str]]) -> str:
+        """Return the edited block, followed by its copy if the edit needs a copy. Raises WebServerRefused."""
+        site = self.edit.site
+        original = self.files.read_text(site.block.path)[site.block.start : site.block.end]
+        text = original
+        if self.edit.site_names != site.names:
+            text = self._set_directives(text, "server_name", [self._spell_names(self.edit.site_names)])
+        if self.edit.copy_names:
+            return f"{text}\n\n{self._set_files(self._copy_block(original), pairs)}"
+        text = self._set_files(text, pairs)
+        return text if site.tls_addresses else self._insert_lines(text, _derive_tls_listen_lines(site.block))
+
+    def _spell_names(self, names: Sequence[str]) -> Sequence[str]:
+        """Return the names as the block spells them, because case matters in regular expressions."""
+        spellings = {word.lower(): word for word in list_arguments(self.edit.site.block.children, "server_name")}
+        return [spellings.get(name, name) for name in names]
+
+    def _copy_block(self, text: str) -> str:
+        site = self.edit.site
+        if any(map(_NAMED_GROUP.search, site.names)):
+            raise WebServerRefused(
+                f"the `server` block in {site.block.path} can't be copied, because its `server_name` sets variables: "
+                f"add a block for {self.edit.copy_names[0]}, and run the install command again"
+            )
+        # A name that leaves the block needs the block's plain ports too.
+        moves_names = not set(site.names) <= set(self.edit.site_names)
+        tls_ports = {port for _, port in site.tls_addresses}
+        listens = []
+        for directive in site.block.children:
+            if directive.name == "listen":
+                _, address, *options = directive.words
+                if moves_names or "ssl" in options or split_host_and_port(address, 0)[1] in tls_ports:
+                    listens.append([address, *(option for option in options if option in _COPIED_LISTEN_OPTIONS)])
+        text = self._set_directives(text, "server_name", [self.edit.copy_names])
+        return self._set_directives(text, "listen", listens)
+
+    def _set_files(self, text: str, pairs: Sequence[Sequence[str]]) -> str:
+        if not any(get_certbot_lineage_dir(Path(certificate)) for certificate, _ in pairs):
+            text = strip_certbot_comments(text)
+        text = self._set_directives(text, _KEY_DIRECTIVE, [[key] for _, key in pairs])
+        return self._set_directives(text, _CERTIFICATE_DIRECTIVE, [[certificate] for certificate, _ in pairs])
+
+    def _set_directives(self, text: str, name: str, argument_lists: Sequence[Sequence[str]]) -> str:
+        """Return the block with these directives in place of all its directives of that name."""
+        lines = [f"{name} {' '.join(map(_quote_if_needed, arguments))};" for arguments in argument_lists]
+        text = self._inline_includes(text, self._parse_block(text).children, name)
+        existing = [directive for directive in self._parse_block(text).children if directive.name == name]
+        if not existing:
+            return self._insert_lines(text, lines)
+        first, *others = existing
+        replacements = [Replacement(first.start, first.end, f"\n{_get_indentation(text, first.start)}".join(lines))]
+        for directive in others:
+            start = directive.start - len(_get_indentation(text, directive.start))
+            is_whole_line = text[start - 1] == text[directive.end] == "\n"
+            replacements.append(Replacement(start - 1 if is_whole_line else start, directive.end, ""))
+        return apply_replacements(text, replacements)
+
+    def _inline_includes(self, text: str, directives: Sequence[Directive], name: str) -> str:
+        """Replace the includes that have a directive of this name by their text: other sites may share the files."""
+        replacements = []
+        for directive in directives:
+            if directive.name != "include":
+                continue
+            included = "\n".join(map(self.files.read_text, self.files.expand(self.folder / directive.words[-1])))
+            included = self._inline_includes(included, parse_nginx_config(included, directive.path), name)
+            if list_arguments(parse_nginx_config(included, directive.path), name):
+                indented = included.strip().replace("\n", f"\n{_get_indentation(text, directive.start)}")
+                ending = "" if text.startswith("\n", directive.end) else "\n"  # the text may end in a comment
+                replacements.append(Replacement(directive.start, directive.end, indented + ending))
+        return apply_replacements(text, replacements)
+
+    def _insert_lines(self, text: str, lines: Sequence[str]) -> str:
+        block = self._parse_block(text)
+        indentation = _get_indentation(text, block.children[0].start) if block.children else ""
+        added = "".join(f"\n{indentation}{line}" for line in lines)
+        return text[: block.body_start] + added + text[block.body_start :]
+
+    def _parse_block(self, text: str) -> Directive:
+        return parse_nginx_config(text, self.edit.site.block.path)[0]
 
 
-_ServerBlockEditor = Callable[
-    [str, _NginxServerBlock, Sequence[str], _CertificateKeyPaths, Sequence[_CertificateKeyPaths]], str
-]
+def _get_indentation(text: str, offset: int) -> str:
+    return text[len(text[:offset].rstrip(" \t")) : offset]
 
 
-def _select_server_blocks_to_edit(
-    sites: Sequence[_NginxServerBlock], names: Sequence[str]
-) -> tuple[Sequence[_NginxServerBlock], _ServerBlockEditor]:
-    """Return the blocks that serve the names, and the function that edits them. Other names stay unaffected.
-
-    Raises WebServerRefused.
-    """
-    matching_sites = [
-        site for site in sites if any(matches_any_name_pattern(names, name) for name in site.server_names)
-    ]
-    tls_sites = [site for site in matching_sites if site.has_tls]
-    if tls_sites:
-        served = [name for site in tls_sites for name in site.server_names]
-        require_served_names_covered(served, names, f"a separate `server` block in {tls_sites[0].path}")
-        return tls_sites, _set_certificate_in_server_block
-    candidates = matching_sites or [
-        site for site in sites if any(matches_any_name_pattern(site.server_names, name) for name in names)
-    ]
-    if not candidates:
-        candidates = [site for site in sites if site.is_default_server]
-    if not candidates and len(sites) == 1:
-        candidates = list(sites)
-    plain_sites = [site for site in candidates if not (site.has_tls or site.is_redirect_only)]
-    if plain_sites:
-        return plain_sites, _set_certificate_in_server_block
-    tls_sites = [site for site in candidates if site.has_tls]
-    if tls_sites:
-        return tls_sites[:1], _clone_server_block_for_names
-    raise WebServerRefused(
-        f"nginx has no `server` block for {names[0]} that does more than redirect: add one that serves the site, and "
-        "run the install command again"
-    )
+def _quote_if_needed(word: str) -> str:
+    return f'"{word}"' if re.search(r"[\s;{}#']", word) else word
 
 
-def _clone_server_block_for_names(
-    text: str,
-    site: _NginxServerBlock,
-    names: Sequence[str],
-    new_pair: _CertificateKeyPaths,
-    staying: Sequence[_CertificateKeyPaths],
-) -> str:
-    """Return the text with a copy of the `server` block that serves only these names, with the new certificate."""
-    if new_pair.certificate in (directive.words[1] for directive in site.find_directives(_CERTIFICATE_DIRECTIVE)):
-        return text
+def _derive_tls_listen_lines(block: Directive) -> Sequence[str]:
+    """Return the `listen` directives that add TLS: with the block's addresses and PROXY protocol, on port 443."""
+    listens = list(parse_listen_directives(block))
+    if not listens:  # the first `listen` ends the implied port 80
+        return ["listen 80;", f"listen {_TLS_PORT} ssl;"]
     lines = []
-    for listen in site.find_directives("listen"):
-        if "ssl" in listen.words:
-            arguments = [word for word in listen.words[1:] if word in _COPIED_LISTEN_OPTIONS or word is listen.words[1]]
-            lines.append(f"listen {' '.join(arguments)};")
-    lines.append(f"server_name {' '.join(names)};")
-    for pair in (new_pair, *staying):
-        lines += pair.directive_lines
-    body = text[site.block.body_start : site.block.end]
-    for directive in reversed(site.block.children):
-        if directive.words[0] in {"listen", "server_name", _CERTIFICATE_DIRECTIVE, _KEY_DIRECTIVE}:
-            start = directive.start - site.block.body_start
-            end = directive.end - site.block.body_start
-            body = re.sub(r"\n[ \t]*\Z", "", body[:start]) + body[end:]
-    new_directives = "".join(f"\n\t{line}" for line in lines)
-    return (
-        f"{text[: site.block.end]}\n\nserver {{{new_directives}{strip_certbot_comments(body)}{text[site.block.end :]}"
-    )
-
-
-def _set_certificate_in_server_block(
-    text: str,
-    site: _NginxServerBlock,
-    _names: Sequence[str],
-    new_pair: _CertificateKeyPaths,
-    staying: Sequence[_CertificateKeyPaths],
-) -> str:
-    """Return the text with the new certificate in the block. Of its other certificates, only `staying` are kept."""
-    lines = [] if site.has_tls else [f"listen {address} ssl;" for address in _derive_tls_listen_arguments(site)]
-    existing_pairs = _extract_certificate_key_paths(site.block.children)
-    if not existing_pairs:  # a certificate in the block overrides all inherited certificates
-        lines += [line for pair in (new_pair, *staying) for line in pair.directive_lines]
-    elif set(existing_pairs) <= set(staying):
-        lines += new_pair.directive_lines
-    else:
-        text = _replace_certificate_directives(text, site, new_pair, {existing_pairs.index(pair) for pair in staying})
-    first_offset = site.block.children[0].start if site.block.children else site.block.body_start
-    indentation = re.search(r"[ \t]*\Z", text[:first_offset])
-    added = "".join(f"\n{indentation[0] if indentation else ''}{line}" for line in lines)
-    return text[: site.block.body_start] + added + text[site.block.body_start :]
-
-
-def _replace_certificate_directives(
-    text: str, site: _NginxServerBlock, new_pair: _CertificateKeyPaths, staying: Collection[int]
-) -> str:
-    """Put the new pair in place of the first pair whose index is not in `staying`, and remove further such pairs."""
-    replacements: list[tuple[Directive, str]] = []
-    for name, line in zip((_CERTIFICATE_DIRECTIVE, _KEY_DIRECTIVE), new_pair.directive_lines, strict=True):
-        first, *others = (
-            directive for index, directive in enumerate(site.find_directives(name)) if index not in staying
-        )
-        replacements += [(first, line), *((directive, "") for directive in others)]
-    for directive, line in sorted(replacements, key=lambda replacement: -replacement[0].start):
-        text = text[: directive.start] + line + text[directive.end :]
-    return text
-
-
-def _derive_tls_listen_arguments(site: _NginxServerBlock) -> Sequence[str]:
-    """Return the arguments of new TLS `listen` directives: the block's addresses and PROXY protocol, on port 443."""
-    arguments = []
-    for listen in site.find_directives("listen"):
-        if listen.words[1].startswith("unix:"):
+    for (host, _), options in listens:
+        if host.startswith("unix:"):
             continue
-        host = _parse_listen_host(listen.words[1])
-        address = f"{host}:{_TLS_PORT}" if host else str(_TLS_PORT)
-        arguments.append(" ".join((address, *_get_proxy_protocol_options(listen))))
-    return list(dict.fromkeys(arguments)) or [str(_TLS_PORT)]
-
-
-def _get_proxy_protocol_options(listen: Directive) -> Sequence[str]:
-    return [word for word in listen.words if word == "proxy_protocol"]
-
-
-def _parse_listen_host(listen_argument: str) -> str:
-    """Return the host in the first argument of `listen`, or an empty string for all IPv4 addresses."""
-    match = _LISTEN_ADDRESS.fullmatch(listen_argument)
-    address = (match["address"] or "") if match else listen_argument
-    return "" if address in {"*", "0.0.0.0"} else address  # noqa: S104 only compared, not bound
-
-
-def _list_local_tls_addresses(site: _NginxServerBlock) -> Sequence[str]:
-    """Return the addresses at which this host can reach a block over TLS. PROXY protocol listeners are skipped."""
-    listens = [listen for listen in site.find_directives("listen") if "ssl" in listen.words] or site.find_directives(
-        "listen"
-    )
-    addresses = []
-    for listen in listens:
-        argument = listen.words[1]
-        if _get_proxy_protocol_options(listen) or argument.startswith("unix:"):
-            continue
-        match = _LISTEN_ADDRESS.fullmatch(argument)
-        port = match["port"] if site.has_tls and match else str(_TLS_PORT)
-        listen_host = _parse_listen_host(argument)
-        host = {"": "127.0.0.1", "[::]": "[::1]"}.get(listen_host, listen_host)
-        addresses.append(f"{host}:{port}")
-    return addresses
-
-
-def _iter_server_blocks(directives: Sequence[Directive]) -> Iterator[Directive]:
-    for directive in directives:
-        if directive.words[0] == "server" and directive.body_start:
-            yield directive
-        elif directive.words[0] == "http":
-            yield from _iter_server_blocks(directive.children)
+        address = f"[{host}]:{_TLS_PORT}" if ":" in host else f"{host}:{_TLS_PORT}"
+        words = ["listen", address.removeprefix(f"{ANY_IPV4_ADDRESS}:"), *(options & {"proxy_protocol"}), "ssl;"]
+        lines.append(" ".join(words))
+    return list(dict.fromkeys(lines)) or [f"listen {_TLS_PORT} ssl;"]
 
 
 WEB_SERVER = WebServerDriver(
@@ -299,5 +289,7 @@ WEB_SERVER = WebServerDriver(
     process_names=["nginx"],
     test_command=["nginx", "-t"],
     reload_command=["nginx", "-s", "reload"],
-    plan_change=plan_nginx_certificate_change,
+    plan_edits=_plan_edits,
+    read_listeners=_read_listeners,
+    list_code_files=_list_code_files,
 )

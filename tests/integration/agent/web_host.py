@@ -48,6 +48,7 @@ PLAIN = f"""\
 """
 NGINX_COMMAND = """\
 #!/bin/sh
+[ "$*" = -V ] && exec echo "--prefix={folder} --conf-path={config}"
 master=$(cat {folder}/pid)
 old_workers=$(cat /proc/$master/task/$master/children)
 /usr/sbin/nginx -e stderr -p {folder} -c {config} "$@" || exit

@@ -16,10 +16,11 @@ from acme_manager.agent.server.client import HostEnrollment
 from acme_manager.cli import setup_host
 from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.setup.agent import AgentInstallation, HostSetupMetadata, record_changes_for_undo
-from acme_manager.setup.web_servers import change, nginx
+from acme_manager.setup.web_servers import change, haproxy, nginx
 from acme_manager.setup.web_servers.change import WebServerDriver
 from tests.parts.program import find_program
 from tests.parts.self_signed import write_certificate
+from tests.unit.setup.nginx_site import use_nginx_site
 
 CODE = "gwu7-a3ub-vcgi-tric-gj2g-yvjm"
 Setup = Callable[..., tuple[int, str]]
@@ -61,7 +62,7 @@ def test_host_without_a_web_server_gets_instructions(setup: Setup, monkeypatch: 
 def fixture_nginx_site(setup: Setup, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     """nginx's only file, on a host where the set-up succeeds: only the server and nginx's commands are replaced."""
     site = tmp_path / "site"
-    monkeypatch.setattr(nginx, "run_host_command", lambda _: f"# configuration file {site}:\n")
+    use_nginx_site(monkeypatch, site)
     monkeypatch.setattr(change, "run_host_command", lambda _: "")
     monkeypatch.setattr(setup_host.HostEnroller, "run_agent_once", lambda _: AgentRunResult())
 
@@ -72,13 +73,13 @@ def fixture_nginx_site(setup: Setup, tmp_path: Path, monkeypatch: pytest.MonkeyP
     return site
 
 
-def offer(monkeypatch: pytest.MonkeyPatch, root: Path, name: str, algorithm: str) -> Path:
-    """Have the server offer a certificate for a.test, and install its file as the agent would."""
+def offer(monkeypatch: pytest.MonkeyPatch, root: Path, name: str, algorithm: str, domain: str = "a.test") -> Path:
+    """Have the server offer a certificate, and install its file as the agent would."""
     key_type = {"RSA": "rsa2048", "ECDSA": "ec256"}[algorithm]
-    code = HostEnrollment("alice", ["a.test"], {"issuer": "le", "domain": "a.test", "name": name}, "token", key_type)
+    code = HostEnrollment("alice", [domain], {"issuer": "le", "domain": domain, "name": name}, "token", key_type)
     monkeypatch.setattr(setup_host.HostEnroller, "submit_enrollment_token", lambda *_: code)
     file = AgentInstallation(root).get_certificate_dir() / f"{name}.fullchain.pem"
-    write_certificate(file, algorithm, ["a.test"])
+    write_certificate(file, algorithm, [domain])
     file.with_name(f"{name}.key").touch()
     return file
 
@@ -143,12 +144,45 @@ def test_displaced_certificate_is_no_longer_checked_and_the_other_key_type_stays
     assert {entry["name"]: "check" in entry for entry in entries} == {"old": False, "ecc": True, "new": True}
 
 
+def test_plan_names_the_changed_default_site_and_the_wildcard_keeps_its_check(
+    setup: Setup, nginx_site: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    nginx_site.write_text("".join(f"server {{ listen 80; server_name {label}.a.test; }}\n" for label in ("pay", "www")))
+    wildcard = offer(monkeypatch, tmp_path, "all", "ECDSA", "*.a.test")
+    assert "www.a.test on port 443: no certificate file -> the new certificate" in setup("-yes")[1]
+    before = nginx_site.read_text()
+    offer(monkeypatch, tmp_path, "pay", "RSA", "pay.a.test")
+    assert f"names without a site on port 443: {wildcard} -> the new certificate" in setup()[1]
+    assert nginx_site.read_text() == before
+    assert "no longer served" not in setup("-yes")[1]
+    entries = yaml.safe_load(AgentInstallation(tmp_path).config.read_text())["certificate"]
+    assert ["check" in entry for entry in entries] == [True, True]
+
+
+@pytest.mark.usefixtures("nginx_site")
+def test_undo_removes_the_certificate_list_that_the_setup_created(
+    setup: Setup, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    config = tmp_path / "haproxy.cfg"
+    monkeypatch.setattr(haproxy, "CONFIG", config)
+    monkeypatch.setattr(WebServerDriver, "is_installed", True)
+    before = f"frontend web\n  bind :443 ssl crt {offer(monkeypatch, tmp_path, 'all', 'ECDSA', '*.a.test')}\n"
+    config.write_text(before)
+    file = offer(monkeypatch, tmp_path, "pay", "RSA", "pay.a.test")
+    file.rename(file.with_name("pay.combined.pem"))
+    assert setup("-yes", "-web-server=haproxy")[0] == 0
+    [certificate_list] = tmp_path.glob("*.crt-list")
+    assert certificate_list.read_text().endswith(" *.a.test !pay.a.test\n")
+    assert setup("-undo", "-yes")[0] == 0
+    assert (config.read_text(), certificate_list.exists()) == (before, False)
+
+
 def test_an_agent_whose_commands_are_switched_off_stays_as_it_is(
     setup: Setup, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     site, config = tmp_path / "site", tmp_path / "etc/acme-manager/client-config.yml"
     site.write_text("server { listen 80; }\n")
-    monkeypatch.setattr(nginx, "run_host_command", lambda _: f"# configuration file {site}:\n")
+    use_nginx_site(monkeypatch, site)
     config.parent.mkdir(parents=True)
     config.write_text("common: {certificate_dir: /certs/}\n")
     code, output = setup("-yes")
@@ -164,7 +198,7 @@ def test_a_web_server_that_could_not_serve_tls_stays_as_it_is(
     """Apache accepts a port that another program has, and ends when it is reloaded; nginx, at its next start."""
     find_program("ss")
     site = tmp_path / "site"
-    monkeypatch.setattr(nginx, "run_host_command", lambda _: f"# configuration file {site}:\n")
+    use_nginx_site(monkeypatch, site)
     monkeypatch.setattr(setup_host, "_LOOPBACK_HOSTS", ["127.0.0.1"])
     with socket.create_server(("127.0.0.1", 0)) as other:
         site.write_text(f"server {{ listen 127.0.0.1:{other.getsockname()[1]} ssl; server_name a.test; }}\n")
@@ -212,7 +246,7 @@ def test_the_web_server_stays_as_it_is_if_the_certificate_does_not_arrive(
 ) -> None:
     site = tmp_path / "site"
     site.write_text("server { listen 80; }\n")
-    monkeypatch.setattr(nginx, "run_host_command", lambda _: f"# configuration file {site}:\n")
+    use_nginx_site(monkeypatch, site)
     monkeypatch.setattr(
         setup_host.HostEnroller,
         "submit_enrollment_token",

@@ -8,6 +8,9 @@ import pytest
 
 from acme_manager.setup.web_servers import nginx
 from acme_manager.setup.web_servers.change import WebServerRefused
+from acme_manager.setup.web_servers.key_types import NewCertificate
+from acme_manager.web_config.model import WebConfigUnreadable
+from tests.unit.setup.nginx_site import use_nginx_site
 
 PATHS = ["/certs/new.pem", "/certs/new.key"]
 DEBIAN = """\
@@ -32,8 +35,8 @@ def fixture_change(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
     def change(text: str, *names: str) -> tuple[str, str]:
         site = tmp_path / "site"
         site.write_text(text)
-        monkeypatch.setattr(nginx, "run_host_command", lambda _: f"# configuration file {site}:\n{text}")
-        planned = nginx.plan_nginx_certificate_change(names, PATHS)
+        use_nginx_site(monkeypatch, site)
+        planned = nginx.WEB_SERVER.plan_change(NewCertificate(names=names, paths=PATHS))
         return "".join(edit.after for edit in planned.edits), planned.check
 
     return change
@@ -51,12 +54,12 @@ def test_the_default_site_gets_tls_where_it_listens_and_stays_otherwise_as_it_is
 
 def test_a_block_with_tls_gets_the_new_files_and_its_redirect_none(change) -> None:
     text = """\
-http { upstream a { server 10.0.0.1; }
+upstream a { server 10.0.0.1; }
   server { listen 80 default_server; server_name _; }
   server { listen 80; server_name "example.com" www.example.com; return 301 https://$host$request_uri; }
   server { server_name www.example.com; listen 127.0.0.5:8443 ssl; # managed by Certbot; {
     ssl_certificate /etc/letsencrypt/live/a/fullchain.pem; ssl_certificate_key "/etc/letsencrypt/live/a/privkey.pem";
-    ssl_certificate /rsa.pem; ssl_certificate_key /rsa.key; if ($a ~ "^}{") { return 403; } } }
+    ssl_certificate /rsa.pem; ssl_certificate_key /rsa.key; if ($a ~ "^}{") { return 403; } }
 """
     after, check = change(text, "example.com", "www.example.com")
     assert "letsencrypt" not in after
@@ -70,7 +73,7 @@ def test_changes_are_idempotent_and_nothing_is_guessed(change) -> None:
     after, _ = change(DEBIAN, "www.example.com")
     assert change(after, "www.example.com")[0] == ""
     two = "server { listen 80; server_name a.test; } server { listen 80; server_name b.test; }"
-    with pytest.raises(WebServerRefused, match=r"no `server` block for example.com"):
+    with pytest.raises(WebServerRefused, match=r"no site for example.com"):
         change(two, "example.com")
     assert "ssl" in change(two, "b.test")[0].partition("b.test")[0].rpartition("server {")[2]
 
@@ -87,7 +90,7 @@ def test_the_right_site_is_found_behind_lua_and_a_file_that_is_not_understood_is
     after, _ = change(text, "a.test")
     assert "ssl" not in after.splitlines()[0] + after.splitlines()[1]
     assert "ssl" in after
-    with pytest.raises(WebServerRefused, match="can't be parsed at"):
+    with pytest.raises(WebConfigUnreadable, match="can't be parsed at"):
         change("server { listen 80 default_server; perl 'sub { '; }\nserver { server_name a.test; ", "a.test")
 
 
@@ -97,7 +100,8 @@ def test_second_certificate_does_not_displace_the_first(change, monkeypatch: pyt
     both, check = change(first, "shop.example.com")
     assert both.startswith(first.rstrip())
     twin = both.removeprefix(first.rstrip())
-    assert "\tlisten 443 ssl;\n\tlisten [::]:443 ssl;\n\tserver_name shop.example.com;\n" in twin
+    assert "\tlisten 443 ssl;\n\tlisten [::]:443 ssl;\n" in twin
+    assert "\tserver_name shop.example.com;\n" in twin
     assert twin.count("try_files") == 1
     assert "default_server;" not in twin.replace("# listen 443 ssl default_server;", "")
     assert "new.pem" not in twin

@@ -12,6 +12,7 @@ from acme_manager.domain.cluster.server_identity import ServerIdentity
 from acme_manager.setup.host_commands import find_executable
 from acme_manager.setup.web_servers import apache, caddy, change, haproxy, nginx
 from acme_manager.setup.web_servers.change import WebServerConfigChange, WebServerRefused
+from acme_manager.setup.web_servers.key_types import NewCertificate
 from tests.parts.program import NotInstalled
 from tests.unit.services.world import FixedClock
 
@@ -25,6 +26,10 @@ def pem(folder: Path, name: str) -> tuple[Path, Path]:
     chain.write_text(identity.build_certificate_chain([name], FixedClock().now()) + identity.key)
     key.write_text(identity.key)
     return chain, key
+
+
+def plan(module, names: list[str], paths: list[str]) -> WebServerConfigChange:
+    return module.WEB_SERVER.plan_change(NewCertificate(names=names, paths=paths))
 
 
 def applied(change: WebServerConfigChange) -> str:
@@ -51,35 +56,29 @@ def test_haproxy_adds_tls_beside_port_80_and_later_replaces_the_certificate(
         "frontend web\n  bind *:80\n  default_backend a\nbackend a\n  server a 127.0.0.1:1\n"
     )
     (old, _), (new, _) = pem(tmp_path, "www.example.com"), pem(tmp_path, "other.example.com")
-    first = haproxy.plan_haproxy_certificate_change(["www.example.com"], [str(old)])
+    first = plan(haproxy, ["www.example.com"], [str(old)])
     assert first.check == "127.0.0.1:443"
     assert f"+  bind *:443 ssl crt {old}" in applied(first)
     accepts("haproxy", "-c", "-f", str(config))
-    assert not haproxy.plan_haproxy_certificate_change(["www.example.com"], [str(old)]).edits
-    assert f"+  bind *:443 ssl crt {old} crt {new}" in applied(
-        haproxy.plan_haproxy_certificate_change(["other.example.com"], [str(new)])
-    )
-    assert f"+  bind *:443 ssl crt {new}.2 crt {new}" in applied(
-        haproxy.plan_haproxy_certificate_change(["www.example.com"], [f"{new}.2"])
-    )
+    assert not plan(haproxy, ["www.example.com"], [str(old)]).edits
+    assert f"+  bind *:443 ssl crt {old} crt {new}" in applied(plan(haproxy, ["other.example.com"], [str(new)]))
+    assert f"+  bind *:443 ssl crt {new}.2 crt {new}" in applied(plan(haproxy, ["www.example.com"], [f"{new}.2"]))
     (tmp_path / "both").mkdir()
     for certificate in (old, new):
         certificate.rename(tmp_path / "both" / certificate.name)
     config.write_text(f"frontend web\n  bind *:443 ssl crt {tmp_path}/both\n")
     # The first site with a name is shown, and the other site keeps its own.
     assert f"+  bind *:443 ssl crt {new}.2 crt {tmp_path}/both" in applied(
-        haproxy.plan_haproxy_certificate_change(["www.example.com"], [f"{new}.2"])
+        plan(haproxy, ["www.example.com"], [f"{new}.2"])
     )
     listed = tmp_path / "crt-list.txt"
     listed.write_text(f"# ours\n{tmp_path}/both/{old.name} [alpn h2] www.example.com\n")
     config.write_text(f"frontend web\n  bind *:443 ssl crt-list {listed}\n")
-    assert not haproxy.plan_haproxy_certificate_change(["www.example.com"], [f"{tmp_path}/both/{old.name}"]).edits
-    assert f"+  bind *:443 ssl crt {new} crt-list {listed}" in applied(
-        haproxy.plan_haproxy_certificate_change(["www.example.com"], [str(new)])
-    )
+    assert not plan(haproxy, ["www.example.com"], [f"{tmp_path}/both/{old.name}"]).edits
+    assert f"+  bind *:443 ssl crt {new} crt-list {listed}" in applied(plan(haproxy, ["www.example.com"], [str(new)]))
     config.write_text("backend a\n  server a 127.0.0.1:1\n")
     with pytest.raises(WebServerRefused, match="no `bind`"):
-        haproxy.plan_haproxy_certificate_change(["www.example.com"], [str(old)])
+        plan(haproxy, ["www.example.com"], [str(old)])
 
 
 def test_caddy_serves_the_plain_site_under_the_name_and_an_own_site_gets_the_files(
@@ -92,19 +91,19 @@ def test_caddy_serves_the_plain_site_under_the_name_and_an_own_site_gets_the_fil
     )
     config.write_text(plain)
     files, others = (list(map(str, pem(tmp_path, name))) for name in ("www.example.com", "other"))
-    applied(caddy.plan_caddy_certificate_change(["www.example.com"], files))
+    applied(plan(caddy, ["www.example.com"], files))
     text = config.read_text()
     assert text.startswith(plain)
     assert text.count("file_server") == 2
     accepts("caddy", "validate", "--adapter", "caddyfile", "--config", str(config))
-    assert not caddy.plan_caddy_certificate_change(["www.example.com"], files).edits
-    assert "-\ttls" in applied(caddy.plan_caddy_certificate_change(["*.example.com"], others))
+    assert not plan(caddy, ["www.example.com"], files).edits
+    assert "-\ttls" in applied(plan(caddy, ["www.example.com"], others))
     accepts("caddy", "validate", "--adapter", "caddyfile", "--config", str(config))
     config.write_text("www.example.com {\n\tfile_server\n}\nshop.example.com {\n\tfile_server\n}\n")
-    assert applied(caddy.plan_caddy_certificate_change(["*.example.com"], files)).count("+\ttls") == 2
+    assert applied(plan(caddy, ["*.example.com"], files)).count("+\ttls") == 2
     config.write_text("www.example.com, example.com {\n\tfile_server\n}\n")
     with pytest.raises(WebServerRefused, match=r"together with example\.com, which this certificate lacks"):
-        caddy.plan_caddy_certificate_change(["*.example.com"], files)
+        plan(caddy, ["*.example.com"], files)
 
 
 @pytest.mark.parametrize("control_program", ["apachectl", "httpd"])
@@ -132,24 +131,25 @@ def test_apache_gets_a_tls_copy_of_the_site_and_later_new_files(
 
     monkeypatch.setattr(apache, "run_host_command", run)
     monkeypatch.setattr(apache, "_RED_HAT_SERVER_ROOT", tmp_path if control_program == "httpd" else tmp_path / "absent")
+    monkeypatch.setattr(apache, "_DEBIAN_SERVER_ROOT", tmp_path)
     before = site.read_text()
     files, others = (list(map(str, pem(tmp_path, name))) for name in ("www.example.com", "other"))
-    first = apache.plan_apache_certificate_change(["www.example.com"], files)
+    first = plan(apache, ["www.example.com"], files)
     assert (first.check, first.module) == ("127.0.0.1:443", "")
     applied(first)
     assert site.read_text().startswith(before)
     assert f"<VirtualHost *:443>\n\tSSLCertificateFile {files[0]}\n" in site.read_text()
     run([control_program, "-t"])
-    assert not apache.plan_apache_certificate_change(["www.example.com"], files).edits
-    applied(apache.plan_apache_certificate_change(["www.example.com"], others))
+    assert not plan(apache, ["www.example.com"], files).edits
+    applied(plan(apache, ["www.example.com"], others))
     run([control_program, "-t"])
     assert files[0] not in site.read_text()
     site.write_text(site.read_text().replace("*:443>", "[::1]:8443 *:8443>"))  # behind another program
-    assert apache.plan_apache_certificate_change(["www.example.com"], files).check == "127.0.0.1:8443"
-    applied(apache.plan_apache_certificate_change(["*.a.test"], files))
+    assert plan(apache, ["www.example.com"], files).check == "127.0.0.1:8443"
+    applied(plan(apache, ["*.a.test"], files))
     run([control_program, "-t"])
-    assert "\tServerName www.a.test\n\tServerAlias *.a.test\n" in site.read_text()
-    assert not apache.plan_apache_certificate_change(["*.a.test"], files).edits
+    assert "\tServerName wildcard.a.test\n\tServerAlias *.a.test\n" in site.read_text()
+    assert not plan(apache, ["*.a.test"], files).edits
     site.write_text(
         site.read_text()
         + "".join(
@@ -157,16 +157,13 @@ def test_apache_gets_a_tls_copy_of_the_site_and_later_new_files(
             for number in (1, 2)
         )
     )
-    assert (
-        applied(apache.plan_apache_certificate_change(["*.a.test"], files)).count(f"+\tSSLCertificateFile {files[0]}")
-        == 2
-    )
+    assert applied(plan(apache, ["*.a.test"], files)).count(f"+\tSSLCertificateFile {files[0]}") == 2
     with pytest.raises(WebServerRefused, match=r"together with \*\.a\.test, which this certificate lacks"):
-        apache.plan_apache_certificate_change(["www.a.test"], others)
+        plan(apache, ["wildcard.a.test"], others)
     site.write_text("<VirtualHost *:80>\n\tServerName a.test\n\tRewriteRule ^ https://a.test\n</VirtualHost>\n")
     config.write_text(config.read_text() + f"LoadModule rewrite_module {MODULES.format('rewrite')}\n")
     with pytest.raises(WebServerRefused, match="more than redirect"):
-        apache.plan_apache_certificate_change(["a.test"], files)
+        plan(apache, ["a.test"], files)
 
 
 @pytest.mark.parametrize("service", ["apache2", "httpd"])
@@ -177,6 +174,8 @@ def test_a_service_is_reloaded_by_the_name_that_the_system_has_for_it(
     monkeypatch.setattr(change, "_SYSTEMD_UNIT_DIR", tmp_path)
     (tmp_path / f"{service}.service").touch()
     assert apache.WEB_SERVER.build_reload_command() == ["systemctl", "reload", service]
+    monkeypatch.setattr(apache, "_RED_HAT_SERVER_ROOT", tmp_path)
+    (tmp_path / "httpd.conf").touch()
     ran = list[str]()
     monkeypatch.setattr(change, "run_host_command", lambda command: ran.append(" ".join(command)))
     # Also to undo a set-up after which it does not start.
@@ -197,10 +196,9 @@ def test_nginx_accepts_sites_beside_one_with_options_of_its_own_for_the_port(
     )
     config.write_text(f"pid {tmp_path}/pid;\nerror_log /dev/null;\nevents {{}}\nhttp {{\ninclude {site};\n}}\n")
     program = ("nginx", "-p", str(tmp_path), "-c", str(config), "-e", "/dev/null")
-    dump = f"# configuration file {config}:\n# configuration file {site}:\n"
-    monkeypatch.setattr(nginx, "run_host_command", lambda _: dump)
+    monkeypatch.setattr(nginx, "_locate_configuration", lambda: (tmp_path, config))
     accepts(*program, "-t")
     for names, paths in ((["www.a.test"], files), (["shop.a.test"], others)):
-        applied(nginx.plan_nginx_certificate_change(names, paths))
+        applied(plan(nginx, names, paths))
         accepts(*program, "-t")
     assert site.read_text().count("ssl_certificate ") == 3
