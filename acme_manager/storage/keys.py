@@ -133,6 +133,8 @@ CA_LOST_ROOTS = RecordKind("private-ca/lost-roots", OnRestore.RECOVER)
 CA_RETIRED_ROOTS = RecordKind("private-ca/retired-roots", OnRestore.RECOVER)
 # Changes with the CRLs and roots, so that no node serves old ones:
 CA_VERSION = RecordKind("private-ca/version", OnRestore.REVERT)
+# Hashes of compromised keys that did not fit into PERSISTED_ENTRIES; written only once:
+COMPROMISED_KEY_BATCH = RecordKind("compromised-keys/{digest}", OnRestore.RECOVER)
 # A restorable certificate, with its private key:
 DELETED_CERTIFICATE = RecordKind("deleted/{owner}/{shard}/{entry}", OnRestore.REVERT)
 DELETION = RecordKind("deletions/{certificate}", OnRestore.REVERT)  # a deletion in progress, with revocation

@@ -85,6 +85,7 @@ written; `Cluster.get_data_format` returns it. Older versions stay readable fore
 | 25 | CA accounts record when the issuer used another CA; older leaders drop that, and only an alert depends on it |
 | 26 | versions record their CA (`ca`, `primary_ca`), and orders the accepted flaws; older leaders would drop both |
 | 26 | host reports list the names that only the host's version has (`extra_names`); older nodes work without this |
+| 26 | compromised keys move from a full `kept-entries` into batches; older leaders would not load these keys |
 """
 
 from __future__ import annotations
@@ -145,6 +146,7 @@ TEST_COPIES = 25
 LEAKED_VERSIONS = 25
 DNS_ZONE_FAILURES = 25
 VERSION_CHECK = 26
+COMPROMISED_KEY_BATCHES = 26
 NEWEST = 26
 
 RECORD_OWNER = ".acme-manager"

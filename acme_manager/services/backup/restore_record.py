@@ -22,13 +22,9 @@ from acme_manager.services.backup.inventory import (
     read_certificate_inventory,
     read_inventory,
 )
-from acme_manager.services.certificate_store.versions import LEAKED_KEY_PREFIX
 from acme_manager.services.issuers.dns_status import drop_successful_results
-from acme_manager.services.runtime.stored_entries import (
-    make_json_record_store,
-    make_persisted_entry_store,
-    truncate_persisted_entries,
-)
+from acme_manager.services.runtime.persisted_entry_store import LEAKED_KEY_PREFIX, PersistedEntryStore
+from acme_manager.services.runtime.stored_entries import make_json_record_store
 from acme_manager.services.state.revoking_issuers import REVOKED_CLIENT_PREFIX, REVOKED_PREFIX
 from acme_manager.storage import keys
 from acme_manager.storage.records import list_record_paths
@@ -73,8 +69,8 @@ async def read_overwritten_state(
     storage: Storage, prefix: str, backup_cluster: str, *, is_same_cluster: bool
 ) -> OverwrittenState:
     """Read what the review needs from the data that a restore is about to erase. Raises the errors of storage."""
-    entries, _ = await make_persisted_entry_store(storage, prefix).get()
-    lasting_entries = await _select_lasting_entries(storage, prefix, entries or {})
+    entries = await PersistedEntryStore(storage, prefix).read()
+    lasting_entries = await _select_lasting_entries(storage, prefix, entries)
     unreviewed_entries: tuple[RestoredEntries, ...] = ()
     inventory = await _read_reviewed_entries(storage, prefix, with_certificates=True)
     if not is_same_cluster:  # a restore changes the cluster's ID, but its open review has the original ID
@@ -118,12 +114,12 @@ async def record_restore(
     """Open the review of storage that was restored while no node was running. Raises the errors of storage."""
     await end_sessions_and_install_commands(storage, prefix)
     overwritten = overwritten or OverwrittenState()
-    persisted = make_persisted_entry_store(storage, prefix)
-    restored_entries, _ = await persisted.get()
-    merged = {**overwritten.lasting_entries, **drop_successful_results(restored_entries or {})}
-    if merged != (restored_entries or {}):
+    persisted = PersistedEntryStore(storage, prefix)
+    restored_entries = await persisted.read()
+    merged = {**overwritten.lasting_entries, **drop_successful_results(restored_entries)}
+    if merged != restored_entries:
         revocations_last = sorted(merged.items(), key=lambda entry: entry[0].startswith(_REVOCATION_PREFIXES))
-        await persisted.put(truncate_persisted_entries(revocations_last))
+        await persisted.write(dict(revocations_last))
     restored = await _read_reviewed_entries(storage, prefix, with_certificates=overwritten.inventory is not None)
     reviews = make_json_record_store(storage, prefix, keys.RESTORE_REVIEW, RestoreReview)
     earlier, _ = await reviews.get(REVIEW_KEY)  # a review that was open at the time of the backup

@@ -39,6 +39,7 @@ from acme_manager.ports.clock import Clock
 from acme_manager.ports.cluster import SharedMap
 from acme_manager.ports.storage import SecretVersionInfo
 from acme_manager.services.runtime.dependencies import NodeDeps
+from acme_manager.services.runtime.persisted_entry_store import LEAKED_KEY_PREFIX
 from acme_manager.services.state.revoking_issuers import REVOKED_CLIENT_PREFIX, REVOKED_PREFIX
 from acme_manager.storage import keys
 from acme_manager.util.concurrency import map_concurrently
@@ -49,8 +50,7 @@ _MAX_CONCURRENT_READS = 4
 _AUTHORITY_PREFIX = "revoked-authority/"  # + serial/issuer: the authority key ID; not kept in storage
 _UNTRUSTED_PREFIX = "untrusted/"  # like REVOKED_PREFIX, for rejected chains; not kept in storage
 _LEAKED_VERSION_PREFIX = "leaked-version/"  # + serial/certificate ID; the value is the expiry; not kept in storage
-LEAKED_KEY_PREFIX = "leaked/"  # + hash of a compromised key; the value is when the entry expires
-_RETIRED_KEY_PREFIX = "retired/"  # the same, for the key of a certificate revoked in use, for any reason
+_RETIRED_KEY_PREFIX = "retired/"  # like LEAKED_KEY_PREFIX, for the key of a certificate revoked in use, for any reason
 _RETIRED_KEY_RETENTION_AFTER_EXPIRY = timedelta(days=90)  # an agent may be offline for a long time
 _LEAKED_KEY_RETENTION = timedelta(days=1000)  # longer than hosts keep a key
 

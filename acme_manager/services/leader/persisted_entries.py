@@ -8,15 +8,15 @@ from contextlib import suppress
 import attrs
 import trio
 
+from acme_manager.domain.cluster import formats
 from acme_manager.errors import (
     StaleVersion,
 )
 from acme_manager.services.leader.retry import retry_forever
 from acme_manager.services.runtime.background_tasks import run_and_save_on_shutdown
 from acme_manager.services.runtime.dependencies import NodeDeps
-from acme_manager.services.runtime.stored_entries import make_persisted_entry_store, truncate_persisted_entries
-from acme_manager.storage.records import RecordStore
-from acme_manager.util.concurrency import WakeupEvent
+from acme_manager.services.runtime.persisted_entry_store import PersistedEntryStore
+from acme_manager.util.concurrency import CooperativeIterator, WakeupEvent
 
 _MIN_URGENT_SAVE_INTERVAL_SECONDS = 5.0  # a bulk revocation changes thousands of entries
 
@@ -25,18 +25,19 @@ _MIN_URGENT_SAVE_INTERVAL_SECONDS = 5.0  # a bulk revocation changes thousands o
 class SharedMapPersister:
     """Persists shared map entries that control permissions, but change too often for one record each.
 
-    The map lasts only as long as a node runs. So the leader writes the entries below `prefixes` into a single record,
+    The map lasts only as long as a node runs. So the leader writes the entries below `prefixes` to storage,
     twice a minute and at shutdown. After a cold start, the first leader restores them before it accepts orders.
     A crash of all nodes can lose the last half minute.
     """
 
     deps: NodeDeps
     prefixes: Sequence[str]
-    _written: Mapping[str, str] | None = attrs.field(default=None, init=False)
+    _written: tuple[Mapping[str, str], bool] | None = attrs.field(default=None, init=False)
+    _store: PersistedEntryStore = attrs.field(init=False)
 
-    @property
-    def _records(self) -> RecordStore[Mapping[str, str]]:
-        return make_persisted_entry_store(self.deps.storage, self.deps.certificate_prefix)
+    @_store.default
+    def _create_store(self) -> PersistedEntryStore:
+        return PersistedEntryStore(self.deps.storage, self.deps.certificate_prefix)
 
     async def store_again_after_rollback(self) -> None:
         """Replace the entries of a restored snapshot, which may lack compromised keys, with the current entries."""
@@ -46,18 +47,19 @@ class SharedMapPersister:
 
     async def restore_from_storage(self) -> None:
         """Publish the stored entries, as the first leader after a cold start. Raises NotLeader, NoQuorum."""
-        stored, _ = await retry_forever(self._records.get)
-        for key, value in (stored or {}).items():
+        stored = await retry_forever(self._store.read)
+        async for key, value in CooperativeIterator(stored.items()):
             if key.startswith(tuple(self.prefixes)) and self.deps.ring.get(key) is None:
                 self.deps.ring.put(key, value.encode())
 
     async def save_if_changed(self) -> None:
         """Write the entries if they have changed. Raises StorageUnavailable, StorageDenied."""
         entries = self._collect_entries()
-        while entries != self._written:
+        may_add_batches = self.deps.ring.get_data_format() >= formats.COMPROMISED_KEY_BATCHES
+        while (entries, may_add_batches) != self._written:
             with suppress(StaleVersion):
-                await self._records.put(entries)
-                self._written = entries
+                await self._store.write(entries, may_add_batches=may_add_batches)
+                self._written = (entries, may_add_batches)
 
     async def run_with_final_save(self, save_loop: Callable[[], Awaitable[None]]) -> None:
         """Run the periodic save loop, and save once more if the node stops. Never returns."""
@@ -74,6 +76,4 @@ class SharedMapPersister:
                 await trio.sleep(_MIN_URGENT_SAVE_INTERVAL_SECONDS)
 
     def _collect_entries(self) -> Mapping[str, str]:
-        return truncate_persisted_entries(
-            (key, value.decode()) for prefix in self.prefixes for key, value in sorted(self.deps.ring.items(prefix))
-        )
+        return {key: value.decode() for prefix in self.prefixes for key, value in sorted(self.deps.ring.items(prefix))}

@@ -9,7 +9,6 @@ import attrs
 from acme_manager.services.access.restore_review import HOLD_PREFIX
 from acme_manager.services.access.wiring import AccessServices
 from acme_manager.services.bulk_operations.actions import BulkOperations
-from acme_manager.services.certificate_store.versions import LEAKED_KEY_PREFIX
 from acme_manager.services.certificates.wiring import CertificateServices
 from acme_manager.services.leader.differences import ResyncMetrics, StorageRollbackTracker
 from acme_manager.services.leader.persisted_entries import SharedMapPersister
@@ -17,6 +16,7 @@ from acme_manager.services.leader.preload import StatePreloader
 from acme_manager.services.leader.reconciler import StorageReconciler
 from acme_manager.services.orders.issuing import IssuanceService
 from acme_manager.services.runtime.dependencies import NodeDeps
+from acme_manager.services.runtime.persisted_entry_store import LEAKED_KEY_PREFIX
 from acme_manager.services.state.index_snapshot import SNAPSHOT_INTERVAL_SECONDS, IndexSnapshot
 from acme_manager.util.concurrency import WakeupEvent
 

@@ -2,24 +2,17 @@
 
 from __future__ import annotations
 
-import json
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import AbstractAsyncContextManager, AbstractContextManager
 from typing import Any, Generic, TypeVar
 
 import msgspec
-import structlog
 
-from acme_manager.domain.limits.sizes import MAX_SECRET_BYTES
 from acme_manager.ports.storage import Storage
 from acme_manager.services.runtime.dependencies import NodeDeps
 from acme_manager.services.state.tables import SharedMapRecords, unavailable_as_outcome_unknown
-from acme_manager.storage.keys import PERSISTED_ENTRIES, RecordKind
+from acme_manager.storage.keys import RecordKind
 from acme_manager.storage.records import RecordStore
-
-_log = structlog.get_logger(__name__)
-
-_MAX_PERSISTED_BYTES = MAX_SECRET_BYTES - 16 * 1024
 
 T = TypeVar("T")
 
@@ -34,34 +27,6 @@ def make_json_record_store(storage: Storage, prefix: str, kind: RecordKind, reco
         return {"record": msgspec.json.encode(record).decode()}
 
     return RecordStore(storage, prefix, kind, decode, encode)
-
-
-def make_persisted_entry_store(storage: Storage, prefix: str) -> RecordStore[Mapping[str, str]]:
-    """Return the record with the entries of the shared map that have no records of their own."""
-    return RecordStore(
-        storage,
-        prefix,
-        PERSISTED_ENTRIES,
-        lambda record: msgspec.json.decode(str(record.get("entries")), type=dict[str, str]),
-        lambda entries: {"entries": json.dumps(entries)},
-    )
-
-
-def truncate_persisted_entries(all_entries: Iterable[tuple[str, str]]) -> Mapping[str, str]:
-    """Return the first entries that fit into their record, and log a warning if there are more."""
-    entries = dict[str, str]()
-    size = 0
-    for key, value in all_entries:
-        size += len(json.dumps([key, value])) + 4  # the four quotes are escaped in the record
-        if size > _MAX_PERSISTED_BYTES:
-            _log.warning(
-                "cluster state (such as the list of revoked keys) is too large to save completely. No restart "
-                "is needed, but never stop all nodes at once, or the unsaved part is lost",
-                stored=len(entries),
-            )
-            break
-        entries[key] = value
-    return entries
 
 
 class ReplicatedRecordStore(Generic[T]):

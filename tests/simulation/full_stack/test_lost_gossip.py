@@ -10,7 +10,7 @@ import trio
 
 from acme_manager.config.ui import OidcConfig
 from acme_manager.domain.access.session import LoginPermissions
-from acme_manager.services.certificate_store.versions import LEAKED_KEY_PREFIX
+from acme_manager.services.runtime.persisted_entry_store import LEAKED_KEY_PREFIX
 from acme_manager.storage import keys
 from tests.simulation.full_stack.cluster import ISSUER, run_concurrently, run_scenario
 from tests.simulation.full_stack.network import GOSSIP_PORT, STORAGE_PORT

@@ -6,7 +6,8 @@ import pytest
 
 from acme_manager.services.backup.restore_record import REVIEW_KEY, RestoreReview
 from acme_manager.services.certificate_store.versions import RevokedSerials
-from acme_manager.services.runtime.stored_entries import make_json_record_store, make_persisted_entry_store
+from acme_manager.services.runtime.persisted_entry_store import PersistedEntryStore
+from acme_manager.services.runtime.stored_entries import make_json_record_store
 from acme_manager.storage import keys
 from tests.unit.cli.backup_commands import create_storage
 from tests.unit.services.backup.helpers import create_backup_bytes, restore
@@ -39,10 +40,10 @@ async def test_replacing_restore_keeps_the_revocations_that_it_cannot_undo():
     storage = create_storage("production")
     backup = await create_backup_bytes(storage)
     lasting = {"revoked/a1/public": "1", "revoked-client/a2/public": "1"}
-    await make_persisted_entry_store(storage, "certificates").put({**lasting, "revoked/b1/private": "1"})
+    await PersistedEntryStore(storage, "certificates").write({**lasting, "revoked/b1/private": "1"})
     storage.seed(keys.PRIVATE_CA_REVOKED.build_path("certificates", "b1"), {"pem": ""})
     await restore(backup, storage, replacing=True)
-    entries, _ = await make_persisted_entry_store(storage, "certificates").get()
+    entries = await PersistedEntryStore(storage, "certificates").read()
     assert entries == lasting
 
 
@@ -70,3 +71,13 @@ async def test_review_names_lost_entries_although_an_earlier_restore_has_changed
     )
     assert [(group.kind, group.change, *group.names) for group in review.entries] == [("Offboardings", "lost", "ben")]
     assert review.may_lack_leaked_keys
+
+
+async def test_replacing_restore_keeps_more_compromised_keys_than_one_record_holds():
+    storage = create_storage("production")
+    compromised = [(f"leaked/{number:064x}", "1900000000000") for number in range(12_500)]
+    await PersistedEntryStore(storage, "certificates").write(dict(compromised[:6_000]))
+    backup = await create_backup_bytes(storage)
+    await PersistedEntryStore(storage, "certificates").write(dict(compromised))
+    await restore(backup, storage, replacing=True)
+    assert await PersistedEntryStore(storage, "certificates").read() == dict(compromised)

@@ -12,7 +12,7 @@ from acme_manager.services.backup.inventory import (
     read_inventory,
 )
 from acme_manager.services.notifications.stored_receiver import StoredReceiver
-from acme_manager.services.runtime.stored_entries import make_persisted_entry_store
+from acme_manager.services.runtime.persisted_entry_store import PersistedEntryStore
 from acme_manager.storage import keys
 from tests.unit.cli.backup_commands import create_storage
 from tests.unit.services.backup.helpers import create_backup_bytes, restore
@@ -47,7 +47,7 @@ async def restrict_entries(buyer):
 
 
 async def has_leaked_key(storage):
-    entries, _ = await make_persisted_entry_store(storage, "certificates").get()
+    entries = await PersistedEntryStore(storage, "certificates").read()
     return any(key.startswith("leaked/") for key in entries or ())
 
 
@@ -141,9 +141,9 @@ async def test_restore_keeps_only_the_failures_of_dns_credentials():
     kept = {"dns-test/broken": passed, "dns-order/broken": failed, "dns-test/damaged": "{", "leaked/key": "1"}
     dropped = {"dns-test/tested": passed, "dns-test/used": failed, "dns-order/used": passed}
     storage = create_storage("production", "")
-    await make_persisted_entry_store(storage, "certificates").put({**kept, **dropped})
+    await PersistedEntryStore(storage, "certificates").write({**kept, **dropped})
     await restore(await create_backup_bytes(storage), storage, replacing=True)
-    entries, _ = await make_persisted_entry_store(storage, "certificates").get()
+    entries = await PersistedEntryStore(storage, "certificates").read()
     assert entries == kept
 
 
@@ -154,7 +154,7 @@ async def test_running_nodes_keep_their_entries_through_a_snapshot_restore(monke
         backup = await create_backup_bytes(world.storage)
         await restrict_entries(buyer)
         current = await read_inventory(world.storage, "certificates", keys.OnRestore.KEEP)
-        await make_persisted_entry_store(world.storage, "certificates").delete_record()
+        await PersistedEntryStore(world.storage, "certificates").write({})
         await restore(backup, world.storage, replacing=True)
         monkeypatch.setattr(world.cluster.storage, "is_rolled_back", AsyncMock(return_value=True))
         await buyer.api.services.resync()
