@@ -54,8 +54,11 @@ _ACCOUNT_REJECTED_CODES = frozenset({_ACCOUNT_DOES_NOT_EXIST, "unauthorized"})
 _INCOMPLETE_LOOKUP_CODES = frozenset({_EAB_REQUIRED, "malformed", "userActionRequired"})
 _KEY_USED_IN_OTHER_VAULT_DIRECTORY = "account part of different ACME directory path"
 _HTTP_CREATED = 201
-_MENTIONS_CLOSED_ACCOUNT = re.compile(r"deactivated|revoked|not active", re.IGNORECASE)
-_MENTIONS_BINDING = re.compile(r"external ?account|\beab\b", re.IGNORECASE)
+# The last alternative is all that Vault and OpenBao say about a revoked account.
+_MENTIONS_CLOSED_ACCOUNT = re.compile(
+    r"deactivated|revoked|not active|^the client lacks sufficient authorization$", re.IGNORECASE
+)
+_MENTIONS_BINDING = re.compile(r"external ?account|\b(?:eab|kid)\b", re.IGNORECASE)
 _CONTACT_UPDATE_TIMEOUT_SECONDS = 10.0  # orders also work without the update
 _LOOKUP_TIMEOUT_SECONDS = 5.0  # for checking whether the account caused an error
 

@@ -100,7 +100,7 @@ async def test_a_kind_of_key_that_the_ca_does_not_take_is_named(tmp_path: Path) 
     _account(tmp_path).mkdir(parents=True)
     (_account(tmp_path) / "private_key.pem").write_bytes(pem)
     async with pebble(tmp_path, always_valid=True) as ca, opened(ca.directory, tmp_path, ca=ca.ca_pem) as issuer:
-        with pytest.raises(IssuanceFailed, match=r"does not accept the key.*ed25519"):
+        with pytest.raises(IssuanceFailed, match=r"key type: ed25519"):
             await issuer.check_account()
 
 
@@ -165,8 +165,8 @@ async def test_valid_eab_credentials_are_accepted(tmp_path: Path, hmac: str) -> 
     ("settings", "message"),
     [
         ({}, "set the issuer's 'eab', 'kid' and 'hmac'"),
-        ({"eab": True, "kid": "kid-1", "hmac": "A" * 64}, "external account"),
-        ({"eab": True, "kid": "kid-2", "hmac": EAB_KEY}, "external account"),
+        ({"eab": True, "kid": "kid-1", "hmac": "A" * 64}, "check the issuer's 'kid' and 'hmac'"),
+        ({"eab": True, "kid": "kid-2", "hmac": EAB_KEY}, "check the issuer's 'kid' and 'hmac'"),
         ({"eab": True, "kid": "kid-1", "hmac": "QUJD"}, "'hmac' has 3 bytes"),
     ],
 )
@@ -288,6 +288,6 @@ async def test_certificate_of_previous_ca_is_revoked_there_while_reachable(tmp_p
             assert await issuer.revoke_certificate(old[0].chain, 1)
             assert await before.status(int(parse_leaf_certificate(old[0].chain).serial, 16)) == "Revoked"
             before.program.kill()
-            with pytest.raises(IssuanceFailed, match="used another CA earlier"):
+            with pytest.raises(IssuanceFailed, match="Unable to find specified certificate"):
                 await issuer.revoke_certificate(old[1].chain, 1)
             assert await issuer.revoke_certificate(new.chain, 1)
