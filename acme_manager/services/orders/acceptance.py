@@ -100,8 +100,10 @@ class OrderAcceptance:
 
         Raises CertificateRejected during the pause after a refused certificate.
         """
-        issuer = record.ordered.issuer
-        verdict = self._check(record, current, _plan(record, self._checker.find_configured_ca(issuer)))
+        ca = self._checker.find_configured_ca(record.ordered.issuer)
+        if ca is None:
+            return  # the order reports that its issuer is gone
+        verdict = self._check(record, current, _plan(record, ca))
         if not verdict.blocking:
             self._repeat_recent_refusal(record, current)
             return
