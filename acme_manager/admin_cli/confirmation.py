@@ -84,7 +84,7 @@ def reject_lost_names(preview: JsonObject, advice: str) -> None:
         return
     heading = f"names in use would stop working: {', '.join(preview['lost_names'])}. Nothing was changed."
     raise CliError(
-        "\n".join([heading, *describe_impact(preview["impact"])]), f"{advice} To continue anyway, add --allow-in-use."
+        "\n".join([heading, *describe_impact(preview["impact"])]), f"{advice}\nTo continue anyway, add --allow-in-use."
     )
 
 

@@ -26,7 +26,15 @@ from acme_manager.api import (
     swagger,
 )
 from acme_manager.api.access import approvals, offboarding, queued_requests, restore_review, teams, tokens
-from acme_manager.api.certificates import deleted, imports, key_compromise, lifecycle, rename, search_and_download
+from acme_manager.api.certificates import (
+    deleted,
+    imports,
+    key_compromise,
+    lifecycle,
+    rename,
+    renewal_check,
+    search_and_download,
+)
 from acme_manager.api.cluster import ring, system, workers
 from acme_manager.api.cluster import status as cluster_status
 from acme_manager.api.endpoints import agent_checks
@@ -46,6 +54,7 @@ API_BLUEPRINTS = (
     rename.routes,
     imports.routes,
     lifecycle.check_routes,
+    renewal_check.routes,
     key_compromise.routes,
     agents.event_routes,
     agents.discovery_routes,

@@ -43,6 +43,16 @@ class RenewParams:
 
 
 @attrs.frozen(kw_only=True)
+class ManualRenewalParams(RenewParams):
+    """The certificate to renew: either `name`, or `issuer` and `domain`.
+
+    - `allow_in_use`: accept the impact that POST `/api/v1/certificate/renew/check` reports.
+    """
+
+    allow_in_use: bool = False
+
+
+@attrs.frozen(kw_only=True)
 class RestoreParams(RenewParams):
     """The deleted certificate to restore: its former `name`, or its `issuer` and `domain`.
 

@@ -22,7 +22,7 @@ from acme_manager import __version__
 from acme_manager.domain.certificates.certificate import CertificateParams
 from acme_manager.domain.hosts.host_report import AgentHostReport
 from acme_manager.domain.limits.sizes import get_field_size_limits
-from acme_manager.domain.request_bodies import OperationParams, RenewParams, TokenParams
+from acme_manager.domain.request_bodies import ManualRenewalParams, OperationParams, RenewParams, TokenParams
 from acme_manager.http_server.responses.problem_kinds import ALL_PROBLEM_KINDS
 from acme_manager.http_server.responses.problems import ProblemDocument
 
@@ -130,6 +130,7 @@ _OLD_TEAM_FIELDS = ("guards", "agreed", "most_certificates", "orders_a_week")
 _DEPRECATED_FIELDS = {"TeamAnswer": _OLD_TEAM_FIELDS, "TeamParams": _OLD_TEAM_FIELDS}  # by the name of the schema
 _EXAMPLES = {  # without an example, Swagger UI fills in every field
     CertificateParams: {"domain": "www.example.com", "issuer": "letsencrypt", "san": "example.com"},
+    ManualRenewalParams: {"domain": "www.example.com", "issuer": "letsencrypt"},
     RenewParams: {"domain": "www.example.com", "issuer": "letsencrypt"},
     TokenParams: {
         "username": "web",

@@ -35,6 +35,7 @@ from acme_manager.services.catalogue.compliance import ComplianceReporter
 from acme_manager.services.catalogue.wiring import CatalogueServices, build_catalogue_services
 from acme_manager.services.certificates.cleanup import StorageCleanup
 from acme_manager.services.certificates.moves import CertificateMoves
+from acme_manager.services.certificates.renewal_preview import RenewalPreviewer
 from acme_manager.services.certificates.wiring import (
     CertificateServices,
     build_certificate_services,
@@ -124,6 +125,7 @@ class Services:
     cleanup: StorageCleanup
     dismissed_checklist_steps: DismissedChecklistSteps
     preflight: PreflightChecker
+    renewal_previewer: RenewalPreviewer
     private_cas: PrivateCaService
     notifier: Notifier
     receivers: ReceiverStore
@@ -316,6 +318,7 @@ def make_services(
             deps=deps, store=issuing.store, versions=revocations.versions, reports=activity.reports, crls=renewal.crls
         ),
     )
+    preflight = build_preflight_checker(deps, activity.attempts, limits, lifecycle.authorization)
     services = Services(
         access=access,
         activity=activity,
@@ -354,7 +357,10 @@ def make_services(
         metadata_changes=BulkMetadataChanges(operations=operations, certificates=lifecycle.actions, moves=moves),
         cleanup=build_storage_cleanup(deps, revocations.revoker, activity.reports, audit),
         dismissed_checklist_steps=DismissedChecklistSteps(deps),
-        preflight=build_preflight_checker(deps, activity.attempts, limits, lifecycle.authorization),
+        preflight=preflight,
+        renewal_previewer=RenewalPreviewer(
+            certificates=lifecycle.actions, acceptance=issuing.acceptance, analyzer=impact, preflight=preflight
+        ),
         private_cas=private_cas,
         notifier=make_notifier_and_dispatcher(deps, alerting.collector, renewal.plans, audit, receivers, silencer),
         receivers=receivers,

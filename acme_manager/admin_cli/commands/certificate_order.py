@@ -7,6 +7,7 @@ import sys
 import threading
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
+from http import HTTPStatus
 from typing import Any
 
 import click
@@ -17,17 +18,19 @@ from acme_manager.admin_cli.command import command
 from acme_manager.admin_cli.commands.certificate_lookup import CertificateRef, certificate_argument, find_certificate
 from acme_manager.admin_cli.confirmation import (
     IRREVERSIBLE,
+    allow_in_use_option,
     confirm_action,
     confirm_update,
     confirmation_options,
     describe_changes,
+    reject_lost_names,
     request_impacts,
 )
 from acme_manager.admin_cli.declarative.model import CERTIFICATE
 from acme_manager.admin_cli.durations import DAYS, convert_day_range
-from acme_manager.admin_cli.errors import CliError, ExitCode, InvalidInput
+from acme_manager.admin_cli.errors import ApiError, CliError, ExitCode, InvalidInput
 from acme_manager.admin_cli.files import read_input_file
-from acme_manager.admin_cli.impact import DEFAULT_KEY_TYPE
+from acme_manager.admin_cli.impact import DEFAULT_KEY_TYPE, describe_impact
 from acme_manager.admin_cli.labels import edit_labels, split_labels
 from acme_manager.admin_cli.options import (
     KEY_TYPES,
@@ -40,6 +43,8 @@ from acme_manager.admin_cli.options import (
 from acme_manager.admin_cli.output import (
     Colored,
     Columns,
+    can_prompt,
+    confirm,
     is_terminal,
     print_items,
     print_json,
@@ -52,6 +57,7 @@ from acme_manager.admin_cli.text import format_command, format_time
 from acme_manager.admin_cli.x509 import check_csr
 
 _PROGRESS_INTERVAL_SECONDS = 0.5
+_MISSING_ROUTE_STATUSES = {HTTPStatus.NOT_FOUND, HTTPStatus.METHOD_NOT_ALLOWED}
 _SPIFFE_SCHEME = "spiffe://"
 _SETTING_FIELDS = ("csr", "renewal_note", *(field.api_key for field in CERTIFICATE.fields if field.key != "owner"))
 _CLEARABLE_SETTINGS = ("csr", "days", "profile", "renewal-days", "dns-challenge", "http-challenge", "labels")
@@ -226,26 +232,73 @@ def update_certificate(
     return _print_order_result(session, response, "Updated")
 
 
-@command("renew", examples="acme-manager certificate renew www.example.com")
+@command(
+    "renew",
+    examples="""
+    acme-manager certificate renew www.example.com
+    # Test the renewal, and order nothing
+    acme-manager certificate renew www.example.com --dry-run
+    """,
+)
 @certificate_argument
+@click.option("--dry-run", is_flag=True, help="Test the renewal without an order. The exit code is 4 if a check fails.")
+@allow_in_use_option
 @click.pass_obj
-def renew_certificate(session: Session, /, **selection: Any) -> int:
+def renew_certificate(session: Session, /, dry_run: bool, allow_in_use: bool, **selection: Any) -> int:
     """Renew a certificate now.
+
+    If names in use would be lost, or fewer clients would trust the new certificate, the command shows the impact and
+    asks for confirmation.
 
     The old certificate stays valid. If the key has leaked, use 'replace-key' instead. To renew many certificates, use
     'acme-manager operation renew'.
     """
+    if dry_run and allow_in_use:
+        raise click.UsageError("a dry run reports every problem: use --dry-run without --allow-in-use")
     client = session.client
     reference = find_certificate(client, **selection)
+    if dry_run:
+        with show_progress("Checking the renewal"):
+            report = _check_renewal(client, reference, preflight=True)
+        return _print_check_report(session, report, "A check failed. Nothing was ordered.")
+    is_confirmed = _confirm_renewal(client, reference, allow_in_use=allow_in_use)
     with _follow_order(session, client, reference):
         response = client.request(
             "POST",
             "/certificate/renew",
             query={"owner": reference.owner},
-            body=reference.body,
+            body={**reference.body, "allow_in_use": True} if is_confirmed else reference.body,
             timeout_seconds=ORDER_TIMEOUT_SECONDS,
         )
     return _print_order_result(session, response, "Renewed")
+
+
+def _check_renewal(client: ApiClient, reference: CertificateRef, *, preflight: bool) -> JsonObject:
+    body = {**reference.body, "preflight": preflight}
+    return dict(client.request("POST", "/certificate/renew/check", query={"owner": reference.owner}, body=body).json())
+
+
+def _confirm_renewal(client: ApiClient, reference: CertificateRef, *, allow_in_use: bool) -> bool:
+    """Show a renewal's impact, and return True if the user accepts the impact. Raises CliError to stop the renewal."""
+    try:
+        report = _check_renewal(client, reference, preflight=False)
+    except ApiError as error:
+        if error.status not in _MISSING_ROUTE_STATUSES:
+            raise
+        return False  # an older server has no version check
+    if report["impact"] is None:
+        return False
+    if not (allow_in_use or can_prompt()):
+        edit = format_command("certificate", "update", reference.id, "--add-domain", ",".join(report["lost_names"]))
+        reject_lost_names(report, f"To keep the names, run: {edit}")
+    if not report["needs_confirmation"]:
+        print_note("The CA's last certificate was refused. Only --allow-in-use accepts a certificate with this impact:")
+    for line in describe_impact(report["impact"]):
+        print_note(line)
+    if report["needs_confirmation"] and can_prompt():
+        confirm(f"Renew {reference.id} anyway?", yes=allow_in_use)
+        return True
+    return allow_in_use
 
 
 def _encode_name_changes(stored: JsonObject, options: dict[str, Any]) -> JsonObject:
@@ -361,6 +414,10 @@ def _choose_dns_challenge(client: ApiClient, issuer_name: str) -> str:
 def _check_request(session: Session, client: ApiClient, owner: str | None, body: JsonObject) -> int:
     with show_progress("Checking the request"):
         report = client.request("POST", "/certificate/check", query={"owner": owner}, body=body).json()
+    return _print_check_report(session, report, "The request would fail.")
+
+
+def _print_check_report(session: Session, report: JsonObject, failure_summary: str) -> int:
     if session.json:
         print_json(report)
     else:
@@ -375,7 +432,10 @@ def _check_request(session: Session, client: ApiClient, owner: str | None, body:
                 print_line(f"Fix for {finding['check']}: {adapt_advice_to_terminal(finding['remedy'])}")
             if finding.get("record"):
                 print_line(f"  {finding['record']}")
-        print_line("No check failed. Nothing was ordered." if report["ok"] else "The request would fail.")
+        if report.get("impact"):
+            for line in describe_impact({**report["impact"], "warnings": ()}):  # the table has the warnings
+                print_line(line)
+        print_line("No check failed. Nothing was ordered." if report["ok"] else failure_summary)
     return ExitCode.SUCCESS if report["ok"] else ExitCode.NEEDS_ATTENTION
 
 

@@ -63,7 +63,13 @@ from acme_manager.domain.certificates.certificate import (
 from acme_manager.domain.certificates.confusables import format_did_you_mean
 from acme_manager.domain.certificates.lifetime import describe_shortened_lifetime
 from acme_manager.domain.hosts.event_stream import LIST_VERSION_HEADER
-from acme_manager.domain.request_bodies import PreflightResult, RenewParams, RestoreParams, parse_revocation_reason
+from acme_manager.domain.request_bodies import (
+    ManualRenewalParams,
+    PreflightResult,
+    RenewParams,
+    RestoreParams,
+    parse_revocation_reason,
+)
 from acme_manager.domain.text.go_json import append_json_members
 from acme_manager.errors import (
     AccessDenied,
@@ -96,7 +102,7 @@ from acme_manager.services.impact.updates import report_dropped_names
 from acme_manager.services.orders.manual import CsrStillPending
 
 routes = Blueprint("certificates", __name__, url_prefix="/api/v1/certificate")
-P = TypeVar("P", CertificateParams, RenewParams, RestoreParams)
+P = TypeVar("P", CertificateParams, ManualRenewalParams, RenewParams, RestoreParams)
 check_routes = Blueprint("check", __name__, url_prefix="/api/v1/certificate")
 
 
@@ -188,7 +194,7 @@ async def update_certificate() -> Response:
 @routes.post("/renew")
 @describe_route(
     {200: CertificateResponse},
-    body=RenewParams,
+    body=ManualRenewalParams,
     query=OwnerQuery,
     security=ANY_CALLER,
     problems=(*WRITE_PROBLEMS, 403, 404, 412, 429, 500),
@@ -202,15 +208,17 @@ async def renew_certificate() -> Response:
     old certificate stays valid. Send the certificate's `ETag` in `If-Match` so that a repeated request does not renew
     twice. Requires the scope `update`.
     """
-    viewer, caller, params = await _authorize_and_read_params(RenewParams, Scope.UPDATE)
+    viewer, caller, params = await _authorize_and_read_params(ManualRenewalParams, Scope.UPDATE)
     certificates = current_services().certificates.actions
     versions = current_request().if_match_versions
     if viewer.admin:
         renewed = await certificates.renew_for_administrator(
-            params.to_certificate_id(caller.username), versions=versions
+            params.to_certificate_id(caller.username), versions=versions, allow_in_use=params.allow_in_use
         )
     else:
-        renewed = await certificates.renew_for_caller(caller, params, versions=versions)
+        renewed = await certificates.renew_for_caller(
+            caller, params, versions=versions, allow_in_use=params.allow_in_use
+        )
     return await _build_write_response(renewed, viewer, 200)
 
 

@@ -428,17 +428,8 @@ class CertificateService(CertificateReader):
             id, REQUESTED_RENEWAL_REASON_PREFIX + requester, caller=caller, accepted_flaws=accepted_flaws
         )
 
-    def _build_renewal_work(
-        self,
-        id: CertificateId,
-        reason: str,
-        *,
-        quiet: bool = False,
-        caller: Token | None = None,
-        accepted_flaws: frozenset[FlawKind] = frozenset(),
-    ) -> CertificateJobSpec[StoredCertificate]:
-        """Validate a renewal and return its work. With a `caller`, it counts towards that caller's rate limits."""
-        current = self._store.get_metadata(self.resolve_id(id))
+    def validate_renewal(self, current: Certificate) -> Certificate:
+        """Return the certificate that a renewal would order. Raises InvalidRequest if none can be ordered."""
         requirements = self._state.bulk_requirements_for(current)
         requested = changes.apply_required_key_type(changes.build_reissue_request(current), current, requirements)
         requested = changes.apply_issuer_move(requested, current, requirements)
@@ -461,6 +452,20 @@ class CertificateService(CertificateReader):
         if renewal.cause == REFUSED_KEY or renewal.is_revoked:
             self.reject_revoked_key(requested.csr)  # an administrator may have revoked the serial number
         self._deps.issuers.get(requested.next_issuer)
+        return requested
+
+    def _build_renewal_work(
+        self,
+        id: CertificateId,
+        reason: str,
+        *,
+        quiet: bool = False,
+        caller: Token | None = None,
+        accepted_flaws: frozenset[FlawKind] = frozenset(),
+    ) -> CertificateJobSpec[StoredCertificate]:
+        """Validate a renewal and return its work. With a `caller`, it counts towards that caller's rate limits."""
+        current = self._store.get_metadata(self.resolve_id(id))
+        requested = self.validate_renewal(current)
         revoke_reason = self._state.bulk_revocation_reason_for(current)
         work = self.build_order_work(
             caller, requested, revoke=revoke_reason, reason=reason, quiet=quiet, accepted_flaws=accepted_flaws

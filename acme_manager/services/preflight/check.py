@@ -18,9 +18,11 @@ from acme_manager.dns.challenge import DNS_PERSIST_01_TYPE, build_txt_record_nam
 from acme_manager.dns.lookup import DnsLookup
 from acme_manager.dns.solver import DnsSolverFactory
 from acme_manager.domain.access.origin import SSO_ACTOR_PREFIX
+from acme_manager.domain.access.restrictions import build_administrator_token
 from acme_manager.domain.access.token import Scope, Token
 from acme_manager.domain.certificates.certificate import (
     INTERNAL_TOKEN_HASH,
+    REQUEST_FIELDS,
     Certificate,
     CertificateId,
     CertificateParams,
@@ -186,16 +188,48 @@ class PreflightChecker:
             *(result for results in results_by_check for result in results),
         ]
 
-    def _list_async_checks(self, request: PreflightRequest, issuer: IssuerMetadataCache) -> list[NamedCheck]:
-        existing = self.deps.state.certificates.get(request.certificate.id.key)
-        hidden = existing is not None and not request.caller.read_access.covers(existing)
+    async def check_renewal(
+        self, caller: Token | None, requested: Certificate, current: Certificate
+    ) -> list[PreflightResult]:
+        """Return the results of the checks of a renewal, which needs no new permission for its names.
+
+        Without a `caller`, only the CA's rate limits apply.
+        """
+        settings = {name: getattr(requested, name) for name in REQUEST_FIELDS}
+        params = CertificateParams(**settings | {"issuer": requested.next_issuer, "csr": requested.csr})
+        await preparse_large_san_and_csr(params)
+        request = PreflightRequest.from_params(caller or build_administrator_token(current.owner), params)
+        issuer = IssuerMetadataCache(self.deps.issuers, params.issuer)
+        checks = [
+            *self._list_order_checks(request, issuer, may_probe=True),
+            ("budget", partial(self._check_rate_limits, request, current, requested if caller else None)),
+        ]
+        results_by_check = await map_concurrently(partial(_run_check_with_timeout, self.deps.ring.name), checks)
+        return [*check_names_valid(request), *(result for results in results_by_check for result in results)]
+
+    def _list_order_checks(
+        self, request: PreflightRequest, issuer: IssuerMetadataCache, *, may_probe: bool
+    ) -> list[NamedCheck]:
+        """Return the checks of the CA and its validation. `may_probe` must be false for unauthorized names."""
+        probe = self.probe_http01 if may_probe else None
         return [
             ("issuer", partial(check_issuer_available, issuer)),
             ("names", partial(check_redundant_names, request, issuer)),
             ("profile", partial(check_profile, request, issuer)),
             ("key", partial(check_csr_accepted_by_ca, request, issuer)),
             ("lifetime", partial(check_requested_lifetime, request, issuer, self.deps.context.settings)),
-            ("challenge", partial(self._check_challenge, request, issuer)),
+            (
+                "challenge",
+                partial(
+                    check_challenge_setup,
+                    request.certificate,
+                    request.names,
+                    self.deps.issuers,
+                    self.dns,
+                    issuer,
+                    probe,
+                ),
+            ),
             (
                 DNS_PERSIST_01_TYPE,
                 partial(check_persistent_validation, request, issuer, self.deps.issuers, self.dns, self.deps.clock),
@@ -203,7 +237,14 @@ class PreflightChecker:
             ("name servers", partial(check_name_servers, request, self.dns.lookup)),
             ("dnssec", partial(check_dnssec, request, self.dns)),
             ("caa", partial(check_caa_records, request, issuer, self.deps.issuers, self.dns)),
-            ("budget", partial(self._check_rate_limits, request, None if hidden else existing)),
+        ]
+
+    def _list_async_checks(self, request: PreflightRequest, issuer: IssuerMetadataCache) -> list[NamedCheck]:
+        existing = self.deps.state.certificates.get(request.certificate.id.key)
+        hidden = existing is not None and not request.caller.read_access.covers(existing)
+        return [
+            *self._list_order_checks(request, issuer, may_probe=not self._is_unauthorized(request)),
+            ("budget", partial(self._check_rate_limits, request, None if hidden else existing, request.certificate)),
             ("certificate", partial(self._check_existing_certificate, request, existing)),
             ("operation", partial(self._check_no_operation_in_progress, request)),
             ("names", partial(self._check_names_shared_with_other_owners, request)),
@@ -226,14 +267,6 @@ class PreflightChecker:
     def _is_unauthorized(self, request: PreflightRequest) -> bool:
         return any(result.ok is False for result in check_caller_authorized(request, self.authorization))
 
-    async def _check_challenge(
-        self, request: PreflightRequest, issuer: IssuerMetadataCache
-    ) -> Sequence[PreflightResult]:
-        requested = request.certificate
-        names = request.names
-        probe = None if self._is_unauthorized(request) else self.probe_http01  # never probe unauthorized names
-        return await check_challenge_setup(requested, names, self.deps.issuers, self.dns, issuer, probe)
-
     async def _check_names_shared_with_other_owners(self, request: PreflightRequest) -> Sequence[PreflightResult]:
         """Report the names that other owners have, but not which owners. An unauthorized caller learns nothing."""
         shared = await find_shared_names(
@@ -252,8 +285,9 @@ class PreflightChecker:
         return [PreflightResult(check="names", ok=None, detail=detail, remedy=remedy)]
 
     async def _check_rate_limits(
-        self, request: PreflightRequest, existing: Certificate | None
+        self, request: PreflightRequest, existing: Certificate | None, counted: Certificate | None
     ) -> Sequence[PreflightResult]:
+        """Check the CA's limits, and the caller's own limits for the certificate `counted`, if any."""
         issuer = request.params.issuer
         if issuer not in self.deps.context.settings.issuers:
             return [
@@ -264,7 +298,8 @@ class PreflightChecker:
         if not request.names:
             return []  # the check of the names reports the problem
         order = self.deps.state.describe_order_for_rate_limits(issuer, request.names, existing, self.deps.clock.now())
-        self.limits.rate_limits.check(request.caller, request.certificate)
+        if counted is not None:
+            self.limits.rate_limits.check(request.caller, counted)
         budgets = self.limits.budgets
         seconds, limit = budgets.enforced_delay(issuer, order)
         if seconds:

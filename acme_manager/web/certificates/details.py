@@ -76,6 +76,7 @@ from acme_manager.web.certificates.order_history import format_attempt_for_templ
 from acme_manager.web.hosts.client_certificates import is_client_only_chain
 from acme_manager.web.hosts.guides import build_installation_guides
 from acme_manager.web.rendering.forms import Form, form_handler, form_page
+from acme_manager.web.rendering.impact_confirmation import ImpactNotConfirmed, require_confirmed_impact
 from acme_manager.web.rendering.page import CommonPageQuery, redirect_to, render_page, wait_for_replication, wants_json
 from acme_manager.web.rendering.paging import parse_page_request
 from acme_manager.web.setup.credentials_links import find_credentials_fix
@@ -371,15 +372,25 @@ async def submit_revoke_earlier_versions(viewer: Viewer, form: Form) -> Response
 
 @form_handler(routes, "certificate-renew", "certificate.renew")
 async def submit_renew_certificate(viewer: Viewer, form: Form) -> Response:
-    """Start renewing the certificate unchanged, and go to its page, which shows the progress."""
-    certificate_id = (await get_authorized_certificate(viewer, form, Scope.UPDATE)).id
-    caller = None if viewer.admin else viewer.get_acting_token(certificate_id.owner)
+    """Start renewing the certificate, and go to its page. If the version check finds a flaw, ask the viewer first."""
+    services = current_services()
+    certificate = await get_authorized_certificate(viewer, form, Scope.UPDATE)
+    caller = None if viewer.admin else viewer.get_acting_token(certificate.owner)
     current_request().changes_only_memory = True
-    return redirect_to(
-        build_certificate_page_url(
-            await current_services().certificates.actions.begin_renewal(caller, certificate_id), flash="renewing"
-        )
+    preview = await services.renewal_previewer.preview(caller, certificate, preflight=False)
+    is_retry = form.is_checked("retry") and not preview.needs_confirmation
+    impact = None if is_retry else preview.impact
+    if impact is not None:
+        try:
+            require_confirmed_impact(form, impact)
+        except ImpactNotConfirmed as error:
+            return await render_page(
+                "certificates/renew.html", viewer, certificate=certificate, preview=preview, digest=error.digest
+            )
+    renewed_id = await services.certificates.actions.begin_renewal(
+        caller, certificate.id, allow_in_use=impact is not None
     )
+    return redirect_to(build_certificate_page_url(renewed_id, flash="renewing"))
 
 
 class RestorableCertificate(msgspec.Struct, frozen=True, kw_only=True):

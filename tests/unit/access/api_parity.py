@@ -35,7 +35,7 @@ API_EQUIVALENTS = {  # pages are below /ui, and operations below /api/v1
     "POST /certificate-check": ["POST /certificate/check"],
     "POST /certificate-update": ["PUT /certificate"],
     "POST /certificate-update-check": ["POST /certificate/check"],
-    "POST /certificate-renew": ["POST /certificate/renew"],
+    "POST /certificate-renew": ["POST /certificate/renew", "POST /certificate/renew/check"],
     "POST /certificate-import": ["POST /certificate/import"],
     "POST /certificate-automate": ["POST /certificate/automate"],
     "POST /csr-create": ["POST /csrs"],

@@ -94,6 +94,14 @@ CERTIFICATE_API = (
     Route("POST /api/v1/certificate", WRITERS, query=SHOP, json=NEW_CERTIFICATE),
     Route("PUT /api/v1/certificate", WRITERS, query=SHOP, json=CERTIFICATE | {"san": "more.shop.example"}),
     Route("POST /api/v1/certificate/renew", WRITERS, query=SHOP, json=CERTIFICATE),
+    Route(
+        "POST /api/v1/certificate/renew/check",
+        WRITERS,
+        query=SHOP,
+        json=CERTIFICATE,
+        shows="version check",
+        changes=False,
+    ),
     Route("POST /api/v1/certificate/restore", WRITERS, query=SHOP, json=CERTIFICATE, given=scene.given_deletion),
     Route(
         "POST /api/v1/certificate/rename", ADMINISTRATOR, json={"id": f"shop/test/{DOMAIN}", "new_id": "shop/renamed"}

@@ -28,7 +28,7 @@ DESTRUCTIVE_NAME = re.compile(
     r"withdraw"
 )
 CERTIFICATE_ID = f"shop/test/{DOMAIN}"
-TESTED_ELSEWHERE = {"apply", "certificate request", "context delete"}
+TESTED_ELSEWHERE = {"apply", "certificate renew", "certificate request", "context delete"}
 TESTED_ELSEWHERE |= {"certificate import", "certificate cancel-csr", "certificate automate"}  # in test_import.py
 
 

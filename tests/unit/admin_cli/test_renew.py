@@ -1,0 +1,78 @@
+"""The dry run and the confirmation of `certificate renew`."""
+
+import click
+import pytest
+from tests.unit.services.orders.faulty_ca import STAGING_URL, reconfigure
+from werkzeug.exceptions import MethodNotAllowed
+
+from acme_manager.domain.hosts.host_report import AgentHostReport, InstalledCertificate
+from tests.unit.access.scene import DOMAIN
+from tests.unit.admin_cli.cli import SHOP, Cli, open_cli, work_in_empty_folder  # noqa: F401 a fixture
+
+RENEW = f"certificate renew {DOMAIN}"
+LOST_NAME = "api.shop.example"
+
+
+def report_newer_version(cli: Cli) -> None:
+    installed = InstalledCertificate(issuer="test", domain=DOMAIN, fingerprint="f", extra_names=LOST_NAME)
+    report = AgentHostReport(host="web9", certificates=(installed,))
+    cli.scene.services.activity.reports.accept_report("shop", report, sender="")
+
+
+async def test_dry_run_changes_nothing():
+    async with open_cli() as cli:
+        before = cli.scene.snapshot(), len(cli.scene.world.ca.placed)
+        assert "No check failed" in await cli.text(f"{RENEW} --dry-run")
+        report = await cli.json(f"{RENEW} --dry-run", SHOP)
+        assert {"issuer", "challenge", "caa", "budget", "version"} <= {
+            finding["check"] for finding in report["findings"]
+        }
+        await cli.run(f"{RENEW} --dry-run --allow-in-use", expect=2)
+        await cli.run("certificate renew shop/missing --dry-run", expect=1)
+        assert (cli.scene.snapshot(), len(cli.scene.world.ca.placed)) == before
+
+
+async def test_script_needs_allow_in_use_to_drop_a_name():
+    async with open_cli() as cli:
+        report_newer_version(cli)
+        orders = len(cli.scene.world.ca.placed)
+        for option, exit_code in (("--dry-run", 4), ("", 1)):
+            output = await cli.text(f"{RENEW} {option}", expect=exit_code)
+            assert LOST_NAME in output
+            assert "web9" in output
+        assert len(cli.scene.world.ca.placed) == orders
+        assert "Renewed" in await cli.text(f"{RENEW} --allow-in-use", SHOP)
+
+
+async def test_advised_command_keeps_the_name():
+    async with open_cli() as cli:
+        report_newer_version(cli)
+        advice = (await cli.text(RENEW, expect=1)).partition("run: acme-manager ")[2].splitlines()[0]
+        await cli.run(advice)
+        assert LOST_NAME in (await cli.json(RENEW))["san"]
+
+
+async def test_person_is_asked_on_a_terminal(monkeypatch):
+    for module in ("output", "commands.certificate_order"):
+        monkeypatch.setattr(f"acme_manager.admin_cli.{module}.can_prompt", lambda: True)
+    answers = [False, True]
+    monkeypatch.setattr(click, "confirm", lambda *_, **__: answers.pop(0))
+    async with open_cli() as cli:
+        await cli.run(RENEW)
+        reconfigure(cli.scene.world, "test", ca_dir_url=STAGING_URL)
+        assert "canceled" in await cli.text(RENEW, expect=1)
+        assert "staging" in (await cli.json(RENEW))["ca"]
+
+
+async def test_older_server_renews_only_without_dry_run():
+    async def refuse():
+        raise MethodNotAllowed
+
+    async with open_cli() as cli:
+        views = cli.scene.acme_test_server.http.app.view_functions
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setitem(views, "renewal_check.check_renewal", refuse)
+            orders = len(cli.scene.world.ca.placed)
+            assert "upgrade the server" in await cli.text(f"{RENEW} --dry-run", expect=1)
+            assert len(cli.scene.world.ca.placed) == orders
+            assert "Renewed" in await cli.text(RENEW)
