@@ -40,7 +40,7 @@ from acme_manager.http_server.forwarding.forward import ForwardingTimeouts, Lead
 from acme_manager.http_server.listener.server import build_ring_settings
 from acme_manager.http_server.listener.server import run_http_server as serve_api
 from acme_manager.http_server.tls.certificate_order import ApiCertificateInstaller, register_tls_tasks
-from acme_manager.http_server.tls.contexts import ServerTlsManager
+from acme_manager.http_server.tls.contexts import LOOPBACK_NAMES, ServerTlsManager
 from acme_manager.issuance.account_store import AccountStorageLocation
 from acme_manager.issuance.issuer import open_acme_issuer
 from acme_manager.issuance.metrics import IssuanceMetrics
@@ -83,8 +83,6 @@ from acme_manager.workers.process import handle_process_signals, register_proces
 
 if TYPE_CHECKING:
     from acme_manager.storage.embedded.supervisor import OpenBaoSupervisor
-
-_LOOPBACK_NAMES = ["localhost", "127.0.0.1", "::1"]
 
 
 @asynccontextmanager
@@ -150,7 +148,7 @@ def list_own_host_names(flags: Flags) -> list[str]:
         else [listen_host]
     )
     configured_names += [name.strip() for name in flags.self_signed_names.split(",")]
-    return list(dict.fromkeys(name for name in (*configured_names, *listen_addresses, *_LOOPBACK_NAMES) if name))
+    return list(dict.fromkeys(name for name in (*configured_names, *listen_addresses, *LOOPBACK_NAMES) if name))
 
 
 def _describe_storage_location(vault: VaultConfig, host: str) -> str:

@@ -38,6 +38,8 @@ _log = structlog.get_logger(__name__)
 _POLL_INTERVAL_SECONDS = 10.0  # between checks of the files and the clock
 _MAX_CACHED_PEER_CONTEXTS = 4  # one is in use, and a few more while certificates or the leader change
 
+LOOPBACK_NAMES = ("localhost", "127.0.0.1", "::1")
+
 _NO_CHECK_TIME = 0x200000  # OpenSSL's X509_V_FLAG_NO_CHECK_TIME, which Python has no name for
 _FLAG_BY_SETTING: Mapping[str, str] = {
     "cert_file": "-server.tls-cert-file",
@@ -72,10 +74,13 @@ class ServerTlsManager(Reconfigurable):
         self,
         flags: Flags,
         settings: TlsConfig | None = None,
-        host_names: Sequence[str] = (),
+        host_names: Sequence[str] = LOOPBACK_NAMES,
         clock: Clock | None = None,
     ) -> None:
-        """Load the TLS state. `host_names` go into the self-issued certificate. Raises ConfigInvalid."""
+        """Load the TLS state. Raises ConfigInvalid.
+
+        `host_names` go into the self-issued certificate, which needs at least one name.
+        """
         self._flags = flags
         self._host_names = host_names
         self._clock = clock or SystemClock()

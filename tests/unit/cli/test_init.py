@@ -15,7 +15,7 @@ from threading import Thread
 import pytest
 import yaml
 
-from acme_manager.cli import init
+from acme_manager.cli import init, server
 from acme_manager.cli.init import ServerConfigWriter
 from acme_manager.config import dotenv
 from acme_manager.domain.cluster.server_identity import ServerIdentity
@@ -416,3 +416,10 @@ def test_installation_without_an_issuer_can_be_changed_later(run: Run) -> None:
     assert "name the CA to add" in run("-challenge=http-01", "-check=false")[1]
     assert run("-ca=letsencrypt", "-contact=me@example.com", "-challenge=http-01", "-check=false")[0] == 0
     assert list(content()["issuer"]) == ["letsencrypt"]
+
+
+def test_written_configuration_passes_the_configuration_check(run):
+    code, _ = run("-no-issuer", *VAULT)
+    assert code == 0
+    assert "secret" in content()["tls"]
+    assert server.main(["-config-check", "-config-path=config.yml"]) == 0
