@@ -26,6 +26,7 @@ from acme_manager.issuance.transport import (
     create_ca_tls_context,
 )
 from acme_manager.net.pool import ProxyAwareHttpTransport, build_http_request, parse_url, read_response_body
+from acme_manager.util.der import find_der_content_bounds
 
 MAX_CRL_BYTES = 64 * 1024 * 1024
 _DOWNLOAD_TIMEOUT_SECONDS = 300.0
@@ -132,16 +133,6 @@ def _verify_crl_signature(crl: x509.CertificateRevocationList, signed_bytes: byt
 
 def _extract_tbs_cert_list(crl: bytes) -> bytes:
     """Return the signed part of a DER CRL: the first element inside the outer sequence (RFC 5280 section 5.1)."""
-    start, _ = _find_der_content_bounds(crl, 0)
-    _, end = _find_der_content_bounds(crl, start)
+    start, _ = find_der_content_bounds(crl, 0)
+    _, end = find_der_content_bounds(crl, start)
     return crl[start:end]
-
-
-def _find_der_content_bounds(der: bytes, offset: int) -> tuple[int, int]:
-    """Return the start and end offsets of the content of the DER element at `offset` (X.690 section 8.1.3)."""
-    start = offset + 2
-    size = der[offset + 1]
-    if size >= _DER_LONG_FORM_FLAG:
-        start += size - _DER_LONG_FORM_FLAG
-        size = int.from_bytes(der[offset + 2 : start])
-    return start, start + size

@@ -29,6 +29,7 @@ from acme_manager.domain.certificates.keys import (
     read_private_key,
 )
 from acme_manager.domain.certificates.names import parse_identifier, parse_san
+from acme_manager.util.der import encode_der_element
 
 # A new format is secret by default.
 FORMATS_WITH_PRIVATE_KEY = frozenset(CertificateFileFormat) - {
@@ -145,15 +146,7 @@ def _encrypt_jks_private_key(key_der: bytes, password_bytes: bytes, salt: bytes)
         keystream += digest
     masked = bytes(key_byte ^ stream_byte for key_byte, stream_byte in zip(key_der, keystream, strict=False))
     checksum = hashlib.sha1(password_bytes + key_der, usedforsecurity=False).digest()
-    return _encode_der_element(0x30, _JKS_PROTECTOR + _encode_der_element(0x04, salt + masked + checksum))
-
-
-def _encode_der_element(tag: int, content: bytes) -> bytes:
-    size = len(content)
-    if size < 0x80:
-        return bytes([tag, size]) + content
-    length = size.to_bytes((size.bit_length() + 7) // 8)
-    return bytes([tag, 0x80 | len(length)]) + length + content
+    return encode_der_element(0x30, _JKS_PROTECTOR + encode_der_element(0x04, salt + masked + checksum))
 
 
 def _encode_length_prefixed_text(text: str) -> bytes:

@@ -32,6 +32,7 @@ from cryptography.hazmat.primitives.asymmetric.types import (
 )
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
+from acme_manager.domain.certificates.csr_extensions import read_csr_extensions
 from acme_manager.domain.certificates.names import (
     SPIFFE_SCHEME,
     Identifier,
@@ -424,8 +425,12 @@ def find_x509_extension(
     document: x509.CertificateSigningRequest | x509.Certificate, extension_type: type[E]
 ) -> E | None:
     """Return an extension of a CSR or a certificate; None if it has none of that type. Raises ValueError."""
+    if isinstance(document, x509.CertificateSigningRequest):
+        extensions = read_csr_extensions(document)
+    else:
+        extensions = document.extensions
     try:
-        return document.extensions.get_extension_for_class(extension_type).value
+        return extensions.get_extension_for_class(extension_type).value
     except x509.ExtensionNotFound:
         return None
 
