@@ -30,7 +30,7 @@ def build_package_table(_current_rows: Rows) -> Rows:
             module = f"acme_manager.{path.replace('/', '.')}"
             public_modules = []
             if module in protection["protected_modules"]:
-                imported = (rule.partition(f"-> {module}.")[2] for rule in protection["ignore_imports"])
+                imported = (rule.partition(f"-> {module}.")[2] for rule in protection["ignored_imports"])
                 public_modules = [f"`{name}`" for name in imported if name]
             rows.append([str(number), f"`{path}`", _read_summary(path), ", ".join(public_modules)])
     return rows

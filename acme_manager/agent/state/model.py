@@ -182,9 +182,8 @@ def parse_state_file(text: str, host: str = "") -> AgentState:
         if "certificates" not in document:
             raise ValueError("the file is not a state file of this agent: it has no 'certificates' field")
         # Older versions of the agent write no commands, and ignore them.
-        last_writer_section = {"commands": {}, "deliveries": {}} | {
-            key: document[key] for key in _PER_HOST_FIELDS if key in document
-        }
+        last_writer_section: dict[str, Any] = {"commands": {}, "deliveries": {}}
+        last_writer_section |= {key: document[key] for key in _PER_HOST_FIELDS if key in document}
         hosts = {**document.get("hosts", {}), document.get("host", host): last_writer_section}
         own_section = hosts.pop(host, last_writer_section)
         document = {key: value for key, value in document.items() if key not in _PER_HOST_FIELDS}

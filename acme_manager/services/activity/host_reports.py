@@ -150,7 +150,7 @@ class HostReportRegistry:
         if can_see is not None:
             report = attrs.evolve(report, certificates=tuple(filter(can_see, report.certificates)))
         sent = new = HostReport(owner=owner, report=report, at=to_unix_milliseconds(self._clock.now()), size=0)
-        senders = (sender,) if sender else ()
+        senders: tuple[str, ...] = (sender,) if sender else ()
         previous = self._reports.get(sent.key)
         if previous is not None:
             visible = [can_see is None or can_see(installed) for installed in previous.report.certificates]

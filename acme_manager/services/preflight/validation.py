@@ -111,7 +111,8 @@ def check_certificate_params(
             errors.run_and_collect(check_csr_for_private_ca, parse_csr(params.csr).der, (domain, *san))
     errors.raise_if_any()
     assert domain is not None
-    fields = {name: getattr(params, name) for name in REQUEST_FIELDS} | {"domain": domain.value}
+    fields = {name: getattr(params, name) for name in REQUEST_FIELDS}
+    fields["domain"] = domain.value
     fields["reuse_key"] = _resolve_reuse_key(params, stored)
     fields["renewal_note"] = _resolve_renewal_note(params, stored)
     requested = Certificate(owner=caller.username, quoted_csr=encode_quoted_text(params.csr), **fields)

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 from acme.jws import JWS
-from cryptography.hazmat.primitives.asymmetric import dsa, ec, ed25519, rsa
+from cryptography.hazmat.primitives.asymmetric import ec, ed448, ed25519, rsa
 from josepy.jwk import JWK, JWKOct
 
 from acme_manager.domain.text.encoding import encode_base64url
@@ -52,7 +52,7 @@ def test_ed25519_signature_matches_rfc_8037() -> None:
 
 
 def test_other_keys_are_refused() -> None:
-    for key in (ec.generate_private_key(ec.SECP256K1()), dsa.generate_private_key(1024), "text"):
+    for key in (ec.generate_private_key(ec.SECP256K1()), ed448.Ed448PrivateKey.generate(), "text"):
         with pytest.raises(ValueError, match="must be RSA, ECDSA"):
             AccountKey.from_private_key(key)
 

@@ -155,7 +155,9 @@ certificates:
         ("version: 1\nteams: [{owner: a, moved_from: a/b}]\n", 2, "unknown key"),
         ("version: 1\n<<<<<<< HEAD\nteams: []\n", 3, "merge conflict"),
         ("version: 1\nteams: [&a {<<: *a}]\n", 2, "into itself"),
-        pytest.param("version: 1\nteams: " + "[" * 100_000, 2, "nested too deeply", id="deep"),
+        pytest.param("version: 1\nteams: " + "[" * 100, 2, "nested too deeply", id="deep"),
+        # Newer versions of libyaml refuse this depth themselves, with their own words.
+        pytest.param("version: 1\nteams: " + "[" * 100_000, 2, "nest", id="very deep"),
     ],
 )
 def test_unusable_file_is_one_mistake(text, line, message):

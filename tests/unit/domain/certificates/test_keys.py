@@ -11,7 +11,7 @@ from datetime import UTC, datetime, timedelta
 import pytest
 from cryptography import x509
 from cryptography.hazmat.primitives import hashes
-from cryptography.hazmat.primitives.asymmetric import dsa, ec, ed25519, rsa
+from cryptography.hazmat.primitives.asymmetric import ec, ed448, ed25519, rsa
 from cryptography.hazmat.primitives.serialization import Encoding, load_pem_private_key
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
@@ -56,7 +56,7 @@ def _csr(common_name: str | None = None, *names: x509.GeneralName, key: object =
     builder = x509.CertificateSigningRequestBuilder(subject)
     if names:
         builder = builder.add_extension(x509.SubjectAlternativeName(names), critical=False)
-    algorithm = None if isinstance(key, ed25519.Ed25519PrivateKey) else hashes.SHA256()
+    algorithm = None if isinstance(key, ed25519.Ed25519PrivateKey | ed448.Ed448PrivateKey) else hashes.SHA256()
     return base64.b64encode(builder.sign(key, algorithm).public_bytes(Encoding.PEM)).decode()  # type: ignore[arg-type]
 
 
@@ -189,7 +189,7 @@ def _pem64(der: bytes) -> str:
         (_csr("a.example", x509.UniformResourceIdentifier("https://a.example")), "neither a domain nor an IP address"),
         (_csr("a.example", key=rsa.generate_private_key(65537, 1024)), "its RSA key has 1024 bits"),
         (_csr("a.example", key=ec.generate_private_key(ec.SECP224R1())), "its curve secp224r1 is not one of"),
-        (_csr("a.example", key=dsa.generate_private_key(1024)), "not one of RSA, ECDSA and Ed25519"),
+        (_csr("a.example", key=ed448.Ed448PrivateKey.generate()), "not one of RSA, ECDSA and Ed25519"),
     ],
 )
 def test_unusable_csr_is_rejected_with_reason(text: str, message: str) -> None:

@@ -74,7 +74,9 @@ def test_csr_uses_the_identity_key() -> None:
     names = [parse_identifier(name) for name in ("acme.example.com", "10.0.0.1")]
     csr = parse_csr(identity.build_csr(names))
     validate_csr_names(csr, names)
-    assert x509.load_der_x509_csr(csr.der).public_key() == leaf(identity.build_certificate_chain((), NOW)).public_key()
+    assert (
+        x509.load_der_x509_csr(csr.der).public_key() == leaf(identity.build_certificate_chain(NAMES, NOW)).public_key()
+    )
 
 
 def test_certificate_is_built_for_any_clock_value() -> None:

@@ -111,7 +111,7 @@ async def test_modified_cookie_is_rejected() -> None:
     assert await server.sessions.load_session(cookie) == session
     last = "A" if cookie[-5] != "A" else "B"
     for invalid in (
-        "", "x", cookie[:-1], cookie[1:], cookie[:-5] + last + cookie[-4:], "A" * 10**6,
+        "", "x", cookie.rstrip("=")[:-1], cookie[1:], cookie[:-5] + last + cookie[-4:], "A" * 10**6,
         "\udcff", "ä\0", cookie * 20,
         await other.sessions.encrypt_session(session),
         Fernet(Fernet.generate_key()).encrypt(b"{}").decode(),

@@ -55,13 +55,13 @@ async def test_certificate_from_four_sources_is_merged_with_four_locations() -> 
     async with seeing() as (_, seen, _):
         # CT logs get this first.
         poisoned = make_certificate("www.example.com", "www.example.com", by="E7", poisoned=True)
-        for by, certificate, at in (
+        for by, leaf, at in (
             ("agent on web1", LEAF, "web1:443"),
             ("nmap", LEAF, PLACE.format(1)),
             ("certspotter", poisoned, "https://log.example/2026#7"),
             ("files", LEAF, ""),
         ):
-            await seen.record_submission("alice", build_report(by, (certificate, at)))
+            await seen.record_submission("alice", build_report(by, (leaf, at)))
         assert await states(seen) == {"www.example.com": ("unknown", 4)}
 
 
@@ -163,8 +163,8 @@ async def test_discovered_certificates_survive_a_cluster_restart_until_they_age_
 
 async def test_dismissing_a_host_removes_its_discoveries() -> None:
     async with seeing() as (world, seen, _):
-        for host, certificate in (("web1", make_certificate("a", "a")), ("web2", make_certificate("b", "b"))):
-            await seen.record_submission("alice", build_report(f"agent on {host}", (certificate, f"{host}:443")))
+        for host, leaf in (("web1", make_certificate("a", "a")), ("web2", make_certificate("b", "b"))):
+            await seen.record_submission("alice", build_report(f"agent on {host}", (leaf, f"{host}:443")))
         with world.services.activity.reports.subscribed():
             world.services.activity.reports.accept_report("alice", AgentHostReport(host="web1"))
             await world.services.activity.host_records.remove_hosts(

@@ -90,8 +90,8 @@ async def test_pasted_names_are_normalized_and_existing_holders_are_shown() -> N
         assert [element.text for element in error_page.all("li") if element.text.startswith("Problem")] == [
             'Problem Domains "a..b" has two dots in a row, or one at its start'
         ]
-        for owner, problem in (("a/b", "'a/b' must be a name without slashes"), ("", "enter the user or team")):
-            error_page = (await admin.post("certificate-check", form.with_({**typed, "owner": owner}))).id(
+        for name, problem in (("a/b", "'a/b' must be a name without slashes"), ("", "enter the user or team")):
+            error_page = (await admin.post("certificate-check", form.with_({**typed, "owner": name}))).id(
                 "preflight-results"
             )
             assert f"Problem Owner {problem}" in error_page.text
