@@ -11,9 +11,9 @@ from acme_manager.domain.access.session import describe_invalid_owner_name
 from acme_manager.domain.access.token import Scope
 from acme_manager.domain.audit.changes import describe_field_changes, describe_save
 from acme_manager.domain.certificates.certificate import Certificate, CertificateId
-from acme_manager.domain.certificates.names import IdentifierType, normalize_for_search
+from acme_manager.domain.certificates.names import normalize_for_search
 from acme_manager.domain.endpoints.endpoint import HTTPS_PORT, EndpointParams, MonitoredEndpoint, format_host_and_port
-from acme_manager.domain.endpoints.status import EndpointStatus
+from acme_manager.domain.endpoints.status import EndpointStatus, split_monitorable_names
 from acme_manager.domain.limits.sizes import validate_field_sizes
 from acme_manager.domain.text.search import matches_search_terms, parse_search_terms
 from acme_manager.errors import CertificateNotFound, InvalidRequest, NotFound
@@ -123,18 +123,6 @@ def find_certificate(viewer: Viewer, certificate_key: str) -> Certificate:
     return current_services().certificates.actions.get_metadata(certificate_id, viewer.read_access)
 
 
-def split_monitorable_names(certificate: Certificate) -> tuple[list[str], list[str]]:
-    """Return the names of a certificate that are hosts, and the other names: wildcards and SPIFFE IDs."""
-    hosts = []
-    others = []
-    for identifier in certificate.identifiers:
-        if identifier.type in {IdentifierType.DNS, IdentifierType.IP} and not identifier.wildcard:
-            hosts.append(identifier.value)
-        else:
-            others.append(identifier.value)
-    return hosts, others
-
-
 async def monitor_certificate(
     viewer: Viewer, params: MonitorCertificateParams
 ) -> tuple[Sequence[EndpointStatus], Sequence[str]]:
@@ -211,7 +199,10 @@ def _resolve_owner(viewer: Viewer, requested_owner: str) -> str:
 
 def _authorize_save(viewer: Viewer, endpoint: MonitoredEndpoint) -> None:
     services = current_services().endpoints
-    is_edit = services.registry.endpoints.get(endpoint.key) not in {None, endpoint}
+    saved = services.registry.endpoints.get(endpoint.key)
+    is_edit = saved is not None
+    if saved == endpoint:  # a repeated request, which may have added or edited the endpoint
+        is_edit = viewer.has_scope(Scope.UPDATE, endpoint.owner)
     _require_permission(viewer, Scope.UPDATE if is_edit else Scope.CREATE, endpoint)
     require_allowed_address(endpoint, services.checker.address_policy)
 

@@ -20,6 +20,7 @@ from acme_manager.domain.endpoints.probe_report import (
     EndpointProbeReport,
 )
 from acme_manager.net.errors import iter_error_chain
+from acme_manager.tls_probe.advice import describe_endpoint_failure
 from acme_manager.tls_probe.handshake import fetch_served_certificate, is_ip_address
 from acme_manager.tls_probe.starttls import STARTTLS_PROTOCOLS, ProbeInconclusive, TlsUnavailable
 from acme_manager.tls_probe.target import ProbeTarget
@@ -27,7 +28,13 @@ from acme_manager.util.concurrency import BurstLimiter, flatten_exception_group,
 
 MAX_CONCURRENT_PROBES = 32
 _RESOLUTION_TIMEOUT_SECONDS = 15.0
+_HANDSHAKE_TIMEOUT_SECONDS = 15.0  # the management cards of appliances have slow processors
 _ADDRESS_TIMEOUT_SECONDS = 20.0  # includes the greeting before STARTTLS
+_SMTP_GREETING_DELAY_SECONDS = 20.0  # in addition: mail servers delay their greeting to detect spam programs
+_NO_IPV6_ROUTE = (
+    "the checking host has no IPv6 route: have an agent with IPv6 check the endpoint (--agent), or monitor an IPv4 "
+    "address with a server name (--server-name) instead"
+)
 _NO_ROUTE_ERRORS = frozenset({errno.ENETUNREACH, errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT})
 
 
@@ -72,17 +79,21 @@ class EndpointProber:
         refusal = policy.explain_refusal(address)
         if refusal:
             return AddressProbeReport(error=refusal, skipped=True)
-        target = ProbeTarget(host=str(address), port=endpoint.port, protocol=endpoint.starttls)
+        target = ProbeTarget(
+            host=str(address), port=endpoint.port, protocol=endpoint.starttls, min_timeout=_HANDSHAKE_TIMEOUT_SECONDS
+        )
         report = partial(AddressProbeReport, address=target.host)
+        describe_failure = partial(describe_endpoint_failure, target, endpoint.requested_name)
+        timeout = _ADDRESS_TIMEOUT_SECONDS + (_SMTP_GREETING_DELAY_SECONDS if endpoint.starttls == "smtp" else 0)
         try:
-            with trio.fail_after(_ADDRESS_TIMEOUT_SECONDS):
+            with trio.fail_after(timeout):
                 leaf = await fetch_served_certificate(target, endpoint.requested_name)
         except trio.TooSlowError:
-            return report(error=f"no answer within {_ADDRESS_TIMEOUT_SECONDS:.0f} s")
+            return report(error=describe_failure(TlsUnavailable(f"no answer within {timeout:.0f} s")))
         except (TlsUnavailable, ProbeInconclusive) as error:
             if address.version == 6 and _is_missing_route(error):
-                return report(error="the checking host has no IPv6 route", skipped=True)
-            return report(error=str(error))
+                return report(error=_NO_IPV6_ROUTE, skipped=True)
+            return report(error=describe_failure(error))
         except UNREADABLE_X509:
             return report(error="the certificate can't be parsed")
         pem = leaf.pem + leaf.chain_pem

@@ -27,6 +27,7 @@ from acme_manager.net.errors import describe_connection_error
 from acme_manager.net.tls import create_unverified_tls_context
 from acme_manager.tls_probe.leaf import ECDSA, RSA, LeafCertificate, read_issuer_expiry
 from acme_manager.tls_probe.starttls import (
+    PlainTextAnswer,
     ProbeInconclusive,
     TlsHandshakeRefused,
     TlsUnavailable,
@@ -36,6 +37,7 @@ from acme_manager.tls_probe.starttls import (
 from acme_manager.tls_probe.target import ProbeTarget
 from acme_manager.util.files import MemoryFiles
 
+_OP_LEGACY_SERVER_CONNECT = 0x4  # the ssl module has this constant since Python 3.12
 _SIGNATURE_ALGORITHMS = {
     RSA: ":".join(f"{scheme}+SHA{size}" for size in (256, 384, 512) for scheme in ("RSA-PSS", "RSA")),
     ECDSA: "ECDSA+SHA256:ECDSA+SHA384:ECDSA+SHA512",
@@ -112,9 +114,10 @@ def _build_permissive_tls_context(key_type: str) -> ssl.SSLContext:
     """Return a context that accepts any protocol version and cipher: the server only has to send its certificate."""
     context = create_unverified_tls_context()
     context.minimum_version = ssl.TLSVersion.MINIMUM_SUPPORTED
+    context.options |= _OP_LEGACY_SERVER_CONNECT  # many appliances lack secure renegotiation (RFC 5746)
     if key_type:
         context.maximum_version = ssl.TLSVersion.TLSv1_2  # up to which the cipher suites determine the type
-    ciphers = f"a{key_type}" if key_type else "DEFAULT"
+    ciphers = f"a{key_type}" if key_type else "ALL:!aNULL"  # anonymous cipher suites have no certificate
     context.set_ciphers(f"{ciphers}:@SECLEVEL=0")
     return context
 
@@ -150,11 +153,11 @@ async def fetch_served_certificate(check: ProbeTarget, name: str, key_type: str 
             check, name, partial(fetch_leaf_by_handshake, protocol=check.application_protocol)
         )
     except trio.TooSlowError:
-        raise TlsUnavailable(f"{_NO_ANSWER} within {ATTEMPT_TIMEOUT_SECONDS:.0f} s") from None
+        raise TlsUnavailable(f"{_NO_ANSWER} within {_get_timeout(check):.0f} s") from None
     except trio.BrokenResourceError as error:
         description = _describe_probe_error(error)
         if description == _NO_TLS:
-            raise TlsUnavailable(description) from error
+            raise PlainTextAnswer(description) from error
         raise TlsHandshakeRefused(description) from error
     except (OSError, ValueError) as error:
         raise TlsUnavailable(_describe_probe_error(error)) from error
@@ -194,7 +197,7 @@ async def _connect_and_handshake(
 
     Raises ProbeInconclusive, TlsUnavailable and Trio's errors.
     """
-    with trio.fail_after(ATTEMPT_TIMEOUT_SECONDS):
+    with trio.fail_after(_get_timeout(check)):
         connection = await open_tcp_connection(check)
     async with connection:
         server_name = _to_sni_hostname(name)
@@ -203,8 +206,12 @@ async def _connect_and_handshake(
                 await start_tls(connection, check.protocol, server_name or name)
             if greeting.cancelled_caught:
                 raise ProbeInconclusive(f"the server sent no greeting within {_GREETING_TIMEOUT_SECONDS:.0f} s")
-        with trio.fail_after(ATTEMPT_TIMEOUT_SECONDS):
+        with trio.fail_after(_get_timeout(check)):
             return await handshake(connection, server_name)
+
+
+def _get_timeout(check: ProbeTarget) -> float:
+    return max(ATTEMPT_TIMEOUT_SECONDS, check.min_timeout)
 
 
 async def open_tcp_connection(check: ProbeTarget) -> trio.SocketStream:

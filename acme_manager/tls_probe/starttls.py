@@ -40,6 +40,10 @@ class TlsHandshakeRefused(TlsUnavailable):
     """The server refused the handshake. It may accept a handshake for another name or key type."""
 
 
+class PlainTextAnswer(TlsUnavailable):
+    """The server answered the handshake without TLS."""
+
+
 class ProbeInconclusive(AcmeManagerError):
     """The server is busy or rejects this host, so the certificate that it serves to other clients is unknown."""
 
@@ -47,10 +51,11 @@ class ProbeInconclusive(AcmeManagerError):
 class _BufferedProtocolStream:
     """A connection that is read by lines or by byte counts. `name` is the domain that the certificate is for."""
 
-    def __init__(self, stream: trio.abc.Stream, name: str = "") -> None:
+    def __init__(self, stream: trio.abc.Stream, name: str = "", local_address: str = "") -> None:
         self._stream = stream
         self._buffer = bytearray()
         self.name = name
+        self.local_address = local_address
 
     async def send_bytes(self, data: bytes) -> None:
         await self._stream.send_all(data)
@@ -134,6 +139,20 @@ def _make_line_based_starttls_negotiator(
     return negotiate_starttls
 
 
+async def _negotiate_smtp_starttls(connection: _BufferedProtocolStream) -> None:
+    """Negotiate STARTTLS as an SMTP client (RFC 3207).
+
+    Strict servers refuse a client name that is unqualified or not in DNS, so the probe sends its address instead
+    (RFC 5321 section 4.1.4).
+    """
+    address = connection.local_address
+    literal = f"[IPv6:{address}]" if ":" in address else f"[{address}]"
+    negotiate = _make_line_based_starttls_negotiator(
+        b"220", (b"4", b"5"), (f"EHLO {literal}".encode(), b"250", b"250-"), (b"STARTTLS", b"220", b"220-")
+    )
+    await negotiate(connection)
+
+
 async def _negotiate_xmpp_starttls(connection: _BufferedProtocolStream) -> None:
     """Negotiate STARTTLS as an XMPP client (RFC 6120 section 5.4)."""
     stream = "xmlns='jabber:client' xmlns:stream='http://etherx.jabber.org/streams' version='1.0'"
@@ -209,10 +228,7 @@ def _encode_mysql_packet(sequence_number: int, payload: bytes) -> bytes:
 
 
 _NEGOTIATORS: Mapping[str, _Negotiator] = {
-    # RFC 3207
-    "smtp": _make_line_based_starttls_negotiator(
-        b"220", (b"4", b"5"), (b"EHLO localhost", b"250", b"250-"), (b"STARTTLS", b"220", b"220-")
-    ),
+    "smtp": _negotiate_smtp_starttls,
     # RFC 9051 section 6.2.1.
     "imap": _make_line_based_starttls_negotiator(b"* OK", (b"* BYE",), (b"a STARTTLS", b"a OK", b"* ")),
     "pop3": _make_line_based_starttls_negotiator(b"+OK", (b"-ERR",), (b"STLS", b"+OK", b"")),  # RFC 2595 section 4
@@ -228,12 +244,12 @@ STARTTLS_PROTOCOLS = tuple(_NEGOTIATORS)
 SINGLE_CERTIFICATE_PROTOCOLS = frozenset({"ldap", "mysql", "postgres"})  # their servers ignore the requested name
 
 
-async def start_tls(stream: trio.abc.Stream, protocol: str, name: str) -> None:
+async def start_tls(stream: trio.SocketStream, protocol: str, name: str) -> None:
     """Negotiate STARTTLS up to the start of the handshake. `name` is the domain that the certificate is for.
 
     Raises TlsUnavailable, ProbeInconclusive and the stream's errors.
     """
-    await _NEGOTIATORS[protocol](_BufferedProtocolStream(stream, name))
+    await _NEGOTIATORS[protocol](_BufferedProtocolStream(stream, name, stream.socket.getsockname()[0]))
 
 
 _LOGOUT_COMMANDS = {"smtp": b"QUIT\r\n", "imap": b"a LOGOUT\r\n", "pop3": b"QUIT\r\n", "ftp": b"QUIT\r\n"}

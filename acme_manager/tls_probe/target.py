@@ -12,6 +12,18 @@ from acme_manager.tls_probe.starttls import (
     STARTTLS_PROTOCOLS,
 )
 
+STARTTLS_PROTOCOL_BY_PORT = {
+    21: "ftp",
+    25: "smtp",
+    110: "pop3",
+    143: "imap",
+    389: "ldap",
+    587: "smtp",
+    3306: "mysql",
+    5222: "xmpp",
+    5432: "postgres",
+}
+IMPLICIT_TLS_PORTS = frozenset({465, 636, 853, 990, 993, 995, 5061, 5223, 5671, 6380, 6514, 6697, 8883})
 _PROTOCOL_BY_IMPLICIT_TLS_PORT = {465: "smtp", 990: "ftp", 993: "imap", 995: "pop3"}
 
 
@@ -21,6 +33,7 @@ class ProbeTarget(msgspec.Struct, frozen=True, kw_only=True):
     host: str
     port: int
     protocol: str = ""
+    min_timeout: float = 0.0  # in seconds; extends the default timeout for slow devices
     network_namespace: Path | None = None  # of a container on this host
     address: str = ""  # one of the host's IP addresses; empty: any
 

@@ -21,10 +21,10 @@ from acme_manager.actions.endpoints import (
     remove_endpoint,
     save_endpoint,
     search_endpoints,
-    split_monitorable_names,
 )
 from acme_manager.domain.access.token import Scope
 from acme_manager.domain.endpoints.endpoint import EndpointParams
+from acme_manager.domain.endpoints.status import split_monitorable_names
 from acme_manager.domain.health.health import HealthLevel
 from acme_manager.http_server.requests.query import parse_query
 from acme_manager.http_server.requests.request import current_services

@@ -12,7 +12,7 @@ from acme_manager.admin_cli.command import Group
 from acme_manager.admin_cli.commands.certificate_lookup import certificate_argument, find_certificate
 from acme_manager.admin_cli.confirmation import confirm_action, confirmation_options
 from acme_manager.admin_cli.errors import CliError, ExitCode, InvalidInput
-from acme_manager.admin_cli.options import combine_options, limit_option, omit_unset, search_argument
+from acme_manager.admin_cli.options import combine_options, limit_option, no_wait_option, omit_unset, search_argument
 from acme_manager.admin_cli.output import (
     Columns,
     color_by_severity,
@@ -23,9 +23,11 @@ from acme_manager.admin_cli.output import (
 )
 from acme_manager.admin_cli.session import Session
 from acme_manager.admin_cli.text import format_count, format_relative_time, format_time_with_distance
+from acme_manager.admin_cli.waiting import poll
 
 _ID_PATTERN = re.compile("[0-9a-f]{20}")
 _CHECK_TIMEOUT_SECONDS = 90.0
+_FIRST_CHECK_TIMEOUT_SECONDS = 60.0
 _COLUMNS: Columns = {
     "ID": "id",
     "Endpoint": "title",
@@ -84,10 +86,22 @@ _check_options = combine_options(
 @click.option("--server-name", metavar="NAME", help="The name to request (SNI) and to validate. The default is HOST.")
 @click.option("--certificate", metavar="ID", help="The managed certificate that the endpoint must serve.")
 @_check_options
+@no_wait_option
 @click.pass_obj
-def add_endpoint(session: Session, /, **settings: Any) -> None:
-    """Monitor an endpoint, or replace its settings."""
+def add_endpoint(session: Session, /, no_wait: bool, **settings: Any) -> None:
+    """Monitor an endpoint, or replace its settings.
+
+    The command prints the first check, unless an agent checks the endpoint. The exit code is 0 whatever the check
+    finds.
+    """
     endpoint = session.client.post("/endpoints", omit_unset(settings))
+    if not no_wait:
+        (endpoint,) = _wait_for_checks(session.client, [endpoint])
+    if _has_current_result(endpoint):
+        session.print_result(endpoint, f"Monitoring {endpoint['title']}.")
+        if not session.json:
+            _print_endpoint(endpoint)
+        return
     session.print_result(
         endpoint, f"Monitoring {endpoint['title']}. For the result: acme-manager endpoint show {endpoint['id']}"
     )
@@ -98,9 +112,10 @@ def add_endpoint(session: Session, /, **settings: Any) -> None:
 @certificate_argument
 @click.option("--port", type=click.IntRange(1, 65535), metavar="PORT", help="The port. The default is 443.")
 @_check_options
+@no_wait_option
 @click.pass_obj
 def add_certificate_endpoints(
-    session: Session, /, certificate: str, owner: str | None, issuer: str | None, **settings: Any
+    session: Session, /, certificate: str, owner: str | None, issuer: str | None, no_wait: bool, **settings: Any
 ) -> None:
     """Monitor all names of a managed certificate.
 
@@ -108,8 +123,10 @@ def add_certificate_endpoints(
     """
     certificate_id = find_certificate(session.client, certificate, owner, issuer).id
     result = session.client.post("/endpoints/from-certificate", {"certificate": certificate_id, **omit_unset(settings)})
+    if not no_wait:
+        result["endpoints"] = _wait_for_checks(session.client, result["endpoints"])
     lines = [f"Monitoring {format_count(len(result['endpoints']), 'endpoint')} of {certificate_id}:"]
-    lines += (f"  {endpoint['title']}" for endpoint in result["endpoints"])
+    lines += (f"  {_summarize_endpoint(endpoint)}" for endpoint in result["endpoints"])
     session.print_result(result, "\n".join(lines))
     if result["endpoints"]:
         _print_agent_requirements(result["endpoints"][0])
@@ -182,6 +199,39 @@ def remove_endpoint(session: Session, name: str, owner: str | None, yes: bool) -
     session.print_result(endpoint, f"Removed the endpoint {endpoint['title']}.")
 
 
+def _wait_for_checks(client: ApiClient, endpoints: list[JsonObject]) -> list[JsonObject]:
+    """Return saved endpoints with the results of the server's checks, as far as these results arrive in time."""
+    latest = {endpoint["id"]: endpoint for endpoint in endpoints}
+    pending = [endpoint["id"] for endpoint in endpoints if endpoint.get("check_due") and not endpoint["agent"]]
+    try:
+        with show_progress("Waiting for the first check"):
+            for _ in poll(_FIRST_CHECK_TIMEOUT_SECONDS):
+                while pending:
+                    endpoint = client.get(build_path("endpoints", pending[-1]))
+                    if not _has_current_result(endpoint):
+                        break
+                    latest[pending.pop()] = endpoint
+                if not pending:
+                    break
+    except CliError as error:
+        print_note(f"The settings are saved, but the first check can't be shown: {error}", "yellow")
+    return list(latest.values())
+
+
+def _has_current_result(endpoint: JsonObject) -> bool:
+    """Return True if the last check has used the current settings. Older servers don't send `check_due`."""
+    return not endpoint.get("check_due", True)
+
+
+def _summarize_endpoint(endpoint: JsonObject) -> str:
+    if not _has_current_result(endpoint):
+        return f"{endpoint['title']}"
+    health = endpoint["health"]
+    explanations = [*(reason["message"] for reason in health["reasons"]), endpoint["error"], *endpoint["skipped_parts"]]
+    explanation = next(filter(None, explanations), "")
+    return f"{endpoint['title']}  {health['label']}  {explanation}".rstrip()
+
+
 def _find_endpoint(client: ApiClient, name: str, owner: str | None) -> JsonObject:
     """Return the endpoint with an ID or an address. Raises CliError unless exactly one endpoint matches."""
     matches: list[JsonObject]
@@ -209,6 +259,7 @@ def _print_endpoint(endpoint: JsonObject) -> None:
             ("Health", color_by_severity(health["label"], health["severity"])),
             *(("Problem", f"{reason['message']} {reason['remedy']}") for reason in health["reasons"]),
             ("Error", endpoint["error"]),
+            *(("Incomplete", part) for part in endpoint.get("skipped_parts", ())),
             ("STARTTLS", endpoint["starttls"]),
             ("Must serve", endpoint["certificate"]),
             ("Untrusted", "accepted" if endpoint["allow_untrusted"] else ""),
@@ -217,8 +268,6 @@ def _print_endpoint(endpoint: JsonObject) -> None:
         ]
     )
     print_section("Addresses", endpoint["addresses"], _ADDRESS_COLUMNS)
-    if endpoint["omitted_addresses"]:
-        print_note(f"Further addresses that are not checked: {endpoint['omitted_addresses']}", "yellow")
     _print_agent_requirements(endpoint)
 
 

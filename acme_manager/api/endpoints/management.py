@@ -36,6 +36,7 @@ from acme_manager.http_server.forwarding.forward import runs_on_leader
 from acme_manager.http_server.openapi import ANY_CALLER, WRITE_PROBLEMS, Nothing, describe_route
 from acme_manager.http_server.requests.bodies import read_json_body
 from acme_manager.http_server.requests.query import SearchParameter, describe_choices, parse_query
+from acme_manager.http_server.requests.request import current_services
 from acme_manager.http_server.responses.json import json_response
 from acme_manager.http_server.responses.paging import PageQuery, paginate_as_json
 
@@ -68,7 +69,8 @@ class EndpointResponse(msgspec.Struct, frozen=True, kw_only=True):
     """The settings of a monitored endpoint, and the result of its last check. Times are in RFC 3339.
 
     `error` says why the last check has failed, and `failures` counts the failed checks in a row. `omitted_addresses` is
-    the number of addresses beyond the limit of 16.
+    the number of addresses beyond the limit of 16. `skipped_parts` describes everything that the last check has left
+    out. `check_due` is true until a new or changed endpoint has been checked, and whenever the next check is due.
     """
 
     id: str
@@ -88,6 +90,8 @@ class EndpointResponse(msgspec.Struct, frozen=True, kw_only=True):
     failures: int
     addresses: list[EndpointAddressResponse]
     omitted_addresses: int
+    skipped_parts: list[str]
+    check_due: bool
 
 
 class MonitoredCertificateResponse(msgspec.Struct, frozen=True, kw_only=True):
@@ -171,7 +175,7 @@ async def get_endpoint(id: str) -> Response:
 async def check_endpoint_now(id: str) -> Response:
     """Check an endpoint now.
 
-    The response is 200 even if the check finds a problem, and can take 40 seconds. If an agent checks the endpoint, the
+    The response is 200 even if the check finds a problem, and can take a minute. If an agent checks the endpoint, the
     response is 202, and has the previous result. A token needs the scope `update`.
     """
     viewer = await require_viewer()
@@ -219,6 +223,8 @@ def _build_endpoint_response(viewer: Viewer, status: EndpointStatus) -> Endpoint
             for result in state.addresses
         ],
         omitted_addresses=state.omitted_addresses,
+        skipped_parts=state.skipped_parts,
+        check_due=state.is_due(int(current_services().clock.now().timestamp())),
     )
 
 

@@ -28,6 +28,14 @@ class EndpointProblemCode(enum.StrEnum):
     NOT_CHECKED = "endpoint_not_checked"
 
 
+class EndpointEvidence(enum.Enum):
+    """What its monitored endpoints show about the deployment of a managed certificate."""
+
+    VERIFIED = enum.auto()  # every name has an endpoint, and all endpoints serve the current version
+    INSUFFICIENT = enum.auto()  # only an agent can verify the deployment
+    NOT_CHECKED = enum.auto()  # an endpoint has no complete check, so the deployment is not verified
+
+
 class EndpointProblem(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
     """A problem of an endpoint. `reason` is a clause. `outage_at` and `is_outage` are as in HealthReason."""
 
@@ -51,7 +59,10 @@ class ServedCertificate(msgspec.Struct, frozen=True, kw_only=True, omit_defaults
 
 
 class AddressResult(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
-    """The outcome of the last check at one address. See AddressProbeReport."""
+    """The outcome of the last check at one address. See AddressProbeReport.
+
+    An `error` beside a `certificate` says which part of the validation was left out.
+    """
 
     address: str
     certificate: ServedCertificate | None = None
@@ -81,9 +92,31 @@ class EndpointState(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tru
         return min((certificate.not_after for certificate in self.certificates), default=None)
 
     @property
-    def is_verified(self) -> bool:
-        """Whether the last check has succeeded, and has found no problem."""
-        return bool(self.checked_at) and not self.failures and not self.problems
+    def has_result(self) -> bool:
+        """Whether the endpoint's problems are known: not before the first check, nor while a connection is retried."""
+        return bool(self.problems) or (bool(self.checked_at) and not self.failures)
+
+    @property
+    def skipped_parts(self) -> list[str]:
+        """What the last check has left out, and why, as clauses."""
+        parts = []
+        for result in self.addresses:
+            if result.skipped:
+                parts.append(f"an address was skipped, because {result.error}")
+            elif result.certificate is not None and result.error:
+                parts.append(result.error)
+        if self.omitted_addresses:
+            total = len(self.addresses) + self.omitted_addresses
+            parts.append(
+                f"only {len(self.addresses)} of {total} addresses were checked: monitor each IP address with a server "
+                "name (--server-name) instead"
+            )
+        return list(dict.fromkeys(parts))
+
+    @property
+    def is_complete(self) -> bool:
+        """Whether the last check has validated the certificate of every address."""
+        return bool(self.checked_at) and not self.failures and not self.skipped_parts
 
     def is_due(self, now: int) -> bool:
         """Return True if the endpoint should be checked now."""

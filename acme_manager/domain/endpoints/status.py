@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from datetime import UTC, datetime
 
 import msgspec
@@ -10,10 +10,13 @@ import msgspec
 from acme_manager.domain.alerts.alert import Alert
 from acme_manager.domain.alerts.runbook import get_runbook_entry
 from acme_manager.domain.alerts.runbook_alerts import build_runbook_alert
+from acme_manager.domain.certificates.certificate import Certificate
+from acme_manager.domain.certificates.names import IdentifierType
 from acme_manager.domain.certificates.titles import build_page_url
 from acme_manager.domain.endpoints.endpoint import MonitoredEndpoint
 from acme_manager.domain.endpoints.state import EndpointProblem, EndpointState
 from acme_manager.domain.health.health import Health, HealthLevel, HealthReason, evaluate_health
+from acme_manager.domain.hosts.verification import get_covering_wildcard
 from acme_manager.util.paging import SortKey
 
 _MAX_ENDPOINTS_PER_ALERT = 5
@@ -43,8 +46,29 @@ class EndpointStatus(msgspec.Struct, frozen=True, kw_only=True, gc=False):
 def evaluate_endpoint(endpoint: MonitoredEndpoint, state: EndpointState, now: datetime) -> EndpointStatus:
     """Return the status of an endpoint."""
     reasons = (build_endpoint_reason(endpoint, problem) for problem in state.problems)
-    health = evaluate_health(reasons, now, is_verified=state.is_verified)
+    health = evaluate_health(reasons, now, is_verified=state.is_complete)
     return EndpointStatus(endpoint=endpoint, state=state, health=health)
+
+
+def split_monitorable_names(certificate: Certificate) -> tuple[list[str], list[str]]:
+    """Return the names of a certificate that are hosts, and the other names: wildcards and SPIFFE IDs."""
+    hosts = []
+    others = []
+    for identifier in certificate.identifiers:
+        if identifier.type in {IdentifierType.DNS, IdentifierType.IP} and not identifier.wildcard:
+            hosts.append(identifier.value)
+        else:
+            others.append(identifier.value)
+    return hosts, others
+
+
+def list_unmonitored_names(certificate: Certificate, statuses: Iterable[EndpointStatus]) -> list[str]:
+    """Return the names that none of a certificate's endpoints requests. One host below a wildcard counts for it."""
+    requested = {status.endpoint.requested_name for status in statuses}
+    requested |= set(map(get_covering_wildcard, requested))
+    hosts, others = split_monitorable_names(certificate)
+    wildcards = (name for name in others if name.startswith("*."))
+    return [name for name in (*hosts, *wildcards) if name not in requested]
 
 
 def build_endpoint_alert_key(code: str, owner: str) -> str:

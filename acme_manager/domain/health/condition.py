@@ -16,6 +16,7 @@ import msgspec
 from acme_manager.domain.alerts.runbook import build_runbook_link
 from acme_manager.domain.alerts.severity import Severity
 from acme_manager.domain.certificates.certificate import Certificate, certificate_from_json
+from acme_manager.domain.endpoints.state import EndpointEvidence
 from acme_manager.domain.hosts.host_report import HostDeploymentStatus
 from acme_manager.domain.renewal.plan import (
     EMPTY_RENEWAL_STATE,
@@ -219,7 +220,7 @@ class ConditionInputs(msgspec.Struct, frozen=True, kw_only=True):
     hosts_with_leaked_key: Sequence[str] = ()  # the outdated hosts whose version has a compromised key
     hosts_without_chain: Sequence[str] = ()  # the hosts that don't send the intermediate
     never_delivered: Collection[str] = ()  # destinations whose first delivery failed: they have no predecessor
-    is_verified_by_endpoints: bool = False  # it has monitored endpoints, and all serve its current version
+    endpoint_evidence: EndpointEvidence = EndpointEvidence.INSUFFICIENT
     attempt: IssuanceAttempt | None = None  # the latest attempt, unless it succeeded
 
     @property
@@ -268,7 +269,9 @@ class ConditionInputs(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def is_deployment_verified(self) -> bool:
         """Whether the certificate was recently verified wherever it should be served."""
-        has_evidence = self.is_verified_by_endpoints or HostDeploymentStatus.CURRENT in self.hosts
+        if self.endpoint_evidence is EndpointEvidence.NOT_CHECKED:
+            return False
+        has_evidence = self.endpoint_evidence is EndpointEvidence.VERIFIED or HostDeploymentStatus.CURRENT in self.hosts
         return has_evidence and not any(use.needs_attention or use is HostDeploymentStatus.UNSEEN for use in self.hosts)
 
     def is_past_deployment_deadline(self, now: datetime) -> bool:

@@ -78,7 +78,7 @@ def make_alert_services(  # noqa: PLR0913, PLR0917 one parameter for each source
     )
     catalogue.certificates.add_reason_source(tlsa)
     catalogue.certificates.add_reason_source(endpoints)
-    catalogue.certificates.add_endpoint_verifier(endpoints.is_certificate_verified)
+    catalogue.certificates.set_endpoint_verifier(endpoints.verify_certificate)
     catalogue.certificates.add_obstacle_source(
         RenewalObstacleTracker(context=alert_context, state=deps.state, fetches=activity.fetches, budgets=budgets)
     )

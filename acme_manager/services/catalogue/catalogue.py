@@ -18,6 +18,7 @@ from acme_manager.domain.access.filter import ALL_CERTIFICATES, CertificateAcces
 from acme_manager.domain.alerts.forecast import NEVER
 from acme_manager.domain.bulk_operations.operation import normalize_serial
 from acme_manager.domain.certificates.certificate import Certificate, CertificateId, is_server_certificate
+from acme_manager.domain.endpoints.state import EndpointEvidence
 from acme_manager.domain.health.certificate_status import (
     evaluate_certificate_status,
     evaluate_deployment_state,
@@ -294,7 +295,7 @@ class CatalogueRowCache:
             hosts_with_untrusted=deployments.hosts_with_untrusted if has_outdated_hosts else (),
             hosts_without_chain=deployments.hosts_without_chain,
             never_delivered=deployments.never_delivered if has_outdated_hosts else (),
-            is_verified_by_endpoints=any(verify(certificate) for verify in self.health.endpoint_verifiers),
+            endpoint_evidence=self.health.endpoint_verifier(certificate),
             attempt=self.attempts.get(certificate.id.key),
         )
 
@@ -416,9 +417,9 @@ class CertificateCatalogue:
         """Include a service's findings in the health of certificates. Call this before `watch_state`."""
         self._rows.health.reason_sources.append(source)
 
-    def add_endpoint_verifier(self, verify: Callable[[Certificate], bool]) -> None:
-        """Count the certificates that a reason source has verified with handshakes as deployed."""
-        self._rows.health.endpoint_verifiers.append(verify)
+    def set_endpoint_verifier(self, verify: Callable[[Certificate], EndpointEvidence]) -> None:
+        """Set the function that says what monitored endpoints show about a certificate's deployment."""
+        self._rows.health.endpoint_verifier = verify
 
     def add_obstacle_source(self, source: ObstacleSource) -> None:
         """Include obstacles to renewals in the health of certificates. Call this before `watch_state`."""

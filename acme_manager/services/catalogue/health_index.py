@@ -12,6 +12,7 @@ import trio
 
 from acme_manager.domain.access.filter import ALL_CERTIFICATES
 from acme_manager.domain.certificates.certificate import Certificate
+from acme_manager.domain.endpoints.state import EndpointEvidence
 from acme_manager.domain.health.condition import CertificateCondition, ConditionInputs
 from acme_manager.domain.health.health import HealthLevel, HealthReason, evaluate_health
 from acme_manager.domain.health.reasons import list_certificate_reasons
@@ -58,7 +59,7 @@ class CertificateHealthIndex:
     ) -> None:
         self.reason_sources: list[ReasonSource] = []
         self.obstacle_sources: list[ObstacleSource] = []
-        self.endpoint_verifiers: list[Callable[[Certificate], bool]] = []
+        self.endpoint_verifier: Callable[[Certificate], EndpointEvidence] = lambda _: EndpointEvidence.INSUFFICIENT
         self._rows = rows
         self._hosts = hosts
         self._host_index: HostIndex | None = None

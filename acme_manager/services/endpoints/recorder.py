@@ -56,6 +56,7 @@ from acme_manager.util.concurrency import compute_in_thread
 _log = structlog.get_logger(__name__)
 
 _MAX_SERIAL_BITS = 512  # RFC 5280 allows 160
+_UNREADABLE_CA = "the chain was not validated, because the roots of its private CA can't be read: check the issuer"
 
 
 class EndpointCheckRecorder:
@@ -85,17 +86,17 @@ class EndpointCheckRecorder:
     async def record(self, endpoint: MonitoredEndpoint, report: EndpointProbeReport) -> None:
         """Publish the result of a check, unless the endpoint has changed meanwhile. Raises NotLeader, NoQuorum."""
         address_by_chain = {probed.chain: probed.address for probed in reversed(report.addresses) if probed.chain}
-        certificates: dict[str, ServedCertificate] = {}  # by chain
+        results: dict[str, AddressResult] = {}  # by chain
         problems: list[EndpointProblem] = []
         for pem, address in address_by_chain.items():
             trust = await self._trust.load()
             try:
-                certificates[pem], chain_problems = await self._evaluate_chain(endpoint, pem, trust)
+                results[pem], chain_problems = await self._evaluate_chain(endpoint, address, pem, trust)
             except UNREADABLE_X509:
                 continue
             location = f" (at {address})" if len(address_by_chain) > 1 else ""
             problems += (replace(problem, reason=problem.reason + location) for problem in chain_problems)
-        if certificates and endpoint.certificate and self._deps.state.certificates.get(endpoint.certificate) is None:
+        if results and endpoint.certificate and self._deps.state.certificates.get(endpoint.certificate) is None:
             problems.append(build_missing_certificate_problem(endpoint.certificate))
         if self._registry.endpoints.get(endpoint.key) != endpoint:
             return
@@ -103,20 +104,20 @@ class EndpointCheckRecorder:
             problems = list(map(_convert_for_older_nodes, problems))
         state = record_check(
             self._registry.states.get(endpoint.key) or EndpointState(),
-            [_build_address_result(probed, certificates.get(probed.chain)) for probed in report.addresses],
+            [_build_address_result(probed, results.get(probed.chain)) for probed in report.addresses],
             problems,
             int(self._deps.clock.now().timestamp()),
             resolution_error=report.error,
         )
         self._registry.states.entries.put(endpoint.key, replace(state, omitted_addresses=report.omitted_addresses))
         self._checks.labels("failure" if state.failures else "success").inc()
-        if certificates:
-            await self._submit_to_discovery(endpoint, {pem: address_by_chain[pem] for pem in certificates})
+        if results:
+            await self._submit_to_discovery(endpoint, {pem: address_by_chain[pem] for pem in results})
 
     async def _evaluate_chain(
-        self, endpoint: MonitoredEndpoint, pem: str, trust: EndpointTrust
-    ) -> tuple[ServedCertificate, Sequence[EndpointProblem]]:
-        """Return a chain's leaf and problems. Raises one of UNREADABLE_X509."""
+        self, endpoint: MonitoredEndpoint, address: str, pem: str, trust: EndpointTrust
+    ) -> tuple[AddressResult, Sequence[EndpointProblem]]:
+        """Return the result and the problems of the chain at an address. Raises one of UNREADABLE_X509."""
         now = self._deps.clock.now()
         chain = x509.load_pem_x509_certificates(pem.encode())
         if chain[0].serial_number.bit_length() > _MAX_SERIAL_BITS:
@@ -146,8 +147,12 @@ class EndpointCheckRecorder:
             not_after=fields["ends"],
             managed=managed.key if managed else "",
         )
-        allow_untrusted = endpoint.allow_untrusted or not issuers.isdisjoint(trust.unreadable_issuers)
-        return certificate, find_certificate_problems(served, now, allow_untrusted=allow_untrusted)
+        result = AddressResult(address=address, certificate=certificate)
+        allow_untrusted = endpoint.allow_untrusted
+        if not allow_untrusted and not issuers.isdisjoint(trust.unreadable_issuers):
+            allow_untrusted = True
+            result = replace(result, error=_UNREADABLE_CA)
+        return result, find_certificate_problems(served, now, allow_untrusted=allow_untrusted)
 
     def _has_leaked_key(self, pem: str, serial: str, managed: Certificate | None) -> bool:
         if (
@@ -210,8 +215,8 @@ def _convert_for_older_nodes(problem: EndpointProblem) -> EndpointProblem:
     return problem
 
 
-def _build_address_result(probed: AddressProbeReport, certificate: ServedCertificate | None) -> AddressResult:
-    if certificate is not None:
-        return AddressResult(address=probed.address, certificate=certificate)
+def _build_address_result(probed: AddressProbeReport, result_of_chain: AddressResult | None) -> AddressResult:
+    if result_of_chain is not None:
+        return replace(result_of_chain, address=probed.address)
     error = probed.error or "the certificate can't be parsed"
     return AddressResult(address=probed.address, error=error, skipped=probed.skipped)

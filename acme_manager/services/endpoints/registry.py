@@ -12,15 +12,16 @@ from acme_manager.domain.alerts.alert import Alert
 from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.endpoints.certificate_rules import has_current_serial
 from acme_manager.domain.endpoints.endpoint import MonitoredEndpoint
-from acme_manager.domain.endpoints.state import EndpointProblemCode, EndpointState
+from acme_manager.domain.endpoints.state import EndpointEvidence, EndpointProblemCode, EndpointState
 from acme_manager.domain.endpoints.status import (
     EndpointStatus,
     build_endpoint_alert,
     build_endpoint_alert_key,
     build_endpoint_reason,
     evaluate_endpoint,
+    list_unmonitored_names,
 )
-from acme_manager.domain.health.health import HealthLevel, HealthProblem, HealthReason, SubjectKind
+from acme_manager.domain.health.health import HealthProblem, HealthReason, SubjectKind
 from acme_manager.errors import AccessDenied, NotFound
 from acme_manager.services.runtime.dependencies import NodeDeps
 from acme_manager.services.state.tables import ReplicatedTable, SharedMapRecords
@@ -115,13 +116,18 @@ class EndpointRegistry:
             if problem.certificate == certificate.key
         ]
 
-    def is_certificate_verified(self, certificate: Certificate) -> bool:
-        """Return True if a certificate has endpoints, and all of them serve its current version without a problem."""
-        states = [status.state for status in self.list_statuses_of_certificate(certificate.key)]
-        return bool(states) and all(
-            state.is_verified and all(has_current_serial(certificate, served.serial) for served in state.certificates)
-            for state in states
-        )
+    def verify_certificate(self, certificate: Certificate) -> EndpointEvidence:
+        """Return what a certificate's endpoints show about the deployment of its current version."""
+        statuses = self.list_statuses_of_certificate(certificate.key)
+        if not all(status.state.is_complete for status in statuses):
+            return EndpointEvidence.NOT_CHECKED
+        if not statuses or list_unmonitored_names(certificate, statuses):
+            return EndpointEvidence.INSUFFICIENT
+        for status in statuses:
+            is_current = all(has_current_serial(certificate, served.serial) for served in status.state.certificates)
+            if status.state.problems or not is_current:
+                return EndpointEvidence.INSUFFICIENT
+        return EndpointEvidence.VERIFIED
 
     async def list_health_problems(self, access: CertificateAccessFilter) -> Sequence[HealthProblem]:
         """Return the visible endpoints that have an outage or are at risk."""
@@ -153,7 +159,7 @@ class EndpointRegistry:
     async def list_unverified_alert_keys(self) -> set[str]:
         """Return the keys of alerts that may be missing only because an endpoint has no result, as after a restart."""
         statuses = CooperativeIterator(tuple(self._statuses.values()))
-        owners = {status.endpoint.owner async for status in statuses if status.health.level is HealthLevel.NOT_VERIFIED}
+        owners = {status.endpoint.owner async for status in statuses if not status.state.has_result}
         return {build_endpoint_alert_key(code, owner) for owner in owners for code in EndpointProblemCode}
 
     def _iter_statuses(self, endpoint_ids: Iterable[str], now: datetime) -> Iterator[EndpointStatus]:

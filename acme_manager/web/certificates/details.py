@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from datetime import datetime
+from functools import partial
 from typing import Any
 from urllib.parse import quote
 
@@ -41,6 +42,7 @@ from acme_manager.domain.certificates.certificate import (
 from acme_manager.domain.certificates.chain import PemBundle
 from acme_manager.domain.certificates.lifetime import describe_shortened_lifetime
 from acme_manager.domain.certificates.titles import build_certificate_page_url, format_certificate_title
+from acme_manager.domain.endpoints.status import list_unmonitored_names
 from acme_manager.domain.health.condition import attempt_from_json
 from acme_manager.domain.health.condition_rules import evaluate_failed_request
 from acme_manager.domain.orders.http_challenge import describe_challenge
@@ -226,6 +228,7 @@ def _build_properties_context(viewer: Viewer, entry: CatalogueEntry, stored: Sto
         "shared_names": services.certificates.shared_names.names_shared_by_new_certificate(record.key),
         "fetches": services.activity.fetches.latest_fetches(record.id),
         "endpoints": list_certificate_endpoints(viewer, record.key),
+        "list_unmonitored_names": partial(list_unmonitored_names, record),
         "get_actor_purpose": services.access.tokens.get_actor_purpose,
         "dane": services.tlsa.build_dane_summary(record),
         "earlier_versions": [

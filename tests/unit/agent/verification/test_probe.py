@@ -38,7 +38,7 @@ SCRIPTS: dict[str, Script] = {
     "": [],
     "smtp": [
         (b"", b"220-mail\r\n220 ready\r\n"),
-        (b"EHLO localhost\r\n", b"250-mail\r\n250-SIZE\r\n250 STARTTLS\r\n"),
+        (b"EHLO [127.0.0.1]\r\n", b"250-mail\r\n250-SIZE\r\n250 STARTTLS\r\n"),
         (b"STARTTLS\r\n", b"220 go on\r\n"),
     ],
     "imap": [(b"", b"* OK [CAPABILITY IMAP4rev2] hello\r\n"), (b"a STARTTLS\r\n", b"* CAPABILITY x\r\na OK begin\r\n")],
@@ -85,10 +85,10 @@ async def test_served_leaf_is_compared_with_the_expected_certificate(protocol: s
     [
         (
             "smtp",
-            [(b"", b"220 x\r\n"), (b"EHLO localhost\r\n", b"250 x\r\n"), (b"STARTTLS\r\n", b"454 no\r\n")],
+            [(b"", b"220 x\r\n"), (b"EHLO [127.0.0.1]\r\n", b"250 x\r\n"), (b"STARTTLS\r\n", b"454 no\r\n")],
             "454 no",
         ),
-        ("smtp", [(b"", b"220 x\r\n"), (b"EHLO localhost\r\n", b"250 x\r\n250 y\r\n")], ""),
+        ("smtp", [(b"", b"220 x\r\n"), (b"EHLO [127.0.0.1]\r\n", b"250 x\r\n250 y\r\n")], ""),
         ("imap", [(b"", b"SSH-2.0\r\n")], "SSH-2.0"),
         ("imap", [(b"", b"* OK\r\n"), (b"a STARTTLS\r\n", b"a BAD what\r\n")], "a BAD what"),
         ("pop3", [(b"", b"x" * 9000)], "not a line"),

@@ -20,6 +20,7 @@ from acme_manager.domain.cluster import formats
 from acme_manager.domain.endpoints.address_policy import LOOPBACK_ONLY
 from acme_manager.domain.endpoints.endpoint import MonitoredEndpoint
 from acme_manager.domain.endpoints.probe_report import AddressProbeReport, EndpointProbeReport
+from acme_manager.errors import AcmeManagerError
 from acme_manager.services.certificate_store.versions import RevokedSerials
 from acme_manager.tls_probe.starttls import TlsUnavailable
 from tests.fakes.hierarchy import make_ca, to_pem
@@ -116,14 +117,23 @@ async def test_one_failed_connection_does_not_resolve_an_outage() -> None:
             assert await monitor.run_checks(hours=1) == ("outage", ["endpoint_expiring"])
 
 
-async def test_missing_ipv6_route_of_the_server_is_no_fault_of_the_endpoint() -> None:
+async def test_skipped_addresses_are_not_verified_and_raise_no_alert() -> None:
     no_route = TlsUnavailable("no answer")
     no_route.__cause__ = OSError("all attempts failed")
     no_route.__cause__.__cause__ = ExceptionGroup("", [OSError(errno.ENETUNREACH, "Network is unreachable")])
     async with open_monitor() as monitor:
-        monitor.network.servers["::1"] = no_route
+        chain = issue_chain()
         await monitor.add()
-        assert await monitor.run_checks() == HEALTHY
+        for servers, reason in (
+            ({"::1": no_route}, "no IPv6 route"),
+            ({"127.0.1.1": chain}, "outside the allowed networks"),
+            ({f"127.0.0.{number}": chain for number in range(2, 19)}, "only 16 of 18 addresses"),
+        ):
+            monitor.network.servers = {"127.0.0.1": chain, **servers}
+            assert await monitor.run_checks(hours=1) == NOT_VERIFIED
+            (endpoint,) = await monitor.send("GET", "endpoints")
+            assert reason in endpoint["skipped_parts"][0]
+            assert not await monitor.list_notified_alerts()
 
 
 async def test_name_that_moves_outside_the_allowed_networks_is_neither_contacted_nor_revealed() -> None:
@@ -146,6 +156,40 @@ async def test_development_server_allows_only_loopback() -> None:
 
 async def get_certificate_level(monitor: Monitor) -> str:
     return (await monitor.send("GET", "certificates"))[0]["health"]["level"]
+
+
+async def test_certificate_is_verified_only_if_every_name_is_checked_completely(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    async with open_monitor() as monitor:
+        services = monitor.api.services
+        monitor.api.world.ca.now = services.clock.now
+        request = {"name": "shop", "issuer": "test", "domain": SHOP, "san": f"*.{SHOP}", "dns_challenge": "x"}
+        issued = await monitor.send("POST", "certificate", request, headers=monitor.api.token(), status=201)
+        monitor.network.servers["127.0.0.1"] = issued["cert"]
+        for name, level in ((SHOP, "not_verified"), (f"www.{SHOP}", "healthy")):
+            await monitor.add(name, allow_untrusted=True)
+            assert await monitor.run_checks() == HEALTHY
+            assert await get_certificate_level(monitor) == level
+
+        def fail_to_read(*_arguments: object) -> None:
+            raise AcmeManagerError("the engine is sealed")
+
+        monkeypatch.setattr(type(services.issuers), "is_private_ca", lambda _self, name: name == "test")
+        monkeypatch.setattr(type(services.private_cas), "get", fail_to_read)
+        await monitor.add(status=200)
+        assert await monitor.run_checks() == NOT_VERIFIED
+        assert "chain was not validated" in (await monitor.send("GET", "endpoints"))[0]["skipped_parts"][0]
+        assert await get_certificate_level(monitor) == "not_verified"
+
+
+async def test_request_can_be_repeated_with_the_scope_that_it_needed() -> None:
+    async with open_monitor() as monitor:
+        for scope, starttls, statuses in ((Scope.CREATE, "", (201, 200)), (Scope.UPDATE, "smtp", (200, 200))):
+            token = monitor.api.token(scope)
+            for status in statuses:
+                body = {"address": f"{SHOP}:25", "starttls": starttls}
+                await monitor.send("POST", "endpoints", body, headers=token, status=status)
 
 
 async def test_endpoints_verify_a_managed_certificate_and_find_an_old_version() -> None:

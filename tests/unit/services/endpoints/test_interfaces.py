@@ -6,6 +6,7 @@ from pathlib import Path
 
 import attrs
 import pytest
+import trio
 import trustme
 from prometheus_client import CollectorRegistry
 from structlog.testing import capture_logs
@@ -17,10 +18,18 @@ from acme_manager.agent.server.report import get_reported_host_name
 from tests.unit.admin_cli.declarative.site import Site, open_site
 from tests.unit.agent.verification.scripted_server import context, long_probe_timeout, server  # noqa: F401 a fixture
 from tests.unit.api.served import open_server
+from tests.unit.api.world import Api
 from tests.unit.services.endpoints.monitoring import LOOPBACK_CONFIG, SHOP, issue_chain, open_monitor
 from tests.unit.web.browser import owner
 
 POP3 = [(b"", b"+OK\r\n"), (b"STLS\r\n", b"+OK\r\n")]
+
+
+async def check_continuously(api: Api) -> None:
+    """Do the work of the leader's worker, which a test node does not run."""
+    while True:
+        await api.services.endpoints.checker.check_due_endpoints()
+        await trio.sleep(0.05)
 
 
 async def test_server_and_agent_check_a_real_service(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -39,10 +48,14 @@ async def test_server_and_agent_check_a_real_service(tmp_path: Path, monkeypatch
 
         address = f"127.0.0.1:{target.port}"
         add = f"add {address} --server-name {SHOP} --owner alice"
-        await run(f"add {address}/pop3 --owner alice")
+        await run(f"add {address}/pop3 --owner alice --no-wait")
         assert "subjectAltName" in await run(f"check {address}", expect=4)
         await run(f"remove {address} --yes")
-        await run(f"{add} --starttls pop3")
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(check_continuously, node.api)
+            assert "select its protocol (--starttls)" in await run(add)
+            assert "Healthy" in await run(f"{add} --starttls pop3")
+            nursery.cancel_scope.cancel()
         assert "Healthy" in await run(f"check {address}")
         await run(f"remove {address} --yes")
 

@@ -39,6 +39,6 @@ async def test_restart_does_not_resolve_the_alert_of_a_broken_endpoint(*, is_rea
             assert await list_sent_kinds() == {"problem"}
             await monitor.run_checks()
 
-        monitor.network.servers = {"127.0.0.1": issue_chain()}
+        monitor.network.servers = {"127.0.0.1": issue_chain(), "127.0.1.1": issue_chain()}  # one address is skipped
         await monitor.run_checks(hours=1)
         assert await list_sent_kinds() == {"problem", "solved"}

@@ -1,0 +1,40 @@
+"""Names the setting that would fix a failed handshake."""
+
+from __future__ import annotations
+
+from acme_manager.tls_probe.handshake import is_ip_address
+from acme_manager.tls_probe.starttls import PlainTextAnswer, ProbeInconclusive, TlsHandshakeRefused, TlsUnavailable
+from acme_manager.tls_probe.target import IMPLICIT_TLS_PORTS, STARTTLS_PROTOCOL_BY_PORT, ProbeTarget
+
+_HTTPS_PORTS = frozenset({443, 8443})
+_ANY_PROTOCOL = "PROTOCOL"
+
+ProbeError = TlsUnavailable | ProbeInconclusive
+
+
+def describe_endpoint_failure(target: ProbeTarget, name: str, error: ProbeError) -> str:
+    """Describe a failed probe of a monitored endpoint, in terms that fit both the web UI and the CLI."""
+    protocol = _suggest_protocol(target, error)
+    if protocol == _ANY_PROTOCOL:
+        return f"{error}. If the service uses STARTTLS, select its protocol (--starttls). Otherwise, check the port"
+    if protocol != target.protocol:
+        if protocol:
+            return f"{error}. Port {target.port} usually needs STARTTLS: select {protocol} (--starttls {protocol})"
+        return f"{error}. Port {target.port} usually needs direct TLS: turn STARTTLS off (omit --starttls)"
+    if isinstance(error, TlsHandshakeRefused):
+        cause = "may require a server name (SNI)" if is_ip_address(name) else "may not know this server name (SNI)"
+        return f"{error}. The service {cause}: remove the endpoint, and add it with the site's name (--server-name)"
+    return str(error)
+
+
+def _suggest_protocol(target: ProbeTarget, error: ProbeError) -> str:
+    """Return the STARTTLS protocol that the target probably needs: empty for direct TLS, or _ANY_PROTOCOL."""
+    if isinstance(error.__cause__, OSError):  # no connection was established
+        return target.protocol
+    if target.port in STARTTLS_PROTOCOL_BY_PORT:
+        return STARTTLS_PROTOCOL_BY_PORT[target.port]
+    if isinstance(error, PlainTextAnswer):
+        return target.protocol or _ANY_PROTOCOL
+    if target.port in IMPLICIT_TLS_PORTS | _HTTPS_PORTS:
+        return ""
+    return target.protocol
