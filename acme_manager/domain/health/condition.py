@@ -269,8 +269,11 @@ class ConditionInputs(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def is_deployment_verified(self) -> bool:
         """Whether the certificate was recently verified wherever it should be served."""
-        if self.endpoint_evidence is EndpointEvidence.NOT_CHECKED:
-            return False
+        return self.is_seen_deployed and self.endpoint_evidence is not EndpointEvidence.NOT_CHECKED
+
+    @property
+    def is_seen_deployed(self) -> bool:
+        """Whether handshakes have found the current version, and no host is outstanding."""
         has_evidence = self.endpoint_evidence is EndpointEvidence.VERIFIED or HostDeploymentStatus.CURRENT in self.hosts
         return has_evidence and not any(use.needs_attention or use is HostDeploymentStatus.UNSEEN for use in self.hosts)
 

@@ -13,6 +13,7 @@ from msgspec.structs import replace
 
 from acme_manager.domain.alerts.runbook import load_runbook_entries
 from acme_manager.domain.alerts.severity import Severity
+from acme_manager.domain.endpoints.state import EndpointEvidence
 from acme_manager.domain.health.condition import (
     FAILED_REQUEST_RETENTION,
     REVOKE_AND_DELETE_REASON,
@@ -456,6 +457,8 @@ def _check_deployment_in_progress(inputs: ConditionInputs, now: datetime) -> Cer
         )
     if set(inputs.hosts) == {HostDeploymentStatus.UNSEEN}:  # such as disconnected hosts, where nothing is in progress
         return None
+    if inputs.is_seen_deployed:  # only the check of an endpoint is missing
+        return None
     if set(inputs.hosts) == {HostDeploymentStatus.INSTALLED}:
         sentence = "The certificate is installed on its hosts, but no agent has seen a service use it yet."
         return CertificateCondition(code=ConditionCode.ARRIVING, severity=Severity.BUSY, sentence=sentence)
@@ -477,6 +480,11 @@ def _build_healthy_condition(inputs: ConditionInputs, _now: datetime) -> Certifi
     if inputs.is_deployment_verified:
         return CertificateCondition(
             code=ConditionCode.FINE, severity=Severity.GOOD, sentence=f"The certificate is deployed. {renewal_note}"
+        )
+    if inputs.endpoint_evidence in _ENDPOINT_GAPS:
+        gap, advice = _ENDPOINT_GAPS[inputs.endpoint_evidence]
+        return CertificateCondition(
+            code=ConditionCode.UNSEEN, severity=Severity.QUIET, sentence=f"{gap} {renewal_note}", advice=advice
         )
     if inputs.has_acme_client:  # agents report only the certificates that they manage
         return CertificateCondition(code=ConditionCode.UNSEEN, severity=Severity.QUIET, sentence=renewal_note)
@@ -525,6 +533,16 @@ _FIX_BY_BLOCKING_SETTING = {
     BlockingSetting.ISSUER: (ConditionRemedy.ISSUER, "unrenewable at issuer"),
     BlockingSetting.CHALLENGE: (ConditionRemedy.CHANGE, "unrenewable challenge"),
     BlockingSetting.DNS_CREDENTIALS: (ConditionRemedy.DNS, "unrenewable credentials"),
+}
+_ENDPOINT_GAPS = {
+    EndpointEvidence.NOT_CHECKED: (
+        "A monitored endpoint of the certificate has not been checked completely.",
+        "Look at the last check of each endpoint that is not verified.",
+    ),
+    EndpointEvidence.NAMES_MISSING: (
+        "Only some names of the certificate have a monitored endpoint.",
+        "Monitor all names of the certificate, and at least one host below each wildcard.",
+    ),
 }
 _VERIFY_DEPLOYMENT_ADVICE = (
     "To verify the deployment, run an agent on the host. If the certificate is served on another address, set 'check' "

@@ -119,10 +119,12 @@ class EndpointRegistry:
     def verify_certificate(self, certificate: Certificate) -> EndpointEvidence:
         """Return what a certificate's endpoints show about the deployment of its current version."""
         statuses = self.list_statuses_of_certificate(certificate.key)
+        if not statuses:
+            return EndpointEvidence.INSUFFICIENT
         if not all(status.state.is_complete for status in statuses):
             return EndpointEvidence.NOT_CHECKED
-        if not statuses or list_unmonitored_names(certificate, statuses):
-            return EndpointEvidence.INSUFFICIENT
+        if list_unmonitored_names(certificate, statuses):
+            return EndpointEvidence.NAMES_MISSING
         for status in statuses:
             is_current = all(has_current_serial(certificate, served.serial) for served in status.state.certificates)
             if status.state.problems or not is_current:

@@ -78,6 +78,22 @@ async def test_server_and_agent_check_a_real_service(tmp_path: Path, monkeypatch
         assert address in await run("list --health healthy")
 
 
+async def test_skipped_names_and_addresses_are_shown_on_the_pages() -> None:
+    async with open_monitor() as monitor:
+        monitor.api.world.ca.now = monitor.api.services.clock.now
+        request = {"name": "shop", "issuer": "test", "domain": SHOP, "san": f"www.{SHOP}"}
+        issued = await monitor.send("POST", "certificate", request, headers=monitor.api.token(), status=201)
+        monitor.network.servers = dict.fromkeys(["127.0.0.1", "127.0.1.1"], issued["cert"])
+        endpoint = await monitor.add(allow_untrusted=True)
+        await monitor.run_checks(hours=2)
+        alice = await owner(monitor.api)
+        for path in ("endpoints", f"endpoint?id={endpoint['id']}"):
+            assert "An address was skipped" in (await alice.get(path)).text
+        page = await alice.get("certificate?owner=alice&name=shop&tab=deployments")
+        assert "has not been checked completely" in str(await monitor.send("GET", "certificates"))
+        assert "No endpoint checks these names: www." in page.text
+
+
 async def test_apply_creates_updates_exports_and_prunes_endpoints() -> None:
     name = f"web/{SHOP}:443 via gateway"
     text = f"""
