@@ -60,6 +60,7 @@ async def run_agent_service(runner: AgentRunner, registry: CollectorRegistry) ->
                 watch_server_for_changes, runner.wait_for_server_change, runner.list_tracker, agent.request_run
             )
             nursery.start_soon(runner.verifier.monitor_file_reads, agent.request_run)
+            nursery.start_soon(runner.verifier.monitor_web_servers, agent.request_run)
             nursery.start_soon(AgentEndpointChecker(runner).check_periodically)
             if flags.cleanup_enabled:
                 nursery.start_soon(agent.request_cleanup_periodically)

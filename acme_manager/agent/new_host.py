@@ -14,6 +14,7 @@ from acme_manager.agent.server.credentials import RenewedTokenStore, build_enrol
 from acme_manager.agent.server.errors import ServerRejectedRequest
 from acme_manager.agent.server.report import get_reported_host_name
 from acme_manager.agent.verification.probe import verify_served_certificate
+from acme_manager.agent.verification.services import LocalServiceProber
 from acme_manager.errors import NotAuthenticated
 from acme_manager.tls_probe.target import parse_probe_target
 
@@ -43,4 +44,7 @@ async def submit_enrollment_token(
 
 async def is_certificate_served(check: str, certificate: str, name: str) -> bool:
     """Return whether a service presents a certificate (PEM). `check` is as in `client-config.yml`."""
-    return not (await verify_served_certificate(parse_probe_target(check), certificate, name=name)).is_failure
+    target = parse_probe_target(check)
+    sites = await LocalServiceProber().find_sites()
+    result = await verify_served_certificate(target, certificate, name=name, site_names=sites.list_names_at(target))
+    return not result.is_failure

@@ -87,9 +87,7 @@ async def record_problems_and_warnings(
     recent_warnings.clear()
     warnings = [f"{entry.text}: {entry.about}" for entry in logged]
     warnings += [f"{CONFIGURATION_WARNING} about {entry.where}: {entry.message}" for entry in prepared.loaded.warnings]
-    warnings += [
-        f"{name}: {result.message}" for name, result in verification.results.items() if result.ok and result.message
-    ]
+    warnings += [f"{name}: {result.message}" for name, result in verification.results.items() if result.lacks_chain]
 
     def without_manual_actions(messages: Sequence[str]) -> tuple[str, ...]:
         return tuple(

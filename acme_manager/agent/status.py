@@ -169,7 +169,8 @@ def _build_status_rows(
         if identity in results:
             served = problems.get(identity) or results[identity].message or "yes"
             row = replace(row, served=served, verification=_probe_result_to_status_code(results[identity]))
-        rows.append(row)
+        notes = results[identity].notes if identity in results else verification.skipped.get(identity)
+        rows.append(replace(row, not_verified=notes or None))
     return rows
 
 
@@ -222,6 +223,8 @@ def _format_tlsa_records(prepared: PreparedRun, row: StatusRow) -> Sequence[str]
 def _probe_result_to_status_code(result: TlsProbeResult) -> str:
     if result.unverified:
         return _NOT_VERIFIED
+    if result.ok and result.lacks_chain:
+        return _NOT_SERVED
     return result.status or _NOT_SERVED
 
 
@@ -264,8 +267,11 @@ def _print_status_table(prepared: PreparedRun, rows: Sequence[StatusRow], to_do:
         )
     table = []
     for row in rows:
-        short_row = replace(row, served=_SERVED_LABELS.get(row.verification or ""), verification=None, tlsa=None)
+        short_row = replace(
+            row, served=_SERVED_LABELS.get(row.verification or ""), verification=None, not_verified=None, tlsa=None
+        )
         explanations = [text for text in (row.served, row.delivered) if text not in {None, "yes"}]
+        explanations += row.not_verified or ()
         if row.delivered not in {None, "yes"}:
             short_row = replace(short_row, delivered=_SEE_BELOW)
         if row.certificate in to_do:

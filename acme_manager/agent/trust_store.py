@@ -30,6 +30,7 @@ from acme_manager.domain.hosts.installed_crl import InstalledCrl, describe_expir
 from acme_manager.domain.private_ca.crl_bundle import BundledCrl, parse_crl_bundle
 from acme_manager.domain.private_ca.retired_root import RetiredRoot
 from acme_manager.domain.times import format_rfc3339
+from acme_manager.net.system_roots import read_system_roots
 from acme_manager.util.files import open_for_atomic_replace
 
 _log = structlog.get_logger(__name__)
@@ -186,6 +187,13 @@ def _parse_root_certificates(pem: str) -> Sequence[x509.Certificate]:
     except (ValueError, x509.InvalidVersion):
         return []
     return certificates if len(certificates) == pem.count("-----BEGIN") else []
+
+
+def read_trusted_roots(certificate_dir: Path | None) -> Sequence[x509.Certificate]:
+    """Return the system's roots, and the roots that the agent has installed. Blocks."""
+    files = certificate_dir.glob(f"*/{_ROOTS_FILE}") if certificate_dir else ()
+    installed = [root for file in files for root in _parse_root_certificates(read_text_or_empty(file))]
+    return [*installed, *read_system_roots()]
 
 
 def _list_issuers_with_installed_crl(certificate_dir: Path) -> Sequence[str]:

@@ -25,7 +25,7 @@ from msgspec.structs import replace
 
 from acme_manager.net.errors import describe_connection_error
 from acme_manager.net.tls import create_unverified_tls_context
-from acme_manager.tls_probe.leaf import ECDSA, RSA, LeafCertificate, read_issuer_expiry
+from acme_manager.tls_probe.leaf import ECDSA, RSA, LeafCertificate
 from acme_manager.tls_probe.starttls import (
     PlainTextAnswer,
     ProbeInconclusive,
@@ -79,7 +79,6 @@ async def fetch_leaf_by_handshake(
         LeafCertificate.from_certificate(leaf),
         lacks_intermediate=not any(leaf.issuer.public_bytes() in chain_der for chain_der in chain),
         chain_pem=chain_pem,
-        issuer_ends=read_issuer_expiry(ssl.DER_cert_to_PEM_cert(der) + chain_pem),
     )
 
 
@@ -137,6 +136,7 @@ _CLONE_NEWNET = 0x40000000  # for setns(2)
 _NO_TLS_REASONS = {"WRONG_VERSION_NUMBER", "HTTP_REQUEST", "UNKNOWN_PROTOCOL"}  # OpenSSL's codes for plain text
 
 
+_PROXY_HEADER = b"PROXY UNKNOWN\r\n"  # the server uses the addresses of the connection itself
 _NO_TLS = "no TLS"
 _NO_ANSWER = "no answer"
 
@@ -201,6 +201,8 @@ async def _connect_and_handshake(
         connection = await open_tcp_connection(check)
     async with connection:
         server_name = _to_sni_hostname(name)
+        if check.proxy_protocol:
+            await connection.send_all(_PROXY_HEADER)
         if check.protocol:
             with trio.move_on_after(_GREETING_TIMEOUT_SECONDS) as greeting:
                 await start_tls(connection, check.protocol, server_name or name)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable, Iterable
 from datetime import datetime
 
 from cryptography import x509
@@ -11,11 +12,13 @@ from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 from cryptography.x509.oid import PublicKeyAlgorithmOID as Key
 from msgspec.structs import replace
 
-from acme_manager.domain.certificates.keys import UNREADABLE_X509, find_limiting_issuer_expiry
+from acme_manager.domain.certificates.client_validation import DefectKind, is_issued_by, validate_as_client
+from acme_manager.domain.certificates.keys import UNREADABLE_X509
 from acme_manager.domain.discovery.pem_files import EXTENSION_PARSE_ERRORS
 from acme_manager.domain.hosts.host_report import MISSING_CHAIN_WARNING
 from acme_manager.domain.hosts.verification import (
     CertificateProperties,
+    is_name_covered,
 )
 
 RSA = "RSA"
@@ -25,9 +28,14 @@ _MISSING_CHAIN_MESSAGE = (
     f"{MISSING_CHAIN_WARNING}, so many clients reject the connection. Set "
     "`bundle: true` on the certificate to get both in one file"
 )
+_CHAIN_NOT_INSTALLED_MESSAGE = (
+    f"{MISSING_CHAIN_WARNING}, so many clients reject the connection. The installed files lack that CA certificate "
+    "too: get a version with its chain from the CA. If a root has signed the certificate directly, add that root to "
+    "this host's trust store"
+)
 _EXPIRED_CHAIN_MESSAGE = (
     f"{MISSING_CHAIN_WARNING}, and sends an expired version of that CA certificate instead. Reload the service, and "
-    "check that the service uses the chain in certificate_dir"
+    "check that the service uses the chain in certificate_dir. If that chain has expired too, renew the certificate"
 )
 
 
@@ -35,9 +43,8 @@ class LeafCertificate(CertificateProperties, frozen=True):
     """A certificate that is installed or served. `key_type` is RSA or ECDSA, or empty for other keys."""
 
     pem: str = ""
-    chain_pem: str = ""  # the certificates that a server has sent after the leaf
+    chain_pem: str = ""  # the certificates after the leaf; if installed: only those of its issuer
     lacks_intermediate: bool = False  # served without its issuer's certificate; if installed: needs none
-    issuer_ends: datetime | None = None  # set if the issuer in the chain does not outlive the leaf
     client_only: bool = False  # its extended key usage excludes servers
 
     @classmethod
@@ -57,32 +64,53 @@ class LeafCertificate(CertificateProperties, frozen=True):
         )
 
     @classmethod
-    def from_pem_chain(cls, pem: str) -> LeafCertificate:
-        """Return the leaf for an installed certificate with its chain (PEM). Raises ValueError."""
-        leaf, *chain = x509.load_pem_x509_certificates(pem.encode())
+    def from_pem_chain(
+        cls, pem: str, read_roots: Callable[[], Iterable[x509.Certificate]] | None = None
+    ) -> LeafCertificate:
+        """Return the leaf for an installed certificate with its chain (PEM). Raises ValueError.
+
+        If the chain lacks the issuer, the roots from `read_roots` decide whether clients need an intermediate.
+        """
+        chain = x509.load_pem_x509_certificates(pem.encode())
+        leaf = chain[0]
+        issuers = [ca for ca in chain if ca.subject == leaf.issuer]
+        if issuers or read_roots is None:
+            is_issued_by_root = all(ca.issuer == ca.subject for ca in issuers)
+        else:
+            is_issued_by_root = any(root.subject == leaf.issuer and is_issued_by(leaf, root) for root in read_roots())
         return replace(
             cls.from_certificate(leaf),
-            lacks_intermediate=all(ca_certificate.issuer == ca_certificate.subject for ca_certificate in chain),
-            issuer_ends=read_issuer_expiry(pem),
+            lacks_intermediate=is_issued_by_root,
+            chain_pem="".join(ca.public_bytes(Encoding.PEM).decode() for ca in issuers),
         )
 
+    @property
+    def wildcards(self) -> list[str]:
+        """The wildcard names, sorted."""
+        return sorted(name for name in self.names if name.startswith("*"))
+
+    def can_serve(self, name: str) -> bool:
+        """Return False if clients reject this certificate for a name, whatever its dates and chain are."""
+        return is_name_covered(self.names, name) and not (self.self_signed or self.client_only)
+
     def describe_missing_chain(self, served: LeafCertificate, server: object, now: datetime) -> str:
-        """Return a warning if `server` serves this installed certificate without its intermediate; otherwise ""."""
-        if self.lacks_intermediate:
+        """Return the problem if `server` serves this installed certificate without a valid intermediate, or else ""."""
+        if self.lacks_intermediate or self.ends <= now:  # an expired certificate needs a renewal first
             return ""
-        if served.lacks_intermediate:
-            return f"{server} {_MISSING_CHAIN_MESSAGE}"
-        if served.issuer_ends and served.issuer_ends <= now < (self.issuer_ends or self.ends):
-            return f"{server} {_EXPIRED_CHAIN_MESSAGE}"
-        return ""
-
-
-def read_issuer_expiry(pem: str) -> datetime | None:
-    """Return when the issuer in a PEM chain expires; None if the issuer outlives the leaf, or can't be read."""
-    try:
-        return find_limiting_issuer_expiry(pem)
-    except UNREADABLE_X509:
-        return None
+        is_missing = served.lacks_intermediate
+        if served.chain_pem:
+            try:
+                chain = x509.load_pem_x509_certificates((served.pem + served.chain_pem).encode())
+                verdict = validate_as_client(chain, now)
+            except UNREADABLE_X509:
+                is_missing = True
+            else:
+                if verdict.describe_defects({DefectKind.CA_EXPIRED}):
+                    return f"{server} {_EXPIRED_CHAIN_MESSAGE}"
+                is_missing = len(verdict.path) == 1
+        if not is_missing:
+            return ""
+        return f"{server} {_MISSING_CHAIN_MESSAGE if self.chain_pem else _CHAIN_NOT_INSTALLED_MESSAGE}"
 
 
 def _extract_certificate_names(certificate: x509.Certificate) -> frozenset[str]:

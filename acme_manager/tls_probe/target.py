@@ -36,6 +36,7 @@ class ProbeTarget(msgspec.Struct, frozen=True, kw_only=True):
     min_timeout: float = 0.0  # in seconds; extends the default timeout for slow devices
     network_namespace: Path | None = None  # of a container on this host
     address: str = ""  # one of the host's IP addresses; empty: any
+    proxy_protocol: bool = False  # the server expects a PROXY header
 
     @property
     def application_protocol(self) -> str:

@@ -35,7 +35,12 @@ class ConfigFiles:
 
     def have_changed(self) -> bool:
         """Return True if a file or folder has changed since it was accessed."""
-        return any(get_file_fingerprints(self._resolve(path)) != known for path, known in self._fingerprints.items())
+        try:
+            return any(
+                get_file_fingerprints(self._resolve(path)) != known for path, known in self._fingerprints.items()
+            )
+        except WebConfigUnreadable:
+            return True
 
     def read_text(self, path: Path) -> str:
         """Return a file's text, with its line endings and any bytes that are not UTF-8. Special files are empty."""

@@ -164,7 +164,7 @@ def _describe_host_setup(host: str, installed: InstalledCertificate, certificate
     if served is None:
         advice = installed.unseen or "The agent has found no service on this host that uses the certificate."
         return HostSetupStatus(host=host, severity=Severity.QUIET, state="installed", advice=advice)
-    if served.ok:
+    if served.ok and not installed.lacks_chain:
         port = installed.check.partition("/")[0].rpartition(":")[2]
         return HostSetupStatus(host=host, severity=Severity.GOOD, state=f"installed · serving{port and f' on :{port}'}")
     advice = (

@@ -167,7 +167,7 @@ def convert_probe_result_for_report(
     """Convert a probe result to its form in a report. `probed_at` is in Unix seconds."""
     return host_report.ServedCertificateProbe(
         ok=result.ok,
-        why=sanitize_report_text(reason),
+        why=sanitize_report_text("; ".join(filter(None, (reason, *result.notes)))),
         serial="" if result.foreign else result.serial,
         at=format_unix_seconds(probed_at),
         not_after=format_rfc3339(result.not_after) if result.not_after and not result.foreign else "",

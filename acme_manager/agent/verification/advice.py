@@ -8,10 +8,17 @@ from datetime import datetime
 from shlex import quote
 
 import trio
+from msgspec.structs import replace
 
+from acme_manager.agent.verification.coverage import CoverageGap, GapKind
 from acme_manager.agent.verification.listeners import TcpListener
-from acme_manager.agent.verification.probe import TlsProbeResult, make_client_only_result
-from acme_manager.agent.verification.services import ServedCertificateObservation
+from acme_manager.agent.verification.observations import ServedCertificateObservation
+from acme_manager.agent.verification.probe import (
+    TlsProbeResult,
+    make_client_only_result,
+    make_unverified_result,
+    select_worst_probe_result,
+)
 from acme_manager.domain.hosts.host_report import REMOVED_NAME_ERROR
 from acme_manager.domain.hosts.verification import ServedNameStatus, is_name_covered
 from acme_manager.domain.text.name_lists import format_truncated_name_list
@@ -24,21 +31,46 @@ _USE_INSTALLED_FILES = "configure it to use the files in certificate_dir"
 
 
 async def combine_observations_into_result(
+    observations: Sequence[ServedCertificateObservation],
+    installed: LeafCertificate,
+    now: datetime,
+    gaps: Sequence[CoverageGap] = (),
+) -> TlsProbeResult | None:
+    """Combine the observations and gaps of one certificate. Return None if no service is known to use it."""
+    messages = {kind: [gap.message for gap in gaps if gap.kind is kind] for kind in GapKind}
+    faults = sorted((observation for observation in observations if not observation.is_current), key=_fault_sort_key)
+    current = [observation for observation in observations if observation.is_current]
+    results = []
+    if messages[GapKind.REFUSED]:
+        results.append(TlsProbeResult(ok=False, message="; ".join(messages[GapKind.REFUSED])))
+    if faults:
+        results.append(await _combine_faults(faults, installed))
+    if current:
+        results.append(_combine_successes(current, installed, now))
+    if messages[GapKind.UNVERIFIED]:
+        results.append(make_unverified_result("; ".join(messages[GapKind.UNVERIFIED])))
+    if not results:
+        return None
+    result = select_worst_probe_result(results)
+    skipped = [] if result.unverified else messages[GapKind.UNVERIFIED]
+    return replace(result, notes=(*skipped, *messages[GapKind.NOTE]))
+
+
+def _combine_successes(
     observations: Sequence[ServedCertificateObservation], installed: LeafCertificate, now: datetime
 ) -> TlsProbeResult:
-    """Combine the observations for the names of one certificate, with one message for each faulty service."""
-    faults = sorted((observation for observation in observations if not observation.is_current), key=_fault_sort_key)
-    if not faults:
-        if installed.client_only:
-            return make_client_only_result(str(observations[0].listener), installed)
-        warnings = dict.fromkeys(
-            installed.describe_missing_chain(observation.leaf, observation.listener, now)
-            for observation in observations
-        )
-        message = "; ".join(filter(None, warnings))
-        return TlsProbeResult(
-            ok=True, status=observations[0].status, message=message, serial=installed.serial, not_after=installed.ends
-        )
+    if installed.client_only:
+        return make_client_only_result(str(observations[0].listener), installed)
+    answers = dict.fromkeys((observation.leaf, str(observation.listener)) for observation in observations)
+    problems = dict.fromkeys(installed.describe_missing_chain(leaf, service, now) for leaf, service in answers)
+    message = "; ".join(filter(None, problems))
+    return TlsProbeResult(
+        ok=True, status=observations[0].status, message=message, serial=installed.serial, not_after=installed.ends
+    )
+
+
+async def _combine_faults(faults: Sequence[ServedCertificateObservation], installed: LeafCertificate) -> TlsProbeResult:
+    """Return the first fault, with one message for each faulty service."""
     by_service: dict[object, ServedCertificateObservation] = {}
     for fault in faults:
         by_service.setdefault(fault.listener.shared_by or str(fault.listener), fault)
@@ -47,22 +79,29 @@ async def combine_observations_into_result(
     return TlsProbeResult(
         ok=False,
         status=first.status,
-        foreign=first.status is ServedNameStatus.FOREIGN,
+        foreign=first.is_rejected,
         message="; ".join(messages),
         serial=first.leaf.serial,
         not_after=first.leaf.ends,
     )
 
 
-def _fault_sort_key(observation: ServedCertificateObservation) -> tuple[bool, datetime]:
-    """Sort predecessors first, beginning with the earliest expiry."""
-    return not observation.needs_reload, observation.leaf.ends
+def _fault_sort_key(observation: ServedCertificateObservation) -> tuple[bool, bool, bool, datetime]:
+    """Sort outages first, then predecessors, each beginning with the earliest expiry."""
+    is_expired = observation.status is ServedNameStatus.EXPIRED
+    return not is_expired, not observation.is_rejected, not observation.needs_reload, observation.leaf.ends
 
 
 async def _describe_wrong_served_certificate(
     observation: ServedCertificateObservation, installed: LeafCertificate
 ) -> str:
     served = observation.leaf
+    if observation.hides_installed:
+        return (
+            f"{observation.listener} has the certificate for {observation.name}, but most clients prefer the "
+            f"{served.key_type} certificate of {format_truncated_name_list(sorted(served.names))} beside it (serial "
+            f"{served.serial}): remove that certificate from the site, and reload the service"
+        )
     if observation.status is ServedNameStatus.FOREIGN:
         if not is_name_covered(installed.names, observation.name):
             return (
@@ -76,7 +115,10 @@ async def _describe_wrong_served_certificate(
             description = "a self-signed certificate"
         else:
             description = f"an unmanaged certificate (serial {served.serial})"
-        return f"{observation.listener} serves {description} for {observation.name}: {_USE_INSTALLED_FILES}"
+        return (
+            f"{observation.listener} serves {description} for {observation.name}: {_USE_INSTALLED_FILES}, and reload "
+            "the service"
+        )
     if observation.listener.shared_by:
         return (
             f"port {observation.listener.port} serves an {observation.status} certificate for {observation.name}, "

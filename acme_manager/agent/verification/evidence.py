@@ -24,6 +24,7 @@ class KnownPort(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     program: str
     protocol: str = ""  # for STARTTLS
     names: frozenset[str] = frozenset()
+    serials: frozenset[str] = frozenset()  # of the served versions, which may share no name with the next version
     is_faulty: bool = False  # the last answer was not the installed certificate
     is_closed: bool = False  # nothing listens on the port
     silent_since: float = 0.0  # Unix time of the first verification without an answer; 0 while the port answers
@@ -85,6 +86,8 @@ class CertificateEvidence(msgspec.Struct, frozen=True, kw_only=True, omit_defaul
             return observed
         if self.host_failure is not None and any(port.is_faulty for port in unconfirmed.values()):
             return self.host_failure
+        if observed is not None and observed.lacks_chain:
+            return observed
         for endpoint, port in unconfirmed.items():
             if not port.is_restarting(unix_now):
                 return make_unverified_result(

@@ -16,6 +16,7 @@ import sys
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
+from ipaddress import ip_address
 from pathlib import Path
 
 import msgspec
@@ -67,6 +68,7 @@ class TcpListener(msgspec.Struct, frozen=True):
     network: Path | None = None  # a container's network namespace; None: the host's
     shared_by: tuple[str, ...] = ()  # describes the independent processes at this address, if there are several
     socket_count: int = 1  # of all processes at this address
+    bound_address: str = ""  # differs from `address` if the socket accepts connections to any address
 
     @property
     def endpoint(self) -> str:
@@ -102,6 +104,7 @@ def find_tcp_listeners() -> list[TcpListener]:
                 program=program,
                 address=_choose_address_to_probe(address, process),
                 port=port,
+                bound_address=address,
                 processes=frozenset((pid, _read_process_start_time(pid)) for pid in holders),
                 network=None if namespace == own_namespace else process / "ns/net",
             )
@@ -133,6 +136,37 @@ def read_process_file(listener: TcpListener, name: str) -> bytes:
         with suppress(OSError):
             return (_PROC / str(pid) / name).read_bytes()
     return b""
+
+
+def find_main_process(listener: TcpListener) -> tuple[Path, int] | None:
+    """Return the /proc folder and start time of the process that has started a listener's workers. Blocks.
+
+    Return None if the processes have exited.
+    """
+    for _, holder in sorted((start_time, pid) for pid, start_time in listener.processes):
+        pid = holder
+        with suppress(OSError):
+            while _read_process_name(pid) == listener.program:
+                parent = int(_read_process_stat_fields(pid)[1])
+                if _read_process_name(parent) != listener.program:
+                    return _PROC / str(pid), _read_process_start_time(pid)
+                pid = parent
+    return None
+
+
+def has_been_reloaded(listener: TcpListener) -> bool:
+    """Return True if a listener's main process or oldest worker has exited. Other workers come and go. Blocks."""
+    oldest = sorted((start_time, pid) for pid, start_time in listener.processes if pid != _SYSTEMD_PID)[:2]
+    return any(_read_process_start_time(pid) != start_time for start_time, pid in oldest)
+
+
+def is_local_address(address: str, listener: TcpListener) -> bool:
+    """Return True if an IP address belongs to the host or container of a listener. Blocks."""
+    parsed = ip_address(address)
+    if parsed.version == 6:
+        return parsed.packed.hex().encode() in read_process_file(listener, "net/if_inet6")
+    local_route = rf"-- {re.escape(address)}\n(?: +/.*\n)* +/32 host LOCAL"
+    return parsed.is_loopback or bool(re.search(local_route.encode(), read_process_file(listener, "net/fib_trie")))
 
 
 def _choose_address_to_probe(address: str, process: Path) -> str:

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import math
 import re
 import socket
 from collections.abc import Collection, Iterable, Sequence
 from contextlib import suppress
 from datetime import datetime
 from functools import partial
+from ipaddress import ip_address
 
 import msgspec
 import trio
@@ -15,9 +17,12 @@ from msgspec.structs import replace
 
 from acme_manager.domain.certificates.keys import hash_pem_text
 from acme_manager.domain.certificates.names import normalize_name
+from acme_manager.domain.hosts.host_report import MISSING_CHAIN_WARNING
 from acme_manager.domain.hosts.verification import (
     ServedNameStatus,
     classify_served_certificate,
+    get_covering_wildcard,
+    is_key_type_pair,
     is_name_covered,
     shares_name,
 )
@@ -37,11 +42,11 @@ from acme_manager.util.concurrency import map_concurrently
 
 RELOAD_WAIT_SECONDS = 10.0  # for a reloaded service, or a device after a deployment, to serve a new certificate
 _OVERDUE_LIFETIME_DIVISOR = 10  # with a tenth of its lifetime left, a certificate is long overdue for renewal
-_MAX_NAMES_PER_CHECK = 25
 _CONFIRMING_HANDSHAKES = 20  # all of them miss one of two servers behind an address once in a million times
 _CONFIRMING_HANDSHAKES_IF_RATE_LIMITED = 2  # for mail servers, file servers and databases
 _CONFIRMATION_TIMEOUT_SECONDS = 30.0
-_WILDCARD_LABELS = ("www", "acme-manager-check")  # a site that often exists, and a name that has no site of its own
+NO_NAME = ""  # a handshake without a server name
+_NAME_A_SITE = "the agent knows no site's name. To verify a site, put its name and port into `check`"
 _DNS_NAME = re.compile(r"(\*\.)?([a-z0-9_-]{1,63}\.)*[a-z0-9_-]{1,63}")
 INITIAL_RETRY_DELAY_SECONDS = 1.0  # doubles each time, because servers ban clients that fail too often
 
@@ -55,9 +60,10 @@ class TlsProbeResult(msgspec.Struct, frozen=True, kw_only=True):
 
     ok: bool  # the expected certificate is served
     unverified: bool = False
-    foreign: bool = False  # the served certificate is unrelated, not an earlier version of the expected one
+    foreign: bool = False  # clients reject the served certificate, whatever its dates are
     status: ServedNameStatus | None = None  # None: no certificate was seen
     message: str = ""
+    notes: tuple[str, ...] = ()  # what was not verified, although no known use of the certificate was skipped
     serial: str = ""  # lower-case hex without separators
     fingerprint: str = ""  # the server's, if it is not the expected one
     not_after: datetime | None = None
@@ -66,6 +72,29 @@ class TlsProbeResult(msgspec.Struct, frozen=True, kw_only=True):
     def is_failure(self) -> bool:
         """True if the server was verified and does not serve the expected certificate."""
         return not (self.ok or self.unverified)
+
+    @property
+    def lacks_chain(self) -> bool:
+        """True if a server sends the expected certificate with a chain that clients reject."""
+        return MISSING_CHAIN_WARNING in self.message
+
+
+def select_worst_probe_result(results: Sequence[TlsProbeResult]) -> TlsProbeResult:
+    """Return the worst result, with all notes: an outage, else another fault, else a server that was not verified."""
+    worst = max(
+        results,
+        key=lambda result: (
+            result.is_failure,
+            result.status is ServedNameStatus.EXPIRED,
+            result.foreign,
+            result.lacks_chain,
+            result.unverified,
+        ),
+    )
+    broken_chain = next((result for result in results if result.lacks_chain), None)
+    if broken_chain and not worst.lacks_chain:
+        worst = replace(worst, message=f"{broken_chain.message}; {worst.message}")
+    return replace(worst, notes=tuple(dict.fromkeys(note for result in results for note in result.notes)))
 
 
 def make_unverified_result(reason: str) -> TlsProbeResult:
@@ -79,63 +108,92 @@ class _ProbeExpectation(msgspec.Struct, frozen=True, kw_only=True):
     leaf: LeafCertificate
     names: Sequence[str]  # to request, in this order
     required_name: str  # must get the leaf; other names may belong to other servers. Empty: any name will do
+    site_names: Collection[str]  # must get a certificate that clients accept
     neighbors: Collection[LeafCertificate]
     now: datetime
 
 
-def list_hostnames_to_probe(names: Iterable[str], taken_names: Collection[str] = ()) -> list[str]:
-    """Return the host names that clients request for the names of a certificate, without addresses and URIs.
+def list_hostnames_to_probe(names: Iterable[str]) -> list[str]:
+    """Return the host names among the names, followed by the wildcards. Addresses, URIs and patterns are left out.
 
-    A wildcard stands for sample names below it, except for `taken_names`, which belong to other certificates.
+    A wildcard is requested as it is written, which reaches the site for all names that have no site of their own.
     """
-    dns_names = sorted(name for name in names if _DNS_NAME.fullmatch(name) and not is_ip_address(name))
-    exact = [name for name in dns_names if not name.startswith("*")]
-    wildcards = [name for name in dns_names if name.startswith("*")]
-    samples = [wildcard.replace("*", label) for wildcard in wildcards for label in _WILDCARD_LABELS]
-    return list(dict.fromkeys(exact + [sample for sample in samples if sample not in taken_names]))
+    dns_names = (name for name in names if _DNS_NAME.fullmatch(name) and not is_ip_address(name))
+    return sorted(dns_names, key=lambda name: (name.startswith("*"), name))
+
+
+def describe_unknown_sites(server: object, leaf: LeafCertificate, verified_names: Collection[str]) -> str:
+    """Return a note about the wildcards below which no name was verified; empty if there is no such wildcard."""
+    verified = sorted(name for name in verified_names if name and not name.startswith("*"))
+    wildcards = sorted(set(leaf.wildcards).difference(map(get_covering_wildcard, verified)))
+    if not wildcards:
+        return ""
+    sites = format_truncated_name_list(verified) if verified else "its default site"
+    return (
+        f"{server} serves the certificate for {sites}. No site "
+        f"below {format_truncated_name_list(wildcards)} was verified there: {_NAME_A_SITE}"
+    )
+
+
+def describe_skipped_names(server: object, names: Sequence[str]) -> str:
+    """Return a note about the names that were not requested from a server."""
+    return f"{server} was not asked for {format_truncated_name_list(names)}, to stay within its connection limits"
 
 
 async def verify_served_certificate(
     check: ProbeTarget,
-    expected_pem: str,
+    expected: LeafCertificate | str,
     *,
     name: str,
+    site_names: Collection[str] | None = None,
     retry_timeout: float = RELOAD_WAIT_SECONDS,
     neighbors: Collection[LeafCertificate] = (),
     now: datetime | None = None,
     confirm: bool = False,
 ) -> TlsProbeResult:
-    """Verify that a server serves the certificate `expected_pem`, whose main name is `name`.
+    """Verify that a server serves the `expected` certificate (a leaf, or PEM), whose main name is `name`.
 
     The host in `check` must get the certificate if the certificate covers that host; otherwise the main name must. No
     other name of the certificate may get an outdated or expired certificate. `neighbors` are the certificates that are
     installed beside it, which may serve some of these names.
 
+    `site_names` are the known names of the server's sites; None for a device, which has no sites. These names replace
+    the main name, and must get a certificate that clients accept. If no site is known for a wildcard, and the default
+    site has another certificate, the result is "not verified".
+
     After a reload, servers may serve the old certificate for a moment, so the check is retried for up to
-    `retry_timeout` seconds. The chain is not validated, but a missing chain is reported.
+    `retry_timeout` seconds. A missing chain is reported.
 
     With `confirm`, a good result needs a series of good handshakes, because several servers may share the address.
     """
-    expectation = _build_probe_expectation(
-        check, LeafCertificate.from_pem_chain(expected_pem), name, neighbors, now or SystemClock().now()
-    )
+    leaf = LeafCertificate.from_pem_chain(expected) if isinstance(expected, str) else expected
+    expectation = _build_probe_expectation(check, leaf, name, site_names or (), neighbors, now or SystemClock().now())
     deadline = trio.current_time() + retry_timeout
     delay = INITIAL_RETRY_DELAY_SECONDS
     while True:
         result = await _verify_all_addresses(check, expectation, confirm=confirm)
         if not result.is_failure or trio.current_time() + delay > deadline:
-            return result
+            break
         await trio.sleep(delay)
         delay *= 2
+    knows_site = expectation.required_name or expectation.site_names or site_names is None or check.application_protocol
+    if result.foreign and leaf.wildcards and not (knows_site or leaf.client_only):
+        return make_unverified_result(
+            f"{check} serves another certificate by default, and no site below "
+            f"{format_truncated_name_list(leaf.wildcards)} was verified: {_NAME_A_SITE}"
+        )
+    return result
 
 
 async def _search_for_wrong_certificate(check: ProbeTarget, expectation: _ProbeExpectation) -> TlsProbeResult | None:
     """Repeat a successful check, and return the first result with a wrong certificate."""
     if expectation.required_name:
         expectation = replace(expectation, names=[expectation.required_name])
-    handshakes = _CONFIRMING_HANDSHAKES_IF_RATE_LIMITED if check.application_protocol else _CONFIRMING_HANDSHAKES
+    rounds = math.ceil(_CONFIRMING_HANDSHAKES / len(expectation.names))
+    if check.application_protocol:
+        rounds = _CONFIRMING_HANDSHAKES_IF_RATE_LIMITED
     with trio.move_on_after(_CONFIRMATION_TIMEOUT_SECONDS):
-        for _ in range(handshakes):
+        for _ in range(rounds):
             result = await _verify_names_on_server(check, expectation)
             if not result.ok:
                 return result if result.serial else None  # the server may limit the rate of connections
@@ -143,11 +201,21 @@ async def _search_for_wrong_certificate(check: ProbeTarget, expectation: _ProbeE
 
 
 def _build_probe_expectation(
-    check: ProbeTarget, leaf: LeafCertificate, main_name: str, neighbors: Collection[LeafCertificate], now: datetime
+    check: ProbeTarget,
+    leaf: LeafCertificate,
+    main_name: str,
+    site_names: Collection[str],
+    neighbors: Collection[LeafCertificate],
+    now: datetime,
 ) -> _ProbeExpectation:
     neighbors = [neighbor for neighbor in neighbors if neighbor.fingerprint != leaf.fingerprint]
     taken_names = {name for neighbor in neighbors for name in neighbor.names}
-    names = list_hostnames_to_probe(leaf.names, taken_names)
+    own_sites = {
+        name
+        for name in site_names
+        if name in leaf.names or (is_name_covered(leaf.names, name) and name not in taken_names)
+    }
+    names = list_hostnames_to_probe(leaf.names | own_sites)
     host = normalize_name(check.host)
     main_name = normalize_name(main_name).lower()
     required_name = ""
@@ -157,12 +225,15 @@ def _build_probe_expectation(
         and (host in leaf.names or host not in taken_names)
     ):
         required_name = host
-    elif not names or (main_name in leaf.names and not main_name.startswith("*")):
+    elif not names or (main_name in (own_sites or leaf.names) and not main_name.startswith("*")):
         required_name = main_name
     if required_name:
         names = list(dict.fromkeys([required_name, *names]))
-    limit = 1 if check.protocol in SINGLE_CERTIFICATE_PROTOCOLS else _MAX_NAMES_PER_CHECK
-    return _ProbeExpectation(leaf=leaf, names=names[:limit], required_name=required_name, neighbors=neighbors, now=now)
+    if check.protocol in SINGLE_CERTIFICATE_PROTOCOLS:
+        names = names[:1]
+    return _ProbeExpectation(
+        leaf=leaf, names=names, required_name=required_name, site_names=own_sites, neighbors=neighbors, now=now
+    )
 
 
 async def _verify_all_addresses(check: ProbeTarget, expectation: _ProbeExpectation, *, confirm: bool) -> TlsProbeResult:
@@ -182,21 +253,32 @@ async def _verify_all_addresses(check: ProbeTarget, expectation: _ProbeExpectati
         return result
     leaf = expectation.leaf
     overdue_threshold = expectation.now + (leaf.ends - leaf.begins) / _OVERDUE_LIFETIME_DIVISOR
-    for address_result in await map_concurrently(partial(_verify_names_on_server, expectation=expectation), targets):
-        if (
-            address_result.is_failure
-            and address_result.not_after
-            and (address_result.foreign or address_result.not_after < overdue_threshold)
-        ):
-            return address_result
-    return result
+    address_results = await map_concurrently(partial(_verify_names_on_server, expectation=expectation), targets)
+    by_address = {
+        target.address: address_result for target, address_result in zip(targets, address_results, strict=True)
+    }
+    reachable_versions = {ip_address(address).version for address in by_address if by_address[address].serial}
+    results = [result]
+    for address, address_result in by_address.items():
+        if address_result.not_after:
+            if address_result.ok or address_result.foreign or address_result.not_after < overdue_threshold:
+                results.append(address_result)
+        elif ip_address(address).version in reachable_versions:
+            results.append(make_unverified_result(f"one address was not verified: {address_result.message}"))
+        else:  # this host or the service may lack IPv6
+            results.append(replace(result, notes=(f"one address was not verified: {address_result.message}",)))
+    return select_worst_probe_result(results)
 
 
 async def _verify_names_on_server(check: ProbeTarget, expectation: _ProbeExpectation) -> TlsProbeResult:
-    """Request each name from one server. Return the first fault, or else the first success."""
-    successes: list[TlsProbeResult] = []
+    """Request each name from one server. Return the first fault, or else the worst success."""
+    successes: dict[str, TlsProbeResult] = {}
     failures: list[TlsProbeResult] = []
-    for name in expectation.names:
+    for index, name in enumerate(expectation.names):
+        if successes and check.application_protocol:  # mail and file servers limit the rate of connections
+            (success,) = successes.values()
+            return replace(success, notes=(describe_skipped_names(check, expectation.names[index:]),))
+        is_site = name in expectation.site_names
         try:
             served = await _fetch_certificate_to_evaluate(check, name, expectation)
         except ProbeInconclusive as error:
@@ -205,33 +287,44 @@ async def _verify_names_on_server(check: ProbeTarget, expectation: _ProbeExpecta
             )
         except TlsUnavailable as error:
             failures.append(TlsProbeResult(ok=False, message=f"{check}: {error}"))
-            if name == expectation.required_name or not isinstance(error, TlsHandshakeRefused):
+            if name == expectation.required_name or is_site or not isinstance(error, TlsHandshakeRefused):
                 return failures[-1]
             continue
         result = _evaluate_served_certificate(check, name, served, expectation)
         if result.ok:
-            successes.append(result)
+            successes[name] = result
+        elif is_site and result.status is ServedNameStatus.FOREIGN and not served.can_serve(name):
+            return replace(result, foreign=True)
         elif name == expectation.required_name or _is_stale_certificate(served, result, expectation):
             return result
         else:
             failures.append(result)
-        if successes and check.application_protocol:  # mail and file servers limit the rate of connections
-            break
-    return (successes or failures)[0]
+    if not successes:
+        return failures[0]
+    result = select_worst_probe_result(list(successes.values()))
+    unknown_sites = "" if check.application_protocol else describe_unknown_sites(check, expectation.leaf, successes)
+    return replace(result, notes=(unknown_sites,)) if unknown_sites else result
 
 
 async def _fetch_certificate_to_evaluate(
     check: ProbeTarget, name: str, expectation: _ProbeExpectation
 ) -> LeafCertificate:
     """Return the certificate to judge for a name. A server may have one certificate for each key type."""
-    default = await fetch_served_certificate(check, name)
+    requested_name = name
+    try:
+        default = await fetch_served_certificate(check, requested_name)
+    except TlsHandshakeRefused:
+        if not name.startswith("*"):
+            raise
+        requested_name = NO_NAME  # some TLS libraries reject an asterisk
+        default = await fetch_served_certificate(check, requested_name)
     key_type = expectation.leaf.key_type
-    if key_type in {"", default.key_type}:
+    if key_type in {"", default.key_type} or not is_key_type_pair(default, expectation.leaf, name):
         return default
     if classify_served_certificate(name, default, expectation.leaf, expectation.now) is ServedNameStatus.EXPIRED:
         return default  # most clients get this certificate, whatever else the server has
     try:
-        return await fetch_served_certificate(check, name, key_type)
+        return await fetch_served_certificate(check, requested_name, key_type)
     except TlsHandshakeRefused:
         return default
 

@@ -31,13 +31,6 @@ _HUNG_SEARCHES = list[Thread]()  # blocked on a file, for example on an unreacha
 _PATH_ARGUMENT = re.compile(rb"(?<=[\0 =])/[^\0 ]+")
 _AGENT_PROGRAM = re.compile(rb"(?:^|/)acme-manager-client\0")
 _GENERIC_NAMES = {"", "systemd", "acme"}  # /etc/systemd and /etc/acme-manager refer to the files of other services
-_TRAILING_COMMENT = re.compile(rb"(?<![^\s;])#.*")
-_SERVER_NAME_DIRECTIVES = (
-    re.compile(rb"(?<![^\s;{}])server_name\s([^;{}]*)"),  # nginx
-    re.compile(rb"^[ \t]*server(?:name|alias)[ \t](.*)", re.MULTILINE),  # Apache
-    re.compile(rb"(?:hdr\(host\)|ssl_fc_sni)[ \t]([^}\n]*)"),  # HAProxy
-)
-_HOSTNAME = re.compile(rb"[\w.*-]+")
 _IGNORED_NAMES = re.compile(r"mtab|set-ups|[.#].*|.*(-available|~|\.(bak|old|orig|save|dpkg-\w+|rpm\w+))")
 
 
@@ -79,17 +72,6 @@ def find_certificates_in_service_settings(listener: TcpListener, folder: Path, i
     return {
         identity for identity in identities if not referenced.isdisjoint((identity, identity.partition("/")[0], ""))
     }
-
-
-def find_server_names_in_service_settings(listener: TcpListener) -> set[str]:
-    """Return the host names for which a running web server has a site. Names in paths and backends don't count."""
-    names = set[str]()
-    for text in _read_service_settings(listener):
-        settings = _TRAILING_COMMENT.sub(b"", text).lower()
-        for directive in _SERVER_NAME_DIRECTIVES:
-            for arguments in directive.findall(settings):
-                names.update(name.decode() for name in _HOSTNAME.findall(arguments))
-    return names
 
 
 def _read_service_settings(listener: TcpListener) -> Iterator[bytes]:

@@ -9,7 +9,7 @@ from __future__ import annotations
 import math
 import os
 from collections import defaultdict
-from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import suppress
 from datetime import datetime
 from functools import partial
@@ -22,27 +22,32 @@ from msgspec.structs import replace
 
 from acme_manager.agent.commands import HookCommand, run_hook_command
 from acme_manager.agent.config.model import AgentConfig, CommonSection, ConfiguredCertificate
-from acme_manager.agent.files.layout import CertificatePaths, get_certificate_paths
+from acme_manager.agent.files.layout import get_certificate_paths
 from acme_manager.agent.metrics import AgentMetrics
 from acme_manager.agent.optional_work import OptionalTask, isolate_optional_task
+from acme_manager.agent.trust_store import read_trusted_roots
 from acme_manager.agent.verification.advice import (
     RELOAD_COMMAND,
     combine_observations_into_result,
     get_reload_instruction,
 )
+from acme_manager.agent.verification.coverage import CoverageGap, GapKind
 from acme_manager.agent.verification.evidence import NO_EVIDENCE, CertificateEvidence
 from acme_manager.agent.verification.evidence_store import EvidenceStore
 from acme_manager.agent.verification.installed import InstalledCertificateIndex
 from acme_manager.agent.verification.listeners import CertificateFileAccessMonitor, LocalServiceId
+from acme_manager.agent.verification.observations import ServedCertificateObservation
 from acme_manager.agent.verification.probe import (
     INITIAL_RETRY_DELAY_SECONDS,
     RELOAD_WAIT_SECONDS,
     TlsProbeResult,
     make_unverified_result,
+    select_worst_probe_result,
     verify_served_certificate,
 )
 from acme_manager.agent.verification.service_config import UnmanagedCertificateScanner
-from acme_manager.agent.verification.services import LocalServiceProber, ServedCertificateObservation
+from acme_manager.agent.verification.services import LocalServiceProber
+from acme_manager.agent.verification.sites import HostSites
 from acme_manager.domain.hosts.verification import ServedNameStatus
 from acme_manager.domain.times import format_utc_time
 from acme_manager.tls_probe.leaf import LeafCertificate
@@ -54,6 +59,7 @@ _log = structlog.get_logger(__name__)
 CHECK_TIMEOUT_SECONDS = 180.0  # for one certificate; mail servers may delay their greeting by a minute
 _HOST_TIMEOUT_SECONDS = 60.0  # for all services of this host
 _FILES_TIMEOUT_SECONDS = 10.0
+_CHANGE_POLL_INTERVAL_SECONDS = 60.0
 _MAX_CONCURRENT_CHECKS = 8
 
 ObservationsByIdentity = Mapping[str, Sequence[ServedCertificateObservation]]
@@ -65,6 +71,7 @@ class DeploymentVerificationResult(msgspec.Struct, frozen=True, kw_only=True):
 
     checked: Mapping[str, TlsProbeResult]  # at the servers in `check`
     on_host: Mapping[str, TlsProbeResult]  # at the services that the agent found itself
+    skipped: Mapping[str, Sequence[str]] = {}  # the gaps of the certificates without a result in `on_host`
     not_revocable: frozenset[str]  # a service serves a predecessor of these certificates, or may do so
     not_seen: frozenset[str] = frozenset()  # server certificates for which verification has found no service
     discovery_complete: bool = False  # all services and files were inspected for unmanaged certificates
@@ -74,7 +81,12 @@ class DeploymentVerificationResult(msgspec.Struct, frozen=True, kw_only=True):
         """The worst result for each certificate."""
         results = dict(self.checked)
         for identity, result in self.on_host.items():
-            results[identity] = select_worst_probe_result([results.get(identity, result), result])
+            checked = results.get(identity, result)
+            # Of equally bad results, the first is chosen. Only the host's result names the misconfigured service.
+            is_misconfigured = result.status is ServedNameStatus.FOREIGN
+            results[identity] = select_worst_probe_result([result, checked] if is_misconfigured else [checked, result])
+        for identity in self.skipped.keys() & results.keys():
+            results[identity] = replace(results[identity], notes=(*results[identity].notes, *self.skipped[identity]))
         return results
 
     @property
@@ -82,7 +94,7 @@ class DeploymentVerificationResult(msgspec.Struct, frozen=True, kw_only=True):
         """The reason why clients don't get a good certificate, by identity. Unverified certificates are left out."""
         problems = {}
         for identity, result in self.results.items():
-            if result.is_failure:
+            if result.is_failure or result.lacks_chain:
                 problems[identity] = result.message
             elif result.status is ServedNameStatus.EXPIRED and result.not_after:
                 problems[identity] = (
@@ -90,19 +102,6 @@ class DeploymentVerificationResult(msgspec.Struct, frozen=True, kw_only=True):
                     f"Renew it: acme-manager-client renew {quote(identity)}"
                 )
         return problems
-
-
-def select_worst_probe_result(results: Iterable[TlsProbeResult]) -> TlsProbeResult:
-    """Return the worst result: a fault, else a server that could not be verified, else a warning."""
-    return max(
-        results,
-        key=lambda result: (
-            result.is_failure,
-            result.status is ServedNameStatus.EXPIRED,
-            result.unverified,
-            bool(result.message),
-        ),
-    )
 
 
 class DeploymentVerifier:
@@ -118,6 +117,7 @@ class DeploymentVerifier:
         self._just_read: set[str] = set()  # certificates that a service with a predecessor has opened
         self._reloads: set[tuple[str, LeafCertificate]] = set()  # commands that have run, and for which version
         self._identities_with_metric: set[str] = set()
+        self._is_watching = False  # no change of a web server was noticed since the last verification
         self._wake: Callable[[], None] = lambda: None
 
     async def monitor_file_reads(self, wake: Callable[[], None]) -> None:
@@ -125,6 +125,15 @@ class DeploymentVerifier:
         self._wake = wake
         with isolate_optional_task(OptionalTask.DISCOVERY, self._metrics, math.inf):
             await self._access_monitor.run()
+
+    async def monitor_web_servers(self, wake: Callable[[], None]) -> None:
+        """Until cancelled, `wake` the agent when a web server was reloaded, or its configuration has changed."""
+        while True:
+            await trio.sleep(_CHANGE_POLL_INTERVAL_SECONDS)
+            with isolate_optional_task(OptionalTask.VERIFICATION, self._metrics, _HOST_TIMEOUT_SECONDS):
+                if self._is_watching and await self.prober.have_services_changed():
+                    self._is_watching = False
+                    wake()
 
     def _on_certificate_file_read(self, service: LocalServiceId, identity: str) -> None:
         if self.prober.record_file_read(service, identity):
@@ -154,14 +163,18 @@ class DeploymentVerifier:
             return DeploymentVerificationResult(checked={}, on_host={}, not_revocable=frozenset())
         leaves: Mapping[str, LeafCertificate] = {}
         stored: Mapping[str, CertificateEvidence] = {}
+        sites = HostSites()
         task = OptionalTask.VERIFICATION if with_check or common.verify else OptionalTask.DISCOVERY
         with isolate_optional_task(task, self._metrics, _HOST_TIMEOUT_SECONDS) as outcome:
             stored = await self._load_evidence(common)
             leaves = await self._read_installed_leaves(common, identities)
+            if with_check:
+                sites = await self.prober.find_sites()
         evidence: _Evidence = defaultdict(CertificateEvidence, stored)
         run_check = partial(
             self._probe_configured_servers,
             common=common,
+            sites=sites,
             neighbors=leaves.values(),
             changed=changed,
             now=now,
@@ -173,22 +186,29 @@ class DeploymentVerifier:
         }
         not_revocable = {identity for identity, result in checked.items() if not result.ok}
         on_host: Mapping[str, TlsProbeResult] = {}
+        skipped: Mapping[str, Sequence[str]] = {}
         files_read = False
         if not common.discover:
             self._unmanaged = {}
         elif not outcome.failure:
             files_read = await self._discover_unmanaged_certificate_files(common)
         if common.verify and not outcome.failure:
-            verified = {identity for identity, result in checked.items() if result.ok}
             reload = not read_only and common.reload and common.cmd_enabled
             # Each step has its own timeout, so that a reload command is never interrupted early.
             with isolate_optional_task(OptionalTask.VERIFICATION, self._metrics, math.inf) as outcome:
                 installed = InstalledCertificateIndex(
                     leaves, self._unmanaged, now, folder=common.certificate_dir, evidence=stored
                 )
-                observations = await self._observe_local_services(common, installed, changed, verified, reload=reload)
+                observations = await self._observe_local_services(common, installed, changed, reload=reload)
                 on_host = await self._conclude_from_observations(leaves, observations, evidence, now)
+                skipped = {
+                    identity: [gap.message for gap in gaps]
+                    for identity, gaps in self.prober.gaps.items()
+                    if identity not in on_host
+                }
+                self._is_watching = True
                 not_revocable |= self.prober.outdated_identities
+                not_revocable |= {identity for identity, result in on_host.items() if result.unverified}
                 not_revocable |= {
                     identity for identity in identities if evidence[identity].find_unconfirmed_ports(now.timestamp())
                 }
@@ -199,7 +219,6 @@ class DeploymentVerifier:
             on_host = {
                 identity: evidence[identity].host_failure or make_unverified_result(outcome.failure)
                 for identity in identities
-                if identity not in checked or evidence[identity].host_failure
             }
             not_revocable |= set(identities)
         if not read_only:
@@ -209,6 +228,7 @@ class DeploymentVerifier:
         verification = DeploymentVerificationResult(
             checked=checked,
             on_host=on_host,
+            skipped=skipped,
             not_revocable=frozenset(not_revocable),
             not_seen=frozenset(identities if common.verify else ()) - for_clients - seen,
             discovery_complete=files_read and not outcome.failure,
@@ -237,12 +257,9 @@ class DeploymentVerifier:
                 observed = observations.get(identity, ())
                 known = stored.get(identity, NO_EVIDENCE)
                 known = known.with_survey(fresh_prober.survey_ports(known.ports, observed), now.timestamp())
-                for endpoint, port in known.find_unconfirmed_ports(now.timestamp()).items():
-                    if not port.is_closed:
-                        reasons[identity] = (
-                            f"{port.program} may still serve the certificate at {endpoint}, but does not answer: "
-                            "check the service's log"
-                        )
+                silent_service = _describe_silent_service(known, fresh_prober.gaps.get(identity, ()), now)
+                if silent_service:
+                    reasons[identity] = silent_service
                 for observation in observed:
                     if not observation.is_current and observation.leaf.fingerprint in remaining_fingerprints:
                         continue  # the service uses another entry with the same names
@@ -280,6 +297,7 @@ class DeploymentVerifier:
         certificate: ConfiguredCertificate,
         *,
         common: CommonSection,
+        sites: HostSites,
         neighbors: Collection[LeafCertificate],
         changed: Collection[str],
         now: datetime,
@@ -293,8 +311,9 @@ class DeploymentVerifier:
             try:
                 expected = await run_folder_io_in_thread(
                     DeploymentVerifier,
-                    _read_certificate_with_chain,
-                    get_certificate_paths(common, certificate.identity),
+                    _read_installed_leaf,
+                    common,
+                    certificate.identity,
                     timeout=math.inf,
                 )
             except FileNotFoundError:
@@ -302,14 +321,17 @@ class DeploymentVerifier:
             retry_timeout = RELOAD_WAIT_SECONDS if certificate.identity in changed else 0.0
             verify = partial(
                 verify_served_certificate,
-                expected_pem=expected,
+                expected=expected,
                 name=certificate.domain,
                 retry_timeout=retry_timeout,
                 neighbors=neighbors,
                 confirm=certificate.identity in changed or bool(known.check_failures),
                 now=now,
             )
-            results = await map_concurrently(verify, [parse_probe_target(address) for address in addresses])
+            results = await map_concurrently(
+                lambda target: verify(target, site_names=sites.list_names_at(target)),
+                [parse_probe_target(address) for address in addresses],
+            )
         if outcome.failure:
             results = [make_unverified_result(outcome.failure)] * len(addresses)
         known = known.with_check_results(dict(zip(addresses, results, strict=True)))
@@ -334,7 +356,7 @@ class DeploymentVerifier:
             for identity in identities:
                 paths = get_certificate_paths(common, identity)
                 with suppress(OSError, ValueError):  # the run itself reports missing and damaged files
-                    leaves[identity] = LeafCertificate.from_pem_chain(_read_certificate_with_chain(paths))
+                    leaves[identity] = _read_installed_leaf(common, identity)
                     self._access_monitor.watch_certificate_files(identity, paths.list_public_paths())
             return leaves
 
@@ -360,16 +382,15 @@ class DeploymentVerifier:
         common: CommonSection,
         installed: InstalledCertificateIndex,
         changed: Collection[str],
-        verified: Collection[str],
         *,
         reload: bool,
     ) -> ObservationsByIdentity:
         expected = {*changed, *self._just_read}
         self._just_read.clear()
-        observations = await self._probe_until_served(installed, expected, verified)
+        observations = await self._probe_until_served(installed, expected)
         reloaded = await self._reload_outdated_services(common, installed, observations) if reload else ()
         if reloaded:
-            observations = await self._probe_until_served(installed, reloaded, verified)
+            observations = await self._probe_until_served(installed, reloaded)
         return observations
 
     async def _conclude_from_observations(
@@ -385,7 +406,8 @@ class DeploymentVerifier:
             observed = observations.get(identity, ())
             known = evidence[identity]
             known = known.with_survey(self.prober.survey_ports(known.ports, observed), now.timestamp())
-            observed_result = await combine_observations_into_result(observed, leaf, now) if observed else None
+            gaps = self.prober.gaps.get(identity, ())
+            observed_result = await combine_observations_into_result(observed, leaf, now, gaps)
             result = known.conclude(observed_result, now.timestamp())
             evidence[identity] = replace(known, host_failure=result if result and result.is_failure else None)
             if result is not None:
@@ -393,14 +415,14 @@ class DeploymentVerifier:
         return results
 
     async def _probe_until_served(
-        self, installed: InstalledCertificateIndex, expected: Collection[str], verified: Collection[str]
+        self, installed: InstalledCertificateIndex, expected: Collection[str]
     ) -> ObservationsByIdentity:
         """Probe until services serve the `expected` certificates, or RELOAD_WAIT_SECONDS pass. Raises TooSlowError."""
         deadline = trio.current_time() + RELOAD_WAIT_SECONDS
         delay = INITIAL_RETRY_DELAY_SECONDS
         while True:
             with trio.fail_after(_HOST_TIMEOUT_SECONDS):
-                observations = await self.prober.probe_services(installed, expected, verified)
+                observations = await self.prober.probe_services(installed, expected)
             waiting = any(
                 not observation.is_current for identity in expected for observation in observations.get(identity, ())
             )
@@ -454,9 +476,25 @@ class DeploymentVerifier:
         self._metrics.served.remove_stale_series()
 
 
-def _read_certificate_with_chain(paths: CertificatePaths) -> str:
-    """Return an installed certificate with its chain. Blocks. Raises OSError."""
-    return paths.certificate.read_text() + (paths.chain.read_text() if paths.chain.exists() else "")
+def _read_installed_leaf(common: CommonSection, identity: str) -> LeafCertificate:
+    """Return an installed certificate with its chain. Blocks. Raises OSError and ValueError."""
+    paths = get_certificate_paths(common, identity)
+    pem = paths.certificate.read_text() + (paths.chain.read_text() if paths.chain.exists() else "")
+    return LeafCertificate.from_pem_chain(pem, partial(read_trusted_roots, common.certificate_dir))
+
+
+def _describe_silent_service(known: CertificateEvidence, gaps: Sequence[CoverageGap], now: datetime) -> str:
+    """Return which service may use a certificate without the agent seeing that; empty if there is none."""
+    for endpoint, port in known.find_unconfirmed_ports(now.timestamp()).items():
+        if not port.is_closed:
+            return (
+                f"{port.program} may still serve the certificate at {endpoint}, but does not answer: check the "
+                "service's log"
+            )
+    for gap in gaps:
+        if gap.kind is GapKind.UNVERIFIED:
+            return f"a service may still serve the certificate: {gap.message}"
+    return ""
 
 
 def _serves_version_of_certificate(observation: ServedCertificateObservation, installed: LeafCertificate) -> bool:

@@ -40,6 +40,8 @@ ReportComparisonKey = tuple[object, ...]
 class ServedCertificateProbe:
     """The certificate that a service presented to the agent's TLS probe. If `ok` is false, `why` is the error.
 
+    If `ok` is true, `why` may report a missing chain, or say what the agent could not verify.
+
     `at` is the time of the probe, and `not_after` is the certificate's expiry, both in RFC 3339.
     """
 
@@ -54,11 +56,6 @@ class ServedCertificateProbe:
     def shown(self) -> bool:
         """Whether the service presented a certificate that came from this server."""
         return self.ok or bool(self.serial or self.fingerprint)
-
-    @property
-    def lacks_chain(self) -> bool:
-        """Whether the service presented the installed certificate without its intermediate."""
-        return self.ok and MISSING_CHAIN_WARNING in self.why
 
     @property
     def lacks_name(self) -> bool:
@@ -103,6 +100,11 @@ class InstalledCertificate:
     def never_delivered(self) -> bool:
         """Whether this is a destination that has neither received nor served any version of the certificate."""
         return not self.fingerprint and not (self.served is not None and self.served.shown)
+
+    @property
+    def lacks_chain(self) -> bool:
+        """Whether a service presented the installed certificate without a valid intermediate."""
+        return self.served is not None and MISSING_CHAIN_WARNING in self.served.why
 
     def build_certificate_key(self, owner: str) -> str:
         """Return the certificate's key (CertificateId.key)."""

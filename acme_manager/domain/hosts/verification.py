@@ -62,16 +62,14 @@ def classify_served_certificate(
 def is_successor_for_name(managed: CertificateProperties, served: CertificateProperties, name: str) -> bool:
     """Return True if the managed certificate is the successor of the served certificate for a name.
 
-    Key types and the other names don't matter. Two kinds of certificates from another CA are not predecessors: a
-    self-signed certificate, which is usually a placeholder, and a wildcard certificate that lists no managed name.
+    Key types and the other names don't matter. Two kinds of certificates are not predecessors: a self-signed
+    placeholder, and a wildcard certificate that lists no managed name.
     """
     if not (is_name_covered(managed.names, name) and is_name_covered(served.names, name)):
         return False
     if managed.begins < served.begins:
         return False
-    if served.issuer and served.issuer == managed.issuer:
-        return True
-    if served.self_signed:
+    if served.self_signed and not (served.issuer and served.issuer == managed.issuer):
         return False
     return any(is_name_covered(managed.names, served_name) for served_name in served.names)
 
@@ -79,6 +77,12 @@ def is_successor_for_name(managed: CertificateProperties, served: CertificatePro
 def shares_name(first: CertificateProperties, second: CertificateProperties) -> bool:
     """Return True if both certificates list the same name. Overlap through a wildcard doesn't count."""
     return not first.names.isdisjoint(second.names)
+
+
+def is_key_type_pair(first: CertificateProperties, second: CertificateProperties, name: str) -> bool:
+    """Return True if two certificates are alternatives for a name: both list the name, or both have its wildcard."""
+    both_cover_name = is_name_covered(first.names, name) and is_name_covered(second.names, name)
+    return both_cover_name and (name in first.names) == (name in second.names)
 
 
 def find_closest_managed_certificate(

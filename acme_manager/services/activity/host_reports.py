@@ -319,7 +319,7 @@ class HostReportRegistry:
             has_revoked_version=status.is_outdated and self.has_revoked_version(installed, certificate),
             has_untrusted_version=status.is_outdated and self.has_untrusted_version(installed, certificate),
             has_leaked_version=status.is_outdated and self.has_leaked_version(installed, certificate),
-            lacks_chain=installed.served is not None and installed.served.lacks_chain,
+            lacks_chain=installed.lacks_chain,
             predecessor_expiry=installed.served.end if installed.served and status.is_outdated else None,
         )
 
@@ -331,7 +331,7 @@ class HostReportRegistry:
         delivered = host.report.redelivers or not installed.check  # only agents run checks
         outdated = self.is_outdated(installed, certificate)
         if outdated and not self._is_host_down_since_renewal(host, installed, certificate):
-            if served and served.why and delivered:
+            if served and served.why and delivered and (host.report.redelivers or not served.ok):
                 return HostDeploymentStatus.REFUSED
             return (
                 HostDeploymentStatus.NOT_SERVED if served and not served.shown else HostDeploymentStatus.NOT_INSTALLED

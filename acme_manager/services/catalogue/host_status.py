@@ -71,6 +71,8 @@ class HostDeployment(msgspec.Struct, frozen=True, kw_only=True):
             return "Key exposed on host"
         if self.untrusted and not self.revoked:
             return "Untrusted on host"
+        if self.use is HostDeploymentStatus.CURRENT and self.installed.lacks_chain and not self.revoked:
+            return "Chain not served"
         return "Revoked on host" if self.revoked else HOST_USE_LABELS[self.display_state]
 
     @property
@@ -146,11 +148,9 @@ class HostStatus(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def unverifiable_certificates(self) -> Sequence[HostDeployment]:
-        """The certificates that a program reports as delivered, and that the agent can't verify."""
+        """The certificates whose verification the agent reports as failed or incomplete."""
         unverified = (deployment for deployment in self.certificates if deployment.use is HostDeploymentStatus.UNSEEN)
-        return [
-            deployment for deployment in unverified if deployment.installed.unseen and not deployment.installed.check
-        ]
+        return [deployment for deployment in unverified if deployment.installed.unseen]
 
     @property
     def expiring_crls(self) -> Sequence[HostCrl]:
@@ -369,7 +369,7 @@ class HostEvaluator:
             severity = Severity.BAD
         elif use is HostDeploymentStatus.CURRENT:
             if facts.validity is None or facts.validity.end > now:
-                severity = Severity.GOOD
+                severity = Severity.BAD if installed.lacks_chain else Severity.GOOD
             else:
                 severity = Severity.BAD
                 until = facts.validity.end

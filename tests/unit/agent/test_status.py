@@ -10,7 +10,7 @@ import pytest
 
 from acme_manager.agent.run import COMMAND_FAILED, INCOMPLETE, OK, UNREACHABLE
 from acme_manager.agent.subcommands import AgentSubcommands
-from acme_manager.agent.verification import services, verifier
+from acme_manager.agent.verification import port_probes, services, verifier
 from acme_manager.agent.verification.listeners import LocalServiceId, TcpListener
 from acme_manager.tls_probe.leaf import LeafCertificate
 from tests.unit.agent.world import Host, host
@@ -32,7 +32,7 @@ def serve_installed_version(host: Host, monkeypatch: pytest.MonkeyPatch) -> None
     listener = TcpListener(LocalServiceId(session=7), "dovecot", "127.0.0.1", 993, frozenset())
     served = LeafCertificate.from_pem_chain(host.text(f"{NAME}.crt") + host.text(f"{NAME}.ca.crt"))
     monkeypatch.setattr(services, "find_tcp_listeners", lambda: [listener])
-    monkeypatch.setattr(services, "fetch_served_certificate", AsyncMock(return_value=served))
+    monkeypatch.setattr(port_probes, "fetch_served_certificate", AsyncMock(return_value=served))
     monkeypatch.setattr(verifier, "RELOAD_WAIT_SECONDS", 0)
 
 

@@ -177,6 +177,9 @@ class Server:
         ca, root = (x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, common_name)]) for common_name in ("CA", "Root"))
         request = x509.load_pem_x509_csr(base64.b64decode(params["csr"]))
         certificate = self._signed(request.subject, request.public_key(), ca, request.extensions)
+        intermediate = self._signed(ca, self._key.public_key(), root)
+        if params.get("bundle"):
+            certificate += intermediate
         return StoredCertificate(
             certificate=certificate_from_json(
                 {
@@ -189,7 +192,7 @@ class Server:
                 }
             ),
             cert=certificate,
-            ca_issuer=self._signed(ca, self._key.public_key(), root),
+            ca_issuer=intermediate,
         )
 
     def _signed(

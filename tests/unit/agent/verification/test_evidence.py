@@ -12,8 +12,9 @@ import pytest
 from acme_manager.agent.files.layout import EVIDENCE_FILE_PREFIX
 from acme_manager.agent.run import INCOMPLETE, OK
 from acme_manager.agent.subcommands import AgentSubcommands
-from acme_manager.agent.verification import probe, service_config, services, verifier
+from acme_manager.agent.verification import port_probes, probe, services, verifier
 from acme_manager.agent.verification.listeners import LocalServiceId, TcpListener
+from acme_manager.agent.verification.sites import HostSites, PortSites
 from acme_manager.tls_probe.leaf import LeafCertificate
 from acme_manager.tls_probe.starttls import ProbeInconclusive, TlsHandshakeRefused, TlsUnavailable
 from tests.unit.agent.world import Host, host
@@ -38,7 +39,7 @@ class Machine:
 
     @property
     def installed(self) -> LeafCertificate:
-        return LeafCertificate.from_pem_chain(self.host.text(f"{NAME}.crt"))
+        return LeafCertificate.from_pem_chain(self.host.text(f"{NAME}.crt") + self.host.text(f"{NAME}.ca.crt"))
 
     def list_listeners(self) -> list[TcpListener]:
         listeners = []
@@ -85,7 +86,7 @@ class Machine:
 def machine(host: Host, monkeypatch: pytest.MonkeyPatch) -> Machine:
     machine = Machine(host)
     monkeypatch.setattr(services, "find_tcp_listeners", machine.list_listeners)
-    monkeypatch.setattr(services, "fetch_served_certificate", machine.handshake)
+    monkeypatch.setattr(port_probes, "fetch_served_certificate", machine.handshake)
     monkeypatch.setattr(probe, "fetch_served_certificate", machine.handshake)
     monkeypatch.setattr(verifier, "RELOAD_WAIT_SECONDS", 0)
     return machine
@@ -191,9 +192,10 @@ async def test_damaged_file_is_replaced_by_a_run_but_not_by_status(machine: Mach
     assert "127.0.0.1:443" in file.read_text()
 
 
-async def drop_name(machine: Machine, monkeypatch: pytest.MonkeyPatch, settings: list[bytes]) -> None:
-    """Install a version without api.example.com. The web server, which has these `settings`, is not reloaded."""
-    monkeypatch.setattr(service_config, "_read_service_settings", lambda _listener: settings)
+async def drop_name(machine: Machine, monkeypatch: pytest.MonkeyPatch, site_names: set[str]) -> None:
+    """Install a version without api.example.com. The web server, which has these sites, is not reloaded."""
+    sites = PortSites(has_tls=True, names=site_names)
+    monkeypatch.setattr(services, "locate_sites", lambda listeners, _: HostSites(dict.fromkeys(listeners, sites)))
     machine.host.configure({**WWW, "san": "api.example.com"})
     await machine.host.run()
     machine.answers = {WEB: [machine.installed]}
@@ -205,8 +207,8 @@ async def drop_name(machine: Machine, monkeypatch: pytest.MonkeyPatch, settings:
 
 @pytest.mark.parametrize("fix", ["retire the name", "add the name", "another certificate", "delete the results"])
 async def test_dropped_name_of_a_configured_site_is_a_failure_until_fixed(machine: Machine, monkeypatch, fix) -> None:
-    settings = [b"server{server_name www.example.com\n  api.example.com;}"]
-    await drop_name(machine, monkeypatch, settings)
+    site_names = {"www.example.com", "api.example.com"}
+    await drop_name(machine, monkeypatch, site_names)
     for answer in (machine.installed, TIMEOUT, machine.installed):
         machine.answers[WEB] = [answer]
         assert await machine.verify(minutes_later=60) == "failure"
@@ -215,7 +217,7 @@ async def test_dropped_name_of_a_configured_site_is_a_failure_until_fixed(machin
         assert "serial" not in served, "with a serial number, the server sees an old version instead of an outage"
 
     if fix == "retire the name":
-        settings.clear()
+        site_names.remove("api.example.com")
     elif fix == "add the name":
         machine.host.configure({**WWW, "san": "api.example.com"})
         await machine.host.run()
@@ -226,23 +228,7 @@ async def test_dropped_name_of_a_configured_site_is_a_failure_until_fixed(machin
         async def select_by_name(_target, name, *_) -> LeafCertificate:
             return separate if name in separate.names else machine.installed
 
-        monkeypatch.setattr(services, "fetch_served_certificate", select_by_name)
+        monkeypatch.setattr(port_probes, "fetch_served_certificate", select_by_name)
     else:
         next(machine.host.certificates.glob(f"{EVIDENCE_FILE_PREFIX}*")).unlink()
     assert await machine.verify() == "deployed"
-
-
-@pytest.mark.parametrize(
-    ("settings", "expected"),
-    [
-        (b"  ServerAlias API.example.com", "failure"),
-        (b"use_backend api if { hdr(host) -i api.example.com }", "failure"),
-        (b"server_name old-api.example.com # api.example.com\n; proxy_pass https://api.example.com;", "deployed"),
-    ],
-)
-async def test_dropped_name_counts_only_as_the_name_of_a_site(
-    machine: Machine, monkeypatch, settings, expected
-) -> None:
-    await drop_name(machine, monkeypatch, [settings])
-    machine.answers[WEB] = [machine.installed]
-    assert await machine.verify() == expected

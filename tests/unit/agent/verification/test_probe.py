@@ -233,9 +233,12 @@ async def test_wrong_certificate_on_any_address_is_a_mismatch() -> None:
         for host, other in theirs.items():
             await stack.enter_async_context(server(context(other), host=f"127.0.0.{host}", port=at.port))
         name, others = ProbeTarget(host="www.example.test", port=at.port), ("127.0.0.2", "127.0.0.3")
-        for last, expected_error in (("127.0.0.4", ""), ("127.0.0.5", "instead of"), ("127.0.0.6", "for shop.test)")):
-            # Nothing listens on .4.
-            trio.socket.set_custom_hostname_resolver(Names("127.0.0.4", LOCALHOST, *others, last))
+        trio.socket.set_custom_hostname_resolver(Names("127.0.0.4", LOCALHOST))  # nothing listens on .4
+        partly_served = await run_probe(name, "", pem(server_leaf))
+        assert partly_served.unverified
+        assert "at 127.0.0.4: no answer" in partly_served.message
+        for last, expected_error in ((LOCALHOST, ""), ("127.0.0.5", "instead of"), ("127.0.0.6", "for shop.test)")):
+            trio.socket.set_custom_hostname_resolver(Names(LOCALHOST, *others, last))
             served = await run_probe(name, "", pem(server_leaf))
             assert (served.ok, expected_error in served.message) == (not expected_error, True), served.message
             assert not expected_error or served.message.startswith(f"{name} at {last} serves a different certificate")
@@ -296,7 +299,7 @@ async def test_previous_intermediate_is_not_accepted(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("name", "expected_sni"),
     [
-        ("*.example.test", ["www.example.test", "acme-manager-check.example.test"]),
+        ("*.example.test", ["*.example.test"]),
         ("bücher.test", ["xn--bcher-kva.test"]),
         ("192.0.2.1", [None]),
     ],

@@ -10,12 +10,13 @@ import trio
 from msgspec.structs import replace
 from trio.testing import MockClock
 
-from acme_manager.agent.verification import services
+from acme_manager.agent.verification import port_probes, services
 from acme_manager.agent.verification.advice import combine_observations_into_result
 from acme_manager.agent.verification.evidence import CertificateEvidence, KnownPort
 from acme_manager.agent.verification.installed import InstalledCertificateIndex
 from acme_manager.agent.verification.listeners import LocalServiceId, TcpListener
 from acme_manager.agent.verification.services import LocalServiceProber
+from acme_manager.agent.verification.sites import HostSites, PortSites
 from acme_manager.domain.hosts.verification import ServedNameStatus
 from acme_manager.tls_probe.leaf import LeafCertificate
 from acme_manager.tls_probe.starttls import TlsHandshakeRefused, TlsUnavailable
@@ -41,6 +42,7 @@ class Host:
     listeners: list[TcpListener] = attrs.field(factory=list)
     presented: dict[tuple[int, str], LeafCertificate] = attrs.field(factory=dict)
     probes: list[tuple[int, str]] = attrs.field(factory=list)
+    site_names: dict[int, set[str]] = attrs.field(factory=dict)  # by port
     strict_ports: tuple[int, ...] = ()  # they refuse handshakes for unknown names
     sights: LocalServiceProber = attrs.field(factory=LocalServiceProber)
 
@@ -52,11 +54,19 @@ class Host:
         self.listeners.append(TcpListener(service, service.unit, "127.0.0.1", port, holders))
         self.presented |= {(port, name.replace("_", ".")): certificate for name, certificate in presented.items()}
 
+    def locate_sites(self, listeners, _configs) -> HostSites:
+        names = {listener: self.site_names.get(listener.port, set()) for listener in listeners}
+        return HostSites(
+            {listener: PortSites(has_tls=bool(names[listener]), names=names[listener]) for listener in names}
+        )
+
     async def probe(self, place: ProbeTarget, name: str, key_type: str = "") -> LeafCertificate:
         self.probes.append((place.port, name))
         served = self.presented.get((place.port, name), self.presented.get((place.port, "")))
         if key_type:
             served = self.presented.get((place.port, f"{name} {key_type}"), served)
+        if isinstance(served, Exception):
+            raise served
         if served is None and place.port in self.strict_ports:
             raise TlsHandshakeRefused("unrecognized name")
         if served is None:
@@ -79,7 +89,8 @@ class Host:
 def host(monkeypatch: pytest.MonkeyPatch) -> Host:
     made = Host()
     monkeypatch.setattr(services, "find_tcp_listeners", lambda: made.listeners)
-    monkeypatch.setattr(services, "fetch_served_certificate", made.probe)
+    monkeypatch.setattr(port_probes, "fetch_served_certificate", made.probe)
+    monkeypatch.setattr(services, "locate_sites", made.locate_sites)
     return made
 
 
@@ -94,7 +105,7 @@ async def test_outdated_service_is_found_until_it_is_reloaded(host: Host, autoju
         await trio.sleep(300)
     host.probes.clear()
     assert await host.old(www=leaf("www", 2)) == {"www": [993]}
-    assert host.probes == []  # nothing has changed
+    assert [port for port, _ in host.probes].count(993) == 1
     host.serve(DOVECOT, 993, **{"": leaf("www", 2)})
     assert host.sights.record_file_read(DOVECOT, "www")
     assert await host.old(www=leaf("www", 2)) == {"www": []}
@@ -137,7 +148,6 @@ async def test_unmanaged_certificate_is_probed_again_to_detect_its_renewal(
         await trio.sleep(900)
         await host.old()
     assert [discovered.serial for discovered in host.sights.unmanaged] == ["2"]
-    assert len(host.probes) == 2
 
 
 async def test_web_servers_are_probed_for_all_names_and_other_services_for_files_they_read(host: Host) -> None:
@@ -149,23 +159,18 @@ async def test_web_servers_are_probed_for_all_names_and_other_services_for_files
     host.sights.record_file_read(DOVECOT, "shop")
     await host.old(**ours)
     assert (993, "shop") in host.probes
-    host.probes.clear()
-    host.serve(NGINX, 443, 8)  # it has been reloaded
-    await host.old(**{name: leaf(name, 2 if name == "api" else 1) for name in ours})
-    assert (443, "api") in host.probes
-    assert (443, "shop") not in host.probes
 
 
-async def test_name_served_with_the_certificate_of_another_site_is_reported(host: Host) -> None:
-    ours = {name: leaf(name) for name in ("www", "shop")}
-    host.serve(NGINX, 443, **{"": leaf("www"), "shop": leaf("shop")})
-    assert await host.old(**ours) == {"www": [], "shop": []}
-    host.serve(NGINX, 443, 8, shop=leaf("www"))  # it has been reloaded
-    for _ in range(2):
-        assert await host.old(**ours) == {"www": [], "shop": [443]}
+@pytest.mark.parametrize(("process", "runs"), [(8, 1), (7, 3)], ids=["reload", "change without a trace"])
+async def test_wrong_certificate_of_one_site_among_many_is_found_soon(host: Host, process: int, runs: int) -> None:
+    ours = {f"site{number}": leaf(f"site{number}") for number in range(250)}
+    host.site_names[443] = set(ours)
+    host.serve(NGINX, 443, **ours)
+    assert await host.old(**ours) == {name: [] for name in ours}
+    host.serve(NGINX, 443, process, site99=leaf("site1"))
+    results = [await host.old(**ours) for _ in range(runs)]
+    assert [name for name, ports in results[-1].items() if ports] == ["site99"]
     assert not host.sights.outdated_identities
-    host.serve(DOVECOT, 993, **{"": leaf("shop")})
-    assert await host.old(**ours) == {"www": [], "shop": []}
 
 
 @pytest.mark.parametrize("port", [22, 25565, 9100, 5000])
@@ -176,6 +181,7 @@ async def test_port_that_may_not_speak_tls_is_not_probed(host: Host, port: int) 
 
 
 async def test_newer_unmanaged_certificate_for_a_managed_name_is_foreign(host: Host) -> None:
+    host.site_names[443] = {"www"}
     host.serve(NGINX, 443, **{"": leaf("www", 3)})
     sights = await host.sights.probe_services(InstalledCertificateIndex({"www": leaf("www", 2)}, {}, NOW))
     assert [sight.status for sight in sights["www"]] == [ServedNameStatus.FOREIGN]
@@ -258,20 +264,101 @@ async def test_rsa_beside_ecdsa_is_verified_for_each_key_type(host: Host) -> Non
     assert await faults(host, ecdsa=ecdsa, rsa=renewed) == {"ecdsa": set(), "rsa": {("a.test", "outdated")}}
 
 
-@pytest.mark.parametrize(("ends", "expected"), [(NOW + timedelta(1), set()), (NOW, {("a.test", "expired")})])
-async def test_unmanaged_certificate_of_the_other_key_type_is_tolerated_until_it_expires(host, ends, expected):
-    ours = named("a.test", version=2)
-    host.serve(NGINX, 443, **{"a.test": named("a.test", key_type="RSA", ends=ends), "a.test ECDSA": ours})
-    assert await faults(host, ours=ours) == {"ours": expected}
+SHOP = "shop.example.test"
+WILDCARD = named("*.example.test", version=2, issuer="CA")
+SHOP_RSA = named(SHOP, version=3, key_type="RSA", issuer="CA")
 
 
-async def test_site_with_its_own_certificate_is_a_fault_only_while_the_wildcard_is_served_nowhere(host: Host) -> None:
-    wildcard = named("*.example.test", version=2)
-    host.serve(NGINX, 443, **{"www.example.test": named("www.example.test")})
-    assert await faults(host, wild=wildcard) == {"wild": {("www.example.test", "outdated")}}
-    host.serve(NGINX, 443, 8, **{"": wildcard})
-    assert await faults(host, wild=wildcard) == {"wild": set()}
-    assert [discovered.names for discovered in host.sights.unmanaged] == ["www.example.test"]
+async def conclude(host: Host, ours: LeafCertificate, **others: LeafCertificate):
+    """Return the result for one of the installed certificates in a word, and its texts."""
+    observations = await host.sights.probe_services(InstalledCertificateIndex({"ours": ours, **others}, {}, NOW))
+    gaps = host.sights.gaps.get("ours", ())
+    result = await combine_observations_into_result(observations.get("ours", ()), ours, NOW, gaps)
+    if result is None:
+        return "not seen", ""
+    text = "; ".join(filter(None, (result.message, *result.notes)))
+    if not result.is_failure:
+        return "deployed" if result.ok else "not verified", text
+    return "outage" if result.foreign or result.status in {None, "expired"} else "at risk", text
+
+
+@pytest.mark.parametrize(
+    ("answer", "expected"),
+    [
+        (WILDCARD, "deployed"),
+        (named(SHOP), "deployed"),
+        (named("*.example.test"), "at risk"),
+        (named("*.example.test", version=3), "at risk"),
+        (named("app.example.test"), "outage"),
+        (named(SHOP, ends=NOW), "outage"),
+        (named(SHOP, self_signed=True), "outage"),
+        (TlsHandshakeRefused("unrecognized name"), "outage"),
+        (TlsUnavailable("no answer within 5 s"), "not verified"),
+    ],
+)
+async def test_each_site_below_a_wildcard_counts(host: Host, answer, expected: str) -> None:
+    host.site_names[7001] = {SHOP, "blog.example.test", "other.test"}
+    host.serve(NGINX, 7001, **{"": named("app.example.test"), "blog.example.test": WILDCARD, SHOP: answer})
+    verdict, text = await conclude(host, WILDCARD)
+    assert (verdict, SHOP in text) == (expected, expected != "deployed")
+    assert {name for _, name in host.probes} == {"", SHOP, "blog.example.test", "*.example.test"}
+
+
+async def test_outdated_service_hides_no_outage(host: Host) -> None:
+    host.site_names[443] = {SHOP}
+    host.serve(DOVECOT, 993, **{"": named("*.example.test")})
+    host.serve(NGINX, 443, **{"": named("other.test")})
+    assert (await conclude(host, WILDCARD))[0] == "outage"
+    host.serve(NGINX, 443, **{"": replace(WILDCARD, lacks_intermediate=True)})
+    assert "without its intermediate" in (await conclude(host, WILDCARD))[1]
+
+
+async def test_wildcard_without_a_known_site_says_what_was_verified(host: Host) -> None:
+    host.serve(NGINX, 443, **{"": WILDCARD})
+    verdict, text = await conclude(host, WILDCARD)
+    assert verdict == "deployed"
+    assert "for its default site. No site below *.example.test was verified" in text
+
+
+async def test_service_that_uses_the_files_and_has_never_answered_is_not_verified(host: Host) -> None:
+    host.serve(NGINX, 443, **{"": SHOP_RSA})
+    host.serve(DOVECOT, 993, **{"": TlsUnavailable("no answer within 5 s")})
+    assert await conclude(host, SHOP_RSA) == ("deployed", "")
+    host.sights.record_file_read(DOVECOT, "ours")
+    verdict, text = await conclude(host, SHOP_RSA)
+    assert (verdict, "127.0.0.1:993" in text) == ("not verified", True)
+
+
+@pytest.mark.parametrize(
+    ("preferred", "is_managed", "expected"),
+    [
+        (WILDCARD, True, "at risk"),
+        (WILDCARD, False, "at risk"),
+        (named(SHOP), False, "at risk"),
+        (named(SHOP, ends=NOW), False, "outage"),
+        (named(SHOP), True, "deployed"),
+    ],
+)
+async def test_certificate_that_clients_do_not_prefer_needs_a_managed_partner(host, preferred, is_managed, expected):
+    host.serve(NGINX, 443, **{SHOP: preferred, f"{SHOP} RSA": SHOP_RSA})
+    verdict, text = await conclude(host, SHOP_RSA, **({"other": preferred} if is_managed else {}))
+    assert (verdict, "most clients prefer" in text) == (expected, expected == "at risk")
+
+
+@pytest.mark.parametrize(("ours", "theirs"), [(SHOP_RSA, WILDCARD), (WILDCARD, named(SHOP, issuer="CA"))])
+async def test_valid_certificate_of_another_service_is_no_problem(host: Host, ours, theirs) -> None:
+    host.serve(DOVECOT, 993, **{"": theirs})
+    host.serve(LocalServiceId(unit="postgresql"), 5432, **{"": theirs})
+    assert await conclude(host, ours) == ("not seen", "")
+    assert len(host.sights.unmanaged) == 2
+
+
+async def test_earlier_version_without_a_common_name_is_outdated(host: Host) -> None:
+    host.serve(DOVECOT, 993, **{"": WILDCARD})
+    before = await host.sights.probe_services(InstalledCertificateIndex({"ours": WILDCARD}, {}, NOW))
+    evidence = {"ours": CertificateEvidence().with_survey(host.sights.survey_ports({}, before["ours"]), 0)}
+    await host.sights.probe_services(InstalledCertificateIndex({"ours": SHOP_RSA}, {}, NOW, evidence=evidence))
+    assert host.sights.outdated_identities == {"ours"}
 
 
 async def test_placeholders_and_wildcards_of_others_raise_no_alarm(host: Host) -> None:
@@ -309,6 +396,7 @@ async def test_mail_server_is_asked_for_a_limited_number_of_names(host: Host) ->
     host.serve(DOVECOT, 993, **{"": ours})
     assert await faults(host, ours=ours) == {"ours": set()}
     assert len(host.probes) == 11
+    assert "dovecot was not asked for mail18.test" in (await conclude(host, ours))[1]
 
 
 @pytest.mark.parametrize(("strict_ports", "probes"), [((), 3), ((3306,), 1)], ids=["no TLS", "failed handshake"])

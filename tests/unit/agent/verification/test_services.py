@@ -11,7 +11,7 @@ import pytest
 from cryptography import x509
 
 from acme_manager.agent.run import INCOMPLETE, OK
-from acme_manager.agent.verification import services, verifier
+from acme_manager.agent.verification import port_probes, services, verifier
 from acme_manager.agent.verification.listeners import LocalServiceId, TcpListener
 from acme_manager.tls_probe.leaf import LeafCertificate
 from tests.unit.agent.verification.scripted_server import context, server
@@ -57,7 +57,7 @@ async def test_outdated_service_is_reported_in_every_output(host: Host, monkeypa
     assert (await host.run()).exit_code == OK
     served.append(host.text("ca/mail.example.com.crt"))
     monkeypatch.setattr(services, "find_tcp_listeners", lambda: [place])
-    monkeypatch.setattr(services, "fetch_served_certificate", fetch_served)
+    monkeypatch.setattr(port_probes, "fetch_served_certificate", fetch_served)
     monkeypatch.setattr(verifier, "RELOAD_WAIT_SECONDS", 0)
     host.server.ahead += timedelta(days=60)
     host.server.renew_by_itself("ca/mail.example.com")
@@ -80,10 +80,12 @@ async def test_missing_chain_is_reported_until_the_service_sends_it(host: Host) 
             host.configure({"domain": "www.example.com", "issuer": "ca", "bundle": bundle, "check": str(at)})
             ran = await host.run()
         report = host.server.reports[-1]
-        assert (ran.exit_code, report["certificates"][0]["served"]["ok"]) == (OK, True), ran.problems
-        results.append(report.get("undone", []))
+        assert (ran.exit_code, report["certificates"][0]["served"]["ok"]) == (OK if bundle else INCOMPLETE, True), (
+            ran.problems
+        )
+        results.append(ran.problems)
     assert ["bundle: true" in result for result in results[0]] == [True]
-    assert results[1] == []
+    assert not results[1]
 
 
 async def test_agent_without_certificates_reports_discoveries_until_disabled(
@@ -95,7 +97,7 @@ async def test_agent_without_certificates_reports_discoveries_until_disabled(
         return LeafCertificate.from_certificate(make_certificate("blog", "blog"))
 
     monkeypatch.setattr(services, "find_tcp_listeners", lambda: [place])
-    monkeypatch.setattr(services, "fetch_served_certificate", fetch_served)
+    monkeypatch.setattr(port_probes, "fetch_served_certificate", fetch_served)
     for common, number in (("{look: false}", 0), ("{cmd_enabled: true}", 1)):
         host.write(f"common: {common}\n")
         ran = await host.run()
@@ -127,13 +129,15 @@ async def test_verification_and_discovery_are_switched_separately(
     async def fetch_served(place, *_):
         probed_ports.add(place.port)
         return (
-            LeafCertificate.from_pem_chain(host.text("ca/mail.example.com.crt"))
+            LeafCertificate.from_pem_chain(
+                host.text("ca/mail.example.com.crt") + host.text("ca/mail.example.com.ca.crt")
+            )
             if place.port == dovecot.port
             else unmanaged
         )
 
     monkeypatch.setattr(services, "find_tcp_listeners", lambda: [dovecot, nginx])
-    monkeypatch.setattr(services, "fetch_served_certificate", fetch_served)
+    monkeypatch.setattr(port_probes, "fetch_served_certificate", fetch_served)
     host.configure({"domain": "mail.example.com", "issuer": "ca"}, **settings)
     result = await host.run()
 
@@ -185,7 +189,7 @@ async def test_failed_reload_is_retried(host: Host, monkeypatch: pytest.MonkeyPa
     await runner.plan_and_apply()
     served = file.read_bytes()
     monkeypatch.setattr(services, "find_tcp_listeners", lambda: [place])
-    monkeypatch.setattr(services, "fetch_served_certificate", fetch_served)
+    monkeypatch.setattr(port_probes, "fetch_served_certificate", fetch_served)
     monkeypatch.setattr(verifier, "RELOAD_WAIT_SECONDS", 0)
     monkeypatch.setattr(verifier, "run_hook_command", reload)
     monkeypatch.setattr(verifier, "get_reload_instruction", AsyncMock(return_value="systemctl reload dovecot"))

@@ -1,0 +1,115 @@
+"""Lists the names, addresses and ports at which a certificate could not be verified. Does no I/O."""
+
+from __future__ import annotations
+
+import enum
+from collections import defaultdict
+from collections.abc import Collection, Iterable, Iterator, Sequence
+
+import msgspec
+
+from acme_manager.agent.verification.installed import InstalledCertificateIndex
+from acme_manager.agent.verification.observations import ServedCertificateObservation
+from acme_manager.agent.verification.port_probes import PortProbes
+from acme_manager.agent.verification.probe import (
+    describe_skipped_names,
+    describe_unknown_sites,
+    list_hostnames_to_probe,
+)
+from acme_manager.agent.verification.sites import HostSites, PortSites
+from acme_manager.domain.text.name_lists import format_truncated_name_list
+from acme_manager.tls_probe.leaf import LeafCertificate
+from acme_manager.tls_probe.starttls import SINGLE_CERTIFICATE_PROTOCOLS
+
+
+class GapKind(enum.Enum):
+    """What a gap means for the certificate's result."""
+
+    REFUSED = enum.auto()  # clients get no certificate either: a failure
+    UNVERIFIED = enum.auto()  # a known use was not checked: the certificate is not verified
+    NOTE = enum.auto()  # the agent can't know of any use there: the result only mentions the gap
+
+
+class CoverageGap(msgspec.Struct, frozen=True):
+    """A place at which the agent has seen no certificate for the installed certificate `identity`."""
+
+    identity: str
+    kind: GapKind
+    message: str
+
+
+def find_gaps_in_configurations(host: HostSites, installed: InstalledCertificateIndex) -> Iterator[CoverageGap]:
+    """Yield the gaps for sites that can't be reached, or whose names can't be listed."""
+    for unreachable in host.unreachable:
+        kind = GapKind.UNVERIFIED if unreachable.is_port_closed else GapKind.NOTE
+        identities = {
+            identity for name in unreachable.names for identity in installed.find_responsible_certificates(name)
+        }
+        for identity in identities | _find_identities(unreachable.leaves, installed):
+            yield CoverageGap(identity, kind, unreachable.reason)
+    for config, listener in {sites.config: listener for listener, sites in host.ports.items() if sites.config}.items():
+        for site in config.sites:
+            patterns = sorted(site.names.difference(list_hostnames_to_probe(site.names)))
+            patterns = [pattern for pattern in patterns if not set(pattern).isdisjoint("~*?$")]
+            wildcards = [leaf for leaf in config.list_leaves(site) if leaf.wildcards]
+            for identity in _find_identities(wildcards, installed) if patterns else ():
+                message = f"the names of {listener} that match {format_truncated_name_list(patterns)} were not verified"
+                yield CoverageGap(identity, GapKind.NOTE, message)
+
+
+def find_unanswered_names(
+    probes: PortProbes, sites: PortSites, read_certificates: Collection[str], installed: InstalledCertificateIndex
+) -> Iterator[CoverageGap]:
+    """Yield the gaps for the names that got no certificate, at a port whose service uses `read_certificates`."""
+    listener = probes.listener
+    in_use = _find_identities(sites.leaves, installed) if sites.has_tls else read_certificates
+    has_answers = bool(probes.leaves_by_name)
+    names_by_cause = defaultdict(list)
+    for name, response in probes.find_missing_answers().items():
+        if not name and response.unanswered and not has_answers:
+            message = f"{listener} was not verified at {listener.place()} ({response.error}): check the service's log"
+            yield from (CoverageGap(identity, GapKind.UNVERIFIED, message) for identity in in_use)
+        for identity in installed.find_responsible_certificates(name, listener.endpoint):
+            if name in sites.names or (response.unanswered and has_answers and identity in in_use):
+                kind = GapKind.UNVERIFIED if response.unanswered else GapKind.REFUSED
+                names_by_cause[identity, kind, response.error].append(name)
+    for (identity, kind, error), names in names_by_cause.items():
+        problem = "serves no certificate" if kind is GapKind.REFUSED else "was not verified"
+        message = (
+            f"{listener} {problem} for {format_truncated_name_list(names)} at {listener.place()} ({error}): check the "
+            "service's configuration and log"
+        )
+        yield CoverageGap(identity, kind, message)
+
+
+def find_unrequested_names(
+    probes: PortProbes,
+    sites: PortSites,
+    observations: Sequence[ServedCertificateObservation],
+    installed: InstalledCertificateIndex,
+) -> Iterator[CoverageGap]:
+    """Yield the gaps for the certificates that a port serves, and may serve for more names than were requested."""
+    if probes.target.protocol in SINGLE_CERTIFICATE_PROTOCOLS:
+        return
+    listener = probes.listener
+    names_by_identity = defaultdict(set)
+    for observation in observations:
+        names_by_identity[observation.identity].add(observation.name)
+    for identity, names in names_by_identity.items():
+        if sites.config and sites.config.error:
+            message = (
+                f"{listener} serves the certificate for {format_truncated_name_list(sorted(names))}, but its other "
+                f"sites were not verified: {sites.config.error}"
+            )
+            yield CoverageGap(identity, GapKind.UNVERIFIED, message)
+            continue
+        unknown_sites = describe_unknown_sites(listener, installed.leaves[identity], names)
+        if unknown_sites and probes.is_web_port:
+            yield CoverageGap(identity, GapKind.NOTE, unknown_sites)
+        skipped = [name for name in installed.hostnames[identity] if name not in probes.responses]
+        if skipped:
+            yield CoverageGap(identity, GapKind.NOTE, describe_skipped_names(listener, skipped))
+
+
+def _find_identities(leaves: Iterable[LeafCertificate], installed: InstalledCertificateIndex) -> set[str]:
+    return {identity for leaf in leaves for identity in installed.find_identities(leaf)}

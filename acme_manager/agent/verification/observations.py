@@ -1,0 +1,125 @@
+"""Decides what the answers of a port mean for the installed certificates. Does no I/O.
+
+A name that a service is configured for must get a certificate that clients accept. For any other name, only versions
+of an installed certificate count, because the service may have nothing to do with that name.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator, Mapping, Sequence
+
+import attrs
+import msgspec
+
+from acme_manager.agent.verification.installed import InstalledCertificateIndex
+from acme_manager.agent.verification.listeners import TcpListener
+from acme_manager.domain.hosts.verification import (
+    ServedNameStatus,
+    classify_served_certificate,
+    find_closest_managed_certificate,
+    is_key_type_pair,
+    is_name_covered,
+    shares_name,
+)
+from acme_manager.tls_probe.leaf import LeafCertificate
+
+
+class ServedCertificateObservation(msgspec.Struct, frozen=True, kw_only=True):
+    """The certificate that a service serves for a name of the installed certificate `identity`."""
+
+    identity: str
+    listener: TcpListener
+    name: str
+    leaf: LeafCertificate
+    status: ServedNameStatus
+    is_current: bool = False  # `leaf` is the installed certificate, even if that has expired
+    hides_installed: bool = False  # the service also has the installed certificate, but clients prefer `leaf`
+
+    @property
+    def needs_reload(self) -> bool:
+        """Whether the service still serves a predecessor of the installed certificate."""
+        return not self.is_current and self.status is not ServedNameStatus.FOREIGN
+
+    @property
+    def is_rejected(self) -> bool:
+        """Whether clients reject the certificate, whatever its dates are."""
+        return self.status is ServedNameStatus.FOREIGN and not self.leaf.can_serve(self.name)
+
+
+@attrs.frozen
+class PortAnswers:
+    """The certificates that a port has sent for each name: first to an ordinary client, then for other key types."""
+
+    listener: TcpListener
+    leaves_by_name: Mapping[str, Sequence[LeafCertificate]]
+    required_names: Collection[str]  # the service is configured for these names
+    installed: InstalledCertificateIndex
+
+    def evaluate(self) -> Iterator[ServedCertificateObservation]:
+        """Yield the observations that concern installed certificates."""
+        defaults: dict[LeafCertificate, None] = {}
+        for name, leaves in self.leaves_by_name.items():
+            if is_name_covered(leaves[0].names, name):
+                yield from self._evaluate_name(name, leaves)
+                continue
+            defaults[leaves[0]] = None
+            if name in self.required_names:
+                for identity in self.installed.find_responsible_certificates(name, self.listener.endpoint):
+                    yield self._observe(identity, name, leaves[0], ServedNameStatus.FOREIGN)
+        served_by_name = {
+            leaf for name, leaves in self.leaves_by_name.items() for leaf in leaves if is_name_covered(leaf.names, name)
+        }
+        for leaf in defaults:  # a default certificate counts for its names that got no answer of their own
+            for name in sorted(() if leaf in served_by_name else leaf.names):
+                if name not in self.leaves_by_name:
+                    yield from self._evaluate_name(name, [leaf])
+
+    def _evaluate_name(self, name: str, leaves: Sequence[LeafCertificate]) -> Iterator[ServedCertificateObservation]:
+        preferred = leaves[0]
+        hidden = [
+            leaf for leaf in leaves[1:] if self.installed.is_installed(leaf) and self._hides(preferred, leaf, name)
+        ]
+        for leaf in leaves:
+            for identity in self.installed.find_identities(leaf):
+                status = classify_served_certificate(name, leaf, leaf, self.installed.now)
+                yield self._observe(identity, name, leaf, status, is_current=True)
+                if leaf in hidden:
+                    yield self._observe(identity, name, preferred, ServedNameStatus.FOREIGN, hides_installed=True)
+            if not self.installed.is_installed(leaf) and is_name_covered(leaf.names, name):
+                yield from self._evaluate_other_certificate(name, leaf, hidden)
+
+    def _hides(self, preferred: LeafCertificate, leaf: LeafCertificate, name: str) -> bool:
+        """Return True unless the preferred certificate is the site's own, or the managed other half of a pair."""
+        if is_key_type_pair(preferred, leaf, name):
+            return preferred.key_type not in self.installed.get_key_types_for_name(name)
+        return name in leaf.names
+
+    def _evaluate_other_certificate(
+        self, name: str, leaf: LeafCertificate, hidden: Collection[LeafCertificate]
+    ) -> Iterator[ServedCertificateObservation]:
+        installed = self.installed
+        candidates = {identity: installed.leaves[identity] for identity in installed.find_certificates_covering(name)}
+        if not candidates:
+            return
+        identity = find_closest_managed_certificate(leaf, candidates)
+        status = classify_served_certificate(name, leaf, candidates[identity], installed.now)
+        known_port = installed.known_ports[self.listener.endpoint].get(identity)
+        was_installed = known_port is not None and leaf.serial in known_port.serials
+        has_same_name = shares_name(leaf, candidates[identity])
+        is_required = name in self.required_names
+        if status is ServedNameStatus.EXPIRED:
+            if was_installed or has_same_name or is_required or name in leaf.names:
+                yield self._observe(identity, name, leaf, status)
+        elif any(identity in installed.find_identities(other) for other in hidden):
+            return  # a reload can't help, and the caller reports the hidden certificate
+        elif was_installed or (has_same_name and status is ServedNameStatus.OUTDATED):
+            yield self._observe(identity, name, leaf, ServedNameStatus.OUTDATED)
+        elif is_required and (has_same_name or not leaf.can_serve(name)):
+            yield self._observe(identity, name, leaf, ServedNameStatus.FOREIGN)
+
+    def _observe(
+        self, identity: str, name: str, leaf: LeafCertificate, status: ServedNameStatus, **flags: bool
+    ) -> ServedCertificateObservation:
+        return ServedCertificateObservation(
+            identity=identity, listener=self.listener, name=name, leaf=leaf, status=status, **flags
+        )

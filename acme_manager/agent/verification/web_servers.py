@@ -1,0 +1,168 @@
+"""Finds the sites of the running web servers, in the configuration files that their processes name.
+
+No program is run: the default paths are read from the program's file. Everything here blocks: call it in a thread.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import suppress
+from itertools import pairwise
+from pathlib import Path
+
+import msgspec
+
+from acme_manager.agent.verification.listeners import TcpListener, find_main_process
+from acme_manager.domain.certificates.keys import UNREADABLE_X509
+from acme_manager.domain.discovery.pem_files import find_leaf_certificates
+from acme_manager.tls_probe.leaf import LeafCertificate
+from acme_manager.web_config.apache import read_apache_sites
+from acme_manager.web_config.files import ConfigFiles
+from acme_manager.web_config.haproxy import read_haproxy_sites
+from acme_manager.web_config.model import Site, WebConfigUnreadable
+from acme_manager.web_config.nginx import read_nginx_sites
+
+_MAX_PROGRAM_BYTES = 32 << 20
+_NGINX_TITLE = "nginx: master process "
+_NGINX_DEFAULTS = re.compile(rb" --(prefix|conf-path)='?([^\s\0']+)")
+_APACHE_DEFAULTS = re.compile(rb' -D (HTTPD_ROOT|SERVER_CONFIG_FILE)="([^"\0]*)"')
+
+
+class WebServerConfig(msgspec.Struct, frozen=True, kw_only=True, eq=False):
+    """One reading of a web server's configuration. If `error` is set, the sites are unknown."""
+
+    files: ConfigFiles
+    sites: Sequence[Site] = ()
+    leaves: Mapping[Path, LeafCertificate] = {}  # in the sites' certificate files
+    error: str = ""
+
+    def list_leaves(self, site: Site) -> list[LeafCertificate]:
+        """Return the certificates that a site is configured with, as far as their files are readable."""
+        return [self.leaves[file] for file in site.certificate_files if file in self.leaves]
+
+
+class WebServerConfigCache:
+    """Reads a configuration again only after a change of its files."""
+
+    def __init__(self) -> None:
+        self._configs: Mapping[tuple[Path, int], WebServerConfig] = {}  # by main process
+
+    def read_configs(self, listeners: Sequence[TcpListener]) -> Mapping[TcpListener, WebServerConfig]:
+        """Return the configuration of each listener that belongs to nginx, Apache or HAProxy."""
+        by_process: dict[tuple[Path, int], WebServerConfig] = {}
+        by_listener = {}
+        for listener in listeners:
+            process = find_main_process(listener) if listener.program in _READER_BY_PROGRAM else None
+            if process is None:
+                continue
+            if process not in by_process:
+                config = self._configs.get(process)
+                if config is None or config.error or config.files.have_changed():
+                    config = _read_config(listener, process[0])
+                by_process[process] = config
+            by_listener[listener] = by_process[process]
+        self._configs = by_process
+        return by_listener
+
+    def have_files_changed(self) -> bool:
+        """Return True if a file has changed since the last call of `read_configs`."""
+        return any(config.files.have_changed() for config in self._configs.values())
+
+
+def _read_config(listener: TcpListener, process: Path) -> WebServerConfig:
+    files = ConfigFiles(process / "root") if listener.service.container else ConfigFiles()
+    try:
+        sites = _READER_BY_PROGRAM[listener.program](files, process)
+    except (WebConfigUnreadable, OSError) as error:
+        return WebServerConfig(files=files, error=str(error))
+    except ValueError:
+        return WebServerConfig(files=files, error="the configuration contains an invalid path or number")
+    return WebServerConfig(files=files, sites=sites, leaves=dict(_read_site_leaves(files, sites)))
+
+
+def _read_site_leaves(files: ConfigFiles, sites: Sequence[Site]) -> Iterator[tuple[Path, LeafCertificate]]:
+    for path in {path for site in sites for path in site.certificate_files}:
+        # A path may contain variables. The handshakes still show what the site serves.
+        with suppress(WebConfigUnreadable, *UNREADABLE_X509):
+            for parsed in find_leaf_certificates(files.read_text(path).encode("utf-8", "surrogateescape"))[:1]:
+                yield path, LeafCertificate.from_certificate(parsed.certificate)
+
+
+def _read_nginx(files: ConfigFiles, process: Path) -> Sequence[Site]:
+    arguments = _read_strings(process / "cmdline")
+    if arguments[0].startswith(_NGINX_TITLE):  # the title joins the arguments with spaces
+        arguments = [word for option in re.split(r" (?=-)", arguments[0].strip()) for word in option.split(" ", 1)]
+    elif arguments[0].startswith("nginx: "):
+        raise WebConfigUnreadable("nginx has no master process: restart nginx")
+    defaults = _read_compiled_defaults(process, _NGINX_DEFAULTS)
+    prefix = _get_option(arguments, "-p", defaults.get("prefix", "/usr/local/nginx"))
+    main_file = _get_option(arguments, "-c", defaults.get("conf-path", "conf/nginx.conf"))
+    return read_nginx_sites(files, (process / "cwd").readlink() / prefix / main_file)
+
+
+def _read_apache(files: ConfigFiles, process: Path) -> Sequence[Site]:
+    arguments = _read_strings(process / "cmdline")
+    environ = _read_environment(process)
+    defaults = _read_compiled_defaults(process, _APACHE_DEFAULTS)
+    server_root = _get_option(arguments, "-d", defaults.get("HTTPD_ROOT", ""))
+    return read_apache_sites(
+        files,
+        Path(_get_option(arguments, "-f", defaults.get("SERVER_CONFIG_FILE", "conf/httpd.conf"))),
+        server_root=_find_start_folder(process, environ) / server_root,
+        defines=_list_option_values(arguments, "-D"),
+        environ=environ,
+        before="\n".join(_list_option_values(arguments, "-C")),
+        after="\n".join(_list_option_values(arguments, "-c")),
+    )
+
+
+def _read_haproxy(files: ConfigFiles, process: Path) -> Sequence[Site]:
+    arguments = _read_strings(process / "cmdline")
+    environ = _read_environment(process)
+    paths = _list_option_values(arguments, "-f")
+    if "--" in arguments:
+        paths += arguments[arguments.index("--") + 1 :]
+    folder = _find_start_folder(process, environ) / _get_option(arguments, "-C", "")
+    return read_haproxy_sites(files, [Path(path) for path in paths], folder=folder, environ=environ)
+
+
+_READER_BY_PROGRAM: Mapping[str, Callable[[ConfigFiles, Path], Sequence[Site]]] = {
+    **dict.fromkeys(("nginx", "nginx-debug", "openresty"), _read_nginx),
+    **dict.fromkeys(("apache2", "httpd", "httpd-event", "httpd-prefork", "httpd-worker"), _read_apache),
+    "haproxy": _read_haproxy,
+}
+
+
+def _read_strings(file: Path) -> list[str]:
+    return os.fsdecode(file.read_bytes()).rstrip("\0").split("\0")
+
+
+def _read_environment(process: Path) -> Mapping[str, str]:
+    return dict(variable.split("=", 1) for variable in _read_strings(process / "environ") if "=" in variable)
+
+
+def _find_start_folder(process: Path, environ: Mapping[str, str]) -> Path:
+    """Return the folder in which a process was started. A daemon has since changed to the root folder."""
+    folder = (process / "cwd").readlink()
+    return folder if folder.name else folder / environ.get("PWD", "")
+
+
+def _read_compiled_defaults(process: Path, pattern: re.Pattern[bytes]) -> Mapping[str, str]:
+    """Return the build options that the program would print for -V."""
+    with (process / "exe").open("rb") as program:
+        return {name.decode(): os.fsdecode(value) for name, value in pattern.findall(program.read(_MAX_PROGRAM_BYTES))}
+
+
+def _list_option_values(arguments: Sequence[str], option: str) -> list[str]:
+    """Return the values of an option, written as `-f value` or `-fvalue`."""
+    return [
+        argument.removeprefix(option) or following
+        for argument, following in pairwise([*arguments, ""])
+        if argument.startswith(option)
+    ]
+
+
+def _get_option(arguments: Sequence[str], option: str, default: str) -> str:
+    return [default, *_list_option_values(arguments, option)][-1]
