@@ -39,7 +39,12 @@ from acme_manager.agent.files.link_repair import repair_links
 from acme_manager.agent.files.retained_keys import read_reusable_key
 from acme_manager.agent.hooks import try_defer_revocation
 from acme_manager.agent.planning.model import PlanInput, PlannedStep, StepAction
-from acme_manager.agent.restore_advice import describe_older_server_version, find_lost_issuer_move
+from acme_manager.agent.restore_advice import (
+    describe_older_server_version,
+    describe_renewal_without_lost_names,
+    find_lost_issuer_move,
+    find_missing_names,
+)
 from acme_manager.agent.server.client import build_request_from_config, build_request_params
 from acme_manager.agent.server.errors import KeyRefused, OrderFailed, ServerRejectedRequest
 from acme_manager.agent.server.report import list_other_hosts_using_certificate
@@ -340,6 +345,7 @@ class PlanExecutor:
         key = await self._find_matching_key(step, stored)
         if key:
             if step.action is StepAction.FETCH and self._installs_files:
+                await self._fail_if_lost_names_are_missing(step, stored)
                 await self._postpone_if_not_yet_valid(step, stored)
             await self._store_received_certificate(step, stored, key)
             return
@@ -413,6 +419,9 @@ class PlanExecutor:
         needs_person = stored.certificate.imported or find_lost_issuer_move(stored.certificate, entry)
         if needs_person or self.pull_only or step.configured is None:
             installed = await self._read_installed_files(step)
+            if entry and self.pull_only:  # otherwise, the configuration decides the names
+                lost_names = find_missing_names(stored, installed.certificate)
+                await self.context.state_file.update_entry(step.identity, lost_names=lost_names)
             raise PlannedStepFailed(describe_older_server_version(stored, installed.certificate, entry))
         _log.info(
             "the server's copy of the certificate is older than the one on this host; requesting a new certificate",
@@ -426,6 +435,18 @@ class PlanExecutor:
                 await self._build_order_params(step.configured, key)
             )
         await self._store_received_certificate(step, renewed, await self._find_matching_key(step, renewed))
+
+    async def _fail_if_lost_names_are_missing(self, step: PlannedStep, stored: StoredCertificate) -> None:
+        """Raise PlannedStepFailed if a restored server has renewed the certificate without the names that it lost."""
+        entry = self.context.state_file.entries.get(step.identity)
+        if not (entry and entry.lost_names) or self.context.forced:
+            return
+        installed = await self._read_installed_files(step)
+        if hash_pem_text(installed.certificate) != entry.fingerprint:  # the version to keep is gone
+            return
+        problem = describe_renewal_without_lost_names(stored, installed.certificate, entry, self.context.clock.now())
+        if problem:
+            raise PlannedStepFailed(problem)
 
     async def _postpone_if_not_yet_valid(self, step: PlannedStep, stored: StoredCertificate) -> None:
         """Raise OrderUnderWay if the certificate only becomes valid in a few minutes, and the installed one lasts.

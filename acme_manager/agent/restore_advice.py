@@ -7,11 +7,14 @@ backup from the issuer of the backup. This module has no side effects.
 from __future__ import annotations
 
 import shlex
+from datetime import datetime
 
 from acme_manager.agent.state.model import CertificateStateEntry
 from acme_manager.domain.certificates.certificate import IMPORTED_ISSUER, Certificate, StoredCertificate
 from acme_manager.domain.certificates.keys import encryption_to_key_type, parse_leaf_certificate
+from acme_manager.domain.hosts.verification import is_name_covered
 
+_MAX_HOLD_LIFETIME_FRACTION = 0.9  # an expired certificate would break all names, not only the lost names
 _PROBLEM = (
     "the server has an older version of the certificate, for example after a restore, so this host keeps its version"
 )
@@ -19,6 +22,28 @@ _IMPORT_ADVICE = (
     "import this host's certificate files with `acme-manager certificate import`. Include the key file only if the "
     "server had the key"
 )
+
+
+def find_missing_names(stored: StoredCertificate, installed_pem: str) -> tuple[str, ...]:
+    """Return the names of the installed version that the server's version does not cover."""
+    server_names = set(map(str, parse_leaf_certificate(stored.cert).names))
+    installed_names = map(str, parse_leaf_certificate(installed_pem).names)
+    return tuple(name for name in installed_names if not is_name_covered(server_names, name))
+
+
+def describe_renewal_without_lost_names(
+    stored: StoredCertificate, installed_pem: str, entry: CertificateStateEntry, now: datetime
+) -> str:
+    """Return why a version from after a restore must not replace the installed version yet; empty if it may."""
+    installed = parse_leaf_certificate(installed_pem)
+    hold_until = installed.not_before + (installed.not_after - installed.not_before) * _MAX_HOLD_LIFETIME_FRACTION
+    if now >= hold_until or set(entry.lost_names).isdisjoint(find_missing_names(stored, installed_pem)):
+        return ""
+    return (
+        f"the server's new version lacks names that were lost in a restore, so this host keeps its version until "
+        f"{hold_until:%Y-%m-%d}. {_format_advice(stored, installed_pem, entry)}. To give up the names instead, run: "
+        "systemctl reload acme-manager-client"
+    )
 
 
 def find_lost_issuer_move(server_certificate: Certificate, entry: CertificateStateEntry | None) -> str:
@@ -35,13 +60,17 @@ def describe_older_server_version(
     stored: StoredCertificate, installed_pem: str, entry: CertificateStateEntry | None
 ) -> str:
     """Return the problem that the server's version is older than the installed version, and how to fix the problem."""
+    return f"{_PROBLEM}. {_format_advice(stored, installed_pem, entry)}"
+
+
+def _format_advice(stored: StoredCertificate, installed_pem: str, entry: CertificateStateEntry | None) -> str:
     certificate = stored.certificate
     next_issuer = entry.next_issuer if entry else ""
     if next_issuer == IMPORTED_ISSUER and (certificate.imported or certificate.next_issuer != next_issuer):
-        return f"{_PROBLEM}. To fix this, {_IMPORT_ADVICE}"
+        return f"To fix this, {_IMPORT_ADVICE}"
     if certificate.imported:  # the import comes first, because `automate` orders the names that the server has
         automate = _format_command("certificate", "automate", certificate.key, "--to", next_issuer or "ISSUER")
-        return f"{_PROBLEM}. To fix this, {_IMPORT_ADVICE}. If the server renewed the certificate, then run {automate}"
+        return f"To fix this, {_IMPORT_ADVICE}. If the server renewed the certificate, then run {automate}"
     commands = []
     options = _list_update_options(stored, installed_pem, entry)
     if options:
@@ -53,8 +82,8 @@ def describe_older_server_version(
             selection = ["--owner", certificate.owner, "--name", certificate.name or certificate.domain]
         commands.append(_format_command("operation", "move", *selection, "--to", moved_to))
     if commands:
-        return f"{_PROBLEM}. Don't renew: the server has lost an edit. To fix this, run {' and then '.join(commands)}"
-    return f"{_PROBLEM}. To fix this, run {_format_command('certificate', 'renew', certificate.key)}"
+        return f"Don't renew: the server has lost an edit. To fix this, run {' and then '.join(commands)}"
+    return f"To fix this, run {_format_command('certificate', 'renew', certificate.key)}"
 
 
 def _list_update_options(

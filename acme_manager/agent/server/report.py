@@ -157,6 +157,7 @@ def _build_certificate_report_entry(
         if probe_result is not None and probe_result.unverified
         else "",
         listed=configured is not None and not pull,
+        extra_names=_join_names_within_limit(state.entry.lost_names) if state.entry else "",
         keep_key=configured is not None and configured.key_renewal is KeyRenewal.KEEP,
     )
 
@@ -172,6 +173,12 @@ def convert_probe_result_for_report(
         at=format_unix_seconds(probed_at),
         not_after=format_rfc3339(result.not_after) if result.not_after and not result.foreign else "",
     )
+
+
+def _join_names_within_limit(names: Sequence[str]) -> str:
+    """Return as many whole names as a report allows, separated by commas."""
+    text = "".join(f"{name}," for name in names)
+    return text[: host_report.MAX_NAMES_CHARACTERS].rpartition(",")[0]
 
 
 def sanitize_report_text(text: str) -> str:

@@ -4,9 +4,9 @@ The agent only ever deletes certificates that it created. A lost or unreadable s
 is deleted. Field names are stored in the file and must not change.
 
 Earlier releases read this file, too, but drop `configurations`, `deliveries`, `handovers`, `problems`, `replaced_by`,
-`doomed`, `issued_at`, `next_issuer`, `asked` and `failed_requests` when they write it. So each of these may be missing
-at any time. A `doomed` version is then revoked together with the next replaced version. `commands` holds the part of
-`deliveries` that those releases know.
+`doomed`, `issued_at`, `next_issuer`, `lost_names`, `asked` and `failed_requests` when they write it. So each of these
+may be missing at any time. A `doomed` version is then revoked together with the next replaced version. `commands` holds
+the part of `deliveries` that those releases know.
 """
 
 from __future__ import annotations
@@ -53,6 +53,7 @@ class CertificateStateEntry:
     fingerprint: str = ""  # of the last installed version
     issued_at: int = 0  # when that version was issued, in Unix milliseconds by the server's clock; 0: unknown
     next_issuer: str = ""  # for the renewal of that version, which differs from `issuer` after a move; empty: unknown
+    lost_names: tuple[str, ...] = ()  # of that version, which the server has lost in a restore
     files: tuple[str, ...] = ()  # that the agent wrote, relative to certificate_dir
     installed_at: float = 0.0
     unsaved: bool = False  # the certificate has no backup yet

@@ -31,6 +31,15 @@ async def issue(node: Node, domain: str) -> bytes:
         return leaf(answer.json()).public_bytes(Encoding.DER)
 
 
+async def check_wildcard_installation(node: Node, host, admin: Administrator, exact: list[bytes]) -> None:
+    wildcard = await issue(node, "*.example.test")
+    done = await host.enter(await admin.line("alice/pebble/*.example.test"), "-yes")
+    assert done.returncode == 0, done.stdout
+    assert "*.example.test is not served" not in done.stdout
+    served = [served_certificate(f"{label}.example.test") for label in ("www", "shop", "any")]
+    assert served == [*exact, wildcard]
+
+
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can serve port 443")
 async def test_install_command_makes_nginx_serve_a_certificate_and_the_ui_confirms_it(tmp_path: Path) -> None:
     async with (
@@ -76,6 +85,9 @@ async def test_install_command_makes_nginx_serve_a_certificate_and_the_ui_confir
             assert (host.folder / "etc/acme-manager/token").read_bytes() == before[
                 host.folder / "etc/acme-manager/token"
             ]
+
+        with case("a wildcard leaves the exact names their certificates"):
+            await check_wildcard_installation(site.node, host, admin, [issued, other])
 
         with case("only the files"):
             await issue(site.node, "mail.example.test")

@@ -35,11 +35,12 @@ async def test_advised_commands_bring_back_names_key_type_and_issuer(tmp_path: P
         agent = agent_of(tmp_path, site.node.url, token)
         agent.configure(verify=False)
 
-        async def run_command(line: str) -> None:
+        async def run_command(line: str, *, check: bool = True) -> str:
             environ = {"ACME_MANAGER_URL": site.node.url, "ACME_MANAGER_TOKEN": token, "ACME_MANAGER_API_KEY": API_KEY}
             confirmation = [] if line.startswith("certificate renew") else ["--yes"]
             result = await run_cli(*shlex.split(line), *confirmation, environ=environ)
-            assert result.exit_code == 0, (line, result)
+            assert result.exit_code == 0 or not check, (line, result)
+            return result.stdout + result.stderr
 
         async def is_up_to_date() -> bool:
             return (await agent.once("-client.pull-only")).exit_code == OK
@@ -64,6 +65,11 @@ async def test_advised_commands_bring_back_names_key_type_and_issuer(tmp_path: P
         problems = (await agent.once("-client.pull-only")).problems
         assert len(problems) == len(LOST_CHANGES), problems
         await run_command("cluster review-restore --complete")
+        assert "*.api.example.test" in await run_command("certificate renew alice/names --dry-run", check=False)
+        unadvised = await site.api.post("/api/v1/certificate/renew", json={"name": "names"})
+        unadvised.raise_for_status()
+        problems = (await agent.once("-client.pull-only")).problems
+        assert describe_installed("names") == before["names"]
         for line in re.findall(r"`acme-manager ([^`]+)`", "\n".join(problems)):
             await run_command(line)
         await eventually(is_up_to_date)

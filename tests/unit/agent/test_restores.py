@@ -82,6 +82,24 @@ async def test_newer_imported_certificate_is_kept_with_the_advice_to_import_it(h
     assert host.server.calls == []
 
 
+@pytest.mark.parametrize(("days", "forced"), [(0, True), (85, False)])
+async def test_lost_name_is_kept_until_a_reload_or_shortly_before_expiry(
+    host: Host, days: int, *, forced: bool
+) -> None:
+    host.configure(WWW, backup=True)
+    await host.run()
+    snapshot = dict(host.server.stored)
+    host.configure(WWW | {"san": "api.example.com,new.example.com"}, backup=True)
+    await host.run()
+    host.server.stored = snapshot
+    assert "--add-domain new.example.com" in (await host.run(pull_only=True)).problems[0]
+    renewed = host.server.renew_by_itself(NAME).cert
+    assert "lacks names that were lost" in (await host.run(pull_only=True)).problems[0]
+    host.clock.at += timedelta(days=days)
+    await host.run(pull_only=True, forced=forced)
+    assert read_installed_pair(host)[0] == renewed
+
+
 async def test_lost_move_is_reported_instead_of_renewing_at_the_former_issuer(host: Host) -> None:
     host.configure(WWW)
     await host.run()
