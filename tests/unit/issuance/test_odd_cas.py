@@ -115,7 +115,8 @@ async def test_missing_intermediates_and_scts_are_logged_and_counted(autojump_cl
         assert registry.get_sample_value("acme_manager_issuer_incomplete_chains_total", {"issuer": "ca"}) == len(
             missing
         )
-        assert [line["missing"] for line in logs if "missing" in line] == missing
+        logged = [line["missing"] for line in logs if "missing" in line]
+        assert all(part in sentence for part, sentence in zip(missing, logged, strict=True))
 
 
 @pytest.mark.parametrize("path", ["/authz/1", "/challenge/1", "/order/1", "/finalize/1", "/certificate/1"])

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-import math
+from contextlib import nullcontext
 from datetime import UTC, datetime
 from ipaddress import ip_network
 from unittest.mock import AsyncMock
@@ -13,17 +13,18 @@ from cryptography import x509
 from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.serialization import Encoding
 from prometheus_client import CollectorRegistry
-from structlog.testing import capture_logs
 
 from acme_manager.config.model import VAULT_PKI, IssuerConfig
 from acme_manager.domain.certificates.client_validation import UNKNOWN_ROOTS
 from acme_manager.domain.certificates.keys import KeyType, create_csr, generate_private_key, identifier_to_general_name
-from acme_manager.domain.certificates.names import parse_san
+from acme_manager.domain.certificates.names import Identifier, IdentifierType, parse_san
 from acme_manager.errors import IssuanceFailed
 from acme_manager.issuance.metrics import IssuanceMetrics
 from acme_manager.issuance.vault_pki import PkiIssuer
 from acme_manager.ports.issuance import OrderRequest
+from acme_manager.services.issuers.solvers import NullSolver
 from acme_manager.util.clock import SystemClock
+from tests.fakes.order import obtain
 
 KEY = generate_private_key(KeyType.EC256)
 NAME = x509.Name([])
@@ -77,25 +78,18 @@ async def test_certificate_violating_name_constraints_is_rejected(
 
 
 async def test_an_address_that_is_written_as_a_domain_is_refused_in_new_certificates_only() -> None:
-    """Clients of an existing certificate may rely on its common name, so renewals only log a warning."""
+    """Clients of an existing certificate may rely on its common name, so renewals continue."""
     names = parse_san("10.1.2.3")
     engine = AsyncMock()
     leaf = signed(x509.SubjectAlternativeName([x509.DNSName("10.1.2.3")]))
     engine.send_request.return_value = {"certificate": leaf, "issuing_ca": signed(x509.OCSPNoCheck())}
-    request = OrderRequest(identifiers=names, csr=create_csr(KEY, names))
+    request = OrderRequest(identifiers=names, csr=create_csr(KEY, [Identifier(IdentifierType.DNS, "10.1.2.3")]))
     await check(engine, request, "with IP:10.1.2.3 in subjectAltName")
-    with capture_logs() as logs:
-        await check(
-            engine, attrs.evolve(request, replaces=signed(x509.SubjectAlternativeName([x509.DNSName("10.1.2.3")]))), ""
-        )
-    assert "with IP:10.1.2.3 in subjectAltName" in logs[0]["reason"]
+    await check(
+        engine, attrs.evolve(request, replaces=signed(x509.SubjectAlternativeName([x509.DNSName("10.1.2.3")]))), ""
+    )
 
 
 async def check(engine: AsyncMock, request: OrderRequest, expected_error: str) -> None:
-    issuer = issuer_of(engine)
-    order = await issuer.place_order(request, math.inf)
-    if not expected_error:
-        assert (await issuer.finalize_order(order, request, math.inf)).certificate
-        return
-    with pytest.raises(IssuanceFailed, match=expected_error):
-        await issuer.finalize_order(order, request, math.inf)
+    with pytest.raises(IssuanceFailed, match=expected_error) if expected_error else nullcontext():
+        await obtain(issuer_of(engine), request, NullSolver(), placed=AsyncMock(), step=lambda _step: None)

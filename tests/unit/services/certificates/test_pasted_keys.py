@@ -15,7 +15,7 @@ import trio.testing
 
 from acme_manager.domain.certificates.certificate import CertificateId
 from acme_manager.domain.cluster import formats
-from acme_manager.errors import StorageUnavailable
+from acme_manager.errors import InvalidRequest, StorageUnavailable
 from acme_manager.services.runtime.jobs import Job
 from tests.fakes.single_node import SingleNode
 from tests.unit.services.certificates.first_release import FIRST_RELEASE, CountingStorage, first_release
@@ -89,8 +89,8 @@ async def test_pasted_keys_are_removed_csrs_preserved_and_certificates_marked() 
         assert world.certificates.get_metadata(WEB).labels == "team=shop"
         history = await world.storage.list_versions("certificates/alice/test/web.example.com")
         assert [version.destroyed for version in history] == [True, True, False]
-        renewed = await world.certificates.renew(WEB, "test")
-        assert world.state.is_key_disclosed(renewed.certificate)
+        with pytest.raises(InvalidRequest, match="compromised"):
+            await world.certificates.renew(WEB, "test")
         await world.certificates.update(ALICE, certificate_params(domain=WEB.domain, csr=csr_for(WEB.domain)))
         await world.services.certificates.pasted_keys.run_once()
         assert not world.state.is_key_disclosed(world.certificates.get_metadata(WEB))
