@@ -530,10 +530,8 @@ class StaleOrder(CertificateRejected):
     """The CA has answered with the certificate of an earlier request, so a new order may succeed."""
 
 
-class OrderHeld(CertificateRejected):
+class OrderHeld(IssuanceFailed):
     """No order was placed, because its certificate would fail the version check."""
-
-    runbook_key = "held"
 
 
 class IssuanceTimedOut(IssuanceFailed):

@@ -98,7 +98,7 @@ from acme_manager.http_server.responses.json import (
 )
 from acme_manager.services.certificate_store.versions import CertificateVersion
 from acme_manager.services.impact.model import Impact
-from acme_manager.services.impact.updates import report_dropped_names
+from acme_manager.services.impact.updates import analyze_finished_renewal, report_dropped_names
 from acme_manager.services.orders.manual import CsrStillPending
 
 routes = Blueprint("certificates", __name__, url_prefix="/api/v1/certificate")
@@ -207,10 +207,16 @@ async def renew_certificate() -> Response:
     CSR is renewed with that CSR. Otherwise the server generates a new key, unless the key is reused (`reuse_key`). The
     old certificate stays valid. Send the certificate's `ETag` in `If-Match` so that a repeated request does not renew
     twice. Requires the scope `update`.
+
+    If the new certificate lacks a name in use, or comes from a CA that clients may not trust, the response has an
+    `impact`.
     """
     viewer, caller, params = await _authorize_and_read_params(ManualRenewalParams, Scope.UPDATE)
     certificates = current_services().certificates.actions
     versions = current_request().if_match_versions
+    previous = None
+    with suppress(CertificateNotFound, InvalidRequest, Unavailable):  # the renewal reports the error, or waits
+        previous = certificates.get_metadata(params.to_certificate_id(caller.username))
     if viewer.admin:
         renewed = await certificates.renew_for_administrator(
             params.to_certificate_id(caller.username), versions=versions, allow_in_use=params.allow_in_use
@@ -219,7 +225,11 @@ async def renew_certificate() -> Response:
         renewed = await certificates.renew_for_caller(
             caller, params, versions=versions, allow_in_use=params.allow_in_use
         )
-    return await _build_write_response(renewed, viewer, 200)
+    impact = None
+    if previous is not None:
+        with suppress(Unavailable):  # the renewal has succeeded
+            impact = await analyze_finished_renewal(current_services().impact, previous, renewed.certificate)
+    return await _build_write_response(renewed, viewer, 200, impact=impact)
 
 
 @routes.post("/restore")

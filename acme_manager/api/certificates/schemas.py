@@ -85,7 +85,7 @@ class CertificateResponse(Certificate, frozen=True, kw_only=True):
     - `private_key`: included if the server generated the key and the token has the scope `read`. The admin API key
       never gets it.
     - `still_valid`: after an update, a notice about earlier versions that are still valid, and how to revoke them.
-    - `impact`: after an update that has removed names, the hosts and clients that use the certificate.
+    - `impact`: after an update or a renewal that may break hosts and clients, these hosts and clients.
     - `lifetime_notice`: included if the certificate expires earlier than `days` requested.
     """
 

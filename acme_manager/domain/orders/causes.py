@@ -63,6 +63,7 @@ CAA = "caa"
 CHALLENGE = "challenge"
 PRIVATE_CA = "private_ca"
 _WRONG_CERTIFICATE = "wrong_certificate"
+_HELD = "held"
 _PAUSED = "paused"
 _ACCOUNT = "account"
 _CAUSE_BY_ACME_PROBLEM: Mapping[str, tuple[str, FailureRecovery]] = {  # RFC 8555 section 6.7
@@ -114,6 +115,7 @@ def classify_issuance_error(error: errors.AcmeManagerError) -> IssuanceFailureCa
         _ACCOUNT,
         PRIVATE_CA,
         _WRONG_CERTIFICATE,
+        _HELD,
     }
     return IssuanceFailureCause(
         name=name,
@@ -132,7 +134,7 @@ def _find_specific_runbook_key(error: errors.AcmeManagerError, cause: str) -> st
         case errors.DnsFailed():
             return _RUNBOOK_KEY_BY_DNS_CAUSE.get(error.cause, error.runbook_key)
         case errors.CertificateRejected(ca_at_fault=False):
-            return error.runbook_key or _WRONG_CERTIFICATE
+            return _WRONG_CERTIFICATE
         case errors.OrderLost(problem=None):
             return "order failed"
         case errors.IssuanceFailed(problem=errors.AcmeProblemDocument() as problem):
@@ -188,6 +190,8 @@ def _classify_ca_failure(error: errors.IssuanceFailed) -> tuple[str, FailureReco
             return _ACCOUNT, FailureRecovery.PERSON
         case errors.PrivateCaFault():
             return PRIVATE_CA, FailureRecovery.PERSON
+        case errors.OrderHeld():
+            return _HELD, FailureRecovery.PERSON
         case errors.CertificateRejected():
             return (_WRONG_CERTIFICATE if error.ca_at_fault else "rejected"), FailureRecovery.PERSON
         case errors.OrderLost(problem=None):  # a second order has not helped: the fault is the CA's

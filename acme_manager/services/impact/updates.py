@@ -71,6 +71,14 @@ async def analyze_issuer_change(analyzer: ImpactAnalyzer, certificate: Certifica
     return await analyzer.analyze_verdict(certificate, verdict)
 
 
+async def analyze_finished_renewal(
+    analyzer: ImpactAnalyzer, previous: Certificate, renewed: Certificate
+) -> Impact | None:
+    """Return the impact of the names and the CA that a requested renewal has accepted; None if there is no impact."""
+    verdict = _check_edit(analyzer, previous, [renewed.domain, renewed.san], renewed.actual_issuer)
+    return await analyzer.analyze_verdict(previous, verdict) if verdict.flaws else None
+
+
 def _check_edit(
     analyzer: ImpactAnalyzer, certificate: Certificate, names: Sequence[str], issuer: str = "", csr: str = ""
 ) -> Verdict:

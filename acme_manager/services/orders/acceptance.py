@@ -110,11 +110,7 @@ class OrderAcceptance:
         first = verdict.blocking[0]
         if first.kind is FlawKind.COMPROMISED_KEY:
             raise InvalidRequest(f"nothing was ordered, because {first.reason}", "csr")
-        raise OrderHeld(
-            f"nothing was ordered: {_describe_refusal(verdict)}",
-            "",
-            ca_at_fault=first.kind in TRUST_FLAWS,
-        )
+        raise OrderHeld(f"nothing was ordered: {_describe_refusal(verdict)}")
 
     def accept(
         self, record: OrderRecord, current: StoredCertificate | None, ca: IssuingCa | None, issued: IssuedChain

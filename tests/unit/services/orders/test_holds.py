@@ -12,11 +12,13 @@ from acme_manager.config.model import IssuerConfig
 from acme_manager.domain.bulk_operations.operation import BulkOperationKind
 from acme_manager.domain.certificates.certificate import stored_certificate_to_json
 from acme_manager.domain.cluster import formats
+from acme_manager.domain.hosts.host_report import AgentHostReport, InstalledCertificate
 from acme_manager.domain.request_bodies import OperationParams
 from acme_manager.errors import CertificateRejected, IssuanceTimedOut, OrderHeld
 from acme_manager.services.issuers.ca_identity import identify_ca
 from acme_manager.util.concurrency import run_in_background
 from tests.unit.services.certificates.helpers import csr_for
+from tests.unit.services.imports.buyer import open_buyer
 from tests.unit.services.orders.fallback_ca import failing
 from tests.unit.services.orders.faulty_ca import SHOP, STAGING_URL, FaultyCa, reconfigure, shop_params
 from tests.unit.services.renewing import DAY, open_renewing
@@ -34,7 +36,7 @@ async def test_hold_alerts_and_ends_before_the_expiry(autojump_clock, days):
         reconfigure(world, "test", ca_dir_url=OTHER_URL)
         await trio.sleep(0.79 * days * DAY)
         assert len(world.ca.placed) == 1
-        assert world.state.get_renewal_state(first).runbook_key == "held"
+        assert world.state.get_renewal_state(first).cause == "held"
         await trio.sleep(0.16 * days * DAY)
         assert world.state.certificates.get(SHOP.key).ca.startswith("other.test#")
 
@@ -62,6 +64,18 @@ async def test_confirmation_covers_only_the_flaw_that_was_reported():
             with pytest.raises(CertificateRejected):
                 await world.certificates.renew_for_administrator(SHOP, allow_in_use=True)
         assert not (await world.certificates.renew_for_administrator(SHOP, allow_in_use=True)).ca_issuer
+
+
+async def test_renewal_without_parameters_succeeds_and_returns_its_impact():
+    async with open_buyer() as user:
+        await user.send("POST", "certificate", 201, name="shop", issuer="test", domain="example.com")
+        assert "impact" not in await user.send("POST", "certificate/renew", name="shop")
+        installed = InstalledCertificate(name="shop", fingerprint="lost", extra_names="api.example.com")
+        user.api.services.activity.reports.accept_report(
+            "alice", AgentHostReport(host="web1", certificates=(installed,))
+        )
+        (host,) = (await user.send("POST", "certificate/renew", name="shop"))["impact"]["dependents"]
+        assert (host["name"], host["effect"]) == ("web1", "The new certificate is not valid for api.example.com.")
 
 
 async def test_confirmation_survives_a_change_of_leader(autojump_clock):
