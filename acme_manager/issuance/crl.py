@@ -30,7 +30,6 @@ from acme_manager.util.der import find_der_content_bounds
 
 MAX_CRL_BYTES = 64 * 1024 * 1024
 _DOWNLOAD_TIMEOUT_SECONDS = 300.0
-_DER_LONG_FORM_FLAG = 0x80
 
 
 async def fetch_crl(
