@@ -11,8 +11,6 @@ from acme_manager.errors import AcmeManagerError, IssuanceFailed
 from tests.unit.issuance.bench import issue, make_request, open_test_issuer
 from tests.unit.issuance.fake_ca import FakeCa, problem
 
-pytestmark = pytest.mark.usefixtures("autojump_clock")
-
 NAME = "www.example.org"
 CAA_RECHECK = f"rechecking caa: While processing CAA for {NAME}: CAA record for example.org prevents issuance"
 DAYS_ADVICE = "; remove 'days' from the request ('cert_days' in the agent's configuration)"
@@ -37,7 +35,7 @@ async def fail_order(ca, request=None):
         (NAME, "rateLimited", 503, "Service busy", " (the CA asks to wait 300 s)"),
     ],
 )
-async def test_refused_order_quotes_the_ca(name, code, status, detail, addition):
+async def test_refused_order_quotes_the_ca(autojump_clock, name, code, status, detail, addition):
     ca = FakeCa.like("Let's Encrypt")
     response = problem(code, status, {"Retry-After": "300"}, detail=detail)
     ca.always = lambda request: response if request.url.path == "/newOrder" else None
@@ -45,13 +43,13 @@ async def test_refused_order_quotes_the_ca(name, code, status, detail, addition)
 
 
 @pytest.mark.parametrize("code", ["dns", "connection", "unauthorized"])
-async def test_failure_at_distant_locations_has_its_own_advice(code):
+async def test_failure_at_distant_locations_has_its_own_advice(autojump_clock, code):
     failure = problem(code, detail="During secondary validation: timeout").json()
     error = await fail_order(FakeCa(failures=[failure]))
     assert classify_issuance_error(error).runbook_key == "secondary validation"
 
 
-async def test_acme_client_gets_the_whole_unpause_link():
+async def test_acme_client_gets_the_whole_unpause_link(autojump_clock):
     ca = FakeCa.like("Let's Encrypt")
     ca.paused[NAME] = f"https://portal.ca.test/unpause?jwt={'a' * 900}"
     stored = StoredAcmeProblem.from_problem(to_acme_problem(await fail_order(ca)))
@@ -70,7 +68,7 @@ def make_rechecking_ca(detail, *, asynchronous=False):
 
 
 @pytest.mark.parametrize("asynchronous", [False, True])
-async def test_reused_authorization_that_caa_forbids_is_validated_again(asynchronous):
+async def test_reused_authorization_that_caa_forbids_is_validated_again(autojump_clock, asynchronous):
     ca = make_rechecking_ca(CAA_RECHECK, asynchronous=asynchronous)
     async with open_test_issuer(ca) as issuer:
         assert (await issue(issuer)).chain
@@ -85,7 +83,7 @@ async def test_reused_authorization_that_caa_forbids_is_validated_again(asynchro
         CAA_RECHECK.replace(NAME, "other.example.org"),
     ],
 )
-async def test_other_caa_errors_keep_the_authorization(detail):
+async def test_other_caa_errors_keep_the_authorization(autojump_clock, detail):
     ca = make_rechecking_ca(detail)
     assert classify_issuance_error(await fail_order(ca)).name == "caa"
     assert ca.given_up == []
@@ -99,7 +97,7 @@ async def test_other_caa_errors_keep_the_authorization(detail):
         ({}, "Your address is blocked", "Your address is blocked"),
     ],
 )
-async def test_advice_to_replace_the_account_fits_the_stored_issuer(settings, detail, ending):
+async def test_advice_to_replace_the_account_fits_the_stored_issuer(autojump_clock, settings, detail, ending):
     ca = FakeCa()
     async with open_test_issuer(ca, is_stored=True, **settings) as issuer:
         await issuer.check_account()

@@ -12,8 +12,6 @@ from acme_manager.errors import IssuanceFailed, IssuerUnavailable
 from tests.unit.issuance.bench import issue, make_request, open_test_issuer
 from tests.unit.issuance.fake_ca import FakeCa, problem
 
-pytestmark = pytest.mark.usefixtures("autojump_clock")
-
 PAGE = "<title>Blocked</title>"
 FOREIGN_RESPONSES = (
     *(httpx.Response(status, html=PAGE) for status in (200, 403, 405, 500)),
@@ -47,7 +45,7 @@ async def use_every_resource(issuer):
 
 
 @pytest.mark.parametrize("resource", RESOURCES.split())
-async def test_foreign_response_means_that_the_ca_was_not_reached(resource):
+async def test_foreign_response_means_that_the_ca_was_not_reached(autojump_clock, resource):
     for response in FOREIGN_RESPONSES:
         ca = FakeCa(always=answering(resource, response), renewal_info=problem("malformed", 404))
         async with open_test_issuer(ca, common=CommonConfig(http_client_retry_max=1)) as issuer:
@@ -60,7 +58,7 @@ async def test_foreign_response_means_that_the_ca_was_not_reached(resource):
             assert ca.accounts == 1
 
 
-async def test_health_check_fails_if_a_gateway_answers_signed_requests():
+async def test_health_check_fails_if_a_gateway_answers_signed_requests(autojump_clock):
     ca = FakeCa()
     async with open_test_issuer(ca) as issuer:
         await issuer.check_account()
@@ -73,14 +71,14 @@ async def test_health_check_fails_if_a_gateway_answers_signed_requests():
 @pytest.mark.parametrize(
     ("error_type", "headers"), [("urn:acme:error:malformed", {}), ("https://ca.test/unpaid", {"Replay-Nonce": "abc"})]
 )
-async def test_ca_may_use_other_error_types(error_type, headers):
+async def test_ca_may_use_other_error_types(autojump_clock, error_type, headers):
     response = httpx.Response(403, json={"type": error_type, "detail": "No credit"}, headers=headers)
     async with open_test_issuer(FakeCa(always=answering("newOrder", response))) as issuer:
         with pytest.raises(IssuanceFailed, match=r"new order: No credit$"):
             await issue(issuer)
 
 
-async def test_ca_that_omits_nonces_from_successful_responses_can_issue():
+async def test_ca_that_omits_nonces_from_successful_responses_can_issue(autojump_clock):
     class CaWithoutNonces(FakeCa):
         async def handle_async_request(self, request):
             response = await super().handle_async_request(request)
