@@ -151,13 +151,9 @@ def test_ca_error_suggests_a_flag_while_no_config_exists(run: Run) -> None:
             code, output = run(VAULT[0], "-contact=me@example.com", f"-ca={address}")
         finally:
             server.shutdown()
-    assert (
-        code,
-        f"{address}: HTTP 404; check that the CA serves an ACME directory there, or correct -ca\n" in output,
-    ) == (
-        1,
-        True,
-    )
+    assert code == 1
+    assert f"no ACME response from {address}: HTTP 404" in output
+    assert "check that the CA serves an ACME directory there, or correct -ca\n" in output
 
 
 def test_second_run_changes_only_the_given_settings_and_no_secret(run: Run) -> None:
