@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 import os
+from collections.abc import Iterable
+from contextlib import suppress
 from pathlib import Path
 
 import httpx
+import trio
 
 from acme_manager.agent.config.model import CommonSection
 from acme_manager.agent.flags import AgentFlags
@@ -16,6 +19,7 @@ from acme_manager.agent.server.report import get_reported_host_name
 from acme_manager.agent.verification.probe import verify_served_certificate
 from acme_manager.agent.verification.services import LocalServiceProber
 from acme_manager.errors import NotAuthenticated
+from acme_manager.tls_probe.leaf import LeafCertificate
 from acme_manager.tls_probe.target import parse_probe_target
 
 __all__ = ["HostEnrollment", "is_certificate_served", "submit_enrollment_token"]
@@ -42,9 +46,18 @@ async def submit_enrollment_token(
             raise NotAuthenticated(str(error)) from error
 
 
-async def is_certificate_served(check: str, certificate: str, name: str) -> bool:
-    """Return whether a service presents a certificate (PEM). `check` is as in `client-config.yml`."""
+async def is_certificate_served(check: str, certificate: str, name: str, neighbor_files: Iterable[Path]) -> bool:
+    """Return whether a service presents a certificate (PEM). `check` is as in `client-config.yml`.
+
+    `neighbor_files` are the service's certificates, which may serve some of the certificate's names instead.
+    """
+    neighbors = []
+    for file in neighbor_files:
+        with suppress(OSError, ValueError):  # an unreadable certificate excuses no name
+            neighbors.append(LeafCertificate.from_pem_chain(await trio.Path(file).read_text(errors="replace")))
     target = parse_probe_target(check)
     sites = await LocalServiceProber().find_sites()
-    result = await verify_served_certificate(target, certificate, name=name, site_names=sites.list_names_at(target))
+    result = await verify_served_certificate(
+        target, certificate, name=name, site_names=sites.list_names_at(target), neighbors=neighbors
+    )
     return not result.is_failure

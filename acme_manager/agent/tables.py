@@ -45,7 +45,6 @@ class StatusRow(msgspec.Struct, frozen=True, kw_only=True):
     days_left: int | None = None
     next_renewal: str | None = None
     renewed_manually: bool = False  # `next_renewal` is then only the date of the first reminder
-    manual_renewal: bool | None = None  # a person has to import the next version
     installed: str | None = None
     served: str | None = None
     verification: str | None = None  # a code for `served`, for scripts
@@ -64,8 +63,6 @@ def build_status_row(identity: str, server_certificate: Certificate | None, now:
     with suppress(ValueError):
         days_left = days_until(parse_go_time(server_certificate.expires), now)
     renewal = server_certificate.renewal_date.split(" ")[0] or None
-    if server_certificate.imported:  # its date is only the first reminder
-        return StatusRow(certificate=identity, names=names, days_left=days_left, manual_renewal=True)
     return StatusRow(
         certificate=identity,
         names=names,
@@ -83,9 +80,7 @@ def days_until(end: datetime, now: datetime) -> int:
 def print_certificate_table(rows: Sequence[StatusRow], *, as_json: bool) -> None:
     """Print a table of certificates; columns without any values are left out."""
     if not as_json:
-        rows = [msgspec.structs.replace(row, next_renewal="manual") if row.renewed_manually else row for row in rows]
-    if not as_json:
-        rows = [replace(row, next_renewal="manual", manual_renewal=None) if row.manual_renewal else row for row in rows]
+        rows = [replace(row, next_renewal="manual") if row.renewed_manually else row for row in rows]
     row_dicts = [msgspec.structs.asdict(row) for row in rows]
     columns = [name for name in StatusRow.__struct_fields__ if any(row[name] is not None for row in row_dicts)]
     print_table_or_json(row_dicts, [name for name in columns if name != "renewed_manually"], as_json=as_json)

@@ -341,7 +341,9 @@ def _execute_setup_plan(plan: HostSetupPlan, host: HostEnroller) -> AgentRunResu
             plan.server.apply_config_change(plan.change)
             if plan.change.check:  # the web server needs a moment to switch certificates
                 certificate = Path(plan.paths[0]).read_text(encoding="utf-8")
-                served = trio.run(is_certificate_served, plan.change.check, certificate, plan.probe_name)
+                served = trio.run(
+                    is_certificate_served, plan.change.check, certificate, plan.probe_name, plan.change.served_files
+                )
     finally:  # even after a failure the agent must run, so that the web UI shows the cause
         write_config_file_atomically(places.config, plan.final_config.encode())
         outcome = host.run_agent_once()

@@ -24,18 +24,18 @@ async def is_plain() -> bool:
     return False
 
 
-async def issue(node: Node, domain: str) -> bytes:
+async def issue(node: Node, domain: str, **fields: str) -> bytes:
     async with node.client() as client:
-        answer = await client.post("/api/v1/certificate", json={"issuer": "pebble", "domain": domain})
+        answer = await client.post("/api/v1/certificate", json={"issuer": "pebble", "domain": domain, **fields})
         assert answer.status_code == 201, answer.text
         return leaf(answer.json()).public_bytes(Encoding.DER)
 
 
 async def check_wildcard_installation(node: Node, host, admin: Administrator, exact: list[bytes]) -> None:
-    wildcard = await issue(node, "*.example.test")
-    done = await host.enter(await admin.line("alice/pebble/*.example.test"), "-yes")
+    wildcard = await issue(node, "*.example.test", san="shop.example.test", name="wildcard")
+    done = await host.enter(await admin.line("alice/wildcard"), "-yes")
     assert done.returncode == 0, done.stdout
-    assert "*.example.test is not served" not in done.stdout
+    assert done.stdout.count("is not served") == 1, done.stdout  # the check at port 1
     served = [served_certificate(f"{label}.example.test") for label in ("www", "shop", "any")]
     assert served == [*exact, wildcard]
 
