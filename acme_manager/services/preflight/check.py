@@ -196,7 +196,8 @@ class PreflightChecker:
         Without a `caller`, only the CA's rate limits apply.
         """
         settings = {name: getattr(requested, name) for name in REQUEST_FIELDS}
-        params = CertificateParams(**settings | {"issuer": requested.next_issuer, "csr": requested.csr})
+        settings |= {"issuer": requested.next_issuer, "csr": requested.csr}
+        params = CertificateParams(**settings)
         await preparse_large_san_and_csr(params)
         request = PreflightRequest.from_params(caller or build_administrator_token(current.owner), params)
         issuer = IssuerMetadataCache(self.deps.issuers, params.issuer)

@@ -2,12 +2,12 @@
 
 import click
 import pytest
-from tests.unit.services.orders.faulty_ca import STAGING_URL, reconfigure
 from werkzeug.exceptions import MethodNotAllowed
 
 from acme_manager.domain.hosts.host_report import AgentHostReport, InstalledCertificate
 from tests.unit.access.scene import DOMAIN
 from tests.unit.admin_cli.cli import SHOP, Cli, open_cli, work_in_empty_folder  # noqa: F401 a fixture
+from tests.unit.services.orders.faulty_ca import STAGING_URL, reconfigure
 
 RENEW = f"certificate renew {DOMAIN}"
 LOST_NAME = "api.shop.example"
