@@ -527,7 +527,7 @@ _REMEDY_BY_CAUSE = {
     **dict.fromkeys(("rate_limit", "storage", "cluster"), ConditionRemedy.NONE),
     **dict.fromkeys(("ca_unavailable", "timeout", "paused", "internal"), ConditionRemedy.RENEW),
     **dict.fromkeys(("account", "private_ca"), ConditionRemedy.ISSUER),
-    "held": ConditionRemedy.RENEW,
+    "order_held": ConditionRemedy.RENEW,
     "wrong_certificate": ConditionRemedy.RENEW,
 }
 _FIX_BY_BLOCKING_SETTING = {

@@ -277,7 +277,7 @@ async def test_preview_names_the_certificates_that_a_new_directory_will_renew():
         update = {"action": "update", "issuer_updates": [CA | {"id": "ca", "ca_dir_url": "https://other.test/dir"}]}
         assert "must trust" not in str(await send(api, "POST /impact", 200, update))
         await request_wildcard(api)
-        assert "trust that CA before the next renewal: alice/web" in str(await send(api, "POST /impact", 200, update))
+        assert "trust that CA: alice/web" in str(await send(api, "POST /impact", 200, update))
 
 
 async def test_new_issuer_names_the_certificates_that_it_takes_over():

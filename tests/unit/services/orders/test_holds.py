@@ -36,7 +36,7 @@ async def test_hold_alerts_and_ends_before_the_expiry(autojump_clock, days):
         reconfigure(world, "test", ca_dir_url=OTHER_URL)
         await trio.sleep(0.79 * days * DAY)
         assert len(world.ca.placed) == 1
-        assert world.state.get_renewal_state(first).cause == "held"
+        assert world.state.get_renewal_state(first).cause == "order_held"
         await trio.sleep(0.16 * days * DAY)
         assert world.state.certificates.get(SHOP.key).ca.startswith("other.test#")
 

@@ -45,7 +45,7 @@ CAUSES = {
     "account": errors.AccountRefused("the account is deactivated"),
     "private_ca": errors.PrivateCaFault("unknown role: clients"),
     "wrong_certificate": errors.CertificateRejected("the certificate does not cover www.example.com", ""),
-    "held": errors.OrderHeld("nothing was ordered: the issuer uses a staging CA", ""),
+    "order_held": errors.OrderHeld("nothing was ordered: the issuer uses a staging CA"),
     "paused": errors.IssuanceFailed(
         "refused", AcmeProblemDocument(f"{ACME}rateLimited", "see https://ca.test/unpause")
     ),
