@@ -52,8 +52,9 @@ async def combine_observations_into_result(
     if not results:
         return None
     result = select_worst_probe_result(results)
-    skipped = [] if result.unverified else messages[GapKind.UNVERIFIED]
-    return replace(result, notes=(*skipped, *messages[GapKind.NOTE]))
+    reported = messages[GapKind.UNVERIFIED] if result.unverified else []
+    skipped = dict.fromkeys([*messages[GapKind.UNVERIFIED], *messages[GapKind.NOTE]])
+    return replace(result, notes=tuple(message for message in skipped if message not in reported))
 
 
 def _combine_successes(

@@ -9,6 +9,7 @@ from collections.abc import Collection, Iterable, Iterator, Sequence
 import msgspec
 
 from acme_manager.agent.verification.installed import InstalledCertificateIndex
+from acme_manager.agent.verification.listeners import TcpListener
 from acme_manager.agent.verification.observations import ServedCertificateObservation
 from acme_manager.agent.verification.port_probes import PortProbes
 from acme_manager.agent.verification.probe import (
@@ -17,6 +18,7 @@ from acme_manager.agent.verification.probe import (
     list_hostnames_to_probe,
 )
 from acme_manager.agent.verification.sites import HostSites, PortSites
+from acme_manager.agent.verification.web_servers import WebServerConfig
 from acme_manager.domain.text.name_lists import format_truncated_name_list
 from acme_manager.tls_probe.leaf import LeafCertificate
 from acme_manager.tls_probe.starttls import SINGLE_CERTIFICATE_PROTOCOLS
@@ -48,6 +50,9 @@ def find_gaps_in_configurations(host: HostSites, installed: InstalledCertificate
         for identity in identities | _find_identities(unreachable.leaves, installed):
             yield CoverageGap(identity, kind, unreachable.reason)
     for config, listener in {sites.config: listener for listener, sites in host.ports.items() if sites.config}.items():
+        if config.error:  # a site on any port may use any certificate
+            message = _describe_unreadable_config(listener, config)
+            yield from (CoverageGap(identity, GapKind.NOTE, message) for identity in installed.leaves)
         for site in config.sites:
             patterns = sorted(site.names.difference(list_hostnames_to_probe(site.names)))
             patterns = [pattern for pattern in patterns if not set(pattern).isdisjoint("~*?$")]
@@ -97,11 +102,7 @@ def find_unrequested_names(
         names_by_identity[observation.identity].add(observation.name)
     for identity, names in names_by_identity.items():
         if sites.config and sites.config.error:
-            message = (
-                f"{listener} serves the certificate for {format_truncated_name_list(sorted(names))}, but its other "
-                f"sites were not verified: {sites.config.error}"
-            )
-            yield CoverageGap(identity, GapKind.UNVERIFIED, message)
+            yield CoverageGap(identity, GapKind.UNVERIFIED, _describe_unreadable_config(listener, sites.config))
             continue
         unknown_sites = describe_unknown_sites(listener, installed.leaves[identity], names)
         if unknown_sites and probes.is_web_port:
@@ -109,6 +110,10 @@ def find_unrequested_names(
         skipped = [name for name in installed.hostnames[identity] if name not in probes.responses]
         if skipped:
             yield CoverageGap(identity, GapKind.NOTE, describe_skipped_names(listener, skipped))
+
+
+def _describe_unreadable_config(listener: TcpListener, config: WebServerConfig) -> str:
+    return f"the sites of {listener} were not verified, because {config.error}"
 
 
 def _find_identities(leaves: Iterable[LeafCertificate], installed: InstalledCertificateIndex) -> set[str]:

@@ -75,8 +75,10 @@ def _read_config(listener: TcpListener, process: Path) -> WebServerConfig:
     files = ConfigFiles(process / "root") if listener.service.container else ConfigFiles()
     try:
         sites = _READER_BY_PROGRAM[listener.program](files, process)
-    except (WebConfigUnreadable, OSError) as error:
+    except WebConfigUnreadable as error:
         return WebServerConfig(files=files, error=str(error))
+    except OSError as error:
+        return WebServerConfig(files=files, error=f"{error.filename} can't be read: {error.strerror}")
     except ValueError:
         return WebServerConfig(files=files, error="the configuration contains an invalid path or number")
     return WebServerConfig(files=files, sites=sites, leaves=dict(_read_site_leaves(files, sites)))

@@ -7,12 +7,16 @@ from datetime import timedelta
 from unittest.mock import AsyncMock
 
 import pytest
+import trio
+from msgspec.structs import replace
 
 from acme_manager.agent.run import COMMAND_FAILED, INCOMPLETE, OK, UNREACHABLE
 from acme_manager.agent.subcommands import AgentSubcommands
+from acme_manager.agent.tables import build_status_row, print_certificate_table
 from acme_manager.agent.verification import port_probes, services, verifier
 from acme_manager.agent.verification.listeners import LocalServiceId, TcpListener
 from acme_manager.tls_probe.leaf import LeafCertificate
+from tests.parts.program import PATIENCE
 from tests.unit.agent.world import Host, host
 
 __all__ = ["host"]
@@ -28,8 +32,8 @@ async def status(host: Host, capsys, *names: str, **flags) -> tuple[int, str]:
     return code, capsys.readouterr().out
 
 
-def serve_installed_version(host: Host, monkeypatch: pytest.MonkeyPatch) -> None:
-    listener = TcpListener(LocalServiceId(session=7), "dovecot", "127.0.0.1", 993, frozenset())
+def serve_installed_version(host: Host, monkeypatch: pytest.MonkeyPatch, port: int = 993) -> None:
+    listener = TcpListener(LocalServiceId(session=7), "dovecot", "127.0.0.1", port, frozenset())
     served = LeafCertificate.from_pem_chain(host.text(f"{NAME}.crt") + host.text(f"{NAME}.ca.crt"))
     monkeypatch.setattr(services, "find_tcp_listeners", lambda: [listener])
     monkeypatch.setattr(port_probes, "fetch_served_certificate", AsyncMock(return_value=served))
@@ -106,3 +110,45 @@ async def test_renew_says_that_a_run_installs_the_certificate(host: Host, capsys
     await host.run()
     assert await AgentSubcommands(runner=host.runner()).run("renew", [NAME]) == OK
     assert f"{NAME} is not installed yet" in capsys.readouterr().err
+
+
+async def test_status_and_report_say_what_was_not_verified(host: Host, monkeypatch, capsys):
+    host.configure(WWW | {"san": "*.shop.example.com"})
+    await host.run()
+    serve_installed_version(host, monkeypatch, port=443)
+    await host.run()
+    note = "serves the certificate for www.example.com. No site below *.shop.example.com was verified"
+    assert note in host.server.reports[-1]["certificates"][0]["served"]["why"]
+    assert note in (await status(host, capsys))[1]
+    assert note in json.loads((await status(host, capsys, json=True))[1])[0]["not_verified"][0]
+
+
+async def test_reload_of_a_web_server_wakes_the_agent(host: Host, monkeypatch):
+    host.configure(WWW)
+    await host.run()
+    serve_installed_version(host, monkeypatch, port=443)
+    runner = host.runner()
+    await runner.plan_and_apply()
+    assert not await runner.verifier.prober.have_services_changed()
+    (listener,) = services.find_tcp_listeners()
+    exited_worker = (2**30, 1)
+    monkeypatch.setattr(
+        services, "find_tcp_listeners", lambda: [replace(listener, processes=frozenset({exited_worker}))]
+    )
+    monkeypatch.setattr(verifier, "_CHANGE_POLL_INTERVAL_SECONDS", 0)
+    await runner.plan_and_apply()
+    with trio.fail_after(PATIENCE), trio.CancelScope() as woken:
+        await runner.verifier.monitor_web_servers(woken.cancel)
+    assert woken.cancelled_caught
+
+
+async def test_reminder_of_an_imported_certificate_is_not_shown_as_a_renewal(host: Host, capsys):
+    host.configure(WWW)
+    await host.run()
+    imported = replace(
+        host.server.stored[NAME].certificate, imported=True, renewal_date="2027-02-01 00:00:00 +0000 UTC"
+    )
+    row = build_status_row(NAME, imported, host.clock.now())
+    assert (row.next_renewal, row.manual_renewal) == (None, True)
+    print_certificate_table([row], as_json=False)
+    assert capsys.readouterr().out.split()[-1] == "manual"

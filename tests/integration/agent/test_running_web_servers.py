@@ -1,0 +1,92 @@
+"""The agent finds the sites of real web servers through their processes, also behind the PROXY protocol."""
+
+from __future__ import annotations
+
+import pytest
+import trio
+
+from acme_manager.agent.verification import services
+from acme_manager.agent.verification.installed import InstalledCertificateIndex
+from acme_manager.agent.verification.listeners import find_tcp_listeners
+from acme_manager.tls_probe.leaf import LeafCertificate
+from tests.parts.program import Program, find_program, free_port
+from tests.parts.self_signed import write_certificate
+
+NGINX = """daemon off; pid pid; events {{}}
+http {{
+  access_log off; client_body_temp_path temp; proxy_temp_path temp;
+  fastcgi_temp_path temp; uwsgi_temp_path temp; scgi_temp_path temp;
+  ssl_certificate other.pem; ssl_certificate_key other.pem;
+  server {{ listen 127.0.0.1:{port} ssl proxy_protocol; }}
+  server {{
+    listen 127.0.0.1:{port}; server_name shop.example.test *.example.test;
+    ssl_certificate wild.pem; ssl_certificate_key wild.pem;
+  }}
+}}
+"""
+APACHE = """LoadModule mpm_prefork_module /usr/lib/apache2/modules/mod_mpm_prefork.so
+LoadModule authz_core_module /usr/lib/apache2/modules/mod_authz_core.so
+LoadModule ssl_module /usr/lib/apache2/modules/mod_ssl.so
+LoadModule remoteip_module /usr/lib/apache2/modules/mod_remoteip.so
+ServerName other.test
+PidFile pid
+ErrorLog /dev/stderr
+Listen 127.0.0.1:{port}
+RemoteIPProxyProtocol On
+<VirtualHost *:{port}>
+  SSLEngine on
+  SSLCertificateFile other.pem
+</VirtualHost>
+<VirtualHost *:{port}>
+  ServerName shop.example.test
+  ServerAlias *.example.test
+  SSLEngine on
+  SSLCertificateFile wild.pem
+</VirtualHost>
+"""
+HAPROXY = """frontend web
+  timeout client 60s
+  bind 127.0.0.1:{port} accept-proxy ssl crt other.pem crt wild.pem
+  acl shop ssl_fc_sni shop.example.test
+"""
+
+
+@pytest.mark.parametrize("kind", ["nginx", "apache2", "haproxy"])
+async def test_sites_are_verified_until_the_configuration_is_unreadable(kind, tmp_path, monkeypatch) -> None:
+    template, *arguments = {
+        "nginx": (NGINX, "-e", "stderr", "-p", str(tmp_path), "-c", "config"),
+        "apache2": (APACHE, "-X", "-d", str(tmp_path), "-f", "config"),
+        "haproxy": (HAPROXY, "-C", str(tmp_path), "-f", "config"),
+    }[kind]
+    port = free_port()
+    (tmp_path / "config").write_text(template.format(port=port))
+    write_certificate(tmp_path / "other.pem", "ECDSA", ["other.test"])
+    write_certificate(tmp_path / "wild.pem", "ECDSA", ["*.example.test"])
+    wildcard = LeafCertificate.from_pem_chain((tmp_path / "wild.pem").read_text())
+    installed = InstalledCertificateIndex({"wild": wildcard}, {})
+    monkeypatch.setattr(
+        services, "find_tcp_listeners", lambda: [listener for listener in find_tcp_listeners() if listener.port == port]
+    )
+
+    async def connect() -> None:
+        await (await trio.open_tcp_stream("127.0.0.1", port)).aclose()
+
+    server = Program(argv=(str(find_program(kind)), *arguments), folder=tmp_path)
+    server.start()
+    try:
+        await server.ready(connect)
+        prober = services.LocalServiceProber()
+        observations = await prober.probe_services(installed)
+        assert not prober.gaps
+        served = {observation.name: observation.is_current for observation in observations["wild"]}
+        assert served == {"shop.example.test": True, "*.example.test": True}
+        assert not await prober.have_services_changed()
+
+        (tmp_path / "config").unlink()
+        assert await prober.have_services_changed()
+        await prober.probe_services(installed)
+        (gap,) = prober.gaps["wild"]
+        assert "config can't be read" in gap.message
+        assert not await prober.have_services_changed()
+    finally:
+        server.kill()

@@ -1,0 +1,95 @@
+"""The sites that the readers find in configurations, and the input that the readers refuse."""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+
+import pytest
+
+from acme_manager.web_config.apache import read_apache_sites
+from acme_manager.web_config.files import ConfigFiles
+from acme_manager.web_config.haproxy import read_haproxy_sites
+from acme_manager.web_config.model import SiteAddress, WebConfigUnreadable
+from acme_manager.web_config.nginx import read_nginx_sites
+
+MAIN = Path("/main")
+
+
+def write_files(root: Path, **texts: str) -> ConfigFiles:
+    for name, text in texts.items():
+        (root / name).write_text(text)
+    return ConfigFiles(root)
+
+
+def summarize(sites):
+    return [(set(site.names), *site.addresses) for site in sites]
+
+
+def test_nginx_site_has_the_options_of_its_socket(tmp_path: Path) -> None:
+    main = """stream { server { listen 993 ssl; } }
+    http {
+        server { listen 443 ssl proxy_protocol; server_name rejected.test; ssl_reject_handshake on; }
+        server { listen *:443; listen 8443 quic; listen [::1]:444 ssl; include name*; }
+        server { listen 80; server_name plain.test; }
+    }"""
+    files = write_files(tmp_path, main=main, names="server_name .A.test # old.test\n _;")
+    assert summarize(read_nginx_sites(files, MAIN)) == [
+        ({"a.test", "*.a.test"}, SiteAddress("0.0.0.0", 443, proxy_protocol=True), SiteAddress("::1", 444))
+    ]
+
+
+def test_apache_conditions_variables_and_macros_are_applied(tmp_path: Path) -> None:
+    main = """LoadModule ssl_module mod_ssl.so
+    IncludeOptional missing
+    <Macro Site $name>
+      <VirtualHost _default_:${PORT}>
+        ServerName https://$name.test:443
+        SSLEngine On
+      </VirtualHost>
+    </Macro>
+    <IfModule mod_ssl.c>
+      Use Site shop
+    </IfModule>
+    <IfDefine !LIVE>
+      Use Site staging
+    </IfDefine>"""
+    files = write_files(tmp_path, main=main)
+    sites = read_apache_sites(files, MAIN, server_root=MAIN.parent, defines=["LIVE"], environ={"PORT": "444"})
+    assert summarize(sites) == [({"shop.test"}, SiteAddress("*", 444))]
+
+
+def test_haproxy_names_come_from_rules_maps_and_filters(tmp_path: Path) -> None:
+    main = """frontend web
+      bind ":::${PORT-443}",unix@/run/web ssl crt-list list
+      use_backend a if { hdr(host) -i A.test:443 } { path /b.test } # { hdr(host) old.test }
+      use_backend %[req.hdr(host),lower,map(/hosts,none)]
+      acl api hdr_beg(host) api.
+    backend a
+      server a backend.test:443 ssl sni ssl_fc_sni"""
+    files = write_files(tmp_path, main=main, list="a.pem [alpn h2] *.b.test !no.b.test", hosts="c.test a")
+    assert summarize(read_haproxy_sites(files, [MAIN])) == [
+        ({"a.test", "*.b.test", "c.test", "~api."}, SiteAddress("::", 443))
+    ]
+
+
+def test_links_stay_in_a_container_and_new_files_are_noticed(tmp_path: Path) -> None:
+    files = write_files(tmp_path, main="http { include enabled/*; }", site="server { listen 443 ssl; }")
+    (tmp_path / "enabled").mkdir()
+    (tmp_path / "enabled/link").symlink_to("/../site")
+    os.mkfifo(tmp_path / "enabled/pipe")
+    os.utime(tmp_path / "enabled", (0, 0))
+    assert len(read_nginx_sites(files, MAIN)) == 1
+    assert not files.have_changed()
+    (tmp_path / "enabled/new").touch()
+    assert files.have_changed()
+
+
+@pytest.mark.parametrize(
+    ("text", "problem"),
+    [("include main;", "nested too deeply"), ("include gone;", "/gone can't be read"), ("\nsecret", "at line 2")],
+)
+def test_error_names_the_file_without_quoting_it(tmp_path: Path, text: str, problem: str) -> None:
+    with pytest.raises(WebConfigUnreadable, match=problem) as raised:
+        read_nginx_sites(write_files(tmp_path, main=text), MAIN)
+    assert "secret" not in str(raised.value)
