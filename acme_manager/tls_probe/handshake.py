@@ -136,7 +136,7 @@ _CLONE_NEWNET = 0x40000000  # for setns(2)
 _NO_TLS_REASONS = {"WRONG_VERSION_NUMBER", "HTTP_REQUEST", "UNKNOWN_PROTOCOL"}  # OpenSSL's codes for plain text
 
 
-_PROXY_HEADER = b"PROXY UNKNOWN\r\n"  # the server uses the addresses of the connection itself
+_PROXY_HEADER = b"PROXY TCP4 127.0.0.1 127.0.0.1 1024 443\r\n"  # Apache fails on the shorter `PROXY UNKNOWN`
 _NO_TLS = "no TLS"
 _NO_ANSWER = "no answer"
 
