@@ -80,7 +80,9 @@ async def show_status(runner: AgentRunner, names: Collection[str]) -> int:
             sys.stderr.writelines(f"warning: {warning}\n" for warning in state.warnings)
         if state.ran_at:
             print(_describe_last_run(state, context.unix_now), file=sys.stderr)
-        return _compute_status_exit_code(prepared, selected, {*to_do, *verification.problems}, whole_host=not names)
+        without_chain = {identity for identity, result in verification.results.items() if result.lacks_chain}
+        with_problems = {*to_do, *verification.problems, *without_chain}
+        return _compute_status_exit_code(prepared, selected, with_problems, whole_host=not names)
 
 
 def _compute_status_exit_code(

@@ -23,7 +23,7 @@ import trio
 from cryptography import x509
 from msgspec.structs import replace
 
-from acme_manager.net.errors import describe_connection_error
+from acme_manager.net.errors import describe_connection_error, iter_error_chain
 from acme_manager.net.tls import create_unverified_tls_context
 from acme_manager.tls_probe.leaf import ECDSA, RSA, LeafCertificate
 from acme_manager.tls_probe.starttls import (
@@ -261,7 +261,8 @@ def is_ip_address(name: str) -> bool:
 
 def is_unanswered_probe(error: TlsUnavailable | ProbeInconclusive) -> bool:
     """Return True if a failed probe says nothing about the server's certificates, unlike a TLS alert or plain text."""
-    return isinstance(error, ProbeInconclusive) or str(error).startswith(_NO_ANSWER)
+    is_closed = any(isinstance(cause, ssl.SSLEOFError | ssl.SSLZeroReturnError) for cause in iter_error_chain(error))
+    return is_closed or isinstance(error, ProbeInconclusive) or str(error).startswith(_NO_ANSWER)
 
 
 def _describe_probe_error(error: BaseException) -> str:

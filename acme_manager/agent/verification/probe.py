@@ -218,6 +218,9 @@ def _build_probe_expectation(
     names = list_hostnames_to_probe(leaf.names | own_sites)
     host = normalize_name(check.host)
     main_name = normalize_name(main_name).lower()
+    has_own_certificate = leaf.wildcards and any(
+        main_name in other.names and not other.wildcards for other in neighbors
+    )
     required_name = ""
     if (
         is_name_covered(leaf.names, host)
@@ -225,7 +228,9 @@ def _build_probe_expectation(
         and (host in leaf.names or host not in taken_names)
     ):
         required_name = host
-    elif not names or (main_name in (own_sites or leaf.names) and not main_name.startswith("*")):
+    elif not names or (
+        main_name in (own_sites or leaf.names) and not (main_name.startswith("*") or has_own_certificate)
+    ):
         required_name = main_name
     if required_name:
         names = list(dict.fromkeys([required_name, *names]))
@@ -300,7 +305,7 @@ async def _verify_names_on_server(check: ProbeTarget, expectation: _ProbeExpecta
         else:
             failures.append(result)
     if not successes:
-        return failures[0]
+        return select_worst_probe_result(failures)
     result = select_worst_probe_result(list(successes.values()))
     unknown_sites = "" if check.application_protocol else describe_unknown_sites(check, expectation.leaf, successes)
     return replace(result, notes=(unknown_sites,)) if unknown_sites else result

@@ -115,6 +115,17 @@ class LocalServiceProber:
         Certificates that are `expected` have just changed, and may appear at any moment.
         """
         deadline = trio.current_time() + _PROBING_SECONDS
+        observations = await self._find_and_probe_services(installed, expected, deadline)
+        has_faults = self.gaps or not all(
+            observation.is_current for observed in observations.values() for observation in observed
+        )
+        if has_faults and await self.have_services_changed():  # the answers may not belong to the sites that were read
+            observations = await self._find_and_probe_services(installed, expected, deadline)
+        return observations
+
+    async def _find_and_probe_services(
+        self, installed: InstalledCertificateIndex, expected: Collection[str], deadline: float
+    ) -> Mapping[str, Sequence[ServedCertificateObservation]]:
         self._host = await self.find_sites()
         listening = list(self._host.ports)
         if len(self.file_reads) > _MAX_READERS:  # each login that reads a certificate is a service of its own

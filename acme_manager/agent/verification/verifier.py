@@ -51,7 +51,7 @@ from acme_manager.agent.verification.sites import HostSites
 from acme_manager.domain.hosts.verification import ServedNameStatus
 from acme_manager.domain.times import format_utc_time
 from acme_manager.tls_probe.leaf import LeafCertificate
-from acme_manager.tls_probe.target import parse_probe_target
+from acme_manager.tls_probe.target import ProbeTarget, parse_probe_target
 from acme_manager.util.concurrency import map_concurrently, run_folder_io_in_thread
 
 _log = structlog.get_logger(__name__)
@@ -94,7 +94,7 @@ class DeploymentVerificationResult(msgspec.Struct, frozen=True, kw_only=True):
         """The reason why clients don't get a good certificate, by identity. Unverified certificates are left out."""
         problems = {}
         for identity, result in self.results.items():
-            if result.is_failure or result.lacks_chain:
+            if result.is_failure:
                 problems[identity] = result.message
             elif result.status is ServedNameStatus.EXPIRED and result.not_after:
                 problems[identity] = (
@@ -328,10 +328,17 @@ class DeploymentVerifier:
                 confirm=certificate.identity in changed or bool(known.check_failures),
                 now=now,
             )
-            results = await map_concurrently(
-                lambda target: verify(target, site_names=sites.list_names_at(target)),
-                [parse_probe_target(address) for address in addresses],
-            )
+
+            async def verify_target(target: ProbeTarget) -> TlsProbeResult:
+                site_names = sites.list_names_at(target)
+                result = await verify(target, site_names=site_names)
+                if site_names and result.is_failure:  # a reload may have removed a site meanwhile
+                    current_names = (await self.prober.find_sites()).list_names_at(target)
+                    if current_names != site_names:
+                        return await verify(target, site_names=current_names)
+                return result
+
+            results = await map_concurrently(verify_target, [parse_probe_target(address) for address in addresses])
         if outcome.failure:
             results = [make_unverified_result(outcome.failure)] * len(addresses)
         known = known.with_check_results(dict(zip(addresses, results, strict=True)))

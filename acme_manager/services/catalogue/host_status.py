@@ -67,6 +67,8 @@ class HostDeployment(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def label(self) -> str:
         """The label of the state."""
+        if self.is_expired:
+            return "Expired on host"
         if self.has_leaked_key and not self.is_rejected:
             return "Key exposed on host"
         if self.untrusted and not self.revoked:
@@ -84,6 +86,11 @@ class HostDeployment(msgspec.Struct, frozen=True, kw_only=True):
     def runbook_key(self) -> str:
         """The runbook entry for a deployment with a problem."""
         return "revoked_in_use" if self.revoked and self.use is HostDeploymentStatus.DELETED else self.use.value
+
+    @property
+    def is_expired(self) -> bool:
+        """Whether the host has an expired version, which may be the current version."""
+        return self.is_expired_predecessor or (self.use is HostDeploymentStatus.CURRENT and self.until is not None)
 
     @property
     def is_expired_predecessor(self) -> bool:

@@ -13,7 +13,7 @@ from acme_manager.domain.alerts.severity import Severity
 from acme_manager.domain.health.status_labels import HOST_USE_LABELS
 from acme_manager.domain.hosts.host_report import HostDeploymentStatus
 from acme_manager.http_server.requests.request import current_services
-from acme_manager.services.catalogue.host_status import HostDeployment, HostStatus
+from acme_manager.services.catalogue.host_status import HostStatus
 
 Badge = tuple[Severity, str]
 
@@ -77,13 +77,13 @@ def _iter_problem_badges(host: HostStatus) -> Iterator[Badge]:
     if host.silent:  # the rest of its last report may be outdated
         yield Severity.WARN, "Offline"
         for deployment in host.failed_verifications:
-            yield deployment.severity, _get_deployment_label(deployment)
+            yield deployment.severity, deployment.label
         return
     if host.disconnected_at:
         yield Severity.WARN, "Disconnected"
     for deployment in host.certificates:
         if deployment.severity.needs_attention:
-            yield deployment.severity, _get_deployment_label(deployment)
+            yield deployment.severity, deployment.label
     yield from _iter_other_badges(host)
 
 
@@ -96,8 +96,3 @@ def _iter_other_badges(host: HostStatus) -> Iterator[Badge]:
         yield Severity.WARN, "Duplicate host name"
     if host.undone:
         yield Severity.WARN, "Manual step needed"
-
-
-def _get_deployment_label(deployment: HostDeployment) -> str:
-    has_current_expired = deployment.use is HostDeploymentStatus.CURRENT and deployment.severity is Severity.BAD
-    return "Expired on host" if has_current_expired or deployment.is_expired_predecessor else deployment.label

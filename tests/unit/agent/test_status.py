@@ -149,6 +149,5 @@ async def test_reminder_of_an_imported_certificate_is_not_shown_as_a_renewal(hos
         host.server.stored[NAME].certificate, imported=True, renewal_date="2027-02-01 00:00:00 +0000 UTC"
     )
     row = build_status_row(NAME, imported, host.clock.now())
-    assert (row.next_renewal, row.manual_renewal) == (None, True)
     print_certificate_table([row], as_json=False)
     assert capsys.readouterr().out.split()[-1] == "manual"

@@ -357,3 +357,23 @@ async def test_check_fails_for_a_client_certificate(monkeypatch: pytest.MonkeyPa
         result = await run_probe(at, "", pem(served))
     assert not result.ok
     assert "serves a client certificate" in result.message
+
+
+async def test_wildcard_is_checked_by_the_sites_of_its_server() -> None:
+    wildcard = authority().issue_cert("example.test", "*.example.test")
+    apex = leaf()
+    tls = context(apex)
+
+    def select_site(connection, name, _context) -> None:
+        if name == "shop.example.test":
+            connection.context = context(wildcard)
+
+    tls.sni_callback = select_site
+    neighbors = [LeafCertificate.from_pem_chain(pem(apex))]
+    async with server(tls) as at:
+        verify = partial(
+            verify_served_certificate, at, pem(wildcard), name="example.test", neighbors=neighbors, retry_timeout=0
+        )
+        assert (await verify(site_names={"example.test", "shop.example.test"})).ok
+        assert (await verify(site_names={"blog.example.test", "shop.example.test"})).foreign
+        assert (await verify(site_names=())).unverified

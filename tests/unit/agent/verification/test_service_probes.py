@@ -91,6 +91,7 @@ def host(monkeypatch: pytest.MonkeyPatch) -> Host:
     monkeypatch.setattr(services, "find_tcp_listeners", lambda: made.listeners)
     monkeypatch.setattr(port_probes, "fetch_served_certificate", made.probe)
     monkeypatch.setattr(services, "locate_sites", made.locate_sites)
+    monkeypatch.setattr(services, "has_been_reloaded", lambda listener: listener not in made.listeners)
     return made
 
 
@@ -302,6 +303,18 @@ async def test_each_site_below_a_wildcard_counts(host: Host, answer, expected: s
     verdict, text = await conclude(host, WILDCARD)
     assert (verdict, SHOP in text) == (expected, expected != "deployed")
     assert {name for _, name in host.probes} == {"", SHOP, "blog.example.test", "*.example.test"}
+
+
+async def test_site_that_is_removed_during_the_probes_is_no_outage(host: Host, monkeypatch) -> None:
+    async def reload_and_answer(*arguments):
+        host.site_names[443] = {"blog.example.test"}
+        host.serve(NGINX, 443, 8)
+        return await host.probe(*arguments)
+
+    host.site_names[443] = {SHOP, "blog.example.test"}
+    host.serve(NGINX, 443, **{"": named("other.test"), "blog.example.test": WILDCARD})
+    monkeypatch.setattr(port_probes, "fetch_served_certificate", reload_and_answer)
+    assert await conclude(host, WILDCARD) == ("deployed", "")
 
 
 async def test_outdated_service_hides_no_outage(host: Host) -> None:

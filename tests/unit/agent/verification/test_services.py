@@ -11,6 +11,7 @@ import pytest
 from cryptography import x509
 
 from acme_manager.agent.run import INCOMPLETE, OK
+from acme_manager.agent.subcommands import AgentSubcommands
 from acme_manager.agent.verification import port_probes, services, verifier
 from acme_manager.agent.verification.listeners import LocalServiceId, TcpListener
 from acme_manager.tls_probe.leaf import LeafCertificate
@@ -79,11 +80,10 @@ async def test_missing_chain_is_reported_until_the_service_sends_it(host: Host) 
         async with server(tls) as at:
             host.configure({"domain": "www.example.com", "issuer": "ca", "bundle": bundle, "check": str(at)})
             ran = await host.run()
+            assert await AgentSubcommands(runner=host.runner()).run("status", ()) == (OK if bundle else INCOMPLETE)
         report = host.server.reports[-1]
-        assert (ran.exit_code, report["certificates"][0]["served"]["ok"]) == (OK if bundle else INCOMPLETE, True), (
-            ran.problems
-        )
-        results.append(ran.problems)
+        assert (ran.exit_code, report["certificates"][0]["served"]["ok"]) == (OK, True), ran.problems
+        results.append(report.get("undone", []))
     assert ["bundle: true" in result for result in results[0]] == [True]
     assert not results[1]
 

@@ -7,6 +7,7 @@ import attrs
 
 from acme_manager.domain.access.token import Scope
 from acme_manager.domain.hosts.host_report import (
+    MISSING_CHAIN_WARNING,
     AgentHostReport,
     InstalledCertificate,
     ServedCertificateProbe,
@@ -59,7 +60,7 @@ async def test_hosts_are_listed_problems_first_and_searchable_by_all_columns() -
         host_page = await open_host_page(admin, "lb-1")
         assert "Reload the service that uses the certificate" in host_page.text
         deployments = [row.text for row in host_page.id("deployments").one("tbody").all("tr")]
-        assert deployments == ["b.example Outdated on host", "a.example Not verified"]
+        assert deployments == ["b.example Outdated on host shows 01", "a.example Not verified"]
         tabs = {tab.text: tab["href"] for tab in (await admin.get("hosts")).id("host-list").one("nav").all("a")}
         assert list(rows(await admin.get(tabs["Needs attention 1"]))) == ["lb-1"]
         assert list(rows(await admin.submit((await admin.get(tabs["Healthy 2"])).form("hosts"), owner="bob"))) == [
@@ -175,3 +176,14 @@ async def test_redelivery_request_reaches_agents_for_a_limited_time() -> None:
         assert await heard(Scope.READ, Scope.CREATE, domains=("b.example",), limits_reading=True) is None
         clock.at += timedelta(minutes=11)
         assert await heard() is None
+
+
+async def test_host_with_a_missing_chain_or_an_incomplete_check_is_not_healthy() -> None:
+    async with open_api() as api:
+        api.world.state.publish_certificate(certificate("a.example"))
+        without_chain = ServedCertificateProbe(ok=True, why=f"nginx {MISSING_CHAIN_WARNING}")
+        report(api, "alice", "web", installed_certificate("a.example", served=without_chain))
+        report(api, "alice", "mail", installed_certificate("a.example", check="mail:993", unseen="no answer"))
+        table_rows = rows(await (await administrator(api)).get("hosts"))
+        assert table_rows["web"].startswith("web Chain not served")
+        assert table_rows["mail"].startswith("mail Not verified")
