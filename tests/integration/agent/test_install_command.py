@@ -32,7 +32,7 @@ async def issue(node: Node, domain: str, **fields: str) -> bytes:
 
 
 async def check_wildcard_installation(node: Node, host, admin: Administrator, exact: list[bytes]) -> None:
-    wildcard = await issue(node, "*.example.test", san="shop.example.test", name="wildcard")
+    wildcard = await issue(node, "shop.example.test", san="*.example.test", name="wildcard")
     done = await host.enter(await admin.line("alice/wildcard"), "-yes")
     assert done.returncode == 0, done.stdout
     assert done.stdout.count("is not served") == 1, done.stdout  # the check at port 1
