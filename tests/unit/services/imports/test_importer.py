@@ -248,7 +248,7 @@ async def test_key_replacement_waits_for_an_import_with_another_key():
         path = f"operations/{operation['id']}"
         assert "import a replacement" in (await buyer.admin.send("GET", path))["failures"][0]["error"]
         assert (await buyer.send("GET", "certificates"))[0]["status"] == "manual_renewal"
-        assert "can't be used again" in (await buyer.upload(sign_csr(leaked_csr), status=400))["detail"]
+        assert "compromised" in (await buyer.upload(sign_csr(leaked_csr), status=400))["detail"]
 
         assert (await buyer.buy())["previous_needs_revocation"]
         assert (await buyer.send("GET", "certificates"))[0]["status"] != "manual_renewal"

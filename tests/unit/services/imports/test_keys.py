@@ -156,13 +156,13 @@ async def test_transfer_leaves_no_key_behind_and_takes_only_the_current_key_alon
         assert (await bob.fetch())["private_key"] == key
 
 
-@pytest.mark.parametrize("reason", ["keyCompromise", "superseded"])
-async def test_earlier_file_does_not_undo_a_key_replacement(reason):
+@pytest.mark.parametrize(("reason", "message"), [("keyCompromise", "compromised"), ("superseded", "replaces the key")])
+async def test_earlier_file_does_not_undo_a_key_replacement(reason, message):
     async with open_buyer() as buyer:
         _, leaf, _ = await buy_and_keep_files(buyer)
         await buyer.send("POST", "certificate/replace-key", 202, name="shop", reason=reason)
         await buyer.buy()
-        assert "can't be used again" in (await buyer.upload(leaf, status=400, allow_in_use=True))["detail"]
+        assert message in (await buyer.upload(leaf, status=400, allow_in_use=True))["detail"]
 
 
 async def test_answer_to_one_pending_csr_needs_no_name():
