@@ -356,7 +356,8 @@ class IssuanceService:
             self.acceptance.check_before_order(order.record, order.current)
         except AcmeManagerError:
             if order.record.order.url:
-                await self.open_orders.abandon(order.record)
+                with trio.move_on_after(_RECORD_DELETE_TIMEOUT_SECONDS, shield=True):
+                    await self.open_orders.abandon(order.record)
             raise
 
     async def _run_order_at_ca(self, order: ActiveOrder) -> AcceptedChain:
