@@ -91,7 +91,10 @@ class PortAnswers:
     def _hides(self, preferred: LeafCertificate, leaf: LeafCertificate, name: str) -> bool:
         """Return True unless the preferred certificate is the site's own, or the managed other half of a pair."""
         if is_key_type_pair(preferred, leaf, name):
-            return preferred.key_type not in self.installed.get_key_types_for_name(name)
+            covering = (self.installed.leaves[identity] for identity in self.installed.find_certificates_covering(name))
+            return not any(
+                other.key_type == preferred.key_type and is_key_type_pair(other, leaf, name) for other in covering
+            )
         return name in leaf.names
 
     def _evaluate_other_certificate(

@@ -157,10 +157,6 @@ def _build_search_text(host: HostStatus) -> str:
         labels.update(("offline", OFFLINE_SEARCH_TERM))
     if host.disconnected_at:
         labels.add(DISCONNECTED_SEARCH_TERM)
-    if any(deployment.is_expired_predecessor for deployment in host.certificates):
-        labels.add("expired on host")
-    labels.update(
-        deployment.label for deployment in host.certificates if deployment.is_rejected or deployment.has_leaked_key
-    )
+    labels.update(deployment.label for deployment in host.certificates)
     titles = (deployment.title for deployment in host.certificates)
     return normalize_for_search(" ".join((host.name, host.owner, host.version, *labels, *host.senders, *titles)))

@@ -366,6 +366,12 @@ async def test_valid_certificate_of_another_service_is_no_problem(host: Host, ou
     assert len(host.sights.unmanaged) == 2
 
 
+async def test_wildcards_stay_a_pair_for_a_name_with_its_own_certificate(host: Host) -> None:
+    rsa = named("*.example.test", key_type="RSA")
+    host.serve(NGINX, 443, **{"": WILDCARD, f"{SHOP} RSA": rsa})
+    assert await conclude(host, rsa, ecdsa=WILDCARD, shop=SHOP_RSA) == ("deployed", "")
+
+
 async def test_earlier_version_without_a_common_name_is_outdated(host: Host) -> None:
     host.serve(DOVECOT, 993, **{"": WILDCARD})
     before = await host.sights.probe_services(InstalledCertificateIndex({"ours": WILDCARD}, {}, NOW))
