@@ -16,7 +16,7 @@ from msgspec.structs import replace
 from acme_manager.domain.certificates.keys import compute_ari_certificate_id, hash_pem_text, split_chain
 from acme_manager.domain.certificates.names import Identifier
 from acme_manager.domain.orders.order import AcmeStatus, CaOrder
-from acme_manager.errors import AcmeProblemDocument, DomainValidationFailed, IssuerUnavailable
+from acme_manager.errors import AcmeProblemDocument, DomainValidationFailed, IssuerRateLimited, IssuerUnavailable
 from acme_manager.ports.challenges import Challenge
 from acme_manager.ports.clock import Clock
 from acme_manager.ports.issuance import IssuedChain, IssuerMetadata, OrderRequest, RenewalInfo
@@ -48,6 +48,7 @@ class SimulatedCa(MemoryCa):
     def __init__(self, name: str, clock: Clock, book: Book, rng: Random, *, ari: bool) -> None:
         super().__init__()
         self.name_of_issuer, self.book, self.limits = name, book, LetsEncrypt()
+        self.refused_limits: list[str] = []
         self.away: list[Period] = []
         self.slow: list[Period] = []
         self.questions = 0
@@ -72,11 +73,21 @@ class SimulatedCa(MemoryCa):
         # The client omits `replaces` for a CA without ARI, and when the CA reports that the certificate is already
         # replaced.
         replaces = self.said.renewal_info and replaced is not None and not replaced.replaced
-        self.limits.new_order(names, self.now(), replaces=replaces)
+        try:
+            self.limits.new_order(names, self.now(), replaces=replaces)
+        except IssuerRateLimited as error:
+            self._record_refusal(error, is_renewal=bool(request.replaces))
+            raise
         url = f"https://{self.name_of_issuer}/order/{self.limits.orders}"
         self._orders.add(url)
         self.book.ordered(names)
         return CaOrder(url=url, status=AcmeStatus.PENDING)
+
+    def _record_refusal(self, error: IssuerRateLimited, *, is_renewal: bool) -> None:
+        """Record the limit. The server does not pace customers, so their refusals count for each retry time."""
+        limit = self.limits.refusals[-1]
+        retry_at = self.now() + timedelta(seconds=error.retry_after or 0)
+        self.refused_limits.append(limit if is_renewal else f"{limit}, until {retry_at:%Y-%m-%d %H:%M}")
 
     async def find_order(self, url: str, request: OrderRequest, deadline: float) -> CaOrder | None:
         """See ports.Issuer."""

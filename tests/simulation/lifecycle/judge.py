@@ -24,7 +24,11 @@ def find_violations(outcome: Outcome) -> list[str]:
     """Return a description of every violated guarantee."""
     return [
         *(f"expired: {life.member.params.domain}" for life in outcome.expired),
-        *(f"refused by a CA: {refusal}" for refusal in list_excessive_refusals(outcome.refusals)),
+        *(
+            f"refused by a CA: {refusal}"
+            for ca in outcome.cas.values()
+            for refusal in list_excessive_refusals(ca.refused_limits)
+        ),
         *(f"revoked in service: {min(leaf.names)}" for leaf in outcome.book.revoked_in_service),
         *outcome.lost,
         *_errors_before_they_were_forecast(outcome),
