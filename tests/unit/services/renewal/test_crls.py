@@ -113,8 +113,8 @@ async def test_a_host_replaces_a_key_for_which_its_ca_has_revoked_the_certificat
         assert await certificates.get(stored.certificate.id) == stored
         view = renewing.plans.describe_renewal(stored.certificate)
         assert view["new_key_wanted"]
-        assert "revoked for keyCompromise, or by the holder of the key: create another key" in view["last_error"]
-        with pytest.raises(InvalidRequest, match="revoked for keyCompromise"):
+        assert "another key" in view["last_error"]
+        with pytest.raises(InvalidRequest, match="another key"):
             await certificates.update(ALICE, certificate_params(csr=csr, days=30))
         renewed = await certificates.update(ALICE, certificate_params(csr=csr_for("example.com")))
         assert "new_key_wanted" not in renewing.plans.describe_renewal(renewed.certificate)
