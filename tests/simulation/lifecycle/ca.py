@@ -84,10 +84,12 @@ class SimulatedCa(MemoryCa):
         return CaOrder(url=url, status=AcmeStatus.PENDING)
 
     def _record_refusal(self, error: IssuerRateLimited, *, is_renewal: bool) -> None:
-        """Record the limit. The server does not pace customers, so their refusals count for each retry time."""
+        """Record the limit. Customers are not paced, so a limit that they share counts once for each retry time."""
         limit = self.limits.refusals[-1]
-        retry_at = self.now() + timedelta(seconds=error.retry_after or 0)
-        self.refused_limits.append(limit if is_renewal else f"{limit}, until {retry_at:%Y-%m-%d %H:%M}")
+        if not is_renewal and "failed authorizations" not in limit:
+            retry_at = self.now() + timedelta(seconds=error.retry_after or 0)
+            limit = f"{limit}, until {retry_at:%Y-%m-%d %H:%M}"
+        self.refused_limits.append(limit)
 
     async def find_order(self, url: str, request: OrderRequest, deadline: float) -> CaOrder | None:
         """See ports.Issuer."""
