@@ -110,7 +110,7 @@ class Paths:
                 return False
         world = self.site.acme_server.world
         stored, version = await world.issuing.store.read_version(CertificateId("alice", name=name))
-        at_private_ca = replace(stored.certificate, issuer="private")
+        at_private_ca = replace(stored.certificate, issuer="private", ca="")
         await world.issuing.store.write(attrs.evolve(stored, certificate=at_private_ca), expected=version)
         status, _ = await self.site.call("POST", "/renew", self.headers, name=name)
         return status < 300
