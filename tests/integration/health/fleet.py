@@ -10,6 +10,9 @@ from pathlib import Path
 import attrs
 import trio
 
+from acme_manager.agent.files.layout import STATE_FILE_NAME
+from acme_manager.agent.server.report import get_reported_host_name
+from acme_manager.agent.state.model import parse_state_file
 from tests.integration.site import eventually
 from tests.parts.agent import Agent
 from tests.parts.place import trusting
@@ -128,6 +131,11 @@ class Host:
         self.write_hook()
         if not self.agent_process.alive:
             self.agent_process.start()
+
+
+def read_run_time(agent: Agent) -> float:
+    """Return when the agent's latest run began."""
+    return parse_state_file((agent.certificates / STATE_FILE_NAME).read_text(), get_reported_host_name()).ran_at
 
 
 def _replace_file(path: Path, text: str) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import enum
 import ssl
+from pathlib import Path
 
 import trio
 
@@ -23,23 +24,39 @@ class Answer(enum.Enum):
 
 async def observe(bao: OpenBao, host: Host, current_serial: str) -> set[Answer]:
     """Return the answers that clients get from the services of a host."""
-    trust_file = host.agent.folder / "observer.pem"
+    client = await create_client(bao, host.agent.folder)
+    ports = [PORTS["nginx"], *[PORTS["haproxy"]] * (_HANDSHAKES_AT_SHARED_PORT if host.leftover else 1)]
+    answers = set()
+    for port in ports:
+        result = await fetch_serial(client, host.address, port, host.domain)
+        if isinstance(result, Answer):
+            answers.add(result)
+        else:
+            answers.add(Answer.CURRENT if result == int(current_serial, 16) else Answer.OUTDATED)
+    return answers
+
+
+async def create_client(bao: OpenBao, folder: Path, *, rsa_only: bool = False) -> ssl.SSLContext:
+    """Return an ordinary client, or an old client that supports no ECDSA certificates."""
+    trust_file = folder / "observer.pem"
     root_and_crl = [(await bao.api("GET", f"pki/cert/{name}"))["data"]["certificate"] for name in ("ca", "crl")]
     trust_file.write_text("\n".join(root_and_crl))
-    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-    context.load_verify_locations(trust_file)
-    context.verify_flags |= ssl.VERIFY_CRL_CHECK_LEAF
-    ports = [PORTS["nginx"], *[PORTS["haproxy"]] * (_HANDSHAKES_AT_SHARED_PORT if host.leftover else 1)]
-    return {await _shake_hands(context, host, port, current_serial) for port in ports}
+    client = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    client.load_verify_locations(trust_file)
+    client.verify_flags |= ssl.VERIFY_CRL_CHECK_LEAF
+    if rsa_only:
+        client.maximum_version = ssl.TLSVersion.TLSv1_2
+        client.set_ciphers("ECDHE+aRSA+AESGCM")
+    return client
 
 
-async def _shake_hands(context: ssl.SSLContext, host: Host, port: int, current_serial: str) -> Answer:
+async def fetch_serial(client: ssl.SSLContext, address: str, port: int, name: str) -> int | Answer:
+    """Return the serial number of the certificate that a client accepts for a name, or else REJECTED or NONE."""
     try:
         with trio.fail_after(PATIENCE):
-            async with await trio.open_tcp_stream(host.address, port) as connection:
-                tls = trio.SSLStream(connection, context, server_hostname=host.domain)
+            async with await trio.open_tcp_stream(address, port) as connection:
+                tls = trio.SSLStream(connection, client, server_hostname=name)
                 await tls.do_handshake()
-                serial = tls.getpeercert()["serialNumber"]
+                return int(tls.getpeercert()["serialNumber"], 16)
     except (OSError, trio.BrokenResourceError, trio.TooSlowError) as error:
         return Answer.REJECTED if isinstance(error.__cause__, ssl.SSLCertVerificationError) else Answer.NONE
-    return Answer.CURRENT if int(serial, 16) == int(current_serial, 16) else Answer.OUTDATED

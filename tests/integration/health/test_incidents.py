@@ -7,71 +7,30 @@ agent's interval and the time until a host is disconnected are shortened to seco
 from __future__ import annotations
 
 import random
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator
 from contextlib import ExitStack, asynccontextmanager
 from functools import partial
-from itertools import count
 from pathlib import Path
-from typing import Any
 
 import attrs
-import httpx
 import pytest
 import trio
 
-from acme_manager.agent.files.layout import STATE_FILE_NAME
 from acme_manager.agent.run import INCOMPLETE, OK
-from acme_manager.agent.server.report import get_reported_host_name
-from acme_manager.agent.state.model import parse_state_file
-from tests.integration.health.fleet import ISSUER, PORTS, Host
-from tests.integration.health.interfaces import Interfaces
+from tests.integration.health.fleet import ISSUER, PORTS, Host, read_run_time
 from tests.integration.health.observer import Answer, observe
-from tests.integration.issuance.pki_site import OPEN_ROLE, POLICY, READ_ROLES, ROOT, create_engine
+from tests.integration.health.server import Server, open_server, retry
+from tests.integration.issuance.pki_site import OPEN_ROLE, ROOT
 from tests.integration.site import case
-from tests.integration.storage.roles import make_role, set_policy
 from tests.parts.agent import agent_of
 from tests.parts.hosts import why_no_hosts
-from tests.parts.mailbox import mailbox
-from tests.parts.node import AS_ADMINISTRATOR, Node, new_node
-from tests.parts.openbao import OpenBao, openbao
-from tests.parts.program import PATIENCE
-from tests.parts.zygote import QUICK_PRESENCE
 
 pytestmark = pytest.mark.skipif(bool(why_no_hosts()), reason="agents search for services only in an isolated network")
 
-TIMEOUT_SECONDS = 3 * PATIENCE
-
-
-async def retry(check: Callable[[], Awaitable[Any]]) -> Any:
-    """Repeat a step until its assertions hold and its requests succeed. After the timeout, raise its last error."""
-    deadline = trio.current_time() + TIMEOUT_SECONDS
-    pause = 0.3
-    while True:
-        try:
-            return await check()
-        except (AssertionError, httpx.HTTPError):
-            if trio.current_time() > deadline:
-                raise
-        await trio.sleep(pause)
-        pause = min(1.3 * pause, 3)
-
 
 @attrs.frozen(kw_only=True)
-class Site:
-    bao: OpenBao
-    node: Node
-    interfaces: Interfaces
+class Site(Server):
     hosts: list[Host]
-
-    async def post(self, path: str, **body: Any) -> None:
-        attempts = count()
-
-        async def send() -> None:
-            is_repeated = next(attempts) > 0  # an earlier attempt may have taken effect
-            response = await self.interfaces.client.post(f"/api/v1/{path}", json=body)
-            assert response.is_success or (is_repeated and response.status_code == httpx.codes.CONFLICT), response.text
-
-        await retry(send)
 
     async def renew(self, host: Host) -> None:
         await self.post(f"certificate/renew?owner={host.name}", name=host.name)
@@ -211,18 +170,13 @@ FAULTS = (
 async def restart_agent(site: Site, host: Host) -> None:
     """Restart the agent, and watch the health status until the new process has finished a run."""
 
-    def read_run_time() -> float:
-        return parse_state_file(
-            (host.agent.certificates / STATE_FILE_NAME).read_text(), get_reported_host_name()
-        ).ran_at
-
     async def assert_second_run_has_started() -> None:
-        run_times.add(read_run_time())
+        run_times.add(read_run_time(host.agent))
         await site.fail_if_healthy(host)
         assert len(run_times) > 2
 
     await host.agent_process.stop()
-    run_times = {read_run_time()}
+    run_times = {read_run_time(host.agent)}
     host.agent_process.start()
     await retry(assert_second_run_has_started)
 
@@ -234,43 +188,28 @@ async def assert_agent_status(host: Host, exit_code: int) -> None:
 
 @asynccontextmanager
 async def open_incident_site(folder: Path) -> AsyncIterator[Site]:
-    async with openbao(folder) as bao, mailbox() as box:
-        _, webhook = box.receivers
-        await create_engine(bao)
-        await set_policy(bao, "pki", POLICY + READ_ROLES)
-        role = await make_role(bao, token_policies=["shipped", "pki"])
-        node = new_node(
-            folder,
-            bao=bao,
-            vault={"role_id": role.role_id, "secret_id": role.secret_id},
-            issuers={ISSUER: {"type": "vault-pki", "role": "open", "restricted": True}},
-            common={"notifications": [webhook]},
-            flags=("-check-issuer-interval=10s",),
-        )
-        node.program.env = {**node.program.env, QUICK_PRESENCE: "1"}
+    async with open_server(folder) as server:
         with ExitStack() as stack:
-            stack.callback(node.program.kill)
-            await node.start()
-            async with node.anonymous(**AS_ADMINISTRATOR) as client:
-                site = Site(bao=bao, node=node, interfaces=Interfaces(client, box), hosts=[])
-                for number, name in enumerate(("shop", "blog"), 1):
-                    agent = agent_of(
-                        folder,
-                        node.url,
-                        await retry(partial(node.new_token, name, issuers=[ISSUER], domains=[f"{name}.example.test"])),
-                    )
-                    host = Host(name=name, address=f"127.0.7.{number}", agent=agent, stack=stack)
-                    await site.post(
-                        f"certificate?owner={name}",
-                        name=name,
-                        domain=host.domain,
-                        issuer=ISSUER,
-                        key_type="ec256",
-                        bundle=True,
-                    )
-                    await host.start()
-                    site.hosts.append(host)
-                yield site
+            node = server.node
+            site = Site(bao=server.bao, node=node, interfaces=server.interfaces, hosts=[])
+            for number, name in enumerate(("shop", "blog"), 1):
+                agent = agent_of(
+                    folder,
+                    node.url,
+                    await retry(partial(node.new_token, name, issuers=[ISSUER], domains=[f"{name}.example.test"])),
+                )
+                host = Host(name=name, address=f"127.0.7.{number}", agent=agent, stack=stack)
+                await site.post(
+                    f"certificate?owner={name}",
+                    name=name,
+                    domain=host.domain,
+                    issuer=ISSUER,
+                    key_type="ec256",
+                    bundle=True,
+                )
+                await host.start()
+                site.hosts.append(host)
+            yield site
 
 
 @pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(1, 4))])
