@@ -27,6 +27,16 @@ def describe_endpoint_failure(target: ProbeTarget, name: str, error: ProbeError)
     return str(error)
 
 
+def describe_check_failure(target: ProbeTarget, error: ProbeError) -> str:
+    """Describe a failed probe of an address in the agent's setting `check`."""
+    protocol = _suggest_protocol(target, error)
+    if protocol == target.protocol:
+        return str(error)
+    corrected = ProbeTarget(host=target.host, port=target.port, protocol=protocol)
+    mode = "STARTTLS" if protocol else "direct TLS"
+    return f"{error}. If the service uses {mode}, write {corrected} in 'check'"
+
+
 def _suggest_protocol(target: ProbeTarget, error: ProbeError) -> str:
     """Return the STARTTLS protocol that the target probably needs: empty for direct TLS, or _ANY_PROTOCOL."""
     if isinstance(error.__cause__, OSError):  # no connection was established

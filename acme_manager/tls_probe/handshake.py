@@ -14,7 +14,7 @@ import sys
 from _ssl import ENCODING_DER
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
-from functools import partial
+from functools import cache, partial
 from ipaddress import ip_address
 from pathlib import Path
 from typing import TypeVar
@@ -109,6 +109,7 @@ async def fetch_leaf_for_key_type_in_subprocess(
     return leaf
 
 
+@cache
 def _build_permissive_tls_context(key_type: str) -> ssl.SSLContext:
     """Return a context that accepts any protocol version and cipher: the server only has to send its certificate."""
     context = create_unverified_tls_context()

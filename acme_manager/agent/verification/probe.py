@@ -28,6 +28,7 @@ from acme_manager.domain.hosts.verification import (
 )
 from acme_manager.domain.text.name_lists import format_truncated_name_list
 from acme_manager.domain.times import format_utc_time
+from acme_manager.tls_probe.advice import describe_check_failure
 from acme_manager.tls_probe.handshake import ATTEMPT_TIMEOUT_SECONDS, fetch_served_certificate, is_ip_address
 from acme_manager.tls_probe.leaf import LeafCertificate
 from acme_manager.tls_probe.starttls import (
@@ -288,10 +289,12 @@ async def _verify_names_on_server(check: ProbeTarget, expectation: _ProbeExpecta
             served = await _fetch_certificate_to_evaluate(check, name, expectation)
         except ProbeInconclusive as error:
             return TlsProbeResult(
-                ok=False, unverified=True, message=f"{check}: can't be verified from this host: {error}"
+                ok=False,
+                unverified=True,
+                message=f"{check}: can't be verified from this host: {describe_check_failure(check, error)}",
             )
         except TlsUnavailable as error:
-            failures.append(TlsProbeResult(ok=False, message=f"{check}: {error}"))
+            failures.append(TlsProbeResult(ok=False, message=f"{check}: {describe_check_failure(check, error)}"))
             if name == expectation.required_name or is_site or not isinstance(error, TlsHandshakeRefused):
                 return failures[-1]
             continue

@@ -39,20 +39,9 @@ from acme_manager.tls_probe.leaf import LeafCertificate
 from acme_manager.tls_probe.starttls import (
     SINGLE_CERTIFICATE_PROTOCOLS,
 )
+from acme_manager.tls_probe.target import IMPLICIT_TLS_PORTS, STARTTLS_PROTOCOL_BY_PORT
 from acme_manager.util.concurrency import map_concurrently, run_folder_io_in_thread
 
-_STARTTLS_PROTOCOL_BY_PORT = {
-    21: "ftp",
-    25: "smtp",
-    110: "pop3",
-    143: "imap",
-    389: "ldap",
-    587: "smtp",
-    3306: "mysql",
-    5222: "xmpp",
-    5432: "postgres",
-}
-_IMPLICIT_TLS_PORTS = frozenset({465, 636, 853, 990, 993, 995, 5061, 5223, 5671, 6380, 6514, 6697, 8883})
 _HTTPS_PORT = 443  # also 8443 and the like: such a service may have many certificates, for different names
 # Services on these ports print the data that they receive, or treat a handshake as an attack.
 _NEVER_PROBED_PORTS = frozenset(
@@ -316,7 +305,7 @@ class LocalServiceProber:
         if port in _NEVER_PROBED_PORTS:
             return None
         if _is_well_known_tls_port(port):
-            return _STARTTLS_PROTOCOL_BY_PORT.get(port, "")
+            return STARTTLS_PROTOCOL_BY_PORT.get(port, "")
         if not self.file_reads[listener.service]:
             return None
         processes, protocol = self._protocols.get(key, (None, None))
@@ -368,7 +357,7 @@ def _is_https_port(port: int) -> bool:
 
 
 def _is_well_known_tls_port(port: int) -> bool:
-    return port in _STARTTLS_PROTOCOL_BY_PORT or port in _IMPLICIT_TLS_PORTS or _is_https_port(port)
+    return port in STARTTLS_PROTOCOL_BY_PORT or port in IMPLICIT_TLS_PORTS or _is_https_port(port)
 
 
 def _select_names_for_web_port(

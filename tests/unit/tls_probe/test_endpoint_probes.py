@@ -10,7 +10,7 @@ import trustme
 from acme_manager.domain.endpoints.address_policy import LOOPBACK_ONLY
 from acme_manager.domain.endpoints.endpoint import MonitoredEndpoint
 from acme_manager.domain.endpoints.probe_report import AddressProbeReport
-from acme_manager.tls_probe.advice import ProbeError, describe_endpoint_failure
+from acme_manager.tls_probe.advice import ProbeError, describe_check_failure, describe_endpoint_failure
 from acme_manager.tls_probe.endpoint import EndpointProber
 from acme_manager.tls_probe.starttls import PlainTextAnswer, ProbeInconclusive, TlsHandshakeRefused, TlsUnavailable
 from acme_manager.tls_probe.target import parse_probe_target
@@ -52,3 +52,10 @@ async def test_server_that_requires_a_name_is_read_after_following_the_advice() 
 )
 def test_failure_names_the_protocol_setting_only_if_it_can_help(address: str, error: ProbeError, ending: str) -> None:
     assert describe_endpoint_failure(parse_probe_target(address), NAME, error).endswith(ending)
+
+
+@pytest.mark.parametrize(("check", "corrected"), [("mx:25", "mx:25/smtp"), ("mx:465/smtp", "mx:465")])
+def test_failure_of_a_check_gives_the_corrected_address(check: str, corrected: str) -> None:
+    assert f"write {corrected} in 'check'" in describe_check_failure(
+        parse_probe_target(check), TlsUnavailable("no answer")
+    )
