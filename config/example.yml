@@ -165,7 +165,7 @@ issuer:
 
     # The CA's rate limits: letsencrypt, letsencrypt-staging or none, or a preset with your own values: COUNT/PERIOD or
     # none. A preset only paces renewals, but your own values are enforced for every order.
-    # Default: the preset for ca_dir_url, or none for an unknown CA.
+    # The default is the preset for ca_dir_url, or none for an unknown CA.
     # limits:
     #   preset: letsencrypt
     #   new_orders: 300/3h

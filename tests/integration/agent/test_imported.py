@@ -29,15 +29,20 @@ CREATE_CA = (
 SIGN_CSR = "x509 -req -CA issuing.crt -CAkey issuing.key -copy_extensions copy -outform DER -out shop.cer"
 
 
+async def run_openssl(folder: Path, line: str, stdin: str = "") -> None:
+    await trio.run_process(["openssl", *line.split()], cwd=folder, stdin=stdin.encode())
+
+
+async def create_offline_ca(folder: Path) -> None:
+    await run_openssl(folder, CREATE_CA.format("root"))
+    await run_openssl(folder, CREATE_CA.format("issuing") + " -CA root.crt -CAkey root.key")
+    await run_openssl(folder, "crl2pkcs7 -nocrl -certfile root.crt -certfile issuing.crt -out chain.p7b")
+
+
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can serve port 443")
 @pytest.mark.parametrize("key_holder", ["host", "server"])
 async def test_certificate_of_an_offline_ca_is_deployed_renewed_and_automated(tmp_path: Path, key_holder: str) -> None:
-    async def openssl(line: str, stdin: str = "") -> None:
-        await trio.run_process(["openssl", *line.split()], cwd=tmp_path, stdin=stdin.encode())
-
-    await openssl(CREATE_CA.format("root"))
-    await openssl(CREATE_CA.format("issuing") + " -CA root.crt -CAkey root.key")
-    await openssl("crl2pkcs7 -nocrl -certfile root.crt -certfile issuing.crt -out chain.p7b")
+    await create_offline_ca(tmp_path)
 
     async with open_site(tmp_path) as site, web_host(tmp_path) as host, site.node.client() as client:
         agent = agent_of(tmp_path, site.node.url, site.node.token)
@@ -60,7 +65,7 @@ async def test_certificate_of_an_offline_ca_is_deployed_renewed_and_automated(tm
             return result.stdout
 
         async def buy(days: int, options: str = "") -> None:
-            await openssl(f"{SIGN_CSR} -days {days}", await run_command("csr alice/shop"))
+            await run_openssl(tmp_path, f"{SIGN_CSR} -days {days}", await run_command("csr alice/shop"))
             await run_command(f"import {tmp_path}/shop.cer --name shop {options}")
 
         async def get_details() -> dict:

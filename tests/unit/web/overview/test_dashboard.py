@@ -442,7 +442,7 @@ async def test_certificates_of_a_test_ca_are_offered_for_replacement() -> None:
         api.world.issuer_health.record_check("test", None, from_before=2, new_ca_since=NOW)
         page = await (await administrator(api)).get()
         assert "2 certificates of issuer test came from the issuer's previous CA" in page.text
-        assert "If the previous CA was a staging or test CA, replace" in page.text
+        assert "replace these certificates on the Bulk operations page" in page.text
 
 
 async def test_number_of_alerts_is_not_followed_by_the_deployment_summary() -> None:
