@@ -25,6 +25,7 @@ ROOT = Path(__file__).parents[3]
 FORMAT_16_RELEASE = "4922e806fe355de419ee775895c315f20931b224"
 FORMAT_18_RELEASE = "7dfa86b393e5eec7ca289a90c4532da330e2e950"
 FORMAT_21_RELEASE = "fedddb83514ab8d2870e23aeb7e29a664167b0ff"
+FORMAT_25_RELEASE = "6d8de9554602d9705f42091734650a38255e6ee9"
 CERTIFICATE = "/api/v1/certificate"
 AGENT_COMMAND = (sys.executable, "-c", "import sys; from acme_manager.cli.start import client; sys.exit(client())")
 
@@ -34,6 +35,7 @@ AGENT_COMMAND = (sys.executable, "-c", "import sys; from acme_manager.cli.start 
         pytest.param(FORMAT_16_RELEASE, id="format-16"),
         pytest.param(FORMAT_18_RELEASE, id="format-18", marks=pytest.mark.long),
         pytest.param(FORMAT_21_RELEASE, id="format-21", marks=pytest.mark.long),
+        pytest.param(FORMAT_25_RELEASE, id="format-25", marks=pytest.mark.long),
     ]
 )
 def earlier_release(request, tmp_path):
