@@ -58,6 +58,6 @@ async def is_certificate_served(check: str, certificate: str, name: str, neighbo
     target = parse_probe_target(check)
     sites = await LocalServiceProber().find_sites()
     result = await verify_served_certificate(
-        target, certificate, name=name, site_names=sites.list_names_at(target), neighbors=neighbors
+        target, certificate, name=name, site_names=sites.get_sites_at(target).names, neighbors=neighbors
     )
     return not result.is_failure

@@ -12,7 +12,7 @@ from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 from cryptography.x509.oid import PublicKeyAlgorithmOID as Key
 from msgspec.structs import replace
 
-from acme_manager.domain.certificates.client_validation import DefectKind, is_issued_by, validate_as_client
+from acme_manager.domain.certificates.client_validation import DefectKind, TrustStore, is_issued_by, validate_as_client
 from acme_manager.domain.certificates.keys import UNREADABLE_X509
 from acme_manager.domain.discovery.pem_files import EXTENSION_PARSE_ERRORS
 from acme_manager.domain.hosts.host_report import MISSING_CHAIN_WARNING
@@ -25,8 +25,8 @@ RSA = "RSA"
 ECDSA = "ECDSA"
 _KEY_TYPE_BY_OID = {Key.RSAES_PKCS1_v1_5: RSA, Key.RSASSA_PSS: RSA, Key.EC_PUBLIC_KEY: ECDSA}
 _MISSING_CHAIN_MESSAGE = (
-    f"{MISSING_CHAIN_WARNING}, so many clients reject the connection. Set "
-    "`bundle: true` on the certificate to get both in one file"
+    f"{MISSING_CHAIN_WARNING}, so many clients reject the connection. Use the certificate file in certificate_dir, "
+    "which includes the chain with `bundle: true`, and reload the service"
 )
 _CHAIN_NOT_INSTALLED_MESSAGE = (
     f"{MISSING_CHAIN_WARNING}, so many clients reject the connection. The installed files lack that CA certificate "
@@ -92,6 +92,22 @@ class LeafCertificate(CertificateProperties, frozen=True):
     def can_serve(self, name: str) -> bool:
         """Return False if clients reject this certificate for a name, whatever its dates and chain are."""
         return is_name_covered(self.names, name) and not (self.self_signed or self.client_only)
+
+    def describe_rejection(self, trust: TrustStore, now: datetime) -> str:
+        """Return why clients reject the dates or chain of this served certificate, or else "".
+
+        A chain that lacks only its root is accepted, because clients may have roots that this host lacks.
+        """
+        if not self.pem:
+            return ""
+        try:
+            chain = x509.load_pem_x509_certificates((self.pem + self.chain_pem).encode())
+            verdict = validate_as_client(chain, now, trust=trust)
+        except UNREADABLE_X509:
+            return "its chain can't be read"
+        if len(verdict.path) == 1:
+            return verdict.describe_defects()
+        return verdict.describe_defects(set(DefectKind) - {DefectKind.UNTRUSTED})
 
     def describe_missing_chain(self, served: LeafCertificate, server: object, now: datetime) -> str:
         """Return the problem if `server` serves this installed certificate without a valid intermediate, or else ""."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Sequence
 from contextlib import suppress
 from datetime import datetime
@@ -20,7 +21,7 @@ from acme_manager.agent.verification.probe import (
     select_worst_probe_result,
 )
 from acme_manager.domain.hosts.host_report import REMOVED_NAME_ERROR
-from acme_manager.domain.hosts.verification import ServedNameStatus, is_name_covered
+from acme_manager.domain.hosts.verification import ServedNameStatus, is_name_covered, shares_name
 from acme_manager.domain.text.name_lists import format_truncated_name_list
 from acme_manager.domain.times import format_utc_time
 from acme_manager.tls_probe.leaf import LeafCertificate
@@ -62,8 +63,13 @@ def _combine_successes(
 ) -> TlsProbeResult:
     if installed.client_only:
         return make_client_only_result(str(observations[0].listener), installed)
-    answers = dict.fromkeys((observation.leaf, str(observation.listener)) for observation in observations)
-    problems = dict.fromkeys(installed.describe_missing_chain(leaf, service, now) for leaf, service in answers)
+    names_by_answer = defaultdict(set)
+    for observation in observations:
+        names_by_answer[observation.leaf, str(observation.listener)].add(observation.name)
+    problems = dict.fromkeys(
+        installed.describe_missing_chain(leaf, f"for {format_truncated_name_list(sorted(names))}, {service}", now)
+        for (leaf, service), names in names_by_answer.items()
+    )
     message = "; ".join(filter(None, problems))
     return TlsProbeResult(
         ok=True, status=observations[0].status, message=message, serial=installed.serial, not_after=installed.ends
@@ -110,6 +116,18 @@ async def _describe_wrong_served_certificate(
                 "so clients get a hostname mismatch. Add the name to the certificate again, or give the "
                 "site another certificate. If the name is retired, remove the name from the service's configuration"
             )
+        if observation.is_shadowed:
+            return (
+                f"{observation.listener} answers for {observation.name} with another site's certificate at "
+                f"{observation.listener.place()}, because only sites that name this address are served there: add the "
+                f"address to the site of {observation.name}, and reload the service"
+            )
+        if observation.rejection and served.can_serve(observation.name):
+            return (
+                f"{observation.listener} serves an unmanaged certificate for {observation.name} that clients reject "
+                f"({observation.rejection}): correct the site's certificate file, or use the files in certificate_dir, "
+                "and reload the service"
+            )
         if not is_name_covered(served.names, observation.name):
             description = f"the certificate of {format_truncated_name_list(sorted(served.names))}"
         elif served.self_signed:
@@ -126,6 +144,12 @@ async def _describe_wrong_served_certificate(
             f"valid until {format_utc_time(served.ends)}. Several processes share the port's connections: "
             f"{format_truncated_name_list(observation.listener.shared_by)}. Stop any leftover process, and reload the "
             "others"
+        )
+    if observation.status is ServedNameStatus.EXPIRED and not shares_name(served, installed):
+        return (
+            f"{observation.listener} serves an expired certificate for {observation.name}, valid until "
+            f"{format_utc_time(served.ends)}. To fix this: {_USE_INSTALLED_FILES}, then "
+            f"{await get_reload_instruction(observation.listener)}"
         )
     return (
         f"{observation.listener} serves an {observation.status} certificate for {observation.name}, valid until "

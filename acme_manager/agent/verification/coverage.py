@@ -5,6 +5,7 @@ from __future__ import annotations
 import enum
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Iterator, Sequence
+from itertools import takewhile
 
 import msgspec
 
@@ -19,15 +20,17 @@ from acme_manager.agent.verification.probe import (
 )
 from acme_manager.agent.verification.sites import HostSites, PortSites
 from acme_manager.agent.verification.web_servers import WebServerConfig
+from acme_manager.domain.hosts.verification import get_covering_wildcard
 from acme_manager.domain.text.name_lists import format_truncated_name_list
 from acme_manager.tls_probe.leaf import LeafCertificate
 from acme_manager.tls_probe.starttls import SINGLE_CERTIFICATE_PROTOCOLS
+from acme_manager.web_config.model import Site
 
 
 class GapKind(enum.Enum):
     """What a gap means for the certificate's result."""
 
-    REFUSED = enum.auto()  # clients get no certificate either: a failure
+    REFUSED = enum.auto()  # clients get no valid certificate: a failure
     UNVERIFIED = enum.auto()  # a known use was not checked: the certificate is not verified
     NOTE = enum.auto()  # the agent can't know of any use there: the result only mentions the gap
 
@@ -43,7 +46,7 @@ class CoverageGap(msgspec.Struct, frozen=True):
 def find_gaps_in_configurations(host: HostSites, installed: InstalledCertificateIndex) -> Iterator[CoverageGap]:
     """Yield the gaps for sites that can't be reached, or whose names can't be listed."""
     for unreachable in host.unreachable:
-        kind = GapKind.UNVERIFIED if unreachable.is_port_closed else GapKind.NOTE
+        kind = GapKind.NOTE if unreachable.is_probed_elsewhere else GapKind.UNVERIFIED
         identities = {
             identity for name in unreachable.names for identity in installed.find_responsible_certificates(name)
         }
@@ -54,12 +57,40 @@ def find_gaps_in_configurations(host: HostSites, installed: InstalledCertificate
             message = _describe_unreadable_config(listener, config)
             yield from (CoverageGap(identity, GapKind.NOTE, message) for identity in installed.leaves)
         for site in config.sites:
-            patterns = sorted(site.names.difference(list_hostnames_to_probe(site.names)))
-            patterns = [pattern for pattern in patterns if not set(pattern).isdisjoint("~*?$")]
-            wildcards = [leaf for leaf in config.list_leaves(site) if leaf.wildcards]
-            for identity in _find_identities(wildcards, installed) if patterns else ():
-                message = f"the names of {listener} that match {format_truncated_name_list(patterns)} were not verified"
-                yield CoverageGap(identity, GapKind.NOTE, message)
+            yield from _find_gaps_for_patterns(listener, site, config.list_leaves(site), installed)
+
+
+def _find_gaps_for_patterns(
+    listener: TcpListener, site: Site, leaves: Sequence[LeafCertificate], installed: InstalledCertificateIndex
+) -> Iterator[CoverageGap]:
+    """Yield the gaps for a site's patterns. No name can be requested, so the site's certificate files are judged."""
+    hostnames = list_hostnames_to_probe(site.names)
+    patterns = sorted(name for name in site.names.difference(hostnames) if not set(name).isdisjoint("~*?$"))
+    if not patterns:
+        return
+    subject = f"the names of {listener} that match {format_truncated_name_list(patterns)}"
+    advice = f"configure the site in {site.block.path} to use the files in certificate_dir, and reload the service"
+    wildcards = {wildcard for leaf in leaves for wildcard in leaf.wildcards}
+    wildcards.update(filter(None, map(_find_wildcard_for_pattern, patterns)))
+    for wildcard in sorted(wildcards):
+        related = [leaf for leaf in leaves if wildcard in map(get_covering_wildcard, leaf.names)]
+        is_probed = wildcard in map(get_covering_wildcard, hostnames)
+        in_use = _find_identities(related, installed)
+        for identity in in_use or installed.find_responsible_certificates(wildcard):
+            if in_use or is_probed:
+                yield CoverageGap(identity, GapKind.NOTE, f"{subject} were not verified")
+            elif related and all(leaf.ends <= installed.now for leaf in related):
+                yield CoverageGap(identity, GapKind.REFUSED, f"{subject} have an expired certificate: {advice}")
+            else:
+                message = f"{subject} were not verified, and may get another certificate: {advice}"
+                yield CoverageGap(identity, GapKind.UNVERIFIED, message)
+
+
+def _find_wildcard_for_pattern(pattern: str) -> str:
+    """Return the wildcard for the domain with which a pattern ends; empty if it ends with no literal domain."""
+    labels = pattern.replace("[.]", ".").replace("\\", "").rstrip("$)").split(".")
+    literal_labels = list(takewhile(lambda label: label.replace("-", "").isalnum(), reversed(labels)))
+    return ".".join(["*", *reversed(literal_labels)]) if literal_labels else ""
 
 
 def find_unanswered_names(
@@ -104,12 +135,12 @@ def find_unrequested_names(
         if sites.config and sites.config.error:
             yield CoverageGap(identity, GapKind.UNVERIFIED, _describe_unreadable_config(listener, sites.config))
             continue
-        unknown_sites = describe_unknown_sites(listener, installed.leaves[identity], names)
+        unknown_sites = describe_unknown_sites(listener, installed.leaves[identity], names, sites.names)
         if unknown_sites and probes.is_web_port:
             yield CoverageGap(identity, GapKind.NOTE, unknown_sites)
         skipped = [name for name in installed.hostnames[identity] if name not in probes.responses]
         if skipped:
-            yield CoverageGap(identity, GapKind.NOTE, describe_skipped_names(listener, skipped))
+            yield CoverageGap(identity, GapKind.UNVERIFIED, describe_skipped_names(listener, skipped))
 
 
 def _describe_unreadable_config(listener: TcpListener, config: WebServerConfig) -> str:

@@ -16,7 +16,7 @@ import sys
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
-from ipaddress import ip_address
+from ipaddress import IPv6Address
 from pathlib import Path
 
 import msgspec
@@ -32,6 +32,7 @@ _PROC = Path("/proc")
 _TCP_LISTEN_STATE = "0A"
 _LOOPBACK_BY_WILDCARD = {"0.0.0.0": "127.0.0.1", "::": "::1"}  # noqa: S104 services may ban other sources
 _IPV6_LOOPBACK = "1".zfill(32)  # as /proc/net/if_inet6 writes ::1
+_LOCAL_IPV4_ROUTE = re.compile(r"-- ([\d.]+)\n(?: +/.*\n)* +/32 host LOCAL")
 # A container's cgroup is named after its runtime, or is directly below its pod (the kubelet's cgroupfs driver).
 _CONTAINER_CGROUP = re.compile(
     r"(?:(?:docker|libpod|libpod-payload|crio|cri-containerd)[-/]|/pod[0-9a-f-]{32,36}/)([0-9a-f]{12})[0-9a-f]{52}"
@@ -160,13 +161,11 @@ def has_been_reloaded(listener: TcpListener) -> bool:
     return any(_read_process_start_time(pid) != start_time for start_time, pid in oldest)
 
 
-def is_local_address(address: str, listener: TcpListener) -> bool:
-    """Return True if an IP address belongs to the host or container of a listener. Blocks."""
-    parsed = ip_address(address)
-    if parsed.version == 6:
-        return parsed.packed.hex().encode() in read_process_file(listener, "net/if_inet6")
-    local_route = rf"-- {re.escape(address)}\n(?: +/.*\n)* +/32 host LOCAL"
-    return parsed.is_loopback or bool(re.search(local_route.encode(), read_process_file(listener, "net/fib_trie")))
+def list_local_addresses(listener: TcpListener) -> set[str]:
+    """Return the IP addresses of a listener's host or container. Blocks."""
+    ipv4_addresses = _LOCAL_IPV4_ROUTE.findall(read_process_file(listener, "net/fib_trie").decode())
+    ipv6_lines = read_process_file(listener, "net/if_inet6").splitlines()
+    return {*ipv4_addresses, *(str(IPv6Address(int(line.split()[0], 16))) for line in ipv6_lines)}
 
 
 def _choose_address_to_probe(address: str, process: Path) -> str:

@@ -34,6 +34,8 @@ class ServedCertificateObservation(msgspec.Struct, frozen=True, kw_only=True):
     status: ServedNameStatus
     is_current: bool = False  # `leaf` is the installed certificate, even if that has expired
     hides_installed: bool = False  # the service also has the installed certificate, but clients prefer `leaf`
+    rejection: str = ""  # why clients reject the chain or dates of an unmanaged `leaf`
+    is_shadowed: bool = False  # the name's site is for any address, but other sites have taken this address
 
     @property
     def needs_reload(self) -> bool:
@@ -42,8 +44,8 @@ class ServedCertificateObservation(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def is_rejected(self) -> bool:
-        """Whether clients reject the certificate, whatever its dates are."""
-        return self.status is ServedNameStatus.FOREIGN and not self.leaf.can_serve(self.name)
+        """Whether clients reject the certificate for another reason than its expiry."""
+        return self.status is ServedNameStatus.FOREIGN and (bool(self.rejection) or not self.leaf.can_serve(self.name))
 
 
 @attrs.frozen
@@ -54,6 +56,8 @@ class PortAnswers:
     leaves_by_name: Mapping[str, Sequence[LeafCertificate]]
     required_names: Collection[str]  # the service is configured for these names
     installed: InstalledCertificateIndex
+    rejections: Mapping[LeafCertificate, str]
+    shadowed_names: Collection[str]
 
     def evaluate(self) -> Iterator[ServedCertificateObservation]:
         """Yield the observations that concern installed certificates."""
@@ -117,12 +121,19 @@ class PortAnswers:
             return  # a reload can't help, and the caller reports the hidden certificate
         elif was_installed or (has_same_name and status is ServedNameStatus.OUTDATED):
             yield self._observe(identity, name, leaf, ServedNameStatus.OUTDATED)
-        elif is_required and (has_same_name or not leaf.can_serve(name)):
+        elif is_required and (has_same_name or self.rejections.get(leaf) or not leaf.can_serve(name)):
             yield self._observe(identity, name, leaf, ServedNameStatus.FOREIGN)
 
     def _observe(
         self, identity: str, name: str, leaf: LeafCertificate, status: ServedNameStatus, **flags: bool
     ) -> ServedCertificateObservation:
         return ServedCertificateObservation(
-            identity=identity, listener=self.listener, name=name, leaf=leaf, status=status, **flags
+            identity=identity,
+            listener=self.listener,
+            name=name,
+            leaf=leaf,
+            status=status,
+            rejection=self.rejections.get(leaf, ""),
+            is_shadowed=name in self.shadowed_names,
+            **flags,
         )

@@ -123,13 +123,16 @@ def list_hostnames_to_probe(names: Iterable[str]) -> list[str]:
     return sorted(dns_names, key=lambda name: (name.startswith("*"), name))
 
 
-def describe_unknown_sites(server: object, leaf: LeafCertificate, verified_names: Collection[str]) -> str:
-    """Return a note about the wildcards below which no name was verified; empty if there is no such wildcard."""
+def describe_unknown_sites(
+    server: object, leaf: LeafCertificate, verified_names: Collection[str], site_names: Collection[str]
+) -> str:
+    """Return a note about the wildcards below which no name is known; empty if there is no such wildcard."""
     verified = sorted(name for name in verified_names if name and not name.startswith("*"))
-    wildcards = sorted(set(leaf.wildcards).difference(map(get_covering_wildcard, verified)))
+    configured = [name for name in list_hostnames_to_probe(site_names) if not name.startswith("*")]
+    wildcards = sorted(set(leaf.wildcards).difference(map(get_covering_wildcard, [*verified, *configured])))
     if not wildcards:
         return ""
-    sites = format_truncated_name_list(verified) if verified else "its default site"
+    sites = format_truncated_name_list(verified) if verified else "names without a site of their own"
     return (
         f"{server} serves the certificate for {sites}. No site "
         f"below {format_truncated_name_list(wildcards)} was verified there: {_NAME_A_SITE}"
@@ -137,7 +140,7 @@ def describe_unknown_sites(server: object, leaf: LeafCertificate, verified_names
 
 
 def describe_skipped_names(server: object, names: Sequence[str]) -> str:
-    """Return a note about the names that were not requested from a server."""
+    """Describe the names that were not requested from a server."""
     return f"{server} was not asked for {format_truncated_name_list(names)}, to stay within its connection limits"
 
 
@@ -294,7 +297,8 @@ async def _verify_names_on_server(check: ProbeTarget, expectation: _ProbeExpecta
                 message=f"{check}: can't be verified from this host: {describe_check_failure(check, error)}",
             )
         except TlsUnavailable as error:
-            failures.append(TlsProbeResult(ok=False, message=f"{check}: {describe_check_failure(check, error)}"))
+            place = f"{check}, site {name}" if is_site else str(check)
+            failures.append(TlsProbeResult(ok=False, message=f"{place}: {describe_check_failure(check, error)}"))
             if name == expectation.required_name or is_site or not isinstance(error, TlsHandshakeRefused):
                 return failures[-1]
             continue
@@ -310,7 +314,11 @@ async def _verify_names_on_server(check: ProbeTarget, expectation: _ProbeExpecta
     if not successes:
         return select_worst_probe_result(failures)
     result = select_worst_probe_result(list(successes.values()))
-    unknown_sites = "" if check.application_protocol else describe_unknown_sites(check, expectation.leaf, successes)
+    unknown_sites = (
+        ""
+        if check.application_protocol
+        else describe_unknown_sites(check, expectation.leaf, successes, expectation.site_names)
+    )
     return replace(result, notes=(unknown_sites,)) if unknown_sites else result
 
 

@@ -15,6 +15,7 @@ import trio
 from msgspec.structs import replace
 
 from acme_manager.agent.server.report import get_reported_host_name
+from acme_manager.agent.trust_store import read_trusted_roots
 from acme_manager.agent.verification.coverage import (
     CoverageGap,
     find_gaps_in_configurations,
@@ -32,6 +33,7 @@ from acme_manager.agent.verification.service_config import (
 )
 from acme_manager.agent.verification.sites import HostSites, PortSites, locate_sites
 from acme_manager.agent.verification.web_servers import WebServerConfigCache
+from acme_manager.domain.certificates.client_validation import TrustStore
 from acme_manager.domain.hosts.host_report import MAX_NAMES_CHARACTERS, MAX_UNMANAGED_CERTIFICATES, UnmanagedCertificate
 from acme_manager.domain.times import format_rfc3339
 from acme_manager.tls_probe.handshake import open_tcp_connection
@@ -130,7 +132,7 @@ class LocalServiceProber:
             await map_concurrently(
                 partial(self._probe_port, installed), list(self._probes.values()), max_concurrency=_MAX_CONCURRENCY
             )
-        observations = self._evaluate_responses(installed)
+        observations = self._evaluate_responses(installed, await self._validate_other_certificates(installed))
         self.outdated_identities = frozenset(
             identity
             for identity in observations
@@ -198,8 +200,25 @@ class LocalServiceProber:
             for identity in await run_folder_io_in_thread("/etc", search, timeout=math.inf):
                 self.file_reads[service].setdefault(identity, 1)
 
+    async def _validate_other_certificates(self, installed: InstalledCertificateIndex) -> Mapping[LeafCertificate, str]:
+        """Return why clients reject each unmanaged certificate for a managed name; empty if they accept it."""
+        others = {
+            leaves[0]
+            for probes in self._probes.values()
+            for name, leaves in probes.leaves_by_name.items()
+            if leaves[0].can_serve(name)
+            and not installed.is_installed(leaves[0])
+            and installed.find_certificates_covering(name)
+        }
+
+        def validate() -> Mapping[LeafCertificate, str]:
+            trust = TrustStore([*read_trusted_roots(installed.folder), *installed.list_issuing_roots()])
+            return {leaf: leaf.describe_rejection(trust, installed.now) for leaf in others}
+
+        return await run_folder_io_in_thread(TrustStore, validate, timeout=math.inf) if others else {}
+
     def _evaluate_responses(
-        self, installed: InstalledCertificateIndex
+        self, installed: InstalledCertificateIndex, rejections: Mapping[LeafCertificate, str]
     ) -> Mapping[str, Sequence[ServedCertificateObservation]]:
         """Return the observations by identity, and record what was not verified."""
         observations = defaultdict(list)
@@ -209,7 +228,7 @@ class LocalServiceProber:
         for probes in self._probes.values():
             listener = probes.listener
             sites = self._host.ports[listener]
-            observed = list(_collect_answers(probes, sites, installed, served).evaluate())
+            observed = list(_collect_answers(probes, sites, installed, served, rejections).evaluate())
             for observation in observed:
                 observations[observation.identity].append(observation)
             if observed or sites.has_tls or _is_well_known_tls_port(listener.port):  # other ports may have no TLS
@@ -326,7 +345,11 @@ class LocalServiceProber:
 
 
 def _collect_answers(
-    probes: PortProbes, sites: PortSites, installed: InstalledCertificateIndex, served: Collection[str]
+    probes: PortProbes,
+    sites: PortSites,
+    installed: InstalledCertificateIndex,
+    served: Collection[str],
+    rejections: Mapping[LeafCertificate, str],
 ) -> PortAnswers:
     """Return a port's answers with the names that the port must serve. Some port serves the certificates in `served`.
 
@@ -341,7 +364,7 @@ def _collect_answers(
     }
     if probes.target.protocol in SINGLE_CERTIFICATE_PROTOCOLS and leaves_by_name:
         leaves_by_name = dict.fromkeys([NO_NAME, *sorted(required_names)], leaves_by_name[NO_NAME])
-    return PortAnswers(probes.listener, leaves_by_name, required_names, installed)
+    return PortAnswers(probes.listener, leaves_by_name, required_names, installed, rejections, sites.shadowed_names)
 
 
 def _build_discovery_entry(leaf: LeafCertificate, file: str, listener: TcpListener | None = None) -> dict[str, str]:

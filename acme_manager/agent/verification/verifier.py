@@ -83,7 +83,7 @@ class DeploymentVerificationResult(msgspec.Struct, frozen=True, kw_only=True):
         for identity, result in self.on_host.items():
             checked = results.get(identity, result)
             # Of equally bad results, the first is chosen. Only the host's result names the misconfigured service.
-            is_misconfigured = result.status is ServedNameStatus.FOREIGN
+            is_misconfigured = result.status is ServedNameStatus.FOREIGN or result.lacks_chain
             results[identity] = select_worst_probe_result([result, checked] if is_misconfigured else [checked, result])
         for identity in self.skipped.keys() & results.keys():
             results[identity] = replace(results[identity], notes=(*results[identity].notes, *self.skipped[identity]))
@@ -330,12 +330,15 @@ class DeploymentVerifier:
             )
 
             async def verify_target(target: ProbeTarget) -> TlsProbeResult:
-                site_names = sites.list_names_at(target)
+                local_sites = sites.get_sites_at(target)
+                site_names = local_sites.names
                 result = await verify(target, site_names=site_names)
                 if site_names and result.is_failure:  # a reload may have removed a site meanwhile
-                    current_names = (await self.prober.find_sites()).list_names_at(target)
+                    current_names = (await self.prober.find_sites()).get_sites_at(target).names
                     if current_names != site_names:
-                        return await verify(target, site_names=current_names)
+                        result = await verify(target, site_names=current_names)
+                if local_sites.has_tls and common.verify:  # the host's result lists the gaps of this port
+                    return replace(result, notes=())
                 return result
 
             results = await map_concurrently(verify_target, [parse_probe_target(address) for address in addresses])

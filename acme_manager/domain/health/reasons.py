@@ -118,7 +118,7 @@ def _build_missing_chain_reason(hosts: Sequence[str]) -> HealthReason:
     return HealthReason(
         code=ReasonCode.CHAIN_NOT_SERVED,
         message=f"The certificate is served without its intermediate CA certificate by {names}.",
-        advice="Set `bundle: true` on the certificate, or add the chain file to the service's configuration.",
+        advice="Configure each site to use the agent's certificate file, which includes the chain with `bundle: true`.",
         is_outage=True,
         host=hosts[0],
     )

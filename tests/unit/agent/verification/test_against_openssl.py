@@ -99,6 +99,7 @@ async def test_verification_agrees_with_openssl(
     chance = random.Random(seed)
     ca_file = tmp_path / "ca.pem"
     ca_file.write_text(issue((), CA, (-100, 100), self_signed=True))
+    monkeypatch.setattr(services, "read_trusted_roots", lambda _: x509.load_pem_x509_certificates(ca_file.read_bytes()))
     outcomes = Counter[ServedNameStatus]()
     for _ in range(cases):
         installed_pem, served_pem, key_type = random_case(chance)

@@ -21,6 +21,8 @@ from acme_manager.domain.hosts.verification import ServedNameStatus
 from acme_manager.tls_probe.leaf import LeafCertificate
 from acme_manager.tls_probe.starttls import TlsHandshakeRefused, TlsUnavailable
 from acme_manager.tls_probe.target import ProbeTarget
+from tests.fakes.hierarchy import to_pem
+from tests.fakes.offline_ca import INTERMEDIATE, ROOT
 from tests.unit.domain.discovery.samples import make_certificate
 
 NGINX, DOVECOT = LocalServiceId(unit="nginx"), LocalServiceId(unit="dovecot")
@@ -305,6 +307,27 @@ async def test_each_site_below_a_wildcard_counts(host: Host, answer, expected: s
     assert {name for _, name in host.probes} == {"", SHOP, "blog.example.test", "*.example.test"}
 
 
+@pytest.mark.parametrize(
+    ("issuer", "has_chain", "age_days", "is_rejected"),
+    [
+        (INTERMEDIATE, True, 1, False),
+        (INTERMEDIATE, False, 1, True),
+        (INTERMEDIATE, True, -1, True),
+        (ROOT, False, 1, False),
+    ],
+    ids=["valid", "no intermediate", "not yet valid", "signed by our root"],
+)
+async def test_unmanaged_certificate_of_a_site_is_validated(host: Host, issuer, has_chain, age_days, is_rejected):
+    ours = LeafCertificate.from_pem_chain(to_pem(ROOT.issue("*.example.test"), ROOT.certificate))
+    theirs = LeafCertificate.from_pem_chain(to_pem(issuer.issue(SHOP), *[issuer.certificate] * has_chain))
+    host.site_names[443] = {SHOP}
+    host.serve(NGINX, 443, **{"": ours, SHOP: theirs})
+    now = theirs.begins + timedelta(days=age_days)
+    observations = await host.sights.probe_services(InstalledCertificateIndex({"ours": ours}, {}, now))
+    result = await combine_observations_into_result(observations["ours"], ours, now)
+    assert (result.foreign, f"{SHOP} that clients reject" in result.message) == (is_rejected, is_rejected)
+
+
 async def test_site_that_is_removed_during_the_probes_is_no_outage(host: Host, monkeypatch) -> None:
     async def reload_and_answer(*arguments):
         host.site_names[443] = {"blog.example.test"}
@@ -323,14 +346,14 @@ async def test_outdated_service_hides_no_outage(host: Host) -> None:
     host.serve(NGINX, 443, **{"": named("other.test")})
     assert (await conclude(host, WILDCARD))[0] == "outage"
     host.serve(NGINX, 443, **{"": replace(WILDCARD, lacks_intermediate=True)})
-    assert "without its intermediate" in (await conclude(host, WILDCARD))[1]
+    assert f"{SHOP}, nginx sends the certificate without its intermediate" in (await conclude(host, WILDCARD))[1]
 
 
 async def test_wildcard_without_a_known_site_says_what_was_verified(host: Host) -> None:
     host.serve(NGINX, 443, **{"": WILDCARD})
     verdict, text = await conclude(host, WILDCARD)
     assert verdict == "deployed"
-    assert "for its default site. No site below *.example.test was verified" in text
+    assert "for names without a site of their own. No site below *.example.test was verified" in text
 
 
 async def test_service_that_uses_the_files_and_has_never_answered_is_not_verified(host: Host) -> None:
@@ -415,7 +438,8 @@ async def test_mail_server_is_asked_for_a_limited_number_of_names(host: Host) ->
     host.serve(DOVECOT, 993, **{"": ours})
     assert await faults(host, ours=ours) == {"ours": set()}
     assert len(host.probes) == 11
-    assert "dovecot was not asked for mail18.test" in (await conclude(host, ours))[1]
+    verdict, text = await conclude(host, ours)
+    assert (verdict, "dovecot was not asked for mail18.test" in text) == ("not verified", True)
 
 
 @pytest.mark.parametrize(("strict_ports", "probes"), [((), 3), ((3306,), 1)], ids=["no TLS", "failed handshake"])
