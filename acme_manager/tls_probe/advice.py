@@ -3,7 +3,13 @@
 from __future__ import annotations
 
 from acme_manager.tls_probe.handshake import is_ip_address
-from acme_manager.tls_probe.starttls import PlainTextAnswer, ProbeInconclusive, TlsHandshakeRefused, TlsUnavailable
+from acme_manager.tls_probe.starttls import (
+    PlainTextAnswer,
+    ProbeInconclusive,
+    ProbeTimedOut,
+    TlsHandshakeRefused,
+    TlsUnavailable,
+)
 from acme_manager.tls_probe.target import IMPLICIT_TLS_PORTS, STARTTLS_PROTOCOL_BY_PORT, ProbeTarget
 
 _HTTPS_PORTS = frozenset({443, 8443})
@@ -23,7 +29,12 @@ def describe_endpoint_failure(target: ProbeTarget, name: str, error: ProbeError)
         return f"{error}. Port {target.port} usually needs direct TLS: turn STARTTLS off (omit --starttls)"
     if isinstance(error, TlsHandshakeRefused):
         cause = "may require a server name (SNI)" if is_ip_address(name) else "may not know this server name (SNI)"
-        return f"{error}. The service {cause}: remove the endpoint, and add it with the site's name (--server-name)"
+        return (
+            f"{error}. The service {cause}: remove the endpoint, and add it with the site's name (--server-name). "
+            "If the service has only 3DES or RC4 ciphers, enable AES"
+        )
+    if isinstance(error, ProbeTimedOut) and target.protocol and target.port not in STARTTLS_PROTOCOL_BY_PORT:
+        return f"{error}. If the service uses direct TLS, turn STARTTLS off (omit --starttls)"
     return str(error)
 
 
@@ -31,6 +42,9 @@ def describe_check_failure(target: ProbeTarget, error: ProbeError) -> str:
     """Describe a failed probe of an address in the agent's setting `check`."""
     protocol = _suggest_protocol(target, error)
     if protocol == target.protocol:
+        is_refused_by_server = isinstance(error, TlsHandshakeRefused) and not target.application_protocol
+        if is_refused_by_server and is_ip_address(target.host):  # such as a proxy that routes only known names
+            return f"{error}. If clients can connect, write the name and port that clients use in 'check'"
         return str(error)
     corrected = ProbeTarget(host=target.host, port=target.port, protocol=protocol)
     mode = "STARTTLS" if protocol else "direct TLS"

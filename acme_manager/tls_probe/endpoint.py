@@ -22,7 +22,7 @@ from acme_manager.domain.endpoints.probe_report import (
 from acme_manager.net.errors import iter_error_chain
 from acme_manager.tls_probe.advice import describe_endpoint_failure
 from acme_manager.tls_probe.handshake import fetch_served_certificate, is_ip_address
-from acme_manager.tls_probe.starttls import STARTTLS_PROTOCOLS, ProbeInconclusive, TlsUnavailable
+from acme_manager.tls_probe.starttls import STARTTLS_PROTOCOLS, ProbeInconclusive, ProbeTimedOut, TlsUnavailable
 from acme_manager.tls_probe.target import ProbeTarget
 from acme_manager.util.concurrency import BurstLimiter, flatten_exception_group, map_concurrently
 
@@ -89,7 +89,7 @@ class EndpointProber:
             with trio.fail_after(timeout):
                 leaf = await fetch_served_certificate(target, endpoint.requested_name)
         except trio.TooSlowError:
-            return report(error=describe_failure(TlsUnavailable(f"no answer within {timeout:.0f} s")))
+            return report(error=describe_failure(ProbeTimedOut(f"no answer within {timeout:.0f} s")))
         except (TlsUnavailable, ProbeInconclusive) as error:
             if address.version == 6 and _is_missing_route(error):
                 return report(error=_NO_IPV6_ROUTE, skipped=True)

@@ -40,6 +40,10 @@ class TlsHandshakeRefused(TlsUnavailable):
     """The server refused the handshake. It may accept a handshake for another name or key type."""
 
 
+class ProbeTimedOut(TlsUnavailable):
+    """A probe has used up its total time, for example while it waited for the greeting before STARTTLS."""
+
+
 class PlainTextAnswer(TlsUnavailable):
     """The server answered the handshake without TLS."""
 

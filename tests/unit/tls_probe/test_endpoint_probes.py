@@ -12,7 +12,13 @@ from acme_manager.domain.endpoints.endpoint import MonitoredEndpoint
 from acme_manager.domain.endpoints.probe_report import AddressProbeReport
 from acme_manager.tls_probe.advice import ProbeError, describe_check_failure, describe_endpoint_failure
 from acme_manager.tls_probe.endpoint import EndpointProber
-from acme_manager.tls_probe.starttls import PlainTextAnswer, ProbeInconclusive, TlsHandshakeRefused, TlsUnavailable
+from acme_manager.tls_probe.starttls import (
+    PlainTextAnswer,
+    ProbeInconclusive,
+    ProbeTimedOut,
+    TlsHandshakeRefused,
+    TlsUnavailable,
+)
 from acme_manager.tls_probe.target import parse_probe_target
 from tests.unit.agent.verification.scripted_server import context, long_probe_timeout, server  # noqa: F401 a fixture
 
@@ -47,6 +53,9 @@ async def test_server_that_requires_a_name_is_read_after_following_the_advice() 
         ("host:465/smtp", ProbeInconclusive("no greeting"), "(omit --starttls)"),
         ("host:2525", PlainTextAnswer("no TLS"), "(--starttls). Otherwise, check the port"),
         ("host:25/smtp", ProbeInconclusive("busy"), "busy"),
+        ("host:447/smtp", ProbeTimedOut("no answer"), "(omit --starttls)"),
+        ("host:25/smtp", ProbeTimedOut("no answer"), "no answer"),
+        ("host:443", TlsHandshakeRefused("closed"), "ciphers, enable AES"),
         ("host:25", REFUSED, "Connection refused"),
     ],
 )
@@ -59,3 +68,9 @@ def test_failure_of_a_check_gives_the_corrected_address(check: str, corrected: s
     assert f"write {corrected} in 'check'" in describe_check_failure(
         parse_probe_target(check), TlsUnavailable("no answer")
     )
+
+
+def test_refused_check_of_an_address_says_how_to_correct_the_check() -> None:
+    target = parse_probe_target("127.0.0.1:443")
+    assert "name and port that clients use in 'check'" in describe_check_failure(target, TlsHandshakeRefused("closed"))
+    assert describe_check_failure(target, REFUSED) == str(REFUSED)
