@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable, Sequence
 from contextlib import suppress
 from pathlib import Path
 
@@ -16,13 +16,15 @@ from acme_manager.agent.server.client import HostEnrollment, open_server_client
 from acme_manager.agent.server.credentials import RenewedTokenStore, build_enrollment_connection_settings
 from acme_manager.agent.server.errors import ServerRejectedRequest
 from acme_manager.agent.server.report import get_reported_host_name
+from acme_manager.agent.verification.listeners import find_tcp_listeners
 from acme_manager.agent.verification.probe import verify_served_certificate
 from acme_manager.agent.verification.services import LocalServiceProber
+from acme_manager.agent.verification.web_servers import WebServerConfigCache
 from acme_manager.errors import NotAuthenticated
 from acme_manager.tls_probe.leaf import LeafCertificate
 from acme_manager.tls_probe.target import parse_probe_target
 
-__all__ = ["HostEnrollment", "is_certificate_served", "submit_enrollment_token"]
+__all__ = ["HostEnrollment", "is_certificate_served", "list_running_config_files", "submit_enrollment_token"]
 
 
 async def submit_enrollment_token(
@@ -61,3 +63,13 @@ async def is_certificate_served(check: str, certificate: str, name: str, neighbo
         target, certificate, name=name, site_names=sites.get_sites_at(target).names, neighbors=neighbors
     )
     return not result.is_failure
+
+
+def list_running_config_files(programs: Collection[str]) -> Sequence[Sequence[Path]]:
+    """Return the files that verification reads for each instance of a web server, beginning with its main file.
+
+    Instances in other network namespaces, and instances whose configuration is unknown, are left out.
+    """
+    listeners = [listener for listener in find_tcp_listeners() if listener.program in programs and not listener.network]
+    configs = dict.fromkeys(WebServerConfigCache().read_configs(listeners).values())
+    return [config.files.accessed_paths for config in configs if config.files.accessed_paths]

@@ -18,7 +18,12 @@ import msgspec
 import trio
 
 from acme_manager.agent.flags import AgentFlags
-from acme_manager.agent.new_host import HostEnrollment, is_certificate_served, submit_enrollment_token
+from acme_manager.agent.new_host import (
+    HostEnrollment,
+    is_certificate_served,
+    list_running_config_files,
+    submit_enrollment_token,
+)
 from acme_manager.agent.run import AgentRunner, AgentRunResult
 from acme_manager.cli.goflags import exit_with_usage_error, parse_flags_or_exit
 from acme_manager.cli.installed import InstalledPackageDefaults
@@ -236,7 +241,7 @@ def _plan_host_setup(
         managed_folder=places.get_certificate_dir(),
         now=SystemClock().now(),
     )
-    change = server.plan_change(new)
+    change = server.plan_change(new, list_running_config_files(server.process_names))
     _require_server_can_serve_tls(server, change.check)
     check = {"check": change.check} if change.check else {}
     final_config = places.render_config_with_certificate(

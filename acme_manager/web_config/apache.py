@@ -97,6 +97,7 @@ def list_tls_sites(directives: Sequence[Directive], server_root: Path) -> Sequen
     inherited = {
         name: list_arguments(directives, name) for name in ("sslengine", "sslcertificatefile", "remoteipproxyprotocol")
     }
+    global_names = [_normalize_server_name(name) for name in list_arguments(directives, "servername")[-1:]]
     sites = []
     for block in directives:
         if block.name != "virtualhost":
@@ -105,9 +106,14 @@ def list_tls_sites(directives: Sequence[Directive], server_root: Path) -> Sequen
         if not _is_on(settings["sslengine"]):
             continue
         proxy_protocol = _is_on(settings["remoteipproxyprotocol"])
+        addresses = [_parse_address(word, proxy_protocol=proxy_protocol) for word in block.words[1:]]
+        names = set(list_server_names(block))
+        has_any_address = any(address.host == ANY_ADDRESS for address in addresses)
+        if has_any_address and not list_arguments(block.children, "servername"):
+            names.update(global_names)  # at a specific address, Apache takes the name from reverse DNS instead
         site = Site(
-            names=frozenset(list_server_names(block)),
-            addresses=[_parse_address(word, proxy_protocol=proxy_protocol) for word in block.words[1:]],
+            names=frozenset(names),
+            addresses=addresses,
             certificate_files=[server_root / file for file in settings["sslcertificatefile"]],
             block=block,
         )
@@ -118,7 +124,11 @@ def list_tls_sites(directives: Sequence[Directive], server_root: Path) -> Sequen
 def list_server_names(block: Directive) -> Sequence[str]:
     """Return the name and the aliases of a virtual host, in lower case."""
     names = list_arguments(block.children, "servername")[-1:] + list_arguments(block.children, "serveralias")
-    return [name.lower().rpartition("://")[2].partition(":")[0] for name in names]
+    return [_normalize_server_name(name) for name in names]
+
+
+def _normalize_server_name(name: str) -> str:
+    return name.lower().rpartition("://")[2].partition(":")[0]
 
 
 def _is_on(arguments: Sequence[str]) -> bool:

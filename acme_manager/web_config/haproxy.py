@@ -7,12 +7,14 @@ its certificate lists.
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from itertools import pairwise, takewhile
 from pathlib import Path
 
 from msgspec.structs import replace
 
+from acme_manager.domain.hosts.verification import is_name_covered
+from acme_manager.web_config.certificates import read_site_leaves
 from acme_manager.web_config.files import ConfigFiles
 from acme_manager.web_config.model import (
     ANY_ADDRESS,
@@ -71,7 +73,7 @@ def read_haproxy_sites(
     variables = dict(environ or {})
     certificate_folder = folder
     sites = []
-    for section in _read_sections(files, [folder / path for path in paths]):
+    for section in list_enabled_sections(_read_sections(files, [folder / path for path in paths])):
         lines = list(_substitute_variables(files, section.children, variables))
         if section.name == "global":
             certificate_folder = certificate_folder.joinpath(*list_arguments(lines, "crt-base")[-1:])
@@ -79,19 +81,59 @@ def read_haproxy_sites(
         if not binds or section.name not in {"frontend", "listen"}:
             continue
         routed_names = frozenset(_list_routed_names(files, lines, folder))
-        for bind in binds:
-            entries = list(_list_certificate_entries(files, bind, folder))
-            filters = {name.lower() for entry in entries for name in entry[1:] if not name.startswith("!")}
-            site = Site(
-                names=routed_names | (filters - {"*"}),
-                addresses=list(_parse_bind_addresses(bind)),
-                certificate_files=[
-                    file for entry in entries for file in expand_crt_path(files, certificate_folder / entry[0])
-                ],
-                block=bind,
-            )
-            sites.append(site)
+        bind_sites = [_read_bind(files, bind, folder, certificate_folder) for bind in binds]
+        for site, names in zip(bind_sites, _divide_routed_names(files, bind_sites, routed_names), strict=True):
+            sites.append(replace(site, names=site.names | names))
     return sites
+
+
+def list_enabled_sections(sections: Iterable[Directive]) -> Iterator[Directive]:
+    """Yield the sections, without the proxies that are `disabled`, directly or through their `defaults`."""
+    disabled_by_defaults: dict[str, bool] = {}  # by name; the empty name stands for the latest `defaults`
+    for section in sections:
+        is_disabled = False
+        if "from" in section.words[1:-1]:
+            is_disabled = disabled_by_defaults.get(section.words[-1], False)
+        elif section.name in {"frontend", "listen", "backend"}:
+            is_disabled = disabled_by_defaults.get("", False)
+        for line in section.children:
+            if line.name in {"disabled", "enabled"}:
+                is_disabled = line.name == "disabled"
+        if section.name == "defaults":
+            disabled_by_defaults.update(dict.fromkeys(["", *section.words[1:2]], is_disabled))
+        if not is_disabled:
+            yield section
+
+
+def _read_bind(files: ConfigFiles, bind: Directive, folder: Path, certificate_folder: Path) -> Site:
+    """Return the site of a `bind`, with only the names in its SNI filters."""
+    entries = list(_list_certificate_entries(files, bind, folder))
+    filters = frozenset(name.lower() for entry in entries for name in entry[1:] if not name.startswith("!"))
+    return Site(
+        names=filters - {"*"},
+        addresses=list(_parse_bind_addresses(bind)),
+        certificate_files=[file for entry in entries for file in expand_crt_path(files, certificate_folder / entry[0])],
+        block=bind,
+    )
+
+
+def _divide_routed_names(files: ConfigFiles, sites: Sequence[Site], names: frozenset[str]) -> list[frozenset[str]]:
+    """Return the routed names that belong to each `bind` of a frontend.
+
+    A `bind` that has a certificate for names of its own need not serve the names of the other `bind` lines. Any
+    other `bind` must serve all names, so that a wrong or forgotten certificate is noticed.
+    """
+    if len({frozenset(site.certificate_files) for site in sites}) == 1:
+        return [names] * len(sites)
+    covered_by_site = [_find_covered_names(files, site, names) for site in sites]
+    covered_everywhere = names.intersection(*covered_by_site)
+    covered_nowhere = names.difference(*covered_by_site)
+    return [covered | covered_nowhere if covered - covered_everywhere else names for covered in covered_by_site]
+
+
+def _find_covered_names(files: ConfigFiles, site: Site, names: Iterable[str]) -> frozenset[str]:
+    certificate_names = {name for _, leaf in read_site_leaves(files, [site]) for name in leaf.names}
+    return frozenset(name for name in names if is_name_covered(certificate_names, name))
 
 
 def expand_crt_path(files: ConfigFiles, path: Path) -> Sequence[Path]:

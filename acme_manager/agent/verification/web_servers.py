@@ -7,18 +7,16 @@ from __future__ import annotations
 
 import os
 import re
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import suppress
+from collections.abc import Callable, Mapping, Sequence
 from itertools import pairwise
 from pathlib import Path
 
 import msgspec
 
 from acme_manager.agent.verification.listeners import TcpListener, find_main_process
-from acme_manager.domain.certificates.keys import UNREADABLE_X509
-from acme_manager.domain.discovery.pem_files import find_leaf_certificates
 from acme_manager.tls_probe.leaf import LeafCertificate
 from acme_manager.web_config.apache import read_apache_sites
+from acme_manager.web_config.certificates import read_site_leaves
 from acme_manager.web_config.files import ConfigFiles
 from acme_manager.web_config.haproxy import read_haproxy_sites
 from acme_manager.web_config.model import Site, WebConfigUnreadable
@@ -81,15 +79,7 @@ def _read_config(listener: TcpListener, process: Path) -> WebServerConfig:
         return WebServerConfig(files=files, error=f"{error.filename} can't be read: {error.strerror}")
     except ValueError:
         return WebServerConfig(files=files, error="the configuration contains an invalid path or number")
-    return WebServerConfig(files=files, sites=sites, leaves=dict(_read_site_leaves(files, sites)))
-
-
-def _read_site_leaves(files: ConfigFiles, sites: Sequence[Site]) -> Iterator[tuple[Path, LeafCertificate]]:
-    for path in {path for site in sites for path in site.certificate_files}:
-        # A path may contain variables. The handshakes still show what the site serves.
-        with suppress(WebConfigUnreadable, *UNREADABLE_X509):
-            for parsed in find_leaf_certificates(files.read_text(path).encode("utf-8", "surrogateescape"))[:1]:
-                yield path, LeafCertificate.from_certificate(parsed.certificate)
+    return WebServerConfig(files=files, sites=sites, leaves=dict(read_site_leaves(files, sites)))
 
 
 def _read_nginx(files: ConfigFiles, process: Path) -> Sequence[Site]:

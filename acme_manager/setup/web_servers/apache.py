@@ -67,14 +67,19 @@ def _get_config_folder() -> Path:
     return _RED_HAT_SERVER_ROOT if _RED_HAT_SERVER_ROOT.is_dir() else _DEBIAN_SERVER_ROOT
 
 
+def _locate_main_file(files: ConfigFiles) -> Path:
+    candidates = [_get_config_folder() / name for name in _MAIN_FILES]
+    return next(filter(files.exists, candidates), candidates[0])
+
+
 def _read_configuration(files: ConfigFiles) -> tuple[Sequence[Directive], Path]:
     """Return the directives that are in effect once TLS is enabled, and the server root."""
     folder = _get_config_folder()
-    main_file = next((name for name in _MAIN_FILES if files.exists(folder / name)), _MAIN_FILES[0])
+    main_file = _locate_main_file(files)
     script = files.read_text(folder / "envvars") if files.exists(folder / "envvars") else ""
     environ = dict(_EXPORTED_VARIABLE.findall(script.replace("$SUFFIX", "")))
     return read_apache_directives(
-        files, folder / main_file, server_root=folder, defines=["SSL"], environ=environ, before=_ASSUME_SSL_MODULE
+        files, main_file, server_root=folder, defines=["SSL"], environ=environ, before=_ASSUME_SSL_MODULE
     )
 
 
@@ -300,6 +305,7 @@ WEB_SERVER = WebServerDriver(
     process_names=["apache2", "httpd"],
     test_command=["apachectl", "-t"],
     reload_command=["apachectl", "graceful"],
+    locate_main_file=lambda: _locate_main_file(ConfigFiles()),
     plan_edits=_plan_edits,
     read_listeners=_read_listeners,
     list_code_files=_list_code_files,

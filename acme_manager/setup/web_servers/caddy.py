@@ -138,6 +138,7 @@ WEB_SERVER = WebServerDriver(
     test_command=["caddy", "validate", "--config", str(CONFIG)],
     # Without `--force`, Caddy keeps the old certificates if its configuration is unchanged.
     reload_command=["caddy", "reload", "--config", str(CONFIG), "--force"],
+    locate_main_file=lambda: CONFIG,
     plan_edits=_plan_edits,
     read_listeners=_read_listeners,
     list_code_files=_list_code_files,

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from difflib import unified_diff
 from pathlib import Path
@@ -119,6 +120,7 @@ class WebServerDriver(msgspec.Struct, frozen=True, kw_only=True):
     process_names: Sequence[str]
     test_command: Sequence[str]
     reload_command: Sequence[str]
+    locate_main_file: Callable[[], Path]  # of the configuration that is edited, tested and reloaded
     plan_edits: Callable[[ConfigFiles, NewCertificate], WebServerConfigChange]
     read_listeners: Callable[[ConfigFiles, NewCertificate], Mapping[Address, Listener]]
     list_code_files: Callable[[ConfigFiles], Iterable[Path]]
@@ -141,9 +143,14 @@ class WebServerDriver(msgspec.Struct, frozen=True, kw_only=True):
         shipped = (name for name in self.process_names if (_SYSTEMD_UNIT_DIR / f"{name}.service").exists())
         return ["systemctl", systemctl_verb, next(shipped, self.process_names[0])]
 
-    def plan_change(self, new: NewCertificate) -> WebServerConfigChange:
-        """Return the change that serves a certificate, with the outcome for every name. Raises AcmeManagerError."""
+    def plan_change(self, new: NewCertificate, running_configs: Sequence[Sequence[Path]] = ()) -> WebServerConfigChange:
+        """Return the change that serves a certificate, with the outcome for every name. Raises AcmeManagerError.
+
+        `running_configs` has the files of each running instance of the web server, beginning with its main file.
+        """
         self._require_safe_to_run(())
+        if running_configs:
+            self._require_main_file_in_use(running_configs)
         change = self.plan_edits(PlannedConfigFiles(), new)
         before = self.read_listeners(PlannedConfigFiles(), new)
         after = self.read_listeners(PlannedConfigFiles(change.edits), new)
@@ -151,6 +158,16 @@ class WebServerDriver(msgspec.Struct, frozen=True, kw_only=True):
         self._require_intended_outcomes(outcomes, new)
         previous = [certificate for certificate in dict.fromkeys(change.previous) if certificate.path != new.file]
         return msgspec.structs.replace(change, previous=previous, outcomes=outcomes)
+
+    def _require_main_file_in_use(self, running_configs: Sequence[Sequence[Path]]) -> None:
+        """Raise WebServerRefused if no running instance reads the configuration that would be edited."""
+        main_file = self.locate_main_file()
+        if os.path.realpath(main_file) not in {os.path.realpath(path) for paths in running_configs for path in paths}:
+            raise WebServerRefused(
+                f"{self.kind.name} runs with {running_configs[0][0]}, but the install command can only change "
+                f"{main_file}. To get the certificate files and configure {self.kind.name} yourself, end the install "
+                "command with `sudo sh -s -- -web-server=none`"
+            )
 
     def _require_intended_outcomes(self, outcomes: Sequence[NameOutcome], new: NewCertificate) -> None:
         """Raise WebServerRefused if no name gets the new certificate, or a wildcard displaces an exact certificate."""

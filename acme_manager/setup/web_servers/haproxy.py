@@ -31,7 +31,13 @@ from acme_manager.setup.web_servers.routing import (
     sort_by_client_preference,
 )
 from acme_manager.web_config.files import ConfigFiles
-from acme_manager.web_config.haproxy import expand_crt_path, parse_haproxy_config, parse_lines, read_haproxy_sites
+from acme_manager.web_config.haproxy import (
+    expand_crt_path,
+    list_enabled_sections,
+    parse_haproxy_config,
+    parse_lines,
+    read_haproxy_sites,
+)
 from acme_manager.web_config.model import (
     ANY_ADDRESS,
     Directive,
@@ -157,7 +163,8 @@ def _plan_edits(files: ConfigFiles, new: NewCertificate) -> WebServerConfigChang
 
 
 def _add_tls_bind(files: ConfigFiles, new: NewCertificate) -> WebServerConfigChange:
-    lines = _read_lines(files, "frontend", "listen")
+    sections = list_enabled_sections(parse_haproxy_config(files.read_text(CONFIG), CONFIG))
+    lines = [line for section in sections if section.name in {"frontend", "listen"} for line in section.children]
     bind = next((line for line in lines if line.name == "bind" and re.search(r":80(,|$)", line.words[1])), None)
     if bind is None:
         raise WebServerRefused(
@@ -270,6 +277,7 @@ WEB_SERVER = WebServerDriver(
     process_names=["haproxy"],
     test_command=["haproxy", "-c", "-q", "-f", str(CONFIG)],
     reload_command=["service", "haproxy", "reload"],
+    locate_main_file=lambda: CONFIG,
     plan_edits=_plan_edits,
     read_listeners=_read_listeners,
     list_code_files=_list_code_files,

@@ -289,6 +289,7 @@ WEB_SERVER = WebServerDriver(
     process_names=["nginx"],
     test_command=["nginx", "-t"],
     reload_command=["nginx", "-s", "reload"],
+    locate_main_file=lambda: _locate_configuration()[1],
     plan_edits=_plan_edits,
     read_listeners=_read_listeners,
     list_code_files=_list_code_files,

@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 import trio
 
+from acme_manager.agent import new_host
 from acme_manager.agent.verification import services
 from acme_manager.agent.verification.installed import InstalledCertificateIndex
 from acme_manager.agent.verification.listeners import find_tcp_listeners
@@ -67,6 +68,7 @@ async def test_sites_are_verified_until_the_configuration_is_unreadable(kind, tm
     monkeypatch.setattr(
         services, "find_tcp_listeners", lambda: [listener for listener in find_tcp_listeners() if listener.port == port]
     )
+    monkeypatch.setattr(new_host, "find_tcp_listeners", services.find_tcp_listeners)
 
     async def connect() -> None:
         await (await trio.open_tcp_stream("127.0.0.1", port)).aclose()
@@ -75,6 +77,7 @@ async def test_sites_are_verified_until_the_configuration_is_unreadable(kind, tm
     server.start()
     try:
         await server.ready(connect)
+        assert [paths[0] for paths in new_host.list_running_config_files([kind])] == [tmp_path / "config"]
         prober = services.LocalServiceProber()
         observations = await prober.probe_services(installed)
         assert not prober.gaps

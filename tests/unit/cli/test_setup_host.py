@@ -35,6 +35,7 @@ def fixture_setup(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytes
     monkeypatch.setattr(setup_host, "detect_web_servers", lambda: {"nginx": nginx.WEB_SERVER})
     monkeypatch.setattr(setup_host, "SYSTEMD_RUNTIME_DIR", tmp_path / "none")
     monkeypatch.setattr(setup_host, "_LOOPBACK_HOSTS", ())  # whatever this machine has there
+    monkeypatch.setattr(setup_host, "list_running_config_files", lambda _: [])
 
     def use(_host: object, _code: str, for_good: bool = False, error: str = "") -> HostEnrollment:
         assert error or not for_good, "the code is used"
@@ -268,3 +269,18 @@ def test_certificate_name_cannot_inject_web_server_directives(setup: Setup, monk
     code, output = setup("-yes")
     assert code == 1
     assert "Request a certificate with a simpler name" in output
+
+
+def test_configuration_that_no_running_instance_reads_is_not_edited(
+    setup: Setup, nginx_site: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    before = "server { listen 80; server_name a.test; }"
+    nginx_site.write_text(before)
+    instances = [[tmp_path / "other.conf"]]
+    monkeypatch.setattr(setup_host, "list_running_config_files", lambda _: instances)
+    code, output = setup("-yes")
+    assert (code, nginx_site.read_text()) == (1, before)
+    assert f"nginx runs with {tmp_path}/other.conf" in output
+    (tmp_path / "link.conf").symlink_to("nginx.conf")
+    instances.append([tmp_path / "link.conf"])
+    assert setup("-dry-run")[0] == 0

@@ -6,6 +6,7 @@ import os
 from pathlib import Path
 
 import pytest
+import trustme
 
 from acme_manager.web_config.apache import read_apache_sites
 from acme_manager.web_config.files import ConfigFiles
@@ -93,3 +94,55 @@ def test_error_names_the_file_without_quoting_it(tmp_path: Path, text: str, prob
     with pytest.raises(WebConfigUnreadable, match=problem) as raised:
         read_nginx_sites(write_files(tmp_path, main=text), MAIN)
     assert "secret" not in str(raised.value)
+
+
+@pytest.mark.parametrize(
+    ("address", "line", "names"),
+    [
+        ("_default_", "", {"main.test"}),
+        ("*", "ServerAlias a.test", {"main.test", "a.test"}),
+        ("*", "ServerName a.test", {"a.test"}),
+        ("192.0.2.1", "", set()),
+    ],
+)
+def test_apache_site_inherits_the_global_name(tmp_path: Path, address: str, line: str, names: set[str]) -> None:
+    main = f"<VirtualHost {address}:443>\nSSLEngine on\n{line}\n</VirtualHost>\nServerName Main.test:80"
+    (site,) = read_apache_sites(write_files(tmp_path, main=main), MAIN, server_root=MAIN.parent)
+    assert site.names == names
+
+
+@pytest.mark.parametrize(
+    ("lines", "site_count"),
+    [
+        ("frontend web\ndisabled", 0),
+        ("defaults\ndisabled\nlisten web", 0),
+        ("defaults\ndisabled\nfrontend web\nenabled", 1),
+        ("defaults\ndisabled\ndefaults\nfrontend web", 1),
+        ("defaults off\ndisabled\ndefaults\nfrontend web from off", 0),
+    ],
+)
+def test_disabled_haproxy_frontend_has_no_sites(tmp_path: Path, lines: str, site_count: int) -> None:
+    files = write_files(tmp_path, main=f"{lines}\nbind :443 ssl crt a.pem")
+    assert len(read_haproxy_sites(files, [MAIN])) == site_count
+
+
+@pytest.mark.parametrize(
+    ("first", "second", "names"),
+    [
+        ("a", "b", {"www.b.test", "uncovered.test"}),
+        ("a", "wrong", {"www.a.test", "www.b.test", "uncovered.test"}),
+        ("a crt b", "b", {"www.a.test", "www.b.test", "uncovered.test"}),
+    ],
+)
+def test_only_a_haproxy_bind_with_its_own_names_need_not_serve_all_names(
+    tmp_path: Path, first: str, second: str, names: set[str]
+) -> None:
+    main = f"""frontend web
+      bind 192.0.2.1:443 ssl crt {first}
+      bind 192.0.2.2:443 ssl crt {second}
+      acl known hdr(host) www.a.test www.b.test uncovered.test"""
+    for name in ("a", "b", "wrong"):
+        trustme.CA().issue_cert(f"*.{name}.test").private_key_and_cert_chain_pem.write_to_path(tmp_path / name)
+    sites = read_haproxy_sites(write_files(tmp_path, main=main), [MAIN])
+    assert "www.a.test" in sites[0].names
+    assert sites[1].names == names
