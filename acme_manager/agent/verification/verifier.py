@@ -331,6 +331,7 @@ class DeploymentVerifier:
 
             async def verify_target(target: ProbeTarget) -> TlsProbeResult:
                 local_sites = sites.get_sites_at(target)
+                target = replace(target, proxy_protocol=local_sites.proxy_protocol)
                 site_names = local_sites.names
                 result = await verify(target, site_names=site_names)
                 if site_names and result.is_failure:  # a reload may have removed a site meanwhile

@@ -155,6 +155,23 @@ async def test_one_outdated_process_of_two_is_always_a_failure(machine: Machine,
     assert await machine.verify() == "deployed"
 
 
+async def test_check_sends_the_proxy_header_that_a_local_site_expects(machine: Machine, monkeypatch) -> None:
+    await machine.start_services()
+    machine.host.configure({**WWW, "check": "127.0.0.1:443"}, look=False)
+    port = PortSites(has_tls=True)
+
+    async def handshake(target, *_) -> LeafCertificate:
+        if not target.proxy_protocol:
+            raise TlsHandshakeRefused("no answer: Connection reset by peer")
+        return machine.installed
+
+    monkeypatch.setattr(probe, "fetch_served_certificate", handshake)
+    monkeypatch.setattr(HostSites, "get_sites_at", lambda *_: port)
+    assert await machine.verify() == "failure"
+    port.proxy_protocol = True
+    assert await machine.verify() == "deployed"
+
+
 async def test_revocation_needs_every_known_service_to_serve_the_new_certificate(machine: Machine) -> None:
     await machine.start_services(revoke_on_update=True)
     outdated = machine.installed
