@@ -21,6 +21,7 @@ from typing_extensions import override
 from acme_manager.config.model import CommonConfig, Config, IssuerConfig
 from acme_manager.domain.alerts.runbook import load_runbook_entries
 from acme_manager.domain.certificates.chain import describe_chain_gap
+from acme_manager.domain.certificates.client_validation import find_longest_path
 from acme_manager.domain.certificates.keys import read_private_key
 from acme_manager.domain.orders.order import CaOrder
 from acme_manager.domain.text.encoding import encode_base64url
@@ -107,8 +108,10 @@ class AcmeIssuer(ConcurrencyLimitedIssuer):
             lambda steps: steps.download_certificate(order, request), deadline, order_exists=True
         )
         chain = x509.load_pem_x509_certificates(issued.chain.encode())
-        if len(chain) == 1 and self._is_trusted_root(chain[0].issuer):
-            return attrs.evolve(issued, is_signed_by_root=True)
+        if any(self._is_trusted_root(certificate.issuer) for certificate in find_longest_path(chain)):
+            issued = attrs.evolve(issued, reaches_trusted_root=True)
+            if len(chain) == 1:
+                return issued
         missing = describe_chain_gap(chain)
         if missing:
             self._metrics.incomplete.labels(self.config.name).inc()

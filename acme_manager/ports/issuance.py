@@ -65,7 +65,7 @@ class IssuedChain:
     url: str
     omitted_root: str = attrs.field(default="", repr=False)  # PEM; services don't send the root
     trust: TrustStore = attrs.field(default=UNKNOWN_ROOTS, repr=False, eq=False)
-    is_signed_by_root: bool = False  # the leaf comes alone, and a trusted root has signed the leaf
+    reaches_trusted_root: bool = False  # the chain leads to a root that this server trusts
 
 
 class RenewalInfo(msgspec.Struct, frozen=True, kw_only=True):

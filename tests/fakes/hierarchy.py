@@ -29,7 +29,7 @@ class Authority:
     certificate: x509.Certificate
     key: PrivateKey
 
-    def issue(self, *names, start=START, end=END):
+    def issue(self, *names, start=START, end=END, extensions=()):
         """Return a leaf for LEAF_KEY. A name is a text, or a GeneralName of any type."""
         alternative_names = [
             identifier_to_general_name(parse_identifier(name)) if isinstance(name, str) else name for name in names
@@ -38,6 +38,8 @@ class Authority:
             self.certificate.subject, x509.Name([]), LEAF_KEY.public_key(), x509.random_serial_number(), start, end
         )
         builder = builder.add_extension(x509.SubjectAlternativeName(alternative_names), critical=True)
+        for extension in extensions:
+            builder = builder.add_extension(extension, critical=True)
         return builder.sign(self.key, SHA256())
 
     def sign_crl(self, *serials):

@@ -229,7 +229,11 @@ def update_certificate(
             headers={"If-Match": f'"{stored[0].get("updated_at", 0)}"'},
             timeout_seconds=ORDER_TIMEOUT_SECONDS,
         )
-    return _print_order_result(session, response, "Updated")
+    exit_code = _print_order_result(session, response, "Updated")
+    if "impact" in response.json():
+        undo = format_command("certificate", "update", reference.id, "--add-domain", "DOMAIN")
+        print_note(f"Warning: names were removed from a certificate in use. To add a name again: {undo}", "yellow")
+    return exit_code
 
 
 @command(
@@ -292,7 +296,9 @@ def _confirm_renewal(client: ApiClient, reference: CertificateRef, *, allow_in_u
         edit = format_command("certificate", "update", reference.id, "--add-domain", ",".join(report["lost_names"]))
         reject_lost_names(report, f"To keep the names, run: {edit}")
     if not report["needs_confirmation"]:
-        print_note("The CA's last certificate was refused. Only --allow-in-use accepts a certificate with this impact:")
+        if not allow_in_use:
+            return False  # the CA may have been repaired; otherwise the renewal reports the flaw
+        print_note("The CA's last certificate was refused. --allow-in-use accepts a certificate with this impact:")
     for line in describe_impact(report["impact"]):
         print_note(line)
     if report["needs_confirmation"] and can_prompt():
@@ -479,9 +485,6 @@ def _print_order_result(session: Session, response: Response, verb: str) -> int:
     session.print_result(
         {"id": certificate_id, **record}, f"{verb} {certificate_id}, valid until {format_time(record['expires'])}."
     )
-    if "impact" in record:
-        undo = format_command("certificate", "update", certificate_id, "--add-domain", "DOMAIN")
-        print_note(f"Warning: names were removed from a certificate in use. To add a name again: {undo}", "yellow")
     if "lifetime_notice" in record:
         print_note(record["lifetime_notice"])
     return ExitCode.SUCCESS

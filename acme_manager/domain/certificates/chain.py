@@ -20,7 +20,7 @@ from cryptography.hazmat.primitives.serialization.pkcs12 import PBES, serialize_
 from cryptography.x509.oid import AuthorityInformationAccessOID, ExtendedKeyUsageOID, SignatureAlgorithmOID
 
 from acme_manager.domain.certificates.certificate import Certificate, StoredCertificate
-from acme_manager.domain.certificates.client_validation import is_issued_by
+from acme_manager.domain.certificates.client_validation import find_longest_path, is_issued_by
 from acme_manager.domain.certificates.keys import describe_public_key, find_x509_extension, read_private_key
 from acme_manager.domain.dane import build_recommended_tlsa_record
 from acme_manager.domain.discovery.pem_files import EXTENSION_PARSE_ERRORS
@@ -90,6 +90,18 @@ def describe_chain_gap(chain: Sequence[x509.Certificate]) -> str:
         if _is_unlogged(leaf):
             return "the certificate has no Certificate Transparency timestamps (SCTs), which browsers require"
     return ""
+
+
+def describe_lost_intermediate(
+    chain: Sequence[x509.Certificate], current_cas: Sequence[x509.Certificate], now: datetime
+) -> str:
+    """Name the valid intermediate or cross-signed root of the current version before which a chain ends, if any."""
+    last = find_longest_path(chain)[-1]
+    signers = [ca for ca in current_cas if ca.not_valid_after_utc > now and is_issued_by(last, ca)]
+    if last.subject == last.issuer or all(ca.subject == ca.issuer for ca in signers):
+        return ""
+    issuer = repr(truncate_text(last.issuer.rfc4514_string(), _MAX_CA_NAME_CHARACTERS))
+    return f"the chain is incomplete: the CA certificate {issuer} is missing, and is not a trusted root"
 
 
 def _is_unlogged(certificate: x509.Certificate) -> bool:

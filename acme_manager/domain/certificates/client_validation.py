@@ -49,6 +49,7 @@ class DefectKind(enum.StrEnum):
     CA_EXPIRED = "ca_expired"
     CA_REVOKED = "ca_revoked"
     INVALID_CA = "invalid_ca"  # a certificate in the path may not sign the certificate below it
+    PRECERTIFICATE = "precertificate"  # RFC 6962 section 3.1
     NAME_MISMATCH = "name_mismatch"
     NAME_NOT_PERMITTED = "name_not_permitted"
 
@@ -132,6 +133,9 @@ def validate_as_client(
     Raises one of UNREADABLE_X509 for a malformed certificate.
     """
     leaf_defects = [*_check_dates(chain[0], now, is_leaf=True), *_check_names(chain[0], names)]
+    if find_x509_extension(chain[0], x509.PrecertPoison) is not None:
+        reason = "the certificate is only a precertificate for Certificate Transparency logs"
+        leaf_defects.append(CertificateDefect(DefectKind.PRECERTIFICATE, reason))
     name_constraints = NameConstraintChecker(chain[0])
     build_name_defect = functools.cache(_build_forbidden_name_defect)  # the paths share most defects
 
@@ -141,7 +145,7 @@ def validate_as_client(
             *leaf_defects,
             *_check_revocations(path, trust),
             *(defect for ca in known_path[1:] for defect in _check_dates(ca, now, is_leaf=False)),
-            *_check_trust(path, trust),
+            *_check_trust(known_path, trust),
             *map(build_name_defect, name_constraints.list_forbidden_names(path[1:])),
         ]
         return ClientVerdict(path=known_path, defects=defects)
@@ -160,6 +164,11 @@ def is_issued_by(certificate: x509.Certificate, ca: x509.Certificate) -> bool:
     except (ValueError, TypeError, InvalidSignature, UnsupportedAlgorithm):
         return False
     return True
+
+
+def find_longest_path(chain: Sequence[x509.Certificate]) -> CertificationPath:
+    """Return the longest path from the leaf that a client can build from the chain alone."""
+    return max(_build_paths(chain, UNKNOWN_ROOTS), key=len)
 
 
 def _build_paths(chain: Sequence[x509.Certificate], trust: TrustStore) -> Iterator[CertificationPath]:
@@ -209,10 +218,8 @@ def _check_revocations(path: CertificationPath, trust: TrustStore) -> Iterator[C
 
 
 def _check_trust(path: CertificationPath, trust: TrustStore) -> Iterator[CertificateDefect]:
-    if not trust.knows_roots:
-        return
     last = path[-1]
-    if last in trust.roots:
+    if last in trust.roots or not trust.knows_roots:
         yield from _check_signing_rights(path)
         return
     if last in trust.retired_roots:

@@ -11,7 +11,7 @@ from datetime import datetime, timedelta
 
 from cryptography import x509
 
-from acme_manager.domain.certificates.chain import describe_chain_gap
+from acme_manager.domain.certificates.chain import describe_chain_gap, describe_lost_intermediate
 from acme_manager.domain.certificates.client_validation import (
     UNKNOWN_ROOTS,
     DefectKind,
@@ -30,7 +30,7 @@ from acme_manager.domain.certificates.validation import list_addresses_as_dns_na
 from acme_manager.domain.hosts.verification import is_name_covered
 from acme_manager.domain.renewal.plan import get_validity_period
 from acme_manager.domain.text.name_lists import format_truncated_name_list
-from acme_manager.domain.times import to_unix_milliseconds
+from acme_manager.domain.times import format_utc_time, to_unix_milliseconds
 from acme_manager.domain.versions.model import (
     CONFIRMABLE_FLAWS,
     CaKind,
@@ -41,13 +41,16 @@ from acme_manager.domain.versions.model import (
     Hold,
     Verdict,
 )
-from acme_manager.domain.versions.trust import compare_cas, compare_purposes
+from acme_manager.domain.versions.trust import compare_cas, compare_purposes, compare_server_purpose
 from acme_manager.errors import InvalidRequest
 
 # A hold ends this long before the expiry, which leaves time for retries and for the deployment.
 _HOLD_MARGIN_LIFETIME_SHARE = 0.2
 _MAX_HOLD_MARGIN = timedelta(days=7)
+# A candidate with less time left is about to expire, however short its lifetime is.
+_MIN_TIME_LEFT = timedelta(minutes=15)
 _ADVICE_BY_DEFECT = {
+    DefectKind.PRECERTIFICATE: "get the final certificate from the CA",
     DefectKind.NAME_MISMATCH: "create the CSR with that entry",
     DefectKind.NAME_NOT_PERMITTED: "remove this name, or choose another issuer",
     DefectKind.EXPIRED: "check the clocks of this server and of the CA",
@@ -88,9 +91,13 @@ def _list_active_holds(current: CurrentVersion | None, candidate: Candidate, now
     validity = get_validity_period(current.certificate)
     if validity is None or validity.end <= now:
         return {Hold.ALWAYS}
-    if validity.end - now <= min(validity.length * _HOLD_MARGIN_LIFETIME_SHARE, _MAX_HOLD_MARGIN):
+    if validity.end - now <= _compute_hold_margin(validity.length):
         return {Hold.ALWAYS, Hold.WHILE_CURRENT_WORKS}
     return {Hold.ALWAYS, Hold.WHILE_CURRENT_WORKS, Hold.UNTIL_DEADLINE}
+
+
+def _compute_hold_margin(lifetime: timedelta) -> timedelta:
+    return min(lifetime * _HOLD_MARGIN_LIFETIME_SHARE, _MAX_HOLD_MARGIN)
 
 
 def _is_rejected_by_clients(current: CurrentVersion, candidate: Candidate, now: datetime) -> bool:
@@ -122,8 +129,10 @@ def _find_flaws(
         if current is not None:
             yield from _compare_with_earlier_versions(current, candidate.chain)
         yield from _validate_chain(candidate, candidate.chain, current_chain, now)
-        if not (candidate.trust.knows_roots or candidate.is_signed_by_root):
-            yield from _check_completeness(candidate.chain, current_chain)
+        if not candidate.trust.knows_roots:
+            yield from _check_completeness(candidate, candidate.chain, current_chain, now)
+        if current is not None:
+            yield from _compare_time_left(current, candidate.chain, now)
     lost_names = _list_uncovered(names_in_use, names)
     if lost_names:
         reason = f"the new certificate is not valid for names in use: {format_truncated_name_list(lost_names)}"
@@ -132,13 +141,32 @@ def _find_flaws(
         yield from _compare_trust(current, candidate)
 
 
-def _compare_trust(current: CurrentVersion, candidate: Candidate) -> Iterable[Flaw]:
+def _compare_trust(current: CurrentVersion, candidate: Candidate) -> Iterator[Flaw]:
     if candidate.ca is not None:
-        return compare_cas(current.ca, candidate.ca)
+        yield from compare_cas(current.ca, candidate.ca)
     current_certificates = _parse_if_readable(current.chain)
     if not (current_certificates and candidate.chain):
-        return ()
-    return compare_purposes(current_certificates[0], x509.load_pem_x509_certificate(candidate.chain.encode()))
+        return
+    leaf = x509.load_pem_x509_certificate(candidate.chain.encode())
+    if candidate.ca is None:
+        yield from compare_purposes(current_certificates[0], leaf)
+    else:
+        yield from compare_server_purpose(current_certificates[0], leaf, candidate.ca)
+
+
+def _compare_time_left(current: CurrentVersion, chain: str, now: datetime) -> Iterator[Flaw]:
+    """Yield a flaw if the candidate is about to expire, and the current version has over twice as much time left."""
+    leaf = x509.load_pem_x509_certificate(chain.encode())
+    end = leaf.not_valid_after_utc
+    time_left = end - now
+    margin = max(_compute_hold_margin(end - leaf.not_valid_before_utc), _MIN_TIME_LEFT)
+    validity = get_validity_period(current.certificate)
+    if validity is not None and timedelta() < time_left <= margin and validity.end - now > 2 * time_left:
+        reason = (
+            f"the new certificate expires on {format_utc_time(end)}, much sooner than the current certificate "
+            f"({format_utc_time(validity.end)})"
+        )
+        yield Flaw(FlawKind.EXPIRES_SOON, Hold.WHILE_CURRENT_WORKS, reason)
 
 
 def _check_added_identities(candidate: Candidate, chain: str, current_chain: str) -> Iterator[Flaw]:
@@ -214,18 +242,22 @@ def _validate_chain(candidate: Candidate, chain: str, current_chain: str, now: d
             yield Flaw(FlawKind.UNUSABLE_NAME, hold, reason)
 
 
-def _check_completeness(chain: str, current_chain: str) -> Iterator[Flaw]:
+def _check_completeness(candidate: Candidate, chain: str, current_chain: str, now: datetime) -> Iterator[Flaw]:
     """Check a chain whose roots are unknown. A leaf alone is complete if a root has signed the leaf."""
     certificates = x509.load_pem_x509_certificates(chain.encode())
+    if len(certificates) == 1 and candidate.reaches_trusted_root:
+        return
     current_certificates = _parse_if_readable(current_chain)
     signers = [ca for ca in current_certificates[1:] if is_issued_by(certificates[0], ca)]
     gap = describe_chain_gap([*certificates, *(ca for ca in signers if ca.subject == ca.issuer)])
+    if not (gap or candidate.reaches_trusted_root):
+        gap = describe_lost_intermediate(certificates, current_certificates[1:], now)
     if not gap:
         return
     hold = Hold.UNTIL_DEADLINE  # the signer may be a root that only the clients know
     if current_certificates and describe_chain_gap(current_certificates):
         hold = Hold.NEVER
-    elif signers and not describe_chain_gap([*certificates, *signers]):
+    elif describe_chain_gap(certificates) and not describe_chain_gap([*certificates, *signers]):
         hold = Hold.WHILE_CURRENT_WORKS
     yield Flaw(FlawKind.INCOMPLETE_CHAIN, hold, gap)
 

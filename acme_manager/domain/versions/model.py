@@ -49,7 +49,7 @@ class Candidate(msgspec.Struct, frozen=True, kw_only=True):
     public_key: bytes = b""  # of the CSR; empty if there is no CSR
     csr: bytes = b""  # DER, as sent to the CA
     trust: TrustStore = UNKNOWN_ROOTS
-    is_signed_by_root: bool = False  # a trusted root has signed the leaf, which therefore needs no chain
+    reaches_trusted_root: bool = False  # the chain leads to a root that this server trusts
     is_key_compromised: bool = False
     is_revoked: bool = False
 
@@ -68,6 +68,8 @@ class FlawKind(enum.StrEnum):
     NOT_YET_VALID = "not_yet_valid"
     INVALID_CHAIN = "invalid_chain"
     INCOMPLETE_CHAIN = "incomplete_chain"
+    NOT_FOR_SERVERS = "not_for_servers"
+    EXPIRES_SOON = "expires_soon"
     NAME_IN_USE = "name_in_use"
     OTHER_CA = "other_ca"  # the server can't tell whether clients trust that CA
     LESS_TRUSTED = "less_trusted"
@@ -87,7 +89,7 @@ class Hold(enum.Enum):
     """How long a flaw keeps a candidate from becoming current, unless a person accepts the flaw."""
 
     ALWAYS = enum.auto()  # the candidate is not what was requested
-    WHILE_CURRENT_WORKS = enum.auto()  # clients reject the candidate
+    WHILE_CURRENT_WORKS = enum.auto()  # clients reject the candidate, or soon will
     UNTIL_DEADLINE = enum.auto()  # some clients may reject the candidate, which is better than an expiry
     NEVER = enum.auto()  # the current version has the same flaw
 

@@ -17,11 +17,27 @@ _USERS_BY_PURPOSE = {ExtendedKeyUsageOID.SERVER_AUTH: "TLS servers", ExtendedKey
 
 
 def compare_purposes(current_leaf: x509.Certificate, leaf: x509.Certificate) -> Iterator[Flaw]:
-    """Yield the purposes that an import loses. Orders are not compared: a CA drops a purpose for all customers."""
-    for purpose, users in _USERS_BY_PURPOSE.items():
+    """Yield the purposes that an import loses."""
+    for purpose in _USERS_BY_PURPOSE:
         if has_purpose(current_leaf, purpose) and not has_purpose(leaf, purpose):
-            reason = f"the new certificate is no longer valid for {users} (extended key usage)"
-            yield Flaw(FlawKind.LESS_TRUSTED, Hold.UNTIL_DEADLINE, reason)
+            yield Flaw(FlawKind.LESS_TRUSTED, Hold.UNTIL_DEADLINE, _describe_lost_purpose(purpose))
+
+
+def compare_server_purpose(current_leaf: x509.Certificate, leaf: x509.Certificate, ca: IssuingCa) -> Iterator[Flaw]:
+    """Yield a flaw if an order loses serverAuth. A lost clientAuth passes: CAs drop that purpose for all customers."""
+    if ca.purposes is not None and "server" not in ca.purposes:
+        return  # `compare_cas` reports such a role before the order
+    server_auth = ExtendedKeyUsageOID.SERVER_AUTH
+    if has_purpose(leaf, server_auth) or not has_purpose(current_leaf, server_auth):
+        return
+    # A certificate that only TLS clients use would keep working, so that hold must end before the expiry.
+    suits_clients = all(has_purpose(version, ExtendedKeyUsageOID.CLIENT_AUTH) for version in (current_leaf, leaf))
+    hold = Hold.UNTIL_DEADLINE if suits_clients else Hold.WHILE_CURRENT_WORKS
+    yield Flaw(FlawKind.NOT_FOR_SERVERS, hold, _describe_lost_purpose(server_auth))
+
+
+def _describe_lost_purpose(purpose: x509.ObjectIdentifier) -> str:
+    return f"the new certificate is no longer valid for {_USERS_BY_PURPOSE[purpose]} (extended key usage)"
 
 
 def compare_cas(source: IssuingCa | None, target: IssuingCa) -> Iterator[Flaw]:

@@ -9,7 +9,7 @@ import attrs
 from acme_manager.domain.access.token import Token
 from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.request_bodies import PreflightResult
-from acme_manager.domain.versions.model import CONFIRMABLE_FLAWS, Flaw, Verdict
+from acme_manager.domain.versions.model import CONFIRMABLE_FLAWS, Flaw, FlawKind, Verdict
 from acme_manager.errors import AccessDenied, Conflict, InputRejected
 from acme_manager.services.certificates.actions import CertificateService
 from acme_manager.services.impact.analysis import ImpactAnalyzer
@@ -67,14 +67,29 @@ class RenewalPreviewer:
         )
 
 
+def _suggest_remedy(flaw: Flaw) -> str:
+    """Return how to accept a flaw; empty if nobody can accept the flaw."""
+    if flaw.kind not in CONFIRMABLE_FLAWS:
+        return ""
+    confirmation = "renew with 'allow_in_use' (--allow-in-use)"
+    if flaw.kind is FlawKind.NAME_IN_USE:
+        return f"add the names to the certificate. To drop the names instead, {confirmation}"
+    return f"if your clients accept such a certificate, {confirmation}"
+
+
 def _describe_version_check(verdict: Verdict, refused: Sequence[Flaw]) -> list[PreflightResult]:
     """Return a failure for each expected flaw, also if an automatic renewal would prefer the flaw to an expiry."""
     results = [
-        PreflightResult(check="version", ok=False, detail=flaw.reason)
+        PreflightResult(check="version", ok=False, detail=flaw.reason, remedy=_suggest_remedy(flaw))
         for flaw in (*verdict.blocking, *verdict.tolerated)
     ]
     results += [
-        PreflightResult(check="version", ok=None, detail=f"the CA's last certificate was refused: {flaw.reason}")
+        PreflightResult(
+            check="version",
+            ok=None,
+            detail=f"the CA's last certificate was refused: {flaw.reason}",
+            remedy=_suggest_remedy(flaw),
+        )
         for flaw in refused
     ]
     return results or [PreflightResult(check="version", ok=True, detail="the names, key and CA pass the version check")]

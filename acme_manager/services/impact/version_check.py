@@ -162,6 +162,8 @@ class VersionChecker:
         needs_all_names = bool(hosts or certificate.acme_account or self.fetches.latest_fetches(certificate.id))
         # Whether the CA adds the same names again shows only in an issued candidate.
         valid_names = requested_names | read_leaf_names(current.cert) if candidate.chain else requested_names
+        # After a wrong version, only the candidate may be valid for an endpoint's name.
+        valid_names = valid_names | read_leaf_names(candidate.chain or "")
         for status in self.endpoints.list_statuses_of_certificate(certificate.key):
             if not any(served.managed == certificate.key for served in status.state.certificates):
                 continue

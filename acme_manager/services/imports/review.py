@@ -131,6 +131,8 @@ class ImportReviewer:
 
 def _is_expected(flaw: Flaw, leaf: ImportedLeaf, chain: ImportedChain, current: StoredCertificate | None) -> bool:
     """Return True for a repeated import, and for the name under which a certificate without SANs is listed."""
+    if flaw.kind is FlawKind.EXPIRES_SOON:
+        return True  # an import warns about every earlier expiry, as a side effect
     if flaw.kind is FlawKind.EARLIER_VERSION:
         return current is not None and chain.has_leaf_of(current.cert)
     return not leaf.has_alternative_names and flaw.names == (leaf.names[0].value,)

@@ -144,6 +144,8 @@ class OrderAcceptance:
         if current is None:
             return ()
         accepted = self._checker.list_flaws_accepted_with_issuer(current.certificate, issuer)
+        if (requested.next_issuer, requested.profile) != (current.certificate.next_issuer, current.certificate.profile):
+            accepted |= {FlawKind.NOT_FOR_SERVERS}  # the chosen issuer or profile may be for client certificates
         return (
             accepted | _ACCEPTED_BY_REQUEST if self._is_edit_or_bulk_work(current.certificate, requested) else accepted
         )
@@ -220,7 +222,7 @@ def with_issued_chain(planned: Candidate, issued: IssuedChain) -> Candidate:
         planned,
         chain=issued.chain + issued.omitted_root,
         trust=issued.trust,
-        is_signed_by_root=issued.is_signed_by_root,
+        reaches_trusted_root=issued.reaches_trusted_root,
     )
 
 

@@ -44,6 +44,16 @@ async def test_script_needs_allow_in_use_to_drop_a_name():
         assert "Renewed" in await cli.text(f"{RENEW} --allow-in-use", SHOP)
 
 
+async def test_advised_option_accepts_another_ca_and_reports_no_removed_names():
+    async with open_cli() as cli:
+        await cli.run(RENEW)
+        reconfigure(cli.scene.world, "test", ca_dir_url="https://other.test/dir")
+        assert "--allow-in-use" in (await cli.text(f"{RENEW} --dry-run", expect=4)).partition("Fix for version")[2]
+        output = await cli.text(f"{RENEW} --allow-in-use")
+        assert "another directory URL" in output
+        assert "removed" not in output
+
+
 async def test_advised_command_keeps_the_name():
     async with open_cli() as cli:
         report_newer_version(cli)

@@ -13,7 +13,7 @@ from acme_manager.domain.certificates.client_validation import TrustStore
 from acme_manager.domain.certificates.names import parse_san
 from acme_manager.domain.times import format_go_time, to_unix_milliseconds
 from acme_manager.domain.versions.check import check_version
-from acme_manager.domain.versions.model import Candidate, CurrentVersion, FlawKind
+from acme_manager.domain.versions.model import TRUST_FLAWS, Candidate, CurrentVersion, FlawKind
 from acme_manager.services.issuers.ca_identity import parse_ca_id
 from tests.fakes.hierarchy import make_ca, to_pem
 
@@ -26,10 +26,14 @@ SIGNER = make_ca("Signer", ROOT)
 PUBLIC = parse_ca_id("acme-v02.api.letsencrypt.org", "ca")
 STAGING = parse_ca_id("acme-staging-v02.api.letsencrypt.org", "ca")
 PRIVATE = parse_ca_id("vault:pki/servers", "ca")
+CROSS_SIGNED = to_pem(make_ca("Root", make_ca("Old root"), key=ROOT.key).certificate)
+NOT_A_CA = make_ca("Leaf", ROOT, extensions=[x509.BasicConstraints(ca=False, path_length=None)])
+SERVER_ONLY = [x509.ExtendedKeyUsage([x509.ExtendedKeyUsageOID.SERVER_AUTH])]
+CLIENT_ONLY = [x509.ExtendedKeyUsage([x509.ExtendedKeyUsageOID.CLIENT_AUTH])]
 
 
-def chain_of(*other_names, signer=SIGNER, **dates):
-    return to_pem(signer.issue(NAME, *other_names, **dates), signer.certificate)
+def chain_of(*other_names, signer=SIGNER, **options):
+    return to_pem(signer.issue(NAME, *other_names, **options), signer.certificate)
 
 
 SHORTER = SIGNER.issue(NAME, end=END - DAY)
@@ -83,6 +87,9 @@ FLAWED = {
         "incomplete_chain",
         WHILE_WORKING,
     ),
+    "precertificate": ({"chain": chain_of(extensions=[x509.PrecertPoison()])}, "invalid_chain", WHILE_WORKING),
+    "signer is not a CA": ({"chain": chain_of(signer=NOT_A_CA)}, "invalid_chain", WHILE_WORKING),
+    "only for clients": ({"chain": chain_of(extensions=CLIENT_ONLY)}, "not_for_servers", UNTIL_DEADLINE),
     "unknown signer": ({"chain": to_pem(ROOT.issue(NAME))}, "incomplete_chain", UNTIL_DEADLINE),
     "name in use": ({"names": parse_san("b.example.com"), "chain": None}, "name_in_use", UNTIL_DEADLINE),
     "staging": ({"ca": STAGING}, "less_trusted", WHILE_WORKING),
@@ -109,12 +116,18 @@ def test_flaw_holds_a_candidate_only_while_the_current_version_is_better(case):
 
 HARMLESS = {
     "added name": ({}, {"chain": chain_of("www.example.com")}),
-    "shorter and backdated": ({}, {"chain": chain_of(start=NOW - 9000 * DAY, end=NOW + DAY)}),
+    "shorter and backdated": ({}, {"chain": chain_of(start=NOW - 9000 * DAY, end=NOW + 8 * DAY)}),
+    "six days": ({}, {"chain": chain_of(start=NOW, end=NOW + 6 * DAY)}),
+    "one hour": ({}, {"chain": chain_of(start=NOW - DAY / 24, end=NOW + DAY / 24)}),
+    "only for servers": ({}, {"chain": chain_of(extensions=SERVER_ONLY)}),
+    "cross-signed root is now trusted": ({"chain": chain_of() + CROSS_SIGNED}, {"reaches_trusted_root": True}),
+    "cross-signed root stays": ({"chain": chain_of() + CROSS_SIGNED}, {"chain": chain_of() + CROSS_SIGNED}),
+    "root above the intermediate is dropped": ({"chain": chain_of() + to_pem(ROOT.certificate)}, {}),
     "new root": ({}, {"chain": chain_of(signer=make_ca("Next", make_ca("Next root")))}),
     "other public CA": ({}, {"ca": parse_ca_id("acme.zerossl.com", "ca")}),
     "from staging": ({"ca": STAGING}, {}),
     "role with more purposes": ({"ca": PRIVATE}, {"ca": parse_ca_id("vault:pki/workloads", "ca")}),
-    "signed by a trusted root": ({}, {"chain": to_pem(ROOT.issue(NAME)), "is_signed_by_root": True}),
+    "signed by a trusted root": ({}, {"chain": to_pem(ROOT.issue(NAME)), "reaches_trusted_root": True}),
     "root is no longer sent": ({"chain": chain_of(signer=ROOT)}, {"chain": to_pem(ROOT.issue(NAME))}),
     "root was never sent": ({"chain": to_pem(ROOT.issue(NAME))}, {"chain": to_pem(ROOT.issue(NAME))}),
 }
@@ -124,6 +137,28 @@ HARMLESS = {
 def test_harmless_change_passes(case):
     current_fields, fields = HARMLESS[case]
     assert not check_version(replace(CURRENT, **current_fields), replace(GOOD, **fields), [NAME], NOW).blocking
+
+
+def test_chain_that_is_cut_short_is_held_until_the_deadline():
+    current = replace(CURRENT, chain=CURRENT.chain + CROSS_SIGNED)
+    assert "'CN=Root' is missing" in check_version(current, GOOD, (), NOW).blocking[0].reason
+    assert not check_version(current, GOOD, (), END - DAY).blocking
+
+
+def test_client_certificate_never_replaces_a_working_server_certificate():
+    current = replace(CURRENT, chain=chain_of(extensions=SERVER_ONLY))
+    candidate = replace(GOOD, chain=chain_of(extensions=CLIENT_ONLY))
+    assert check_version(current, candidate, (), END - DAY, TRUST_FLAWS).blocking
+
+
+@pytest.mark.parametrize(("age", "time_left"), [(timedelta(), timedelta(seconds=20)), (90 * DAY, DAY / 24)])
+def test_candidate_that_is_about_to_expire_is_held_while_the_current_version_lasts_far_longer(age, time_left):
+    def list_blocking(now):
+        candidate = replace(GOOD, chain=chain_of(start=now - age, end=now + time_left))
+        return [flaw.kind for flaw in check_version(CURRENT, candidate, (), now).blocking]
+
+    assert list_blocking(NOW) == list_blocking(END - DAY) == [FlawKind.EXPIRES_SOON]
+    assert not list_blocking(END - 2 * time_left)
 
 
 def test_name_outside_name_constraints_passes_only_if_it_is_already_unusable():

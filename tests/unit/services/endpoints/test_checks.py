@@ -423,3 +423,18 @@ async def test_impact_lists_the_endpoints_that_serve_an_affected_version() -> No
         monitor.network.servers["127.0.0.1"] = issue_chain()
         await monitor.run_checks(hours=1)
         assert await list_affected("revoke") == []
+
+
+async def test_undoing_a_wrong_import_breaks_no_name_of_an_endpoint() -> None:
+    async with open_monitor() as monitor:
+        buyer = Buyer(monitor.api, monitor.api.token())
+        right = sign_csr(OWN_CSR, names=[SHOP]) + CA_BUNDLE
+        await buyer.upload(right, OWN_KEY)
+        monitor.network.servers["127.0.0.1"] = right.decode()
+        await monitor.add(allow_untrusted=True, certificate="alice/shop")
+        await monitor.run_checks()
+        wrong = sign_csr(OWN_CSR, names=["blog.example.test"])
+        assert (await buyer.upload(wrong, allow_in_use=True))["lost_names"] == [SHOP]
+        undone = await buyer.upload(right, accept_warnings=True)
+        assert not undone["lost_names"]
+        assert not undone["impact"]["outage_at"]
