@@ -515,7 +515,7 @@ class RevocationFailed(IssuanceFailed):
 
 
 class CertificateRejected(IssuanceFailed):
-    """A certificate has failed the version check. `chain` is its PEM text if its private CA has to revoke it.
+    """A certificate has failed the version check. `chain` is its PEM text if its CA has to revoke it.
 
     `ca_at_fault` is false if the request itself has to change, so that no fallback CA is asked.
     """

@@ -58,7 +58,9 @@ class FakeOrder:
         verdict = check_version(current, with_issued_chain(planned, issued), (), SystemClock().now())
         if verdict.blocking:
             is_private_ca = self.ca is not None and self.ca.kind is CaKind.PRIVATE
-            raise build_refusal_error(verdict, verdict.blocking[0].reason, issued.chain, is_private_ca=is_private_ca)
+            raise build_refusal_error(
+                verdict, verdict.blocking[0].reason, issued.chain, SystemClock().now(), is_private_ca=is_private_ca
+            )
         return AcceptedChain(issued=issued, tolerated=verdict.tolerated)
 
     def is_client_lost(self) -> bool:

@@ -12,7 +12,7 @@ from msgspec.structs import replace
 from acme_manager.domain.certificates.certificate import Certificate, StoredCertificate
 from acme_manager.domain.certificates.keys import encode_public_key_info, load_der_csr
 from acme_manager.domain.cluster import formats
-from acme_manager.domain.renewal.plan import get_validity_period
+from acme_manager.domain.renewal.plan import EMPTY_RENEWAL_STATE, RenewalState
 from acme_manager.domain.times import format_utc_time
 from acme_manager.domain.versions.model import TRUST_FLAWS, CaKind, Candidate, Flaw, FlawKind, Hold, IssuingCa, Verdict
 from acme_manager.errors import (
@@ -26,14 +26,13 @@ from acme_manager.errors import (
 from acme_manager.ports.issuance import IssuedChain
 from acme_manager.services.certificate_store.store import CertificateStore
 from acme_manager.services.impact.version_check import VersionChecker
-from acme_manager.services.orders import changes
+from acme_manager.services.orders import changes, last_resort
 from acme_manager.services.orders.records import OrderRecord
 
 _log = structlog.get_logger(__name__)
 
 _EARLY_CERTIFICATE_RETRY_SECONDS = 60.0
-# A refused certificate counts towards the CA's limits. Let's Encrypt issues five a week for the same names.
-_PAUSES_AFTER_REFUSALS = (timedelta(hours=1), timedelta(hours=12), timedelta(days=2))  # the last pause repeats
+_MAX_WAIT_FOR_START = timedelta(minutes=15)  # a certificate that starts later is refused
 _MAX_REMEMBERED_REFUSALS = 5000
 # Programs rely on requests that succeed without a confirmation. The web UI and the CLI show the impact first.
 _ACCEPTED_BY_REQUEST = frozenset({FlawKind.NAME_IN_USE, FlawKind.OTHER_CA})
@@ -47,11 +46,7 @@ class AcceptedChain:
     tolerated: Sequence[Flaw]
     ca: str = ""
     primary_ca: str = ""
-
-    @property
-    def certain_defect(self) -> str:
-        """Why clients reject the chain, which has passed only because no current version works; usually empty."""
-        return next((flaw.reason for flaw in self.tolerated if flaw.hold is Hold.WHILE_CURRENT_WORKS), "")
+    certain_defects: Sequence[Flaw] = ()  # why clients reject a chain that passed because no current version works
 
 
 @attrs.frozen(kw_only=True, repr=False)
@@ -93,7 +88,14 @@ class OrderAcceptance:
         """Return what a manual renewal accepts. A confirmation covers only the flaws that the person can have seen."""
         if not confirmed:
             return _ACCEPTED_BY_REQUEST
-        return _ACCEPTED_BY_REQUEST | TRUST_FLAWS | {flaw.kind for flaw in self.list_refused_flaws(certificate)}
+        seen = {flaw.kind for flaw in self.list_refused_flaws(certificate)}
+        if last_resort.is_last_resort(self._checker.deps.state.get_renewal_state(certificate)):
+            seen |= {FlawKind.INCOMPLETE_CHAIN, FlawKind.UNUSABLE_NAME}  # clients may cope with these defects
+        return _ACCEPTED_BY_REQUEST | TRUST_FLAWS | seen
+
+    def get_renewal_state(self, current: StoredCertificate | None) -> RenewalState:
+        """Return the renewal state of the version that an order replaces."""
+        return self._checker.deps.state.get_renewal_state(current.certificate) if current else EMPTY_RENEWAL_STATE
 
     def check_before_order(self, record: OrderRecord, current: StoredCertificate | None) -> None:
         """Raise OrderHeld if the order's certificate would be refused, or InvalidRequest for a compromised key.
@@ -117,17 +119,19 @@ class OrderAcceptance:
     ) -> AcceptedChain:
         """Check an issued chain. Raises the errors of `build_refusal_error`."""
         candidate = with_issued_chain(_plan(record, ca), issued)
-        verdict = self._check(record, current, candidate)
+        now = self._checker.deps.clock.now()
+        verdict = last_resort.refuse_if_expired(self._check(record, current, candidate), issued.chain, current, now)
         if verdict.blocking:
             issuer = record.ordered.issuer
             is_private_ca = ca is not None and ca.kind is CaKind.PRIVATE
             message = f"issuer '{issuer}': {_describe_refusal(verdict)}"
-            error = build_refusal_error(verdict, message, issued.chain, is_private_ca=is_private_ca)
+            error = build_refusal_error(verdict, message, issued.chain, now, is_private_ca=is_private_ca)
             if current is not None:
                 needs_pause = isinstance(error, CertificateRejected) and error.ca_at_fault and not is_private_ca
                 self._remember_refusal(current.certificate, issuer, candidate, verdict, needs_pause=needs_pause)
             raise error
-        accepted = AcceptedChain(issued=issued, tolerated=verdict.tolerated)
+        defects = last_resort.list_certain_defects(verdict, self.get_renewal_state(current))
+        accepted = AcceptedChain(issued=issued, tolerated=verdict.tolerated, certain_defects=defects)
         if ca is None or self._checker.deps.ring.get_data_format() < formats.VERSION_CHECK:
             return accepted
         return attrs.evolve(accepted, ca=ca.id, primary_ca=self._find_primary_ca_id(record, current))
@@ -178,11 +182,7 @@ class OrderAcceptance:
         refusals = self._refusals.setdefault((current.key, current.fingerprint), {})
         count = refusals[issuer].count + 1 if issuer in refusals else 1
         now = self._checker.deps.clock.now()
-        validity = get_validity_period(current)
-        pause = timedelta()
-        if needs_pause and validity is not None:
-            step = _PAUSES_AFTER_REFUSALS[min(count, len(_PAUSES_AFTER_REFUSALS)) - 1]
-            pause = min(step, (validity.end - now) / 2)
+        pause = last_resort.compute_order_pause(current, count, now) if needs_pause else timedelta()
         refusals[issuer] = _Refusal(
             candidate=candidate, flaws=verdict.blocking, count=count, at=now, paused_until=now + pause
         )
@@ -226,17 +226,26 @@ def with_issued_chain(planned: Candidate, issued: IssuedChain) -> Candidate:
     )
 
 
-def build_refusal_error(verdict: Verdict, message: str, chain: str, *, is_private_ca: bool) -> AcmeManagerError:
-    """Return CertificateRejected, or IssuerUnavailable if the same certificate can be downloaded and used later."""
+def build_refusal_error(
+    verdict: Verdict, message: str, chain: str, now: datetime, *, is_private_ca: bool
+) -> AcmeManagerError:
+    """Return CertificateRejected, or IssuerUnavailable if the same certificate can be downloaded and used soon."""
     kinds = {flaw.kind for flaw in verdict.blocking}
-    if kinds == {FlawKind.NOT_YET_VALID} and not is_private_ca:  # a new order would be just as early
-        return IssuerUnavailable(message, _EARLY_CERTIFICATE_RETRY_SECONDS)
+    is_only_early = kinds == {FlawKind.NOT_YET_VALID} and not is_private_ca
+    if is_only_early and last_resort.read_chain_start(chain) <= now + _MAX_WAIT_FOR_START:
+        return IssuerUnavailable(message, _EARLY_CERTIFICATE_RETRY_SECONDS)  # a new order would be just as early
     is_old = not kinds.isdisjoint({FlawKind.EARLIER_VERSION, FlawKind.REVOKED})
-    ca_at_fault = kinds.isdisjoint({FlawKind.UNUSABLE_NAME, FlawKind.COMPROMISED_KEY})
+    is_key_compromised = FlawKind.COMPROMISED_KEY in kinds
+    # If a name works in the current version, the CA has changed, and not the request.
+    adds_unusable_name = any(
+        flaw.kind is FlawKind.UNUSABLE_NAME and flaw.hold is Hold.ALWAYS for flaw in verdict.blocking
+    )
+    ca_at_fault = not (is_key_compromised or adds_unusable_name)
     if is_private_ca:  # hosts may still serve an earlier version, which must not be revoked
         return CertificateRejected(message, "" if is_old else chain, ca_at_fault=ca_at_fault)
-    error_class = StaleOrder if is_old or FlawKind.WRONG_KEY in kinds else CertificateRejected
-    return error_class(message, "", ca_at_fault=ca_at_fault)
+    if is_old or FlawKind.WRONG_KEY in kinds:
+        return StaleOrder(message, "", ca_at_fault=ca_at_fault)
+    return CertificateRejected(message, chain if is_key_compromised else "", ca_at_fault=ca_at_fault)
 
 
 def _describe_refusal(verdict: Verdict) -> str:

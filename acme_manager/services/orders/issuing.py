@@ -63,7 +63,7 @@ from acme_manager.services.certificate_store.take_over import CertificateTakeOve
 from acme_manager.services.impact.version_check import VersionChecker
 from acme_manager.services.issuers.dns_status import DnsStatusRecords
 from acme_manager.services.limits.ca_budgets import CaRateLimitBudgets
-from acme_manager.services.orders import changes
+from acme_manager.services.orders import changes, last_resort
 from acme_manager.services.orders.acceptance import AcceptedChain, OrderAcceptance, log_tolerated_flaws
 from acme_manager.services.orders.driver import ActiveOrder, OrderDriver
 from acme_manager.services.orders.fallback import IssuerFailover
@@ -150,9 +150,14 @@ class IssuanceService:
                 acceptance=self.acceptance,
                 current=current,
             )
+            if current is not None:
+                last_resort.clear_defect_if_started(self.deps, current)
             accepted = await self._order_with_fallback(order)
             job.set_interim_response(None)
+            replaced_state = self.acceptance.get_renewal_state(current)
             stored = await self._store_issued_certificate(order, accepted, change)
+            if accepted.certain_defects:
+                last_resort.publish_defect(self.deps, stored, accepted.certain_defects, replaced_state)
             log_tolerated_flaws(order.record, accepted)
             self.progress.publish_step(requested.id, IssuanceStep.STORED)
             await self.open_orders.finish_stored_order(order.record)
@@ -305,10 +310,12 @@ class IssuanceService:
         """
         tried = {order.issuer}
         accepted = await self._order_until_accepted(order, tried)
-        if not accepted.certain_defect:
+        if not accepted.certain_defects:
             return accepted
         record = order.record
-        if not await self._switch_to_fallback(order, CertificateRejected(accepted.certain_defect, ""), tried):
+        if not await self._switch_to_fallback(
+            order, CertificateRejected(accepted.certain_defects[0].reason, ""), tried
+        ):
             return accepted
         try:
             replacement = await self._order_until_accepted(order, tried)

@@ -1,4 +1,4 @@
-"""Revocation of a certificate that a private CA has issued, and that has failed the version check."""
+"""Revocation of a certificate that has failed the version check, and is from a private CA or has a leaked key."""
 
 from __future__ import annotations
 
@@ -18,8 +18,8 @@ _log = structlog.get_logger(__name__)
 async def revoke_rejected(revocations: RevocationService, record: OrderRecord, chain: str) -> None:
     """Revoke the leaf of a rejected chain, or queue its revocation if the CA fails. Errors are only logged.
 
-    The requester has the private key, and the engine hands out every certificate that it stores. So discarding the
-    certificate is not enough.
+    Discarding the certificate is not enough: whoever has the private key can get the certificate from the PKI engine
+    or from a Certificate Transparency log.
     """
     try:
         leaf, _ = split_chain(chain)
@@ -27,8 +27,8 @@ async def revoke_rejected(revocations: RevocationService, record: OrderRecord, c
         await _revoke_or_queue(revocations, StoredCertificate(certificate=certificate, cert=leaf))
     except (AcmeManagerError, ValueError) as error:
         _log.error(
-            "a wrongly issued certificate was discarded but could not be revoked, and is still valid; revoke it in "
-            "the PKI engine",
+            "a wrongly issued certificate was discarded but could not be revoked, and is still valid; revoke it "
+            "directly at the CA",
             key=record.certificate.key,
             issuer=record.ordered.issuer,
             certificate=chain,

@@ -20,7 +20,12 @@ SHOP = CertificateId("alice", name="shop")
 STAGING_URL = KNOWN_CAS["letsencrypt-staging"].ca_dir_url
 ROOT = make_ca("Root")
 SIGNER = make_ca("Signer", ROOT)
-_START_DAYS = {"expired": -100, "not yet valid": 10}
+_START_DAYS = {
+    "expired": -100,
+    "not yet valid": 10,
+    "starts in 10 minutes": 10 / 1440,
+    "starts in 30 minutes": 30 / 1440,
+}
 
 
 def shop_params(**changes):

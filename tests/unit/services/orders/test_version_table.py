@@ -44,10 +44,10 @@ FAULTS = (
 )
 CHOSEN_CA = {"other CA", "staging CA"}
 REQUESTED = {"name in use", "other CA"}
-NOTHING_TO_PROTECT = {"expired", "not yet valid", "no chain", "name in use", *CHOSEN_CA}
+NOTHING_TO_PROTECT = {"not yet valid", "no chain", "name in use", *CHOSEN_CA}
 # The faults with which a way still yields a version. Every other fault must leave the certificate as it was.
 PASSING = {
-    "request": {*NOTHING_TO_PROTECT, "earlier version"},
+    "request": {*NOTHING_TO_PROTECT, "earlier version", "expired"},
     "edit": REQUESTED,
     "new_csr": set(),
     "manual_renewal": REQUESTED,

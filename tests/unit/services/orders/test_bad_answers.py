@@ -1,0 +1,117 @@
+"""What follows after a CA has issued a bad certificate: retries, failover and revocation."""
+
+from __future__ import annotations
+
+from contextlib import asynccontextmanager
+from datetime import UTC, datetime
+
+import pytest
+import trio
+
+from acme_manager.domain.certificates.disclosure import hash_public_key
+from acme_manager.domain.certificates.keys import extract_leaf_public_key
+from acme_manager.domain.orders.causes import classify_issuance_error
+from acme_manager.domain.versions.model import Flaw, FlawKind, Hold, Verdict
+from acme_manager.errors import CertificateRejected, OrderInProgress
+from acme_manager.services.orders.acceptance import build_refusal_error
+from acme_manager.util.concurrency import run_in_background
+from tests.unit.services.orders.faulty_ca import SHOP, FaultyCa, shop_params
+from tests.unit.services.renewing import open_renewing
+from tests.unit.services.world import ALICE
+
+HOUR = 3600
+
+
+@asynccontextmanager
+async def open_shop(fault):
+    async with open_renewing(ca=FaultyCa()) as renewing, run_in_background(renewing.run):
+        world = renewing.world
+        await world.certificates.request(ALICE, shop_params())
+        await trio.sleep(1)
+        world.ca.fault = fault
+        yield world
+
+
+def get_current(world):
+    return world.state.certificates.get(SHOP.key)
+
+
+def get_defect(world):
+    return world.state.get_renewal_state(get_current(world)).defect
+
+
+def record_leak(world, chain):
+    world.issuing.version_checker.revoked.record_leaked_key_hash(hash_public_key(extract_leaf_public_key(chain)))
+
+
+async def replace_key(world):
+    record_leak(world, world.ca.chains[0])
+    await world.certificates.renew_for_administrator(SHOP)
+
+
+async def test_postdated_certificate_leaves_no_open_order(autojump_clock):
+    async with open_shop("not yet valid") as world:
+        with pytest.raises(CertificateRejected, match="not valid before"):
+            await world.certificates.renew_for_administrator(SHOP)
+        world.ca.fault = ""
+        await replace_key(world)
+        assert (len(world.ca.placed), get_defect(world)) == (3, "")
+
+
+async def test_order_waits_for_a_certificate_that_starts_soon(autojump_clock):
+    async with open_shop("starts in 10 minutes") as world:
+        with pytest.raises(OrderInProgress):
+            await world.certificates.renew_for_administrator(SHOP)
+
+
+@pytest.mark.parametrize("fault", ["no chain", "not yet valid"])
+async def test_last_resort_is_marked_and_retried_with_pauses(autojump_clock, fault):
+    async with open_shop(fault) as world:
+        await replace_key(world)
+        assert get_defect(world)
+        await trio.sleep(12 * HOUR)
+        assert get_defect(world)
+        assert len(world.ca.placed) == 3
+        world.ca.fault = ""
+        await trio.sleep(2 * HOUR)
+        assert (len(world.ca.placed), get_defect(world)) == (4, "")
+
+
+async def test_confirmation_accepts_the_chain_of_a_last_resort(autojump_clock):
+    async with open_shop("no chain") as world:
+        await replace_key(world)
+        assert get_defect(world)
+        await world.certificates.renew_for_administrator(SHOP, allow_in_use=True)
+        assert not get_defect(world)
+
+
+async def test_postdated_last_resort_is_protected_once_it_is_valid(autojump_clock):
+    async with open_shop("starts in 30 minutes") as world:
+        await replace_key(world)
+        serial = get_current(world).serial
+        assert get_defect(world)
+        await trio.sleep(2 * HOUR)
+        assert (get_current(world).serial, get_defect(world)) == (serial, "")
+
+
+async def test_certificate_is_revoked_if_its_key_leaks_during_the_order(autojump_clock, monkeypatch):
+    async with open_shop("") as world:
+        revoked = world.issuing.version_checker.revoked
+
+        def sign_and_leak(public_key, names):
+            chain = FaultyCa.sign(world.ca, public_key, names)
+            record_leak(world, chain)
+            return chain
+
+        monkeypatch.setattr(world.ca, "sign", sign_and_leak)
+        with pytest.raises(CertificateRejected, match="compromised"):
+            await world.certificates.renew_for_administrator(SHOP)
+        assert [world.ca.has_revoked(chain) for chain in world.ca.chains] == [False, True]
+        assert not revoked.is_revoked(get_current(world).serial, ["test"])
+
+
+@pytest.mark.parametrize(("hold", "fails_over"), [(Hold.WHILE_CURRENT_WORKS, True), (Hold.ALWAYS, False)])
+def test_unusable_name_fails_over_if_the_name_works_today(hold, fails_over):
+    verdict = Verdict(blocking=[Flaw(FlawKind.UNUSABLE_NAME, hold, "not permitted")])
+    error = build_refusal_error(verdict, "refused", "", datetime(2030, 1, 1, tzinfo=UTC), is_private_ca=False)
+    assert classify_issuance_error(error).allows_fallback == fails_over
