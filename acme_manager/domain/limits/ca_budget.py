@@ -9,6 +9,7 @@ import hashlib
 import re
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from datetime import datetime, timedelta
+from functools import partial
 
 import msgspec
 
@@ -23,8 +24,10 @@ _PER_NAME_PROBLEM_CODES = _VALIDATION_PROBLEM_CODES | {"malformed", "unauthorize
 # prefixes of keys in a BudgetLedger
 _PAUSE_KEY_PREFIX = "paused/"
 _RECORDED_AT_KEY_PREFIX = "noted/"
+_ESTIMATED_KEY_PREFIX = "estimated/"
 
 CA_PAUSE_REASON = "the CA asked this server to wait before ordering again"
+_ESTIMATED_PAUSE_REASON = "the CA recently refused an order because of a rate limit, and gave no retry time"
 
 
 class RateLimitBucket(msgspec.Struct, frozen=True):
@@ -49,6 +52,11 @@ class RateLimitBucket(msgspec.Struct, frozen=True):
         return f"{_RECORDED_AT_KEY_PREFIX}{self.pause_key}"
 
     @property
+    def pause_estimate_key(self) -> str:
+        """The ledger key that repeats the end of the pause if this server, and not the CA, has chosen that time."""
+        return f"{_ESTIMATED_KEY_PREFIX}{self.pause_key}"
+
+    @property
     def display_name(self) -> str:
         """`about` without the hash that distinguishes sets with the same first name."""
         return self.about.partition(" #")[0]
@@ -64,9 +72,10 @@ class RateLimitBucket(msgspec.Struct, frozen=True):
         """Return the bucket with this pause key; None if the key is not a pause key."""
         return cls.from_key(key.removeprefix(_PAUSE_KEY_PREFIX)) if key.startswith(_PAUSE_KEY_PREFIX) else None
 
-    def describe_pause(self) -> str:
+    def describe_pause(self, *, estimated: bool = False) -> str:
         """Describe a pause of the bucket for display."""
-        return f"{CA_PAUSE_REASON} ({self.display_name})" if self.about else CA_PAUSE_REASON
+        reason = _ESTIMATED_PAUSE_REASON if estimated else CA_PAUSE_REASON
+        return f"{reason} ({self.display_name})" if self.about else reason
 
     def describe_limit(self, limit: TokenBucketLimit) -> str:
         """Describe the bucket's limit for display."""
@@ -94,15 +103,18 @@ class PlannedOrder(msgspec.Struct, frozen=True, kw_only=True):
     - `renewal`: this CA has issued a certificate with exactly these names.
     - `ari`: the order replaces a certificate within the CA's ARI window.
     - `can_wait`: the order is not urgent, so it leaves a share of the account's bucket to other orders.
+    - `expires`: when the certificate that the order replaces expires.
     """
 
     identifiers: tuple[Identifier, ...]
     renewal: bool = False
     ari: bool = False
     can_wait: bool = False
+    expires: datetime | None = None
 
 
 INTERACTIVE_RESERVE_SHARE = 0.1
+_MIN_SHORTENED_PAUSE = timedelta(minutes=1)
 _MAX_DELAY_FOR_RESERVED_TOKENS = timedelta(minutes=1)
 
 
@@ -112,6 +124,8 @@ def compute_order_delay(
     order: PlannedOrder,
     now: datetime,
     reserved: Mapping[RateLimitBucket, int] | None = None,
+    *,
+    with_estimates: bool = True,
 ) -> tuple[timedelta, str]:
     """Return how long until an order fits the limits and the CA's pauses, and the reason; empty without a delay.
 
@@ -120,20 +134,34 @@ def compute_order_delay(
     if not ledger and not reserved:
         return timedelta(), ""
     buckets = _list_checked_buckets(limits, order)
-    delay, reason = compute_batch_delay(limits, ledger, dict.fromkeys(buckets, 1), now, can_wait=order.can_wait)
+    compute_delay = partial(
+        compute_batch_delay,
+        limits,
+        ledger,
+        can_wait=order.can_wait,
+        expires=order.expires,
+        with_estimates=with_estimates,
+    )
+    delay, reason = compute_delay(dict.fromkeys(buckets, 1), now)
     if delay or not reserved:
         return delay, reason
     needed = {bucket: reserved.get(bucket, 0) + 1 for bucket in buckets}
-    delay, reason = compute_batch_delay(limits, ledger, needed, now, can_wait=order.can_wait)
+    delay, reason = compute_delay(needed, now)
     return min(delay, _MAX_DELAY_FOR_RESERVED_TOKENS), reason
 
 
-def record_ca_pause(buckets: Iterable[RateLimitBucket], seconds: float, now: datetime) -> dict[str, datetime]:
-    """Return the ledger changes after a CA has asked to delay orders that draw from these buckets."""
+def record_ca_pause(
+    buckets: Iterable[RateLimitBucket], seconds: float, now: datetime, *, estimated: bool = False
+) -> dict[str, datetime]:
+    """Return the ledger changes after a CA has refused an order that draws from these buckets."""
     until = now + timedelta(seconds=seconds)
-    return {
-        key: date for bucket in buckets for key, date in ((bucket.pause_key, until), (bucket.pause_recorded_key, now))
-    }
+    changes = {}
+    for bucket in buckets:
+        changes[bucket.pause_key] = until
+        changes[bucket.pause_recorded_key] = now
+        if estimated:
+            changes[bucket.pause_estimate_key] = until
+    return changes
 
 
 def get_pause_end(ledger: BudgetLedger, bucket: RateLimitBucket, now: datetime) -> datetime:
@@ -149,6 +177,26 @@ def get_pause_end(ledger: BudgetLedger, bucket: RateLimitBucket, now: datetime) 
         and not is_recorded_in_future(recorded_at.timestamp(), timestamp)
         else now
     )
+
+
+def _compute_pause_left(
+    ledger: BudgetLedger, bucket: RateLimitBucket, expires: datetime | None, now: datetime
+) -> timedelta:
+    """Return how long a pause delays the replacement of a certificate that expires at the given time.
+
+    Some CAs ask for a day whatever the reason. If a pause outlasts the certificate, the CA is therefore asked again
+    after half of the time between the refusal and the expiry.
+    """
+    until = get_pause_end(ledger, bucket, now)
+    if expires is not None and until >= expires:
+        refused_at = ledger.get(bucket.pause_recorded_key, now)
+        return min(until - now, refused_at - now + max(abs(expires - refused_at) / 2, _MIN_SHORTENED_PAUSE))
+    return until - now
+
+
+def is_pause_entry(key: str) -> bool:
+    """Return True if a ledger key belongs to a pause."""
+    return key.startswith((_PAUSE_KEY_PREFIX, _RECORDED_AT_KEY_PREFIX, _ESTIMATED_KEY_PREFIX))
 
 
 def list_expired_ledger_keys(ledger: BudgetLedger, now: datetime) -> list[str]:
@@ -168,15 +216,21 @@ def compute_batch_delay(
     now: datetime,
     *,
     can_wait: bool = True,
+    expires: datetime | None = None,
+    with_estimates: bool = True,
 ) -> tuple[timedelta, str]:
     """Return how long until a CA has accepted all orders, which are counted by bucket, and the reason for the delay."""
     delay = timedelta()
     reason = ""
+    if not with_estimates:
+        limits = limits.without_estimates()
     for bucket, count in orders.items():
-        pause_left = get_pause_end(ledger, bucket, now) - now
+        pause_left = _compute_pause_left(ledger, bucket, expires, now)
         if pause_left > delay:
-            delay = pause_left
-            reason = bucket.describe_pause()
+            estimated = ledger.get(bucket.pause_estimate_key) == ledger[bucket.pause_key]
+            if with_estimates or not estimated:
+                delay = pause_left
+                reason = bucket.describe_pause(estimated=estimated)
         limit = limits.get_limit(bucket.kind)
         if limit is not None:
             reserve = INTERACTIVE_RESERVE_SHARE if can_wait and bucket == ACCOUNT_BUCKET else 0

@@ -69,6 +69,12 @@ class RenewalState(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     forced_at: datetime | None = None  # the time of a forced renewal, if not now; then all other rules apply too
     noted_at: datetime | None = None
     defect: str = ""  # why clients reject the certificate's chain, such as a retired root
+    unusable_predecessors: int = 0  # consecutive revoked or defective versions before this version
+
+    @property
+    def is_unusable(self) -> bool:
+        """Whether the certificate is revoked or defective."""
+        return self.is_revoked or bool(self.defect)
 
     @property
     def is_revoked(self) -> bool:
@@ -98,12 +104,13 @@ class RenewalState(msgspec.Struct, frozen=True, kw_only=True, gc=False):
             forced=self.forced,
             forced_at=self.forced_at,
             defect=self.defect,
+            unusable_predecessors=self.unusable_predecessors,
         )
 
 
 EMPTY_RENEWAL_STATE = RenewalState()
 _TEXT_FIELDS = ("leaf", "ari_id", "error", "cause", "cure", "runbook_key", "waits_for", "forced", "defect")
-_NUMBER_FIELDS = ("ask_failures", "failures")
+_NUMBER_FIELDS = ("ask_failures", "failures", "unusable_predecessors")
 _TIME_FIELDS = ("ask_at", "retry_at", "noted_at")
 
 
@@ -227,6 +234,8 @@ def _move_to_weekday(at: datetime, start: datetime, end: datetime) -> datetime:
 
 _MIN_RENEWAL_INTERVAL = timedelta(hours=6)  # between two automatic renewals of a certificate
 _ABSOLUTE_MIN_RENEWAL_INTERVAL = timedelta(seconds=5)  # even if the CA's own expiry leaves almost no lifetime
+_FIRST_REPLACEMENT_DELAY = timedelta(minutes=1)  # if the replacement of an unusable version is unusable too
+_MAX_REPLACEMENT_DOUBLINGS = 9  # enough to reach _MIN_RENEWAL_INTERVAL
 _PLAUSIBLE_EXPIRY_YEARS = range(1971, 9000)  # Go's unset time is in year 1, and 9999 means no expiry (RFC 5280 4.1.2.5)
 MAX_LIFETIME_DAYS = 36500  # longer requests count as this, since dates and CAs overflow
 _DEFAULT_LIFETIME = 90 * _DAY  # assumed for records without `days`
@@ -315,6 +324,40 @@ def plan_renewal(
     """
     validity = get_validity_period(certificate)
     state = state.for_fingerprint(certificate.fingerprint).without_future_attempts(now)
+    planned = _plan_next_attempt(certificate, state, policy, validity, now)
+    if planned is None or validity is None or not (state.is_unusable and state.unusable_predecessors):
+        return planned
+    return _apply_replacement_backoff(planned, certificate, state.unusable_predecessors, validity, now)
+
+
+def count_unusable_versions(certificate: Certificate, state: RenewalState, now: datetime) -> int:
+    """Return the `unusable_predecessors` of the next version. A version that has lasted a day starts a new series."""
+    if not state.is_unusable:
+        return 0
+    if now.timestamp() - certificate.issued_at / 1000 > _DAY.total_seconds():
+        return 1
+    return state.unusable_predecessors + 1
+
+
+def _apply_replacement_backoff(
+    planned: RenewalPlan, certificate: Certificate, predecessors: int, validity: ValidityPeriod, now: datetime
+) -> RenewalPlan:
+    """Delay the replacement of an unusable version, so that a CA that keeps issuing such versions causes no loop."""
+    issued = from_unix_milliseconds(certificate.issued_at)
+    doubled = _FIRST_REPLACEMENT_DELAY * 2 ** min(predecessors - 1, _MAX_REPLACEMENT_DOUBLINGS)
+    due = issued + min(doubled, max(validity.length / 2, _FIRST_REPLACEMENT_DELAY), _MIN_RENEWAL_INTERVAL)
+    if due <= planned.due or is_recorded_in_future(issued.timestamp(), now.timestamp()):
+        return planned
+    reason = (
+        f"{planned.reason}; not before {format_utc_time(due)}, because the last {predecessors + 1} versions were "
+        "revoked or defective"
+    )
+    return replace(planned, due=due, reason=reason)
+
+
+def _plan_next_attempt(
+    certificate: Certificate, state: RenewalState, policy: RenewalPolicy, validity: ValidityPeriod | None, now: datetime
+) -> RenewalPlan | None:
     key = certificate.id.key
     if state.forced and (state.forced_at is None or validity is None):
         return _plan_forced_renewal(state, validity or ValidityPeriod(now, now), now)

@@ -53,7 +53,7 @@ _log = structlog.get_logger(__name__)
 
 _MAX_ENTRIES_PER_ISSUER = 20_000  # beyond that, the least relevant are dropped
 _SWEEP_INTERVAL = timedelta(minutes=1)
-_DEFAULT_PAUSE_SECONDS = 900.0  # if the CA sends no Retry-After
+_DEFAULT_PAUSE_SECONDS = 900.0  # if the CA sends no Retry-After; delays only scheduled work
 
 
 class CaRateLimitBudgets:
@@ -97,15 +97,20 @@ class CaRateLimitBudgets:
 
         The result includes estimates. Use it to warn and to pace scheduled work, but never to refuse an order.
         """
-        return self._compute_delay(issuer, self.get_limits(issuer), order)
+        return self._compute_delay(issuer, order, with_estimates=True)
 
     def enforced_delay(self, issuer: str, order: PlannedOrder) -> tuple[float, str]:
-        """Like `forecast_delay`, but only for configured limits, and for the CA's refusals that concern the order."""
-        return self._compute_delay(issuer, self.get_limits(issuer).without_estimates(), order)
+        """Like `forecast_delay`, but only for configured limits, and for retry times that the CA has given."""
+        return self._compute_delay(issuer, order, with_estimates=False)
 
-    def _compute_delay(self, issuer: str, limits: CaRateLimits, order: PlannedOrder) -> tuple[float, str]:
+    def _compute_delay(self, issuer: str, order: PlannedOrder, *, with_estimates: bool) -> tuple[float, str]:
         delay, reason = budget.compute_order_delay(
-            limits, self.get_ledger(issuer), order, self._clock.now(), self._reserved_tokens.get(issuer)
+            self.get_limits(issuer),
+            self.get_ledger(issuer),
+            order,
+            self._clock.now(),
+            self._reserved_tokens.get(issuer),
+            with_estimates=with_estimates,
         )
         return delay.total_seconds(), reason
 
@@ -199,11 +204,13 @@ class CaRateLimitBudgets:
             self.record_success(issuer, names)
             return
         if isinstance(error, IssuerRateLimited):
+            estimated = error.retry_after is None
             seconds = min(
                 _DEFAULT_PAUSE_SECONDS if error.retry_after is None else error.retry_after, budget.MAX_CA_PAUSE_SECONDS
             )
-            error.retry_after = seconds  # for the caller: an earlier retry would get the same error
-            error.args = (f"rate limited until {self.format_wait_end(seconds)}: {error}", *error.args[1:])
+            error.retry_after = seconds  # paces the caller's automatic retries
+            if not estimated:
+                error.args = (f"rate limited until {self.format_wait_end(seconds)}: {error}", *error.args[1:])
             buckets = infer_exhausted_buckets(error.problem, names)
             affected = ", ".join(bucket.about for bucket in buckets) or "new orders"
             _log.warning(
@@ -214,7 +221,7 @@ class CaRateLimitBudgets:
                 error=str(error),
                 alerted_as="rate_limit",
             )
-            self._write_if_leader(issuer, budget.record_ca_pause(buckets, seconds, now))
+            self._write_if_leader(issuer, budget.record_ca_pause(buckets, seconds, now, estimated=estimated))
         elif error.problem is not None:
             failed = list_failed_identifiers(error.problem, names)
             self._write_if_leader(
@@ -284,7 +291,7 @@ def _entry_priority(key: str) -> int:
     """Rank an entry for eviction: a name set's bucket affects one certificate, the account's and pauses affect many."""
     if key.startswith(f"{RateLimitKind.SET}/"):
         return 0
-    return 2 if key == ACCOUNT_BUCKET.key or RateLimitBucket.from_pause_key(key) else 1
+    return 2 if key == ACCOUNT_BUCKET.key or budget.is_pause_entry(key) else 1
 
 
 _LOW_BUCKET_FRACTION = 0.2  # a bucket is shown when no more than this share is left

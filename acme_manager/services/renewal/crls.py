@@ -1,8 +1,9 @@
 """Finds the certificates that their CA has revoked, in the CA's certificate revocation lists (CRLs).
 
 Every CRL is read once a day. A renewal window (ARI) in the past may mean a revocation, but gives no reason, so that
-certificate's CRL is read at once. A CRL can lag behind the window, and the certificate is often replaced meanwhile. The
-CRL is therefore read again for a day, and earlier versions are looked up too, since hosts may still serve them.
+certificate's CRL is read at once, before the renewal. A CRL can lag behind the window, and the certificate is often
+replaced meanwhile. The CRL is therefore read again for a day, and earlier versions are looked up too, since hosts may
+still serve them.
 """
 
 from __future__ import annotations
@@ -52,6 +53,7 @@ _MAX_INLINE_CRL_BYTES = 100_000  # parsed in a few milliseconds; larger CRLs go 
 _MAX_CONCURRENT_READS = 4
 _MAX_CONCURRENT_DOWNLOADS = 4
 _ORDER_POLL_SECONDS = 5.0
+_MAX_RENEWAL_HOLD_SECONDS = 30.0
 _MIN_RECHECK_SECONDS = 60.0
 _MAX_RECHECK_SECONDS = 1800.0
 # In a mass revocation, windows move for hours. Each download is followed by a pause that grows with the CRL's size.
@@ -74,6 +76,14 @@ class _WatchedCrl:
     not_before: float = 0.0
 
 
+@attrs.define
+class _RenewalHold:
+    """Delays the renewal of a version until its CRL has been read. `until` is on Trio's clock."""
+
+    fingerprint: str
+    until: float
+
+
 @attrs.frozen(kw_only=True, eq=False, repr=False)
 class CrlRevocationChecker:
     """Records the revocations in CRLs, and schedules the renewal of revoked certificates. Runs on the leader.
@@ -92,6 +102,7 @@ class CrlRevocationChecker:
     # The certificate key and fingerprint of each version with a past window whose CRL is not watched yet.
     _suspects: set[tuple[str, str]] = attrs.field(factory=set, init=False)
     _watched: dict[CrlSource, _WatchedCrl] = attrs.field(factory=dict, init=False)
+    _holds: dict[str, _RenewalHold] = attrs.field(factory=dict, init=False)  # by certificate key
     # The keys of certificates whose next version may have been ordered for a key that has turned out to be compromised.
     _with_leaked_key: set[str] = attrs.field(factory=set, init=False)
     _wakeup: WakeupEvent = attrs.field(factory=WakeupEvent, init=False)
@@ -105,6 +116,7 @@ class CrlRevocationChecker:
     async def __call__(self) -> None:
         """Check the CRLs at intervals. Never returns."""
         initialize_counter_labels(self.result_counter, self.deps.issuers.names(), _RESULTS)
+        self._holds.clear()
         with self.deps.state.renewals.watch_changes(self._suspect_if_window_passed):
             async with run_in_background(self._check_suspects_forever):
                 await trio.sleep(_INITIAL_CRL_CHECK_DELAY_SECONDS)
@@ -138,6 +150,18 @@ class CrlRevocationChecker:
         validity = get_validity_period(certificate)
         return validity is not None and validity.end > self.deps.clock.now()
 
+    def is_awaiting_crl(self, key: str) -> bool:
+        """Return True if a renewal has to wait for the CRL, which may show that the private key must not be reused."""
+        if key not in self._holds:
+            self._suspect_if_window_passed(key)  # a new leader may not have reached this certificate yet
+        hold = self._holds.get(key)
+        return hold is not None and trio.current_time() < hold.until
+
+    def _end_hold(self, key: str, fingerprint: str) -> None:
+        hold = self._holds.get(key)
+        if hold is not None and hold.fingerprint == fingerprint:
+            hold.until = -math.inf  # the entry stays, so that each version is held only once
+
     def _needs_check(self, lookup: CrlLookup) -> bool:
         """Return False if a version has no CRL, or is deleted, expired or known to be revoked."""
         config = self.deps.context.settings.issuers.get(lookup.source.issuer)
@@ -152,9 +176,13 @@ class CrlRevocationChecker:
 
     def _suspect_if_window_passed(self, key: str) -> None:
         renewal = self.deps.state.renewals.get(key)
-        if renewal is not None and not renewal.is_revoked and renewal.has_past_window(self.deps.clock.now()):
-            self._suspects.add((key, renewal.leaf))
-            self._wakeup.notify()
+        if renewal is None or renewal.is_revoked or not renewal.has_past_window(self.deps.clock.now()):
+            self._holds.pop(key, None)
+            return
+        if key not in self._holds or self._holds[key].fingerprint != renewal.leaf:
+            self._holds[key] = _RenewalHold(renewal.leaf, trio.current_time() + _MAX_RENEWAL_HOLD_SECONDS)
+        self._suspects.add((key, renewal.leaf))
+        self._wakeup.notify()
 
     async def _check_suspects_forever(self) -> None:
         """Read the CRL of each version whose renewal window has passed, at once and then at growing intervals."""
@@ -187,12 +215,14 @@ class CrlRevocationChecker:
         certificate = self.deps.state.certificates.get(key)
         lookups = await self._index.list_lookups(certificate) if certificate else ()
         self._suspects.discard(suspect)
-        for lookup in lookups:
-            if lookup.fingerprint == fingerprint:
-                watched = self._watched.setdefault(lookup.source, _WatchedCrl())
-                if lookup not in watched.suspected_at:
-                    watched.suspected_at[lookup] = trio.current_time()
-                    watched.due_at = watched.not_before
+        lookup = next((lookup for lookup in lookups if lookup.fingerprint == fingerprint), None)
+        if lookup is None or not self._needs_check(lookup):
+            self._end_hold(key, fingerprint)
+            return
+        watched = self._watched.setdefault(lookup.source, _WatchedCrl())
+        if lookup not in watched.suspected_at:
+            watched.suspected_at[lookup] = trio.current_time()
+            watched.due_at = watched.not_before
 
     async def _check_watched_crl(self, source: CrlSource) -> None:
         watched = self._watched[source]
@@ -228,6 +258,7 @@ class CrlRevocationChecker:
             else:
                 result = _GOOD
             self.result_counter.labels(source.issuer, result).inc()
+            self._end_hold(lookup.certificate_key, lookup.fingerprint)
             results.append(result)
         return results
 

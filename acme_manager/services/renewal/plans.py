@@ -107,6 +107,8 @@ class RenewalPlanner:
         if requirements.force_reason:
             forced_at = from_unix_milliseconds(requirements.scheduled_at) if requirements.scheduled_at else None
             state = replace(state, forced=requirements.force_reason, forced_at=forced_at)
+            if forced_at is None:  # a user's request does not wait for the backoff
+                state = replace(state, unusable_predecessors=0)
             policy = policy if requirements.respect_calendar else RenewalPolicy(window=policy.window)
         if certificate.imported and not requirements.move_to:
             return plan_manual_renewal(certificate, requirements.force_reason or requirements.hold_reason)

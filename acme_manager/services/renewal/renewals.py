@@ -36,6 +36,7 @@ from acme_manager.domain.renewal.plan import (
     RenewalPlan,
     RenewalPolicy,
     RenewalState,
+    count_unusable_versions,
     get_validity_period,
 )
 from acme_manager.domain.request_bodies import RevocationReason
@@ -64,6 +65,7 @@ _log = structlog.get_logger(__name__)
 
 _CERTIFICATES_PER_CHECKPOINT = 50  # processed before yielding to other tasks
 _SHORT_RETRY_DELAY = timedelta(minutes=1)
+_CRL_POLL_INTERVAL = timedelta(seconds=2)
 _MIN_RENEWAL_INTERVAL = timedelta(hours=1)  # between two renewals of a certificate
 _FAILURES_AT_MAX_BACKOFF = 9  # after so many failures, the backoff stops growing
 _URGENT_LIFETIME_FRACTION = 0.1  # with so little left, a renewal is urgent
@@ -118,6 +120,7 @@ class RenewalScheduler:
     _state: ClusterState
     _plans: RenewalPlanner
     _ari: AriPoller
+    _is_awaiting_crl: Callable[[str], bool]  # called with a certificate's key
     _certificates: CertificateService
     _budgets: CaRateLimitBudgets
     _settings: Settings
@@ -131,7 +134,7 @@ class RenewalScheduler:
     _slots_in_use: Tally[str] = attrs.field(factory=Tally, init=False)  # by issuer; slow orders have none
     _in_progress: set[str] = attrs.field(factory=set, init=False)
     _paced: set[str] = attrs.field(factory=set, init=False)  # held back in a queue while they were not urgent
-    _retry_not_before: dict[str, datetime] = attrs.field(factory=dict, init=False)  # set after a conflict
+    _retry_not_before: dict[str, datetime] = attrs.field(factory=dict, init=False)  # by certificate key
     _keys_to_reschedule: KeyBacklog = attrs.field(factory=KeyBacklog, init=False)
     _nursery: trio.Nursery | None = attrs.field(default=None, init=False)
     _timer_scope: trio.CancelScope = attrs.field(factory=trio.CancelScope, init=False)
@@ -331,6 +334,11 @@ class RenewalScheduler:
             if certificate is None or is_obsolete or planned is None or planned.due > now:
                 self._schedule_certificate(key)  # it has been renewed, updated or removed since
                 continue
+            if self._is_awaiting_crl(key):
+                self._retry_not_before[key] = now + _CRL_POLL_INTERVAL
+                self._schedule_certificate(key)
+                await trio.lowlevel.checkpoint()
+                continue
             try:
                 order = self._state.describe_order_for_rate_limits(issuer, certificate.identifiers, certificate, now)
                 seconds, limit = self._rate_limit_delay(certificate, order, now)
@@ -382,12 +390,12 @@ class RenewalScheduler:
         return self._budgets.enforced_delay(issuer, order)
 
     def _is_urgent(self, certificate: Certificate, now: datetime) -> bool:
-        """Return True if a certificate expires soon, is or may be revoked, or has a key that may have leaked."""
+        """Return True if a certificate expires soon, is unusable, may be revoked, or has a key that may have leaked."""
         validity = get_validity_period(certificate)
         if validity is not None and validity.end - now <= validity.length * _URGENT_LIFETIME_FRACTION:
             return True
         renewal = self._state.get_renewal_state(certificate)
-        if certificate.revoked_at or renewal.is_revoked or renewal.has_past_window(now):
+        if certificate.revoked_at or renewal.is_unusable or renewal.has_past_window(now):
             return True
         if renewal.forced or renewal.cause == REFUSED_KEY or self._state.is_key_disclosed(certificate):
             return True
@@ -400,6 +408,8 @@ class RenewalScheduler:
     async def _run_renewal(self, issuer: str, certificate: Certificate, planned: RenewalPlan) -> None:
         key = certificate.id.key
         operation_ids_at_start = {operation.id for operation in self._state.open_operations}
+        renewal = self._state.get_renewal_state(certificate)
+        unusable_count = count_unusable_versions(certificate, renewal, self._clock.now())
         try:
             await self._renew_and_release_slot(issuer, certificate, planned.reason)
         except BudgetSpent as error:  # others have used up the limit, or it is urgent and no fallback has worked
@@ -414,6 +424,7 @@ class RenewalScheduler:
         else:
             self._metrics.count_success(issuer)
             self._clear_renewal_state(certificate)
+            self._record_unusable_predecessors(key, unusable_count)
             # If an operation has started meanwhile, another run may be needed.
             if operation_ids_at_start.issuperset(operation.id for operation in self._state.open_operations):
                 self._delay_if_already_due(key)
@@ -470,11 +481,19 @@ class RenewalScheduler:
         if renewal is not None and renewal.leaf == renewed.fingerprint:
             self._publish_renewal_state(renewed.id.key, EMPTY_RENEWAL_STATE)
 
+    def _record_unusable_predecessors(self, key: str, count: int) -> None:
+        current = self._state.certificates.get(key)
+        if current is not None and count:
+            renewal = self._state.get_renewal_state(current)
+            self._publish_renewal_state(key, replace(renewal, unusable_predecessors=count))
+
     def _delay_if_already_due(self, key: str) -> None:
         """Wait before the next renewal if the new certificate is due already: the clock must be ahead of its CA's."""
         certificate = self._state.certificates.get(key)
+        if certificate is None or self._state.get_renewal_state(certificate).is_unusable:
+            return  # the plan of an unusable version has its own backoff
         now = self._clock.now()
-        planned = None if certificate is None else self._plans.plan_renewal(certificate, now)
+        planned = self._plans.plan_renewal(certificate, now)
         if planned is not None and planned.due <= now:
             _log.warning("the new certificate is already due for renewal; check this node's clock", key=key)
             self._retry_not_before[key] = now + _MIN_RENEWAL_INTERVAL

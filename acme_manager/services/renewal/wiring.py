@@ -39,12 +39,16 @@ def build_renewal_services(
     interval = context.flags.check_renewal_interval
     plans = RenewalPlanner(state, settings, clock)
     metrics = RenewalMetrics(context.registry)
+    revoked = RevokedSerials(deps.ring, clock)
+    results = CrlRevocationChecker.create_result_counter(context.registry)
+    crl_worker = CrlRevocationChecker(deps=deps, revoked=revoked, result_counter=results)
     renewals = RenewalScheduler(
         state=state,
         plans=plans,
         ari=AriPoller(
             state, store, deps.issuers, clock, partial(record_moved_window, deps.ring, clock, metrics.windows_moved)
         ),
+        is_awaiting_crl=crl_worker.is_awaiting_crl,
         certificates=certificates,
         budgets=budgets,
         settings=settings,
@@ -52,9 +56,6 @@ def build_renewal_services(
         metrics=metrics,
         interval=interval,
     )
-    revoked = RevokedSerials(deps.ring, clock)
-    results = CrlRevocationChecker.create_result_counter(context.registry)
-    crl_worker = CrlRevocationChecker(deps=deps, revoked=revoked, result_counter=results)
     renewal_worker = tasks.on_leader.make_periodic_loop(interval, "renewal", renewals.run_once, renewals.wakeup)
     tasks.on_leader.add_loops(wrap_loop_in_context(renewals.leadership_term, renewal_worker), crl_worker)
     return RenewalServices(plans=plans, scheduler=renewals, crls=crl_worker)

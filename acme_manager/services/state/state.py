@@ -42,6 +42,7 @@ from acme_manager.domain.limits.ca_budget import PlannedOrder
 from acme_manager.domain.renewal.plan import (
     EMPTY_RENEWAL_STATE,
     RenewalState,
+    get_validity_period,
     renewal_state_from_json,
     renewal_state_to_json,
 )
@@ -218,13 +219,16 @@ class ClusterState:
         self, issuer: str, names: tuple[Identifier, ...], existing: Certificate | None, at: datetime
     ) -> PlannedOrder:
         """Return an order as the CA counts it. Replacing an `existing` certificate of the same CA counts less."""
+        validity = get_validity_period(existing) if existing else None
+        expires = validity.end if validity else None
         if existing is None or issuer != existing.actual_issuer:
-            return PlannedOrder(identifiers=names)
+            return PlannedOrder(identifiers=names, expires=expires)
         ari = self.get_renewal_state(existing).ari
         return PlannedOrder(
             identifiers=names,
             renewal=set(names) == set(existing.identifiers),
             ari=ari is not None and ari.contains(at),
+            expires=expires,
         )
 
     @property

@@ -76,16 +76,18 @@ class SimulatedCa(MemoryCa):
         try:
             self.limits.new_order(names, self.now(), replaces=replaces)
         except IssuerRateLimited as error:
-            self._record_refusal(error, is_renewal=bool(request.replaces))
+            self._record_refusal(error, min(names), is_renewal=bool(request.replaces))
             raise
         url = f"https://{self.name_of_issuer}/order/{self.limits.orders}"
         self._orders.add(url)
         self.book.ordered(names)
         return CaOrder(url=url, status=AcmeStatus.PENDING)
 
-    def _record_refusal(self, error: IssuerRateLimited, *, is_renewal: bool) -> None:
+    def _record_refusal(self, error: IssuerRateLimited, name: str, *, is_renewal: bool) -> None:
         """Record the limit. Customers are not paced, so a limit that they share counts once for each retry time."""
         limit = self.limits.refusals[-1]
+        if "exact set" in limit:  # each set has its own limit, but the message does not name the set
+            limit = f"{limit}, for {name}"
         if not is_renewal and "failed authorizations" not in limit:
             retry_at = self.now() + timedelta(seconds=error.retry_after or 0)
             limit = f"{limit}, until {retry_at:%Y-%m-%d %H:%M}"

@@ -66,6 +66,7 @@ async def open_node(
             state=state,
             plans=RenewalPlanner(state, settings, clock),
             ari=AriPoller(state, world.issuing.store, world.base.issuers, clock, lambda _issuer: None),
+            is_awaiting_crl=lambda _key: False,
             certificates=world.certificates,
             budgets=world.budgets,
             settings=settings,

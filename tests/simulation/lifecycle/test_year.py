@@ -129,7 +129,7 @@ async def _nothing(*_: object) -> list[object]:
 BROKEN: Mapping[str, tuple[str, Any, Mapping[str, Any], str]] = {
     "limits are not obeyed": (
         "services.limits.ca_budgets.CaRateLimitBudgets._compute_delay",
-        lambda *_: (0.0, ""),
+        lambda *_, **_options: (0.0, ""),
         {"crowd": 75, "length": 10 * DAY},
         "refused by a CA: too many",
     ),

@@ -16,6 +16,7 @@ from acme_manager.config.model import CommonConfig
 from acme_manager.domain.limits.ca_budget import PlannedOrder
 from acme_manager.ports.issuance import IssuerMetadata
 from acme_manager.services.renewal.ari import AriPoller, record_moved_window
+from acme_manager.services.renewal.crls import CrlRevocationChecker
 from acme_manager.services.renewal.plans import RenewalPlanner
 from acme_manager.services.renewal.renewals import RenewalMetrics, RenewalScheduler
 from acme_manager.services.runtime.background_tasks import Loop, WorkerGroup, WorkerRunTracker, wrap_loop_in_context
@@ -71,6 +72,7 @@ class Renewing:
     registry: CollectorRegistry
     metrics: WorkerRunTracker
     run: Loop
+    crl_checkers: list[CrlRevocationChecker]  # renewals wait for the checkers that a test adds
 
     @property
     def failed_rounds(self) -> float | None:
@@ -87,10 +89,11 @@ async def open_renewing(
     common: CommonConfig | None = None,
     storage: MemoryStorage | None = None,
     limits: str = "",
+    clock: MovingClock | None = None,
     **world: Any,
 ) -> AsyncIterator[Renewing]:
     """Set up a leader; the caller starts `run`. `limits` names a rate limit preset that replaces the fake budget."""
-    clock = MovingClock()
+    clock = clock or MovingClock()
     async with open_world(storage or MemoryStorage(clock), common=common, clock=clock, **world) as opened:
         ca = opened.ca
         ca.now = clock.now
@@ -103,10 +106,12 @@ async def open_renewing(
         plans = RenewalPlanner(state, settings, clock)
         renewal_metrics = RenewalMetrics(registry)
         moved = partial(record_moved_window, opened.base.ring, clock, renewal_metrics.windows_moved)
+        crl_checkers = list[CrlRevocationChecker]()
         renewals = RenewalScheduler(
             state=state,
             plans=plans,
             ari=AriPoller(state, opened.issuing.store, opened.base.issuers, clock, moved),
+            is_awaiting_crl=lambda key: any(checker.is_awaiting_crl(key) for checker in crl_checkers),
             certificates=opened.certificates,
             budgets=opened.budgets if limits else room,
             settings=settings,
@@ -123,6 +128,7 @@ async def open_renewing(
             renewals=renewals,
             plans=plans,
             room=room,
+            crl_checkers=crl_checkers,
             registry=registry,
             metrics=metrics,
             run=wrap_loop_in_context(renewals.leadership_term, renew),

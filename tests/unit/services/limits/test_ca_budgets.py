@@ -369,3 +369,12 @@ def test_undated_pause_from_an_earlier_version_still_applies(node: Node) -> None
     assert node.wait("a.example")[0] == 2 * HOUR
     node.shared.put("budget/le/paused/new_orders/", (until + timedelta(days=300)).isoformat().encode())
     assert node.wait("a.example") == (0.0, "")
+
+
+def test_pause_refuses_a_requested_order_only_if_the_ca_gave_the_time(node: Node) -> None:
+    node.refused("a.example", error=rate_limit_error("slow down"))
+    assert "gave no retry time" in node.wait("a.example")[1]
+    node.order("a.example")
+    node.refused("a.example", error=rate_limit_error("slow down", 60.0))
+    with pytest.raises(BudgetSpent, match="the CA asked"):
+        node.order("a.example")

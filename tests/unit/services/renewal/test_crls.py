@@ -28,21 +28,25 @@ from tests.unit.services.world import ALICE, certificate_params
 URL = "http://ca.test/crl"
 
 
-def worker(renewing: Renewing, answer: Callable[[], bytes], fetched: list[str]) -> CrlRevocationChecker:
+def worker(
+    renewing: Renewing, answer: Callable[[], bytes], fetched: list[str], download_seconds: float = 0
+) -> CrlRevocationChecker:
     """Create a node's CRL worker, with the response that it gets for a CRL."""
 
     async def fetch(url: str, config: IssuerConfig, _environ: Mapping[str, str]) -> bytes:
-        await trio.lowlevel.checkpoint()
+        await trio.sleep(download_seconds)
         fetched.append(f"{config.name} {url}")
         return answer()
 
     world = renewing.world
-    return CrlRevocationChecker(
+    checker = CrlRevocationChecker(
         deps=world.base,
         revoked=RevokedSerials(world.cluster, world.base.clock),
         result_counter=CrlRevocationChecker.create_result_counter(renewing.registry),
         fetch=fetch,
     )
+    renewing.crl_checkers.append(checker)
+    return checker
 
 
 async def test_only_certificates_revoked_by_the_ca_are_renewed_within_a_day(
@@ -266,3 +270,21 @@ async def test_revocation_releases_a_renewal_that_a_preset_limit_holds_back(auto
         await worker(renewing, lambda: renewing.ca.crl(issued[3].cert), []).run_once()
         await trio.sleep(10)
         assert [request.replaces for request in renewing.ca.requests[5:]] == [issued[3].cert]
+
+
+@pytest.mark.parametrize(("download_seconds", "is_key_reused"), [(10, False), (HOUR, True)])
+async def test_renewal_after_a_past_window_waits_a_limited_time_for_the_crl(
+    autojump_clock: trio.abc.Clock, download_seconds: float, is_key_reused: bool
+) -> None:
+    async with open_renewing(ari=True) as renewing:
+        ca = renewing.ca
+        ca.crl_url = URL
+        stored = await renewing.world.certificates.request(ALICE, certificate_params(reuse_key=True))
+        crl = ca.crl(stored.cert, reason=x509.ReasonFlags.key_compromise)
+        async with run_in_background(renewing.run, worker(renewing, lambda: crl, [], download_seconds)):
+            await trio.sleep(10)
+            move_window_into_past(renewing, stored)
+            await trio.sleep(40)
+        current = await renewing.world.certificates.get(stored.certificate.id)
+        assert len(ca.placed) == 2
+        assert (current.private_key == stored.private_key) is is_key_reused

@@ -534,7 +534,10 @@ async def test_a_renewal_that_one_leader_has_begun_is_finished_by_the_next_with_
             await trio.sleep(80 * DAY)
     assert len(ca.placed) == 2
     dying = False
-    async with open_renewing(storage=storage, ca=ca) as renewing, trio.open_nursery() as nursery:
+    async with (
+        open_renewing(storage=storage, ca=ca, clock=renewing.world.base.clock) as renewing,
+        trio.open_nursery() as nursery,
+    ):
         nursery.start_soon(renewing.run)
         await trio.sleep(5)
         assert current_certificate(renewing).renewal_count == 1
@@ -668,3 +671,50 @@ async def test_certificate_just_renewed_by_an_earlier_leader_is_not_ordered_agai
         await certificates.renew(planned.id, "resumed from an earlier process")
         await renewing.renewals._renew_and_release_slot("test", planned, "planned before that")
         assert len(renewing.ca.placed) == 2
+
+
+@pytest.mark.parametrize(
+    "flaw",
+    [
+        {"defect": "the chain is incomplete", "forced": "defective"},
+        {"ari": AriRenewalWindow(start=NOW, end=NOW, revoked=True)},
+    ],
+)
+async def test_repeated_replacement_of_unusable_versions_backs_off(
+    autojump_clock: trio.abc.Clock, flaw: dict[str, object]
+) -> None:
+    async with open_renewing() as renewing, trio.open_nursery() as nursery:
+        state = renewing.world.state
+        await renewing.world.certificates.request(ALICE, certificate_params())
+        nursery.start_soon(renewing.run)
+
+        async def measure_minutes_until_replaced() -> int:
+            flawed = current_certificate(renewing)
+            state.publish_renewal_state(flawed.key, replace(state.get_renewal_state(flawed), **flaw))
+            for step in range(60):
+                await trio.sleep(10)
+                if current_certificate(renewing).fingerprint != flawed.fingerprint:
+                    return round(step / 6)
+            pytest.fail("the version was not replaced")
+
+        assert [await measure_minutes_until_replaced() for _ in range(4)] == [0, 1, 2, 4]
+        await trio.sleep(2 * DAY)
+        assert [await measure_minutes_until_replaced() for _ in range(2)] == [0, 1]
+        nursery.cancel_scope.cancel()
+
+
+@pytest.mark.parametrize("retry_after", [None, 7 * DAY])
+async def test_ca_is_asked_again_before_a_pause_outlasts_the_certificate(
+    autojump_clock: trio.abc.Clock, retry_after: float | None
+) -> None:
+    async with open_renewing(limits="none") as renewing, trio.open_nursery() as nursery:
+        world = renewing.world
+        first = (await world.certificates.request(ALICE, certificate_params())).certificate
+        await trio.sleep((parse_go_time(first.expires) - NOW).total_seconds() - 600)
+        world.budgets.record_failure("test", first.identifiers, IssuerRateLimited("busy", retry_after=retry_after))
+        nursery.start_soon(renewing.run)
+        await trio.sleep(290)
+        assert current_certificate(renewing).renewal_count == (0 if retry_after else 1)
+        await trio.sleep(20)
+        assert current_certificate(renewing).renewal_count == 1
+        nursery.cancel_scope.cancel()
