@@ -142,7 +142,7 @@ BROKEN: Mapping[str, tuple[str, Any, Mapping[str, Any], str]] = {
     "all draw the same instant": (
         "domain.renewal.plan.compute_jitter_fraction",
         lambda _key: 0.0,
-        _SHORT_LIVED | {"length": 15 * DAY},
+        _SHORT_LIVED | {"length": 20 * DAY},
         "renewals by ari are not even",
     ),
     "people are told to sleep whatever fails": (
