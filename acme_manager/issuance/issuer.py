@@ -108,7 +108,8 @@ class AcmeIssuer(ConcurrencyLimitedIssuer):
             lambda steps: steps.download_certificate(order, request), deadline, order_exists=True
         )
         chain = x509.load_pem_x509_certificates(issued.chain.encode())
-        if any(self._is_trusted_root(certificate.issuer) for certificate in find_longest_path(chain)):
+        path = find_longest_path(chain, self._clock.now())
+        if any(self._is_trusted_root(certificate.issuer) for certificate in path):
             issued = attrs.evolve(issued, reaches_trusted_root=True)
             if len(chain) == 1:
                 return issued

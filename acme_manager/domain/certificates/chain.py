@@ -96,12 +96,12 @@ def describe_lost_intermediate(
     chain: Sequence[x509.Certificate], current_cas: Sequence[x509.Certificate], now: datetime
 ) -> str:
     """Name the valid intermediate or cross-signed root of the current version before which a chain ends, if any."""
-    last = find_longest_path(chain)[-1]
+    last = find_longest_path(chain, now)[-1]
     signers = [ca for ca in current_cas if ca.not_valid_after_utc > now and is_issued_by(last, ca)]
     if last.subject == last.issuer or all(ca.subject == ca.issuer for ca in signers):
         return ""
     issuer = repr(truncate_text(last.issuer.rfc4514_string(), _MAX_CA_NAME_CHARACTERS))
-    return f"the chain is incomplete: the CA certificate {issuer} is missing, and is not a trusted root"
+    return f"the chain is incomplete: the CA certificate {issuer} is missing or invalid, and is not a trusted root"
 
 
 def _is_unlogged(certificate: x509.Certificate) -> bool:

@@ -166,9 +166,14 @@ def is_issued_by(certificate: x509.Certificate, ca: x509.Certificate) -> bool:
     return True
 
 
-def find_longest_path(chain: Sequence[x509.Certificate]) -> CertificationPath:
-    """Return the longest path from the leaf that a client can build from the chain alone."""
-    return max(_build_paths(chain, UNKNOWN_ROOTS), key=len)
+def find_longest_path(chain: Sequence[x509.Certificate], now: datetime) -> CertificationPath:
+    """Return the longest path from the leaf that a client can build from the chain alone.
+
+    The CA certificates above the leaf's signer must be valid now. `validate_as_client` reports the signer's dates.
+    """
+    leaf, *cas = chain
+    usable = [ca for ca in cas if ca.subject == leaf.issuer or not any(_check_dates(ca, now, is_leaf=False))]
+    return max(_build_paths([leaf, *usable], UNKNOWN_ROOTS), key=len)
 
 
 def _build_paths(chain: Sequence[x509.Certificate], trust: TrustStore) -> Iterator[CertificationPath]:

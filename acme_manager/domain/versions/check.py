@@ -128,7 +128,7 @@ def _find_flaws(
         yield from _compare_with_request(candidate, candidate.chain, names)
         if current is not None:
             yield from _compare_with_earlier_versions(current, candidate.chain)
-        yield from _validate_chain(candidate, candidate.chain, current_chain, now)
+        yield from _validate_chain(current, candidate, candidate.chain, now)
         if not candidate.trust.knows_roots:
             yield from _check_completeness(candidate, candidate.chain, current_chain, now)
         if current is not None:
@@ -213,9 +213,10 @@ def _compare_with_earlier_versions(current: CurrentVersion, chain: str) -> Itera
         yield Flaw(FlawKind.EARLIER_VERSION, Hold.UNTIL_DEADLINE if delays_expiry else Hold.ALWAYS, reason)
 
 
-def _validate_chain(candidate: Candidate, chain: str, current_chain: str, now: datetime) -> Iterator[Flaw]:
+def _validate_chain(current: CurrentVersion | None, candidate: Candidate, chain: str, now: datetime) -> Iterator[Flaw]:
     """Yield the defects that TLS clients find. If the current leaf has an unusable name too, its users don't mind."""
     certificates = x509.load_pem_x509_certificates(chain.encode())
+    current_chain = current.chain if current else ""
     leaf_names = read_leaf_names(chain)
     names = [name for name in candidate.names if name.value in leaf_names]
     defects = validate_as_client(certificates, now, names=names, trust=candidate.trust).defects
@@ -233,6 +234,9 @@ def _validate_chain(candidate: Candidate, chain: str, current_chain: str, now: d
         reason = f"TLS clients would reject the new certificate, because {defect.reason}: {advice}"
         if defect.kind is DefectKind.NOT_YET_VALID:
             yield Flaw(FlawKind.NOT_YET_VALID, Hold.WHILE_CURRENT_WORKS, reason)
+        elif defect.kind is DefectKind.EXPIRED and candidate.ca and _ends_before(certificates[0], current):
+            # Useless even as a last resort. A leaf that ends later may be valid, if this server's clock is ahead.
+            yield Flaw(FlawKind.INVALID_CHAIN, Hold.ALWAYS, reason)
         elif not defect.name:
             yield Flaw(FlawKind.INVALID_CHAIN, Hold.WHILE_CURRENT_WORKS, reason)
         elif defect.name not in current_names:
@@ -240,6 +244,11 @@ def _validate_chain(candidate: Candidate, chain: str, current_chain: str, now: d
         else:
             hold = Hold.NEVER if defect.name in already_unusable else Hold.WHILE_CURRENT_WORKS
             yield Flaw(FlawKind.UNUSABLE_NAME, hold, reason)
+
+
+def _ends_before(leaf: x509.Certificate, current: CurrentVersion | None) -> bool:
+    validity = get_validity_period(current.certificate) if current else None
+    return validity is not None and leaf.not_valid_after_utc < validity.end
 
 
 def _check_completeness(candidate: Candidate, chain: str, current_chain: str, now: datetime) -> Iterator[Flaw]:

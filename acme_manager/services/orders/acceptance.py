@@ -46,7 +46,7 @@ class AcceptedChain:
     tolerated: Sequence[Flaw]
     ca: str = ""
     primary_ca: str = ""
-    certain_defects: Sequence[Flaw] = ()  # why clients reject a chain that passed because no current version works
+    defects: Sequence[Flaw] = ()  # why clients reject a chain that passed as a last resort
 
 
 @attrs.frozen(kw_only=True, repr=False)
@@ -120,7 +120,7 @@ class OrderAcceptance:
         """Check an issued chain. Raises the errors of `build_refusal_error`."""
         candidate = with_issued_chain(_plan(record, ca), issued)
         now = self._checker.deps.clock.now()
-        verdict = last_resort.refuse_if_expired(self._check(record, current, candidate), issued.chain, current, now)
+        verdict = self._check(record, current, candidate)
         if verdict.blocking:
             issuer = record.ordered.issuer
             is_private_ca = ca is not None and ca.kind is CaKind.PRIVATE
@@ -130,8 +130,8 @@ class OrderAcceptance:
                 needs_pause = isinstance(error, CertificateRejected) and error.ca_at_fault and not is_private_ca
                 self._remember_refusal(current.certificate, issuer, candidate, verdict, needs_pause=needs_pause)
             raise error
-        defects = last_resort.list_certain_defects(verdict, self.get_renewal_state(current))
-        accepted = AcceptedChain(issued=issued, tolerated=verdict.tolerated, certain_defects=defects)
+        defects = last_resort.list_defects(verdict, self.get_renewal_state(current), is_first_version=current is None)
+        accepted = AcceptedChain(issued=issued, tolerated=verdict.tolerated, defects=defects)
         if ca is None or self._checker.deps.ring.get_data_format() < formats.VERSION_CHECK:
             return accepted
         return attrs.evolve(accepted, ca=ca.id, primary_ca=self._find_primary_ca_id(record, current))

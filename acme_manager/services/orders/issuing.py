@@ -156,8 +156,8 @@ class IssuanceService:
             job.set_interim_response(None)
             replaced_state = self.acceptance.get_renewal_state(current)
             stored = await self._store_issued_certificate(order, accepted, change)
-            if accepted.certain_defects:
-                last_resort.publish_defect(self.deps, stored, accepted.certain_defects, replaced_state)
+            if accepted.defects:
+                last_resort.publish_defect(self.deps, stored, accepted.defects, replaced_state)
             log_tolerated_flaws(order.record, accepted)
             self.progress.publish_step(requested.id, IssuanceStep.STORED)
             await self.open_orders.finish_stored_order(order.record)
@@ -310,11 +310,11 @@ class IssuanceService:
         """
         tried = {order.issuer}
         accepted = await self._order_until_accepted(order, tried)
-        if not accepted.certain_defects:
+        if not accepted.defects:
             return accepted
         record = order.record
         if not await self._switch_to_fallback(
-            order, CertificateRejected(accepted.certain_defects[0].reason, ""), tried
+            order, CertificateRejected(accepted.defects[0].reason, ""), tried
         ):
             return accepted
         try:

@@ -41,26 +41,18 @@ def is_last_resort(renewal: RenewalState) -> bool:
     return renewal.forced == _REASON_DEFECTIVE
 
 
-def list_certain_defects(verdict: Verdict, replaced: RenewalState) -> Sequence[Flaw]:
-    """Return the tolerated flaws for which clients reject a candidate. A last resort excuses no repeated flaw."""
-    holds = {Hold.WHILE_CURRENT_WORKS, Hold.NEVER} if is_last_resort(replaced) else {Hold.WHILE_CURRENT_WORKS}
-    return [flaw for flaw in verdict.tolerated if flaw.hold in holds]
+def list_defects(verdict: Verdict, replaced: RenewalState, *, is_first_version: bool) -> Sequence[Flaw]:
+    """Return the tolerated flaws for which clients reject a candidate. A last resort excuses no repeated flaw.
 
-
-def refuse_if_expired(verdict: Verdict, chain: str, current: StoredCertificate | None, now: datetime) -> Verdict:
-    """Return a verdict that does not tolerate an expired leaf, which is useless even as a last resort.
-
-    This server's clock may be ahead, so only a leaf that ends before the current version is refused.
+    A chain that was complete must stay complete. A first version may be from a CA that signs with its root.
     """
-    flaws = [flaw for flaw in verdict.tolerated if flaw.kind is FlawKind.INVALID_CHAIN]
-    if not flaws:
-        return verdict
-    end = x509.load_pem_x509_certificate(chain.encode()).not_valid_after_utc
-    validity = get_validity_period(current.certificate) if current else None
-    if end > now or validity is None or end >= validity.end:
-        return verdict
-    tolerated = [flaw for flaw in verdict.tolerated if flaw not in flaws]
-    return replace(verdict, blocking=[*verdict.blocking, *flaws], tolerated=tolerated)
+    holds = {Hold.WHILE_CURRENT_WORKS, Hold.NEVER} if is_last_resort(replaced) else {Hold.WHILE_CURRENT_WORKS}
+    chain_holds = holds if is_first_version else holds | {Hold.UNTIL_DEADLINE}
+    return [
+        flaw
+        for flaw in verdict.tolerated
+        if flaw.hold in (chain_holds if flaw.kind is FlawKind.INCOMPLETE_CHAIN else holds)
+    ]
 
 
 def publish_defect(deps: NodeDeps, stored: StoredCertificate, defects: Sequence[Flaw], replaced: RenewalState) -> None:

@@ -73,7 +73,7 @@ FLAWED = {
     "same version": ({"chain": CURRENT.chain}, "earlier_version", ALWAYS),
     "earlier version": ({"chain": to_pem(SHORTER, SIGNER.certificate)}, "earlier_version", ALWAYS),
     "longer earlier version": ({"chain": to_pem(LONGER, SIGNER.certificate)}, "earlier_version", UNTIL_DEADLINE),
-    "expired": ({"chain": chain_of(end=NOW - DAY)}, "invalid_chain", WHILE_WORKING),
+    "expired import": ({"ca": None, "chain": chain_of(end=NOW - DAY)}, "invalid_chain", WHILE_WORKING),
     "early": ({"chain": chain_of(start=END + DAY)}, "not_yet_valid", WHILE_WORKING),
     "expired CA": ({"chain": chain_of(signer=make_ca("Old", ROOT, end=NOW - DAY))}, "invalid_chain", WHILE_WORKING),
     "no path to the root": (
@@ -143,6 +143,21 @@ def test_chain_that_is_cut_short_is_held_until_the_deadline():
     current = replace(CURRENT, chain=CURRENT.chain + CROSS_SIGNED)
     assert "'CN=Root' is missing" in check_version(current, GOOD, (), NOW).blocking[0].reason
     assert not check_version(current, GOOD, (), END - DAY).blocking
+
+
+@pytest.mark.parametrize("dates", [{"end": NOW - DAY}, {"start": NOW + DAY}])
+def test_cross_signed_root_counts_only_while_it_is_valid(dates):
+    current = replace(CURRENT, chain=CURRENT.chain + CROSS_SIGNED)
+    invalid = make_ca("Root", make_ca("Old root"), key=ROOT.key, **dates)
+    candidate = replace(GOOD, chain=chain_of() + to_pem(invalid.certificate))
+    assert "'CN=Root' is missing or invalid" in check_version(current, candidate, (), NOW).blocking[0].reason
+    assert not check_version(current, replace(candidate, reaches_trusted_root=True), (), NOW).flaws
+
+
+@pytest.mark.parametrize(("end", "is_refused"), [(END - DAY, True), (END + DAY, False)])
+def test_expired_answer_replaces_an_expired_version_only_if_the_answer_ends_later(end, is_refused):
+    verdict = check_version(CURRENT, replace(GOOD, chain=chain_of(end=end)), (), END + 2 * DAY)
+    assert bool(verdict.blocking) == is_refused
 
 
 def test_client_certificate_never_replaces_a_working_server_certificate():

@@ -20,6 +20,7 @@ SHOP = CertificateId("alice", name="shop")
 STAGING_URL = KNOWN_CAS["letsencrypt-staging"].ca_dir_url
 ROOT = make_ca("Root")
 SIGNER = make_ca("Signer", ROOT)
+_OTHER_SIGNER = make_ca("Other signer", ROOT)
 _START_DAYS = {
     "expired": -100,
     "not yet valid": 10,
@@ -54,12 +55,13 @@ class FaultyCa(MemoryCa):
             case "added name":
                 names = [*names, "admin.example.com"]
         start = self.now() + timedelta(days=_START_DAYS.get(self.fault, 0))
+        signer = _OTHER_SIGNER if "other signer" in self.fault else SIGNER
         builder = x509.CertificateBuilder(
-            SIGNER.certificate.subject, x509.Name([]), public_key, self.next_serial(), start, start + self.lifetime
+            signer.certificate.subject, x509.Name([]), public_key, self.next_serial(), start, start + self.lifetime
         )
         builder = builder.add_extension(x509.SubjectAlternativeName(map(x509.DNSName, names)), critical=True)
-        leaf = builder.sign(SIGNER.key, SHA256())
-        self.chains.append(to_pem(leaf) if self.fault == "no chain" else to_pem(leaf, SIGNER.certificate))
+        leaf = builder.sign(signer.key, SHA256())
+        self.chains.append(to_pem(leaf) if "no chain" in self.fault else to_pem(leaf, signer.certificate))
         return self.chains[-1]
 
 

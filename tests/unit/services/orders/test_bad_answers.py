@@ -64,7 +64,7 @@ async def test_order_waits_for_a_certificate_that_starts_soon(autojump_clock):
             await world.certificates.renew_for_administrator(SHOP)
 
 
-@pytest.mark.parametrize("fault", ["no chain", "not yet valid"])
+@pytest.mark.parametrize("fault", ["no chain", "no chain, other signer", "not yet valid"])
 async def test_last_resort_is_marked_and_retried_with_pauses(autojump_clock, fault):
     async with open_shop(fault) as world:
         await replace_key(world)
