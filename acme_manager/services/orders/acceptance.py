@@ -53,6 +53,8 @@ class AcceptedChain:
 class _Refusal:
     """The last of `count` candidates from one issuer that were refused as the successor of a version."""
 
+    requested: Certificate
+    operation_ids: tuple[str, ...]
     candidate: Candidate
     flaws: Sequence[Flaw]
     count: int
@@ -128,7 +130,7 @@ class OrderAcceptance:
             error = build_refusal_error(verdict, message, issued.chain, now, is_private_ca=is_private_ca)
             if current is not None:
                 needs_pause = isinstance(error, CertificateRejected) and error.ca_at_fault and not is_private_ca
-                self._remember_refusal(current.certificate, issuer, candidate, verdict, needs_pause=needs_pause)
+                self._remember_refusal(current.certificate, record, candidate, verdict, needs_pause=needs_pause)
             raise error
         defects = last_resort.list_defects(verdict, self.get_renewal_state(current), is_first_version=current is None)
         accepted = AcceptedChain(issued=issued, tolerated=verdict.tolerated, defects=defects)
@@ -155,8 +157,7 @@ class OrderAcceptance:
         )
 
     def _is_edit_or_bulk_work(self, current: Certificate, requested: Certificate) -> bool:
-        # Agents and ACME clients renew by sending a new CSR, which is not an edit.
-        if set(changes.fields_requiring_reissue(current, requested)) - {"csr"}:
+        if _is_edit(current, requested):
             return True
         state = self._checker.deps.state
         renewal = state.get_renewal_state(current)
@@ -177,14 +178,23 @@ class OrderAcceptance:
         return self._refusals.get((certificate.key, certificate.fingerprint), {})
 
     def _remember_refusal(
-        self, current: Certificate, issuer: str, candidate: Candidate, verdict: Verdict, *, needs_pause: bool
+        self, current: Certificate, record: OrderRecord, candidate: Candidate, verdict: Verdict, *, needs_pause: bool
     ) -> None:
+        issuer = record.ordered.issuer
         refusals = self._refusals.setdefault((current.key, current.fingerprint), {})
         count = refusals[issuer].count + 1 if issuer in refusals else 1
         now = self._checker.deps.clock.now()
-        pause = last_resort.compute_order_pause(current, count, now) if needs_pause else timedelta()
+        # A person who has repaired the CA may repeat an edit or bulk work once without a pause.
+        counted = count - 1 if self._is_edit_or_bulk_work(current, record.certificate) else count
+        pause = last_resort.compute_order_pause(current, counted, now) if needs_pause and counted else timedelta()
         refusals[issuer] = _Refusal(
-            candidate=candidate, flaws=verdict.blocking, count=count, at=now, paused_until=now + pause
+            requested=record.certificate,
+            operation_ids=record.applied_operation_ids,
+            candidate=candidate,
+            flaws=verdict.blocking,
+            count=count,
+            at=now,
+            paused_until=now + pause,
         )
         if len(self._refusals) > _MAX_REMEMBERED_REFUSALS:
             del self._refusals[next(iter(self._refusals))]
@@ -200,12 +210,19 @@ class OrderAcceptance:
             return
         has_same_ca = refusal.candidate.ca == self._checker.find_configured_ca(issuer)
         is_same_order = has_same_ca and refusal.candidate.names == record.certificate.identifiers
-        if not is_same_order or self._is_edit_or_bulk_work(current.certificate, record.certificate):
+        has_new_operation = not set(record.applied_operation_ids).issubset(refusal.operation_ids)
+        is_new_work = has_new_operation and self._is_edit_or_bulk_work(current.certificate, record.certificate)
+        if not is_same_order or is_new_work or _is_edit(refusal.requested, record.certificate):
             return
         verdict = self._check(record, current, refusal.candidate)
         if verdict.blocking and verdict.current_works:
-            pause = f"Automatic orders pause until {format_utc_time(refusal.paused_until)}"
+            pause = f"Automatic orders pause until {format_utc_time(refusal.paused_until)}, or until a manual renewal"
             raise CertificateRejected(f"issuer '{issuer}': {_describe_refusal(verdict)}. {pause}", "")
+
+
+def _is_edit(before: Certificate, requested: Certificate) -> bool:
+    # Agents and ACME clients renew by sending a new CSR, which is not an edit.
+    return bool(set(changes.fields_requiring_reissue(before, requested)) - {"csr"})
 
 
 def _plan(record: OrderRecord, ca: IssuingCa | None) -> Candidate:

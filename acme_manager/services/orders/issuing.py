@@ -313,9 +313,7 @@ class IssuanceService:
         if not accepted.defects:
             return accepted
         record = order.record
-        if not await self._switch_to_fallback(
-            order, CertificateRejected(accepted.defects[0].reason, ""), tried
-        ):
+        if not await self._switch_to_fallback(order, CertificateRejected(accepted.defects[0].reason, ""), tried):
             return accepted
         try:
             replacement = await self._order_until_accepted(order, tried)

@@ -56,6 +56,35 @@ async def test_refused_certificates_do_not_use_up_the_limits_of_the_ca(autojump_
         assert (await world.certificates.renew(SHOP, "due")).ca_issuer
 
 
+async def test_repeated_edit_pauses_until_a_manual_renewal():
+    async with open_world(ca=FaultyCa()) as world:
+        await world.certificates.request(ALICE, shop_params())
+        world.ca.fault = "no chain"
+        edit = shop_params(san="www.example.com,new.example.com")
+        for _ in range(4):
+            with pytest.raises(CertificateRejected, match="chain is incomplete"):
+                await world.certificates.update(ALICE, edit)
+        assert len(world.ca.placed) == 1 + 2
+        world.ca.fault = ""
+        await world.certificates.renew_for_administrator(SHOP)
+        await world.certificates.update(ALICE, edit)
+        assert "new.example.com" in world.state.certificates.get(SHOP.key).san
+
+
+async def test_bulk_renewal_pauses_after_refused_certificates(autojump_clock):
+    async with open_renewing(ca=FaultyCa()) as renewing, run_in_background(renewing.run):
+        world = renewing.world
+        await world.certificates.request(ALICE, shop_params())
+        await trio.sleep(1)
+        world.ca.fault = "no chain"
+        await world.operations.start_operation(BulkOperationKind.RENEW, OperationParams(all=True), "admin")
+        await trio.sleep(DAY / 25)
+        assert len(world.ca.placed) == 1 + 2
+        world.ca.fault = ""
+        await trio.sleep(DAY / 6)
+        assert world.state.certificates.get(SHOP.key).renewal_count == 1
+
+
 async def test_confirmation_covers_only_the_flaw_that_was_reported():
     async with open_world(ca=FaultyCa()) as world:
         await world.certificates.request(ALICE, shop_params())
