@@ -64,7 +64,7 @@ class VersionChecker:
             certificate=current.certificate,
             chain=f"{current.cert}\n{current.ca_issuer}".strip(),
             ca=self.find_ca_to_compare(current, candidate.ca.issuer) if candidate.ca else None,
-            is_withdrawn=revoke is RevocationReason.keyCompromise or self._is_withdrawn(current),
+            is_withdrawn=revoke is RevocationReason.keyCompromise or self.is_withdrawn(current),
         )
         return check_version(version, candidate, self._list_names_in_use(current, candidate), now, accepted)
 
@@ -144,7 +144,8 @@ class VersionChecker:
     def _has_compromised_key(self, current: StoredCertificate) -> bool:
         return self._is_key_compromised(_hash_key(current), current)
 
-    def _is_withdrawn(self, current: StoredCertificate) -> bool:
+    def is_withdrawn(self, current: StoredCertificate) -> bool:
+        """Return whether a version is revoked or untrusted, or has a compromised key."""
         certificate = current.certificate
         renewal = self.deps.state.get_renewal_state(certificate)
         return (

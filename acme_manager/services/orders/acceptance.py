@@ -12,7 +12,7 @@ from msgspec.structs import replace
 from acme_manager.domain.certificates.certificate import Certificate, StoredCertificate
 from acme_manager.domain.certificates.keys import encode_public_key_info, load_der_csr
 from acme_manager.domain.cluster import formats
-from acme_manager.domain.renewal.plan import EMPTY_RENEWAL_STATE, RenewalState
+from acme_manager.domain.renewal.plan import EMPTY_RENEWAL_STATE, RenewalState, get_validity_period
 from acme_manager.domain.times import format_utc_time
 from acme_manager.domain.versions.model import TRUST_FLAWS, CaKind, Candidate, Flaw, FlawKind, Hold, IssuingCa, Verdict
 from acme_manager.errors import (
@@ -98,6 +98,14 @@ class OrderAcceptance:
     def get_renewal_state(self, current: StoredCertificate | None) -> RenewalState:
         """Return the renewal state of the version that an order replaces."""
         return self._checker.deps.state.get_renewal_state(current.certificate) if current else EMPTY_RENEWAL_STATE
+
+    def is_replacement_urgent(self, current: StoredCertificate | None) -> bool:
+        """Return whether the version that an order replaces is withdrawn or expired."""
+        if current is None:
+            return False
+        validity = get_validity_period(current.certificate)
+        is_expired = validity is not None and validity.end <= self._checker.deps.clock.now()
+        return is_expired or self._checker.is_withdrawn(current)
 
     def check_before_order(self, record: OrderRecord, current: StoredCertificate | None) -> None:
         """Raise OrderHeld if the order's certificate would be refused, or InvalidRequest for a compromised key.

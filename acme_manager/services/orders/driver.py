@@ -60,6 +60,7 @@ _SHORT_WAIT_SECONDS = 10.0  # callers wait at most this long if the CA asks for 
 _FINAL_POLL_MARGIN_SECONDS = 1.0  # reserved for one last poll before the callers' deadline
 _DEFAULT_RETRY_SECONDS = 5.0  # after a request without a response
 _MAX_CA_SILENCE_SECONDS = 3600.0  # maximum poll interval, and maximum time without a usable response
+_MAX_URGENT_WAIT_SECONDS = 600.0  # for a certificate, if a fallback CA can replace a revoked or expired version
 # How long an order waits for a disconnected ACME client, and how often it checks.
 _CLIENT_RECONNECT_TIMEOUT_SECONDS = 3600.0
 _CLIENT_POLL_SECONDS = 0.25
@@ -194,7 +195,8 @@ class ActiveOrder:
         Raises IssuerUnavailable if a fallback CA should take over from a CA that validates too slowly.
         """
         config = self.settings.issuers.get(self.issuer)
-        if self._stage == _STAGE_VALIDATING and not self._in_background and config is not None and config.fallback:
+        has_fallback = config is not None and bool(config.fallback)
+        if self._stage == _STAGE_VALIDATING and not self._in_background and has_fallback:
             raise OrderStalled(
                 f"issuer '{self.issuer}': the order is taking too long: {self._stage}", next_poll_seconds
             )
@@ -210,6 +212,9 @@ class ActiveOrder:
                 next_look=next_poll_seconds,
             )
             await self._slot.aclose()
+        can_fail_over = has_fallback and self.record.fallback_request is None and self._stage != _STAGE_PRESENTING
+        if can_fail_over and self.acceptance.is_replacement_urgent(self.current):
+            self._background_deadline = min(self._background_deadline, trio.current_time() + _MAX_URGENT_WAIT_SECONDS)
         self._timeout_scope.deadline = self._background_deadline
         self._send_interim_response(next_poll_seconds)
 

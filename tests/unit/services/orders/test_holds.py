@@ -14,7 +14,7 @@ from acme_manager.domain.certificates.certificate import stored_certificate_to_j
 from acme_manager.domain.cluster import formats
 from acme_manager.domain.hosts.host_report import AgentHostReport, InstalledCertificate
 from acme_manager.domain.request_bodies import OperationParams
-from acme_manager.errors import CertificateRejected, IssuanceTimedOut, OrderHeld
+from acme_manager.errors import CertificateRejected, IssuanceTimedOut, IssuerUnavailable, OrderHeld, OrderInProgress
 from acme_manager.services.issuers.ca_identity import identify_ca
 from acme_manager.util.concurrency import run_in_background
 from tests.unit.services.certificates.helpers import csr_for
@@ -146,6 +146,22 @@ async def test_fallback_is_preferred_to_a_bad_chain_and_a_bad_chain_to_a_leaked_
         second.fault = fallback_fault
         assert (await world.certificates.renew(SHOP, "due")).certificate.actual_issuer == issuer
         assert not world.issuing.open_orders.records
+
+
+@pytest.mark.parametrize(("is_leaked", "issuer"), [(False, "test"), (True, "second")])
+async def test_stuck_order_fails_over_early_only_if_it_is_urgent(autojump_clock, monkeypatch, is_leaked, issuer):
+    async def fail_download(*_):
+        raise IssuerUnavailable("no ACME response", 60)
+
+    async with open_world(ca=FaultyCa(), fallback={"second": FaultyCa()}) as world:
+        first = await world.certificates.request(ALICE, shop_params())
+        if is_leaked:
+            world.issuing.version_checker.revoked.record_leaked_key(first)
+        monkeypatch.setattr(world.ca, "download_certificate", fail_download)
+        with pytest.raises(OrderInProgress):
+            await world.certificates.renew_for_administrator(SHOP)
+        await trio.sleep(15 * 60)
+        assert world.state.certificates.get(SHOP.key).actual_issuer == issuer
 
 
 async def test_saving_a_stored_issuer_accepts_its_ca():
