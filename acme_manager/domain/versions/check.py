@@ -117,7 +117,8 @@ def _find_flaws(
     current: CurrentVersion | None, candidate: Candidate, names_in_use: Collection[str], now: datetime
 ) -> Iterator[Flaw]:
     if candidate.is_key_compromised:
-        reason = "the key is compromised and can't be used again, so the certificate needs a CSR for another key"
+        # Agents recognize "create another key", and replace their key.
+        reason = "the key is compromised and can't be used again: create another key and send a new CSR for it"
         yield Flaw(FlawKind.COMPROMISED_KEY, Hold.ALWAYS, reason)
     names = candidate.names
     if candidate.chain is not None:

@@ -10,6 +10,7 @@ from pathlib import Path
 
 import trio
 
+from acme_manager.agent.server.key_refusal import is_key_rejection_problem
 from scripts.manual import blocks
 from tests.integration.issuance.recovery import back_up, lose_everything_and_restore, run_agent
 from tests.integration.site import case, csr_for, eventually
@@ -75,7 +76,7 @@ async def after_the_restore(site: MutualTls, clients: list[ClientCertificate], f
             (await admin.post("/api/v1/certificate?owner=alice", json=new_host)).raise_for_status()
             assert held[0] in (await admin.get("/api/v1/alerts?q=review")).text
             (await admin.post("/api/v1/restore-review/complete")).raise_for_status()
-        assert "keyCompromise" in (await site.api.post("/api/v1/certificate/renew", json=name)).text
+        assert is_key_rejection_problem((await site.api.post("/api/v1/certificate/renew", json=name)).json())
         with_stolen_key = {**with_new_key, "csr": stolen_csr}
         assert "keyCompromise" in (await site.api.post("/api/v1/certificate", json=with_stolen_key)).text
         (await site.api.post("/api/v1/certificate", json=with_new_key)).raise_for_status()
@@ -178,7 +179,7 @@ async def test_holds_apply_to_certificates_that_were_renewed_or_deleted_and_prev
         transfer = await admin.post("/api/v1/operations/transfer", json={"names": ["renewed"], "to": "other"})
         assert "is on hold" in transfer.text
         (await admin.post("/api/v1/restore-review/complete")).raise_for_status()
-        assert "keyCompromise" in (await site.api.post("/api/v1/certificate/renew", json=renewed)).text
+        assert is_key_rejection_problem((await site.api.post("/api/v1/certificate/renew", json=renewed)).json())
         (await site.api.post("/api/v1/certificate/renew", json=superseded)).raise_for_status()
 
 
