@@ -1,16 +1,17 @@
 """Parses HAProxy's configuration, and finds its TLS sites.
 
 HAProxy has no list of a site's names. The names are those in the rules of a frontend, and the SNI filters of
-its certificate lists.
+its certificate lists. A rule for a part of a name stands for the matching names in the certificates of a `bind`.
 """
 
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from itertools import pairwise, takewhile
 from pathlib import Path
 
+import msgspec
 from msgspec.structs import replace
 
 from acme_manager.domain.hosts.verification import is_name_covered
@@ -39,6 +40,28 @@ _MAP_FILE = re.compile(r",map(?:_str|_dom)?\(([^,)]+)")
 _TCP_ADDRESS = re.compile(r"(?:(?:ipv|tcp)([46]?)@)?([^@/]*):(\d+)(?:-\d+)?")
 _CRT_LIST_OPTIONS = re.compile(r"\[[^][]*\]")
 _COMPANION_EXTENSIONS = frozenset({".key", ".issuer", ".ocsp", ".sctl"})
+_PARTIAL_MATCHERS: Mapping[str, Callable[[str, str], bool]] = {
+    "beg": str.startswith,
+    "end": str.endswith,
+    "sub": lambda name, pattern: pattern in name,
+    "dom": lambda name, pattern: f".{pattern.strip('.')}." in f".{name}.",
+}
+
+
+class _HostRule(msgspec.Struct, frozen=True):
+    """A comparison of the Host header or the SNI with a pattern, by one of HAProxy's match methods."""
+
+    method: str
+    pattern: str
+
+    @property
+    def name(self) -> str:
+        """The host name or wildcard that the rule stands for, or else the pattern with a leading `~`."""
+        if self.method == "end" and self.pattern.startswith("."):
+            return f"*{self.pattern}"
+        if self.method == "str" or (self.method in {"dom", "beg", "end"} and "." in self.pattern.strip(".")):
+            return self.pattern
+        return f"~{self.pattern}"
 
 
 def parse_haproxy_config(text: str, path: Path) -> Sequence[Directive]:
@@ -80,10 +103,11 @@ def read_haproxy_sites(
         binds = [line for line in lines if line.name == "bind" and "ssl" in line.words[2:]]
         if not binds or section.name not in {"frontend", "listen"}:
             continue
-        routed_names = frozenset(_list_routed_names(files, lines, folder))
+        rules = set(_list_host_rules(files, lines, folder))
+        routed_names = frozenset(rule.name for rule in rules)
         bind_sites = [_read_bind(files, bind, folder, certificate_folder) for bind in binds]
         for site, names in zip(bind_sites, _divide_routed_names(files, bind_sites, routed_names), strict=True):
-            sites.append(replace(site, names=site.names | names))
+            sites.append(replace(site, names=site.names | names | _find_partly_matched_names(files, site, rules)))
     return sites
 
 
@@ -134,6 +158,15 @@ def _divide_routed_names(files: ConfigFiles, sites: Sequence[Site], names: froze
 def _find_covered_names(files: ConfigFiles, site: Site, names: Iterable[str]) -> frozenset[str]:
     certificate_names = {name for _, leaf in read_site_leaves(files, [site]) for name in leaf.names}
     return frozenset(name for name in names if is_name_covered(certificate_names, name))
+
+
+def _find_partly_matched_names(files: ConfigFiles, site: Site, rules: Iterable[_HostRule]) -> set[str]:
+    """Return the host names in a site's certificates that match a rule for a part of a name."""
+    partial_rules = [rule for rule in rules if rule.method in _PARTIAL_MATCHERS and rule.name.startswith("~")]
+    if not partial_rules:
+        return set()
+    names = {name for _, leaf in read_site_leaves(files, [site]) for name in leaf.names if not name.startswith("*")}
+    return {name for name in names for rule in partial_rules if _PARTIAL_MATCHERS[rule.method](name, rule.pattern)}
 
 
 def expand_crt_path(files: ConfigFiles, path: Path) -> Sequence[Path]:
@@ -191,8 +224,8 @@ def _list_certificate_entries(files: ConfigFiles, bind: Directive, folder: Path)
             yield from (line.words for line in parse_lines(text, folder / value))
 
 
-def _list_routed_names(files: ConfigFiles, lines: Sequence[Directive], folder: Path) -> Iterator[str]:
-    """Yield the names that rules compare with the Host header or the SNI. Partial matches begin with `~`."""
+def _list_host_rules(files: ConfigFiles, lines: Sequence[Directive], folder: Path) -> Iterator[_HostRule]:
+    """Yield the rules that compare the Host header or the SNI."""
     for line in lines:
         words = iter(line.words)
         for word in words:
@@ -201,13 +234,13 @@ def _list_routed_names(files: ConfigFiles, lines: Sequence[Directive], folder: P
                 continue
             map_file = _MAP_FILE.search(word)
             if map_file:
-                yield from _read_name_list(files, folder / map_file[1])
+                yield from (_HostRule("str", name) for name in _read_name_list(files, folder / map_file[1]))
             elif not word.startswith("%"):
                 arguments = takewhile(lambda argument: argument != "}", words)
-                yield from _list_acl_patterns(files, arguments, fetch[1] or fetch[2] or "str", folder)
+                yield from _list_acl_rules(files, arguments, fetch[1] or fetch[2] or "str", folder)
 
 
-def _list_acl_patterns(files: ConfigFiles, arguments: Iterator[str], method: str, folder: Path) -> Iterator[str]:
+def _list_acl_rules(files: ConfigFiles, arguments: Iterator[str], method: str, folder: Path) -> Iterator[_HostRule]:
     patterns: list[str] = []
     for argument in arguments:
         if argument == "-m":
@@ -216,13 +249,8 @@ def _list_acl_patterns(files: ConfigFiles, arguments: Iterator[str], method: str
             patterns += _read_name_list(files, folder / next(arguments, ""))
         elif not argument.startswith("-"):
             patterns.append(_normalize_host_header(argument))
-    for pattern in patterns:
-        if method == "end" and pattern.startswith("."):
-            yield f"*{pattern}"
-        elif method == "str" or (method in {"dom", "beg", "end"} and "." in pattern.strip(".")):
-            yield pattern
-        elif method in {"dom", "beg", "end", "sub", "reg"}:
-            yield f"~{pattern}"
+    if method in {"str", "reg", *_PARTIAL_MATCHERS}:
+        yield from (_HostRule(method, pattern) for pattern in patterns)
 
 
 def _read_name_list(files: ConfigFiles, path: Path) -> list[str]:

@@ -146,3 +146,20 @@ def test_only_a_haproxy_bind_with_its_own_names_need_not_serve_all_names(
     sites = read_haproxy_sites(write_files(tmp_path, main=main), [MAIN])
     assert "www.a.test" in sites[0].names
     assert sites[1].names == names
+
+
+@pytest.mark.parametrize(
+    ("rule", "names"),
+    [
+        ("hdr_beg(host) -i shop.", {"~shop.", "shop.a.test"}),
+        ("hdr(host) -m dom shop", {"~shop", "shop.a.test"}),
+        ("hdr_sub(host) shop", {"~shop", "shop.a.test", "myshop.a.test"}),
+        ("hdr_beg(host) blog.", {"~blog."}),
+    ],
+)
+def test_partial_haproxy_rule_selects_names_of_the_certificates(tmp_path: Path, rule: str, names: set[str]) -> None:
+    certificate = trustme.CA().issue_cert("shop.a.test", "myshop.a.test", "*.shop.a.test")
+    certificate.private_key_and_cert_chain_pem.write_to_path(tmp_path / "a")
+    files = write_files(tmp_path, main=f"frontend web\nbind :443 ssl crt a\nacl known {rule}")
+    (site,) = read_haproxy_sites(files, [MAIN])
+    assert site.names == names
