@@ -149,8 +149,8 @@ class AgentMetrics:
         )
         self.served = served_gauges(
             "local_certificate_served",
-            "1 if services were verified to serve the installed certificate, 0 if not; absent if verification was "
-            "not possible",
+            "1 if services were verified to serve the installed certificate with its chain, 0 if not; absent if "
+            "verification was not possible",
             "1 if the agent could not verify which certificate is served",
         )
         self.destinations = served_gauges(

@@ -36,6 +36,9 @@ _SECTIONS = frozenset(
     | {"cache", "ring", "log-forward", "http-errors", "fcgi-app", "crt-store", "acme", "traces"}
 )
 _HOST_FETCH = re.compile(r"(?:%\[)?(?:(?:req\.)?f?hdr(?:_(\w+))?\(host\)|ssl_fc_sni(?:_(\w+))?)(?:,|$)", re.IGNORECASE)
+_HOST_NORMALIZER = re.compile(r",(?:lower|host_only|field\(1,:\))")
+_SET_VARIABLE = re.compile(r"set-var\(([\w.]+)[,)]")
+_VARIABLE_FETCH = re.compile(r"\bvar\(([\w.]+)\)")
 _MAP_FILE = re.compile(r",map(?:_str|_dom)?\(([^,)]+)")
 _TCP_ADDRESS = re.compile(r"(?:(?:ipv|tcp)([46]?)@)?([^@/]*):(\d+)(?:-\d+)?")
 _CRT_LIST_OPTIONS = re.compile(r"\[[^][]*\]")
@@ -225,9 +228,14 @@ def _list_certificate_entries(files: ConfigFiles, bind: Directive, folder: Path)
 
 
 def _list_host_rules(files: ConfigFiles, lines: Sequence[Directive], folder: Path) -> Iterator[_HostRule]:
-    """Yield the rules that compare the Host header or the SNI."""
+    """Yield the rules that compare the Host header or the SNI, also through a variable."""
+    host_variables = _find_host_variables(lines)
+
+    def resolve_variable(reference: re.Match[str]) -> str:
+        return "hdr(host)" if reference[1] in host_variables else reference[0]
+
     for line in lines:
-        words = iter(line.words)
+        words = (_VARIABLE_FETCH.sub(resolve_variable, word) for word in line.words)
         for word in words:
             fetch = _HOST_FETCH.match(word)
             if not fetch:
@@ -238,6 +246,17 @@ def _list_host_rules(files: ConfigFiles, lines: Sequence[Directive], folder: Pat
             elif not word.startswith("%"):
                 arguments = takewhile(lambda argument: argument != "}", words)
                 yield from _list_acl_rules(files, arguments, fetch[1] or fetch[2] or "str", folder)
+
+
+def _find_host_variables(lines: Sequence[Directive]) -> set[str]:
+    """Return the variables that `set-var` fills with the requested host name."""
+    variables = set()
+    for line in lines:
+        for action, expression in pairwise(line.words):
+            assignment = _SET_VARIABLE.match(action)
+            if assignment and _HOST_FETCH.fullmatch(_HOST_NORMALIZER.sub("", expression)):
+                variables.add(assignment[1])
+    return variables
 
 
 def _list_acl_rules(files: ConfigFiles, arguments: Iterator[str], method: str, folder: Path) -> Iterator[_HostRule]:

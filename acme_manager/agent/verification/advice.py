@@ -45,7 +45,7 @@ async def combine_observations_into_result(
     if messages[GapKind.REFUSED]:
         results.append(TlsProbeResult(ok=False, message="; ".join(messages[GapKind.REFUSED])))
     if faults:
-        results.append(await _combine_faults(faults, installed))
+        results.append(await _combine_faults(faults, current, installed))
     if current:
         results.append(_combine_successes(current, installed, now))
     if messages[GapKind.UNVERIFIED]:
@@ -76,12 +76,22 @@ def _combine_successes(
     )
 
 
-async def _combine_faults(faults: Sequence[ServedCertificateObservation], installed: LeafCertificate) -> TlsProbeResult:
-    """Return the first fault, with one message for each faulty service."""
+async def _combine_faults(
+    faults: Sequence[ServedCertificateObservation],
+    current: Sequence[ServedCertificateObservation],
+    installed: LeafCertificate,
+) -> TlsProbeResult:
+    """Return the first fault, with one message for each faulty service. The address is named if another one works."""
     by_service: dict[object, ServedCertificateObservation] = {}
     for fault in faults:
         by_service.setdefault(fault.listener.shared_by or str(fault.listener), fault)
-    messages = [await _describe_wrong_served_certificate(fault, installed) for fault in by_service.values()]
+    messages = []
+    for fault in by_service.values():
+        message = await _describe_wrong_served_certificate(fault, installed)
+        working = {other.listener for other in current if other.name == fault.name} - {fault.listener}
+        if str(fault.listener) in map(str, working) and not fault.is_shadowed:
+            message += f" (seen at {fault.listener.place()})"
+        messages.append(message)
     first = faults[0]
     return TlsProbeResult(
         ok=False,

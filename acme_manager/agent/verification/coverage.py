@@ -72,6 +72,9 @@ def _find_gaps_for_patterns(
     advice = f"configure the site in {site.block.path} to use the files in certificate_dir, and reload the service"
     wildcards = {wildcard for leaf in leaves for wildcard in leaf.wildcards}
     wildcards.update(filter(None, map(_find_wildcard_for_pattern, patterns)))
+    for pattern in patterns:
+        if pattern.endswith(".*") and not pattern.startswith("~"):
+            wildcards |= _find_wildcards_for_prefix(pattern.removesuffix("*"), leaves, installed)
     for wildcard in sorted(wildcards):
         related = [leaf for leaf in leaves if wildcard in map(get_covering_wildcard, leaf.names)]
         is_probed = wildcard in map(get_covering_wildcard, hostnames)
@@ -91,6 +94,16 @@ def _find_wildcard_for_pattern(pattern: str) -> str:
     labels = pattern.replace("[.]", ".").replace("\\", "").rstrip("$)").split(".")
     literal_labels = list(takewhile(lambda label: label.replace("-", "").isalnum(), reversed(labels)))
     return ".".join(["*", *reversed(literal_labels)]) if literal_labels else ""
+
+
+def _find_wildcards_for_prefix(
+    prefix: str, leaves: Sequence[LeafCertificate], installed: InstalledCertificateIndex
+) -> set[str]:
+    """Return the wildcards that concern a site such as `shop.*`: all, if its certificates fit no such name."""
+    fitting = {name for leaf in leaves for name in leaf.names if name.startswith((prefix, "*."))}
+    if fitting:
+        return set(map(get_covering_wildcard, fitting))
+    return {wildcard for leaf in installed.leaves.values() for wildcard in leaf.wildcards}
 
 
 def find_unanswered_names(
@@ -131,12 +144,13 @@ def find_unrequested_names(
     names_by_identity = defaultdict(set)
     for observation in observations:
         names_by_identity[observation.identity].add(observation.name)
+    served = {observation.identity for observation in observations if observation.is_current}
     for identity, names in names_by_identity.items():
         if sites.config and sites.config.error:
             yield CoverageGap(identity, GapKind.UNVERIFIED, _describe_unreadable_config(listener, sites.config))
             continue
         unknown_sites = describe_unknown_sites(listener, installed.leaves[identity], names, sites.names)
-        if unknown_sites and probes.is_web_port:
+        if unknown_sites and probes.is_web_port and identity in served:
             yield CoverageGap(identity, GapKind.NOTE, unknown_sites)
         skipped = [name for name in installed.hostnames[identity] if name not in probes.responses]
         if skipped:

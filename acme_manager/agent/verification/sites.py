@@ -34,6 +34,11 @@ class PortSites:
     other_addresses: set[str] = attrs.field(factory=set)  # local addresses that lead to the same sites
     shadowed_names: set[str] = attrs.field(factory=set)  # of sites for any address, which this address's sites hide
 
+    @property
+    def is_without_tls_site(self) -> bool:
+        """True if a web server listens here, and its configuration has no TLS site for this address."""
+        return self.config is not None and not (self.config.error or self.has_tls)
+
 
 @attrs.frozen
 class UnreachableSite:

@@ -61,6 +61,9 @@ _HOST_TIMEOUT_SECONDS = 60.0  # for all services of this host
 _FILES_TIMEOUT_SECONDS = 10.0
 _CHANGE_POLL_INTERVAL_SECONDS = 60.0
 _MAX_CONCURRENT_CHECKS = 8
+_MOVED_SITE_ADVICE = (
+    "No HTTPS site has this address: if the site has moved, update `check` in the agent's configuration"
+)
 
 ObservationsByIdentity = Mapping[str, Sequence[ServedCertificateObservation]]
 _Evidence = defaultdict[str, CertificateEvidence]  # by identity; each step of a verification updates it
@@ -84,6 +87,9 @@ class DeploymentVerificationResult(msgspec.Struct, frozen=True, kw_only=True):
             checked = results.get(identity, result)
             # Of equally bad results, the first is chosen. Only the host's result names the misconfigured service.
             is_misconfigured = result.status is ServedNameStatus.FOREIGN or result.lacks_chain
+            has_same_fault = result.is_failure and result.serial and result.serial == checked.serial
+            if has_same_fault and checked is not result and not is_misconfigured:
+                checked = replace(checked, message=f"{checked.message}; {result.message}")
             results[identity] = select_worst_probe_result([result, checked] if is_misconfigured else [checked, result])
         for identity in self.skipped.keys() & results.keys():
             results[identity] = replace(results[identity], notes=(*results[identity].notes, *self.skipped[identity]))
@@ -338,6 +344,8 @@ class DeploymentVerifier:
                     current_names = (await self.prober.find_sites()).get_sites_at(target).names
                     if current_names != site_names:
                         result = await verify(target, site_names=current_names)
+                if result.is_failure and not result.serial and local_sites.is_without_tls_site:
+                    return replace(result, message=f"{result.message}. {_MOVED_SITE_ADVICE}")
                 if local_sites.has_tls and common.verify:  # the host's result lists the gaps of this port
                     return replace(result, notes=())
                 return result
@@ -482,7 +490,11 @@ class DeploymentVerifier:
             if certificate.identity in self._identities_with_metric:
                 result = results.get(certificate.identity, make_unverified_result(""))
                 self._metrics.served.set_verification_result(
-                    certificate.issuer, certificate.name, certificate.domain, unverified=result.unverified, ok=result.ok
+                    certificate.issuer,
+                    certificate.name,
+                    certificate.domain,
+                    unverified=result.unverified,
+                    ok=result.ok and not result.lacks_chain,
                 )
         self._metrics.served.remove_stale_series()
 

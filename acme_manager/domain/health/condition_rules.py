@@ -478,8 +478,11 @@ def _build_healthy_condition(inputs: ConditionInputs, _now: datetime) -> Certifi
     if inputs.is_renewed_manually:
         renewal_note = "It was imported, so its owner is reminded to renew it."
     if inputs.is_deployment_verified:
+        deployment = "The certificate is deployed."
+        if inputs.hosts_without_chain:
+            deployment = "The certificate is deployed, but is served without a valid intermediate CA certificate."
         return CertificateCondition(
-            code=ConditionCode.FINE, severity=Severity.GOOD, sentence=f"The certificate is deployed. {renewal_note}"
+            code=ConditionCode.FINE, severity=Severity.GOOD, sentence=f"{deployment} {renewal_note}"
         )
     if inputs.endpoint_evidence in _ENDPOINT_GAPS:
         gap, advice = _ENDPOINT_GAPS[inputs.endpoint_evidence]
@@ -488,7 +491,7 @@ def _build_healthy_condition(inputs: ConditionInputs, _now: datetime) -> Certifi
         )
     if inputs.has_acme_client:  # agents report only the certificates that they manage
         return CertificateCondition(code=ConditionCode.UNSEEN, severity=Severity.QUIET, sentence=renewal_note)
-    sentence = f"No agent has verified in the last 24 hours that the certificate is being served. {renewal_note}"
+    sentence = f"No agent currently confirms that the certificate is being served. {renewal_note}"
     return CertificateCondition(
         code=ConditionCode.UNSEEN, severity=Severity.QUIET, sentence=sentence, advice=_VERIFY_DEPLOYMENT_ADVICE
     )

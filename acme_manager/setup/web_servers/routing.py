@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping, Sequence
+import re
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from pathlib import Path
 
 import msgspec
@@ -13,6 +14,7 @@ from acme_manager.web_config.model import ANY_ADDRESS, ANY_IPV4_ADDRESS, ANY_IPV
 
 Address = tuple[str, int]
 ANY_HOSTS = frozenset({ANY_ADDRESS, ANY_IPV4_ADDRESS, ANY_IPV6_ADDRESS})
+_PREFIX_PATTERN = re.compile(r"[\w-]+\.\*")
 UNKNOWN_NAME = ""
 """Stands for all names that no site and no certificate has, and for clients without SNI."""
 
@@ -38,13 +40,14 @@ class NameOutcome(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def compare_listeners(
-    before: Mapping[Address, Listener], after: Mapping[Address, Listener], new_names: Iterable[str]
+    before: Mapping[Address, Listener], after: Mapping[Address, Listener], new_names: Collection[str]
 ) -> Sequence[NameOutcome]:
     """Return the outcome for every known name at every address."""
     outcomes = []
     for address, listener in after.items():
         previous = _find_listener(before, address)
-        for name in sorted({*listener.names, *previous.names, *new_names, UNKNOWN_NAME}):
+        completed = _complete_prefix_patterns(listener.names, new_names)
+        for name in sorted({*listener.names, *previous.names, *new_names, *completed, UNKNOWN_NAME}):
             outcome = NameOutcome(
                 name=name,
                 address=address,
@@ -53,6 +56,12 @@ def compare_listeners(
             )
             outcomes.append(outcome)
     return outcomes
+
+
+def _complete_prefix_patterns(site_names: Iterable[str], new_names: Iterable[str]) -> set[str]:
+    """Return the names that match both a site such as `mail.*` and a wildcard of the new certificate."""
+    labels = [name.removesuffix(".*") for name in site_names if _PREFIX_PATTERN.fullmatch(name)]
+    return {name.replace("*", label) for name in new_names if name.startswith("*.") for label in labels}
 
 
 def _find_listener(listeners: Mapping[Address, Listener], address: Address) -> Listener:

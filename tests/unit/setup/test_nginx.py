@@ -9,6 +9,7 @@ import pytest
 from acme_manager.setup.web_servers import nginx
 from acme_manager.setup.web_servers.change import WebServerRefused
 from acme_manager.setup.web_servers.key_types import NewCertificate
+from acme_manager.setup.web_servers.routing import format_outcome_notes
 from acme_manager.web_config.model import WebConfigUnreadable
 from tests.unit.setup.nginx_site import use_nginx_site
 
@@ -110,3 +111,13 @@ def test_second_certificate_does_not_displace_the_first(change, monkeypatch: pyt
     shared = "server { listen 443 ssl; server_name a.test b.test; ssl_certificate a; ssl_certificate_key b; }"
     with pytest.raises(WebServerRefused, match=r"together with b\.test, which this certificate lacks"):
         change(shared * 2, "a.test")  # for IPv4 and IPv6
+
+
+def test_plan_lists_a_prefix_site_that_keeps_its_certificate(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    site = tmp_path / "site"
+    tls = "listen 443 ssl; ssl_certificate /old.pem; ssl_certificate_key /old.key;"
+    site.write_text("".join(f"server {{ server_name {name}; {tls} }}\n" for name in ("www.a.test", "mail.*")))
+    use_nginx_site(monkeypatch, site)
+    new = NewCertificate(names=["*.a.test"], paths=PATHS)
+    notes = format_outcome_notes(nginx.WEB_SERVER.plan_change(new).outcomes, new.read_certificate(new.file))
+    assert notes[-1].endswith("covers them:\n  mail.a.test on port 443: /old.pem")

@@ -163,3 +163,21 @@ def test_partial_haproxy_rule_selects_names_of_the_certificates(tmp_path: Path, 
     files = write_files(tmp_path, main=f"frontend web\nbind :443 ssl crt a\nacl known {rule}")
     (site,) = read_haproxy_sites(files, [MAIN])
     assert site.names == names
+
+
+@pytest.mark.parametrize(
+    ("expression", "names"),
+    [
+        ("hdr(host)", {"shop.test"}),
+        ("req.hdr(Host),field(1,:),lower", {"shop.test"}),
+        ("hdr(host),regsub(^www.,)", set()),
+        ("hdr(origin)", set()),
+    ],
+)
+def test_haproxy_rule_may_compare_a_variable_with_the_host(tmp_path: Path, expression: str, names: set[str]) -> None:
+    main = f"""frontend web
+      bind :443 ssl crt a.pem
+      acl shop var(txn.name) -m str -i shop.test
+      http-request set-var(txn.name) {expression}"""
+    (site,) = read_haproxy_sites(write_files(tmp_path, main=main), [MAIN])
+    assert site.names == names

@@ -15,8 +15,10 @@ from acme_manager.agent.verification.advice import combine_observations_into_res
 from acme_manager.agent.verification.evidence import CertificateEvidence, KnownPort
 from acme_manager.agent.verification.installed import InstalledCertificateIndex
 from acme_manager.agent.verification.listeners import LocalServiceId, TcpListener
+from acme_manager.agent.verification.probe import TlsProbeResult
 from acme_manager.agent.verification.services import LocalServiceProber
 from acme_manager.agent.verification.sites import HostSites, PortSites
+from acme_manager.agent.verification.verifier import DeploymentVerificationResult
 from acme_manager.domain.hosts.verification import ServedNameStatus
 from acme_manager.tls_probe.leaf import LeafCertificate
 from acme_manager.tls_probe.starttls import TlsHandshakeRefused, TlsUnavailable
@@ -454,3 +456,29 @@ async def test_mysql_without_a_certificate_is_rarely_probed(host: Host, autojump
     host.serve(mariadb, 3306, 8)  # restarted
     await host.old()
     assert len(host.probes) == probes + 1
+
+
+async def test_fault_at_one_of_several_addresses_names_the_address(host: Host) -> None:
+    host.site_names = {443: {SHOP}, 8443: {SHOP}}
+    host.serve(NGINX, 443, **{"": WILDCARD})
+    host.serve(NGINX, 8443, **{"": named("other.test")})
+    _, text = await conclude(host, WILDCARD)
+    assert "(seen at 127.0.0.1:8443)" in text
+
+
+async def test_no_note_claims_that_a_missing_certificate_is_served(host: Host) -> None:
+    host.site_names = {443: {"*.example.test"}}
+    host.serve(NGINX, 443, **{"": named("other.test")})
+    _, text = await conclude(host, WILDCARD)
+    assert "serves the certificate of other.test" in text
+    assert not host.sights.gaps
+
+
+@pytest.mark.parametrize(("serial", "message"), [("1", "wrong serial; reload nginx"), ("2", "wrong serial")])
+def test_failed_check_gets_the_advice_for_the_same_certificate(serial: str, message: str) -> None:
+    checked = TlsProbeResult(ok=False, status=ServedNameStatus.OUTDATED, serial="1", message="wrong serial")
+    on_host = replace(checked, serial=serial, message="reload nginx")
+    verification = DeploymentVerificationResult(
+        checked={"ours": checked}, on_host={"ours": on_host}, not_revocable=frozenset()
+    )
+    assert verification.problems == {"ours": message}

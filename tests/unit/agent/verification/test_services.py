@@ -80,6 +80,7 @@ async def test_missing_chain_is_reported_until_the_service_sends_it(host: Host) 
         async with server(tls) as at:
             host.configure({"domain": "www.example.com", "issuer": "ca", "bundle": bundle, "check": str(at)})
             ran = await host.run()
+            assert host.counted("local_certificate_served", issuer="ca", name="", domain="www.example.com") == bundle
             assert await AgentSubcommands(runner=host.runner()).run("status", ()) == (OK if bundle else INCOMPLETE)
         report = host.server.reports[-1]
         assert (ran.exit_code, report["certificates"][0]["served"]["ok"]) == (OK, True), ran.problems

@@ -60,6 +60,12 @@ def test_check_finds_the_sites_of_the_socket_that_answers(address: str) -> None:
     assert not names_at(separate, FLOATING)
 
 
+@pytest.mark.parametrize(("address", "expected"), [("127.0.0.1", True), (EXTERNAL, False), (FLOATING, False)])
+def test_check_may_name_an_address_that_the_sites_have_left(address: str, expected: bool) -> None:
+    host = locate({SHOP: [EXTERNAL]}, (ANY_IPV4_ADDRESS,))
+    assert host.get_sites_at(ProbeTarget(host=address, port=443)).is_without_tls_site is expected
+
+
 def test_site_is_required_at_a_taken_address_only_if_clients_have_no_other(local_addresses: set[str]) -> None:
     layout = {SHOP: ["*"], "other.test": [EXTERNAL]}
     assert SHOP in names_at(locate(layout), EXTERNAL)
@@ -78,6 +84,10 @@ def test_site_is_required_at_a_taken_address_only_if_clients_have_no_other(local
         (PATTERN, ["*"], named("*.example.test", ends=NOW), {GapKind.REFUSED}),
         (PATTERN, ["*"], named("*.example.test"), {GapKind.UNVERIFIED}),
         (PATTERN, ["*"], named("other.test"), {GapKind.UNVERIFIED}),
+        ("shop.*", ["*"], WILDCARD, {GapKind.NOTE}),
+        ("shop.*", ["*"], named("other.test"), {GapKind.UNVERIFIED}),
+        ("shop.*", ["*"], named(SHOP, ends=NOW), {GapKind.REFUSED}),
+        ("shop.*", ["*"], named("shop.other.test"), set()),
         (r"~^.+\.dev\.example\.test$", ["*"], named("*.dev.example.test"), set()),
     ],
 )

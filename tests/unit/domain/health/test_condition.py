@@ -255,7 +255,12 @@ def test_most_urgent_condition_wins(
         (
             {"hosts": {}},
             EARLY,
-            "No agent has verified in the last 24 hours that the certificate is being served. "
+            "No agent currently confirms that the certificate is being served. It will be renewed automatically.",
+        ),
+        (
+            {"hosts_without_chain": ["web1"]},
+            EARLY,
+            "The certificate is deployed, but is served without a valid intermediate CA certificate. "
             "It will be renewed automatically.",
         ),
         ({"has_acme_client": True}, EARLY, "The certificate is deployed. An ACME client renews this certificate."),
