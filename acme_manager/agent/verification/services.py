@@ -364,7 +364,24 @@ def _collect_answers(
     }
     if probes.target.protocol in SINGLE_CERTIFICATE_PROTOCOLS and leaves_by_name:
         leaves_by_name = dict.fromkeys([NO_NAME, *sorted(required_names)], leaves_by_name[NO_NAME])
+    required_names = required_names | _find_rejected_sni_names(leaves_by_name, sites, rejections)
     return PortAnswers(probes.listener, leaves_by_name, required_names, installed, rejections, sites.shadowed_names)
+
+
+def _find_rejected_sni_names(
+    leaves_by_name: Mapping[str, Sequence[LeafCertificate]], sites: PortSites, rejections: Mapping[LeafCertificate, str]
+) -> set[str]:
+    """Return the names for which a web server selects a certificate of their own that clients reject.
+
+    HAProxy needs no rule for such a name. The default certificate doesn't count, because it may be a placeholder.
+    """
+    selectable = {leaf.fingerprint for leaf in sites.leaves}
+    selectable -= {leaf.fingerprint for leaf in leaves_by_name.get(NO_NAME, ())}
+    return {
+        name
+        for name, (leaf, *_) in leaves_by_name.items()
+        if leaf.fingerprint in selectable and name in leaf.names and (rejections.get(leaf) or not leaf.can_serve(name))
+    }
 
 
 def _build_discovery_entry(leaf: LeafCertificate, file: str, listener: TcpListener | None = None) -> dict[str, str]:

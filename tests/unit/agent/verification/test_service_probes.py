@@ -47,6 +47,7 @@ class Host:
     presented: dict[tuple[int, str], LeafCertificate] = attrs.field(factory=dict)
     probes: list[tuple[int, str]] = attrs.field(factory=list)
     site_names: dict[int, set[str]] = attrs.field(factory=dict)  # by port
+    site_leaves: set[LeafCertificate] = attrs.field(factory=set)
     strict_ports: tuple[int, ...] = ()  # they refuse handshakes for unknown names
     sights: LocalServiceProber = attrs.field(factory=LocalServiceProber)
 
@@ -61,7 +62,10 @@ class Host:
     def locate_sites(self, listeners, _configs) -> HostSites:
         names = {listener: self.site_names.get(listener.port, set()) for listener in listeners}
         return HostSites(
-            {listener: PortSites(has_tls=bool(names[listener]), names=names[listener]) for listener in names}
+            {
+                listener: PortSites(has_tls=bool(names[listener]), names=names[listener], leaves=self.site_leaves)
+                for listener in names
+            }
         )
 
     async def probe(self, place: ProbeTarget, name: str, key_type: str = "") -> LeafCertificate:
@@ -482,3 +486,17 @@ def test_failed_check_gets_the_advice_for_the_same_certificate(serial: str, mess
         checked={"ours": checked}, on_host={"ours": on_host}, not_revocable=frozenset()
     )
     assert verification.problems == {"ours": message}
+
+
+@pytest.mark.parametrize(
+    ("self_signed", "rejection", "is_default", "is_fault"),
+    [(True, "", False, True), (False, "no issuer", False, True), (False, "", False, False), (True, "", True, False)],
+)
+async def test_certificate_that_only_sni_selects_must_be_valid(
+    host: Host, monkeypatch: pytest.MonkeyPatch, self_signed: bool, rejection: str, is_default: bool, is_fault: bool
+) -> None:
+    monkeypatch.setattr(LeafCertificate, "describe_rejection", lambda *_: rejection)
+    own = named(SHOP, self_signed=self_signed)
+    host.site_leaves = {WILDCARD, own}
+    host.serve(NGINX, 443, **{"": own if is_default else WILDCARD, "*.example.test": WILDCARD, SHOP: own})
+    assert await host.old(ours=WILDCARD) == {"ours": [443] if is_fault else []}
