@@ -153,9 +153,12 @@ async def test_a_certificate_is_renewed_before_that_of_its_ca_expires(autojump_c
         await trio.sleep(29 * DAY)
         assert 1 <= current_certificate(renewing).renewal_count <= 4  # each has brought the same issuer
         await trio.sleep(5 * DAY)
-        count = current_certificate(renewing).renewal_count  # a CA without a valid certificate can't help
+        count = current_certificate(renewing).renewal_count
+        assert count < 25
         await trio.sleep(30 * DAY)
-        assert current_certificate(renewing).renewal_count == count < 20
+        # Clients reject each version of an expired CA, so the server orders again every two days.
+        assert current_certificate(renewing).renewal_count == count + 15
+        assert "expired" in renewing.world.state.get_renewal_state(current_certificate(renewing)).defect
         nursery.cancel_scope.cancel()
 
 
