@@ -88,8 +88,31 @@ def read_apache_directives(
 
 
 def read_apache_sites(files: ConfigFiles, main_file: Path, **options: Any) -> Sequence[Site]:
-    """Return the virtual hosts with TLS. Has the options and errors of `read_apache_directives`."""
-    return list_tls_sites(*read_apache_directives(files, main_file, **options))
+    """Return the virtual hosts at addresses with TLS. Has the options and errors of `read_apache_directives`."""
+    directives, server_root = read_apache_directives(files, main_file, **options)
+    tls_sites = list_tls_sites(directives, server_root)
+    return [*tls_sites, *_list_sites_with_inherited_tls(directives, server_root, tls_sites)]
+
+
+def _list_sites_with_inherited_tls(
+    directives: Sequence[Directive], server_root: Path, tls_sites: Sequence[Site]
+) -> Iterator[Site]:
+    """Yield a site for each address at which a virtual host lacks `SSLEngine on`, but the first virtual host has it."""
+    tls_sites_by_block = {id(site.block): site for site in tls_sites}
+    default_sites: dict[SiteAddress, Site | None] = {}  # None if the address has no TLS
+    for block in (directive for directive in directives if directive.name == "virtualhost"):
+        tls_site = tls_sites_by_block.get(id(block))
+        own_files = [server_root / file for file in list_arguments(block.children, "sslcertificatefile")]
+        for word in block.words[1:]:
+            address = _parse_address(word, proxy_protocol=False)
+            default_site = default_sites.setdefault(address, tls_site)
+            if default_site and not tls_site:
+                yield Site(
+                    names=frozenset(list_server_names(block)),
+                    addresses=[replace(address, proxy_protocol=default_site.addresses[0].proxy_protocol)],
+                    certificate_files=own_files or default_site.certificate_files,
+                    block=block,
+                )
 
 
 def list_tls_sites(directives: Sequence[Directive], server_root: Path) -> Sequence[Site]:

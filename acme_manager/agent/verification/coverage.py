@@ -24,7 +24,9 @@ from acme_manager.domain.hosts.verification import get_covering_wildcard
 from acme_manager.domain.text.name_lists import format_truncated_name_list
 from acme_manager.tls_probe.leaf import LeafCertificate
 from acme_manager.tls_probe.starttls import SINGLE_CERTIFICATE_PROTOCOLS
-from acme_manager.web_config.model import Site
+from acme_manager.web_config.model import ANY_IPV4_ADDRESS, ANY_IPV6_ADDRESS, Site
+
+_ANY_ADDRESS_LABELS = {ANY_IPV4_ADDRESS: "0.0.0.0 (IPv4)", ANY_IPV6_ADDRESS: "[::] (IPv6)"}
 
 
 class GapKind(enum.Enum):
@@ -58,6 +60,31 @@ def find_gaps_in_configurations(host: HostSites, installed: InstalledCertificate
             yield from (CoverageGap(identity, GapKind.NOTE, message) for identity in installed.leaves)
         for site in config.sites:
             yield from _find_gaps_for_patterns(listener, site, config.list_leaves(site), installed)
+    yield from _find_gaps_at_other_addresses(host, installed)
+
+
+def _find_gaps_at_other_addresses(host: HostSites, installed: InstalledCertificateIndex) -> Iterator[CoverageGap]:
+    """Yield the gaps for names that a web server has at only some of the TLS addresses of a port.
+
+    These gaps are notes, because the agent can't know which addresses the clients of a name use.
+    """
+    tls_ports = {listener: sites for listener, sites in host.ports.items() if sites.has_tls}
+    names_by_port = defaultdict(set)
+    for listener, sites in tls_ports.items():
+        names_by_port[sites.config, listener.port].update(sites.names)
+    for listener, sites in tls_ports.items():
+        names_by_identity = defaultdict(list)
+        for name in sorted(names_by_port[sites.config, listener.port] - sites.names):
+            for identity in installed.find_responsible_certificates(name):
+                names_by_identity[identity].append(name)
+        address = listener.bound_address if sites.other_addresses else listener.address
+        for identity, names in names_by_identity.items():
+            message = (
+                f"{listener} was not verified for {format_truncated_name_list(names)} on port {listener.port} of "
+                f"{_ANY_ADDRESS_LABELS.get(address, address)}, where only other sites are configured: if clients "
+                "connect there, configure the site and its certificate there too"
+            )
+            yield CoverageGap(identity, GapKind.NOTE, message)
 
 
 def _find_gaps_for_patterns(

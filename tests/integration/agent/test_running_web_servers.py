@@ -39,6 +39,9 @@ RemoteIPProxyProtocol On
   SSLCertificateFile other.pem
 </VirtualHost>
 <VirtualHost *:{port}>
+  ServerName plain.example.test
+</VirtualHost>
+<VirtualHost *:{port}>
   ServerName shop.example.test
   ServerAlias *.example.test
   SSLEngine on
@@ -82,6 +85,8 @@ async def test_sites_are_verified_until_the_configuration_is_unreadable(kind, tm
         observations = await prober.probe_services(installed)
         assert not prober.gaps
         served = {observation.name: observation.is_current for observation in observations["wild"]}
+        if kind == "apache2":  # the site without TLS directives gets the default site's certificate
+            assert served.pop("plain.example.test") is False
         assert served == {"shop.example.test": True, "*.example.test": True}
         assert not await prober.have_services_changed()
 

@@ -181,3 +181,19 @@ def test_haproxy_rule_may_compare_a_variable_with_the_host(tmp_path: Path, expre
       http-request set-var(txn.name) {expression}"""
     (site,) = read_haproxy_sites(write_files(tmp_path, main=main), [MAIN])
     assert site.names == names
+
+
+@pytest.mark.parametrize(
+    ("addresses", "has_tls"), [("*:443", True), ("*:80 _default_:443", True), ("*:80", False), ("192.0.2.1:443", False)]
+)
+def test_apache_site_has_the_tls_of_its_address(tmp_path: Path, addresses: str, has_tls: bool) -> None:
+    main = f"""<VirtualHost *:80>
+    </VirtualHost>
+    <VirtualHost *:80 *:443>
+      SSLEngine on
+    </VirtualHost>
+    <VirtualHost {addresses}>
+      ServerName shop.test
+    </VirtualHost>"""
+    _, *sites = read_apache_sites(write_files(tmp_path, main=main), MAIN, server_root=MAIN.parent)
+    assert summarize(sites) == ([({"shop.test"}, SiteAddress("*", 443))] if has_tls else [])

@@ -96,3 +96,20 @@ def test_site_that_cannot_be_probed(name, addresses, leaf, expected) -> None:
     assert {
         gap.kind for gap in find_gaps_in_configurations(locate({name: addresses}, leaf=leaf), installed)
     } == expected
+
+
+@pytest.mark.parametrize(
+    ("own", "other", "skipped"),
+    [
+        ([ANY_IPV4_ADDRESS], [ANY_IPV4_ADDRESS, "::"], ["[::]"]),
+        (["127.0.0.1"], [EXTERNAL], [EXTERNAL]),
+        ([ANY_IPV4_ADDRESS], [ANY_IPV4_ADDRESS], []),
+        ([ANY_IPV4_ADDRESS, "::"], ["::"], []),
+    ],
+)
+def test_address_with_only_other_sites_is_listed_without_an_alarm(own, other, skipped) -> None:
+    host = locate({SHOP: own, "other.test": other}, ("::", ANY_IPV4_ADDRESS))
+    gaps = find_gaps_in_configurations(host, InstalledCertificateIndex({"ours": WILDCARD}, {}, NOW))
+    for gap, address in zip(gaps, skipped, strict=True):
+        assert gap.kind is GapKind.NOTE
+        assert f"{SHOP} on port 443 of {address}" in gap.message
