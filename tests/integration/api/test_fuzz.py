@@ -87,7 +87,7 @@ def served() -> Iterator[Served]:
 @pytest.mark.parametrize("mode", list(GenerationMode))
 def test_no_route_fails_on_valid_or_invalid_input(served: Served, mode: GenerationMode) -> None:
     """Each answer's status, type, headers and body are checked against the OpenAPI document too."""
-    description = schemathesis.openapi.from_url(f"{served.url}/swagger/doc.json")
+    description = schemathesis.openapi.from_url(f"{served.url}/swagger/doc.json", timeout=PATIENCE)
     operations = [result.ok() for result in description.get_all_operations() if isinstance(result, Ok)]
     assert len(operations) > 15
     for operation in operations:
