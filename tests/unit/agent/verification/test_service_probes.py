@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from datetime import UTC, datetime, timedelta
+from datetime import timedelta
 
 import attrs
 import pytest
@@ -25,18 +25,8 @@ from acme_manager.tls_probe.starttls import TlsHandshakeRefused, TlsUnavailable
 from acme_manager.tls_probe.target import ProbeTarget
 from tests.fakes.hierarchy import to_pem
 from tests.fakes.offline_ca import INTERMEDIATE, ROOT
+from tests.unit.agent.verification.samples import DOVECOT, NGINX, NOW, SHOP, WILDCARD, leaf, named
 from tests.unit.domain.discovery.samples import make_certificate
-
-NGINX, DOVECOT = LocalServiceId(unit="nginx"), LocalServiceId(unit="dovecot")
-START = datetime(2026, 1, 1, tzinfo=UTC)
-NOW = START + timedelta(days=10)
-
-
-def leaf(name: str, version: int = 1, key_type: str = "ECDSA") -> LeafCertificate:
-    begins = START + timedelta(days=version)
-    return LeafCertificate(
-        f"{name}{version}{key_type}".encode(), "1", frozenset({name}), key_type, begins, begins + timedelta(90)
-    )
 
 
 @attrs.define
@@ -246,10 +236,6 @@ async def test_unmanaged_certificates_are_reported_with_port_program_and_file(ho
     assert host.sights.outdated_identities == frozenset()
 
 
-def named(*names: str, version: int = 1, key_type: str = "ECDSA", **facts) -> LeafCertificate:
-    return replace(leaf(" ".join(names), version, key_type), names=frozenset(names), **facts)
-
-
 async def faults(host: Host, **installed: LeafCertificate) -> dict[str, set[tuple[str, str]]]:
     """Return the names that get another certificate with their status, for each certificate that has a result."""
     results = await host.sights.probe_services(InstalledCertificateIndex(installed, {}, NOW))
@@ -273,8 +259,6 @@ async def test_rsa_beside_ecdsa_is_verified_for_each_key_type(host: Host) -> Non
     assert await faults(host, ecdsa=ecdsa, rsa=renewed) == {"ecdsa": set(), "rsa": {("a.test", "outdated")}}
 
 
-SHOP = "shop.example.test"
-WILDCARD = named("*.example.test", version=2, issuer="CA")
 SHOP_RSA = named(SHOP, version=3, key_type="RSA", issuer="CA")
 
 

@@ -14,7 +14,7 @@ from acme_manager.agent.verification.web_servers import WebServerConfig
 from acme_manager.tls_probe.target import ProbeTarget
 from acme_manager.web_config.files import ConfigFiles
 from acme_manager.web_config.model import ANY_IPV4_ADDRESS, Directive, Site, SiteAddress
-from tests.unit.agent.verification.test_service_probes import NGINX, NOW, SHOP, WILDCARD, named
+from tests.unit.agent.verification.samples import NGINX, NOW, SHOP, WILDCARD, named
 
 EXTERNAL = "192.0.2.1"
 FLOATING = "192.0.2.9"
