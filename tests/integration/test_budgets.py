@@ -52,6 +52,10 @@ async def test_orders_stay_within_the_limits_of_a_ca(tmp_path: Path) -> None:
         proxy.plan(Answer(429, (), TOO_MANY), on="POST /order-plz", times=100)
         limited = await order("b.example.test", "three")  # without Retry-After, the default applies
         assert (limited.status_code, limited.headers["Retry-After"]) == (503, "900")
+        proxy.heal()
+        proxy.plan(Answer(429, ((b"Retry-After", b"1800"),), TOO_MANY), on="POST /order-plz", times=100)
+        limited = await order("b.example.test", "three")  # an estimated pause refuses no order
+        assert (limited.status_code, limited.headers["Retry-After"]) == (503, "1800")
         until = limited.json()["detail"].partition(": ")[0]
         assert re.fullmatch(r"rate limited until [\d-]{10} \d\d:\d\d UTC", until)
         order_count = proxy.count("POST /order-plz")
