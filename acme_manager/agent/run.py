@@ -21,7 +21,7 @@ import trio
 from msgspec.structs import replace
 from prometheus_client import CollectorRegistry
 
-from acme_manager.agent.apply import OrderRetryState, PlanExecutor, PlannedStepResult
+from acme_manager.agent.apply import PlanExecutor, PlannedStepResult
 from acme_manager.agent.config.load import (
     LastValidConfigCache,
     LoadedAgentConfig,
@@ -84,6 +84,7 @@ from acme_manager.agent.server.report import (
 )
 from acme_manager.agent.state.model import AgentState, CertificateStateEntry
 from acme_manager.agent.state.state_file import StateChange, collecting_state_write_errors, open_state_file
+from acme_manager.agent.steps.model import OrderRetryState
 from acme_manager.agent.trust_store import TrustFileUpdater
 from acme_manager.agent.verification.verifier import DeploymentVerificationResult, DeploymentVerifier
 from acme_manager.domain.certificates.certificate import Certificate

@@ -14,12 +14,12 @@ from unittest.mock import AsyncMock
 import pytest
 import trio
 
-from acme_manager.agent.apply import PlanExecutor
 from acme_manager.agent.files.formats import key_matches_csr
 from acme_manager.agent.hooks import HookRunner
 from acme_manager.agent.planning.model import StepAction
 from acme_manager.agent.run import COMMAND_FAILED, INCOMPLETE, OK, UNREACHABLE
 from acme_manager.agent.server.errors import ServerUnavailable
+from acme_manager.agent.steps.installer import CertificateInstaller
 from acme_manager.agent.subcommands import AgentSubcommands
 from acme_manager.domain.certificates.keys import hash_pem_text
 from tests.unit.agent.world import Host, Server, fill, host
@@ -145,7 +145,7 @@ async def test_a_version_whose_installation_was_interrupted_is_rolled_back_once(
     await host.run()
     old, command = host.text(f"{NAME}.crt"), host.only_with(NAME)
     host.server.renew_by_itself(NAME)
-    await run_until(host, monkeypatch, PlanExecutor, "_write_state_entry")
+    await run_until(host, monkeypatch, CertificateInstaller, "_write_state_entry")
     assert host.text(f"{NAME}.crt") != old
     host.configure(rolling, cmd_enabled=True, post_cmd_run=command)
     assert (await host.run()).exit_code == COMMAND_FAILED

@@ -18,7 +18,6 @@ from prometheus_client import generate_latest
 from structlog.testing import capture_logs
 
 from acme_manager.agent.adopt import run_import_command
-from acme_manager.agent.apply import PlanExecutor
 from acme_manager.agent.daemon import run_agent_once
 from acme_manager.agent.files.formats import (
     detect_key_type,
@@ -27,6 +26,7 @@ from acme_manager.agent.files.formats import (
     key_matches_csr,
 )
 from acme_manager.agent.run import COMMAND_FAILED, INCOMPLETE, OK, UNREACHABLE
+from acme_manager.agent.steps.installer import CertificateInstaller
 from acme_manager.agent.subcommands import AgentSubcommands
 from acme_manager.domain.certificates.keys import hash_pem_text, parse_leaf_certificate
 from acme_manager.errors import StorageUnavailable
@@ -734,7 +734,7 @@ async def test_replaced_certificate_is_revoked_after_a_crash_before_the_state_wa
     await host.run()
     host.configure({**WWW, "san": ""}, revoke_on_update=True, verify=False)
     with monkeypatch.context() as dying:
-        dying.setattr(PlanExecutor, "_write_state_entry", None)
+        dying.setattr(CertificateInstaller, "_write_state_entry", None)
         assert (await host.run()).exit_code == INCOMPLETE
     assert [(await host.run()).exit_code for _ in range(2)] == [OK, OK]
     assert host.server.revoked == ["www.example.com"]

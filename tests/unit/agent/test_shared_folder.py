@@ -10,10 +10,10 @@ from typing import Any
 import pytest
 
 from acme_manager.agent import hooks
-from acme_manager.agent.apply import PlanExecutor
 from acme_manager.agent.context import RunContext
 from acme_manager.agent.files.certificate_files import CertificateFiles
 from acme_manager.agent.run import COMMAND_FAILED, INCOMPLETE, OK
+from acme_manager.agent.steps.installer import CertificateInstaller
 from acme_manager.domain.certificates.chain import PemBundle
 from tests.fakes.crl_ca import CrlCa
 from tests.unit.agent.world import Host, host
@@ -114,17 +114,17 @@ async def test_second_installation_of_the_same_version_leaves_the_first_intact(
     await run_host("b")
     old = host.text(f"{NAME}.crt")
     host.server.renew_by_itself(NAME)
-    agent, install = host.runner(), PlanExecutor._install_and_record
+    agent, install = host.runner(), CertificateInstaller._install_and_record
 
     async def after_the_other(*arguments: Any) -> bool:
-        monkeypatch.setattr(PlanExecutor, "_install_and_record", install)
+        monkeypatch.setattr(CertificateInstaller, "_install_and_record", install)
         assert await run_host("a") == (OK, "a")
         monkeypatch.setattr(socket, "gethostname", lambda: "b")
         return await install(*arguments)
 
     async with agent.prepare_run() as view:
         if late:
-            monkeypatch.setattr(PlanExecutor, "_install_and_record", after_the_other)
+            monkeypatch.setattr(CertificateInstaller, "_install_and_record", after_the_other)
         else:
             assert await run_host("a") == (OK, "a")
         monkeypatch.setattr(socket, "gethostname", lambda: "b")
