@@ -6,6 +6,7 @@ All checks run before the token is consumed, and nothing changes until the user 
 from __future__ import annotations
 
 import os
+import shlex
 import shutil
 import sys
 from collections.abc import Mapping, Sequence
@@ -115,6 +116,13 @@ class SetupFlags:
     yes: bool = flag("yes", False, "Change the web server's configuration and reload it without asking.")
     undo: bool = flag("undo", False, "Undo the changes of the most recent setup on this host.")
     dry_run: bool = flag("dry-run", False, "Print what the setup or -undo would change, and change nothing.")
+    reload: str = flag(
+        "reload",
+        "",
+        "Only reload this web server, unless a user other than root can write its program or configuration. setup "
+        "uses this as the reload hook on hosts without systemd.",
+        common=False,
+    )
     root: str = flag(
         "root", "/", "Write the agent's files below this directory instead of /, for testing.", common=False
     )
@@ -123,12 +131,24 @@ class SetupFlags:
 def main(words: Sequence[str]) -> int:
     """Run the command, and return its exit code."""
     flags = parse_flags_or_exit(SetupFlags, "acme-manager-client setup", words)
+    if flags.reload:
+        has_other_flags = attrs.asdict(flags) != attrs.asdict(SetupFlags(reload=flags.reload))
+        if has_other_flags or flags.reload not in WEB_SERVERS:
+            exit_with_usage_error(
+                f"acme-manager-client setup: -reload takes one of {', '.join(WEB_SERVERS)}, and no other flag"
+            )
+        return run_and_print_errors(lambda: _reload_web_server(WEB_SERVERS[flags.reload]))
     if flags.undo and flags.web_server:
         exit_with_usage_error(
             "acme-manager-client setup: -undo reverts the most recent setup, whichever web server it changed: remove "
             "-web-server, and add -dry-run to see the changes"
         )
     return run_and_print_errors(lambda: _set_up_host(flags))
+
+
+def _reload_web_server(server: WebServerDriver) -> int:
+    server.apply_config_change(WebServerConfigChange(edits=(), check=""))
+    return 0
 
 
 def _set_up_host(flags: SetupFlags) -> int:
@@ -245,7 +265,7 @@ def _plan_host_setup(
     _require_server_can_serve_tls(server, change.check)
     check = {"check": change.check} if change.check else {}
     final_config = places.render_config_with_certificate(
-        {**entry, **check, "post_cmd_run": " ".join(server.build_reload_command())}, facts.common
+        {**entry, **check, "post_cmd_run": _build_reload_hook(server)}, facts.common
     )
     displaced = sorted(
         {certificate.path for certificate in change.previous if certificate.managed} - change.served_files
@@ -270,6 +290,21 @@ def _plan_host_setup(
     )
 
 
+def _build_reload_hook(server: WebServerDriver) -> str:
+    """Return the entry's `post_cmd_run`. Without systemd, each reload has to check who can write the program's files.
+
+    A signal is no substitute: Caddy, and HAProxy without a master process, can't reload certificates on a signal.
+    """
+    if SYSTEMD_RUNTIME_DIR.is_dir():
+        return shlex.join(server.build_reload_command())
+    agent_program = Path(find_executable(AGENT_SERVICE) or sys.argv[0]).absolute()  # cron has another PATH
+    return shlex.join([str(agent_program), "setup", f"-reload={_get_web_server_name(server)}"])
+
+
+def _get_web_server_name(server: WebServerDriver | None) -> str:
+    return next((name for name, candidate in WEB_SERVERS.items() if candidate is server), "")
+
+
 def _require_server_can_serve_tls(server: WebServerDriver, check_address: str) -> None:
     """Raise Conflict if the web server is stopped, or another process uses its TLS port.
 
@@ -292,7 +327,7 @@ def _require_server_can_serve_tls(server: WebServerDriver, check_address: str) -
 def _build_setup_record(plan: HostSetupPlan, certificate_name: str, places: AgentInstallation) -> HostSetupMetadata:
     return HostSetupMetadata(
         name=certificate_name,
-        web_server=next((server_name for server_name, server in WEB_SERVERS.items() if server is plan.server), ""),
+        web_server=_get_web_server_name(plan.server),
         own=[str(path.absolute()) for path in (places.config, places.token, places.defaults)],
         edited=[str(edit.path) for edit in plan.change.edits] if plan.change else [],
         uses=plan.paths,

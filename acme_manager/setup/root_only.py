@@ -1,6 +1,7 @@
 """Checks that only root can change a service's program and configuration, before root runs that program.
 
-Even a configuration test loads modules and creates log files, so whoever can write the configuration could become root.
+Even a configuration test loads modules and creates log files, so a user who can write the configuration could
+become root.
 """
 
 from __future__ import annotations

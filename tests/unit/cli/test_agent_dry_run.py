@@ -170,6 +170,8 @@ def test_input_that_a_command_cannot_honor_is_refused(host: Host, run) -> None:
         "delete www -yes -client.max-deletions=0",
         "delete www -yes -import={folder}/certbot",
         "upgrade 1.2.3",
+        "setup -reload=nginx -dry-run",
+        "setup -reload=none",
         "setup -undo -yes -web-server=apache",
     ):
         assert "exit 2" in run(line), line

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import os
+import shlex
 import socket
 from collections.abc import Callable
 from pathlib import Path
@@ -128,6 +130,27 @@ def test_taking_over_from_certbot_says_how_to_stop_it_and_removes_its_comments(
     assert "systemctl disable --now certbot.timer" in output
     assert nginx_site.read_text().endswith(other_site)
     assert "Certbot" not in nginx_site.read_text().removesuffix(other_site)
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="the rule applies only to root")
+def test_hook_without_systemd_runs_no_web_server_that_another_user_controls(
+    setup: Setup, nginx_site: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.setattr(change, "SYSTEMD_RUNTIME_DIR", tmp_path / "none")
+    nginx_site.write_text("server { listen 80; server_name a.test; }\n")
+    offer(monkeypatch, tmp_path, "new", "ECDSA")
+    assert setup("-yes")[0] == 0
+    (entry,) = yaml.safe_load(AgentInstallation(tmp_path).config.read_text())["certificate"]
+    _, subcommand, *flags = shlex.split(entry["post_cmd_run"])
+    assert subcommand == "setup"
+    commands = []
+    monkeypatch.setattr(change, "run_host_command", commands.append)
+    assert setup_host.main(flags) == 0
+    assert commands == [["nginx", "-t"], ["nginx", "-s", "reload"]]
+    commands.clear()
+    nginx_site.chmod(0o666)
+    assert (setup_host.main(flags), commands) == (1, [])
+    assert f"chmod go-w {nginx_site}" in "".join(capsys.readouterr())
 
 
 def test_displaced_certificate_is_no_longer_checked_and_the_other_key_type_stays(
