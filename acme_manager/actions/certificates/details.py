@@ -53,6 +53,7 @@ class StoredChainAndVersions(msgspec.Struct, frozen=True, kw_only=True):
 
     chain: Sequence[ChainCertificate] = ()
     versions: Sequence[CertificateVersion] = ()
+    warnings: Sequence[str] = ()  # why clients may reject the current version
     read_error: str = ""
     gone: bool = False
 
@@ -100,12 +101,13 @@ async def read_chain_and_versions(certificate_id: CertificateId) -> StoredChainA
         return None
 
     try:
-        chain, versions = await map_concurrently(
-            read_or_record_error, (certificates.get_chain, certificates.list_versions)
+        current, versions = await map_concurrently(
+            read_or_record_error, (certificates.get_chain_with_warnings, certificates.list_versions)
         )
     except CertificateNotFound as error:
         return StoredChainAndVersions(gone=True, read_error=str(error))
-    return StoredChainAndVersions(chain=chain or (), versions=versions or (), read_error="; ".join(errors))
+    chain, warnings = current or ((), ())
+    return StoredChainAndVersions(chain=chain, warnings=warnings, versions=versions or (), read_error="; ".join(errors))
 
 
 def can_download_private_key(viewer: Viewer, owner: str) -> bool:

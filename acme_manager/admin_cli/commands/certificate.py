@@ -220,6 +220,7 @@ def _print_summary(details: JsonObject) -> None:
                 ("Reason", adapt_advice_to_terminal(f"{reason['message']} {reason['remedy']}".strip()))
                 for reason in other_reasons
             ),
+            *(("Warning", warning) for warning in details.get("warnings", ())),
             ("Issuer", _describe_issuer(details)),
             ("Issued by", leaf.get("issuer")),
             ("Usage", leaf.get("usages")),

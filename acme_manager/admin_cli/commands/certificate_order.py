@@ -301,10 +301,13 @@ def _confirm_renewal(client: ApiClient, reference: CertificateRef, *, allow_in_u
         print_note("The CA's last certificate was refused. --allow-in-use accepts a certificate with this impact:")
     for line in describe_impact(report["impact"]):
         print_note(line)
-    if report["needs_confirmation"] and can_prompt():
-        confirm(f"Renew {reference.id} anyway?", yes=allow_in_use)
-        return True
-    return allow_in_use
+    if not (allow_in_use or can_prompt()):
+        raise CliError(
+            f"clients may reject the next version of {reference.id}. Nothing was ordered.",
+            "Check the issuer's configuration. To continue anyway, add --allow-in-use.",
+        )
+    confirm(f"Renew {reference.id} anyway?", yes=allow_in_use)
+    return True
 
 
 def _encode_name_changes(stored: JsonObject, options: dict[str, Any]) -> JsonObject:
@@ -487,4 +490,6 @@ def _print_order_result(session: Session, response: Response, verb: str) -> int:
     )
     if "lifetime_notice" in record:
         print_note(record["lifetime_notice"])
+    for warning in record.get("warnings", ()):
+        print_note(f"Warning: {warning}", "yellow")
     return ExitCode.SUCCESS

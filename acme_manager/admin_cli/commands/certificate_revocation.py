@@ -95,12 +95,17 @@ def replace_key(
             "The old certificate stays valid until the new certificate is issued.",
         )
         return ExitCode.SUCCESS
-    serial = _wait_for_key_replacement(session, reference, result["old_serial"], earlier_attempts)
+    details = _wait_for_key_replacement(session, reference, result["old_serial"], earlier_attempts)
+    warnings = details.get("warnings", [])
+    if not warnings and details["status"] == "untrusted":  # some flaws show only in comparison with the old version
+        warnings = [details["message"]]
     hosts = _wait_for_hosts(session, reference, result["old_serial"])
     session.print_result(
-        {**result, "new_serial": serial, "hosts_with_revoked": hosts},
+        {**result, "new_serial": details["serial"], "hosts_with_revoked": hosts, "warnings": warnings},
         f"Replaced the key of {reference.id}, and revoked the old certificate {result['old_serial']}.",
     )
+    for warning in warnings:
+        print_note(f"Warning: {warning}", "yellow")
     if not hosts:
         return ExitCode.SUCCESS
     print_note(f"These hosts still have the revoked certificate and its key: {', '.join(hosts)}.")
@@ -140,8 +145,8 @@ def _has_revoked_version(deployment: JsonObject, old_serial: str) -> bool:
 
 def _wait_for_key_replacement(
     session: Session, reference: CertificateRef, old_serial: str, earlier_attempts: list[JsonObject]
-) -> str:
-    """Return the new serial number once the old one is revoked. Polls the certificate, which a token can read too."""
+) -> JsonObject:
+    """Return the new details once the old version is revoked. Polls the certificate, which a token can read too."""
     known_attempts = {attempt["began"] for attempt in earlier_attempts}
     reason = "the timeout has passed"
     with show_progress(f"Replacing the key of {reference.id}"):
@@ -150,7 +155,7 @@ def _wait_for_key_replacement(
             old_versions = [version for version in details["versions"] if version.get("serial") == old_serial]
             is_revoked = not details["storage_error"] and not any(version.get("valid") for version in old_versions)
             if details["serial"] != old_serial and is_revoked:
-                return str(details["serial"])
+                return dict(details)
             errors = [attempt.get("error") for attempt in details["attempts"] if attempt["began"] not in known_attempts]
             if elapsed_seconds > _REVOCATION_GRACE_SECONDS:  # at first, the reason is only that it is in progress
                 errors += [version.get("unrevoked") for version in old_versions]

@@ -71,6 +71,7 @@ from acme_manager.domain.request_bodies import (
     parse_revocation_reason,
 )
 from acme_manager.domain.text.go_json import append_json_members
+from acme_manager.domain.versions.check import list_version_warnings
 from acme_manager.errors import (
     AccessDenied,
     ApprovalPending,
@@ -591,15 +592,21 @@ async def _build_write_response(
             f"the certificate was stored, but its private key can't be returned: {error}. Download the certificate "
             "instead of repeating the request"
         ) from error
-    return _build_json_response(stored, status, still_valid, impact)
+    warnings = list_version_warnings(stored, current_services().clock.now())
+    return _build_json_response(stored, status, still_valid, impact, warnings)
 
 
 def _build_json_response(
-    stored: StoredCertificate, status: int, still_valid: str = "", impact: Impact | None = None
+    stored: StoredCertificate,
+    status: int,
+    still_valid: str = "",
+    impact: Impact | None = None,
+    warnings: Sequence[str] = (),
 ) -> Response:
     notices = {
         "still_valid": still_valid,
         "lifetime_notice": describe_shortened_lifetime(stored.certificate),
+        "warnings": warnings,
         "impact": msgspec.to_builtins(impact),
     }
     response = json_response(

@@ -86,6 +86,7 @@ class CertificateResponse(Certificate, frozen=True, kw_only=True):
       never gets it.
     - `still_valid`: after an update, a notice about earlier versions that are still valid, and how to revoke them.
     - `impact`: after an update or a renewal that may break hosts and clients, these hosts and clients.
+    - `warnings`: included after a write if clients may reject the certificate, such as for an incomplete chain.
     - `lifetime_notice`: included if the certificate expires earlier than `days` requested.
     """
 
@@ -95,6 +96,7 @@ class CertificateResponse(Certificate, frozen=True, kw_only=True):
     private_key: str = ""
     still_valid: str = ""
     lifetime_notice: str = ""
+    warnings: tuple[str, ...] = ()
     impact: Impact | msgspec.UnsetType = msgspec.UNSET
 
 

@@ -190,6 +190,7 @@ class CertificateDetails(CertificateSummary, frozen=True, kw_only=True):
     - `settings`: the stored record, as in `/api/v1/certificate/metadata`.
     - `deployments`: the first 1,000 hosts, the worst state first. `/api/v1/hosts?certificate=ID` lists all hosts.
     - `tlsa`: the result of the DANE check for each name that has TLSA records.
+    - `warnings`: why clients may reject the current version, such as a missing name or an incomplete chain.
     - `storage_error`: why `chain` or `versions` is empty, if storage could not be read.
     """
 
@@ -201,6 +202,7 @@ class CertificateDetails(CertificateSummary, frozen=True, kw_only=True):
     chain: list[ChainCertificate]
     downloads: list[CertificateDownloadResponse]
     tlsa: dict[str, str]
+    warnings: list[str]
     storage_error: str
 
 
@@ -315,6 +317,7 @@ async def show_certificate_details() -> Response:
         chain=stored.chain,
         downloads=downloads,
         tlsa=dict(app_services.tlsa.build_dane_summary(certificate).statuses),
+        warnings=stored.warnings,
         storage_error=stored.read_error,
     )
     return json_response(details)

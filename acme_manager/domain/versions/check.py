@@ -11,7 +11,8 @@ from datetime import datetime, timedelta
 
 from cryptography import x509
 
-from acme_manager.domain.certificates.chain import describe_chain_gap, describe_lost_intermediate
+from acme_manager.domain.certificates.certificate import StoredCertificate
+from acme_manager.domain.certificates.chain import PemBundle, describe_chain_gap, describe_lost_intermediate
 from acme_manager.domain.certificates.client_validation import (
     UNKNOWN_ROOTS,
     DefectKind,
@@ -84,6 +85,23 @@ def check_version(
     )
 
 
+def list_version_warnings(stored: StoredCertificate, now: datetime) -> list[str]:
+    """Describe in sentences the flaws that a stored version shows by itself, whether confirmed or tolerated."""
+    try:
+        chain = PemBundle.from_stored_certificate(stored).fullchain
+        certificates = x509.load_pem_x509_certificates(chain.encode())
+        names = parse_leaf_certificate(chain).names
+        request = Candidate(names=stored.certificate.identifiers)
+        reasons = [flaw.reason for flaw in _compare_with_request(request, chain, names)]
+        defects = validate_as_client(certificates, now, names=names).defects
+        # A client certificate may have its name only in the subject.
+        reasons += [defect.reason for defect in defects if defect.kind is not DefectKind.NAME_MISMATCH]
+        reasons.append(describe_chain_gap(certificates))
+    except (*UNREADABLE_X509, InvalidRequest) as error:
+        return [f"The current version can't be checked: {error}."]
+    return [f"Clients may reject the current version, because {reason}." for reason in reasons if reason]
+
+
 def _list_active_holds(current: CurrentVersion | None, candidate: Candidate, now: datetime) -> set[Hold]:
     """Return the holds that apply now. Only a version that works is worth keeping."""
     if current is None or current.is_withdrawn or _is_rejected_by_clients(current, candidate, now):
@@ -118,7 +136,10 @@ def _find_flaws(
 ) -> Iterator[Flaw]:
     if candidate.is_key_compromised:
         # Agents recognize "create another key", and replace their key.
-        reason = "the key is compromised and can't be used again: create another key and send a new CSR for it"
+        reason = (
+            "the key is compromised (exposed, or its certificate was revoked for keyCompromise or by the key's "
+            "holder): create another key and send a new CSR for it"
+        )
         yield Flaw(FlawKind.COMPROMISED_KEY, Hold.ALWAYS, reason)
     names = candidate.names
     if candidate.chain is not None:

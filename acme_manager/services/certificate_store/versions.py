@@ -34,6 +34,8 @@ from acme_manager.domain.certificates.keys import (
 )
 from acme_manager.domain.renewal.plan import get_validity_period
 from acme_manager.domain.times import from_unix_milliseconds, to_unix_milliseconds
+from acme_manager.domain.versions.check import check_version
+from acme_manager.domain.versions.model import Candidate
 from acme_manager.errors import InvalidRequest, StorageDenied
 from acme_manager.ports.clock import Clock
 from acme_manager.ports.cluster import SharedMap
@@ -144,14 +146,13 @@ class RevokedSerials:
         return not recorded_authority or recorded_authority == authority.encode()
 
     def reject_leaked_key(self, csr: str) -> None:
-        """Raise InvalidRequest if the CSR uses the key of a certificate that was revoked because the key leaked."""
-        if csr and self._shared.get(_entry_key_for_public_key(parse_csr(csr).public_key_info)) is not None:
-            problem = (
-                "the CSR uses the key of a certificate that was revoked for keyCompromise, or by the holder of the key"
-            )
-            raise InvalidRequest(
-                f"invalid 'csr' parameter: {problem}: create another key and send a new CSR for it", "csr"
-            )
+        """Raise InvalidRequest if the version check refuses a CSR's key, before a request is queued or approved."""
+        if not csr:
+            return
+        is_leaked = self.is_key_hash_leaked(hash_public_key(parse_csr(csr).public_key_info))
+        verdict = check_version(None, Candidate(names=(), is_key_compromised=is_leaked), (), self._clock.now())
+        if verdict.blocking:
+            raise InvalidRequest(f"invalid 'csr' parameter: {verdict.blocking[0].reason}", "csr")
 
     def has_leaked_key(self, stored: StoredCertificate) -> bool:
         """Return True if any certificate with the same key was revoked because the key leaked. Raises ValueError."""
@@ -236,7 +237,7 @@ class RevokedSerials:
             self._shared.remove(key)
 
 
-def _entry_key_for_public_key(public_key: bytes, prefix: str = LEAKED_KEY_PREFIX) -> str:
+def _entry_key_for_public_key(public_key: bytes, prefix: str) -> str:
     return prefix + hash_public_key(public_key)
 
 

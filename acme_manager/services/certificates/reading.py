@@ -21,6 +21,7 @@ from acme_manager.domain.certificates.names import (
 )
 from acme_manager.domain.cluster import formats
 from acme_manager.domain.health.condition import attempt_from_json
+from acme_manager.domain.versions.check import list_version_warnings
 from acme_manager.errors import CertificateNotFound, InvalidRequest, StorageUnavailable, Unavailable
 from acme_manager.services.activity.attempts import IssuanceAttemptLog
 from acme_manager.services.certificate_store.store import CertificateStore
@@ -188,13 +189,19 @@ class CertificateReader:
 
     async def get_chain(self, id: CertificateId) -> Sequence[ChainCertificate]:
         """Describe the certificate and its chain, leaf first. Raises the errors of `get`."""
+        chain, _ = await self.get_chain_with_warnings(id)
+        return chain
+
+    async def get_chain_with_warnings(self, id: CertificateId) -> tuple[Sequence[ChainCertificate], Sequence[str]]:
+        """Describe the chain, and why clients may reject the current version. Raises the errors of `get`."""
         stored = await self.get(id)
         try:
-            return describe_chain(PemBundle.from_stored_certificate(stored).fullchain)
+            chain = describe_chain(PemBundle.from_stored_certificate(stored).fullchain)
         except ValueError as error:
             raise StorageUnavailable(
                 f"the stored certificate '{id.key}' can't be read: {error}. Renew the certificate to replace it"
             ) from error
+        return chain, list_version_warnings(stored, self._deps.clock.now())
 
     async def list_versions(self, id: CertificateId) -> Sequence[CertificateVersion]:
         """Return the newest ten versions, and all that are still valid, newest first, even of a deleted certificate.

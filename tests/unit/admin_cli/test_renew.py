@@ -49,6 +49,9 @@ async def test_advised_option_accepts_another_ca_and_reports_no_removed_names():
         await cli.run(RENEW)
         reconfigure(cli.scene.world, "test", ca_dir_url="https://other.test/dir")
         assert "--allow-in-use" in (await cli.text(f"{RENEW} --dry-run", expect=4)).partition("Fix for version")[2]
+        orders = len(cli.scene.world.ca.placed)
+        assert "add --allow-in-use" in await cli.text(RENEW, expect=1)
+        assert len(cli.scene.world.ca.placed) == orders
         output = await cli.text(f"{RENEW} --allow-in-use")
         assert "another directory URL" in output
         assert "removed" not in output

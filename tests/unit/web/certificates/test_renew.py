@@ -48,3 +48,11 @@ async def test_refused_certificate_can_be_retried_or_accepted():
             await api.settle()
             assert len(api.world.ca.placed) == orders
             assert api.world.state.certificates.get(SHOP.key).renewal_count == renewals
+
+
+async def test_page_warns_about_a_version_without_a_chain():
+    async with open_api(ca=FaultyCa()) as api:
+        api.world.ca.fault = "no chain"
+        await api.world.certificates.request(ALICE, shop_params())
+        browser = await owner(api)
+        assert "because the chain is incomplete" in (await browser.get(PAGE)).text
