@@ -20,6 +20,7 @@ from acme import messages
 from acme_manager.config.model import IssuerConfig
 from acme_manager.domain.limits.ca_rate_limits import get_ca_capabilities
 from acme_manager.domain.text.encoding import parse_json_object_or_none
+from acme_manager.domain.text.sentences import append_sentence
 from acme_manager.domain.times import to_unix_milliseconds
 from acme_manager.errors import (
     IN_CONFIG_FILE_HINT,
@@ -122,7 +123,7 @@ class CaAccountManager:
         try:
             status = (await self._fetch_account_details(account)).get("status") or "valid"
         except IssuanceFailed as error:
-            message = f"{error}; {advice}" if _reports_closed_account(error.problem) else str(error)
+            message = append_sentence(error, advice) if _reports_closed_account(error.problem) else str(error)
             raise AccountRefused(message, error.problem) from error
         if status != "valid":
             message = f"the CA reports that the ACME account {account.url} is {status}"
@@ -234,7 +235,7 @@ class CaAccountManager:
             raise
         except IssuanceFailed as error:
             advice = _suggest_config_fix(self._config, error.problem)
-            raise AccountRefused(f"{error}; {advice}" if advice else str(error), error.problem) from error
+            raise AccountRefused(append_sentence(error, advice), error.problem) from error
 
     async def _is_unknown_to_ca(self, account: CaAccount) -> bool:
         """Return True if a lookup by key shows that the CA does not know the account.

@@ -8,6 +8,7 @@ from __future__ import annotations
 import re
 
 from acme_manager.domain.limits.ca_rate_limits import CaCapabilities
+from acme_manager.domain.text.sentences import append_sentence
 from acme_manager.errors import AcmeProblemDocument, IssuanceFailed, IssuerRateLimited, IssuerUnavailable
 from acme_manager.issuance.responses import CaInternalError, NonAcmeResponse
 from acme_manager.ports.issuance import OrderRequest
@@ -38,7 +39,7 @@ def add_order_advice(error: IssuanceFailed, request: OrderRequest, capabilities:
     elif request.days and _MENTIONS_LIFETIME.search(problem.detail):
         advice = _LIFETIME_ADVICE
     if advice:
-        error.args = (f"{error}; {advice}",)
+        error.args = (append_sentence(error, advice),)
 
 
 def find_lifetime_rejection(error: IssuerUnavailable, request: OrderRequest) -> IssuanceFailed | None:
@@ -46,7 +47,9 @@ def find_lifetime_rejection(error: IssuerUnavailable, request: OrderRequest) -> 
     if not request.days or _STEP_CA_INTERNAL_ERROR not in str(error):
         return None
     return IssuanceFailed(
-        f"{error}; step-ca and Caddy also report this for a lifetime that they don't allow: {_LIFETIME_ADVICE}",
+        append_sentence(
+            error, f"step-ca and Caddy also report this for a lifetime that they don't allow: {_LIFETIME_ADVICE}"
+        ),
         AcmeProblemDocument("about:blank", str(error), 500),
     )
 

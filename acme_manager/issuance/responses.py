@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from acme_manager.domain.orders.order import AcmeStatus
 from acme_manager.domain.text.encoding import parse_json_object_or_none
+from acme_manager.domain.text.sentences import append_sentence
 from acme_manager.errors import (
     AcmeDirectoryUnavailable,
     AcmeProblemDocument,
@@ -107,7 +108,7 @@ def build_response_error(issuer: str, action: str, response: CaResponse) -> Issu
     if status >= 500 and problem.code in {"serverInternal", "about:blank", "rateLimited"}:
         for detail, advice in _VAULT_CONFIGURATION_ADVICE.items():
             if detail in problem.detail:
-                return CaDirectoryForbidden(f"{message}; {advice}", retry_seconds)
+                return CaDirectoryForbidden(append_sentence(message, advice), retry_seconds)
         if response.retry_after:
             message += f" (the CA asks to wait {response.retry_after:.0f} s)"
         return CaInternalError(message, retry_seconds) if status == 500 else CaServerError(message, retry_seconds)

@@ -94,6 +94,7 @@ _FAILURE_LOOKUP_TIMEOUT_SECONDS = 5.0  # for asking the CA why an order failed
 _DNS_RETRY_DELAYS_SECONDS = (2.0, 4.0, 8.0, 16.0, 30.0)  # before a challenge is answered again: resolvers cache misses
 _HTTP_RETRY_DELAYS_SECONDS = _DNS_RETRY_DELAYS_SECONDS[:2]  # fewer, since no resolver caches these responses
 _CA_RETRY_POLL_DELAYS_SECONDS = (5.0,) * 24  # while a CA repeats a failed validation itself; Vault does for 105 s
+_DOWNLOAD_RETRY_SECONDS = 10.0  # then the order driver gets the error, shows it to the callers, and tries again
 _ALTERNATE_CHAINS_TIMEOUT_SECONDS = 15.0  # for finding the preferred chain
 
 
@@ -617,7 +618,8 @@ class AcmeOrderSteps(msgspec.Struct, frozen=True, kw_only=True):
 
     async def _fetch_chain(self, url: str, csr: bytes, *, retries: int | None = None) -> tuple[str, Sequence[str]]:
         """Return a chain for the key of a CSR, and the URLs of its alternatives."""
-        response = await self.client.post_signed(
+        retry_deadline = min(self.client.retry_policy.deadline, trio.current_time() + _DOWNLOAD_RETRY_SECONDS)
+        response = await self.client.with_deadline(retry_deadline).post_signed(
             "certificate",
             url,
             None,

@@ -37,6 +37,7 @@ class FakeOrder:
     deadline: float = attrs.field(factory=trio.current_effective_deadline)
     issuer: str = "ca"
     status: str = "pending"
+    last_failure: IssuerUnavailable | None = None
 
     async def save_placed_order(self, order: PlacedOrder) -> None:
         await self.placed(order)
@@ -44,6 +45,8 @@ class FakeOrder:
     def report_step(self, step: IssuanceStep) -> None:
         self.status = _STATUS.get(step, self.status)
         self.step(step)
+
+    def report_download(self) -> None: ...
 
     def accept(self, issued: IssuedChain) -> AcceptedChain:
         """Run the version check. The current version has no dates, so only a mismatch with the request counts."""

@@ -7,6 +7,7 @@ from typing import Any
 from acme_manager.domain.alerts.alert import Alert
 from acme_manager.domain.alerts.runbook import get_runbook_entry
 from acme_manager.domain.alerts.severity import Severity
+from acme_manager.domain.text.sentences import format_as_sentence
 
 
 def build_runbook_alert(
@@ -34,13 +35,3 @@ def build_runbook_alert(
         runbook_key=runbook_key,
         **alert_fields,
     )
-
-
-def format_as_sentence(text: object) -> str:
-    """Return a text with a capital first letter and final punctuation; empty text stays empty."""
-    sentence = str(text).strip()
-    if not sentence:
-        return ""
-    first_word = sentence.partition(" ")[0]
-    sentence = sentence[0].upper() + sentence[1:] if first_word.isalpha() else sentence
-    return sentence if sentence.endswith((".", "!", "?")) else f"{sentence}."

@@ -101,7 +101,9 @@ def _get_failed_request_advice(runbook_key: str) -> str:
     entry = load_runbook_entries().get(runbook_key)
     if entry is None:
         return "Try again."
-    return entry.combined_advice if entry.user_advice else f"{entry.advice} Then try again."
+    if entry.user_advice or "try again" in entry.advice.lower():
+        return entry.combined_advice
+    return f"{entry.advice} Then try again."
 
 
 def _get_remedy_for_cause(cause: str) -> ConditionRemedy:

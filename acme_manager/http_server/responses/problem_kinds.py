@@ -219,8 +219,8 @@ PROBLEM_KINDS: Mapping[type[Exception], HttpProblemKind] = {
     errors.OrderInProgress: HttpProblemKind(
         503,
         "order-under-way",
-        "The CA is still working on the certificate",
-        "The order continues in the background, and the certificate appears once the CA has issued it. Repeating the "
+        "The order is still in progress",
+        "The order continues in the background, and the certificate appears when the order is done. Repeating the "
         f"request does not place a second order. {load_runbook_entries()['timeout'].operator_advice}",
     ),
     errors.IdentityProviderUnavailable: _build_problem_kind_from_runbook(503, "provider-unavailable", "login provider"),

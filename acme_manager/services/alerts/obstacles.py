@@ -10,10 +10,11 @@ import attrs
 from msgspec.structs import replace
 
 from acme_manager.domain.alerts.alert import Alert
-from acme_manager.domain.alerts.runbook_alerts import build_runbook_alert, format_as_sentence
+from acme_manager.domain.alerts.runbook_alerts import build_runbook_alert
 from acme_manager.domain.alerts.severity import Severity
 from acme_manager.domain.health.health import HealthReason
 from acme_manager.domain.health.reasons import ReasonCode, RenewalObstacle, iter_obstacle_reasons
+from acme_manager.domain.text.sentences import format_as_sentence
 from acme_manager.errors import IN_CONFIG_FILE_HINT
 from acme_manager.services.activity.fetches import CertificateFetchLog
 from acme_manager.services.alerts.rate_limit_forecast import predict_rate_limit_outages

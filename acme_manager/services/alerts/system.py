@@ -16,7 +16,7 @@ from acme_manager.config.model import VAULT_PKI, IssuerConfig
 from acme_manager.domain.alerts.alert import Alert
 from acme_manager.domain.alerts.explanation import FAILOVER_SENTENCE_PREFIX, ISSUER_ALERT_PREFIX
 from acme_manager.domain.alerts.runbook import get_runbook_entry, load_runbook_entries
-from acme_manager.domain.alerts.runbook_alerts import build_runbook_alert, format_as_sentence
+from acme_manager.domain.alerts.runbook_alerts import build_runbook_alert
 from acme_manager.domain.alerts.severity import Severity
 from acme_manager.domain.certificates.titles import build_page_url
 from acme_manager.domain.cluster import formats
@@ -24,6 +24,7 @@ from acme_manager.domain.limits.ca_budget import ACCOUNT_BUCKET, RateLimitBucket
 from acme_manager.domain.limits.ca_rate_limits import RateLimitKind
 from acme_manager.domain.orders.causes import PRIVATE_CA
 from acme_manager.domain.text.name_lists import format_truncated_name_list
+from acme_manager.domain.text.sentences import format_as_sentence
 from acme_manager.domain.times import format_utc_time
 from acme_manager.errors import StorageUnavailable, WrongStorage
 from acme_manager.observability.recent_warnings import LoggedWarning
@@ -204,10 +205,10 @@ def _issuer_runbook_key(config: IssuerConfig | None, finding: IssuerHealth) -> s
 
 def _previous_ca_certificate_alerts(context: SystemAlertContext) -> Iterator[Alert]:
     for name, finding in context.issuer_findings.all().items():
-        if finding.from_before and finding.new_ca_since is not None:
+        if finding.from_before:
             subject = "A certificate" if finding.from_before == 1 else f"{finding.from_before} certificates"
-            detail = f"Issued before {format_utc_time(finding.new_ca_since)}."
-            since = finding.new_ca_since
+            since = finding.new_ca_since  # unknown for a CA without an ACME account
+            detail = f"The issuer has used its current CA since {format_utc_time(since)}." if since else ""
             yield build_runbook_alert(
                 f"other CA of {name}", "other CA", subject, name, reason=detail, since=since, page="operations"
             )

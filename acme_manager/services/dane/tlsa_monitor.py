@@ -18,7 +18,7 @@ from cryptography import x509
 from dns.rdtypes.tlsabase import TLSABase
 
 from acme_manager.domain.alerts.alert import Alert
-from acme_manager.domain.alerts.runbook_alerts import build_runbook_alert, format_as_sentence
+from acme_manager.domain.alerts.runbook_alerts import build_runbook_alert
 from acme_manager.domain.alerts.severity import Severity
 from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.certificates.labels import split_labels
@@ -35,6 +35,7 @@ from acme_manager.domain.dane import (
 from acme_manager.domain.health.health import HealthReason
 from acme_manager.domain.health.reasons import ReasonCode
 from acme_manager.domain.text.name_lists import format_truncated_name_list
+from acme_manager.domain.text.sentences import format_as_sentence
 from acme_manager.errors import CertificateNotFound, DnsFailed, InvalidRequest
 from acme_manager.services.activity.host_reports import HostReportRegistry
 from acme_manager.services.certificate_store.store import CertificateStore

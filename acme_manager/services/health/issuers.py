@@ -14,12 +14,15 @@ import structlog
 import trio
 from msgspec.structs import replace
 
+from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.certificates.keys import find_limiting_issuer_expiry
-from acme_manager.domain.times import from_unix_milliseconds, to_unix_milliseconds
+from acme_manager.domain.times import from_unix_milliseconds
+from acme_manager.domain.versions.model import IssuingCa
 from acme_manager.errors import AcmeDirectoryUnavailable, AcmeManagerError, StorageUnavailable
 from acme_manager.issuance.vault_pki import PkiIssuer
 from acme_manager.ports.issuance import Issuer
 from acme_manager.services.certificate_store.store import CertificateStore
+from acme_manager.services.issuers.ca_identity import parse_ca_id
 from acme_manager.services.issuers.health import IssuerHealth, IssuerHealthRegistry
 from acme_manager.services.issuers.issuers import IssuerRegistry
 from acme_manager.util.concurrency import WakeupEvent, raise_on_timeout
@@ -100,7 +103,7 @@ class IssuerHealthChecker:
         for name, previous in self._issuer_health.own_results().items():
             if not (previous.withdrawn or previous.from_before or previous.own_end):
                 continue
-            profile_counts, from_before, own_end = await self._scan_issuer_certificates(name, previous.new_ca_since)
+            profile_counts, from_before, own_end = await self._scan_issuer_certificates(name)
             withdrawn = {profile: profile_counts[profile] for profile in previous.withdrawn if profile_counts[profile]}
             if self._issuers.is_private_ca(name):  # the date was read from the CA
                 own_end = previous.own_end
@@ -132,7 +135,7 @@ class IssuerHealthChecker:
                     self._other_ca_periods[name] = periods
                 switched_at = max(end for _, end in periods)
                 since = from_unix_milliseconds(switched_at) if switched_at else None
-                profile_counts, from_before, own_end = await self._scan_issuer_certificates(name, since)
+                profile_counts, from_before, own_end = await self._scan_issuer_certificates(name)
                 # A CA that lists no profiles at all may accept them nevertheless.
                 withdrawn = {
                     profile: profile_counts[profile]
@@ -191,10 +194,15 @@ class IssuerHealthChecker:
         should_warn = status.expires_soon or status.expires_at == shortened_to
         return {"chain_defect": status.defect, "own_end": status.expires_at if should_warn else None}
 
-    async def _scan_issuer_certificates(
-        self, name: str, new_ca_since: datetime | None
-    ) -> tuple[Counter[str], int, datetime | None]:
-        """Scan an issuer's certificates. `new_ca_since` is when the issuer last switched to this CA, if it did.
+    def _is_from_other_ca(self, certificate: Certificate, ca: IssuingCa) -> bool:
+        """Return True if `ca` did not issue the current version. Without a recorded CA, the issue time decides."""
+        if certificate.ca:
+            return parse_ca_id(certificate.ca, ca.issuer).authority != ca.authority
+        periods = self._other_ca_periods.get(ca.issuer, [])
+        return any(start <= certificate.issued_at < end for start, end in periods)
+
+    async def _scan_issuer_certificates(self, name: str) -> tuple[Counter[str], int, datetime | None]:
+        """Scan an issuer's certificates.
 
         Return the certificate count of each profile, the number of certificates from the previous CA, and the expiry of
         the CA's own certificate if that shortened the newest certificate.
@@ -202,17 +210,16 @@ class IssuerHealthChecker:
         profiles = Counter[str]()
         previous_ca_count = 0
         newest = None
-        periods = self._other_ca_periods.get(name, [])
-        switched_at = 0 if new_ca_since is None else to_unix_milliseconds(new_ca_since)
+        ca = self._issuers.find_ca(name)
         async for certificate in self._state.certificates.iter_records_cooperatively():
             if certificate.issuer == certificate.next_issuer == name and certificate.profile:
                 profiles[certificate.profile] += 1
             if certificate.actual_issuer == name:
-                if any(start <= certificate.issued_at < end for start, end in periods):
+                if ca is not None and self._is_from_other_ca(certificate, ca):
                     previous_ca_count += 1
-                if newest is None or certificate.issued_at > newest.issued_at:
+                elif newest is None or certificate.issued_at > newest.issued_at:
                     newest = certificate
-        if newest is not None and newest.issued_at >= switched_at:
+        if newest is not None:
             with suppress(AcmeManagerError, ValueError):
                 stored = await self._store.read(newest.id)
                 return profiles, previous_ca_count, find_limiting_issuer_expiry(stored.cert + stored.ca_issuer)

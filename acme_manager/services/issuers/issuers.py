@@ -17,6 +17,7 @@ from acme_manager.domain.certificates.certificate import IMPORTED_ISSUER, Certif
 from acme_manager.domain.certificates.confusables import format_did_you_mean
 from acme_manager.domain.certificates.names import validate_names_share_challenge_type
 from acme_manager.domain.orders.http_challenge import STORED_BUILTIN
+from acme_manager.domain.versions.model import IssuingCa
 from acme_manager.errors import (
     AcmeManagerError,
     ConfigInvalid,
@@ -30,6 +31,7 @@ from acme_manager.issuance.issuer import AcmeIssuer, collect_issuer_settings
 from acme_manager.issuance.manual import ManualIssuer
 from acme_manager.ports.challenges import ChallengeSolver
 from acme_manager.ports.issuance import Issuer, IssuerMetadata
+from acme_manager.services.issuers.ca_identity import identify_ca
 from acme_manager.services.issuers.solvers import DnsChallengeMethods, NullSolver
 
 NO_ISSUER_MESSAGE = "this server has no issuer yet: an administrator must add an issuer first"
@@ -90,6 +92,10 @@ class IssuerRegistry:
     def is_private_ca(self, name: str) -> bool:
         """Return True if the issuer is a private CA, which signs without validating names."""
         return name in self._issuers and self._issuers[name].config.type == VAULT_PKI
+
+    def find_ca(self, name: str) -> IssuingCa | None:
+        """Return the CA that an issuer uses; None if the issuer is not configured."""
+        return identify_ca(self._issuers[name].config) if name in self._issuers else None
 
     async def try_fetch_info(self, name: str, timeout: float) -> IssuerMetadata | None:
         """Return a CA's metadata; None on an error or after `timeout` seconds. Its health check reports the reason."""

@@ -25,6 +25,7 @@ from acme_manager.domain.orders.order import (
     WaitForOrderStep,
     choose_next_order_step,
 )
+from acme_manager.domain.text.sentences import append_sentence
 from acme_manager.domain.versions.model import IssuingCa
 from acme_manager.errors import (
     AcmeClientLost,
@@ -69,6 +70,7 @@ _CONTENDED_RECONNECT_TIMEOUT_SECONDS = 10.0  # applies if another certificate ne
 
 _STAGE_PRESENTING = "the challenge responses (such as DNS records) are not visible yet"
 _STAGE_VALIDATING = "the CA is still validating the names"
+_STAGE_DOWNLOADING = "the CA has issued the certificate, but the download is not complete"
 _STAGE_AFTER_STEP = {
     IssuanceStep.PRESENTED: _STAGE_VALIDATING,
     IssuanceStep.VALIDATED: "the CA has accepted the order, and is still working on the certificate",
@@ -88,6 +90,7 @@ class ActiveOrder:
     acceptance: OrderAcceptance
     current: StoredCertificate | None  # the version that the order replaces
     ca: IssuingCa | None = None  # the CA that has the order, even if the configuration changes meanwhile
+    last_failure: IssuerUnavailable | None = attrs.field(default=None, init=False)  # None after a usable response
     _timeout_scope: trio.CancelScope = attrs.field(factory=trio.CancelScope, init=False)
     _slot: AsyncExitStack = attrs.field(factory=AsyncExitStack, init=False)
     _stage: str = attrs.field(default="", init=False)
@@ -125,12 +128,13 @@ class ActiveOrder:
     async def running_at_ca(self, slot: AsyncExitStack) -> AsyncIterator[None]:
         """Apply the order's deadline to a block that talks to the CA. The slot is freed once the callers stop waiting.
 
-        Raises IssuanceTimedOut, OrderStalled or DnsFailed at the deadline. The next request resumes the order, or
-        places a new one if `max_background_seconds` have passed: some CAs never finish an order.
+        Raises IssuanceTimedOut, OrderStalled, DnsFailed or `last_failure` at the deadline. The next request resumes the
+        order, or places a new one if `max_background_seconds` have passed: some CAs never finish an order.
         """
         self._timeout_scope = trio.CancelScope()
         self._slot = slot
         self._stage = ""
+        self.last_failure = None
         self._in_background = False
         self._restart_timeout()
         with self._timeout_scope:
@@ -141,6 +145,8 @@ class ActiveOrder:
                 await self.open_orders.delete_record(self.record)
             if self._stage == _STAGE_PRESENTING:  # the CA has not been asked to validate anything
                 raise DnsFailed(f"the order timed out: {self._stage}", cause="propagation")
+            if self.last_failure is not None:
+                raise self.last_failure
             raise OrderStalled(f"issuer '{self.issuer}': the order timed out: {self._stage}")
         if self._timeout_scope.cancelled_caught:
             limit = f"{self.settings.common.cert_timeout:g} s (common.cert_timeout)"
@@ -177,11 +183,24 @@ class ActiveOrder:
         """Publish that the order has reached a step, and update the interim response."""
         if step in _STAGE_AFTER_STEP:
             self._stage = _STAGE_AFTER_STEP[step]
+            self.last_failure = None
             if self._in_background:
                 self._send_interim_response(_SHORT_WAIT_SECONDS)
             if self._in_background and step is IssuanceStep.PRESENTED:
                 self._restart_timeout()  # the CA's time starts only now
         self.progress.publish_step(self.record.certificate.id, step)
+
+    def report_download(self) -> None:
+        """Record that the CA has finished its work, and that only the download remains."""
+        self._stage = _STAGE_DOWNLOADING
+
+    def _describe_delay(self) -> str:
+        if self.last_failure is None:
+            return self._stage
+        reason = str(self.last_failure).removeprefix(f"issuer '{self.issuer}': ")
+        if self._stage == _STAGE_DOWNLOADING:
+            return f"the CA has issued the certificate, but the last attempt to obtain it failed: {reason}"
+        return f"the last request for the order's status failed: {reason}"
 
     async def _move_to_background_if_dns_is_slow(self) -> None:
         """Continue in the background if the challenges are not visible by the deadline: many providers take minutes."""
@@ -197,7 +216,7 @@ class ActiveOrder:
         config = self.settings.issuers.get(self.issuer)
         has_fallback = config is not None and bool(config.fallback)
         if self._stage == _STAGE_VALIDATING and not self._in_background and has_fallback:
-            raise OrderStalled(
+            raise self.last_failure or OrderStalled(
                 f"issuer '{self.issuer}': the order is taking too long: {self._stage}", next_poll_seconds
             )
         if not self._in_background:
@@ -220,7 +239,8 @@ class ActiveOrder:
 
     def _send_interim_response(self, next_poll_seconds: float) -> None:
         advice = "the order continues, so repeat the same request to get the result"
-        error = OrderInProgress(f"issuer '{self.issuer}': {self._stage}; {advice}", next_poll_seconds)
+        message = append_sentence(f"issuer '{self.issuer}': {self._describe_delay()}", advice)
+        error = OrderInProgress(message, next_poll_seconds)
         timeout = min(self.certificate_timeout, self.settings.common.cert_timeout)
         self.job.set_interim_response(
             InterimJobResponse(
@@ -441,6 +461,7 @@ class OrderDriver:
         placed = replace(placed, answered=True, finalized=True)
         while True:
             placed = await self._poll_until_ready(placed, poller)
+            order.report_download()
             async with poller.polling_attempt():
                 return order.accept(await self.issuer.download_certificate(placed, order.request, order.deadline))
 
@@ -505,12 +526,14 @@ class OrderPollTimer:
         with trio.move_on_at(self.callers_deadline):
             try:
                 yield
+                self.order.last_failure = None
                 self._last_response_at = trio.current_time()
                 self._retry_delay = _DEFAULT_RETRY_SECONDS
                 return
             except IssuerUnavailable as error:
                 if trio.current_time() - self._last_response_at > _MAX_CA_SILENCE_SECONDS:
                     raise
+                self.order.last_failure = error
                 self._retry_delay = error.retry_after
                 _log.info(
                     "the CA is temporarily unavailable; the order stays open and will be polled again. No action is "

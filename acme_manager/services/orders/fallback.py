@@ -8,6 +8,8 @@ another issuer, that issuer is its own from then on.
 from __future__ import annotations
 
 from contextlib import suppress
+from functools import reduce
+from typing import Literal
 
 import attrs
 import structlog
@@ -19,7 +21,8 @@ from acme_manager.dns.challenge import build_txt_record_name
 from acme_manager.dns.lookup import DnsLookup
 from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.limits.ca_rate_limits import get_ca_capabilities
-from acme_manager.domain.orders.causes import CAA, CHALLENGE, classify_issuance_error
+from acme_manager.domain.orders.causes import CAA, CHALLENGE, classify_issuance_error, is_paused_names_problem
+from acme_manager.domain.text.sentences import append_sentence
 from acme_manager.errors import AcmeManagerError, IssuanceFailed, IssuerUnavailable
 from acme_manager.ports.issuance import IssuerMetadata
 from acme_manager.services.preflight.dns import check_challenge_addresses, evaluate_caa_for_names
@@ -31,6 +34,27 @@ _log = structlog.get_logger(__name__)
 _FALLBACK_CHECK_TIMEOUT_SECONDS = 15.0
 _DIAGNOSIS_TIMEOUT_SECONDS = 10.0
 _MAX_OTHER_TXT_RECORDS = 7  # so many fit beside ours in 512 bytes, the UDP size that all resolvers accept
+
+
+@attrs.define(eq=False)
+class FailoverHistory:
+    """The issuers that are ruled out for one order, and why each issuer after the first did not help."""
+
+    tried: set[str]
+    _outcomes: list[str] = attrs.field(factory=list, init=False)
+
+    def record(self, issuer: str, outcome: Literal["failed", "was skipped"], reason: str) -> None:
+        """Record why the failover to an issuer has produced no certificate."""
+        reason = reason.replace(f"issuer '{issuer}': ", "", 1)
+        self._outcomes.append(f"failover to '{issuer}' {outcome}: {reason}")
+
+    def add_outcomes_to(self, error: AcmeManagerError) -> None:
+        """Extend the message of the first issuer's error. Its class, cause and retry time stay the same."""
+        if isinstance(error, IssuanceFailed) and is_paused_names_problem(error.problem):
+            sentences = [*self._outcomes, str(error)]  # the long link to unpause survives truncation only at the end
+        else:
+            sentences = [str(error), *self._outcomes]
+        error.args = (reduce(append_sentence, sentences), *error.args[1:])
 
 
 @attrs.frozen(eq=False, repr=False)
@@ -47,13 +71,13 @@ class IssuerFailover:
         return self.deps.solvers.lookup
 
     async def next_fallback_request(
-        self, error: AcmeManagerError, requested: Certificate, tried: set[str]
+        self, error: AcmeManagerError, requested: Certificate, history: FailoverHistory
     ) -> Certificate | None:
         """Return the certificate to request from the next issuer, or None if there is none.
 
-        `error` is the last issuer's failure. `tried` holds the issuers that are ruled out, and is updated. The
-        certificate's own issuer is a candidate too: an earlier leader may have placed the order elsewhere. Raises no
-        errors of its own.
+        `error` is the last issuer's failure. The chosen issuer and all skipped issuers are added to `history`.
+        The certificate's own issuer is a candidate too: an earlier leader may have placed the order elsewhere. Raises
+        no errors of its own.
         """
         cause = classify_issuance_error(error)
         if not cause.allows_fallback and (requested.csr or not _is_bad_csr_error(error)):
@@ -62,9 +86,12 @@ class IssuerFailover:
         former_issuer = requested.issuer if requested.moved_to else None
         config = self.deps.context.settings.issuers.get(own_issuer)
         for name in (own_issuer, *(config.fallback if config else ())):
-            if name in tried or name == former_issuer:
+            if name in history.tried:
                 continue
-            tried.add(name)
+            history.tried.add(name)
+            if name == former_issuer:
+                history.record(name, "was skipped", "the certificate was moved away from this issuer")
+                continue
             try:
                 with trio.fail_after(_FALLBACK_CHECK_TIMEOUT_SECONDS) as scope:
                     adapted = (
@@ -83,6 +110,7 @@ class IssuerFailover:
                     issuer=name,
                     reason=skip_reason,
                 )
+                history.record(name, "was skipped", skip_reason)
                 continue
             _log.info(
                 "order failed; trying a fallback CA. No action is needed unless the primary CA keeps failing",
@@ -121,7 +149,7 @@ class IssuerFailover:
             elif cause == "dns" and not uses_dns:
                 hint = await self._diagnose_missing_addresses(ordered)
         if hint:
-            error.args = (f"{error}; {hint}",)  # the error keeps its class, which determines its cause
+            error.args = (append_sentence(error, hint),)  # the error keeps its class, which determines its cause
         return error
 
     async def _diagnose_caa(self, ordered: Certificate, deadline: float) -> str:

@@ -66,7 +66,7 @@ from acme_manager.services.limits.ca_budgets import CaRateLimitBudgets
 from acme_manager.services.orders import changes, last_resort
 from acme_manager.services.orders.acceptance import AcceptedChain, OrderAcceptance, log_tolerated_flaws
 from acme_manager.services.orders.driver import ActiveOrder, OrderDriver
-from acme_manager.services.orders.fallback import IssuerFailover
+from acme_manager.services.orders.fallback import FailoverHistory, IssuerFailover
 from acme_manager.services.orders.key_reuse import KeyReusePolicy
 from acme_manager.services.orders.open_orders import OpenOrders
 from acme_manager.services.orders.records import CertificateSpool, OrderRecord
@@ -308,15 +308,15 @@ class IssuanceService:
 
         If no current version works, a certificate that clients reject is used, unless a fallback CA has a better one.
         """
-        tried = {order.issuer}
-        accepted = await self._order_until_accepted(order, tried)
+        history = FailoverHistory({order.issuer})
+        accepted = await self._order_until_accepted(order, history)
         if not accepted.defects:
             return accepted
         record = order.record
-        if not await self._switch_to_fallback(order, CertificateRejected(accepted.defects[0].reason, ""), tried):
+        if not await self._switch_to_fallback(order, CertificateRejected(accepted.defects[0].reason, ""), history):
             return accepted
         try:
-            replacement = await self._order_until_accepted(order, tried)
+            replacement = await self._order_until_accepted(order, history)
         except AcmeManagerError:
             order.record = record
             await self.open_orders.write(record)
@@ -325,7 +325,7 @@ class IssuanceService:
             await revoke_rejected(self.open_orders.revocations, record, accepted.issued.chain)
         return replacement
 
-    async def _order_until_accepted(self, order: ActiveOrder, tried: set[str]) -> AcceptedChain:
+    async def _order_until_accepted(self, order: ActiveOrder, history: FailoverHistory) -> AcceptedChain:
         first_failure: AcmeManagerError | None = None
         while True:
             try:
@@ -337,14 +337,20 @@ class IssuanceService:
                 if isinstance(error, InputRejected):  # the issuer or DNS provider of a resumed order may be gone
                     self.open_orders.orphaned_txt_records.add_records_of_order(order.record)
                 failure = await self.fallback.add_diagnosis(error, order.record.ordered)
-            first_failure = first_failure or failure
-            if not await self._switch_to_fallback(order, failure, tried):
+            if first_failure is None:
+                first_failure = failure
+            else:
+                history.record(order.issuer, "failed", str(failure))
+            if not await self._switch_to_fallback(order, failure, history):
+                history.add_outcomes_to(first_failure)
                 raise first_failure
 
-    async def _switch_to_fallback(self, order: ActiveOrder, failure: AcmeManagerError, tried: set[str]) -> bool:
+    async def _switch_to_fallback(
+        self, order: ActiveOrder, failure: AcmeManagerError, history: FailoverHistory
+    ) -> bool:
         """Direct an order to the next issuer. Return False if no other issuer can help."""
         requested = order.record.certificate
-        next_request = await self.fallback.next_fallback_request(failure, requested, tried)
+        next_request = await self.fallback.next_fallback_request(failure, requested, history)
         if next_request is None:
             return False
         # The next order will replace this one in storage, so remove this one's DNS records first.

@@ -18,7 +18,7 @@ _log = structlog.get_logger(__name__)
 async def revoke_rejected(revocations: RevocationService, record: OrderRecord, chain: str) -> None:
     """Revoke the leaf of a rejected chain, or queue its revocation if the CA fails. Errors are only logged.
 
-    Discarding the certificate is not enough: whoever has the private key can get the certificate from the PKI engine
+    Discarding the certificate is not enough: a holder of the private key can get the certificate from the PKI engine
     or from a Certificate Transparency log.
     """
     try:

@@ -165,8 +165,8 @@ async def test_valid_eab_credentials_are_accepted(tmp_path: Path, hmac: str) -> 
     ("settings", "message"),
     [
         ({}, "set the issuer's 'eab', 'kid' and 'hmac'"),
-        ({"eab": True, "kid": "kid-1", "hmac": "A" * 64}, "check the issuer's 'kid' and 'hmac'"),
-        ({"eab": True, "kid": "kid-2", "hmac": EAB_KEY}, "check the issuer's 'kid' and 'hmac'"),
+        ({"eab": True, "kid": "kid-1", "hmac": "A" * 64}, "Check the issuer's 'kid' and 'hmac'"),
+        ({"eab": True, "kid": "kid-2", "hmac": EAB_KEY}, "Check the issuer's 'kid' and 'hmac'"),
         ({"eab": True, "kid": "kid-1", "hmac": "QUJD"}, "'hmac' has 3 bytes"),
     ],
 )
@@ -241,7 +241,7 @@ async def test_unregister_deactivates_and_forgets(tmp_path: Path) -> None:
                 await issue(issuer, make_request("www.example.org"), DnsSolver(world))
         await storage.put(ACCOUNT, account, expected=0)
         async with opened(ca.directory, None, ca=ca.ca_pem, storage=storage) as issuer:
-            with pytest.raises(AccountRefused, match=r"to register a new account.* wait for 'account deactivated'"):
+            with pytest.raises(AccountRefused, match=r"To register a new account.* wait for 'account deactivated'"):
                 await issuer.check_account()
         # A node that was away when the account was given up, and still has its copy.
         async with opened(ca.directory, tmp_path, ca=ca.ca_pem, storage=storage, unregister=True) as issuer:

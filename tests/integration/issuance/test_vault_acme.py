@@ -36,7 +36,7 @@ async def test_forbidden_role_is_reported_with_the_setting_to_change(tmp_path: P
     async with openbao(tmp_path, pki_acme=True) as server:
         await server.api("POST", "pki/roles/web", {"allow_any_name": True})
         async with opened(server.directory.replace("/acme/", "/roles/web/acme/"), None) as issuer:
-            with pytest.raises(IssuerUnavailable, match="add the role to 'allowed_roles'") as failure:
+            with pytest.raises(IssuerUnavailable, match="Add the role to 'allowed_roles'") as failure:
                 await issuer.fetch_metadata()
     assert failure.value.runbook_key == "CA directory"
 

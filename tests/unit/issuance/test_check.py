@@ -22,7 +22,7 @@ async def test_a_check_asks_the_ca_for_the_account_each_time() -> None:
         with pytest.raises(IssuanceFailed, match=r"the ACME account .* is deactivated; to register a new"):
             await issuer.check_account()
         ca.faults = [lambda _: None, lambda _: problem("unauthorized", 401, detail="account is revoked")]
-        with pytest.raises(IssuanceFailed, match="account is revoked; to register a new"):
+        with pytest.raises(IssuanceFailed, match=r"account is revoked\. To register a new"):
             await issuer.check_account()
 
 

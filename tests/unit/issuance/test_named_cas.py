@@ -64,7 +64,7 @@ async def test_account_and_certificate_lifecycle_at_each_ca(autojump_clock: Mock
 @pytest.mark.parametrize(
     ("name", "settings", "advice"),
     [
-        ("ZeroSSL", BOUND, "set the issuer's 'contact'"),
+        ("ZeroSSL", BOUND, "Set the issuer's 'contact'"),
         ("Google Trust Services", BOUND, "this CA requires a contact email address"),
         ("SSL.com", BOUND, "this CA requires a contact email address"),
         ("HARICA", CONTACT, "set the issuer's 'eab', 'kid' and 'hmac'"),
@@ -86,7 +86,7 @@ async def test_a_refused_registration_names_the_setting_and_uses_up_no_binding(
 @pytest.mark.parametrize(
     ("name", "request_", "message", "cause", "recovery"),
     [
-        ("Let's Encrypt", {"days": 30}, "remove 'days'", "rejected", FailureRecovery.PERSON),
+        ("Let's Encrypt", {"days": 30}, "Remove 'days'", "rejected", FailureRecovery.PERSON),
         ("step-ca", {"days": 30}, "remove 'days'", "rejected", FailureRecovery.PERSON),
         (
             "Let's Encrypt",

@@ -13,8 +13,8 @@ from tests.unit.issuance.fake_ca import FakeCa, problem
 
 NAME = "www.example.org"
 CAA_RECHECK = f"rechecking caa: While processing CAA for {NAME}: CAA record for example.org prevents issuance"
-DAYS_ADVICE = "; remove 'days' from the request ('cert_days' in the agent's configuration)"
-PROFILE_ADVICE = "; use the profile 'shortlived' for public IP addresses"
+DAYS_ADVICE = ". Remove 'days' from the request ('cert_days' in the agent's configuration)"
+PROFILE_ADVICE = ". Use the profile 'shortlived' for public IP addresses"
 
 
 async def fail_order(ca, request=None):

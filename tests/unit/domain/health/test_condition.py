@@ -386,6 +386,7 @@ def test_failed_request_is_reported_temporarily_and_interruption_is_named() -> N
         ("ca_unavailable", load_runbook_entries()["ca_unavailable"].combined_advice),
         ("caa", f"{load_runbook_entries()['caa'].advice} Then try again."),
         ("internal", load_runbook_entries()["internal"].combined_advice),
+        ("wrong_certificate", load_runbook_entries()["wrong_certificate"].advice),
         ("from a later release", "Try again."),
     ],
 )

@@ -147,6 +147,18 @@ async def test_withdrawn_profile_is_reported_before_renewals_fail() -> None:
         assert findings.all()[name].warning == ""
 
 
+async def test_recorded_ca_decides_regardless_of_the_issue_time() -> None:
+    async with open_world() as world:
+        findings = IssuerHealthRegistry(FixedClock(), CollectorRegistry())
+        health = IssuerHealthChecker(world.base.issuers, findings, world.issuing.store, WakeupEvent())
+        certificate = (await world.certificates.request(ALICE, certificate_params())).certificate
+        for ca, switched_at, count in ((certificate.ca, certificate.issued_at + 1, 0), ("old.test#1234", 0, 1)):
+            world.state.certificates.put(certificate.id.key, replace(certificate, ca=ca))
+            world.ca.said = replace(world.ca.said, new_ca_since=switched_at)
+            await health.check_all_issuers()
+            assert findings.all()["test"].from_before == count
+
+
 async def test_certificates_from_the_ca_that_an_issuer_used_before_are_counted_until_they_are_replaced() -> None:
     async with open_world() as world:
         findings = IssuerHealthRegistry(FixedClock(), CollectorRegistry())

@@ -29,6 +29,7 @@ from acme_manager.errors import (
 )
 from acme_manager.ports.challenges import ChallengeRecord
 from acme_manager.ports.issuance import IssuerMetadata, OrderRequest
+from acme_manager.services.orders.fallback import FailoverHistory
 from tests.fakes.ca import MemoryCa
 from tests.fakes.dns import MemoryLookup
 from tests.fakes.storage import MemoryStorage
@@ -274,7 +275,12 @@ async def test_order_at_a_removed_fallback_is_abandoned() -> None:
 async def test_removed_issuer_has_no_fallback() -> None:
     async with open_world() as world:
         left = Certificate(owner="alice", issuer="gone", domain="example.com")
-        assert await world.issuing.fallback.next_fallback_request(IssuerUnavailable("away"), left, {"gone"}) is None
+        assert (
+            await world.issuing.fallback.next_fallback_request(
+                IssuerUnavailable("away"), left, FailoverHistory({"gone"})
+            )
+            is None
+        )
 
 
 async def test_primary_issuer_timeout_leaves_time_for_the_fallback(

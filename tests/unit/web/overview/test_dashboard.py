@@ -439,7 +439,7 @@ async def test_page_stays_small_in_worst_case_and_matches_json() -> None:
 
 async def test_certificates_of_a_test_ca_are_offered_for_replacement() -> None:
     async with open_api() as api:
-        api.world.issuer_health.record_check("test", None, from_before=2, new_ca_since=NOW)
+        api.world.issuer_health.record_check("test", None, from_before=2)
         page = await (await administrator(api)).get()
         assert "2 certificates of issuer test came from the issuer's previous CA" in page.text
         assert "replace these certificates on the Bulk operations page" in page.text

@@ -1,0 +1,29 @@
+"""Joins and punctuates the sentences of messages."""
+
+from __future__ import annotations
+
+
+def format_as_sentence(text: object) -> str:
+    """Return a text with a capital first letter and final punctuation; empty text stays empty."""
+    sentence = str(text).strip()
+    return _punctuate(_capitalize(sentence)) if sentence else ""
+
+
+def append_sentence(message: object, addition: str) -> str:
+    """Return a message, such as a CA's error, followed by a separate sentence. An empty addition changes nothing."""
+    text = str(message).rstrip()
+    if not addition:
+        return text
+    if text.rpartition(" ")[2].startswith(("https://", "http://")):
+        return f"{text} - {_capitalize(addition)}"  # a period would become part of the link
+    return f"{_punctuate(text)} {_capitalize(addition)}"
+
+
+def _capitalize(sentence: str) -> str:
+    """Capitalize the first word, unless that word is a domain name, a setting or the like."""
+    first_word = sentence.partition(" ")[0]
+    return sentence[0].upper() + sentence[1:] if first_word.isalpha() else sentence
+
+
+def _punctuate(sentence: str) -> str:
+    return sentence if sentence.endswith((".", "!", "?")) else f"{sentence}."
