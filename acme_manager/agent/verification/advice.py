@@ -89,7 +89,7 @@ async def _combine_faults(
     for fault in by_service.values():
         message = await _describe_wrong_served_certificate(fault, installed)
         working = {other.listener for other in current if other.name == fault.name} - {fault.listener}
-        if str(fault.listener) in map(str, working) and not fault.is_shadowed:
+        if str(fault.listener) in map(str, working) and not fault.shadowing:
             message += f" (seen at {fault.listener.place()})"
         messages.append(message)
     first = faults[0]
@@ -120,34 +120,7 @@ async def _describe_wrong_served_certificate(
             f"{served.serial}): remove that certificate from the site, and reload the service"
         )
     if observation.status is ServedNameStatus.FOREIGN:
-        if not is_name_covered(installed.names, observation.name):
-            return (
-                f"{observation.listener} still has a site for {observation.name}, but {REMOVED_NAME_ERROR}, "
-                "so clients get a hostname mismatch. Add the name to the certificate again, or give the "
-                "site another certificate. If the name is retired, remove the name from the service's configuration"
-            )
-        if observation.is_shadowed:
-            return (
-                f"{observation.listener} answers for {observation.name} with another site's certificate at "
-                f"{observation.listener.place()}, because only sites that name this address are served there: add the "
-                f"address to the site of {observation.name}, and reload the service"
-            )
-        if observation.rejection and served.can_serve(observation.name):
-            return (
-                f"{observation.listener} serves an unmanaged certificate for {observation.name} that clients reject "
-                f"({observation.rejection}): correct the site's certificate file, or use the files in certificate_dir, "
-                "and reload the service"
-            )
-        if not is_name_covered(served.names, observation.name):
-            description = f"the certificate of {format_truncated_name_list(sorted(served.names))}"
-        elif served.self_signed:
-            description = "a self-signed certificate"
-        else:
-            description = f"an unmanaged certificate (serial {served.serial})"
-        return (
-            f"{observation.listener} serves {description} for {observation.name}: {_USE_INSTALLED_FILES}, and reload "
-            "the service"
-        )
+        return _describe_foreign_certificate(observation, installed)
     if observation.listener.shared_by:
         return (
             f"port {observation.listener.port} serves an {observation.status} certificate for {observation.name}, "
@@ -166,6 +139,37 @@ async def _describe_wrong_served_certificate(
         f"{format_utc_time(served.ends)}. To fix this: {await get_reload_instruction(observation.listener)}; if "
         f"that doesn't help, check the service's log, and {_USE_INSTALLED_FILES}"
     )
+
+
+def _describe_foreign_certificate(observation: ServedCertificateObservation, installed: LeafCertificate) -> str:
+    served = observation.leaf
+    if not is_name_covered(installed.names, observation.name):
+        return (
+            f"{observation.listener} still has a site for {observation.name}, but {REMOVED_NAME_ERROR}, "
+            "so clients get a hostname mismatch. Add the name to the certificate again, or give the "
+            "site another certificate. If the name is retired, remove the name from the service's configuration"
+        )
+    if observation.shadowing:
+        return (
+            f"{observation.listener} answers for {observation.name} with another site's certificate on port "
+            f"{observation.listener.port}, because {observation.shadowing}, and reload the service"
+        )
+    if observation.rejection and served.can_serve(observation.name):
+        return (
+            f"{observation.listener} serves an unmanaged certificate for {observation.name} that clients reject "
+            f"({observation.rejection}): correct the site's certificate file, or use the files in certificate_dir, "
+            "and reload the service"
+        )
+    advice = f"{_USE_INSTALLED_FILES}, and reload the service"
+    if not is_name_covered(served.names, observation.name):
+        description = f"the certificate of {format_truncated_name_list(sorted(served.names))}"
+        if observation.listener.program == "haproxy":
+            advice += ". If the name is only for HTTP, move its rules to a frontend without TLS"
+    elif served.self_signed:
+        description = "a self-signed certificate"
+    else:
+        description = f"an unmanaged certificate (serial {served.serial})"
+    return f"{observation.listener} serves {description} for {observation.name}: {advice}"
 
 
 async def get_reload_instruction(listener: TcpListener) -> str:

@@ -66,25 +66,25 @@ def find_gaps_in_configurations(host: HostSites, installed: InstalledCertificate
 def _find_gaps_at_other_addresses(host: HostSites, installed: InstalledCertificateIndex) -> Iterator[CoverageGap]:
     """Yield the gaps for names that a web server has at only some of the TLS addresses of a port.
 
-    These gaps are notes, because the agent can't know which addresses the clients of a name use.
+    Names that resolve to such an address are probed there (`name_lookup.py`). The others are only notes, unless their
+    lookup has failed.
     """
-    tls_ports = {listener: sites for listener, sites in host.ports.items() if sites.has_tls}
-    names_by_port = defaultdict(set)
-    for listener, sites in tls_ports.items():
-        names_by_port[sites.config, listener.port].update(sites.names)
-    for listener, sites in tls_ports.items():
-        names_by_identity = defaultdict(list)
-        for name in sorted(names_by_port[sites.config, listener.port] - sites.names):
+    for listener, sites, missing_names in host.list_missing_names():
+        names_by_gap = defaultdict(list)
+        for name in sorted(missing_names):
+            kind = GapKind.UNVERIFIED if name in sites.unresolved_names else GapKind.NOTE
             for identity in installed.find_responsible_certificates(name):
-                names_by_identity[identity].append(name)
+                names_by_gap[identity, kind].append(name)
         address = listener.bound_address if sites.other_addresses else listener.address
-        for identity, names in names_by_identity.items():
+        for (identity, kind), names in names_by_gap.items():
             message = (
                 f"{listener} was not verified for {format_truncated_name_list(names)} on port {listener.port} of "
                 f"{_ANY_ADDRESS_LABELS.get(address, address)}, where only other sites are configured: if clients "
                 "connect there, configure the site and its certificate there too"
             )
-            yield CoverageGap(identity, GapKind.NOTE, message)
+            if kind is GapKind.UNVERIFIED:
+                message += ". The DNS lookup that shows where clients connect has failed: check this host's resolver"
+            yield CoverageGap(identity, kind, message)
 
 
 def _find_gaps_for_patterns(

@@ -13,6 +13,7 @@ import msgspec
 
 from acme_manager.agent.verification.installed import InstalledCertificateIndex
 from acme_manager.agent.verification.listeners import TcpListener
+from acme_manager.agent.verification.sites import PortSites
 from acme_manager.domain.hosts.verification import (
     ServedNameStatus,
     classify_served_certificate,
@@ -35,7 +36,7 @@ class ServedCertificateObservation(msgspec.Struct, frozen=True, kw_only=True):
     is_current: bool = False  # `leaf` is the installed certificate, even if that has expired
     hides_installed: bool = False  # the service also has the installed certificate, but clients prefer `leaf`
     rejection: str = ""  # why clients reject the chain or dates of an unmanaged `leaf`
-    is_shadowed: bool = False  # the name's site is for any address, but other sites have taken this address
+    shadowing: str = ""  # why another site answers for the name, and the fix
 
     @property
     def needs_reload(self) -> bool:
@@ -57,7 +58,7 @@ class PortAnswers:
     required_names: Collection[str]  # the service is configured for these names
     installed: InstalledCertificateIndex
     rejections: Mapping[LeafCertificate, str]
-    shadowed_names: Collection[str]
+    sites: PortSites
 
     def evaluate(self) -> Iterator[ServedCertificateObservation]:
         """Yield the observations that concern installed certificates."""
@@ -134,6 +135,6 @@ class PortAnswers:
             leaf=leaf,
             status=status,
             rejection=self.rejections.get(leaf, ""),
-            is_shadowed=name in self.shadowed_names,
+            shadowing=self.sites.explain_shadowing(name, leaf) if status is ServedNameStatus.FOREIGN else "",
             **flags,
         )

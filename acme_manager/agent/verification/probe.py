@@ -285,8 +285,12 @@ async def _verify_names_on_server(check: ProbeTarget, expectation: _ProbeExpecta
     failures: list[TlsProbeResult] = []
     for index, name in enumerate(expectation.names):
         if successes and check.application_protocol:  # mail and file servers limit the rate of connections
-            (success,) = successes.values()
-            return replace(success, notes=(describe_skipped_names(check, expectation.names[index:]),))
+            ((verified_name, success),) = successes.items()
+            note = (
+                f"{describe_skipped_names(check, expectation.names[index:])}. Only {verified_name} was verified there: "
+                "to verify another name, add that name and the port to `check`"
+            )
+            return replace(success, notes=(note,))
         is_site = name in expectation.site_names
         try:
             served = await _fetch_certificate_to_evaluate(check, name, expectation)

@@ -25,6 +25,7 @@ from acme_manager.agent.verification.coverage import (
 from acme_manager.agent.verification.evidence import KnownPort, PortSurvey
 from acme_manager.agent.verification.installed import InstalledCertificateIndex
 from acme_manager.agent.verification.listeners import LocalServiceId, TcpListener, find_tcp_listeners, has_been_reloaded
+from acme_manager.agent.verification.name_lookup import require_names_at_resolved_addresses
 from acme_manager.agent.verification.observations import PortAnswers, ServedCertificateObservation
 from acme_manager.agent.verification.port_probes import PortProbes
 from acme_manager.agent.verification.probe import NO_NAME, list_hostnames_to_probe
@@ -118,6 +119,7 @@ class LocalServiceProber:
         self, installed: InstalledCertificateIndex, expected: Collection[str], deadline: float
     ) -> Mapping[str, Sequence[ServedCertificateObservation]]:
         self._host = await self.find_sites()
+        await require_names_at_resolved_addresses(self._host, installed)
         listening = list(self._host.ports)
         if len(self.file_reads) > _MAX_READERS:  # each login that reads a certificate is a service of its own
             for service in self.file_reads.keys() - {listener.service for listener in listening}:
@@ -365,7 +367,7 @@ def _collect_answers(
     if probes.target.protocol in SINGLE_CERTIFICATE_PROTOCOLS and leaves_by_name:
         leaves_by_name = dict.fromkeys([NO_NAME, *sorted(required_names)], leaves_by_name[NO_NAME])
     required_names = required_names | _find_rejected_sni_names(leaves_by_name, sites, rejections)
-    return PortAnswers(probes.listener, leaves_by_name, required_names, installed, rejections, sites.shadowed_names)
+    return PortAnswers(probes.listener, leaves_by_name, required_names, installed, rejections, sites)
 
 
 def _find_rejected_sni_names(

@@ -15,11 +15,23 @@ from acme_manager.agent.verification.listeners import TcpListener, list_local_ad
 from acme_manager.agent.verification.web_servers import WebServerConfig
 from acme_manager.tls_probe.leaf import LeafCertificate
 from acme_manager.tls_probe.target import ProbeTarget
-from acme_manager.web_config.model import ANY_ADDRESS, ANY_IPV4_ADDRESS, ANY_IPV6_ADDRESS, ANY_PORT, Site, SiteAddress
+from acme_manager.web_config.model import (
+    ANY_ADDRESS,
+    ANY_IPV4_ADDRESS,
+    ANY_IPV6_ADDRESS,
+    ANY_PORT,
+    Site,
+    SiteAddress,
+    list_arguments,
+)
 
 _ANY_ADDRESSES = (ANY_IPV4_ADDRESS, ANY_IPV6_ADDRESS, ANY_ADDRESS)
 _LOOPBACK_NETWORK = IPv4Network("127.0.0.0/8")
 _LOOPBACK_ADDRESSES = ("127.0.0.1", "::1")
+_ADD_LOOPBACK_ADVICE = (
+    "add a TLS port on 127.0.0.1 to the site (in HAProxy, to the same `bind` line), or remove the site. Until then, "
+    "the agent neither deletes the certificate nor revokes a replaced version"
+)
 
 
 @attrs.define
@@ -32,12 +44,40 @@ class PortSites:
     names: set[str] = attrs.field(factory=set)  # of all sites, including patterns
     leaves: set[LeafCertificate] = attrs.field(factory=set)  # in the sites' certificate files
     other_addresses: set[str] = attrs.field(factory=set)  # local addresses that lead to the same sites
-    shadowed_names: set[str] = attrs.field(factory=set)  # of sites for any address, which this address's sites hide
+    sites: list[Site] = attrs.field(factory=list)  # in the order of the configuration
+    shadowed_names: dict[str, str] = attrs.field(factory=dict)  # without a site here, with the address that clients use
+    unresolved_names: set[str] = attrs.field(factory=set)  # without a site here, and their DNS lookup has failed
 
     @property
     def is_without_tls_site(self) -> bool:
         """True if a web server listens here, and its configuration has no TLS site for this address."""
         return self.config is not None and not (self.config.error or self.has_tls)
+
+    def require_name(self, name: str, address: str) -> None:
+        """Record that the clients of a name connect to this address, although the name has no site here."""
+        self.names.add(name)
+        self.shadowed_names[name] = address
+
+    def explain_shadowing(self, name: str, served: LeafCertificate) -> str:
+        """Return why another site answers for a name, and the fix; empty if the configuration shows no such cause."""
+        if name in self.shadowed_names:
+            return (
+                f"clients connect to {self.shadowed_names[name]}, where only other sites are configured: configure "
+                f"the site of {name} and its certificate for that address too"
+            )
+        if self.config is None:
+            return ""
+        unnamed_site = None
+        for site in self.sites:
+            if any(leaf.fingerprint == served.fingerprint for leaf in self.config.list_leaves(site)):
+                if site.block.name == "virtualhost" and not list_arguments(site.block.children, "servername"):
+                    unnamed_site = site
+            elif unnamed_site and name in site.names:
+                return (
+                    f"the site in {unnamed_site.block.path} has no ServerName, so it inherits the server's name, and "
+                    f"can hide the site in {site.block.path}: disable the first site or give it its own ServerName"
+                )
+        return ""
 
 
 @attrs.frozen
@@ -66,6 +106,22 @@ class HostSites:
         addresses = _LOOPBACK_ADDRESSES if target.host == "localhost" else (target.host,)
         return next((by_address[address] for address in addresses if address in by_address), PortSites())
 
+    def list_missing_names(self) -> Iterator[tuple[TcpListener, PortSites, set[str]]]:
+        """Yield each TLS address with the names that its web server has only at other addresses of the same port."""
+        tls_ports = {listener: sites for listener, sites in self.ports.items() if sites.has_tls}
+        names_by_port = defaultdict(set)
+        for listener, sites in tls_ports.items():
+            names_by_port[sites.config, listener.port].update(sites.names)
+        for listener, sites in tls_ports.items():
+            yield listener, sites, names_by_port[sites.config, listener.port] - sites.names
+
+
+def select_external_addresses(addresses: Collection[str]) -> set[str]:
+    """Return the addresses that are neither loopback nor link-local."""
+    return {
+        str(address) for address in map(ip_address, addresses) if not (address.is_loopback or address.is_link_local)
+    }
+
 
 def locate_sites(listeners: Sequence[TcpListener], configs: Mapping[TcpListener, WebServerConfig]) -> HostSites:
     """Assign the sites in the listeners' configurations to addresses. Blocks."""
@@ -86,7 +142,7 @@ def _locate_sites_of_server(host: HostSites, config: WebServerConfig, listeners:
     sites_by_address = _group_sites_by_address(config.sites)
     located_sites = {id(site) for sites in sites_by_address.values() for site in sites}
     for site in (site for site in config.sites if id(site) not in located_sites):
-        add_unreachable(site, "the site names no TCP address and port: add a port on 127.0.0.1")
+        add_unreachable(site, f"the site names no TCP address and port: {_ADD_LOOPBACK_ADVICE}")
     taken = {(address.host, address.port) for address in sites_by_address}
     local_addresses = list_local_addresses(listeners[0])
     probed_sites = set[int]()
@@ -97,6 +153,7 @@ def _locate_sites_of_server(host: HostSites, config: WebServerConfig, listeners:
         for listener in reaching:
             port = host.ports.setdefault(listener, PortSites(config))
             port.has_tls = True
+            port.sites += sites
             port.proxy_protocol |= address.proxy_protocol
             port.names.update(name for site in sites for name in site.names)
             port.leaves.update(leaf for site in sites for leaf in config.list_leaves(site))
@@ -111,8 +168,10 @@ def _locate_sites_of_server(host: HostSites, config: WebServerConfig, listeners:
             else:
                 add_unreachable(site, f"port {address.port} is closed: reload the service")
     for site, address in absent:
-        problem = f"the agent can't reach the site's address {address.host}"
-        add_unreachable(site, problem, is_probed_elsewhere=id(site) in probed_sites)
+        is_probed = id(site) in probed_sites
+        advice = "" if is_probed else f": {_ADD_LOOPBACK_ADVICE}"
+        problem = f"the agent can't reach the site's address {address.host}{advice}"
+        add_unreachable(site, problem, is_probed_elsewhere=is_probed)
     _add_shadowed_names(host, config, sites_by_address, local_addresses)
 
 
@@ -155,21 +214,21 @@ def _add_shadowed_names(
 
     Loopback then doesn't show what clients get. IPv6 counts only without IPv4, because a name may lack an AAAA record.
     """
-    usable = [local for local in map(ip_address, local_addresses) if not (local.is_loopback or local.is_link_local)]
-    external = {str(local) for local in usable if local.version == 4} or set(map(str, usable))
+    usable = select_external_addresses(local_addresses)
+    external = {local for local in usable if ip_address(local).version == 4} or usable
     any_addresses = {ANY_ADDRESS, *map(_get_any_address, external)}
     taken = {(address.host, address.port) for address in sites_by_address}
     for address, sites in sites_by_address.items():
         if address.host in any_addresses and all((local, address.port) in taken for local in external):
-            ports = [
-                port
+            ports = {
+                listener.address: port
                 for listener, port in host.ports.items()
                 if port.config is config and listener.port == address.port and listener.address in external
-            ]
-            shadowed = {name for site in sites for name in site.names}.difference(*(port.names for port in ports))
-            for port in ports:
-                port.shadowed_names |= shadowed
-                port.names |= shadowed
+            }
+            names = {name for site in sites for name in site.names}
+            for name in names.difference(*(port.names for port in ports.values())):
+                for local, port in ports.items():
+                    port.require_name(name, local)
 
 
 def _find_listeners_for_address(

@@ -86,7 +86,10 @@ def evaluate_certificate_status(
 
 def summarize_deployment(inputs: ConditionInputs, now: datetime) -> DeploymentSummary:
     """Return the deployment status of a certificate, whatever its own status is."""
-    verified_hosts = len(inputs.hosts.get(HostDeploymentStatus.CURRENT, ()))
+    current_hosts = inputs.hosts.get(HostDeploymentStatus.CURRENT, ())
+    verified_hosts = len(current_hosts)
+    if inputs.hosts_without_chain:
+        verified_hosts -= len(set(inputs.hosts_without_chain).intersection(current_hosts))
     total_hosts = sum(map(len, inputs.hosts.values()))
     return DeploymentSummary(evaluate_deployment_state(inputs, now), verified_hosts, total_hosts)
 
@@ -104,7 +107,7 @@ def evaluate_deployment_state(inputs: ConditionInputs, now: datetime) -> Deploym
     if outdated_count > len(inputs.never_delivered):
         has_expired = not inputs.hosts_with_untrusted and inputs.compute_outdated_host_severity(now) is Severity.BAD
         return DeploymentState.EXPIRED if has_expired else DeploymentState.OUTDATED
-    if overdue:
+    if overdue or inputs.hosts_without_chain:
         return DeploymentState.NOT_DEPLOYED
     if HostDeploymentStatus.ARRIVING in inputs.hosts or HostDeploymentStatus.NOT_INSTALLED in inputs.hosts:
         return DeploymentState.DEPLOYING

@@ -373,7 +373,7 @@ def _check_deployment_overdue(inputs: ConditionInputs, now: datetime) -> Certifi
     if inputs.predecessor_end is not None and inputs.predecessor_end <= now:
         expiry_note = f"The outdated certificate expired on {format_utc_time(inputs.predecessor_end)}."
     sentences = (
-        f"The previous certificate is still served by {outdated_hosts}." if outdated_hosts else "",
+        f"An older or different certificate is served by {outdated_hosts}." if outdated_hosts else "",
         expiry_note,
         f"The certificate on {revoked_hosts} is revoked." if revoked_hosts else "",
         f"The certificate on {untrusted_hosts} has no valid path to a trusted root." if untrusted_hosts else "",

@@ -377,3 +377,12 @@ async def test_wildcard_is_checked_by_the_sites_of_its_server() -> None:
         assert (await verify(site_names={"example.test", "shop.example.test"})).ok
         assert (await verify(site_names={"blog.example.test", "shop.example.test"})).foreign
         assert (await verify(site_names=())).unverified
+
+
+async def test_check_of_a_mail_server_says_which_name_was_verified() -> None:
+    certificate = authority().issue_cert("example.test", "mx.example.test")
+    async with server(context(certificate), SCRIPTS["smtp"]) as at:
+        result = await run_probe(at, "smtp", pem(certificate))
+    (note,) = result.notes
+    assert "was not asked for mx.example.test" in note
+    assert "Only example.test was verified" in note

@@ -2,21 +2,28 @@
 
 from __future__ import annotations
 
+import socket
 from pathlib import Path
 
 import pytest
+import trio
 
-from acme_manager.agent.verification import sites
+from acme_manager.agent.verification import port_probes, services, sites
+from acme_manager.agent.verification.advice import combine_observations_into_result
 from acme_manager.agent.verification.coverage import GapKind, find_gaps_in_configurations
 from acme_manager.agent.verification.installed import InstalledCertificateIndex
 from acme_manager.agent.verification.listeners import TcpListener
+from acme_manager.agent.verification.probe import TlsProbeResult
 from acme_manager.agent.verification.web_servers import WebServerConfig
 from acme_manager.tls_probe.target import ProbeTarget
+from acme_manager.web_config.apache import read_apache_sites
 from acme_manager.web_config.files import ConfigFiles
 from acme_manager.web_config.model import ANY_IPV4_ADDRESS, Directive, Site, SiteAddress
 from tests.unit.agent.verification.samples import NGINX, NOW, SHOP, WILDCARD, named
 
 EXTERNAL = "192.0.2.1"
+EXTERNAL_IPV6 = "2001:db8::1"
+PLACEHOLDER = named("localhost", self_signed=True)
 FLOATING = "192.0.2.9"
 FILE = Path("site.pem")
 PATTERN = r"~^(?<tenant>[a-z]+)\.example\.test$"
@@ -113,3 +120,88 @@ def test_address_with_only_other_sites_is_listed_without_an_alarm(own, other, sk
     for gap, address in zip(gaps, skipped, strict=True):
         assert gap.kind is GapKind.NOTE
         assert f"{SHOP} on port 443 of {address}" in gap.message
+
+
+async def verify(monkeypatch: pytest.MonkeyPatch, host: sites.HostSites, leaves_by_address) -> TlsProbeResult:
+    """Return the result for the wildcard on a host that serves one certificate at each address."""
+
+    async def fetch(target: ProbeTarget, _name: str):
+        return leaves_by_address[target.host]
+
+    monkeypatch.setattr(services, "find_tcp_listeners", list)
+    monkeypatch.setattr(services, "locate_sites", lambda *_: host)
+    monkeypatch.setattr(services, "has_been_reloaded", lambda _: False)
+    monkeypatch.setattr(port_probes, "fetch_served_certificate", fetch)
+    prober = services.LocalServiceProber()
+    observations = await prober.probe_services(InstalledCertificateIndex({"ours": WILDCARD}, {}, NOW))
+    return await combine_observations_into_result(
+        observations.get("ours", ()), WILDCARD, NOW, prober.gaps.get("ours", ())
+    )
+
+
+@pytest.mark.parametrize(
+    ("other_site", "answer", "served_there", "problem"),
+    [
+        ("::", EXTERNAL_IPV6, PLACEHOLDER, f"clients connect to {EXTERNAL_IPV6}"),
+        ("::", EXTERNAL_IPV6, WILDCARD, ""),
+        ("::", "2001:db8::2", PLACEHOLDER, ""),
+        ("::", socket.EAI_NONAME, PLACEHOLDER, ""),
+        ("::", socket.EAI_AGAIN, PLACEHOLDER, "check this host's resolver"),
+        ("::1", socket.EAI_NODATA, PLACEHOLDER, ""),
+        (FLOATING, FLOATING, PLACEHOLDER, f"clients connect to {FLOATING}"),
+        (FLOATING, EXTERNAL, PLACEHOLDER, ""),
+    ],
+)
+async def test_name_must_work_where_it_resolves(
+    monkeypatch, local_addresses, other_site, answer, served_there, problem
+) -> None:
+    async def resolve(name, _port, family, kind):
+        assert (name, family) == (SHOP, socket.AF_INET6 if ":" in other_site else socket.AF_INET)
+        if isinstance(answer, int):
+            raise socket.gaierror(answer, "no address")
+        return [(family, kind, 0, "", (answer, 0))]
+
+    monkeypatch.setattr(trio.socket, "getaddrinfo", resolve)
+    local_addresses.update({EXTERNAL_IPV6, FLOATING})
+    host = locate({SHOP: [ANY_IPV4_ADDRESS], "other.test": [other_site]}, ("::", ANY_IPV4_ADDRESS))
+    result = await verify(monkeypatch, host, {"127.0.0.1": WILDCARD, "::1": served_there, FLOATING: served_there})
+    assert (result.ok, result.unverified) == (not problem, answer == socket.EAI_AGAIN)
+    assert problem in result.message
+
+
+@pytest.mark.parametrize("addresses", [[], [FLOATING]])
+async def test_advice_for_an_unreachable_site_gets_the_site_verified(monkeypatch, addresses: list[str]) -> None:
+    served = {"127.0.0.1": WILDCARD, "::1": WILDCARD}
+    result = await verify(monkeypatch, locate({SHOP: addresses}), served)
+    assert result.unverified
+    assert "add a TLS port on 127.0.0.1" in result.message
+    assert (await verify(monkeypatch, locate({SHOP: [*addresses, "127.0.0.1"]}), served)).ok
+
+
+@pytest.mark.parametrize(
+    ("global_line", "default_line", "is_named"),
+    [(f"ServerName {SHOP}", "", True), ("", "", True), ("", "ServerName other.test", False)],
+)
+async def test_advice_names_the_default_site_of_apache(
+    monkeypatch, tmp_path, global_line, default_line, is_named
+) -> None:
+    site = "<VirtualHost *:443>\nSSLEngine on\nSSLCertificateFile {}\n{}\n</VirtualHost>\n"
+    (tmp_path / "default-ssl").write_text(site.format("/placeholder", default_line))
+    (tmp_path / "main").write_text(f"{global_line}\nInclude default-ssl\n" + site.format("/ours", f"ServerName {SHOP}"))
+    files = ConfigFiles(tmp_path)
+    config = WebServerConfig(
+        files=files,
+        sites=read_apache_sites(files, Path("/main"), server_root=Path("/")),
+        leaves={Path("/placeholder"): PLACEHOLDER, Path("/ours"): WILDCARD},
+    )
+    listener = TcpListener(NGINX, "apache2", "::1", 443, frozenset(), bound_address="::")
+    result = await verify(monkeypatch, sites.locate_sites([listener], {listener: config}), {"::1": PLACEHOLDER})
+    assert result.is_failure
+    assert ("/default-ssl has no ServerName" in result.message) is is_named
+
+
+async def test_advice_for_haproxy_mentions_names_that_are_only_for_http(monkeypatch) -> None:
+    listener = TcpListener(NGINX, "haproxy", "::1", 443, frozenset())
+    host = sites.HostSites({listener: sites.PortSites(has_tls=True, names={SHOP})})
+    result = await verify(monkeypatch, host, {"::1": PLACEHOLDER})
+    assert "move its rules to a frontend without TLS" in result.message

@@ -187,3 +187,5 @@ async def test_host_with_a_missing_chain_or_an_incomplete_check_is_not_healthy()
         table_rows = rows(await (await administrator(api)).get("hosts"))
         assert table_rows["web"].startswith("web Chain not served")
         assert table_rows["mail"].startswith("mail Not verified")
+        certificates = await (await administrator(api)).get("certificates")
+        assert "Not deployed 0/2" in certificates.root.text
