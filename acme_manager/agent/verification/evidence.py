@@ -11,7 +11,9 @@ from collections.abc import Collection, Mapping
 import msgspec
 from msgspec.structs import replace
 
+from acme_manager.agent.files.layout import EVIDENCE_FILE_PREFIX
 from acme_manager.agent.verification.probe import TlsProbeResult, make_unverified_result
+from acme_manager.agent.verification.web_servers import WEB_SERVER_PROGRAMS
 from acme_manager.domain.times import SECONDS_PER_DAY
 
 _RESTART_GRACE_SECONDS = 600.0  # for a service to answer again, for example after a reboot
@@ -32,6 +34,10 @@ class KnownPort(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     def is_restarting(self, unix_now: float) -> bool:
         """Return True if the port has stopped answering only a moment ago."""
         return bool(self.silent_since) and abs(unix_now - self.silent_since) < _RESTART_GRACE_SECONDS
+
+    def is_closed_web_port(self, unix_now: float) -> bool:
+        """Return True if a web server has closed this port for longer than a restart takes."""
+        return self.program in WEB_SERVER_PROGRAMS and self.is_closed and not self.is_restarting(unix_now)
 
 
 class PortSurvey(msgspec.Struct, frozen=True, kw_only=True):
@@ -69,6 +75,8 @@ class CertificateEvidence(msgspec.Struct, frozen=True, kw_only=True, omit_defaul
                 ports[endpoint] = replace(known, is_faulty=is_faulty, is_closed=False, silent_since=silent_since)
             elif endpoint not in survey.listening and unix_now - silent_since < _CLOSED_PORT_RETENTION_SECONDS:
                 ports[endpoint] = replace(known, is_closed=True, silent_since=silent_since)
+        if any(port.program in WEB_SERVER_PROGRAMS for port in survey.serving.values()):  # the sites have moved
+            ports = {endpoint: port for endpoint, port in ports.items() if not port.is_closed_web_port(unix_now)}
         return replace(self, ports=ports)
 
     def find_unconfirmed_ports(self, unix_now: float) -> Mapping[str, KnownPort]:
@@ -81,6 +89,13 @@ class CertificateEvidence(msgspec.Struct, frozen=True, kw_only=True, omit_defaul
 
     def conclude(self, observed: TlsProbeResult | None, unix_now: float) -> TlsProbeResult | None:
         """Return the result for this host, given the result of the ports that have answered. None: not seen."""
+        for endpoint, port in self.ports.items():
+            if port.serials and port.is_closed_web_port(unix_now):
+                return TlsProbeResult(
+                    ok=False,
+                    message=f"{port.program} no longer listens on {endpoint}: start {port.program}. If the site was "
+                    f"removed on purpose, delete {EVIDENCE_FILE_PREFIX}* in certificate_dir, and restart the agent",
+                )
         unconfirmed = self.find_unconfirmed_ports(unix_now)
         if not unconfirmed or (observed is not None and observed.is_failure):
             return observed

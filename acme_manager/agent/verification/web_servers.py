@@ -125,6 +125,8 @@ _READER_BY_PROGRAM: Mapping[str, Callable[[ConfigFiles, Path], Sequence[Site]]] 
     **dict.fromkeys(("apache2", "httpd", "httpd-event", "httpd-prefork", "httpd-worker"), _read_apache),
     "haproxy": _read_haproxy,
 }
+WEB_SERVER_PROGRAMS = frozenset(_READER_BY_PROGRAM)
+"""The process names of the web servers whose sites the agent reads."""
 
 
 def _read_strings(file: Path) -> list[str]:

@@ -36,6 +36,7 @@ class Machine:
     host: Host
     answers: dict[tuple[str, int], list[LeafCertificate | Exception]] = attrs.field(factory=dict)
     rng: random.Random = attrs.field(factory=lambda: random.Random(0))
+    web_program: str = "daemon"
 
     @property
     def installed(self) -> LeafCertificate:
@@ -46,7 +47,8 @@ class Machine:
         for (address, port), answers in self.answers.items():
             shared_by = ("daemon (PID 7)", "daemon (PID 8)") if len(answers) > 1 else ()
             service = LocalServiceId(session=port)
-            listeners.append(TcpListener(service, "daemon", address, port, frozenset(), None, shared_by, len(answers)))
+            program = self.web_program if port == 443 else "daemon"
+            listeners.append(TcpListener(service, program, address, port, frozenset(), None, shared_by, len(answers)))
         return listeners
 
     async def handshake(self, target, *_) -> LeafCertificate:
@@ -117,6 +119,19 @@ async def test_stopped_service_no_longer_counts_but_is_verified_when_it_returns(
     assert await machine.verify() == "failure"
     machine.answers[TURN] = [TlsHandshakeRefused("TLS handshake failed: TLSV1_UNRECOGNIZED_NAME")]
     assert await machine.verify() == "deployed"
+
+
+async def test_stopped_web_server_is_a_failure_but_a_moved_site_is_not(machine: Machine) -> None:
+    machine.web_program = "nginx"
+    await machine.start_services()
+    del machine.answers[WEB]
+    assert [await machine.verify(), await machine.verify(minutes_later=11)] == ["not seen", "failure"]
+    assert await AgentSubcommands(runner=machine.host.runner()).run("status", ()) == INCOMPLETE
+    machine.answers["127.0.0.2", 443] = [machine.installed]
+    assert await machine.verify() == "deployed"
+    machine.answers["127.0.0.1", 443] = machine.answers.pop(("127.0.0.2", 443))
+    assert await machine.verify() != "failure"
+    assert await machine.verify(minutes_later=11) == "deployed"
 
 
 async def test_silent_service_is_not_verified_and_alerts_only_after_the_time_for_a_restart(machine: Machine) -> None:
