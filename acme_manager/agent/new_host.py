@@ -19,12 +19,18 @@ from acme_manager.agent.server.report import get_reported_host_name
 from acme_manager.agent.verification.listeners import find_tcp_listeners
 from acme_manager.agent.verification.probe import verify_served_certificate
 from acme_manager.agent.verification.services import LocalServiceProber
-from acme_manager.agent.verification.web_servers import WebServerConfigCache
+from acme_manager.agent.verification.web_servers import WEB_SERVER_PROGRAMS, WebServerConfigCache
 from acme_manager.errors import NotAuthenticated
 from acme_manager.tls_probe.leaf import LeafCertificate
 from acme_manager.tls_probe.target import parse_probe_target
 
-__all__ = ["HostEnrollment", "is_certificate_served", "list_running_config_files", "submit_enrollment_token"]
+__all__ = [
+    "WEB_SERVER_PROGRAMS",
+    "HostEnrollment",
+    "find_serving_error",
+    "list_running_config_files",
+    "submit_enrollment_token",
+]
 
 
 async def submit_enrollment_token(
@@ -48,8 +54,8 @@ async def submit_enrollment_token(
             raise NotAuthenticated(str(error)) from error
 
 
-async def is_certificate_served(check: str, certificate: str, name: str, neighbor_files: Iterable[Path]) -> bool:
-    """Return whether a service presents a certificate (PEM). `check` is as in `client-config.yml`.
+async def find_serving_error(check: str, certificate: str, name: str, neighbor_files: Iterable[Path]) -> str:
+    """Return why the service at `check` (`host:port`) does not present a certificate (PEM); empty if it does.
 
     `neighbor_files` are the service's certificates, which may serve some of the certificate's names instead.
     """
@@ -62,7 +68,7 @@ async def is_certificate_served(check: str, certificate: str, name: str, neighbo
     result = await verify_served_certificate(
         target, certificate, name=name, site_names=sites.get_sites_at(target).names, neighbors=neighbors
     )
-    return not result.is_failure
+    return result.message if result.is_failure else ""
 
 
 def list_running_config_files(programs: Collection[str]) -> Sequence[Sequence[Path]]:

@@ -20,8 +20,9 @@ import trio
 
 from acme_manager.agent.flags import AgentFlags
 from acme_manager.agent.new_host import (
+    WEB_SERVER_PROGRAMS,
     HostEnrollment,
-    is_certificate_served,
+    find_serving_error,
     list_running_config_files,
     submit_enrollment_token,
 )
@@ -263,7 +264,8 @@ def _plan_host_setup(
     )
     change = server.plan_change(new, list_running_config_files(server.process_names))
     _require_server_can_serve_tls(server, change.check)
-    check = {"check": change.check} if change.check else {}
+    agent_verifies_sites = WEB_SERVER_PROGRAMS.issuperset(server.process_names) and places.is_verification_enabled()
+    check = {"check": change.check} if change.check and not agent_verifies_sites else {}
     final_config = places.render_config_with_certificate(
         {**entry, **check, "post_cmd_run": _build_reload_hook(server)}, facts.common
     )
@@ -370,7 +372,6 @@ def _execute_setup_plan(plan: HostSetupPlan, host: HostEnroller) -> AgentRunResu
     Raises AcmeManagerError if either step fails.
     """
     places = host.places
-    served = True
     write_config_file_atomically(places.config, plan.initial_config.encode())
     outcome = host.run_agent_once()
     if not all(Path(path).exists() for path in plan.paths):
@@ -379,20 +380,27 @@ def _execute_setup_plan(plan: HostSetupPlan, host: HostEnroller) -> AgentRunResu
     try:
         if plan.server and plan.change:
             plan.server.apply_config_change(plan.change)
-            if plan.change.check:  # the web server needs a moment to switch certificates
-                certificate = Path(plan.paths[0]).read_text(encoding="utf-8")
-                served = trio.run(
-                    is_certificate_served, plan.change.check, certificate, plan.probe_name, plan.change.served_files
-                )
+        serving_error = _probe_web_server(plan)
     finally:  # even after a failure the agent must run, so that the web UI shows the cause
         write_config_file_atomically(places.config, plan.final_config.encode())
         outcome = host.run_agent_once()
         if places.has_systemd_service:
             run_host_command(["systemctl", "enable", AGENT_SERVICE])
             run_host_command(["systemctl", "restart", AGENT_SERVICE])
-    if outcome.problems and not served:
-        raise Conflict("\n".join(outcome.problems))
+    if serving_error:  # a slow reload may have finished meanwhile
+        serving_error = _probe_web_server(plan)
+    if serving_error:
+        message = f"the certificate for {plan.probe_name} is not served: {serving_error}"
+        raise Conflict("\n".join((message, *outcome.problems)))
     return outcome
+
+
+def _probe_web_server(plan: HostSetupPlan) -> str:
+    """Wait a moment for the web server to serve the certificate. Return the error; empty if there is none."""
+    if not (plan.change and plan.change.check):
+        return ""
+    certificate = Path(plan.paths[0]).read_text(encoding="utf-8")
+    return trio.run(find_serving_error, plan.change.check, certificate, plan.probe_name, plan.change.served_files)
 
 
 @attrs.frozen(kw_only=True, eq=False, repr=False)

@@ -234,6 +234,11 @@ class AgentInstallation:
                 raise Conflict(f"'{error.where}' in {self.config} {error}") from None
         return config_text
 
+    def is_verification_enabled(self) -> bool:
+        """Return True unless the agent's configuration turns off the verification of this host's services."""
+        common = self._load_common_settings()
+        return common is None or common.verify
+
     def _load_common_settings(self) -> CommonSection | None:
         """Return the `common` section of the agent's configuration, or None if there is no configuration yet."""
         return load_agent_config(self.config, os.environ, pull=True).config.common if self.config.exists() else None

@@ -89,7 +89,7 @@ elif step == "wildcard":
 elif step == "renew":
     send("certificate-renew", form="certificate?" + urllib.parse.urlencode(names), **names)
 else:
-    wait("host-add?certificate=" + certificate, "installed \u00b7 serving on :443")
+    wait("host-add?certificate=" + certificate, "installed \u00b7 serving")
 """
 
 # Runs like a container: any user, and only two volumes and /tmp are writable. $0 is the image's root, $1 a script.

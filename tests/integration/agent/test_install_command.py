@@ -64,7 +64,7 @@ async def test_install_command_makes_nginx_serve_a_certificate_and_the_ui_confir
         assert done.returncode == 0, done.stdout
         assert "For renewals, run" in done.stdout
         assert served_certificate("www.example.test") == issued
-        await eventually(lambda: admin.sees(key, "installed · serving on :443"))
+        await eventually(lambda: admin.sees(key, "installed · serving"))
 
         with case("a second use"):
             before = {file: file.read_bytes() for file in host.folder.rglob("etc/*/*") if file.is_file()}
@@ -75,7 +75,7 @@ async def test_install_command_makes_nginx_serve_a_certificate_and_the_ui_confir
 
         with case("a second certificate"):
             config = host.folder / "etc/acme-manager/client-config.yml"
-            config.write_text(config.read_text().replace(f"{ADDRESS}:443", f"{ADDRESS}:1"))
+            config.write_text(f"{config.read_text().rstrip()}\n    check: {ADDRESS}:1\n")
             other = await issue(site.node, "shop.example.test")
             done = await host.enter(await admin.line("alice/pebble/shop.example.test"), "-yes")
             assert done.returncode == 0, done.stdout
@@ -135,6 +135,15 @@ async def test_host_keeps_working_after_a_rename_and_without_the_enrolling_node(
         san = names.get_extension_for_class(x509.SubjectAlternativeName).value
         assert set(san.get_values_for_type(x509.DNSName)) == {name, new}
         assert not list(host.folder.rglob(f"pebble/{new}*")), "the other certificate is not for this host"
+
+        with case("a site that has moved is no outage"):
+            original = host.site.read_text()
+            host.site.write_text(original.replace(":443", ":8443"))
+            assert (await host.enter("acme-manager-client setup -reload=nginx")).returncode == 0
+            await eventually(is_plain)
+            assert await host.run_agent() == 0
+            host.site.write_text(original)
+            assert (await host.enter("acme-manager-client setup -reload=nginx")).returncode == 0
 
         with case("the way back needs no server"):
             host.site.write_text(f"# by hand\n{host.site.read_text()}")

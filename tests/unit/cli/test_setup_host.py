@@ -18,7 +18,7 @@ from acme_manager.agent.server.client import HostEnrollment
 from acme_manager.cli import setup_host
 from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.setup.agent import AgentInstallation, HostSetupMetadata, record_changes_for_undo
-from acme_manager.setup.web_servers import change, haproxy, nginx
+from acme_manager.setup.web_servers import caddy, change, haproxy, nginx
 from acme_manager.setup.web_servers.change import WebServerDriver
 from tests.parts.program import find_program
 from tests.parts.self_signed import write_certificate
@@ -69,10 +69,10 @@ def fixture_nginx_site(setup: Setup, tmp_path: Path, monkeypatch: pytest.MonkeyP
     monkeypatch.setattr(change, "run_host_command", lambda _: "")
     monkeypatch.setattr(setup_host.HostEnroller, "run_agent_once", lambda _: AgentRunResult())
 
-    async def is_served(*_: object) -> bool:
-        return True
+    async def find_no_error(*_: object) -> str:
+        return ""
 
-    monkeypatch.setattr(setup_host, "is_certificate_served", is_served)
+    monkeypatch.setattr(setup_host, "find_serving_error", find_no_error)
     return site
 
 
@@ -153,6 +153,44 @@ def test_hook_without_systemd_runs_no_web_server_that_another_user_controls(
     assert f"chmod go-w {nginx_site}" in "".join(capsys.readouterr())
 
 
+@pytest.mark.parametrize(("web_server", "check"), [("nginx", None), ("caddy", "127.0.0.1:443")])
+def test_entry_gets_a_check_only_if_the_agent_cannot_read_the_sites(
+    setup: Setup, nginx_site: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, web_server: str, check: str | None
+) -> None:
+    nginx_site.write_text("server { listen 80; server_name a.test; }\n")
+    monkeypatch.setattr(caddy, "CONFIG", tmp_path / "Caddyfile")
+    caddy.CONFIG.write_text("a.test {\n}\n")
+    monkeypatch.setattr(setup_host, "detect_web_servers", lambda: [web_server])
+    offer(monkeypatch, tmp_path, "new", "ECDSA")
+    assert setup("-yes")[0] == 0
+    (entry,) = yaml.safe_load(AgentInstallation(tmp_path).config.read_text())["certificate"]
+    assert entry.get("check") == check
+
+
+def test_setup_fails_if_the_certificate_is_not_served_although_the_agent_reports_no_problem(
+    setup: Setup, nginx_site: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def refuse(address: str, *_: object) -> str:
+        return f"{address} refused the connection"
+
+    monkeypatch.setattr(setup_host, "find_serving_error", refuse)
+    nginx_site.write_text("server { listen 80; server_name a.test; }\n")
+    offer(monkeypatch, tmp_path, "new", "ECDSA")
+    code, output = setup("-yes")
+    assert code == 1
+    assert "a.test is not served: 127.0.0.1:443 refused the connection" in output
+
+
+@pytest.fixture(name="without_verification")
+def fixture_without_verification(tmp_path: Path) -> None:
+    """An agent with `verify: false`, whose entries get a `check`."""
+    places = AgentInstallation(tmp_path)
+    common = {"certificate_dir": f"{places.get_certificate_dir()}/", "cmd_enabled": True, "verify": False}
+    places.config.parent.mkdir(parents=True)
+    places.config.write_text(yaml.safe_dump({"common": common}))
+
+
+@pytest.mark.usefixtures("without_verification")
 def test_displaced_certificate_is_no_longer_checked_and_the_other_key_type_stays(
     setup: Setup, nginx_site: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -168,6 +206,7 @@ def test_displaced_certificate_is_no_longer_checked_and_the_other_key_type_stays
     assert {entry["name"]: "check" in entry for entry in entries} == {"old": False, "ecc": True, "new": True}
 
 
+@pytest.mark.usefixtures("without_verification")
 def test_plan_names_the_changed_default_site_and_the_wildcard_keeps_its_check(
     setup: Setup, nginx_site: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
