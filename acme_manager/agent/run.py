@@ -547,23 +547,23 @@ class AgentRunner:
         verification = await self.verifier.verify_deployments(
             context.config, prepared.identities_to_verify, context.server_time, changed=deployed, read_only=False
         )
-        checked = dict(verification.checked)
+        results = verification.results
         faults = {
             identity: "" if result.ok else result.message
-            for identity, result in checked.items()
+            for identity, result in results.items()
             if not result.unverified
         }
-        failed_checks = [identity for identity, result in checked.items() if result.is_failure]
+        failed = {identity for identity, result in results.items() if result.is_failure}
         retries = await hooks.record_verification_results(
-            faults, [identity for identity in failed_checks if checked[identity].serial]
+            faults, {identity for identity in failed if results[identity].serial}
         )
-        problems = []
-        for identity, reason in retries.items():
-            if identity in failed_checks:
-                checked[identity] = replace(checked[identity], message=reason)
-            else:
-                problems.append(f"{identity} is installed, but not deployed: {reason}")
-        verification = replace(verification, checked=checked)
+        problems = [
+            f"{identity} is installed, but not deployed: {reason}"
+            for identity, reason in retries.items()
+            if identity not in failed
+        ]
+        verification = replace(verification, hook_retries=retries)
+        failed_checks = {identity for identity, result in verification.checked.items() if result.is_failure}
         for identity, reason in verification.problems.items():
             problems.append(
                 f"{identity} is not served: {reason}" if identity in failed_checks else f"{identity}: {reason}"
@@ -590,7 +590,12 @@ class AgentRunner:
         open_problems = [*(f"{identity}: {reason}" for identity, reason in prepared.manual_actions.items()), *messages]
         report = attrs.evolve(
             build_host_report(
-                get_reported_host_name(), plan_input, verification.results, context.unix_now, pull=self.flags.pull_only
+                get_reported_host_name(),
+                plan_input,
+                verification.results,
+                context.unix_now,
+                addresses=verification.addresses,
+                pull=self.flags.pull_only,
             ),
             foreign=tuple(self.verifier.prober.unmanaged) if context.config.common.discover else (),
             undone=tuple(map(sanitize_report_text, open_problems[:MAX_UNDONE_ITEMS])),

@@ -23,7 +23,13 @@ from acme_manager.agent.verification.probe import TlsProbeResult
 from acme_manager.agent.verification.verifier import DeploymentVerificationResult
 from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.certificates.names import parse_identifier
-from acme_manager.domain.dane import SMTP_PORT, build_recommended_tlsa_record, list_tlsa_record_names, parse_check_ports
+from acme_manager.domain.dane import (
+    HTTPS_PORT,
+    SMTP_PORT,
+    build_recommended_tlsa_record,
+    list_tlsa_record_names,
+    parse_check_ports,
+)
 from acme_manager.domain.hosts.installed_crl import InstalledCrl
 from acme_manager.domain.hosts.verification import ServedNameStatus
 from acme_manager.domain.times import format_utc_time
@@ -75,7 +81,7 @@ async def show_status(runner: AgentRunner, names: Collection[str]) -> int:
         if runner.flags.json:
             print_certificate_table(rows, as_json=True)
         else:
-            _print_status_table(prepared, rows, to_do)
+            _print_status_table(prepared, verification, rows, to_do)
         if not names:
             sys.stderr.writelines(f"warning: {warning}\n" for warning in state.warnings)
         if state.ran_at:
@@ -204,12 +210,14 @@ def _compute_tlsa_record_data(prepared: PreparedRun, identity: str) -> str | Non
     return None
 
 
-def _format_tlsa_records(prepared: PreparedRun, row: StatusRow) -> Sequence[str]:
+def _format_tlsa_records(prepared: PreparedRun, row: StatusRow, addresses: Sequence[str]) -> Sequence[str]:
     """Return the TLSA records to publish, for a mail server's certificate or a certificate that keeps its key."""
     configured = prepared.context.config.certificates_by_identity.get(row.certificate)
     server = prepared.plan_input.server
     server_certificate = None if isinstance(server, FailedServerQuery) else server.get(row.certificate)
     ports = parse_check_ports(configured.check) if configured else set()
+    if not ports:
+        ports = parse_check_ports(" ".join(addresses)) & {SMTP_PORT, HTTPS_PORT}
     keeps_key = (configured and configured.key_renewal is KeyRenewal.KEEP) or (
         server_certificate and server_certificate.reuse_key
     )
@@ -259,7 +267,12 @@ def _summarize_installed_files(disk: InstalledFilesState | None, server_certific
     return "yes"
 
 
-def _print_status_table(prepared: PreparedRun, rows: Sequence[StatusRow], to_do: Mapping[str, str]) -> None:
+def _print_status_table(
+    prepared: PreparedRun,
+    verification: DeploymentVerificationResult,
+    rows: Sequence[StatusRow],
+    to_do: Mapping[str, str],
+) -> None:
     """Print short cells in the table, and explanations and remedies below the table."""
     server = prepared.plan_input.server
     details: list[str] = []
@@ -283,7 +296,7 @@ def _print_status_table(prepared: PreparedRun, rows: Sequence[StatusRow], to_do:
         if row.certificate in to_do or row.served not in {None, "yes"}:
             short_row = replace(short_row, to_do=_SEE_BELOW)
         details += [f"{row.certificate}: {text}" for text in explanations]
-        details += _format_tlsa_records(prepared, row)
+        details += _format_tlsa_records(prepared, row, verification.addresses.get(row.certificate, ()))
         if row.certificate != _THIS_HOST:
             table.append(short_row)
     print_certificate_table(table, as_json=False)

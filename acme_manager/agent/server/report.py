@@ -52,17 +52,23 @@ def build_host_report(
     probe_results: Mapping[str, TlsProbeResult],
     probed_at: float,
     *,
+    addresses: Mapping[str, Sequence[str]] | None = None,
     pull: bool = False,
 ) -> host_report.AgentHostReport:
     """Build a report from the files on disk and the `probe_results`, by identity. `probed_at` is in Unix seconds.
 
     If there are more certificates than the server accepts, the last ones by name are left out. In pull mode (`pull`),
     no certificate is reported as listed, because the host installs the server's certificates whatever its configuration
-    lists.
+    lists. A certificate without a `check` is reported with the first of the `addresses` that verification has found.
     """
+    addresses = addresses or {}
     certificates = [
         _build_certificate_report_entry(
-            situation.for_certificate(identity), probe_results.get(identity), probed_at, pull=pull
+            situation.for_certificate(identity),
+            probe_results.get(identity),
+            probed_at,
+            addresses.get(identity, ()),
+            pull=pull,
         )
         for identity, disk in sorted(situation.disk.items())
         if disk.fingerprint
@@ -130,12 +136,19 @@ class HostReportSender:
 
 
 def _build_certificate_report_entry(
-    state: CertificatePlanInput, probe_result: TlsProbeResult | None, probed_at: float, *, pull: bool
+    state: CertificatePlanInput,
+    probe_result: TlsProbeResult | None,
+    probed_at: float,
+    addresses: Sequence[str],
+    *,
+    pull: bool,
 ) -> host_report.InstalledCertificate:
     configured = state.configured
     server_certificate = state.server_certificate
     entry = state.entry
     fingerprint = state.disk.fingerprint
+    if configured is not None and configured.check:
+        addresses = configured.check.split()
     name_source = next(
         (candidate for candidate in (configured, server_certificate, entry) if candidate is not None),
         CertificateStateEntry(issuer="", domain="", name=state.identity),
@@ -149,7 +162,7 @@ def _build_certificate_report_entry(
         if server_certificate is not None and server_certificate.fingerprint == fingerprint
         else "",
         installed_at=format_unix_seconds(entry.installed_at) if entry is not None and entry.installed_at else "",
-        check=configured.check.partition(" ")[0] if configured is not None else "",
+        check=addresses[0] if addresses else "",
         served=None
         if probe_result is None or probe_result.unverified
         else convert_probe_result_for_report(probe_result, probe_result.message, probed_at),

@@ -12,8 +12,10 @@ import msgspec
 from msgspec.structs import replace
 
 from acme_manager.agent.files.layout import EVIDENCE_FILE_PREFIX
+from acme_manager.agent.verification.listeners import CONTAINER_SEPARATOR
 from acme_manager.agent.verification.probe import TlsProbeResult, make_unverified_result
 from acme_manager.agent.verification.web_servers import WEB_SERVER_PROGRAMS
+from acme_manager.domain.dane import HTTPS_PORT, parse_check_ports
 from acme_manager.domain.times import SECONDS_PER_DAY
 
 _RESTART_GRACE_SECONDS = 600.0  # for a service to answer again, for example after a reboot
@@ -78,6 +80,15 @@ class CertificateEvidence(msgspec.Struct, frozen=True, kw_only=True, omit_defaul
         if any(port.program in WEB_SERVER_PROGRAMS for port in survey.serving.values()):  # the sites have moved
             ports = {endpoint: port for endpoint, port in ports.items() if not port.is_closed_web_port(unix_now)}
         return replace(self, ports=ports)
+
+    def list_addresses(self) -> list[str]:
+        """Return the known `host:port` addresses outside containers: open ports first, then 443, then the lowest."""
+
+        def rank(endpoint: str) -> tuple[bool, bool, int, str]:
+            port = min(parse_check_ports(endpoint), default=0)
+            return self.ports[endpoint].is_closed, port != HTTPS_PORT, port, endpoint
+
+        return sorted((endpoint for endpoint in self.ports if CONTAINER_SEPARATOR not in endpoint), key=rank)
 
     def find_unconfirmed_ports(self, unix_now: float) -> Mapping[str, KnownPort]:
         """Return the ports that don't answer, but at which clients may get any version of the certificate."""

@@ -28,6 +28,7 @@ from acme_manager.tls_probe.target import ProbeTarget
 
 _log = structlog.get_logger(__name__)
 
+CONTAINER_SEPARATOR = " in a container of "  # between the address and the program in `TcpListener.endpoint`
 _PROC = Path("/proc")
 _TCP_LISTEN_STATE = "0A"
 _LOOPBACK_BY_WILDCARD = {"0.0.0.0": "127.0.0.1", "::": "::1"}  # noqa: S104 services may ban other sources
@@ -74,7 +75,7 @@ class TcpListener(msgspec.Struct, frozen=True):
     @property
     def endpoint(self) -> str:
         """The address and port, in a form that stays the same when a service or its container is replaced."""
-        return f"{self.place()} in a container of {self.program}" if self.network else str(self.place())
+        return f"{self.place()}{CONTAINER_SEPARATOR}{self.program}" if self.network else str(self.place())
 
     def __str__(self) -> str:
         if self.service.container:

@@ -75,6 +75,8 @@ class DeploymentVerificationResult(msgspec.Struct, frozen=True, kw_only=True):
     checked: Mapping[str, TlsProbeResult]  # at the servers in `check`
     on_host: Mapping[str, TlsProbeResult]  # at the services that the agent found itself
     skipped: Mapping[str, Sequence[str]] = {}  # the gaps of the certificates without a result in `on_host`
+    addresses: Mapping[str, Sequence[str]] = {}  # where the agent has found each certificate, as `host:port`
+    hook_retries: Mapping[str, str] = {}  # why and when `post_cmd_run` is repeated; replaces a failure's message
     not_revocable: frozenset[str]  # a service serves a predecessor of these certificates, or may do so
     not_seen: frozenset[str] = frozenset()  # server certificates for which verification has found no service
     discovery_complete: bool = False  # all services and files were inspected for unmanaged certificates
@@ -93,6 +95,9 @@ class DeploymentVerificationResult(msgspec.Struct, frozen=True, kw_only=True):
             results[identity] = select_worst_probe_result([result, checked] if is_misconfigured else [checked, result])
         for identity in self.skipped.keys() & results.keys():
             results[identity] = replace(results[identity], notes=(*results[identity].notes, *self.skipped[identity]))
+        for identity in self.hook_retries.keys() & results.keys():
+            if results[identity].is_failure:
+                results[identity] = replace(results[identity], message=self.hook_retries[identity])
         return results
 
     @property
@@ -235,6 +240,7 @@ class DeploymentVerifier:
             checked=checked,
             on_host=on_host,
             skipped=skipped,
+            addresses={identity: evidence[identity].list_addresses() for identity in identities if common.verify},
             not_revocable=frozenset(not_revocable),
             not_seen=frozenset(identities if common.verify else ()) - for_clients - seen,
             discovery_complete=files_read and not outcome.failure,

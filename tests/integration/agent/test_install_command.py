@@ -64,7 +64,7 @@ async def test_install_command_makes_nginx_serve_a_certificate_and_the_ui_confir
         assert done.returncode == 0, done.stdout
         assert "For renewals, run" in done.stdout
         assert served_certificate("www.example.test") == issued
-        await eventually(lambda: admin.sees(key, "installed · serving"))
+        await eventually(lambda: admin.sees(key, "installed · serving on :443"))
 
         with case("a second use"):
             before = {file: file.read_bytes() for file in host.folder.rglob("etc/*/*") if file.is_file()}

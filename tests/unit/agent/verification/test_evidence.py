@@ -264,3 +264,32 @@ async def test_dropped_name_of_a_configured_site_is_a_failure_until_fixed(machin
     else:
         next(machine.host.certificates.glob(f"{EVIDENCE_FILE_PREFIX}*")).unlink()
     assert await machine.verify() == "deployed"
+
+
+async def test_hook_without_effect_is_repeated_until_the_site_serves_the_certificate(
+    machine: Machine, tmp_path
+) -> None:
+    log = tmp_path / "hook.log"
+    await machine.start_services(cmd_enabled=True, post_cmd_run=f"sh -c 'echo ran >> {log}'")
+    log.unlink()
+    machine.host.server.renew_by_itself(NAME)
+    assert [await machine.verify(), await machine.verify(minutes_later=1)] == ["failure", "failure"]
+    assert "post_cmd_run is retried" in machine.host.server.reports[-1]["certificates"][0]["served"]["why"]
+    assert log.read_text().count("ran") == 1
+    await machine.verify(minutes_later=5)
+    assert log.read_text().count("ran") == 2
+    machine.answers = {WEB: [machine.installed], TURN: [machine.installed]}
+    assert [await machine.verify(), await machine.verify(minutes_later=60)] == ["deployed", "deployed"]
+    assert log.read_text().count("ran") == 2
+
+
+async def test_report_and_tlsa_record_have_the_port_of_a_verified_site(machine: Machine, capsys) -> None:
+    await machine.start_services()
+    assert machine.host.server.reports[-1]["certificates"][0]["check"] == "127.0.0.1:443"
+    machine.host.configure(WWW | {"key_renewal": "keep"})
+    await AgentSubcommands(runner=machine.host.runner()).run("status", ())
+    assert "_443._tcp.www.example.com" in capsys.readouterr().out
+    machine.answers["127.0.0.1", 8443] = machine.answers.pop(WEB)
+    del machine.answers[TURN]
+    await machine.verify()
+    assert machine.host.server.reports[-1]["certificates"][0]["check"] == "127.0.0.1:8443"
