@@ -34,6 +34,7 @@ from acme_manager.config.model import (
 )
 from acme_manager.config.schema import list_section_keys
 from acme_manager.config.ui import OidcConfig, UiConfig
+from acme_manager.dns.lego_providers import load_lego_providers
 from acme_manager.dns.providers import SUPPORT_TIER_LABELS, DnsProviderInfo
 from acme_manager.dns.registry import DnsProviderRegistry
 from acme_manager.dns.sources.acmesh import AcmeShProviderSource
@@ -51,6 +52,7 @@ from scripts import acme_client_table, ansible_tables, architecture
 from scripts.manual import ROOT, Rows, Table, escape_cell, with_tables
 
 _DURATION = re.compile(r"([0-9.]+[a-z]+)+")
+_USUAL_TTL_SECONDS = 120
 _LIBRARIES = ("lego", "lexicon")
 POPULAR_PROVIDERS = {
     *("alidns", "azuredns", "desec", "digitalocean", "dnsimple", "duckdns", "exoscale", "gandiv5", "gcloud", "godaddy"),
@@ -158,15 +160,28 @@ def _list_usual_variables(name: str) -> Iterable[str]:
 
 
 def _build_other_provider_rows(_present: Rows) -> Rows:
-    """Return a row for each letter: the providers that lexicon has, too, and those that only lego has."""
+    """Return a row for each letter: lego's providers, and the providers that only lexicon has."""
     cells: dict[str, tuple[list[str], list[str]]] = {}
     for provider in sorted(_list_dns_providers(), key=lambda provider: provider.name):
         if provider.source in _LIBRARIES and provider.name not in POPULAR_PROVIDERS:
-            cells.setdefault(provider.name[0], ([], []))[provider.name not in load_lexicon_providers()].append(
+            cells.setdefault(provider.name[0], ([], []))[provider.source == "lexicon"].append(
                 _format_provider_label(provider)
             )
-    rows = [[letter.upper(), ", ".join(both), ", ".join(lego)] for letter, (both, lego) in cells.items()]
-    return [["Letter", "Included with lexicon", "Requires lego"], *rows]
+    rows = [[letter.upper(), ", ".join(lego), ", ".join(lexicon)] for letter, (lego, lexicon) in cells.items()]
+    return [["Letter", "From lego", "From lexicon"], *rows]
+
+
+def _build_default_ttl_rows(_present: Rows) -> Rows:
+    """Return lego's providers by their default TTL, except for the usual TTL."""
+    labels_by_ttl: dict[int, list[str]] = {}
+    for name in sorted(provider.name for provider in _list_dns_providers() if provider.source == "lego"):
+        spec = load_lego_providers()[name]
+        if spec.default_ttl != _USUAL_TTL_SECONDS:
+            labels_by_ttl.setdefault(spec.default_ttl, []).append(f"{name}\\*" if spec.min_ttl else name)
+    rows = [
+        [f"{ttl:,}" if ttl else "Not configurable", ", ".join(labels)] for ttl, labels in sorted(labels_by_ttl.items())
+    ]
+    return [["TTL in seconds", "Providers"], *rows]
 
 
 def _format_provider_label(provider: DnsProviderInfo) -> str:
@@ -255,6 +270,7 @@ TABLES: Mapping[str, Mapping[str, Table]] = {
         "Built-in providers": _build_builtin_provider_rows,
         "Popular providers": _build_popular_provider_rows,
         "Other providers": _build_other_provider_rows,
+        "Default TTLs": _build_default_ttl_rows,
     },
     "docs/deployment/devices.md": {
         "Devices with a destination program": _build_destination_program_rows,

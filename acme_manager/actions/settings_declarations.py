@@ -9,7 +9,7 @@ from collections.abc import Collection, Mapping, Sequence
 
 import attrs
 
-from acme_manager.actions.dns_credentials import list_dns_credentials, list_provider_forms, validate_dns_credentials
+from acme_manager.actions.dns_credentials import list_dns_credentials, validate_dns_credentials
 from acme_manager.actions.issuer_settings import analyze_issuer_settings, list_issuer_settings, validate_issuer
 from acme_manager.config.dns_provider_forms import DNS_PROVIDER_FORMS
 from acme_manager.config.model import VAULT_PKI, DnsCredentials
@@ -52,7 +52,7 @@ async def check_dns_credentials_declarations(
     if not declarations:
         return []
     saved = {entry.name: entry for entry in list_dns_credentials() if entry.source == "storage"}
-    secret_fields = {field.name for provider in list_provider_forms() for field in provider.fields if field.secret}
+    secret_fields = {field.name for form in DNS_PROVIDER_FORMS.values() for field in form.fields if field.secret}
     results = []
     async for declared in CooperativeIterator(declarations):
         values = {field: getattr(declared, field) for field in attrs.fields_dict(DnsCredentialsParams)}

@@ -85,6 +85,8 @@ def find_unavailable_dns_providers(
     for use in iter_provider_references(config):
         try:
             registry.validate_provider(use.provider, use.environ, lookup)
+            for warning in registry.find_lexicon_warnings(use.provider, use.environ, lookup):
+                warn(warning)
             for warning in registry.find_suspicious_variables(use.provider, use.environ):
                 warn(warning)
         except ConfigInvalid as error:

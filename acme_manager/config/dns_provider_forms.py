@@ -33,12 +33,16 @@ class DnsProviderField(msgspec.Struct, frozen=True):
 
 
 class DnsProviderForm(msgspec.Struct, frozen=True):
-    """The fields of a DNS provider, and the `permissions` that its credentials need."""
+    """The fields of a DNS provider, and the `permissions` that its credentials need.
+
+    `edit_only`: existing credentials can be changed, but new credentials need the package acme-manager-lego.
+    """
 
     name: str
     title: str
     permissions: str
     fields: tuple[DnsProviderField, ...]
+    edit_only: bool = False
 
 
 def _secret(name: str, label: str) -> DnsProviderField:
@@ -98,7 +102,9 @@ _FORMS = (
     DnsProviderForm(
         "godaddy",
         "GoDaddy",
-        "Create a production API key in an account that has access to the Domains API.",
+        "Create a production API key in an account that has access to the Domains API. GoDaddy is retiring these keys, "
+        "and its personal access tokens don't work here. To keep renewals working, delegate _acme-challenge to a zone "
+        "at another provider with a CNAME record.",
         (_secret("GODADDY_API_KEY", "API key"), _secret("GODADDY_API_SECRET", "API secret")),
     ),
     DnsProviderForm(

@@ -18,6 +18,7 @@ from acme_manager.dns.propagation import PropagationTiming
 from acme_manager.dns.providers import TIMING_VARIABLE_SUFFIXES, ProviderVariableReader, suggest_variable_name
 from acme_manager.errors import ValidationError
 
+_MAX_TTL_SECONDS = 2**31 - 1
 _MISSPELLING_SIMILARITY = 0.9  # the minimum for a variable name to count as a misspelling
 _UNRELATED_VARIABLES = ("DO_NOT_TRACK",)  # variables of other programs that look like a provider's
 
@@ -31,6 +32,8 @@ class LegoProviderSpec(msgspec.Struct, frozen=True, kw_only=True):
     prefixes: tuple[str, ...]  # without the final `_`; a variable may have any of them
     variables: tuple[str, ...]
     timing: PropagationTiming  # lego's own defaults
+    default_ttl: int  # in seconds; 0 if lego has no TTL setting for the provider
+    min_ttl: int  # in seconds; 0 if lego enforces no minimum
     needs_session: bool  # only the process that wrote a record can remove it
     removes_all_values: bool  # a removal deletes all TXT records of the name
     max_values_per_name: int  # 0: unlimited or unknown
@@ -55,6 +58,25 @@ class LegoProviderSpec(msgspec.Struct, frozen=True, kw_only=True):
     def accepted_variables(self) -> tuple[str, ...]:
         """All variable names, sorted."""
         return tuple(sorted(self.all_variable_names))
+
+    def read_ttl(self, environ: Mapping[str, str]) -> int:
+        """Return the TTL to send, in seconds. The default replaces a value that is invalid or below the minimum."""
+        return max(self.min_ttl, self.create_reader(environ).read_integer("TTL", self.default_ttl, _MAX_TTL_SECONDS))
+
+    def find_ttl_warning(self, environ: Mapping[str, str]) -> ValidationError | None:
+        """Return a warning if the default replaces the configured TTL."""
+        settings = self.create_reader(environ)
+        ttl = settings.read_integer("TTL", self.default_ttl, _MAX_TTL_SECONDS)
+        if not self.default_ttl or (ttl >= self.min_ttl and not settings.errors):
+            return None
+        return ValidationError(
+            settings.resolve_variable_name("TTL"),
+            f"must be a whole number of at least {self.min_ttl} seconds; {self.default_ttl} is used instead",
+        )
+
+    def create_reader(self, environ: Mapping[str, str]) -> ProviderVariableReader:
+        """Return a reader for the variables that have one of the provider's prefixes."""
+        return ProviderVariableReader(environ, *(f"{prefix}_" for prefix in self.prefixes))
 
     def is_variable_meant_for_provider(self, variable: str) -> bool:
         """Return whether a variable is meant for this provider.
@@ -110,7 +132,7 @@ def _parse_provider_entry(
 ) -> LegoProviderSpec:
     fields, _, title = header_line.partition(" = ")
     names, prefixes, timing, *flags = fields.split()
-    timeout, interval = timing.split("/")
+    timeout, interval, ttl = timing.split("/")
     name, *aliases = names.split(",")
     return LegoProviderSpec(
         name=name,
@@ -119,6 +141,8 @@ def _parse_provider_entry(
         prefixes=tuple(prefixes.split(",")),
         variables=tuple(name for variable in variables for name in cloud_variables.get(variable, [variable])),
         timing=PropagationTiming(timeout=float(timeout), interval=float(interval)),
+        default_ttl=int(ttl),
+        min_ttl=int(ttl) if "min-ttl" in flags else 0,
         needs_session="in-memory" in flags,
         removes_all_values=not {"sweeps", "one"}.isdisjoint(flags),
         max_values_per_name=1 if "one" in flags else 0,
@@ -179,7 +203,7 @@ def find_misspelled_cloud_variables(provider_name: str, environ: Mapping[str, st
 
 def read_propagation_timing(provider: LegoProviderSpec, environ: Mapping[str, str]) -> PropagationTiming:
     """Return how long to wait for the provider's servers. Raises ConfigInvalid for an invalid number of seconds."""
-    settings = ProviderVariableReader(environ, *(f"{prefix}_" for prefix in provider.prefixes))
+    settings = provider.create_reader(environ)
     timing = settings.read_propagation_timing(provider.timing)
     settings.raise_if_invalid(f"DNS provider {provider.name}")
     return timing

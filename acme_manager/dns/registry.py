@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import difflib
 from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
 from importlib.util import find_spec
 
 import attrs
@@ -31,8 +32,9 @@ from acme_manager.dns.sources.acmesh import AcmeShProviderSource
 from acme_manager.dns.sources.builtin import BuiltInProviderSource, find_gss_tsig_variable
 from acme_manager.dns.sources.lego import LegoProviderSource
 from acme_manager.dns.sources.lexicon import LexiconProviderSource
+from acme_manager.dns.sources.lexicon_compatibility import find_lego_incompatibility
 from acme_manager.dns.sources.shipped import ShippedPluginSource
-from acme_manager.errors import InvalidRequest, ValidationError
+from acme_manager.errors import ConfigInvalid, InvalidRequest, ValidationError
 from acme_manager.plugin_runner import PluginRunner
 
 _log = structlog.get_logger(__name__)
@@ -55,10 +57,10 @@ def create_provider_sources(
 
 @attrs.frozen
 class DnsProviderRegistry:
-    """Searches the sources for a provider name. Logs the matching source the first time, and whenever it changes."""
+    """Searches the sources for a provider name. Logs each matching source, and its warnings, only once."""
 
     sources: Sequence[DnsProviderSource] = (BuiltInProviderSource(),)
-    _logged_sources: dict[str, str] = attrs.field(factory=dict, eq=False)  # by provider name
+    _logged_sources: set[tuple[str, str]] = attrs.field(factory=set, eq=False)  # provider name and source name
 
     def with_config(self, config: Config) -> DnsProviderRegistry:
         """Return the registry for another configuration."""
@@ -67,9 +69,11 @@ class DnsProviderRegistry:
     def create_provider(self, name: str, environ: Mapping[str, str], lookup: DnsLookup) -> DnsProviderWithTiming:
         """Set up a provider. Raises InvalidRequest if it does not exist, ConfigInvalid if its variables are wrong."""
         source, provider = self._create_from_first_matching_source(name, environ, lookup)
-        if self._logged_sources.get(name) != source.name:
-            self._logged_sources[name] = source.name
+        if (name, source.name) not in self._logged_sources:
+            self._logged_sources.add((name, source.name))
             _log.info("DNS provider found", provider=name, source=source.name)
+            for warning in self.find_lexicon_warnings(name, environ, lookup):
+                _log.warning("DNS provider uses lexicon instead of lego", provider=name, reason=warning.message)
             for warning in self.find_suspicious_variables(name, environ):
                 _log.warning(
                     "a variable of the DNS provider may be wrong; check it in the server's environment or .env file",
@@ -77,6 +81,19 @@ class DnsProviderRegistry:
                     reason=warning.message,
                 )
         return provider
+
+    def find_lexicon_warnings(
+        self, name: str, environ: Mapping[str, str], lookup: DnsLookup
+    ) -> Iterator[ValidationError]:
+        """Yield a warning if lexicon runs one of lego's providers. Raises the same errors as `create_provider`."""
+        source, _ = self._create_from_first_matching_source(name, environ, lookup)
+        if not isinstance(source, LexiconProviderSource) or name not in load_lego_providers():
+            return
+        if any(isinstance(candidate, LegoProviderSource) and candidate.installed for candidate in self.sources):
+            advice = str(find_lego_incompatibility(name, environ))
+        else:
+            advice = f"To install lego on each node: {format_install_command('lego')}"
+        yield ValidationError(f"DNS provider {name}", f"uses lexicon, which is deprecated for this provider. {advice}")
 
     def find_suspicious_variables(self, name: str, environ: Mapping[str, str]) -> Iterator[ValidationError]:
         """Yield warnings about variables that a provider accepts, but that are probably wrong."""
@@ -91,6 +108,10 @@ class DnsProviderRegistry:
         # Configured plugins get no variables from the environment.
         sources = [source for source in self.sources if not isinstance(source, ConfiguredPluginSource)]
         matches = [info for source in sources for info in source.list_providers() if info.name == name]
+        if matches and matches[0].source == LegoProviderSource.name:
+            ttl_warning = load_lego_providers()[name].find_ttl_warning(environ)
+            if ttl_warning:
+                yield ttl_warning
         yield from find_quoted_variables(sorted({variable for info in matches for variable in info.variables}), environ)
 
     def validate_provider(self, name: str, environ: Mapping[str, str], lookup: DnsLookup) -> DnsProviderWithTiming:
@@ -112,9 +133,23 @@ class DnsProviderRegistry:
     ) -> tuple[DnsProviderSource, DnsProviderWithTiming]:
         for source in self.sources:
             provider = source.create_provider(name, environ, lookup)
-            if provider is not None:
-                return source, provider
+            if provider is None:
+                continue
+            if isinstance(source, LegoProviderSource) and find_lego_incompatibility(name, environ):
+                return self._create_from_lexicon(name, environ, lookup) or (source, provider)
+            return source, provider
         raise self.make_unknown_provider_error(name)
+
+    def _create_from_lexicon(
+        self, name: str, environ: Mapping[str, str], lookup: DnsLookup
+    ) -> tuple[DnsProviderSource, DnsProviderWithTiming] | None:
+        """Return lexicon's provider, or None if lexicon can't run the provider with these variables."""
+        for source in self.sources:
+            if isinstance(source, LexiconProviderSource) and any(info.name == name for info in source.list_providers()):
+                with suppress(ConfigInvalid):
+                    provider = source.create_provider(name, environ, lookup)
+                    return None if provider is None else (source, provider)
+        return None
 
     def make_unknown_provider_error(self, name: str) -> InvalidRequest:
         """Return the error for a provider name that does not exist."""
@@ -137,6 +172,13 @@ class DnsProviderRegistry:
 
 BUILT_IN_REGISTRY = DnsProviderRegistry()
 """The providers that are available without a configuration."""
+
+
+def validate_new_credentials(provider_name: str, fields: Mapping[str, str]) -> None:
+    """Raise InvalidRequest if only lexicon could use the fields of new stored credentials."""
+    incompatibility = find_lego_incompatibility(provider_name, fields)
+    if incompatibility:
+        raise InvalidRequest(str(incompatibility), f"fields.{incompatibility.where}")
 
 
 def get_provider_documentation_link(provider: DnsProviderInfo) -> str:

@@ -171,7 +171,7 @@ def check_wheel(venv: Path) -> None:
     """Install the wheel with the libraries of a lock file, and start its programs."""
     install = [VENV_BIN_DIR / "uv", "pip", "install", "--quiet", "--no-config", "--no-deps", f"--python={venv}"]
     subprocess.run([VENV_BIN_DIR / "uv", "venv", "--quiet", "--no-config", venv], check=True)
-    subprocess.run([*install, "--require-hashes", f"--requirements={ROOT / 'config/lexicon.lock'}"], check=True)
+    subprocess.run([*install, "--require-hashes", f"--requirements={ROOT / 'config/lego.lock'}"], check=True)
     subprocess.run([*install, *DIST.glob("*.whl")], check=True)
     for kind in ("dns", "destinations"):
         subprocess.run([venv / "bin/python", "-I", check_programs.START, kind], check=True, stdout=subprocess.DEVNULL)
@@ -222,7 +222,7 @@ def check_fresh_installation(system: DebianContainer, program: str, unit: str) -
     system.run('test -z "$(systemctl --failed --no-legend)"')
     system.expect("stat --format='%U:%G %a' /etc/acme-manager", "root:acme-manager 2750")
     system.expect(f"cat /etc/default/{unit}", "FLAGS=")
-    system.expect("acme-manager-server -dns.list", "install the package acme-manager-lego")
+    system.run("acme-manager-server -dns.list | grep 'install the package'", fails=True)
     system.run(f"systemd-analyze verify {unit}.service acme-manager-backup.timer")
 
 
@@ -286,7 +286,8 @@ def check_upgrade(system: DebianContainer) -> None:
     """Check that an upgrade restarts the server, and preserves edited files and disabled or stopped units."""
     system.run("echo '# mine' >>/etc/default/acme-manager; systemctl disable acme-manager-client")
     check_single_restart(
-        system, "apt-get install -y --reinstall acme-manager-server acme-manager-openbao acme-manager-client"
+        system,
+        "apt-get install -y --reinstall acme-manager-server acme-manager-openbao acme-manager-lego acme-manager-client",
     )
     system.expect("acme-manager-server -health", "healthy")
     system.expect("cat /etc/default/acme-manager", "# mine")

@@ -75,7 +75,7 @@ def prepare_releases(folder: Path) -> None:
         commit = release.run_git("rev-parse", revision)
         index = folder / name / "Release"
         if not index.exists() or commit not in index.read_text():
-            release.build_debian_packages(folder / name, commit)
+            release.build_debian_packages(folder / name, commit, with_lego=name == "current")
     prepare_base_systems()
 
 
@@ -151,6 +151,8 @@ def upgrade() -> None:
         host.run(f"acme-manager-client renew {host.name} -yes")
         wait_until("nginx serves the renewed certificate", lambda: _fetch_certificate(host) != old_certificate)
     _require_deployment("current")
+    for node in _NODES:
+        node.run("/usr/lib/acme-manager-server/bin/python3 -I -c 'import lego_bridge'")
 
 
 def make_server_mistakes() -> None:

@@ -58,10 +58,6 @@ ssh -o StrictHostKeyChecking=accept-new root@nas.example.com true
 
 # Writes a record through the `exec` provider of the lego library.
 _LEGO = r"""
-cd /srv/release
-python=$(python3 -c 'import sys; print("%d.%d" % sys.version_info[:2])')
-apt-get install -y ./acme-manager-lego_*.deb ./acme-manager-lego-python${python}_*.deb
-acme-manager-server -dns.list | grep 'install the package' && exit 1
 value=$(printf token.key | openssl dgst -sha256 -binary | basenc --base64url | tr -d =)
 export LEGO_PROVIDER=exec EXEC_PATH=/usr/local/bin/update-dns ACME_MANAGER_DNS_RESOLVERS=127.0.0.1:53
 echo '{"domain": "lego.example.com", "key_authorization": "token.key"}' | /usr/lib/acme-manager-server/bin/python3 -I \

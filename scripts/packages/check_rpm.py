@@ -89,8 +89,8 @@ def check_rpm_lifecycle(root: Path) -> None:
     with boot_container(root) as system:
         print_build_step("install")
         system.run(f"{_DNF} install acme-manager-client")
-        system.run(f"{_ZYPPER} install acme-manager-server acme-manager-openbao acme-manager-lego")
-        system.run("/usr/lib/acme-manager-server/bin/python3 -I -c 'import lego_bridge'")
+        system.run(f"{_ZYPPER} install acme-manager-server acme-manager-openbao")
+        system.run("/usr/lib/acme-manager-server/bin/python3 -I -c 'import lego_bridge'")  # only recommended
         system.run("test -s /usr/share/acme-manager-server/agent/repodata/repomd.xml")  # which is only recommended
         system.expect("systemctl is-enabled acme-manager acme-manager-client", "enabled\nenabled")
         system.expect("stat --format='%U:%G %a' /etc/acme-manager", "root:acme-manager 2750")

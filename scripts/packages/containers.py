@@ -30,7 +30,7 @@ def build_layers(builder: PackageBuilder, base: Path) -> Layers:
     server_packages = [_locate_package(builder, "acme-manager-server")]
     agent_packages = [_locate_package(builder, "acme-manager-client")]
     openbao_package = _locate_package(builder, "acme-manager-openbao")
-    lego_package = _locate_package(builder, f"acme-manager-lego-python{images.PYTHON}")
+    lego_package = _locate_package(builder, "acme-manager-lego")
     return {
         "server": images.build_program_layer(base, images.SERVER, server_packages, epoch, compressed=compressed),
         "agent": images.build_program_layer(base, images.AGENT, agent_packages, epoch, compressed=compressed),

@@ -19,7 +19,6 @@ from typing import Any
 import msgspec
 
 _SUITE = "trixie"
-PYTHON = "3.13"  # the version in that suite
 _INCLUDED = "base-files,python3-minimal,libpython3-stdlib,ca-certificates,netbase,util-linux"
 _USER_ID = 10001  # any other user works too, if it is in the group root or mounts its own data folder
 _MEDIA = "application/vnd.oci.image"

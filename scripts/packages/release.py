@@ -87,8 +87,8 @@ def build_agent(out: Path, commit: str, work: Path, key: str | None) -> None:
         print(path.relative_to(ROOT))
 
 
-def build_debian_packages(out: Path, commit: str) -> None:
-    """Build a repository with a commit's Debian packages for this architecture: uncompressed, and without lego."""
+def build_debian_packages(out: Path, commit: str, *, with_lego: bool) -> None:
+    """Build a repository with a commit's uncompressed Debian packages for this architecture."""
     print_build_step(f"build the Debian packages of {commit[:8]}")
     architecture = images.get_native_architecture()
     shutil.rmtree(out, ignore_errors=True)
@@ -101,6 +101,8 @@ def build_debian_packages(out: Path, commit: str) -> None:
         for program in PROGRAMS:
             builder.program(program, architecture)
         builder.build_openbao_package(architecture)
+        if with_lego:
+            builder.build_lego_package(architecture)
         bundle_agent_packages(builder, work / "agent", commit, key=None)
     create_package_repository(out, commit, key=None)
 
@@ -117,7 +119,7 @@ def build_containers(out: Path, commit: str, work: Path, key: str | None) -> Non
     intermediate_builder = msgspec.structs.replace(builder, compressed=False, formats=DEBIAN)
     intermediate_builder.program(SERVER, architecture)
     intermediate_builder.build_openbao_package(architecture)
-    intermediate_builder.build_lego_package(images.PYTHON, architecture)
+    intermediate_builder.build_lego_package(architecture)
     bundle_agent_packages(intermediate_builder, work / "agent", commit, key)
     print_build_step("build the images")
     layers = containers.build_layers(builder, base)

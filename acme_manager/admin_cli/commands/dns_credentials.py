@@ -108,7 +108,7 @@ def print_credentials(credentials: JsonObject) -> None:
 def show_providers(session: Session, provider: str | None) -> None:
     """List the providers for 'dns create', or show a provider's fields and required permissions."""
     if provider is None:
-        providers = session.admin_client.get("/dns/provider-forms")
+        providers = [form for form in session.admin_client.get("/dns/provider-forms") if not form.get("edit_only")]
         session.print_list(providers, {"Provider": "name", "Description": "title"}, empty="No providers.")
     else:
         session.print_details(_fetch_provider(session, provider), _print_provider)
@@ -128,13 +128,14 @@ def _format_option(field: JsonObject) -> str:
     return f"--secret-file {field['name']}=FILE" if field["secret"] else f"--set {field['name']}=VALUE"
 
 
-def _fetch_provider(session: Session, name: str) -> JsonObject:
-    providers: dict[str, JsonObject] = {form["name"]: form for form in session.admin_client.get("/dns/provider-forms")}
+def _fetch_provider(session: Session, name: str, *, is_new: bool = False) -> JsonObject:
+    forms: list[JsonObject] = session.admin_client.get("/dns/provider-forms")
+    providers = {form["name"]: form for form in forms if not (is_new and form.get("edit_only"))}
     if name not in providers:
         raise InvalidInput(
             f"the server can't store credentials for the DNS provider '{name}'",
             f"Choose one of: {', '.join(providers)}. Other providers need the package acme-manager-lego on every node, "
-            "or an entry in config.yml.",
+            "or an entry in config.yml. A CNAME record can also delegate _acme-challenge to a listed provider.",
         )
     return providers[name]
 
@@ -159,7 +160,7 @@ def create_credentials(session: Session, /, name: str, no_test: bool, **options:
     is 1.
     """
     CREDENTIALS.require_unused_name(session, name)
-    provider = _fetch_provider(session, options["provider"])
+    provider = _fetch_provider(session, options["provider"], is_new=True)
     fields = _read_fields(provider, options["values"], options["secret_files"])
     missing = [field for field in provider["fields"] if field["required"] and field["name"] not in fields]
     if missing and (not can_prompt() or any(field["multiline"] for field in missing)):

@@ -79,7 +79,7 @@ def get_http_plugin_variables(environ: Mapping[str, str]) -> dict[str, str]:
     return variables
 
 
-VERIFIED_LIBRARY_PROVIDERS = {"lego": ("dnsupdate", "exec", "httpreq", "pdns"), "lexicon": ("pdns",)}
+VERIFIED_LIBRARY_PROVIDERS = {"lego": ("dnsupdate", "exec", "httpreq", "pdns"), "lexicon": ()}
 """The providers of libraries that tests/integration/dns runs against real servers."""
 
 

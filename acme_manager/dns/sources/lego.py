@@ -17,6 +17,7 @@ from acme_manager.dns.providers import (
 )
 from acme_manager.dns.query import DnsServer
 from acme_manager.dns.sources.base import LibraryProviderSource, get_http_plugin_variables
+from acme_manager.dns.sources.lexicon_compatibility import correct_variables_for_lego
 from acme_manager.errors import DnsFailed
 
 _RESOLVERS_VARIABLE = "ACME_MANAGER_DNS_RESOLVERS"
@@ -35,11 +36,8 @@ class LegoProviderSource(LibraryProviderSource):
         lego = load_lego_providers().get(name) if self.installed else None
         if lego is None:
             return None
-        env = {
-            **get_http_plugin_variables(environ),
-            **collect_provider_variables(lego, environ),
-            "LEGO_PROVIDER": lego.name,
-        }
+        variables = collect_provider_variables(lego, environ)
+        env = {**get_http_plugin_variables(environ), **variables, "LEGO_PROVIDER": lego.name}
         return self._create_plugin_provider(
             self.name,
             env,
@@ -47,11 +45,16 @@ class LegoProviderSource(LibraryProviderSource):
             lookup,
             locks=self.locks,
             classify_error=classify_provider_error,
-            get_extra_variables=partial(_build_resolvers_variable, lookup),
+            get_extra_variables=partial(_build_extra_variables, lookup, correct_variables_for_lego(lego, variables)),
             removes_all_values=lego.removes_all_values,
             max_values_per_name=lego.max_values_per_name,
             sessions=DnsPluginSessions() if lego.needs_session else None,
         )
+
+
+async def _build_extra_variables(lookup: DnsLookup, corrections: Mapping[str, str], name: str) -> dict[str, str]:
+    """Return the variables that take precedence over those of the credentials."""
+    return {**corrections, **await _build_resolvers_variable(lookup, name)}
 
 
 async def _build_resolvers_variable(lookup: DnsLookup, name: str) -> dict[str, str]:

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 from base64 import b64encode
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from functools import cache
 from importlib.resources import files
+from importlib.util import find_spec
 
 import attrs
 import msgspec
@@ -22,6 +23,7 @@ from acme_manager.dns.lookup import DnsLookup
 from acme_manager.dns.propagation import PropagationTiming
 from acme_manager.dns.providers import (
     TIMING_VARIABLE_SUFFIXES,
+    DnsProviderInfo,
     DnsProviderWithTiming,
     ProviderVariableReader,
     classify_provider_error,
@@ -30,6 +32,9 @@ from acme_manager.dns.sources.base import LibraryProviderSource, get_http_plugin
 from acme_manager.errors import ConfigInvalid, ValidationError
 
 # The names and options of the providers are in data/lexicon_providers.txt.
+
+_REQUIRED_MODULES = {"route53": "boto3", "tencentcloud": "tencentcloud", "oraclecloud": "oci", "ibmcloud": "SoftLayer"}
+"""The providers of lego that lexicon can run only with an additional module, which no lock file installs."""
 
 
 class LexiconOption(msgspec.Struct, frozen=True):
@@ -69,9 +74,9 @@ class LexiconProviderSpec(msgspec.Struct, frozen=True, kw_only=True):
         lego = load_lego_providers().get(self.name)
         if lego:
             self._reject_lego_only_variables(lego, environ)
-            ttl = settings.read_string(f"{lego.prefixes[0]}_TTL")
+            ttl = lego.read_ttl(environ)
             if ttl:
-                env["LEXICON_TTL"] = ttl
+                env["LEXICON_TTL"] = str(ttl)
         required_options: dict[str, str] = {}
         for option in self.options:
             value = next(filter(None, map(settings.read_string, _get_variable_spellings(lego, option.variable))), "")
@@ -161,6 +166,17 @@ class LexiconProviderSource(LibraryProviderSource):
     name = "lexicon"
     module = "lexicon"
     load_providers = load_lexicon_providers
+
+    @override
+    def list_providers(self) -> Iterable[DnsProviderInfo]:
+        for info in super().list_providers():
+            required_module = _REQUIRED_MODULES.get(info.same_as or info.name)
+            if required_module is None or find_spec(required_module) is not None:
+                yield info
+
+    @override
+    def get_install_hint(self, name: str) -> str:
+        return "" if name in load_lego_providers() else super().get_install_hint(name)
 
     @override
     def create_provider(self, name: str, environ: Mapping[str, str], lookup: DnsLookup) -> DnsProviderWithTiming | None:

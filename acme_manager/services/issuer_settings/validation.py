@@ -6,6 +6,7 @@ import re
 from collections.abc import Collection, Iterator
 
 import attrs
+from msgspec.structs import replace
 
 from acme_manager.build import format_install_command
 from acme_manager.config.dns_provider_forms import DNS_PROVIDER_FORMS, DnsProviderForm
@@ -19,6 +20,7 @@ from acme_manager.config.stored_issuer import IssuerParams, normalize_issuer
 from acme_manager.dns.challenge import split_challenge_type_and_provider
 from acme_manager.dns.credentials import DnsProviderReference
 from acme_manager.dns.providers import ProviderSupportTier
+from acme_manager.dns.registry import validate_new_credentials
 from acme_manager.domain.certificates.certificate import IMPORTED_ISSUER
 from acme_manager.domain.cluster import formats
 from acme_manager.errors import ConfigInvalid, Conflict, InvalidRequest, ValidationError, raise_validation_errors
@@ -42,19 +44,24 @@ class IssuerSettingsValidator:
         return self._deps.context.settings.config
 
     def list_provider_forms(self) -> list[DnsProviderForm]:
-        """Return the forms of the providers that this node can run. A plugin with a provider's name hides the form."""
-        variables_by_provider = {
-            provider.name: set(provider.variables)
-            for provider in self._deps.solvers.list_providers()
-            if provider.name in DNS_PROVIDER_FORMS
-            and not provider.extra
-            and provider.tier is not ProviderSupportTier.OWN
-        }
-        return [
-            form
-            for name, form in DNS_PROVIDER_FORMS.items()
-            if {field.name for field in form.fields} <= variables_by_provider.get(name, set())
-        ]
+        """Return the forms of the providers that this node can run. A plugin with a provider's name hides the form.
+
+        Without lego, lexicon runs only existing credentials, whose forms are marked `edit_only`.
+        """
+        providers = {provider.name: provider for provider in self._deps.solvers.list_providers()}
+        used_providers = {credentials.provider for credentials in self._store.record.dns_credentials.values()}
+        forms = []
+        for name, form in DNS_PROVIDER_FORMS.items():
+            provider = providers.get(name)
+            if provider is None or provider.extra or provider.tier is ProviderSupportTier.OWN:
+                continue
+            if not {field.name for field in form.fields} <= set(provider.variables):
+                continue
+            if provider.source != "lexicon":
+                forms.append(form)
+            elif name in used_providers:
+                forms.append(replace(form, edit_only=True))
+        return forms
 
     def validate_issuer(
         self,
@@ -90,12 +97,16 @@ class IssuerSettingsValidator:
                 "name",
             )
         credentials = normalize_dns_credentials(params, stored.get(name))
-        if DNS_PROVIDER_FORMS[credentials.provider] not in self.list_provider_forms():
+        is_new = name not in stored or stored[name].provider != credentials.provider
+        form = next((form for form in self.list_provider_forms() if form.name == credentials.provider), None)
+        if form is None or (form.edit_only and is_new):
             raise InvalidRequest(
                 f"the provider '{credentials.provider}' is not installed, or a plugin has its name. To install the "
                 f"provider on each node: {format_install_command('lego')}",
                 "provider",
             )
+        if is_new:
+            validate_new_credentials(credentials.provider, credentials.fields)
         try:
             self._deps.solvers.validate_provider(
                 DnsProviderReference(("dns_credentials", name, "provider"), credentials.provider, credentials.fields)

@@ -54,10 +54,14 @@ async def show_dns_credentials_form(viewer: Viewer, form: Form, error: BaseExcep
     if edited is not None:
         provider = providers.get(edited.provider)
         if provider is None:
-            raise Conflict(f"the DNS provider '{edited.provider}' is not installed: install it on every node")
+            raise Conflict(
+                f"the DNS provider '{edited.provider}' is not installed. To install the provider on each node: "
+                f"{format_install_command('lego')}"
+            )
         form = rebase_form(form if error else _credentials_to_form(edited), _credentials_to_form(edited), error)
     else:
         require_editable("new DNS credentials")
+        providers = {name: provider for name, provider in providers.items() if not provider.edit_only}
         provider = providers.get(form["provider"])
         if provider is None:
             return await render_page(

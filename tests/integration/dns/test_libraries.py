@@ -18,7 +18,7 @@ from acme_manager.dns.registry import DnsProviderRegistry
 from acme_manager.dns.solver import Dns01Solver, DnsSolverFactory
 from acme_manager.dns.sources.base import VERIFIED_LIBRARY_PROVIDERS
 from acme_manager.dns.sources.lego import LegoProviderSource
-from acme_manager.dns.sources.lexicon import LexiconProviderSource
+from acme_manager.dns.sources.lexicon import LexiconProviderSource, LexiconProviderSpec, load_lexicon_providers
 from acme_manager.domain.certificates.names import parse_identifier
 from acme_manager.errors import DnsFailed
 from acme_manager.issuance.issuer import AcmeIssuer
@@ -54,7 +54,9 @@ class Site:
 
 
 @pytest.fixture
-async def site(tmp_path: Path) -> AsyncIterator[Site]:
+async def site(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Site]:
+    # PowerDNS is built in, but it is also the real server that lexicon can be tested with.
+    monkeypatch.setitem(load_lexicon_providers(), "pdns", LexiconProviderSpec(name="pdns", lexicon="powerdns"))
     async with AsyncExitStack() as stack:
         enter = stack.enter_async_context
         dns = await enter(bind(tmp_path, ZONES, records=DELEGATED, elsewhere={"power.test": "127.0.0.2"}))
@@ -67,6 +69,8 @@ async def site(tmp_path: Path) -> AsyncIterator[Site]:
             **rfc2136(dns),
             "PDNS_API_URL": power.url,
             "PDNS_API_KEY": power.key,
+            "LEXICON_POWERDNS_PDNS_SERVER": power.url,
+            "LEXICON_POWERDNS_AUTH_TOKEN": power.key,
             "CLOUDFLARE_BASE_URL": f"{cloud_at.url}/client/v4",
             "CLOUDFLARE_DNS_API_TOKEN": cloud.token("zone dns"),
             "ACME_DNS_API_BASE": accounts_at.url,
@@ -104,7 +108,6 @@ async def test_ca_validates_library_records_and_none_remain(site: Site) -> None:
         assert await server.txt(f"_acme-challenge.{domain}") == set()
         seen[source.name].append(name)
     assert set(VERIFIED_LIBRARY_PROVIDERS["lego"]) <= {load_lego_providers()[name].name for name in seen["lego"]}
-    assert set(VERIFIED_LIBRARY_PROVIDERS["lexicon"]) <= set(seen["lexicon"])
 
 
 async def test_lego_follows_an_alias_to_where_the_record_belongs(site: Site) -> None:
@@ -134,7 +137,7 @@ async def test_other_process_reports_that_it_cannot_remove_process_bound_record(
 
 async def test_library_errors_name_the_cause_and_hide_secrets(site: Site) -> None:
     for source, name, secret in (
-        (LexiconProviderSource(runner()), "pdns", {"PDNS_API_KEY": "not-the-key"}),
+        (LexiconProviderSource(runner()), "pdns", {"LEXICON_POWERDNS_AUTH_TOKEN": "not-the-key"}),
         (LegoProviderSource(runner()), "rfc2136", {"RFC2136_TSIG_SECRET": "bm90LXRoZS1zZWNyZXQ="}),
         (LegoProviderSource(runner()), "cloudflare", {"CLOUDFLARE_DNS_API_TOKEN": "not-the-token"}),
     ):

@@ -19,7 +19,9 @@ from acme_manager.storage import keys
 from tests.unit.api.audit.helpers import audited, entries
 from tests.unit.api.issuer_settings import CA, DNS, FIELDS, SECRET, send
 from tests.unit.api.world import open_api
+from tests.unit.dns.sources.test_libraries import registry
 from tests.unit.services.world import ALICE, certificate_params
+from tests.unit.web.browser import administrator
 
 RECORD_PATH = keys.ISSUER_SETTINGS.build_path("certificates")
 
@@ -267,3 +269,23 @@ async def test_switch_to_http_01_is_reported_until_it_is_undone_or_a_renewal_suc
         assert await has_alert()
         await api.world.certificates.renew(certificate.id, "test")
         assert not await has_alert()
+
+
+async def test_without_lego_existing_credentials_can_be_edited_but_none_added():
+    body = {"provider": "dnsimple", "zones": ["example.com"], "fields": {"DNSIMPLE_OAUTH_TOKEN": "dnsimple_a_1"}}
+    async with open_api() as api:
+        solvers = api.services.certificates.request_choices.dns
+        solvers._registry = registry(lego=True, lexicon=True)
+        await send(api, "PUT /dns/credentials/old", 201, body)
+        user_token = body | {"fields": {"DNSIMPLE_OAUTH_TOKEN": "dnsimple_u_1"}}
+        assert "account token" in await send(api, "PUT /dns/credentials/new", 400, user_token)
+
+        solvers._registry = registry(lego=False, lexicon=True)
+        await send(api, "PUT /dns/credentials/old", 200, user_token)
+        assert "lego.lock" in await send(api, "PUT /dns/credentials/new", 400, body)
+        forms = await send(api, "GET /dns/provider-forms", 200)
+        assert {form["name"] for form in forms if form["edit_only"]} == {"dnsimple"}
+        assert {form["name"] for form in forms} == {"dnsimple", "cloudflare", "httpreq", "pdns", "rfc2136"}
+        browser = await administrator(api)
+        assert "Account token" in (await browser.get("dns-credentials-edit?edited=old")).text
+        assert "lego.lock" in (await browser.get("dns-credentials-edit?provider=dnsimple")).text

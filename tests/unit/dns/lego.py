@@ -19,9 +19,9 @@ from acme_manager.dns.propagation import PropagationTiming
 
 TABLE = Path(str(dns.__file__)).parent / "data" / "lego_providers.txt"
 _LOADS = re.compile(rb"\x48\x8d\x1d(.{4})\xb9(.{4})(?:\x48\xbf(.{8})|\xbf(.{4}))", re.DOTALL)
-_NAME = re.compile(rb"[A-Z0-9_]+_(?:PROPAGATION_TIMEOUT|POLLING_INTERVAL)")
+_NAME = re.compile(rb"[A-Z0-9_]+_(?:PROPAGATION_TIMEOUT|POLLING_INTERVAL|TTL)")
 _VERSION = re.compile(rb"github\.com/go-acme/lego/v\d+\tv([0-9.]+)\t")
-_HEAD = re.compile(r"^(\S+) (\S+) [0-9]+/[0-9]+", re.MULTILINE)
+_HEAD = re.compile(r"^(\S+) (\S+) [0-9]+/[0-9]+/[0-9]+", re.MULTILINE)
 _DEFAULT_TIMING = PropagationTiming(timeout=60, interval=2)  # lego's, for providers without variables of their own
 _LOADED = 1
 _EXECUTABLE = 1
@@ -69,7 +69,9 @@ def defaults(library: bytes) -> dict[str, int]:
                 continue
             start = address - data.address + data.offset
             if length < 100 and _NAME.fullmatch(name := library[start : start + length]):
-                seconds = int.from_bytes(match[3] or match[4], "little") // 10**9
+                seconds = int.from_bytes(match[3] or match[4], "little")
+                if not name.endswith(b"_TTL"):
+                    seconds //= 10**9
                 # Hetzner has two APIs.
                 seconds_by_variable[name.decode()] = max(seconds, seconds_by_variable.get(name.decode(), 0))
     return seconds_by_variable
@@ -83,7 +85,7 @@ def updated(text: str, library: bytes) -> str:
 
     def timed(head: re.Match[str]) -> str:
         prefixes = load_lego_providers()[head[1].split(",")[0]].prefixes
-        timeout, interval = (
+        timeout, interval, ttl = (
             next(
                 (default_seconds[f"{prefix}_{name}"] for prefix in prefixes if f"{prefix}_{name}" in default_seconds),
                 default,
@@ -91,8 +93,9 @@ def updated(text: str, library: bytes) -> str:
             for name, default in (
                 ("PROPAGATION_TIMEOUT", _DEFAULT_TIMING.timeout),
                 ("POLLING_INTERVAL", _DEFAULT_TIMING.interval),
+                ("TTL", 0),
             )
         )
-        return f"{head[1]} {head[2]} {timeout:g}/{interval:g}"
+        return f"{head[1]} {head[2]} {timeout:g}/{interval:g}/{ttl:g}"
 
     return _HEAD.sub(timed, re.sub(r"\(lego [0-9.]+,", f"(lego {version[1].decode()},", text, count=1))

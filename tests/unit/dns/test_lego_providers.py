@@ -161,3 +161,15 @@ def test_a_provider_waits_as_long_as_lego_would() -> None:
     assert (changed.timeout, changed.interval) == (7, 1)
     with pytest.raises(ConfigInvalid, match="OVH_PROPAGATION_TIMEOUT"):
         read_propagation_timing(load_lego_providers()["ovh"], {"OVH_PROPAGATION_TIMEOUT": "soon"})
+
+
+def test_lego_uses_only_the_stable_abi_so_that_one_package_serves_all_pythons() -> None:
+    library = lego.installed()
+    position = library.index(b"PyModule_Create2\0")  # in the string table of the dynamic symbols
+    string_table = library[library.rindex(b"\0\0", 0, position) : library.index(b"\0\0", position)]
+    symbols = re.findall(rb"Py\w+", string_table)  # a name may be stored as the end of a longer name
+    assert {symbol.decode() for symbol in symbols} == {
+        *("PyArg_ParseTuple", "PyBytes_AsString", "PyModule_Create2", "Py_DecRef"),
+        *("PyUnicode_AsUTF8String", "PyUnicode_FromString"),
+        *("PyArg_ParseTuple_U", "PyInit_lego_bridge"),  # the module's own functions
+    }

@@ -1,8 +1,8 @@
 Requires: (/usr/bin/python3.14 or /usr/bin/python3.13 or /usr/bin/python3.12 or /usr/bin/python3.11), glibc >= 2.28, systemd
 Recommends: ca-certificates
 %if "@PACKAGE@" == "acme-manager-server"
-Recommends: acme-manager-client-packages
-Suggests: acme-manager-openbao, acme-manager-lego
+Recommends: acme-manager-client-packages, acme-manager-lego
+Suggests: acme-manager-openbao
 %endif
 
 %pre

@@ -41,20 +41,16 @@ def test_mapped_provider_options_and_variables_exist(spec: LexiconProviderSpec) 
     ("name", "environ", "expected"),
     [
         ("digitalocean", {"DO_AUTH_TOKEN": "t", "DO_TTL": "30"}, {"DIGITALOCEAN_AUTH_TOKEN": "t", "TTL": "30"}),
-        ("cloudflare", {"CF_DNS_API_TOKEN": "t"}, {"CLOUDFLARE_AUTH_TOKEN": "t"}),
-        (
-            "cloudflare",
-            {"CLOUDFLARE_EMAIL": "e", "CF_API_KEY": "k"},
-            {"CLOUDFLARE_AUTH_USERNAME": "e", "CLOUDFLARE_AUTH_TOKEN": "k"},
-        ),
-        ("gandiv5", {"GANDIV5_API_KEY": "k"}, {"GANDI_AUTH_TOKEN": "k", "GANDI_API_PROTOCOL": "rest"}),
-        ("ns1", {"NS1_API_KEY": "k", "NS1_HTTP_TIMEOUT": "9"}, {"NSONE_AUTH_TOKEN": "k"}),
+        ("scaleway", {"SCW_SECRET_KEY": "k", "SCW_TTL": "90"}, {"SCALEWAY_AUTH_SECRET_KEY": "k", "TTL": "90"}),
+        ("gandiv5", {"GANDIV5_API_KEY": "k", "GANDIV5_TTL": "60"},
+         {"GANDI_AUTH_TOKEN": "k", "GANDI_API_PROTOCOL": "rest", "TTL": "300"}),
+        ("ns1", {"NS1_API_KEY": "k", "NS1_HTTP_TIMEOUT": "9"}, {"NSONE_AUTH_TOKEN": "k", "TTL": "120"}),
         ("dnspod", {"DNSPOD_API_KEY": "12, 34"}, {"DNSPOD_AUTH_USERNAME": "12", "DNSPOD_AUTH_TOKEN": "34"}),
         ("hover", {"LEXICON_HOVER_AUTH_USERNAME": "u"}, {"HOVER_AUTH_USERNAME": "u"}),
         ("azure", {"AZURE_CLIENT_ID": "1", "AZURE_CLIENT_SECRET": "2", "AZURE_TENANT_ID": "3",
                    "AZURE_SUBSCRIPTION_ID": "4", "AZURE_RESOURCE_GROUP": "5"},
          {"AZURE_AUTH_CLIENT_ID": "1", "AZURE_AUTH_CLIENT_SECRET": "2", "AZURE_AUTH_TENANT_ID": "3",
-          "AZURE_AUTH_SUBSCRIPTION_ID": "4", "AZURE_RESOURCE_GROUP": "5"}),
+          "AZURE_AUTH_SUBSCRIPTION_ID": "4", "AZURE_RESOURCE_GROUP": "5", "TTL": "60"}),
     ],
 )  # fmt: skip
 def test_variables_become_options(name: str, environ: dict[str, str], expected: dict[str, str]) -> None:

@@ -6,6 +6,7 @@ from pathlib import Path
 
 import attrs
 import pytest
+from structlog.testing import capture_logs
 
 from acme_manager.build import format_install_command
 from acme_manager.cli import dns_commands
@@ -54,6 +55,7 @@ def test_lego_is_asked_first_and_lexicon_where_lego_is_not_installed() -> None:
     assert without == {
         "LEXICON_PROVIDER": "digitalocean",
         "LEXICON_DIGITALOCEAN_AUTH_TOKEN": "t",
+        "LEXICON_TTL": "30",
         **shared,
     }
 
@@ -69,7 +71,7 @@ def test_shipped_plugins_take_precedence_over_libraries() -> None:
 @pytest.mark.parametrize(
     ("name", "error"),
     [
-        ("ovh", r"lego provides it: .*pip'? install -r .*/lego\.lock'?; or lexicon provides it: .*/lexicon\.lock"),
+        ("ovh", r"lego provides it: .*pip'? install -r .*/lego\.lock'?$"),
         ("hover", r"does not exist; lexicon provides it"),
         ("digitalocaen", "did you mean 'digitalocean'"),
     ],
@@ -130,10 +132,8 @@ def test_documented_numbers_match_the_tables() -> None:
     shared = lexicon & {entry.name for entry in lego}
     text = (DOCS / "reference/dns-providers.md").read_text()
     assert f"{len(lego)} providers" in text
-    assert (
-        f"{len(shared)} of lego's names, and {sum(not entry.options for entry in load_lexicon_providers().values())} "
-        "more" in text
-    )
+    assert f"up to {len(shared)} of lego's providers" in text
+    assert f"the {len(lexicon - shared)} providers that lego lacks" in text
     assert f"- {sum(entry.needs_session for entry in lego)} of lego's providers can remove" in text
 
 
@@ -161,3 +161,59 @@ def test_updates_with_gss_tsig_are_left_to_lego(monkeypatch: pytest.MonkeyPatch)
     (warning,) = sources.find_suspicious_variables("dnsupdate", gss)
     assert "updates are not signed" in warning.message
     assert isinstance(sources.create_provider("dnsupdate", gss, LOOKUP), Rfc2136DnsProvider)
+
+
+def test_server_without_lego_is_told_once_what_to_install() -> None:
+    sources = registry(lego=False, lexicon=True)
+    with capture_logs() as log:
+        for name in ("digitalocean", "hover", "digitalocean"):
+            sources.create_provider(name, DO | {"LEXICON_HOVER_AUTH_USERNAME": "u"}, LOOKUP)
+    (warning,) = (entry for entry in log if entry["log_level"] == "warning")
+    assert format_install_command("lego") in warning["reason"]
+
+
+def test_route53_requires_lego_if_lexicon_lacks_its_library(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("acme_manager.dns.sources.lexicon.find_spec", lambda _: None)
+    providers = registry(lego=False, lexicon=True).list_providers()
+    assert [provider.extra for provider in providers if provider.name == "route53"] == ["lego"]
+
+
+@pytest.mark.parametrize(
+    ("name", "variables", "correction"),
+    [
+        ("euserv", {"EUSERV_EMAIL": "e", "EUSERV_PASSWORD": "p"}, {"EUSERV_ORDER_ID": "1"}),
+        ("dnsimple", {"DNSIMPLE_OAUTH_TOKEN": "dnsimple_u_1"}, {"DNSIMPLE_OAUTH_TOKEN": "dnsimple_a_1"}),
+        ("hetzner", {"HETZNER_API_KEY": "t" * 64}, {"HETZNER_API_TOKEN": "t" * 64}),
+        ("gandiv5", {"GANDIV5_PERSONAL_ACCESS_TOKEN": "k" * 24}, {"GANDIV5_PERSONAL_ACCESS_TOKEN": "t" * 40}),
+    ],
+)
+def test_credentials_that_lego_cannot_use_stay_with_lexicon(name, variables, correction) -> None:
+    sources = registry(lego=True, lexicon=True)
+    assert "LEXICON_PROVIDER" in env_of(sources, name, variables)
+    (warning,) = sources.find_lexicon_warnings(name, variables, LOOKUP)
+    assert next(iter(correction)) in warning.message
+    assert "LEGO_PROVIDER" in env_of(sources, name, variables | correction)
+    assert "LEGO_PROVIDER" in env_of(registry(lego=True, lexicon=False), name, variables)
+
+
+@pytest.mark.parametrize(
+    ("name", "variables", "corrections"),
+    [
+        ("godaddy", {"GODADDY_TTL": "120", "GODADDY_API_KEY": "k\n"}, {"GODADDY_TTL": "600", "GODADDY_API_KEY": "k"}),
+        ("godaddy", {"GODADDY_TTL": "soon"}, {"GODADDY_TTL": "600"}),
+        ("godaddy", {"GODADDY_TTL": "900"}, {}),
+        ("route53", {}, {"AWS_DEFAULT_REGION": "us-east-1"}),
+        ("route53", {"AWS_REGION": "cn-north-1"}, {}),
+    ],
+)
+async def test_lego_gets_corrections_of_values_that_lexicon_accepted(
+    name, variables, corrections, monkeypatch, tmp_path
+) -> None:
+    monkeypatch.setenv("HOME", str(tmp_path))
+    sources = registry(lego=True, lexicon=True)
+    provider = sources.create_provider(name, variables, LOOKUP)
+    assert isinstance(provider, PluginDnsProvider)
+    assert provider.get_extra_variables is not None
+    assert await provider.get_extra_variables("a.test") == corrections | {"ACME_MANAGER_DNS_RESOLVERS": "127.0.0.1:9"}
+    warnings = sources.find_suspicious_variables(name, variables)
+    assert {warning.where for warning in warnings} == corrections.keys() & {"GODADDY_TTL"}

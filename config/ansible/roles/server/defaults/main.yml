@@ -3,6 +3,7 @@
 server_variables: {}
 server_files: {}
 server_flags: []
+server_install_lego: true
 server_extra_packages: []
 server_backup_recipient: ""
 server_timeout: 300

@@ -63,8 +63,12 @@ argument_specs:
         type: list
         elements: str
         default: []
+      server_install_lego:
+        description: Install C(acme-manager-lego), which most DNS providers need, if the release directory or repository has that package.
+        type: bool
+        default: true
       server_extra_packages:
-        description: Further packages of the release, such as those with more DNS providers.
+        description: Further packages of the release.
         type: list
         elements: str
         default: []

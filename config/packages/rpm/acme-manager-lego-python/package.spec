@@ -1,1 +1,0 @@
-Requires: acme-manager-server, glibc >= 2.28
