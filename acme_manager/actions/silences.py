@@ -171,7 +171,7 @@ async def end_silence_with_audit(viewer: Viewer, silence_id: str) -> None:
     """End a silence now. Raises NotFound, Unavailable, and the errors of missing rights."""
     _require_silence_manager(viewer, viewer.owner)
     store = current_services().silencer.store
-    await store.sync_if_outdated()
+    await store.collection.reread(silence_id)
     silence = next((silence for silence in list_visible_silences(viewer) if silence.id == silence_id), None)
     if silence is None:
         raise NotFound(f"there is no silence '{silence_id[:40]}': it may have ended already")

@@ -16,6 +16,7 @@ from acme_manager.actions.silences import (
 from acme_manager.http_server.forwarding.forward import runs_on_leader
 from acme_manager.http_server.openapi import ANY_CALLER, Nothing, describe_route
 from acme_manager.http_server.requests.bodies import read_json_body
+from acme_manager.http_server.requests.request import current_services
 from acme_manager.http_server.responses.json import json_response
 
 routes = Blueprint("silences", __name__, url_prefix="/api/v1")
@@ -28,7 +29,9 @@ async def list_silences() -> Response:
 
     The silence that expires first comes first. A token without restrictions sees the silences of its owner.
     """
-    return json_response([build_silence_response(silence) for silence in list_visible_silences(await require_viewer())])
+    viewer = await require_viewer()
+    current_services().silencer.store.collection.require_loaded()
+    return json_response([build_silence_response(silence) for silence in list_visible_silences(viewer)])
 
 
 @routes.post("/alerts/<id>/silence")

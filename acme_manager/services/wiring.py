@@ -11,7 +11,7 @@ from prometheus_client import CollectorRegistry
 
 from acme_manager.build import AgentPackageRepository
 from acme_manager.dns.solver import DnsSolverFactory
-from acme_manager.errors import OutcomeUnknown, StaleVersion, Unavailable
+from acme_manager.errors import Conflict, OutcomeUnknown, Unavailable
 from acme_manager.ports.acme_clients import AcmeClientAdministration, AcmeClientQueries
 from acme_manager.ports.clock import Clock
 from acme_manager.ports.cluster import Cluster, ClusterPort
@@ -41,6 +41,8 @@ from acme_manager.services.certificates.wiring import (
     build_certificate_services,
     build_storage_cleanup,
 )
+from acme_manager.services.collections.registry import CollectionRegistry
+from acme_manager.services.collections.synchronizer import CollectionDeps
 from acme_manager.services.dane.tlsa_monitor import TlsaMonitor
 from acme_manager.services.dane.wiring import make_tlsa_monitor
 from acme_manager.services.endpoints.registry import EndpointRegistry
@@ -64,8 +66,8 @@ from acme_manager.services.leader.wiring import LeaderServices, make_leader_serv
 from acme_manager.services.limits.wiring import LimitServices, build_limit_services
 from acme_manager.services.notifications.notifier import Notifier
 from acme_manager.services.notifications.receiver_store import ReceiverStore
-from acme_manager.services.notifications.silence_store import SilenceStore
 from acme_manager.services.notifications.silencer import Silencer
+from acme_manager.services.notifications.silences import Silences
 from acme_manager.services.notifications.wiring import make_notifier_and_dispatcher
 from acme_manager.services.orders.wiring import build_issuance_service
 from acme_manager.services.preflight.check import PreflightChecker
@@ -179,12 +181,18 @@ def make_node_deps(
 
     renewability = RenewabilityMonitor(context.settings, state, issuers, solvers, context.clock)
     tasks.on_every_node.add_loops(renewability.run_forever)
+    logged_storage = GuardedStorage(storage, ring.storage, log_before_write)
+    access_changes = AccessChangeLog(guarded_storage, ring, state, prefix)
+    collection_deps = CollectionDeps(cluster=ring, state=state, change_log=access_changes, clock=context.clock)
+    collections = CollectionRegistry(logged_storage, prefix, collection_deps)
+    tasks.add_subscriptions(collections.subscribed)
     return NodeDeps(
         context=context,
-        storage=GuardedStorage(storage, ring.storage, log_before_write),
+        storage=logged_storage,
         unguarded_storage=storage,
         dirty_log=dirty_log,
-        access_changes=AccessChangeLog(guarded_storage, ring, state, prefix),
+        access_changes=access_changes,
+        collections=collections,
         ring=ring,
         issuers=issuers,
         solvers=solvers,
@@ -199,8 +207,9 @@ async def _store_shared_changes(deps: NodeDeps, approvals: Approvals) -> None:
     """Store the changes that are only in the shared map, which a failover could lose. Raises OutcomeUnknown."""
     try:
         await approvals.flush_pending_requests()
+        await deps.collections.flush_before_acknowledgement()
         await deps.access_changes.flush()
-    except (Unavailable, StaleVersion) as error:
+    except (Unavailable, Conflict) as error:
         raise OutcomeUnknown(
             f"the request was carried out, but its result could not be stored, and may be lost: {error}. Check the "
             "result before you send the request again"
@@ -290,7 +299,7 @@ def make_services(
         acme_clients,
     )
     receivers = ReceiverStore(deps)
-    silencer = Silencer(store=SilenceStore(deps), alerts=alerting.collector, audit=audit)
+    silencer = Silencer(store=Silences(deps), alerts=alerting.collector, audit=audit)
     moves = CertificateMoves(
         deps=deps,
         issuing=issuing,

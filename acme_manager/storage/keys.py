@@ -76,6 +76,7 @@ class OnRestore(enum.Enum):
     OMIT = "is left out of backups, because a restored cluster recreates the records"
     ERASE = "is erased, because the restored data doesn't show which of these credentials had ended"
     KEEP = "is written again by the nodes that run during the restore; without such nodes, like REVIEW"
+    MERGE = "holds facts that stay true, so the restored entries are merged with every copy that is left"
     REVIEW = "goes back in time, and the review of the restore names the entries (services/backup/inventory.py)"
     RECOVER = "goes back in time, and the service that owns the records recovers or pauses what the backup lacks"
     REVERT = "goes back in time, which undoes no decision about access or alerts"

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
-from contextlib import AbstractContextManager, nullcontext
+from contextlib import AbstractContextManager, ExitStack, nullcontext
 from typing import Any
 
 import trio
@@ -18,6 +18,7 @@ class SingleStorage:
 
     def __init__(self) -> None:
         self.error: WrongStorage | None = None
+        self.rolled_back = False
 
     async def require_usable(self) -> None:
         if self.error is not None:
@@ -30,10 +31,10 @@ class SingleStorage:
         await trio.sleep_forever()
 
     async def is_rolled_back(self) -> bool:
-        return False
+        return self.rolled_back
 
     def acknowledge_rollback(self) -> None:
-        pass
+        self.rolled_back = False
 
     async def adopt_storage(self) -> None:
         raise Conflict("this node is alone with its storage")
@@ -55,6 +56,7 @@ class SingleNode:
         self._entries: dict[str, bytes] = {}
         self._watchers = PrefixWatchers()
         self._writes = 0
+        self.subscriptions = ExitStack()  # for watchers that last as long as the node
 
     def get(self, key: str) -> bytes | None:
         return self._entries.get(key)

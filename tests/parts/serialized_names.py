@@ -168,6 +168,8 @@ def _describe_call(call):
     is_method = isinstance(call.func, ast.Attribute)
     if is_method and call.func.attr in _LOG_METHODS and "log" in ast.unparse(call.func.value).lower():
         return [f"log-key {keyword.arg}" for keyword in call.keywords if keyword.arg]
+    if getattr(call.func, "id", "") in {"ShareValues", "ShareRevisions"}:
+        return [f"shared-map {key.partition('/')[0]}/" for key in _strings(call.args)]
     # Tables of the shared map are constructed from the map and a prefix.
     return [] if is_method else _describe_shared_map_keys(call.args[1:2])
 

@@ -86,6 +86,7 @@ written; `Cluster.get_data_format` returns it. Older versions stay readable fore
 | 26 | versions record their CA (`ca`, `primary_ca`), and orders the accepted flaws; older leaders would drop both |
 | 26 | host reports list the names that only the host's version has (`extra_names`); older nodes work without this |
 | 26 | compromised keys move from a full `kept-entries` into batches; older leaders would not load these keys |
+| 27 | collections can be stored in shards that split as they grow; older leaders would not load these records |
 """
 
 from __future__ import annotations
@@ -147,7 +148,8 @@ LEAKED_VERSIONS = 25
 DNS_ZONE_FAILURES = 25
 VERSION_CHECK = 26
 COMPROMISED_KEY_BATCHES = 26
-NEWEST = 26
+COLLECTIONS = 27
+NEWEST = 27
 
 RECORD_OWNER = ".acme-manager"
 """The `owner` of records other than certificates.

@@ -16,6 +16,7 @@ import msgspec
 from msgspec.structs import replace
 
 from acme_manager.ports.storage import Storage
+from acme_manager.services.collections.synchronizer import Difference
 from acme_manager.storage import keys
 from acme_manager.storage.records import list_record_paths
 from acme_manager.util.concurrency import map_concurrently
@@ -152,6 +153,14 @@ def compare_inventories(newer: Inventory | None, restored: Inventory) -> list[Re
             groups[kind, "lost"].append(name)
         elif newer[kind, name] != restored[kind, name]:
             groups[kind, "reverted"].append(name)
+    return [RestoredEntries.from_names(kind, change, names) for (kind, change), names in groups.items()]
+
+
+def group_differences(differences: Iterable[Difference]) -> list[RestoredEntries]:
+    """Return the entries of collections that a rollback has changed, grouped for the review."""
+    groups = defaultdict[tuple[str, str], list[str]](list)
+    for difference in differences:
+        groups[difference.title, difference.change].append(difference.label)
     return [RestoredEntries.from_names(kind, change, names) for (kind, change), names in groups.items()]
 
 

@@ -75,6 +75,7 @@ class StatePreloader:
             max_concurrency=_MAX_CONCURRENT_READS,
         )
         tokens = [token for _, _, token in results if token is not None]
+        await self.deps.collections.preload()
         teams = await self.teams.read_stored_teams()
         if not self.deps.state.loaded.is_set():
             for owner, team in teams.items():

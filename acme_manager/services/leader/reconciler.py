@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping
+from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from itertools import islice
@@ -27,9 +27,11 @@ from acme_manager.errors import (
 from acme_manager.services.access.restore_review import RestoreReviews
 from acme_manager.services.access.teams import TeamStore
 from acme_manager.services.access.tokens import Tokens
+from acme_manager.services.backup.inventory import group_differences
 from acme_manager.services.bulk_operations.actions import BulkOperations
 from acme_manager.services.certificates.deletion import RemovalKind
 from acme_manager.services.certificates.wiring import CertificateServices
+from acme_manager.services.collections.synchronizer import Difference
 from acme_manager.services.leader.differences import (
     ResyncMetrics,
     StorageResyncResult,
@@ -95,8 +97,9 @@ class StorageReconciler:
         compared.
         """
         changes = await retry_forever(self.deps.access_changes.claim)
+        await retry_forever(self.snapshot.begin_term)
+        await retry_forever(partial(self.deps.collections.take_over, changes))
         for load in (
-            self.snapshot.begin_term,
             self.operations.sync_with_storage,
             self.teams.sync_with_storage,
             *self.deps.tasks.loaders,
@@ -206,6 +209,9 @@ class StorageReconciler:
         result.certificates = 0
         started_at = trio.current_time()
         rolled_back = await self.deps.ring.storage.is_rolled_back()
+        differences: Sequence[Difference] = ()
+        if rolled_back or compared_tokens is None:  # otherwise this new leader has just read the collections too
+            differences = await self.deps.collections.reconcile(after_rollback=rolled_back)
         await self.teams.sync_with_storage()
         previous_certificate_keys = frozenset[str]()
         if rolled_back:
@@ -224,8 +230,11 @@ class StorageReconciler:
         if rolled_back:
             previous_keys = {"certificate": previous_certificate_keys, "token": compared_tokens.previous_ids}
             await self.restore_reviews.record_rollback(
-                result.tokens_changed, self.teams.reappeared_owners, list_restored_certificates(previous_keys, result)
+                result.tokens_changed,
+                self.teams.reappeared_owners,
+                [*list_restored_certificates(previous_keys, result), *group_differences(differences)],
             )
+            self.deps.collections.forget_differences()
             self.teams.reappeared_owners.clear()
             self.metrics.rollbacks.inc()
             await self.rollbacks.report_rollback(previous_keys, result)

@@ -15,6 +15,7 @@ from acme_manager.services.leader.persisted_entries import SharedMapPersister
 from acme_manager.services.leader.preload import StatePreloader
 from acme_manager.services.leader.reconciler import StorageReconciler
 from acme_manager.services.orders.issuing import IssuanceService
+from acme_manager.services.runtime.background_tasks import run_and_save_on_shutdown
 from acme_manager.services.runtime.dependencies import NodeDeps
 from acme_manager.services.runtime.persisted_entry_store import LEAKED_KEY_PREFIX
 from acme_manager.services.state.index_snapshot import SNAPSHOT_INTERVAL_SECONDS, IndexSnapshot
@@ -74,6 +75,7 @@ def make_leader_services(
     tasks.on_leader.add_loops(
         snapshot.dirty_log.flush_continuously, deps.access_changes.save_continuously, in_test_copy=True
     )
+    _schedule_collection_tasks(deps)
     save_now = WakeupEvent()
     save_periodically = tasks.on_leader.make_periodic_loop(
         _PERSIST_INTERVAL_SECONDS, "limits", persisted_entries.save_if_changed, save_now
@@ -85,3 +87,16 @@ def make_leader_services(
     )
     tasks.on_leader.add_periodic_worker(SNAPSHOT_INTERVAL_SECONDS, "storage picture", snapshot.update_if_worthwhile)
     return LeaderServices(reconciler=reconciler, rollbacks=rollbacks, persisted_entries=persisted_entries)
+
+
+def _schedule_collection_tasks(deps: NodeDeps) -> None:
+    tasks = deps.tasks
+    collections = deps.collections
+    catch_up = tasks.on_leader.make_periodic_loop(_PERSIST_INTERVAL_SECONDS, "record storage", collections.catch_up)
+    tasks.on_leader.add_loops(
+        partial(run_and_save_on_shutdown, deps.ring, collections.flush, catch_up),
+        collections.flush_continuously,
+        in_test_copy=True,
+    )
+    tasks.on_every_node.add_loops(collections.refresh_continuously)
+    tasks.map_cleanups.append(collections.clean_up)

@@ -20,7 +20,7 @@ from acme_manager.services.alerts.subjects import (
 )
 from acme_manager.services.audit.change import record_system_change
 from acme_manager.services.audit.log import AuditLog
-from acme_manager.services.notifications.silence_store import SilenceStore
+from acme_manager.services.notifications.silences import Silences
 from acme_manager.util.concurrency import CooperativeIterator
 
 
@@ -28,13 +28,12 @@ from acme_manager.util.concurrency import CooperativeIterator
 class Silencer:
     """Decides which notifications are held back."""
 
-    store: SilenceStore
+    store: Silences
     alerts: AlertCollector
     audit: AuditLog
 
     async def end_exceeded_silences(self, snapshot: AlertSnapshot) -> None:
         """End each silence whose alert has become worse. Raises the errors of storage."""
-        await self.store.sync_if_outdated()
         # A silence that is newer than the snapshot may have recorded an improvement that the snapshot lacks.
         silences = [silence for silence in self.store.list_active() if silence.created_at <= snapshot.overview.at]
         if not silences:

@@ -9,7 +9,6 @@ from acme_manager.services.catalogue.host_status import HOST_ALERT_PREFIX
 from acme_manager.services.notifications.dispatcher import NotificationDispatcher
 from acme_manager.services.notifications.notifier import Notifier
 from acme_manager.services.notifications.receiver_store import ReceiverStore
-from acme_manager.services.notifications.silence_store import SYNC_INTERVAL_SECONDS
 from acme_manager.services.notifications.silencer import Silencer
 from acme_manager.services.renewal.plans import RenewalPlanner
 from acme_manager.services.runtime.dependencies import NodeDeps
@@ -53,10 +52,8 @@ def make_notifier_and_dispatcher(
     )
     deps.tasks.loaders += (
         dispatcher.reload_states_at_next_run,
-        silencer.store.store_again_after_rollback,
         receivers.store_again_after_rollback,
     )
-    deps.tasks.on_leader.add_periodic_worker(SYNC_INTERVAL_SECONDS, "silences", silencer.store.sync_if_outdated)
     interval = min([_DISPATCH_INTERVAL_SECONDS, *(receiver.after for receiver in settings.common.notifications)])
     receivers_changed = WakeupEvent()
     deps.tasks.add_subscriptions(lambda: receivers.watch_changes(receivers_changed.notify))

@@ -249,16 +249,16 @@ async def run_and_save_on_shutdown(ring: ClusterPort, save: Callable[[], Awaitab
     try:
         await save_loop()
     finally:
-        with trio.move_on_after(_SHUTDOWN_SAVE_TIMEOUT_SECONDS, shield=True):
-            if ring.is_leader():  # still the leader, so the node is stopping
-                try:
+        if ring.is_leader():  # still the leader, so the node is stopping
+            try:
+                with trio.fail_after(_SHUTDOWN_SAVE_TIMEOUT_SECONDS, shield=True):
                     await save()
-                except Unavailable as error:
-                    _log.warning(
-                        "cluster state not saved to storage at shutdown; its latest changes are lost if all nodes "
-                        "stop. Check that storage is reachable and unsealed before you stop the other nodes",
-                        error=str(error),
-                    )
+            except (AcmeManagerError, trio.TooSlowError) as error:
+                _log.warning(
+                    "cluster state not saved to storage at shutdown; its latest changes are lost if all nodes "
+                    "stop. Check that storage is reachable and unsealed before you stop the other nodes",
+                    error=str(error) or f"not finished within {_SHUTDOWN_SAVE_TIMEOUT_SECONDS:g} s",
+                )
 
 
 def wrap_loop_in_context(make_context: Callable[[], AbstractAsyncContextManager[None]], loop: Loop) -> Loop:

@@ -19,6 +19,7 @@ from acme_manager.observability.metrics import create_metrics_registry
 from acme_manager.plugin_runner import PluginMetrics, PluginRunner
 from acme_manager.ports.cluster import ClusterPort
 from acme_manager.ports.storage import Storage
+from acme_manager.services.collections.registry import CollectionRegistry
 from acme_manager.services.issuers.health import IssuerHealthRegistry
 from acme_manager.services.issuers.issuers import IssuerRegistry
 from acme_manager.services.issuers.renewability_monitor import RenewabilityMonitor
@@ -87,6 +88,7 @@ class NodeDeps:
     unguarded_storage: Storage  # only for reading storage that may not be the cluster's
     dirty_log: DirtyLog  # `storage` records each change of a certificate here first
     access_changes: AccessChangeLog  # services record each change of a token, team, approval or ACME account here first
+    collections: CollectionRegistry
     ring: ClusterPort
     issuers: IssuerRegistry
     solvers: DnsSolverFactory  # everything about DNS, shared by orders and preflight checks

@@ -17,7 +17,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
-from contextlib import AbstractContextManager, asynccontextmanager, suppress
+from contextlib import AbstractAsyncContextManager, AbstractContextManager, asynccontextmanager, suppress
 from hashlib import blake2b
 
 import msgspec
@@ -154,22 +154,28 @@ class AccessChangeLog:
         if self._saved_entry_change_count < self._entry_change_count:
             await self._save()
 
-    @asynccontextmanager
-    async def record_change(self, key: str, *paths: str) -> AsyncIterator[None]:
+    def record_change(self, key: str, *paths: str) -> AbstractAsyncContextManager[None]:
         """Log a record's shared map key and storage paths, before the block stores and publishes the record."""
-        earlier_paths = [path for path in self._changes.get(key, LoggedChange()).paths if path not in paths]
-        self._changes[key] = LoggedChange(paths=tuple(dict.fromkeys((*earlier_paths, *paths))))
-        self._finished_at.pop(key, None)
-        self._in_progress[key] += 1
+        return self.record_changes([key], *paths)
+
+    @asynccontextmanager
+    async def record_changes(self, map_keys: Sequence[str], *paths: str) -> AsyncIterator[None]:
+        """Log several entries of one record with a single write, like `record_change`."""
+        for key in map_keys:
+            earlier_paths = [path for path in self._changes.get(key, LoggedChange()).paths if path not in paths]
+            self._changes[key] = LoggedChange(paths=tuple(dict.fromkeys((*earlier_paths, *paths))))
+            self._finished_at.pop(key, None)
+        self._in_progress.update(map_keys)
         try:
             await self._save()
-            self._unknown_outcomes.add(key)
+            self._unknown_outcomes.update(map_keys)
             yield
-            self._unknown_outcomes.discard(key)
+            self._unknown_outcomes.difference_update(map_keys)
         finally:
-            self._in_progress -= Counter([key])
-            if key in self._changes and key not in self._in_progress:
-                self._finished_at[key] = trio.current_time()
+            self._in_progress -= Counter(map_keys)
+            for key in map_keys:
+                if key in self._changes and key not in self._in_progress:
+                    self._finished_at[key] = trio.current_time()
 
     async def save_continuously(self) -> None:
         """As the leader, save the changes that no request waits for, such as a new digest. Never returns."""

@@ -112,6 +112,7 @@ class ClusterState:
         self.keys_with_pasted_private_key: set[str] = set()  # certificates whose map entry contains a private key
         self._known_clean_entries: Mapping[str, bytes] = {}  # checked for private keys, and being published
         self._open_operations: tuple[BulkOperation, ...] | None = ()
+        self.preloaded_tables: set[ReplicatedTable[Any]] = set()  # of collections, filled without a leader
         self.loaded = trio.Event()
         self._loaded_certificates: Sized = self.certificates
         self._expected_count = 0
@@ -329,6 +330,8 @@ class ClusterState:
         await cluster.wait_for_stamp((self._shared.get(_COMPLETE_KEY) or b"").decode())
         await self.certificates.drop_unshared()
         await self.tokens.drop_unshared()
+        while self.preloaded_tables:
+            await self.preloaded_tables.pop().drop_unshared()
         await self.certificates.sort_cooperatively()
         self.loaded.set()
 

@@ -23,7 +23,7 @@ T = TypeVar("T")
 _log = structlog.get_logger(__name__)
 
 _AFTER_SLASH = chr(ord("/") + 1)
-_DECODE_ERRORS = (ValueError, TypeError, LookupError, AttributeError, OverflowError, OSError)
+DECODE_ERRORS = (ValueError, TypeError, LookupError, AttributeError, OverflowError, OSError)
 
 
 class _SortedRecords(Generic[T]):
@@ -449,7 +449,7 @@ class SharedMapRecords(Generic[T]):
     def _try_decode(self, key: str, value: bytes) -> T | None:
         try:
             record = self._decode(key, value)
-        except _DECODE_ERRORS as error:
+        except DECODE_ERRORS as error:
             if key not in self.unreadable:
                 _log.warning(
                     "ignoring a cluster state entry that can't be decoded. Check that all nodes run the same "

@@ -35,6 +35,8 @@ from acme_manager.services.audit.owners import AuditObjectOwnerResolver
 from acme_manager.services.bulk_operations.actions import BulkOperations
 from acme_manager.services.certificates.actions import CertificateService
 from acme_manager.services.certificates.deletion import DeletionService
+from acme_manager.services.collections.registry import CollectionRegistry
+from acme_manager.services.collections.synchronizer import CollectionDeps
 from acme_manager.services.issuers.health import IssuerHealthRegistry
 from acme_manager.services.issuers.issuers import ConfiguredIssuer, IssuerRegistry
 from acme_manager.services.issuers.renewability_monitor import RenewabilityMonitor
@@ -132,6 +134,9 @@ def make_partial_deps(
     fields = {"context": context, "clock": clock, "certificate_prefix": "certificates", "token_prefix": "tokens"}
     base = SimpleNamespace(storage=storage, ring=cluster, state=state or ClusterState(cluster), **fields)
     base.access_changes = AccessChangeLog(storage, cluster, base.state, "certificates")
+    collection_deps = CollectionDeps(cluster=cluster, state=base.state, change_log=base.access_changes, clock=clock)
+    base.collections = CollectionRegistry(storage, "certificates", collection_deps)
+    cluster.subscriptions.enter_context(base.collections.subscribed())
     base.tasks = SimpleNamespace(loaders=[])
     base.is_test_copy = False
     base.make_record_store = partial(NodeDeps.make_record_store, base)
@@ -277,6 +282,7 @@ async def open_world(
     )
     with (
         state.subscribed(),
+        base.collections.subscribed(),
         services.access.approvals.subscribed(),
         services.limits.budgets.subscribed(),
         services.activity.attempts.subscribed(),

@@ -212,8 +212,9 @@ async def test_request_during_a_throttled_resync_waits_for_one_shared_fast_resyn
         get, read, results = world.storage.get, list[str](), list[StorageResyncResult]()
 
         async def slowly(key: str, version: int | None = None) -> VersionedValue:
-            read.append(key)
-            await trio.sleep(1)
+            if key.startswith("certificates/alice/"):
+                read.append(key)
+                await trio.sleep(1)
             return await get(key, version)
 
         async def compare(*, throttled: bool = False) -> None:

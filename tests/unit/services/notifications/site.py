@@ -16,7 +16,6 @@ from acme_manager.domain.access.token import Scope
 from acme_manager.domain.notifications.schedule import Notification, NotificationSendResult
 from acme_manager.domain.renewal.plan import RenewalState
 from acme_manager.domain.times import format_go_time
-from acme_manager.services.notifications import silence_store
 from acme_manager.services.notifications.notifier import Notifier
 from tests.unit.api.audit.helpers import audited
 from tests.unit.api.world import ADMIN, Api, open_api
@@ -74,13 +73,13 @@ class Site:
         await self.dispatcher.send_due_notifications()
         return {(name, key.split()[-1]) for name, message in self.sent if not message.over for key in message.about}
 
-    def restart(self) -> None:
+    async def restart(self) -> None:
         """Continue as a leader that has only storage."""
         world = self.api.world
         for key, _ in list(world.cluster.items("silence/")):
             world.cluster.remove(key)
         self.dispatcher = make_dispatcher(world)
-        self.dispatcher.silencer = attrs.evolve(self.dispatcher.silencer, store=silence_store.SilenceStore(world.base))
+        await world.base.collections.reconcile(after_rollback=False)
 
 
 @asynccontextmanager

@@ -35,7 +35,7 @@ async def test_further_certificate_notifies_once_also_after_a_failover(monkeypat
         shop = await install(site, "shop.test", served=REFUSED)
         blog = await install(site, "blog.test", served=REFUSED)
         (first,) = await report(site, shop)
-        site.restart()
+        await site.restart()
         (second,) = await report(site, shop, blog)
         assert "blog.test" in second.text
         assert second.id.startswith(f"{first.id}-")
@@ -49,7 +49,7 @@ async def test_further_manual_step_notifies_but_an_upgrade_or_a_new_reason_does_
         with pytest.MonkeyPatch.context() as before_upgrade:
             before_upgrade.setattr(formats, "ALERT_PARTS", formats.NEWEST + 1)
             assert await report(site, shop, undone=("shop: failed at 10:00",))
-        site.restart()
+        await site.restart()
         for time in ("11:00", "12:00"):
             assert await report(site, shop, undone=(f"shop: failed at {time}",)) == []
         (message,) = await report(site, shop, undone=("shop: failed at 13:00", "blog: wrong intermediate"))

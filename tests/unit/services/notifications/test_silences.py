@@ -10,8 +10,7 @@ import pytest
 
 from acme_manager.domain.cluster import formats
 from acme_manager.domain.hosts.host_report import AgentHostReport, InstalledCertificate
-from acme_manager.services.notifications import silence_store
-from acme_manager.storage import keys
+from acme_manager.services.notifications import silences
 from tests.unit.services.notifications.site import (
     ADMINISTRATORS,
     CRITICAL,
@@ -71,7 +70,7 @@ async def take_random_step(site: Site, model: Model, rng: random.Random) -> None
     elif step == "end" and caller in model.silences:
         await site.call("DELETE", f"silences/{model.silences.pop(caller).id}", caller, 204)
     elif step == "restart":
-        site.restart()
+        await site.restart()
     if model.list_problems(caller) and rng.random() < 0.6:
         health = await site.call("GET", "health")
         created = await site.silence("shop.test", caller)
@@ -167,32 +166,7 @@ async def test_silence_needs_valid_input_upgraded_nodes_and_room(monkeypatch: py
         assert await site.call("GET", "silences") == []
         for limit in ("MAX_SILENCES_PER_OWNER", "MAX_SUBJECTS_PER_OWNER"):
             with monkeypatch.context() as patch:
-                patch.setattr(silence_store, limit, 1)
+                patch.setattr(silences, limit, 1)
                 await site.silence("shop.test", "alice")
                 await site.silence("blog.test", "alice", status=409)
                 await site.silence("blog.test")
-
-
-async def test_restored_snapshot_does_not_bring_an_ended_silence_back(monkeypatch: pytest.MonkeyPatch) -> None:
-    async def is_rolled_back(_guard: object) -> bool:
-        return True
-
-    async with open_site(monkeypatch) as site:
-        deps = site.api.world.base
-        path = keys.SILENCES.build_path(deps.certificate_prefix)
-        for domain in ("a.shop.test", "a.blog.test"):
-            await site.set_level("alice", domain, FAILING)
-        ended = await site.silence("shop.test")
-        snapshot = await deps.storage.get_consistent(path)
-        await site.call("DELETE", f"silences/{ended['id']}", ADMINISTRATORS, 204)
-        current = await site.silence("blog.test")
-
-        latest = await deps.storage.get_consistent(path)
-        await deps.storage.put(path, snapshot.value, expected=latest.version)
-        with monkeypatch.context() as patch:
-            patch.setattr(type(deps.ring.storage), "is_rolled_back", is_rolled_back)
-            for load in deps.tasks.loaders:
-                await load()
-        site.restart()
-        await site.dispatch()
-        assert [silence["id"] for silence in await site.call("GET", "silences")] == [current["id"]]

@@ -1,0 +1,247 @@
+"""Opens a node's collections, and decides when they are loaded, flushed, compared with storage and cleaned up."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Iterator, Sequence
+from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
+from functools import partial
+from typing import Any, TypeVar
+
+import structlog
+import trio
+
+from acme_manager.errors import AcmeManagerError, Conflict, StaleVersion, StorageDenied, Unavailable
+from acme_manager.ports.storage import Storage
+from acme_manager.services.collections.collection import Collection
+from acme_manager.services.collections.declaration import Codec, Declaration, ShareRevisions, ShareValues, Writes
+from acme_manager.services.collections.replicas import Replica, RevisionReplica, ValueReplica
+from acme_manager.services.collections.stored import StoredCollection
+from acme_manager.services.collections.synchronizer import CollectionDeps, Difference, LoadStatus
+from acme_manager.services.state.access_changes import PreviousChanges
+from acme_manager.services.state.tables import ObservableTable, ReplicatedTable, SharedMapRecords
+from acme_manager.util.coalesced_call import CoalescedCall
+from acme_manager.util.concurrency import WakeupEvent, map_concurrently
+
+T = TypeVar("T")
+_log = structlog.get_logger(__name__)
+
+_MAX_ENTRIES_READ_AT_FAILOVER = 100  # of one collection; a larger collection is compared in the background
+_MAX_CONCURRENT_COLLECTIONS = 4
+_RETRY_SECONDS = 1.0
+_REFRESH_INTERVAL_SECONDS = 600.0  # finds secrets that were changed directly in storage
+
+
+class CollectionRegistry:
+    """All collections of a node. Enter `subscribed` before use. Methods that wait raise Unavailable and Conflict."""
+
+    def __init__(self, storage: Storage, certificate_prefix: str, deps: CollectionDeps) -> None:
+        self._storage = storage
+        self._prefix = certificate_prefix
+        self._deps = deps
+        self._collections: dict[Declaration[Any], Collection[Any]] = {}
+        self._subscriptions: list[Callable[[], AbstractContextManager[None]]] = []
+        self._active_subscriptions: ExitStack | None = None
+        self._revision_announced = WakeupEvent()
+        self._flushed_counts: dict[Collection[Any], int] = {}
+        self._flush_awaited = CoalescedCall(partial(self._run_for_each, self._flush_if_awaited, self._is_awaited))
+
+    def __iter__(self) -> Iterator[Collection[Any]]:
+        return iter(self._collections.values())
+
+    def open(self, declaration: Declaration[T], table: ReplicatedTable[T] | None = None) -> Collection[T]:
+        """Return the node's collection of a kind. Pass `table` if `ClusterState` already follows the entries."""
+        if declaration not in self._collections:
+            stored = StoredCollection(declaration, self._storage, self._prefix)
+            replica = self._make_replica(declaration, table)
+            self._collections[declaration] = Collection(declaration, stored, replica, self._deps)
+        return self._collections[declaration]
+
+    @contextmanager
+    def subscribed(self) -> Iterator[None]:
+        """Keep all tables up to date while the block runs."""
+        with ExitStack() as stack:
+            for subscribe in self._subscriptions:
+                stack.enter_context(subscribe())
+            self._active_subscriptions = stack
+            try:
+                yield
+            finally:
+                self._active_subscriptions = None
+
+    async def preload(self) -> None:
+        """Fill this node's tables from storage while the cluster has no leader."""
+
+        async def preload(collection: Collection[Any]) -> None:
+            if isinstance(collection.table, ReplicatedTable):
+                self._deps.state.preloaded_tables.add(collection.table)
+            with self._tolerate_denial(collection):
+                await collection.preload()
+
+        await self._run_for_each(preload, _is_shared)
+
+    async def take_over(self, previous: PreviousChanges) -> None:
+        """As a new leader, read what the first write may depend on. `catch_up` compares the rest."""
+        is_log_sufficient = previous.other_tokens_match and not self._deps.state.is_cold_start
+
+        async def take_over(collection: Collection[Any]) -> None:
+            synchronizer = collection.synchronizer
+            logged_records = synchronizer.begin_term(previous)
+            is_large = len(collection.table) > _MAX_ENTRIES_READ_AT_FAILOVER
+            with self._tolerate_denial(collection):
+                if not _is_shared(collection):
+                    await synchronizer.settle()
+                elif is_large and is_log_sufficient:
+                    await synchronizer.sync_records(logged_records)
+                else:
+                    await synchronizer.sync_all()
+                    await synchronizer.settle()
+
+        await self._run_for_each(take_over)
+
+    async def reconcile(self, *, after_rollback: bool) -> Sequence[Difference]:
+        """Compare the copies with storage, and return what rollbacks have changed since `forget_differences`.
+
+        Collections with deferred writes can be very large, so they are read only after a rollback or damage.
+        """
+
+        async def reconcile(collection: Collection[Any]) -> None:
+            if after_rollback or collection.declaration.writes is Writes.IMMEDIATE or not collection.is_complete:
+                with self._tolerate_denial(collection):
+                    await collection.synchronizer.sync_all()
+
+        await self._run_for_each(reconcile, _is_shared)
+        return [difference for collection in self for difference in collection.synchronizer.differences.values()]
+
+    def forget_differences(self) -> None:
+        """Forget the results of `reconcile`, once the review of the restore has stored them."""
+        for collection in self:
+            collection.synchronizer.differences.clear()
+
+    async def flush_before_acknowledgement(self) -> None:
+        """Store the changes of all collections with `Writes.DEFERRED`."""
+        if any(map(self._is_awaited, self)):
+            await self._flush_awaited()
+
+    async def flush(self) -> None:
+        """Store all deferred changes, including observations."""
+        await self._run_for_each(Collection.flush)
+
+    async def catch_up(self) -> None:
+        """As the leader, do all postponed work. Without any, storage gets no request."""
+
+        async def catch_up(collection: Collection[Any]) -> None:
+            if collection.synchronizer.needs_comparison:
+                await collection.synchronizer.sync_all()
+            await collection.synchronizer.settle()
+            await collection.flush()
+
+        await self._run_for_each(catch_up)
+
+    async def clean_up(self) -> None:
+        """As the leader, delete expired entries and old tombstones."""
+
+        async def clean_up(collection: Collection[Any]) -> None:
+            await collection.delete_expired()
+            await collection.synchronizer.purge_tombstones()
+
+        if self._deps.state.loaded.is_set():
+            await self._run_for_each(clean_up)
+
+    async def flush_continuously(self) -> None:
+        """As the leader, promptly store deferred changes and settle failed writes. Never returns."""
+        while True:
+            await self._deps.flush_requested.wait()
+            try:
+                await self.flush_before_acknowledgement()
+                await self._run_for_each(lambda collection: collection.synchronizer.settle())
+            except AcmeManagerError as error:  # `catch_up` reports errors that last
+                if _is_transient(error):
+                    self._deps.flush_requested.notify()
+            await trio.sleep(_RETRY_SECONDS)
+
+    async def refresh_continuously(self) -> None:
+        """On every node, read the entries whose revisions the leader announces. Never returns."""
+        while True:
+            is_outdated = any(collection.is_outdated for collection in self)
+            with trio.move_on_after(_RETRY_SECONDS if is_outdated else _REFRESH_INTERVAL_SECONDS) as timeout:
+                await self._revision_announced.wait()
+            with suppress(Unavailable):  # the health checks report storage errors
+                await self._run_for_each(
+                    partial(Collection.refresh, force=timeout.cancelled_caught and not is_outdated)
+                )
+
+    def _is_awaited(self, collection: Collection[Any]) -> bool:
+        return self._flushed_counts.get(collection, 0) < collection.deferred_change_count
+
+    async def _flush_if_awaited(self, collection: Collection[Any]) -> None:
+        count = collection.deferred_change_count
+        try:
+            with self._tolerate_denial(collection):
+                await collection.flush()
+        except (Conflict, StorageDenied) as error:
+            if not _is_transient(error):  # left to `catch_up`, so that unrelated requests don't fail too
+                self._flushed_counts[collection] = count
+            raise
+        self._flushed_counts[collection] = count
+
+    async def _run_for_each(
+        self,
+        action: Callable[[Collection[Any]], Awaitable[None]],
+        condition: Callable[[Collection[Any]], bool] = lambda _collection: True,
+    ) -> None:
+        """Run an action for the collections that meet a condition. An error in one doesn't stop the others."""
+        errors: list[AcmeManagerError] = []
+
+        async def run(collection: Collection[Any]) -> None:
+            try:
+                await action(collection)
+            except AcmeManagerError as error:
+                errors.append(error)
+
+        await map_concurrently(run, list(filter(condition, self)), max_concurrency=_MAX_CONCURRENT_COLLECTIONS)
+        if errors:
+            raise errors[0]
+
+    @contextmanager
+    def _tolerate_denial(self, collection: Collection[Any]) -> Iterator[None]:
+        try:
+            yield
+        except StorageDenied as error:
+            if not collection.declaration.is_optional:
+                raise
+            _log.warning(
+                "storage denied access to a kind of record, so the server continues without these records. In the "
+                "Vault policy, allow the operation in the error field",
+                kind=collection.declaration.title,
+                error=str(error),
+            )
+            if self._deps.cluster.is_leader() and collection.synchronizer.status is None:
+                collection.synchronizer.announce(LoadStatus.DENIED)
+
+    def _make_replica(self, declaration: Declaration[T], table: ReplicatedTable[T] | None) -> Replica[T]:
+        cluster = self._deps.cluster
+        sharing = declaration.sharing
+        if isinstance(sharing, ShareValues):
+            if table is None:
+                entry_type = declaration.entry_type
+                decode = entry_type.decode if isinstance(entry_type, Codec) else entry_type
+                table = ReplicatedTable(SharedMapRecords[T](cluster, sharing.prefix, decode))
+                self._subscribe(table.subscribed)
+            return ValueReplica(table, cluster, sharing.prefix)
+        if isinstance(sharing, ShareRevisions):
+            self._subscribe(partial(cluster.watch, sharing.map_key, lambda *_: self._revision_announced.notify()))
+            return RevisionReplica(declaration, cluster, sharing.map_key)
+        return Replica(ObservableTable())
+
+    def _subscribe(self, subscribe: Callable[[], AbstractContextManager[None]]) -> None:
+        self._subscriptions.append(subscribe)
+        if self._active_subscriptions is not None:
+            self._active_subscriptions.enter_context(subscribe())
+
+
+def _is_shared(collection: Collection[Any]) -> bool:
+    return collection.declaration.sharing is not None
+
+
+def _is_transient(error: AcmeManagerError) -> bool:
+    return isinstance(error, Unavailable | StaleVersion) and not isinstance(error, StorageDenied)

@@ -1,0 +1,229 @@
+"""The storage side of a collection. It needs no node, so backups and restores use it too."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from contextlib import suppress
+from typing import Generic, TypeVar
+
+import attrs
+import msgspec
+
+from acme_manager.domain.cluster.formats import RECORD_OWNER
+from acme_manager.domain.limits.sizes import KIB, MAX_SECRET_BYTES
+from acme_manager.errors import Conflict, StaleVersion, StorageDenied
+from acme_manager.ports.storage import Storage
+from acme_manager.services.collections.declaration import Declaration
+from acme_manager.services.collections.layouts import (
+    Entries,
+    GrowingShards,
+    RecordValue,
+    distribute_to_children,
+    group_by_record,
+)
+from acme_manager.storage.keys import validate_storage_path
+from acme_manager.util.concurrency import KeyedLocks, map_concurrently
+
+T = TypeVar("T")
+
+_MAX_CONCURRENT_REQUESTS = 8
+_MAX_RECORD_BYTES = MAX_SECRET_BYTES - KIB
+
+
+class RecordTooLarge(Conflict):
+    """The entries of a record exceed what storage accepts."""
+
+
+@attrs.frozen(repr=False)
+class Record:
+    """One version of a storage record. Version 0 was never written."""
+
+    name: str
+    path: str
+    version: int
+    value: RecordValue
+    entries: Entries
+    is_readable: bool = True
+
+    def build_unreadable_error(self) -> Conflict:
+        """Return the error for an operation that depends on an unreadable part of this record."""
+        return Conflict(
+            f"the storage record '{self.path}' can't be read; it was edited manually or written by another version. "
+            "Restore the record from a backup, or delete it"
+        )
+
+
+@attrs.frozen(repr=False)
+class Contents(Generic[T]):
+    """The readable entries by key, and the paths of the records with anything unreadable."""
+
+    entries: dict[str, T] = attrs.field(factory=dict)
+    encoded: Entries = attrs.field(factory=dict)
+    unreadable_paths: set[str] = attrs.field(factory=set)
+
+
+class StoredCollection(Generic[T]):
+    """Reads and writes the records of a declared kind. Methods that wait raise the errors of storage."""
+
+    def __init__(self, declaration: Declaration[T], storage: Storage, certificate_prefix: str) -> None:
+        self._declaration = declaration
+        self._layout = declaration.layout
+        self._storage = storage
+        self._base_path = declaration.kind.build_path(certificate_prefix)
+        self._locks = KeyedLocks()
+
+    async def read(self, key: str) -> T | None:
+        """Return an entry, if it exists. Raises Conflict if it is unreadable, InvalidRequest for an invalid key."""
+        record = await self._read_record(self._layout.locate(key))
+        while self._is_split(record):
+            children = distribute_to_children(record.name, [key])
+            record = await self._read_record(next(name for name, keys in children.items() if keys))
+        entry = self._declaration.decode(key, record.entries.get(key))
+        if not record.is_readable or (entry is None and key in record.entries):
+            raise record.build_unreadable_error()
+        return entry
+
+    async def read_all(self, folder: str = "") -> Contents[T]:
+        """Return all entries, or those of the records in a subfolder."""
+        contents: Contents[T] = Contents()
+
+        async def collect(record: Record, _keys: Sequence[str]) -> None:
+            if not record.is_readable:
+                contents.unreadable_paths.add(record.path)
+            for key, encoded in record.entries.items():
+                entry = self._declaration.decode(key, encoded)
+                if entry is None:
+                    contents.unreadable_paths.add(record.path)
+                else:
+                    contents.entries[key] = entry
+                    contents.encoded[key] = encoded
+
+        await self.visit(dict.fromkeys(await self.list_names(folder), ()), collect, all_shards=True)
+        return contents
+
+    async def merge_entries(self, entries: Entries) -> None:
+        """Add entries to storage that no leader has loaded yet, as after a restore. Raises Conflict."""
+
+        async def merge(record: Record, keys: Sequence[str]) -> None:
+            merged = dict(record.entries)
+            for key in keys:
+                merged[key] = self._declaration.merge_encoded(key, merged.get(key), entries[key]) or entries[key]
+            if merged != record.entries:
+                await self.write(record, self.pack(record, merged))
+
+        await self.visit(group_by_record(self._layout, entries), merge)
+
+    async def list_names(self, folder: str = "") -> Iterable[str]:
+        """Return the names of the records from which all entries can be reached."""
+        if isinstance(self._layout, GrowingShards) or not self._declaration.kind.is_folder:
+            return [self._layout.locate("")]
+        paths = await self._storage.list(self._build_path(folder) if folder else self._base_path)
+        return [path.removeprefix(f"{self._base_path}/") for path in paths]
+
+    def validate_key(self, key: str) -> None:
+        """Raise InvalidRequest if an entry's record would have an invalid path."""
+        self._build_path(self._layout.locate(key))
+
+    def parse_path(self, path: str) -> str | None:
+        """Return the name of the record at a path, or None if the path belongs to another kind."""
+        if not f"{path}/".startswith(f"{self._base_path}/"):
+            return None
+        return path[len(self._base_path) + 1 :]
+
+    async def visit(
+        self,
+        keys_by_record: Mapping[str, Sequence[str]],
+        visitor: Callable[[Record, Sequence[str]], Awaitable[None]],
+        *,
+        all_shards: bool = False,
+    ) -> None:
+        """Lock and read each record, and call `visitor` with the record and its keys.
+
+        A split shard stands for the children that its keys belong to or, with `all_shards`, for all its children.
+        A Conflict concerns only one record, so it is raised after the other records have been visited.
+        """
+        children: dict[str, list[str]] = {}
+        conflicts: list[Conflict] = []
+
+        async def visit_record(name: str) -> None:
+            async with self._locks.hold(name):
+                record = await self._read_record(name)
+                if self._is_split(record):
+                    children.update(distribute_to_children(name, keys_by_record[name]))
+                    return
+                try:
+                    await visitor(record, keys_by_record[name])
+                except Conflict as error:
+                    conflicts.append(error)
+
+        while keys_by_record:
+            await map_concurrently(visit_record, sorted(keys_by_record), max_concurrency=_MAX_CONCURRENT_REQUESTS)
+            keys_by_record = {name: keys for name, keys in children.items() if keys or all_shards}
+            children.clear()
+        if conflicts:
+            raise conflicts[0]
+
+    def pack(self, record: Record, entries: Entries) -> Mapping[str, RecordValue]:
+        """Return the values that replace a record, by path: several if a shard splits. Raises Conflict."""
+        if not record.is_readable:
+            raise record.build_unreadable_error()
+        return self._pack(record.name, entries, record.value)
+
+    async def write(self, record: Record, values: Mapping[str, RecordValue]) -> None:
+        """Replace a record atomically with the result of `pack`. Raises StaleVersion if the record has changed."""
+        child_paths = [path for path in values if path != record.path]
+        if child_paths:
+            children = await map_concurrently(self._storage.get, child_paths, max_concurrency=_MAX_CONCURRENT_REQUESTS)
+            # If the parent is still unchanged, these versions are not the live shards of another leader's split.
+            if (await self._storage.get_consistent(record.path)).version != record.version:
+                raise StaleVersion(record.path, record.version)
+            for path, child in zip(child_paths, children, strict=True):
+                await self._storage.put(path, values[path], expected=child.version)
+        await self._storage.put(record.path, values[record.path], expected=record.version)
+
+    async def destroy_replaced_secrets(self, record: Record) -> None:
+        """Destroy all versions of a record with secrets but the newest, unless Vault denies that."""
+        if self._declaration.has_secrets:
+            with suppress(StorageDenied):
+                versions = await self._storage.list_versions(record.path)
+                replaced = [info.version for info in versions[:-1] if not info.destroyed]
+                await self._storage.destroy_versions(record.path, replaced)
+
+    async def purge(self, record: Record) -> None:
+        """Remove a record with its history, unless Vault denies that."""
+        with suppress(StorageDenied):
+            await self._storage.purge(record.path)
+
+    def _pack(self, name: str, entries: Entries, previous: RecordValue) -> dict[str, RecordValue]:
+        path = self._build_path(name)
+        if not entries:
+            return {path: {}}
+        if isinstance(self._layout, GrowingShards) and self._layout.must_split(entries):
+            values: dict[str, RecordValue] = {path: {"owner": RECORD_OWNER, "split": True}}
+            for child, keys in distribute_to_children(name, entries).items():
+                values |= self._pack(child, {key: entries[key] for key in keys}, previous)
+            return values
+        value = {"owner": RECORD_OWNER, **self._layout.pack(entries, previous)}
+        if len(msgspec.json.encode(value)) > _MAX_RECORD_BYTES:
+            raise RecordTooLarge(
+                f"the storage record '{path}' would exceed {_MAX_RECORD_BYTES // KIB} KiB: remove entries"
+            )
+        return {path: value}
+
+    def _is_split(self, record: Record) -> bool:
+        return isinstance(self._layout, GrowingShards) and "split" in record.value
+
+    def _build_path(self, name: str) -> str:
+        if not self._declaration.kind.is_folder:
+            return self._base_path
+        validate_storage_path(name)
+        return f"{self._base_path}/{name}"
+
+    async def _read_record(self, name: str) -> Record:
+        path = self._build_path(name)
+        stored = await self._storage.get(path)
+        value = stored.value or {}
+        try:
+            return Record(name, path, stored.version, value, self._layout.unpack(name, value) if value else {})
+        except ValueError:
+            return Record(name, path, stored.version, value, {}, is_readable=False)

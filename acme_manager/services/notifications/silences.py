@@ -1,0 +1,85 @@
+"""Declares the collection of silences, and enforces their limits."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Sequence
+
+import msgspec
+
+from acme_manager.domain.alerts.silence import Silence
+from acme_manager.domain.cluster import formats
+from acme_manager.errors import Conflict
+from acme_manager.services.collections.declaration import Declaration, Retention, ShareValues
+from acme_manager.services.collections.layouts import Grouped
+from acme_manager.services.runtime.dependencies import NodeDeps
+from acme_manager.storage import keys
+
+MAX_SILENCES_PER_OWNER = 50  # the administrators count as one owner
+MAX_SUBJECTS_PER_OWNER = 2000
+_MAX_BYTES_OF_ALL_OWNERS = 300_000  # does not apply to administrators, so that owners can't use up their share
+
+SILENCES = Declaration[Silence](
+    kind=keys.SILENCES,
+    title="Silences",
+    entry_type=Silence,
+    layout=Grouped(wrapper="silences"),
+    sharing=ShareValues("silence/"),
+    retention=Retention("until the silence ends", lambda silence, now: silence.expires_at <= now),
+    first_format=formats.SILENCES,
+    label=lambda _key, silence: f"{silence.id} ({silence.title})",
+    is_optional=True,
+)
+
+
+class Silences:
+    """Every node reads silences. Only the leader calls the methods that wait, which raise the errors of storage."""
+
+    def __init__(self, deps: NodeDeps) -> None:
+        self._clock = deps.clock
+        self.collection = deps.collections.open(SILENCES)
+
+    @property
+    def is_supported(self) -> bool:
+        """Whether all nodes run a release that respects silences."""
+        return self.collection.is_supported
+
+    def list_active(self) -> Sequence[Silence]:
+        """Return the silences that have not ended, in the order of their expiry."""
+        now = self._clock.now()
+        active = (silence for silence in self.collection.table.records() if silence.is_active(now))
+        return sorted(active, key=lambda silence: (silence.expires_at, silence.id))
+
+    async def save(self, silence: Silence) -> None:
+        """Add a silence, which replaces its owner's silence of the same alert. Raises Conflict."""
+        if not self.is_supported:
+            raise Conflict(
+                "alerts can't be silenced while some nodes run an older release, which would ignore the silence: "
+                "upgrade all nodes first"
+            )
+
+        def add_silence(silences: dict[str, Silence]) -> None:
+            now = self._clock.now()
+            for other in list(silences.values()):
+                if (other.owner, other.alert_id) == (silence.owner, silence.alert_id) or not other.is_active(now):
+                    del silences[other.id]
+            silences[silence.id] = silence
+            _check_limits(silences.values(), silence.owner)
+
+        await self.collection.edit_record("", add_silence)
+
+    async def remove(self, silence_id: str) -> None:
+        """Remove a silence, if it still exists."""
+        await self.collection.delete(silence_id)
+
+
+def _check_limits(silences: Collection[Silence], owner: str) -> None:
+    own = [silence for silence in silences if silence.owner == owner]
+    if len(own) > MAX_SILENCES_PER_OWNER:
+        raise Conflict(f"you already have {MAX_SILENCES_PER_OWNER} silences: end a silence first")
+    if sum(len(silence.levels) for silence in own) > MAX_SUBJECTS_PER_OWNER:
+        raise Conflict(
+            f"your silences can cover at most {MAX_SUBJECTS_PER_OWNER:,} certificates and hosts: end a silence first, "
+            "or set quiet hours for the receiver"
+        )
+    if owner and len(msgspec.json.encode(list(silences))) > _MAX_BYTES_OF_ALL_OWNERS:
+        raise Conflict("the server has too many silences: ask an administrator to silence this alert")
