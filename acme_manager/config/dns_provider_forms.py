@@ -222,7 +222,10 @@ _FORMS = (
 DNS_PROVIDER_FORMS: Mapping[str, DnsProviderForm] = {form.name: form for form in _FORMS}
 
 FIXED_VARIABLES: Mapping[str, Mapping[str, str]] = {
-    "route53": {"AWS_REGION": "us-east-1"},  # the service is global, but its library requires a region
+    "route53": {
+        "AWS_REGION": "us-east-1",  # the service is global, but its library requires a region
+        "AWS_EC2_METADATA_DISABLED": "true",  # never the host's instance role
+    },
     "azuredns": {"AZURE_AUTH_METHOD": "env"},  # never the host's managed identity, or the login of the Azure CLI
 }
 """The variables that a provider's process gets in addition to its fields. Only lego needs them."""

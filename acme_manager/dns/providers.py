@@ -157,11 +157,15 @@ _CAUSE_PATTERNS = (  # the first that matches applies
     (
         "credentials",
         r"credential|\b40[13]\b|unauthori[sz]ed|forbidden|access ?denied|authenticat|authorization"
-        r"|invalid (api|access|token|user|password|sign)|expired token|BADSIG|BADKEY|NOTAUTH|REFUSED",
+        r"|invalid (api|access|token|user|password|sign)|expired token|BADSIG|BADKEY|NOTAUTH|REFUSED"
+        r"|invalid_(grant|client)",  # OAuth 2.0, as at Google
     ),
     ("unavailable", r"\b50[0-4]\b|temporar"),
     ("", _ALREADY_EXISTS_PATTERN),
-    ("zone", r"zone|domain.{0,40}(not|no|could|unknown)|(not|no|could|unknown).{0,40}domain|SOA|\b404\b"),
+    (
+        "zone",
+        r"zone|domain.{0,40}(not|no|could|unknown)|(not|no|could|unknown).{0,40}domain|invalid domain|SOA|\b404\b",
+    ),
 )
 
 

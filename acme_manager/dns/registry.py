@@ -184,7 +184,7 @@ def validate_new_credentials(provider_name: str, fields: Mapping[str, str]) -> N
 def get_provider_documentation_link(provider: DnsProviderInfo) -> str:
     """Return the path or the URL of the documentation of a provider's variables."""
     name = provider.same_as or provider.name
-    if provider.tier is not ProviderSupportTier.MAPPED or provider.source not in {"lego", "lexicon"}:
+    if provider.tier is ProviderSupportTier.VERIFIED or provider.source not in {"lego", "lexicon"}:
         return str(locate_manual_page("reference/dns-providers.md"))
     if name in load_lego_providers():
         return f"https://go-acme.github.io/lego/dns/{name}/"

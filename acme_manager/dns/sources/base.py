@@ -81,6 +81,21 @@ def get_http_plugin_variables(environ: Mapping[str, str]) -> dict[str, str]:
 
 VERIFIED_LIBRARY_PROVIDERS = {"lego": ("dnsupdate", "exec", "httpreq", "pdns"), "lexicon": ()}
 """The providers of libraries that tests/integration/dns runs against real servers."""
+_MOCK_TESTED_PROVIDERS = {
+    "lego": (
+        "azuredns",
+        "digitalocean",
+        "gandiv5",
+        "gcloud",
+        "godaddy",
+        "hetzner",
+        "linode",
+        "ovh",
+        "porkbun",
+        "route53",
+    )
+}
+"""The providers of libraries that tests/contracts runs against mocks of their APIs."""
 
 
 class LibraryProviderSpec(Protocol):
@@ -111,15 +126,20 @@ class LibraryProviderSource(BundledPluginSource):
         for name, spec in sorted(type(self).load_providers().items()):
             yield DnsProviderInfo(
                 name=name,
-                tier=ProviderSupportTier.VERIFIED
-                if spec.name in VERIFIED_LIBRARY_PROVIDERS[self.name]
-                else ProviderSupportTier.MAPPED,
+                tier=self._get_support_tier(spec.name),
                 source=self.name,
                 summary=load_lego_providers()[spec.name].title if spec.name in load_lego_providers() else spec.name,
                 variables=spec.accepted_variables,
                 same_as=spec.name if name != spec.name else "",
                 extra="" if self.installed else self.name,
             )
+
+    def _get_support_tier(self, name: str) -> ProviderSupportTier:
+        if name in VERIFIED_LIBRARY_PROVIDERS[self.name]:
+            return ProviderSupportTier.VERIFIED
+        if name in _MOCK_TESTED_PROVIDERS.get(self.name, ()):
+            return ProviderSupportTier.RECORDED
+        return ProviderSupportTier.MAPPED
 
     @override
     def get_install_hint(self, name: str) -> str:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import partial
 from pathlib import Path
 
 import dns.tsig
@@ -16,8 +17,10 @@ from acme_manager.dns.sources.lego import LegoProviderSource
 from acme_manager.domain.certificates.names import parse_identifier
 from acme_manager.ports.challenges import Challenge
 from tests.integration.dns.shipped import runner
-from tests.parts.faults import Answer, fault_proxy
-from tests.parts.route53 import route53
+from tests.parts.dns_mocks.base import publish_txt
+from tests.parts.dns_mocks.route53 import Route53Mock
+from tests.parts.dns_server import txt_values
+from tests.parts.faults import Answer, faulty_server
 
 TOO_FAST = (
     b"<ErrorResponse><Error><Type>Sender</Type><Code>Throttling</Code><Message>Rate exceeded</Message></Error>"
@@ -26,13 +29,13 @@ TOO_FAST = (
 
 
 async def test_order_survives_throttling_with_credentials_from_files(tmp_path: Path) -> None:
-    files = {"AWS_ACCESS_KEY_ID_FILE": "AKIAEXAMPLE\n", "AWS_SECRET_ACCESS_KEY_FILE": "made-up\n"}
+    files = {f"{name}_FILE": f"{value}\n" for name, value in Route53Mock.fields.items()}
     for name, content in files.items():
         (tmp_path / name).write_text(content)
+    key = dns.tsig.Key("key", b"key")
     async with (
-        run_dev_nameserver(dns.tsig.Key("key", b"key")) as resolver,
-        route53(tmp_path) as aws,
-        fault_proxy(aws.url) as proxy,
+        run_dev_nameserver(key) as resolver,
+        faulty_server(Route53Mock("example.test", partial(publish_txt, resolver, key)).answer) as proxy,
     ):
         environ = {
             **{name: str(tmp_path / name) for name in files},
@@ -44,14 +47,14 @@ async def test_order_survives_throttling_with_credentials_from_files(tmp_path: P
         config = DnsConfig(resolvers=(resolver,), ask_authoritative=False, follow_cname=False)
         registry = DnsProviderRegistry([LegoProviderSource(runner())])
         solver = DnsSolverFactory(config, environ, DnsMetrics(CollectorRegistry()), registry).create_solver("route53")
-        names = [f"www.zone{number}.test" for number in range(3)]
-        for name in names:
-            await aws.create(name.removeprefix("www."))
+        names = [f"www{number}.example.test" for number in range(3)]
         traces = await solver.plan_records(
             [Challenge(parse_identifier(name), "dns-01", "token", f"token.{name}") for name in names]
         )
         proxy.plan(Answer(400, ((b"Content-Type", b"text/xml"),), TOO_FAST), on="POST .*rrset", times=4)
         async with solver.present(traces):
-            assert [await aws.txt(record["name"]) for record in traces] == [{record["value"]} for record in traces]
-        assert [await aws.txt(record["name"]) for record in traces] == [set(), set(), set()]
+            assert [await txt_values(record["name"], resolver) for record in traces] == [
+                {record["value"]} for record in traces
+            ]
+        assert [await txt_values(record["name"], resolver) for record in traces] == [set(), set(), set()]
         assert proxy.count("POST .*rrset") == 4 + 2 * len(names)

@@ -13,7 +13,7 @@ def test_the_providers_are_listed_with_their_tier_and_the_totals(capsys: pytest.
     lines = capsys.readouterr().out.splitlines()
     assert len(lines) > 200
     assert any(line.split()[:3] == ["rfc2136", "verified", "built"] for line in lines)
-    assert any(line.split()[:3] == ["ovh", "mapped", "lego"] for line in lines)
+    assert any(line.split()[:3] == ["ovh", "recorded", "lego"] for line in lines)
     assert " verified, " in lines[-2]
 
 

@@ -1,0 +1,186 @@
+"""The DNS provider contract for stored credentials: each form's fields against a mock of the provider's API.
+
+These tests go through the solver, because lego computes each value from a challenge and can't write arbitrary text.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import AsyncIterator, Mapping
+from contextlib import asynccontextmanager
+from functools import partial
+from pathlib import Path
+
+import attrs
+import dns.tsig
+import pytest
+from prometheus_client import CollectorRegistry
+
+from acme_manager.config.dns_provider_forms import DNS_PROVIDER_FORMS
+from acme_manager.config.model import DnsConfig
+from acme_manager.config.stored_dns_credentials import (
+    DnsCredentialsParams,
+    build_dns_credentials,
+    normalize_dns_credentials,
+)
+from acme_manager.dev.zone import run_dev_nameserver
+from acme_manager.dns.metrics import DnsMetrics
+from acme_manager.dns.providers import ProviderSupportTier
+from acme_manager.dns.registry import DnsProviderRegistry, create_provider_sources, get_provider_documentation_link
+from acme_manager.dns.solver import DnsSolverFactory
+from acme_manager.dns.sources.lego import LegoProviderSource
+from acme_manager.domain.certificates.names import parse_identifier
+from acme_manager.errors import DnsFailed
+from acme_manager.ports.challenges import Challenge
+from tests.integration.dns.shipped import runner
+from tests.parts.dns_mocks.base import DnsApiMock, publish_txt
+from tests.parts.dns_mocks.proxy import serve_mock
+from tests.parts.dns_mocks.registry import MOCKS
+from tests.parts.dns_server import txt_values
+from tests.parts.program import Address
+
+ZONE = "example.test"
+LABEL = "_acme-challenge"
+TTL_SECONDS = {
+    "azuredns": 60,
+    "cloudflare": 120,
+    "digitalocean": 30,
+    "gandiv5": 300,
+    "gcloud": 120,
+    "godaddy": 600,
+    "hetzner": 120,
+    "linode": 300,
+    "ovh": 120,
+    "porkbun": 600,  # Porkbun raises the 300 that is sent
+    "route53": 10,
+}
+REMOVE_ALL_VALUES = {"azuredns", "gandiv5", "gcloud"}  # a limit of lego, which the manual states
+
+
+@attrs.frozen
+class Account:
+    """An account at a mock, and the name server of its zone."""
+
+    provider: str
+    mock: DnsApiMock
+    name_server: Address
+    environ: Mapping[str, str]
+    dns_metrics: DnsMetrics = attrs.field(factory=lambda: DnsMetrics(CollectorRegistry()))
+
+    def start_node(self, zone: str = ZONE, **changed_fields: str) -> DnsSolverFactory:
+        """Return the solvers of a node on which the provider's form has been saved."""
+        form = DnsCredentialsParams(
+            provider=self.provider, zones=(zone,), fields={**self.mock.fields, **changed_fields}
+        )
+        return DnsSolverFactory(
+            DnsConfig(resolvers=(self.name_server,), timeout=20.0, authoritative_port=self.name_server[1]),
+            self.environ,
+            self.dns_metrics,
+            DnsProviderRegistry(create_provider_sources(runner())),
+            {"account": build_dns_credentials("account", normalize_dns_credentials(form, None))},
+        )
+
+    async def query(self, name: str = LABEL) -> set[str]:
+        """Return the TXT values that the name server has for a relative name."""
+        return await txt_values(f"{name}.{ZONE}", self.name_server)
+
+    def count_failed_removals(self) -> float:
+        [family] = self.dns_metrics.left_behind.collect()
+        return sum(sample.value for sample in family.samples if sample.name.endswith("_total"))
+
+
+@pytest.fixture(params=MOCKS)
+async def account(request: pytest.FixtureRequest, tmp_path: Path) -> AsyncIterator[Account]:
+    """Start a mock. After each test, all records at other names than the challenge's must be unchanged."""
+    key = dns.tsig.Key("mock", b"mock")
+    async with run_dev_nameserver(key) as name_server:
+        mock = MOCKS[request.param](ZONE, partial(publish_txt, name_server, key))
+        mock.add(f"{LABEL}.neighbor", "value of a neighbor", 3600)
+        unrelated_records = Counter(mock.records)
+        async with serve_mock(mock, tmp_path) as proxy:
+            yield Account(request.param, mock, name_server, proxy.environ)
+    assert Counter(record for record in mock.records if record.name != LABEL) == unrelated_records
+    assert proxy.refused == []
+
+
+@asynccontextmanager
+async def present(node: DnsSolverFactory, *domains: str) -> AsyncIterator[list[str]]:
+    """Present the challenges of one order during the block, and yield their TXT values."""
+    solver = node.create_solver("account")
+    records = await solver.plan_records(
+        [Challenge(parse_identifier(domain), "dns-01", "token", f"token.{domain}") for domain in domains]
+    )
+    async with solver.present(records) as postponed:
+        assert not postponed
+        yield [record["value"] for record in records]
+
+
+async def test_apex_and_wildcard_are_served_together_and_removed(account: Account) -> None:
+    async with present(account.start_node(), ZONE, f"*.{ZONE}") as (apex, wildcard):
+        assert await account.query() == {apex, wildcard}
+        assert [record.ttl for record in account.mock.find(LABEL)] == [TTL_SECONDS[account.provider]] * 2
+    assert await account.query() == set()
+    assert account.count_failed_removals() == 0
+
+
+async def test_foreign_value_at_the_same_name(account: Account) -> None:
+    foreign = account.mock.add(LABEL, "value-of-another-client", TTL_SECONDS[account.provider])
+    async with present(account.start_node(), ZONE) as (value,):
+        assert await account.query() == {foreign.value, value}
+    assert account.mock.find(LABEL) == ([] if account.provider in REMOVE_ALL_VALUES else [foreign])
+
+
+async def test_finished_order_keeps_the_value_of_a_running_order(account: Account) -> None:
+    node = account.start_node()
+    async with present(node, f"a.b.{ZONE}") as (value,):
+        async with present(node, f"*.a.b.{ZONE}"):
+            pass
+        assert value in await account.query(f"{LABEL}.a.b")
+    assert await account.query(f"{LABEL}.a.b") == set()
+
+
+async def test_repeated_write_after_a_failover_succeeds(account: Account) -> None:
+    async with present(account.start_node(), ZONE), present(account.start_node(), ZONE) as (value,):
+        assert await account.query() == {value}
+    assert await account.query() == set()
+
+
+async def test_wrong_secret_is_reported_as_such_and_not_shown(account: Account) -> None:
+    field = next(field for field in DNS_PROVIDER_FORMS[account.provider].fields if field.secret)
+    secret = account.mock.build_wrong_secret()
+    with pytest.raises(DnsFailed) as caught:
+        async with present(account.start_node(**{field.name: secret}), ZONE):
+            pass
+    assert caught.value.cause == "credentials", str(caught.value)
+    assert secret not in str(caught.value)
+    assert account.mock.find(LABEL) == []
+
+
+async def test_zone_of_another_account_is_reported_as_such(account: Account) -> None:
+    with pytest.raises(DnsFailed) as caught:
+        async with present(account.start_node("elsewhere.test"), "elsewhere.test"):
+            pass
+    assert caught.value.cause == "zone", str(caught.value)
+
+
+@pytest.mark.parametrize("account", ["hetzner"], indirect=True)
+async def test_hetzner_refuses_a_name_whose_records_have_another_ttl(account: Account) -> None:
+    foreign = account.mock.add(LABEL, "value-of-another-client", 3600)
+    with pytest.raises(DnsFailed, match="differing record TTLs"):
+        async with present(account.start_node(), ZONE):
+            pass
+    assert account.mock.find(LABEL) == [foreign]
+
+
+def test_provider_list_and_manual_name_the_tested_providers() -> None:
+    tested = MOCKS.keys() - {"cloudflare"}  # built in
+    providers = LegoProviderSource(runner()).list_providers()
+    assert {info.same_as or info.name for info in providers if info.tier is ProviderSupportTier.RECORDED} == tested
+    manual = (Path(__file__).parents[2] / "docs/reference/dns-providers.md").read_text()
+    paragraph = manual.partition("## Providers tested against mocks\n\n")[2].partition("\n\n")[0]
+    assert set(paragraph.split("`")[1::2]) == tested
+
+
+def test_tested_provider_links_to_the_documentation_of_lego() -> None:
+    [ovh] = [info for info in LegoProviderSource(runner()).list_providers() if info.name == "ovh"]
+    assert get_provider_documentation_link(ovh) == "https://go-acme.github.io/lego/dns/ovh/"
