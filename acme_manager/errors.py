@@ -118,6 +118,10 @@ class OperationInProgress(Conflict):
         super().__init__(message)
 
 
+class OrderCancelled(Conflict):
+    """A running order was cancelled before the CA received its CSR."""
+
+
 class InputRejected(AcmeManagerError):
     """The input is not acceptable; the caller must change it."""
 

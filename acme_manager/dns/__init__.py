@@ -6,5 +6,5 @@ applies immediately.
 
 Public modules: `solver` creates a solver for each order; `preflight` and `lookup` check DNS before an order;
 `registry`, `providers`, `credentials` and `plugin` define the choices of the configuration; `challenge` computes the
-names of records. Begin with `solver.py`.
+names of records; `propagation` and `removal_check` report what the name servers show. Begin with `solver.py`.
 """

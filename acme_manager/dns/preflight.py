@@ -19,10 +19,12 @@ from acme_manager.dns.challenge import (
     TxtQueryResult,
     TxtRecord,
     build_txt_record_name,
+    parse_txt_challenge_record,
 )
 from acme_manager.dns.credentials import DnsProviderBinding
 from acme_manager.dns.lookup import DnsLookup, format_unhosted_zone_advice, format_zone_mismatch_advice
 from acme_manager.dns.persist import DnsPersistGrant, format_persist_zone_file_line, has_persist_record
+from acme_manager.dns.propagation import RecordVisibility
 from acme_manager.dns.providers import ZoneAwareDnsProvider
 from acme_manager.dns.query import DnsServer
 from acme_manager.dns.responses import NO_RESPONSE_YET
@@ -197,6 +199,15 @@ async def check_dns_persist_records(
 ProgressPrinter = Callable[[str], None]
 _REMOVAL_CHECK_TIMEOUT_SECONDS = 10.0  # for a removed record to disappear
 _POLL_INTERVAL_SECONDS = 0.5
+_REMOVAL_TEXTS = {
+    RecordVisibility.ABSENT: "removed",
+    RecordVisibility.VISIBLE: (
+        "removal not confirmed: a name server still shows the record, and may be slow to update. If the record "
+        "remains, check that the credentials may delete records"
+    ),
+    RecordVisibility.UNKNOWN: "removal not confirmed: no name server gave a clear answer",
+    RecordVisibility.NOT_CHECKED: "removal requested; the result is not checked for this zone or provider",
+}
 _RECORD_VISIBLE_TEXT = "shows the record"
 
 
@@ -207,6 +218,8 @@ class _DnsTestProgressReporter(DnsProgressObserver):
     print_line: ProgressPrinter
     started_at: float = attrs.field(factory=trio.current_time)
     status_by_server: dict[DnsServer, str] = attrs.field(factory=dict)
+    written_records: list[TxtRecord] = attrs.field(factory=list)
+    has_removal_failed: bool = False
 
     def print_step(self, step: str) -> None:
         self.print_line(f"{trio.current_time() - self.started_at:7.2f} s  {step}")
@@ -221,8 +234,14 @@ class _DnsTestProgressReporter(DnsProgressObserver):
 
     @override
     def on_record_written(self, record: TxtRecord) -> None:
+        self.written_records.append(record)
         credentials_note = f", using the credentials '{record.credentials}'" if record.credentials else ""
         self.print_step(f"written by {record.provider}{credentials_note}: {record.name} TXT {record.value}")
+
+    @override
+    def on_removal_failed(self, error: DnsFailed) -> None:
+        self.has_removal_failed = True
+        self.print_step(f"the DNS provider failed to remove the record: {error}")
 
     @override
     def on_server_queried(self, _name: str, server: DnsServer, result: TxtQueryResult) -> None:
@@ -246,35 +265,25 @@ async def run_txt_record_write_test(
     solver.observer = progress
     records = await solver.plan_records([challenge])
     name = records[0]["name"]
-    value = records[0]["value"]
     zone = await solvers.lookup.find_zone(name)
     location = f" in the zone {zone}" if zone else ", but the domain does not exist in DNS"
     progress.print_step(f"the record for {domain} belongs at {name}{location}")
     async with solver.present(records):
         progress.print_step(progress.summarize_propagation())
-    progress.print_step("removed")
-    settings = solvers.lookup.get_query_settings(name)
-    if settings.wait or not (settings.ask_authoritative or settings.ask_resolvers):
-        return  # no server is queried, as configured
+    record = next(iter(progress.written_records), parse_txt_challenge_record(records[0]))  # perhaps at a fallback name
+    visibility = await _wait_for_removal(solvers, record)
+    if visibility is not RecordVisibility.NOT_CHECKED or not progress.has_removal_failed:
+        progress.print_step(_REMOVAL_TEXTS[visibility])
+
+
+async def _wait_for_removal(solvers: DnsSolverFactory, record: TxtRecord) -> RecordVisibility:
+    """Wait briefly for a record to disappear from the name servers, and return the last result."""
+    visibility = RecordVisibility.UNKNOWN
     deadline = trio.current_time() + _REMOVAL_CHECK_TIMEOUT_SECONDS
-    results = await _query_servers_for_txt_value(solvers, name, value)
-    while any(result.has_all_values for _, result in results) and trio.current_time() < deadline:
-        await trio.sleep(_POLL_INTERVAL_SECONDS)
-        results = await _query_servers_for_txt_value(solvers, name, value)
-    for server, result in results:
-        status = "still shows the record: it may be slow to update" if result.has_all_values else result.description
-        progress.print_step(f"{server} {status}")
-
-
-async def _query_servers_for_txt_value(
-    solvers: DnsSolverFactory, name: str, value: str
-) -> list[tuple[DnsServer, TxtQueryResult]]:
-    """Query the servers that are checked for a name, and return each server with its result."""
-    lookup = solvers.lookup
-    recurse = not lookup.get_query_settings(name).ask_authoritative
-    servers = lookup.get_resolvers(name) if recurse else await lookup.find_authoritative_servers(name)
-
-    async def query_server(server: DnsServer) -> tuple[DnsServer, TxtQueryResult]:
-        return server, await solvers.propagation.query_txt_values(name, server, [value], recurse=recurse)
-
-    return await map_concurrently(query_server, servers)
+    # The check must not make the test time out.
+    with trio.move_on_at(trio.current_effective_deadline() - _POLL_INTERVAL_SECONDS):
+        visibility = await solvers.check_removal(record)
+        while visibility is RecordVisibility.VISIBLE and trio.current_time() < deadline:
+            await trio.sleep(_POLL_INTERVAL_SECONDS)
+            visibility = await solvers.check_removal(record)
+    return visibility

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import enum
 from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import suppress
 from math import inf
@@ -24,6 +25,7 @@ _INITIAL_POLL_DELAY_SECONDS = 0.05
 _POLL_DELAY_GROWTH = 1.6
 _MAX_LISTED_FAILURES = 5
 _SILENT_SERVER_GRACE_SECONDS = 5.0  # once all other servers return the record
+_VISIBILITY_TIMEOUT_SECONDS = 5.0
 _STALE_SERIAL_ADVICE = (
     "Name servers with and without the record have the same SOA serial, so secondaries do not transfer the zone: "
     "make the primary increase the serial. "
@@ -113,6 +115,15 @@ class ExpectedTxtRecord(msgspec.Struct, frozen=True):
     timing: PropagationTiming
 
 
+class RecordVisibility(enum.Enum):
+    """What the authoritative name servers show of a record."""
+
+    VISIBLE = enum.auto()  # on at least one server
+    ABSENT = enum.auto()  # on every server that gives a clear answer
+    UNKNOWN = enum.auto()  # no server gives a clear answer
+    NOT_CHECKED = enum.auto()  # the zone has a fixed wait, or its name servers must not be queried
+
+
 class DnsPropagationChecker:
     """Queries TXT records until all required servers return them. `dns_zones` selects the servers for a zone."""
 
@@ -185,15 +196,23 @@ class DnsPropagationChecker:
                     )
         return _STALE_SERIAL_ADVICE if serials_by_has_record[True] & serials_by_has_record[False] else ""
 
-    async def is_record_absent_everywhere(self, record: TxtRecord) -> bool:
-        """Return whether every server of a record's zone responds, and none has the record. Raises DnsFailed."""
+    async def check_visibility(self, record: TxtRecord) -> RecordVisibility:
+        """Query each authoritative server once for a record. Resolvers are no evidence, because they cache."""
+        rules = self._lookup.get_query_settings(record.name)
+        if rules.wait or not rules.ask_authoritative:
+            return RecordVisibility.NOT_CHECKED
+        results: list[TxtQueryResult] = []
 
-        async def query_server(server: DnsServer) -> TxtQueryResult:
-            return await self.query_txt_values(record.name, server, [record.value], recurse=False)
+        async def query_server(server: DnsServer) -> None:
+            results.append(await self.query_txt_values(record.name, server, [record.value], recurse=False))
 
-        servers = await self._lookup.find_authoritative_servers(record.name)
-        results = await map_concurrently(query_server, servers)
-        return all(result.is_record_missing for result in results)
+        with trio.move_on_after(_VISIBILITY_TIMEOUT_SECONDS), suppress(DnsFailed):
+            await map_concurrently(query_server, await self._lookup.find_authoritative_servers(record.name))
+        if any(result.has_all_values for result in results):
+            return RecordVisibility.VISIBLE
+        if any(result.is_record_missing for result in results):
+            return RecordVisibility.ABSENT
+        return RecordVisibility.UNKNOWN
 
     def _get_effective_timing(self, name: str, provider_timing: PropagationTiming) -> PropagationTiming:
         rules = self._lookup.get_query_settings(name)

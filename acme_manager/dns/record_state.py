@@ -13,6 +13,7 @@ import trio
 
 from acme_manager.dns.challenge import TxtRecord
 from acme_manager.dns.credentials import DnsProviderBinding
+from acme_manager.dns.metrics import DnsMetrics
 from acme_manager.dns.propagation import PropagationResult
 from acme_manager.dns.rate_limiter import DnsProviderRateLimiter
 from acme_manager.dns.rfc2136 import RFC2136_VARIABLE_PREFIXES
@@ -21,6 +22,7 @@ from acme_manager.util.concurrency import KeyedLocks, WakeupEvent
 _log = structlog.get_logger(__name__)
 
 _MAX_RFC2136_VALUES_PER_NAME = 80  # BIND rejects more than 100, and others may write there too
+_ACME_DNS_PROVIDERS = ("acmedns", "acme-dns")
 _MAX_CA_CACHE_SECONDS = 60.0  # CAs' resolvers cache a record no longer, whatever its TTL
 
 
@@ -130,6 +132,15 @@ class TxtValueSlots:
         await trio.sleep_until(max((self._cached_until.get(record.name, 0.0) for record in written), default=0.0))
 
 
+@attrs.frozen(kw_only=True, eq=False)
+class UnconfirmedRemoval:
+    """A removal that the provider has reported as done, and that the name servers have yet to confirm."""
+
+    propagation_timeout: float  # of the provider, in seconds
+    can_retry: bool
+    removed_at: float = attrs.field(factory=trio.current_time)
+
+
 @attrs.frozen(eq=False)
 class SharedTxtRecordState:
     """The state of TXT records that all solvers and writers of a process share. It outlives configuration reloads."""
@@ -137,7 +148,26 @@ class SharedTxtRecordState:
     ref_counts: TxtRecordRefCounts = attrs.field(factory=TxtRecordRefCounts)
     value_slots: TxtValueSlots = attrs.field(factory=TxtValueSlots)
     rate_limiters: dict[DnsProviderBinding, DnsProviderRateLimiter] = attrs.field(factory=dict)
+    unconfirmed_removals: dict[TxtRecord, UnconfirmedRemoval] = attrs.field(factory=dict)
     # services/orders/open_orders.py retries the removal.
     leftover_records: dict[TxtRecord, None] = attrs.field(factory=dict)
     # Notified when there are leftover records to remove.
     leftover_wakeup: WakeupEvent = attrs.field(factory=WakeupEvent)
+
+    def is_overwritten_later(self, record: TxtRecord) -> bool:
+        """Return whether a record's provider keeps only the latest values. Some, like acme-dns, never remove any."""
+        has_value_limit = get_provider_binding(record) in self.value_slots.max_values_by_provider
+        return has_value_limit or record.provider in _ACME_DNS_PROVIDERS
+
+    def report_leftover(self, record: TxtRecord, reason: str, metrics: DnsMetrics, *, can_retry: bool) -> None:
+        """Log and count a record that was not removed, and queue the record for another removal."""
+        _log.warning(
+            "TXT record not removed after validation; if it remains in DNS, delete it manually",
+            name=record.name,
+            provider=record.provider,
+            reason=reason,
+        )
+        metrics.left_behind.labels(record.provider).inc()
+        if can_retry:
+            self.leftover_records[record] = None
+            self.leftover_wakeup.notify()

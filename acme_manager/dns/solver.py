@@ -44,7 +44,7 @@ from acme_manager.dns.lookup import (
 from acme_manager.dns.metrics import DnsMetrics
 from acme_manager.dns.persist import DnsPersistSolver
 from acme_manager.dns.plugin import PluginDnsProvider
-from acme_manager.dns.propagation import DnsPropagationChecker, ExpectedTxtRecord, PropagationResult
+from acme_manager.dns.propagation import DnsPropagationChecker, ExpectedTxtRecord, PropagationResult, RecordVisibility
 from acme_manager.dns.providers import (
     DnsProviderInfo,
     DnsProviderWithTiming,
@@ -61,6 +61,7 @@ from acme_manager.domain.certificates.names import find_unregistered_domain
 from acme_manager.errors import ConfigInvalid, DnsCredentialsReserved, DnsFailed, InputRejected, ValidationError
 from acme_manager.ports.challenges import Challenge, ChallengeRecord
 from acme_manager.ports.clock import Clock
+from acme_manager.util.cache import ExpiringCache
 from acme_manager.util.concurrency import map_concurrently, run_in_background
 
 _log = structlog.get_logger(__name__)
@@ -68,6 +69,9 @@ _log = structlog.get_logger(__name__)
 
 REMOVAL_TIMEOUT_SECONDS = 60.0  # for all records of an order: plugins can be slow, and change one at a time
 CANCELLED_REMOVAL_TIMEOUT_SECONDS = 10.0  # once the order is cancelled, for example at shutdown
+_FORMER_CREDENTIALS_TTL_SECONDS = 86400.0
+_MAX_FORMER_CREDENTIAL_NAMES = 1024
+_MAX_FORMER_VERSIONS_PER_NAME = 3
 _DIAGNOSIS_TIMEOUT_SECONDS = 5.0  # for the lookups that explain a failure
 
 
@@ -82,6 +86,9 @@ class DnsProgressObserver:
 
     def on_record_written(self, record: TxtRecord) -> None:
         """Handle a record that has been written."""
+
+    def on_removal_failed(self, error: DnsFailed) -> None:
+        """Handle a provider's failure to remove a record."""
 
     def on_server_queried(self, name: str, server: DnsServer, result: TxtQueryResult) -> None:
         """Handle the result of a query to a server."""
@@ -114,6 +121,9 @@ class DnsSolverFactory:
         self._environ = environ
         self._registry = registry
         self._credentials = credentials or {}
+        self._former_credentials = ExpiringCache[Sequence[DnsCredentials]](
+            _FORMER_CREDENTIALS_TTL_SECONDS, _MAX_FORMER_CREDENTIAL_NAMES
+        )
         self._apply_lookup_config(config)
 
     @classmethod
@@ -165,7 +175,14 @@ class DnsSolverFactory:
         yield apply_new_config
 
     def apply_credentials(self, config: Config) -> None:
-        """Use the DNS credentials of this configuration from now on."""
+        """Use the DNS credentials of this configuration from now on.
+
+        Deleted and replaced credentials stay in memory for a day, only to remove the records that they have written.
+        """
+        for name, credentials in self._credentials.items():
+            if config.dns_credentials.get(name) != credentials:
+                versions = [credentials, *(self._former_credentials.get(name) or ())]
+                self._former_credentials.put(name, versions[:_MAX_FORMER_VERSIONS_PER_NAME])
         self._credentials = config.dns_credentials
 
     def get_credentials(self, name: str) -> DnsCredentials | None:
@@ -206,7 +223,27 @@ class DnsSolverFactory:
         return provider
 
     async def remove_record(self, record: TxtRecord) -> None:
-        """Try once to remove a record of any order, unless an order in progress needs it. Raises DnsFailed."""
+        """Try once to remove a record of any order, unless an order in progress needs it.
+
+        Any recent version of the credentials may have written the record, and a version for another account may report
+        success without removing anything. So each version is tried. Raises DnsFailed if all versions fail.
+        """
+        former_versions = self._former_credentials.get(record.credentials) or ()
+        factories = [self] + [
+            self.with_credentials({**self._credentials, credentials.name: credentials})
+            for credentials in former_versions
+            if credentials.provider == record.provider
+        ]
+        failures = []
+        for factory in factories:
+            try:
+                await factory._remove_with_current_credentials(record)  # noqa: SLF001 a copy of this object
+            except DnsFailed as error:
+                failures.append(error)
+        if len(failures) == len(factories):
+            raise failures[0]
+
+    async def _remove_with_current_credentials(self, record: TxtRecord) -> None:
         writer = TxtRecordWriter(
             self.record_state,
             self.metrics,
@@ -217,13 +254,12 @@ class DnsSolverFactory:
         )
         await writer.remove_record(record, retry_timeout=0.0)
 
-    async def is_record_absent(self, record: TxtRecord) -> bool:
-        """Return whether the authoritative servers confirm that a record is absent, whatever its provider reports."""
-        with trio.move_on_after(_DIAGNOSIS_TIMEOUT_SECONDS), suppress(DnsFailed):
-            return self.lookup.get_query_settings(
-                record.name
-            ).ask_authoritative and await self.propagation.is_record_absent_everywhere(record)
-        return False
+    async def check_removal(self, record: TxtRecord) -> RecordVisibility:
+        """Return what the name servers show of a removed record; NOT_CHECKED if the record is expected to remain."""
+        if self.record_state.is_overwritten_later(record):
+            return RecordVisibility.NOT_CHECKED
+        visibility = await self.propagation.check_visibility(record)
+        return RecordVisibility.NOT_CHECKED if record in self.record_state.ref_counts else visibility
 
     def create_solver(self, name: str, owner: str = "") -> Dns01Solver:
         """Create a solver for an owner's certificate.
@@ -387,7 +423,7 @@ class Dns01Solver:
                     record, attempted, partial(self.observer.on_write_delayed, record)
                 )
             except DnsFailed as error:
-                already_exists = not error.cause and is_record_exists_error(str(error))  # left by an earlier process
+                already_exists = await self._exists_despite_error(record, error)
                 self.on_record_result(record, None if already_exists else error)
                 if record in required and not already_exists:
                     raise
@@ -440,6 +476,14 @@ class Dns01Solver:
                 yield [stored for stored in records if parse_txt_challenge_record(stored).place not in propagated]
             finally:
                 await self._release_and_remove_records(list(attempted))  # noqa: ASYNC102 the removal shields itself
+
+    async def _exists_despite_error(self, record: TxtRecord, error: DnsFailed) -> bool:
+        """Return whether an earlier process has left a record, or a library has failed only after writing it."""
+        if error.cause:
+            return False
+        if is_record_exists_error(str(error)):
+            return True
+        return await self._factory.propagation.check_visibility(record) is RecordVisibility.VISIBLE
 
     async def remove_records(self, records: Sequence[ChallengeRecord]) -> None:
         """Remove an earlier process's records, except those in use here. Tries all, and then raises DnsFailed."""
@@ -541,7 +585,8 @@ class Dns01Solver:
         async with run_in_background() as nursery:
             with trio.move_on_after(REMOVAL_TIMEOUT_SECONDS, shield=True) as removal_scope:
                 nursery.start_soon(_shorten_deadline_when_cancelled, removal_scope)  # noqa: ASYNC111 an ended scope can still be given a deadline
-                await self._writer.remove_records(records)
+                for failure in await self._writer.remove_records(records):
+                    self.observer.on_removal_failed(failure)
 
     async def find_txt_record_targets(self, name: str) -> Sequence[str]:
         """Return where a TXT record for `name` belongs. The lookup may query the provider's primary name server."""

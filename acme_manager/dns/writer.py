@@ -16,7 +16,7 @@ from acme_manager.dns.metrics import DnsMetrics
 from acme_manager.dns.plugin import PluginDnsProvider
 from acme_manager.dns.providers import DnsProviderWithTiming
 from acme_manager.dns.rate_limiter import DnsProviderRateLimiter
-from acme_manager.dns.record_state import SharedTxtRecordState, get_provider_binding
+from acme_manager.dns.record_state import SharedTxtRecordState, UnconfirmedRemoval, get_provider_binding
 from acme_manager.errors import DnsFailed, InputRejected
 from acme_manager.util.concurrency import map_concurrently
 
@@ -130,7 +130,7 @@ class TxtRecordWriter:
         return record
 
     async def remove_records(self, records: Sequence[TxtRecord]) -> list[DnsFailed]:
-        """Try to remove all records, and return the errors. Records that remain are queued for a later removal."""
+        """Try to remove all records, and return the errors. Each record is queued for a retry or a confirmation."""
         remaining = dict.fromkeys(records, "timed out")
         failures: list[DnsFailed] = []
 
@@ -138,6 +138,10 @@ class TxtRecordWriter:
             try:
                 await self.remove_record(record)
                 del remaining[record]
+                self._state.unconfirmed_removals[record] = UnconfirmedRemoval(
+                    propagation_timeout=self._providers[get_provider_binding(record)].timing.timeout,
+                    can_retry=self._can_remove_later(record),
+                )
             except DnsFailed as error:
                 remaining[record] = str(error)
                 failures.append(error)
@@ -153,20 +157,13 @@ class TxtRecordWriter:
             await map_concurrently(try_remove_record, records, max_concurrency=MAX_CONCURRENT_CHANGES_PER_ORDER)
         finally:
             for record, reason in remaining.items():
-                _log.warning(
-                    "TXT record not removed after validation; if it remains in DNS, delete it manually",
-                    name=record.name,
-                    provider=record.provider,
-                    reason=reason,
-                )
-                self._metrics.left_behind.labels(record.provider).inc()
-                provider = self._providers.get(get_provider_binding(record))
-                # A session's process has exited.
-                if not (isinstance(provider, PluginDnsProvider) and provider.sessions):
-                    self._state.leftover_records[record] = None
-            if self._state.leftover_records:
-                self._state.leftover_wakeup.notify()
+                self._state.report_leftover(record, reason, self._metrics, can_retry=self._can_remove_later(record))
         return failures
+
+    def _can_remove_later(self, record: TxtRecord) -> bool:
+        """Return False if only the plugin process that wrote a record can remove the record."""
+        provider = self._providers.get(get_provider_binding(record))
+        return not (isinstance(provider, PluginDnsProvider) and provider.sessions)
 
     async def remove_record(self, record: TxtRecord, retry_timeout: float = _REMOVAL_RETRY_SECONDS) -> None:
         """Remove a record, unless an order in progress needs it. Raises DnsFailed."""

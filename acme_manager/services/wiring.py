@@ -377,7 +377,7 @@ def make_services(
         challenges=challenges,
         agent_packages=AgentPackageRepository(context.flags.agent_packages),
         issuers=deps.issuers,
-        issuer_settings=build_issuer_settings_service(deps, impact),
+        issuer_settings=build_issuer_settings_service(deps, impact, issuing.cancellation.clean_up_deleted_credentials),
         issuer_health=context.issuer_health,
         startup_gate=StartupRequestGate(deps.state),
         storage_switch_preview=StorageSwitchPreview(deps),

@@ -46,6 +46,8 @@ class FakeOrder:
         self.status = _STATUS.get(step, self.status)
         self.step(step)
 
+    async def report_csr_status(self, *, is_sent: bool) -> None: ...
+
     def report_download(self) -> None: ...
 
     def accept(self, issued: IssuedChain) -> AcceptedChain:

@@ -268,6 +268,7 @@ for _command in (
     certificate_download.download_certificate,
     certificate_order.update_certificate,
     certificate_order.renew_certificate,
+    certificate_order.cancel_order,
     certificate_import.import_certificate,
     certificate_import.print_csr,
     certificate_import.list_csrs,

@@ -1,4 +1,4 @@
-"""`acme-manager certificate request`, `update` and `renew`: the commands that wait for a CA."""
+"""`acme-manager certificate request`, `update`, `renew` and `cancel-order`: the commands for orders at a CA."""
 
 from __future__ import annotations
 
@@ -275,6 +275,32 @@ def renew_certificate(session: Session, /, dry_run: bool, allow_in_use: bool, **
             timeout_seconds=ORDER_TIMEOUT_SECONDS,
         )
     return _print_order_result(session, response, "Renewed")
+
+
+@command("cancel-order", examples="acme-manager certificate cancel-order web/letsencrypt/www.example.com")
+@certificate_argument
+@confirmation_options
+@click.pass_obj
+def cancel_order(session: Session, /, yes: bool, **selection: Any) -> None:
+    """Cancel a running order, and remove its challenge records.
+
+    The current version stays, and is still renewed. For a certificate's first order, give the ID: OWNER/NAME or
+    OWNER/ISSUER/DOMAIN.
+    """
+    reference = find_certificate(session.client, **selection)
+    if session.is_dry_run:
+        attempts = session.client.get("/certificate/attempts", reference.query)
+        if not attempts or attempts[0]["outcome"] != "running":
+            raise CliError(f"{reference.id} has no running order")
+    confirm_action(session, f"Cancel the order of {reference.id}", yes=yes)
+    session.client.request(
+        "POST",
+        "/certificate/cancel-order",
+        query={"owner": reference.owner},
+        body=reference.body,
+        timeout_seconds=ORDER_TIMEOUT_SECONDS,
+    )
+    session.print_result({"id": reference.id}, f"Cancelled the order of {reference.id}.")
 
 
 def _check_renewal(client: ApiClient, reference: CertificateRef, *, preflight: bool) -> JsonObject:

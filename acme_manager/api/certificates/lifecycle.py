@@ -14,6 +14,7 @@ import msgspec
 from quart import Blueprint, Response
 
 from acme_manager.actions.access.permissions import Viewer, authenticate_api_caller
+from acme_manager.actions.certificates.cancellation import cancel_running_order
 from acme_manager.actions.certificates.deleted import restore_deleted_certificate
 from acme_manager.actions.certificates.details import (
     can_download_private_key,
@@ -286,6 +287,28 @@ async def revoke_earlier_versions() -> Response:
         notice = _format_still_valid_notice(failed_versions, "earlier version", "")
         response.headers["Still-Valid"] = notice
     return response
+
+
+@routes.post("/cancel-order")
+@describe_route(
+    {204: Nothing},
+    body=RenewParams,
+    query=OwnerQuery,
+    security=ANY_CALLER,
+    problems=(*WRITE_PROBLEMS, 403, 404, 409),
+)
+@runs_on_leader("certificate.cancel_order")
+async def cancel_order() -> Response:
+    """Cancel a running order.
+
+    Removes the order's challenge responses. The current version stays, and is still renewed. Returns 409 if no order is
+    running, or if the CA may already be issuing the certificate. Requires the scope `create` for a certificate's first
+    order, and `update` for later orders.
+    """
+    scope = Scope.UPDATE if authenticate_api_caller().has_scope(Scope.UPDATE) else Scope.CREATE
+    viewer, caller, params = await _authorize_and_read_params(RenewParams, scope)
+    await cancel_running_order(viewer, params.to_certificate_id(caller.username))
+    return Response(b"", 204)
 
 
 @routes.post("/dismiss")

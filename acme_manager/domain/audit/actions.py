@@ -78,6 +78,7 @@ AUDIT_ACTIONS: Mapping[str, AuditActionDescription] = {
         "the existing certificate",
         "the name, and the new certificate",
     ),
+    "certificate.cancel_order": AuditActionDescription("Cancelled a running order", _CERTIFICATE),
     "certificate.dismiss": AuditActionDescription("Dismissed a failed request", _CERTIFICATE),
     "certificate.clean_up": AuditActionDescription(
         "Removed old versions of a certificate", _CERTIFICATE, "the numbers of the versions"

@@ -530,7 +530,7 @@ _REMOVED_CONDITION = CertificateCondition(
 _REMEDY_BY_CAUSE = {
     **dict.fromkeys(("caa", "dns", "credentials", "unknown_zone", "challenge"), ConditionRemedy.DNS),
     **dict.fromkeys(("rate_limit", "storage", "cluster"), ConditionRemedy.NONE),
-    **dict.fromkeys(("ca_unavailable", "timeout", "paused", "internal"), ConditionRemedy.RENEW),
+    **dict.fromkeys(("ca_unavailable", "timeout", "paused", "cancelled", "internal"), ConditionRemedy.RENEW),
     **dict.fromkeys(("account", "private_ca"), ConditionRemedy.ISSUER),
     "order_held": ConditionRemedy.RENEW,
     "wrong_certificate": ConditionRemedy.RENEW,

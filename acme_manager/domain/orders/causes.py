@@ -161,6 +161,8 @@ def _determine_cause_and_recovery(error: errors.AcmeManagerError) -> tuple[str, 
             return _classify_ca_failure(error)
         case errors.IssuerUnavailable():
             return "ca_unavailable", FailureRecovery.ANOTHER_CA
+        case errors.OrderCancelled():
+            return "cancelled", FailureRecovery.TIME
         case errors.OrderRejectedByHook():
             return "hook", FailureRecovery.PERSON
         case errors.DnsFailed():

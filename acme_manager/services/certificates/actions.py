@@ -97,6 +97,7 @@ class CertificateService(CertificateReader):
         self._restore_reviews = restore_reviews
         self.authorization = authorization
         self.take_over = issuing.take_over
+        self.cancellation = issuing.cancellation
         self.manual_orders = ManualOrders(issuing)
 
     async def validate_and_run(self, id: CertificateId, build_work: Callable[[], CertificateJobSpec[T]]) -> T:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from typing import TypeVar
 
 import attrs
@@ -40,6 +40,7 @@ class IssuerSettingsService:
     change_impact: SettingsImpactAnalyzer
     dns_status: DnsStatusRecords
     losses: CertificateLosses
+    clean_up_deleted_credentials: Callable[[str], Awaitable[None]]
 
     async def save_issuer(self, name: str, params: IssuerParams) -> tuple[IssuerParams | None, IssuerParams]:
         """Create or replace an issuer, and return its previous and its new settings."""
@@ -123,6 +124,8 @@ class IssuerSettingsService:
         before, _ = await self.store.update(remove_credentials)
         self.dns_status.forget(name)
         await self.losses.record(losses)
+        if name not in self.settings.config.dns_credentials:  # else config.yml has overridden the deleted entry
+            await self.clean_up_deleted_credentials(name)
         return before.dns_credentials[name]
 
 

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Awaitable, Callable
+
 from acme_manager.services.impact.analysis import ImpactAnalyzer
 from acme_manager.services.impact.losses import CertificateLosses, LossKind
 from acme_manager.services.issuer_settings.change_impact import SettingsImpactAnalyzer
@@ -14,7 +16,9 @@ from acme_manager.services.runtime.dependencies import NodeDeps
 _REFRESH_INTERVAL_SECONDS = 10.0  # a run reads storage only if the node's copy may be outdated
 
 
-def build_issuer_settings_service(deps: NodeDeps, impact: ImpactAnalyzer) -> IssuerSettingsService:
+def build_issuer_settings_service(
+    deps: NodeDeps, impact: ImpactAnalyzer, clean_up_deleted_credentials: Callable[[str], Awaitable[None]]
+) -> IssuerSettingsService:
     """Create the service. Starts nothing."""
     store = IssuerSettingsStore(deps)
     tasks = deps.tasks
@@ -32,4 +36,5 @@ def build_issuer_settings_service(deps: NodeDeps, impact: ImpactAnalyzer) -> Iss
         losses=CertificateLosses(deps, LossKind.DNS_CREDENTIALS),
         change_impact=SettingsImpactAnalyzer(deps, impact, dns_status),
         dns_status=dns_status,
+        clean_up_deleted_credentials=clean_up_deleted_credentials,
     )

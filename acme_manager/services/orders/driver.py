@@ -91,6 +91,11 @@ class ActiveOrder:
     current: StoredCertificate | None  # the version that the order replaces
     ca: IssuingCa | None = None  # the CA that has the order, even if the configuration changes meanwhile
     last_failure: IssuerUnavailable | None = attrs.field(default=None, init=False)  # None after a usable response
+    cancel_scope: trio.CancelScope = attrs.field(factory=trio.CancelScope, init=False)
+    cancel_message: str = attrs.field(default="", init=False)
+    _is_csr_sent: bool = attrs.field(default=False, init=False)  # to any CA
+    _is_status_known: bool = attrs.field(default=False, init=False)  # an earlier process may have sent the CSR
+    _write_lock: trio.Lock = attrs.field(factory=trio.Lock, init=False)
     _timeout_scope: trio.CancelScope = attrs.field(factory=trio.CancelScope, init=False)
     _slot: AsyncExitStack = attrs.field(factory=AsyncExitStack, init=False)
     _stage: str = attrs.field(default="", init=False)
@@ -158,8 +163,27 @@ class ActiveOrder:
     async def save_placed_order(self, placed: PlacedOrder) -> None:
         """Store the placed order, so that any process can resume it from here on."""
         self.record = attrs.evolve(self.record, order=placed)
-        await self.open_orders.write(self.record)
+        await self._write_record()
         self._stage = self._stage or _STAGE_PRESENTING
+
+    async def _write_record(self) -> None:
+        async with self._write_lock:
+            await self.open_orders.write(self.record)
+
+    async def try_cancel(self, message: str) -> bool:
+        """Cancel the order from another task. Return False if a CA may have the CSR: its certificate would be lost."""
+        async with self._write_lock:  # an interrupted write could reach storage after the deletion of the record
+            if self._is_csr_sent or (self.record.order.url and not self._is_status_known):
+                return False
+            self.cancel_message = message
+            self.cancel_scope.cancel(reason=message)
+            return True
+
+    async def report_csr_status(self, *, is_sent: bool) -> None:
+        """Record whether the CA has the CSR, or is about to get it. An order that was cancelled ends here."""
+        await trio.lowlevel.checkpoint_if_cancelled()
+        self._is_status_known = True
+        self._is_csr_sent |= is_sent
 
     def accept(self, issued: IssuedChain) -> AcceptedChain:
         """Run the version check on the order's certificate. Raises CertificateRejected, IssuerUnavailable."""
@@ -177,7 +201,7 @@ class ActiveOrder:
         requested = self.open_orders.latest_client_requests.get(placed.id.key, placed)
         if requested.csr != placed.csr and changes.differs_only_in_metadata(placed, requested):
             self.record = attrs.evolve(self.record.with_latest_csr(requested), certificate=requested)
-            await self.open_orders.write(self.record)
+            await self._write_record()
 
     def report_step(self, step: IssuanceStep) -> None:
         """Publish that the order has reached a step, and update the interim response."""
@@ -298,6 +322,7 @@ class OrderDriver:
 
     async def _complete_order(self, placed: CaOrder, previous_traces: Sequence[ChallengeRecord]) -> AcceptedChain:
         order = self.order
+        await order.report_csr_status(is_sent=placed.is_csr_accepted)
         with self.issuer.reserve_order(placed):
             order.report_step(IssuanceStep.ORDERED)
             if isinstance(choose_next_order_step(placed), AnswerChallengesStep):
@@ -308,8 +333,10 @@ class OrderDriver:
             if isinstance(choose_next_order_step(placed), FinalizeOrderStep):
                 await self._wait_for_lost_client(placed)
                 await order.adopt_latest_csr()
+                await order.report_csr_status(is_sent=True)
                 placed = await self.issuer.finalize_order(placed, order.request, order.deadline)
                 order.report_step(IssuanceStep.FINALIZED)
+        await order.report_csr_status(is_sent=True)  # a former leader's CSR may have arrived meanwhile
         issued = await self._wait_and_download_certificate(placed)
         order.report_step(IssuanceStep.ISSUED)
         return issued

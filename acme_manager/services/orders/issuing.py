@@ -65,6 +65,7 @@ from acme_manager.services.issuers.dns_status import DnsStatusRecords
 from acme_manager.services.limits.ca_budgets import CaRateLimitBudgets
 from acme_manager.services.orders import changes, last_resort
 from acme_manager.services.orders.acceptance import AcceptedChain, OrderAcceptance, log_tolerated_flaws
+from acme_manager.services.orders.cancellation import OrderCancellation
 from acme_manager.services.orders.driver import ActiveOrder, OrderDriver
 from acme_manager.services.orders.fallback import FailoverHistory, IssuerFailover
 from acme_manager.services.orders.key_reuse import KeyReusePolicy
@@ -98,6 +99,7 @@ class IssuanceService:
     dns_status: DnsStatusRecords
     fallback: IssuerFailover
     open_orders: OpenOrders
+    cancellation: OrderCancellation
     key_reuse: KeyReusePolicy
     version_checker: VersionChecker
     acceptance: OrderAcceptance
@@ -152,7 +154,7 @@ class IssuanceService:
             )
             if current is not None:
                 last_resort.clear_defect_if_started(self.deps, current)
-            accepted = await self._order_with_fallback(order)
+            accepted = await self.cancellation.run_cancellable(order, self._order_with_fallback)
             job.set_interim_response(None)
             replaced_state = self.acceptance.get_renewal_state(current)
             stored = await self._store_issued_certificate(order, accepted, change)

@@ -12,6 +12,8 @@ import structlog
 import trio
 
 from acme_manager.dns.challenge import TxtRecord, parse_txt_challenge_record
+from acme_manager.dns.propagation import RecordVisibility
+from acme_manager.dns.removal_check import STILL_VISIBLE_REASON, confirm_removals
 from acme_manager.dns.solver import DnsSolverFactory
 from acme_manager.domain.certificates.certificate import Certificate, CertificateId
 from acme_manager.domain.request_bodies import RevocationReason
@@ -108,6 +110,10 @@ class OpenOrders:
         if id.key in self.to_revoke:
             await self._revoke_replaced_certificates(record)
         await self.try_remove_challenge_responses(record)
+        await self.discard(record)
+
+    async def discard(self, record: OrderRecord) -> None:
+        """Delete the record of an order, so that no leader resumes it. Raises StorageUnavailable, StorageDenied."""
         await self.orphaned_txt_records.save()
         await self.order_records.delete(record)
         self._remove_from_memory(record)
@@ -125,8 +131,7 @@ class OpenOrders:
             self.orphaned_txt_records.add_records_of_order(record)
             _log.warning(
                 "the challenge responses of an abandoned order were not removed because its issuer or DNS provider is "
-                "no longer configured; the removal of TXT records will be retried. If the DNS credentials were "
-                "deleted, delete stale _acme-challenge records manually",
+                "no longer configured; the removal of TXT records will be retried. No action is needed yet",
                 key=record.certificate.id.key,
                 error=str(error),
             )
@@ -293,13 +298,26 @@ class OrphanedTxtRecords:
             self.solvers.record_state.leftover_records.pop(record, None)
 
     async def run_once(self) -> Mapping[str, int]:
-        """Try to remove the records that are due. Raises StorageUnavailable, StorageDenied."""
+        """Confirm recent removals, and retry the removals that are due. Raises StorageUnavailable, StorageDenied."""
+        await confirm_removals(self.solvers)
         await self.save()
         paths = await self.storage.list(keys.LEFTOVER_TXT_RECORD.build_path(self.prefix))
         self._schedule = {path: self._schedule[path] for path in paths if path in self._schedule}
         due = [path for path in paths if path not in self._schedule or self._schedule[path][0] <= trio.current_time()]
         removed = sum(await map_concurrently(self._process_due_record, due, max_concurrency=_MAX_CONCURRENT_REMOVALS))
         return {"removed": removed, "left": len(paths) - removed}
+
+    async def remove_records_of_credentials(self, name: str) -> None:
+        """Retry the removals for a set of credentials now, even if not due. Raises as `run_once` does."""
+
+        async def remove_if_matching(path: str) -> None:
+            value = (await self.storage.get(path)).value
+            if value is not None and value.get("credentials") == name:
+                await self._process_due_record(path)
+
+        await self.save()
+        paths = await self.storage.list(keys.LEFTOVER_TXT_RECORD.build_path(self.prefix))
+        await map_concurrently(remove_if_matching, paths, max_concurrency=_MAX_CONCURRENT_REMOVALS)
 
     async def _process_due_record(self, path: str) -> bool:
         """Try to remove one record, and return whether it needs no further attention."""
@@ -330,7 +348,7 @@ class OrphanedTxtRecords:
         """Remove a TXT record. Return the reason for a failure, or an empty string.
 
         Providers report a missing record with many different errors, including providers that remove all records of a
-        name at once. So after an error, DNS is queried to see whether the record still exists.
+        name at once. Others report success without removing anything. So the name servers decide.
         """
         try:
             record = parse_txt_challenge_record(value)
@@ -339,9 +357,9 @@ class OrphanedTxtRecords:
         try:
             await self.solvers.remove_record(record)
         except DnsFailed as error:
-            if not self._is_older_than(value, _MAX_DNS_PROPAGATION_TIME) or not await self.solvers.is_record_absent(
-                record
-            ):
+            if not self._is_older_than(value, _MAX_DNS_PROPAGATION_TIME):
+                return str(error)
+            if await self.solvers.propagation.check_visibility(record) is not RecordVisibility.ABSENT:
                 return str(error)
         except Exception as error:  # noqa: BLE001 a bug in one provider must not block the others
             _log.exception(
@@ -350,6 +368,9 @@ class OrphanedTxtRecords:
                 provider=value.get("provider"),
             )
             return type(error).__name__
+        else:
+            if await self.solvers.check_removal(record) is RecordVisibility.VISIBLE:
+                return STILL_VISIBLE_REASON
         self.solvers.metrics.removed_later.labels(record.provider).inc()
         _log.info("leftover challenge TXT record removed on retry", name=record.name, provider=record.provider)
         return ""

@@ -10,6 +10,7 @@ from acme_manager.services.impact.version_check import VersionChecker
 from acme_manager.services.issuers.dns_status import DnsStatusRecords
 from acme_manager.services.limits.wiring import LimitServices
 from acme_manager.services.orders.acceptance import OrderAcceptance
+from acme_manager.services.orders.cancellation import OrderCancellation
 from acme_manager.services.orders.fallback import IssuerFailover
 from acme_manager.services.orders.issuing import IssuanceService
 from acme_manager.services.orders.key_reuse import KeyReusePolicy
@@ -43,22 +44,22 @@ def build_issuance_service(
         before_create,
         revocations.archiver.archive_before_reuse,
     )
+    open_orders = OpenOrders(
+        deps=deps,
+        store=store,
+        order_records=OrderRecordStore(storage, prefix, deps.ring.get_data_format),
+        revocations=revocations,
+        audit=audit.log,
+        acme_clients=acme_clients,
+        orphaned_txt_records=OrphanedTxtRecords(solvers=deps.solvers, storage=storage, clock=deps.clock, prefix=prefix),
+    )
     return IssuanceService(
         deps=deps,
         store=store,
         audit=audit,
         take_over=CertificateTakeOver(deps.jobs),
-        open_orders=OpenOrders(
-            deps=deps,
-            store=store,
-            order_records=OrderRecordStore(storage, prefix, deps.ring.get_data_format),
-            revocations=revocations,
-            audit=audit.log,
-            acme_clients=acme_clients,
-            orphaned_txt_records=OrphanedTxtRecords(
-                solvers=deps.solvers, storage=storage, clock=deps.clock, prefix=prefix
-            ),
-        ),
+        open_orders=open_orders,
+        cancellation=OrderCancellation(deps.jobs, open_orders),
         spool=CertificateSpool(context.settings.common.rootpath_certificate),
         budgets=limits.budgets,
         progress=progress,

@@ -14,6 +14,7 @@ from quart import Blueprint, Response
 
 from acme_manager.actions.access.permissions import Viewer
 from acme_manager.actions.access.tokens import revoke_tokens_with_audit
+from acme_manager.actions.certificates.cancellation import cancel_running_order
 from acme_manager.actions.certificates.details import (
     audit_and_require_scope,
     check_owner_of_new_certificate,
@@ -128,6 +129,14 @@ async def submit_certificate_request(viewer: Viewer, form: Form) -> Response:
     await current_services().certificates.queued_requests.dismiss(certificate_id)
     usage = form["usage"] if form["usage"] == CertificatePurpose.CLIENT else ""
     return redirect_to(build_certificate_page_url(certificate_id, usage=usage, flash="requested"))
+
+
+@form_handler(routes, "certificate-cancel-order", "certificate.cancel_order")
+async def submit_cancel_order(viewer: Viewer, form: Form) -> Response:
+    """Cancel a running order."""
+    certificate_id = parse_certificate_id(form.sent)
+    await cancel_running_order(viewer, certificate_id)
+    return redirect_to(build_certificate_page_url(certificate_id, flash="order-cancelled"))
 
 
 @form_handler(routes, "certificate-dismiss", "certificate.dismiss")

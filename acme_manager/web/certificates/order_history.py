@@ -7,7 +7,7 @@ from datetime import datetime
 from typing import Any
 
 from acme_manager.domain.alerts.severity import Severity
-from acme_manager.domain.health.condition import MAX_ATTEMPT_DURATION
+from acme_manager.domain.health.condition import MAX_ATTEMPT_DURATION, REVOKE_AND_DELETE_REASON
 from acme_manager.domain.times import parse_timestamp
 from acme_manager.ports.issuance import IssuanceStep
 from acme_manager.services.activity.attempts import DELETED, FAILED, INTERRUPTED, ISSUED, REMOVED, RUNNING
@@ -20,6 +20,7 @@ _ISSUANCE_STEPS = (
     IssuanceStep.ISSUED,
     IssuanceStep.STORED,
 )
+_CANCELLABLE_STEPS = {IssuanceStep.ORDERED, IssuanceStep.PRESENTED, IssuanceStep.VALIDATED}
 _OUTCOME_BADGES = {
     RUNNING: (Severity.BUSY, "In progress"),
     ISSUED: (Severity.GOOD, "Issued"),
@@ -38,12 +39,14 @@ def format_attempt_for_template(record: Mapping[str, Any], now: datetime) -> dic
         outcome = INTERRUPTED
     severity, label = _OUTCOME_BADGES.get(outcome, (Severity.WARN, outcome))
     completed_at = {str(step.get("step")): parse_timestamp(step.get("at")) for step in record.get("steps", ())}
+    is_order = record.get("reason") != REVOKE_AND_DELETE_REASON
     return {
         **dict.fromkeys(("reason", "issuer", "error", "retry_error", "problem", "records"), ""),
         **record,
         "severity": severity,
         "label": label,
         "running": outcome == RUNNING,
+        "cancellable": record.get("outcome") == RUNNING and is_order and completed_at.keys() <= _CANCELLABLE_STEPS,
         "failed": outcome in {FAILED, INTERRUPTED},
         "began": began,
         "ended": parse_timestamp(record.get("ended")),

@@ -35,6 +35,7 @@ _MAX_LINK_TEXT_LENGTH = 80
 _INDENTATION = re.compile(r"^[ \t]+", re.MULTILINE)
 FLASH_MESSAGES: Mapping[str, str] = {
     "requested": "The certificate has been requested. You can follow the progress below.",
+    "order-cancelled": "The order has been cancelled.",
     "dismissed": "The alert has been dismissed. You can request the certificate again at any time.",
     "queued-request-removed": "The certificate request has been removed. Its approval requests are unchanged.",
     "install-command-cancelled": "The install command was cancelled.",

@@ -44,7 +44,6 @@ async def test_check_reports_record_location_propagation_and_removal(bind_server
         f"ns.auth.test {at} shows the record",
         "all queried servers show the record",
         "removed",
-        f"ns.auth.test {at} reports that the name does not exist (NXDOMAIN)",
     ]
     assert await bind_server.txt("one.auth.test") == set()
 
@@ -55,7 +54,10 @@ async def test_no_server_is_asked_about_the_record_of_a_zone_with_a_wait(bind_se
     zones = {"example.test": DnsZone(name="example.test", wait=0.1)}
     config = attrs.evolve(config, dns=attrs.evolve(config.dns, zones=zones))
     await check_provider(config, Flags(), "rfc2136:www.example.test", lines.append)
-    assert [line.partition(" s  ")[2] for line in lines[2:]] == ["propagation is not checked, as configured", "removed"]
+    assert [line.partition(" s  ")[2] for line in lines[2:]] == [
+        "propagation is not checked, as configured",
+        "removal requested; the result is not checked for this zone or provider",
+    ]
 
 
 async def test_documented_bind_setup_works(tmp_path: Path) -> None:

@@ -47,6 +47,7 @@ API_EQUIVALENTS = {  # pages are below /ui, and operations below /api/v1
     "POST /certificate-revoke": DELETIONS,
     "POST /certificate-delete": DELETIONS,
     "POST /certificate-restore": ["POST /certificate/restore"],
+    "POST /certificate-cancel-order": ["POST /certificate/cancel-order"],
     "POST /certificate-dismiss": ["POST /certificate/dismiss"],
     # Hosts
     "GET /hosts": ["GET /hosts", "GET /hosts/unreported", "GET /hosts/upgrade"],

@@ -106,6 +106,9 @@ CERTIFICATE_API = (
     Route(
         "POST /api/v1/certificate/rename", ADMINISTRATOR, json={"id": f"shop/test/{DOMAIN}", "new_id": "shop/renamed"}
     ),
+    Route(
+        "POST /api/v1/certificate/cancel-order", WRITERS, query=SHOP, json=CERTIFICATE, given=scene.given_running_order
+    ),
     Route("POST /api/v1/certificate/revoke-earlier", WRITERS, query=SHOP, json=CERTIFICATE, given=scene.given_renewal),
     Route(
         "POST /api/v1/certificate/dismiss", WRITERS, query=SHOP, json=FAILED_REQUEST, given=scene.given_failed_request
@@ -647,6 +650,7 @@ CERTIFICATE_PAGES = (
     Route("GET /ui/alert-silence", EDITORS, query={"id": "{alert}"}, given=scene.given_failed_request),
     Route("POST /ui/alert-silence", EDITORS, form=SILENCE | {"id": "{alert}"}, given=scene.given_failed_request),
     Route("POST /ui/silence-end", EDITORS, form={"id": "{silence}"}, given=scene.given_silence),
+    Route("POST /ui/certificate-cancel-order", EDITORS, form=OF_SHOP, given=scene.given_running_order),
     Route("POST /ui/certificate-dismiss", EDITORS, form=FAILED_OF_SHOP, given=scene.given_failed_request),
     Route(
         "POST /ui/certificates-dismiss",

@@ -340,6 +340,22 @@ async def given_deletion(scene: Scene) -> None:
     await scene.services.certificates.deletion.delete(scene.certificate.id, revoke=False)
 
 
+async def given_running_order(scene: Scene) -> None:
+    is_validating = trio.Event()
+
+    async def hang_in_validation(step):
+        if step == "validate":
+            is_validating.set()
+            await trio.sleep_forever()
+
+    scene.world.ca._before = hang_in_validation
+    await scene.world.certificates.begin_update(scene.plain_token, certificate_params(domain=DOMAIN, key_type="ec384"))
+    await is_validating.wait()
+    attempts = scene.world.issuing.attempts
+    for key, attempt in attempts._active.items():  # now, so that no delayed publication changes the scene
+        attempts._publish_attempt(key, attempt)
+
+
 async def given_failed_request(scene: Scene) -> None:
     async def refuse(_step):
         raise IssuanceFailed("the CA refuses")

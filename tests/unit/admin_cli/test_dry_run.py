@@ -42,6 +42,7 @@ DRY_RUNS = {
     "certificate download": (DOMAIN, [f"{DOMAIN}.crt"], None),
     "certificate update": (f"{DOMAIN} --days 30 --revoke-old", [CERTIFICATE_ID, "-> 30", HOST], None),
     "certificate replace-key": (f"{DOMAIN} --revoke-token {{host_token}}", [CERTIFICATE_ID, HOST], None),
+    "certificate cancel-order": (DOMAIN, [CERTIFICATE_ID], scenes.given_running_order),
     "certificate revoke": (DOMAIN, [CERTIFICATE_ID, HOST, "immediately"], None),
     "certificate delete": (DOMAIN, [CERTIFICATE_ID, HOST, "First outage: 20"], None),
     "operation renew": ("--owner shop", [CERTIFICATE_ID], None),

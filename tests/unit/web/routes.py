@@ -203,6 +203,7 @@ POSTS: Mapping[str, Post] = {
     "ui_certificate_changes.show_request_preflight_results": Post(
         who=Role.SCOPED, fields=_PLAIN | {"domain": "new.{domain}"}
     ),
+    "ui_certificate_changes.submit_cancel_order": Post(who=Role.SCOPED, fields=_PLAIN),
     "ui_certificate_changes.submit_dismiss_failed_request": Post(
         who=Role.SCOPED, fields=_PLAIN | {"domain": "new.{domain}"}
     ),

@@ -58,6 +58,7 @@ CAUSES = {
     "key": errors.IssuanceFailed("refused", AcmeProblemDocument(f"{ACME}badCSR", "this key is known to others")),
     "rejected": errors.IssuanceFailed("refused", AcmeProblemDocument(f"{ACME}rejectedIdentifier", "not for us")),
     "configuration": errors.InputRejected("there is no such profile"),
+    "cancelled": errors.OrderCancelled("the order was cancelled on request"),
     "hook": errors.OrderRejectedByHook("the plugin 'quota' says no"),
     "storage": errors.StorageUnavailable("Vault is sealed"),
     "cluster": errors.NotLeader("there is no leader"),

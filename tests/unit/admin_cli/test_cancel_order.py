@@ -1,0 +1,15 @@
+"""`acme-manager certificate cancel-order`."""
+
+from __future__ import annotations
+
+from tests.unit.access.scene import DOMAIN, given_running_order
+from tests.unit.admin_cli.cli import open_cli
+
+
+async def test_running_order_is_cancelled_once(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    async with open_cli() as cli:
+        await given_running_order(cli.scene)
+        assert "Cancelled the order" in await cli.confirm(f"certificate cancel-order {DOMAIN}")
+        for option in ("--yes", "--dry-run"):
+            assert "no running order" in await cli.text(f"certificate cancel-order {DOMAIN} {option}", expect=1)

@@ -1,0 +1,85 @@
+"""The name servers, not the provider, decide whether a TXT record was written or removed."""
+
+from __future__ import annotations
+
+import pytest
+import trio
+from structlog.testing import capture_logs
+
+from acme_manager.config.model import DnsConfig, DnsZone
+from acme_manager.dns.challenge import compute_challenge_txt_value
+from acme_manager.dns.credentials import DnsProviderBinding
+from acme_manager.dns.preflight import run_txt_record_write_test
+from acme_manager.domain.certificates.names import parse_identifier
+from acme_manager.ports.challenges import Challenge
+from tests.fakes.zones import ServedLookup
+from tests.unit.services.orders.dns_zone import PARAMS, Zone, save_credentials
+from tests.unit.services.world import ALICE, open_world
+
+NOTHING = {"removed": 0, "left": 0}
+
+
+@pytest.mark.parametrize("change", ["none", "edited", "deleted"])
+async def test_ignored_removal_is_retried_with_the_credentials_that_wrote_the_record(change, autojump_clock):
+    zone = Zone(ignores_removals=True)
+    async with open_world() as world:
+        await zone.connect(world)
+        leftovers = world.issuing.open_orders.orphaned_txt_records
+        await world.certificates.request(ALICE, PARAMS)
+        assert await leftovers.run_once() == NOTHING  # the provider may only be slow
+        await trio.sleep(601)
+        assert await leftovers.run_once() == {"removed": 0, "left": 2}
+        zone.ignores_removals = False
+        if change == "deleted":
+            await world.services.issuer_settings.delete_dns_credentials("zone", force=True)
+            assert not zone.records
+        elif change == "edited":
+            await save_credentials(world, "other-account")
+        await trio.sleep(61)
+        assert (await leftovers.run_once())["left"] == 0
+        assert not zone.records
+
+
+@pytest.mark.parametrize("case", ["slow", "overwriting", "fixed wait", "unreachable"])
+async def test_no_leftover_is_reported_without_evidence(case, autojump_clock):
+    zone = Zone(ignores_removals=True)
+    async with open_world() as world:
+        await zone.connect(world)
+        solvers = world.base.solvers
+        await world.certificates.request(ALICE, PARAMS)
+        if case == "slow":
+            zone.records.clear()
+        elif case == "overwriting":
+            solvers.record_state.value_slots.max_values_by_provider[DnsProviderBinding("rfc2136", "zone")] = 2
+        elif case == "fixed wait":
+            config = DnsConfig(
+                resolvers=(("127.0.0.1", 9),), zones={"example.com": DnsZone(name="example.com", wait=5)}
+            )
+            solvers.propagation._lookup = ServedLookup({"example.com": ""}, config)
+        else:
+            zone.is_reachable = False
+        await trio.sleep(601)
+        with capture_logs() as logs:
+            assert await world.issuing.open_orders.orphaned_txt_records.run_once() == NOTHING
+        assert sum(entry["log_level"] == "warning" for entry in logs) == (case == "unreachable")
+        assert not solvers.record_state.unconfirmed_removals
+
+
+async def test_record_that_is_visible_counts_despite_a_library_error(autojump_clock):
+    value = compute_challenge_txt_value(Challenge(parse_identifier("example.com"), "dns-01", "token", "auth"))
+    zone = Zone(failing={("put", value)})
+    async with open_world() as world:
+        await zone.connect(world)
+        await world.certificates.request(ALICE, PARAMS)
+    assert ("put", "_acme-challenge.example.com", value) in zone.calls
+    assert not zone.records
+
+
+@pytest.mark.parametrize("ignores_removals", [False, True])
+async def test_credential_test_says_removed_only_if_the_record_is_gone(ignores_removals, autojump_clock):
+    lines: list[str] = []
+    async with open_world() as world:
+        await Zone(ignores_removals=ignores_removals).connect(world)
+        await run_txt_record_write_test(world.base.solvers, "zone", "example.com", lines.append)
+    assert any(line.endswith(" removed") for line in lines) != ignores_removals
+    assert ("removal not confirmed" in lines[-1]) == ignores_removals
