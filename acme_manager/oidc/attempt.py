@@ -29,7 +29,10 @@ _OAUTH_ERROR_EXPLANATIONS = {
         "the identity provider rejected this server: ask an administrator to check ui.oidc.client_id and "
         "ui.oidc.client_secret, and that the client may use the authorization code flow"
     ),
-    "invalid_scope": "the identity provider rejected a requested scope: ask an administrator to correct ui.oidc.scopes",
+    "invalid_scope": (
+        "the identity provider rejected a requested scope: ask an administrator to correct ui.oidc.scopes, for example "
+        "to [openid, profile, email] for Keycloak"
+    ),
     "redirect_uri_mismatch": (
         "the redirect URI is not registered at the identity provider: ask an administrator to register it, or to "
         "correct ui.external_url"

@@ -6,7 +6,7 @@ certificate.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
 from datetime import timedelta
 
@@ -29,6 +29,13 @@ from acme_manager.agent.destinations.program import (
     request_csr_from_device,
 )
 from acme_manager.agent.destinations.results import DestinationStatus
+from acme_manager.agent.destinations.targets import (
+    assign_targets,
+    describe_target_conflict,
+    get_target,
+    is_rename_pending,
+    record_delivery,
+)
 from acme_manager.agent.diff import has_server_version_regressed
 from acme_manager.agent.optional_work import OptionalTask, isolate_optional_task
 from acme_manager.agent.server.client import build_request_from_config
@@ -81,6 +88,7 @@ class DestinationDeliveryPass:
 
     async def deliver_and_verify_all(self) -> Sequence[DestinationStatus]:
         """Perform the deliveries that are due, and verify all destinations."""
+        await self._assign_targets()
         certificates = [
             configured
             for configured in self.context.config.certificates
@@ -93,6 +101,7 @@ class DestinationDeliveryPass:
 
     async def preview_all_deliveries(self) -> Sequence[DestinationStatus]:
         """Perform a dry run: probe each destination, test its login, and report what its program would do."""
+        await self._assign_targets()  # the state file of a dry run is read-only
         statuses = []
         for configured in self.context.config.certificates:
             for name in self._selected_destination_names(configured):
@@ -111,9 +120,12 @@ class DestinationDeliveryPass:
         probe_result = await _verify_destination(self.context, program, configured, parts)
         preview = "the destination's program doesn't support dry runs, so the login was not tested"
         try:
+            self._require_own_target(destination, configured)
             self._require_device_compatibility(configured, parts, program)
             if "preview" in await program.list_supported_actions():
-                output = await program.run_action("preview", **build_program_payload(configured, parts))
+                output = await program.run_action(
+                    "preview", **_build_payload(self.context, destination, configured, parts)
+                )
                 preview = f"the login works; a delivery {output.get('would', 'would replace the certificate')}"
         except DestinationProgramFailed as error:
             delivery = delivery.failed(str(error), error.cause, self.context.unix_now)
@@ -179,6 +191,9 @@ class DestinationDeliveryPass:
             probe_result is not None and probe_result.unverified
         )
         done = confirmed if requested else delivery.done  # a requested destination may have been reset
+        done = done and self._is_target_settled(destination, configured, probe_result)
+        if done:
+            await self._record_target(destination, configured, parts)
         conflicting_identity = ""
         if not (done or requested or self.context.forced or delivery.tries < _ATTEMPTS_BEFORE_CONFLICT_CHECK):
             conflicting_identity = self._find_conflicting_certificate(
@@ -200,8 +215,10 @@ class DestinationDeliveryPass:
             delivery = delivery.with_attempt_started(unix_now)
             await self._save_delivery_state(key, delivery)
             try:
+                self._require_own_target(destination, configured)
                 self._require_device_compatibility(configured, parts, program)
-                await program.deliver_certificate(build_program_payload(configured, parts))
+                await program.deliver_certificate(_build_payload(self.context, destination, configured, parts))
+                await self._record_target(destination, configured, parts)
                 delivery = delivery.delivered(self.context.unix_now)
                 probe_result = await _verify_destination(self.context, program, configured, parts, just_delivered=True)
             except DestinationProgramFailed as error:
@@ -287,6 +304,34 @@ class DestinationDeliveryPass:
             return delivery
         return attrs.evolve(delivery, next_try=self.context.unix_now + DEPLOYMENT_BACKOFF.max_delay)
 
+    async def _assign_targets(self) -> None:
+        await self.context.state_file.apply_change(
+            lambda state: assign_targets(state, self.context.config), self.errors
+        )
+
+    async def _record_target(
+        self, destination: Destination, configured: ConfiguredCertificate, parts: PemBundle
+    ) -> None:
+        await self.context.state_file.apply_change(
+            lambda state: record_delivery(state, destination, configured, parts.certificate), self.errors
+        )
+
+    def _is_target_settled(
+        self, destination: Destination, configured: ConfiguredCertificate, probe_result: TlsProbeResult | None
+    ) -> bool:
+        """Return False if an earlier delivery no longer counts, because the target has passed between entries."""
+        state = self.context.state_file.state
+        if describe_target_conflict(state, self.context.config, destination, configured):
+            return False
+        is_served = probe_result is not None and probe_result.ok
+        return not is_rename_pending(state, destination, configured, is_served=is_served)
+
+    def _require_own_target(self, destination: Destination, configured: ConfiguredCertificate) -> None:
+        """Raise DestinationProgramFailed if a delivery would take or abandon the target of another entry."""
+        conflict = describe_target_conflict(self.context.state_file.state, self.context.config, destination, configured)
+        if conflict:
+            raise DestinationProgramFailed(conflict, DeliveryFailureCause.CREDENTIALS)
+
     def _require_device_compatibility(
         self, configured: ConfiguredCertificate, parts: PemBundle, program: DestinationProgram
     ) -> None:
@@ -344,6 +389,13 @@ class DestinationDeliveryPass:
         )
 
 
+def _build_payload(
+    context: RunContext, destination: Destination, configured: ConfiguredCertificate, parts: PemBundle
+) -> Mapping[str, object]:
+    target = get_target(context.state_file.state, destination, configured)
+    return build_program_payload(context.config, configured, parts, target)
+
+
 async def _verify_destination(
     context: RunContext,
     program: DestinationProgram,
@@ -369,7 +421,7 @@ async def _verify_destination(
     if avoid_login or not await program.supports_action("verify"):
         return None
     try:
-        await program.run_action("verify", **build_program_payload(configured, parts))
+        await program.run_action("verify", **_build_payload(context, program.destination, configured, parts))
     except DestinationProgramFailed as error:  # a failure with a known cause says nothing about the certificate
         return TlsProbeResult(ok=False, unverified=error.cause is not DeliveryFailureCause.UNKNOWN, message=str(error))
     return TlsProbeResult(ok=True)

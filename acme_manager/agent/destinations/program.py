@@ -13,21 +13,29 @@ from typing import Any
 
 import attrs
 import trio
+from cryptography import x509
 from prometheus_client import CollectorRegistry
 
 from acme_manager.agent.config.device_types import describe_missing_variables, find_device_type
 from acme_manager.agent.config.model import (
     FILE_REFERENCE_PREFIX,
+    AgentConfig,
     ConfiguredCertificate,
     Destination,
     get_certificate_names,
 )
 from acme_manager.agent.state.model import (
     DeliveryFailureCause,
+    DeliveryTarget,
 )
 from acme_manager.config.plugins import Plugin
 from acme_manager.domain.certificates.chain import PemBundle
-from acme_manager.domain.certificates.keys import encryption_to_key_type, parse_csr, parse_leaf_certificate
+from acme_manager.domain.certificates.keys import (
+    encryption_to_key_type,
+    find_x509_extension,
+    parse_csr,
+    parse_leaf_certificate,
+)
 from acme_manager.domain.text.sanitize import normalize_pasted_csr
 from acme_manager.errors import AGENT_LOG_HINT, AcmeManagerError, InvalidRequest, ValidationError
 from acme_manager.plugin_runner import (
@@ -46,6 +54,7 @@ from acme_manager.util.files import describe_error_without_errno, read_single_va
 _PROTOCOL_VERSION = 1
 MAX_CONCURRENT_PROGRAMS = 4
 _PROGRAMS_NEEDING_LIBRARIES = ("aws-acm", "redfish")  # users install these libraries for a Python in PATH
+_KEY_USAGES = ("digital_signature", "content_commitment", "key_encipherment", "data_encipherment", "key_agreement")
 
 
 class DestinationProgramFailed(AcmeManagerError):
@@ -227,8 +236,12 @@ def _build_plugin_settings(destination: Destination) -> Plugin:
     )
 
 
-def build_program_payload(configured: ConfiguredCertificate, parts: PemBundle) -> Mapping[str, object]:
+def build_program_payload(
+    config: AgentConfig, configured: ConfiguredCertificate, parts: PemBundle, target: DeliveryTarget
+) -> Mapping[str, object]:
     """Return the fields that describe a certificate in the JSON input of a destination's program."""
+    leaf = x509.load_pem_x509_certificate(parts.certificate.encode())
+    key_usage = find_x509_extension(leaf, x509.KeyUsage)
     return {
         "name": configured.identity,
         "domain": configured.domain,
@@ -238,6 +251,16 @@ def build_program_payload(configured: ConfiguredCertificate, parts: PemBundle) -
         "fullchain": parts.certificate + parts.chain,
         "key": parts.key,
         "key_type": read_certificate_key_type(parts.certificate),
+        "key_usages": [usage for usage in _KEY_USAGES if key_usage and getattr(key_usage, usage)],
+        "extended_key_usages": [oid.dotted_string for oid in find_x509_extension(leaf, x509.ExtendedKeyUsage) or ()],
+        "target_domain": target.domain,
+        "previous_name": target.identity,
+        "previous_names": target.names,
+        "other_certificates": [
+            entry.identity
+            for entry in config.certificates
+            if entry.destinations and entry.identity != configured.identity
+        ],
     }
 
 

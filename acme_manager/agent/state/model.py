@@ -6,7 +6,7 @@ is deleted. Field names are stored in the file and must not change.
 Earlier releases read this file, too, but drop `configurations`, `deliveries`, `handovers`, `problems`, `replaced_by`,
 `doomed`, `issued_at`, `next_issuer`, `lost_names`, `asked` and `failed_requests` when they write it. So each of these
 may be missing at any time. A `doomed` version is then revoked together with the next replaced version. `commands` holds
-the part of `deliveries` that those releases know.
+the part of `deliveries` that those releases know. `targets` may be missing, too, and is then derived from `handovers`.
 """
 
 from __future__ import annotations
@@ -79,6 +79,15 @@ class ConfigListing:
 
 
 @attrs.frozen(kw_only=True)
+class DeliveryTarget:
+    """Identifies the object that holds a certificate at a destination."""
+
+    identity: str  # of the entry at the last delivery
+    domain: str  # of the entry at the first delivery
+    names: tuple[str, ...] = ()  # of the last delivered version
+
+
+@attrs.frozen(kw_only=True)
 class AgentState:
     """The whole state file, as seen by one of the hosts that share its folder."""
 
@@ -87,6 +96,7 @@ class AgentState:
     deliveries: LocalDeployments = attrs.field(factory=dict)  # to services of this host
     others: Mapping[str, dict[str, Any]] = attrs.field(factory=dict)  # other hosts' sections, unparsed
     handovers: Mapping[str, DestinationDeliveryState] = attrs.field(factory=dict)  # by `destination_delivery_key`
+    targets: Mapping[str, Mapping[str, DeliveryTarget]] = attrs.field(factory=dict)  # by destination, then identity
     configurations: Mapping[str, ConfigListing] = attrs.field(factory=dict)  # by path
     failed_requests: EntriesByIdentity = attrs.field(factory=dict)  # for which the server may have an alert
     problems: tuple[str, ...] = ()  # of the last run, except those that inspecting this host would show again
@@ -229,6 +239,8 @@ def serialize_state_file(state: AgentState) -> str:
         "host": state.host,
         "hosts": dict([*state.others.items()][-_MAX_HOSTS:]),
     }
+    if state.targets:
+        document["targets"] = {name: _converter.unstructure(dict(targets)) for name, targets in state.targets.items()}
     if state.failed_requests:
         document["failed_requests"] = _converter.unstructure(dict(state.failed_requests))
     text = json.dumps(document)  # with `indent`, json would use its much slower encoder that is written in Python
