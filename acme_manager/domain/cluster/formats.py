@@ -87,6 +87,7 @@ written; `Cluster.get_data_format` returns it. Older versions stay readable fore
 | 26 | host reports list the names that only the host's version has (`extra_names`); older nodes work without this |
 | 26 | compromised keys move from a full `kept-entries` into batches; older leaders would not load these keys |
 | 27 | collections can be stored in shards that split as they grow; older leaders would not load these records |
+| 27 | stored receivers can have a Microsoft 365 URL; older nodes would reject that URL |
 """
 
 from __future__ import annotations
@@ -149,6 +150,7 @@ DNS_ZONE_FAILURES = 25
 VERSION_CHECK = 26
 COMPROMISED_KEY_BATCHES = 26
 COLLECTIONS = 27
+MICROSOFT_365_RECEIVERS = 27
 NEWEST = 27
 
 RECORD_OWNER = ".acme-manager"

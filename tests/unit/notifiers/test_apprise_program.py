@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 from importlib import import_module
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -26,6 +27,7 @@ TEAMS = (
 )
 SIGNATURE = "&sp=%2Ftriggers%2Fmanual%2Frun&sv=1.0&sig=abc"
 EMAIL = "mailto://mail.example.com?from=acme@example.com"
+MICROSOFT_365 = "azure://acme@example.com/tenant-id/client-id/a8Q~b.c_d?to=ann@example.com"
 
 
 @pytest.fixture(autouse=True)
@@ -51,6 +53,8 @@ def parse_url(url: str) -> Any:
         (f"https://webexapis.com/v1/webhooks/incoming/{'a' * 90}", True),
         ("https://ntfy.sh/acme", True),
         (f"{EMAIL}&to=ben@lan", True),
+        (MICROSOFT_365, True),
+        ("o365://acme@example.com/tenant-id/client-id", False),
         (TEAMS, False),
         (f"pagerduty://{'a' * 32}", False),
         ("https://hooks.slack.com/services/T00000000", False),
@@ -62,6 +66,22 @@ def parse_url(url: str) -> Any:
 def test_apprise_decides_whether_an_allowed_url_is_usable(url: str, is_usable: bool) -> None:
     validate_receiver(StoredReceiver(name="example", to=url))
     assert is_url_usable(url) is is_usable
+
+
+def test_microsoft_365_sends_with_an_oauth_token(monkeypatch: pytest.MonkeyPatch) -> None:
+    requests = {}
+
+    def post(url: str, **options: Any) -> SimpleNamespace:
+        requests[url] = options
+        return SimpleNamespace(status_code=200, content=b'{"access_token": "granted", "expires_in": 3600}')
+
+    monkeypatch.setattr("requests.post", post)
+    assert parse_url(send.normalize_apprise_url(MICROSOFT_365)).notify(body="expires soon")
+    login = requests["https://login.microsoftonline.com/tenant-id/oauth2/v2.0/token"]
+    mail = requests["https://graph.microsoft.com/v1.0/users/acme@example.com/sendMail"]
+    assert login["data"]["client_secret"] == "a8Q~b.c_d"
+    assert mail["headers"]["Authorization"] == "Bearer granted"
+    assert "ann@example.com" in mail["data"]
 
 
 async def test_url_is_checked_in_a_process(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -153,11 +153,18 @@ async def test_apprise_checks_only_new_urls() -> None:
     await nodes.leader.save_receiver("chat", lambda current: attrs.evolve(current, min_severity="critical"))
 
 
-@pytest.mark.parametrize("url", ["https://discord.com/api/webhooks/1/a", "workflows://example.com/a/b?tenantId=c"])
-async def test_url_that_older_nodes_reject_is_saved_only_after_the_upgrade(url: str) -> None:
+@pytest.mark.parametrize(
+    ("url", "data_format"),
+    [
+        ("https://discord.com/api/webhooks/1/a", formats.NATIVE_RECEIVER_URLS),
+        ("workflows://example.com/a/b?tenantId=c", formats.NATIVE_RECEIVER_URLS),
+        ("azure://acme@example.com/tenant/client/secret", formats.MICROSOFT_365_RECEIVERS),
+    ],
+)
+async def test_url_that_older_nodes_reject_is_saved_only_after_the_upgrade(url: str, data_format: int) -> None:
     nodes = Nodes()
     with pytest.MonkeyPatch.context() as mixed_cluster:
-        mixed_cluster.setattr(nodes.seats[0], "get_data_format", lambda: formats.NATIVE_RECEIVER_URLS - 1)
+        mixed_cluster.setattr(nodes.seats[0], "get_data_format", lambda: data_format - 1)
         await nodes.leader.save_receiver("chat", lambda _: CHAT)
         with pytest.raises(Conflict, match="upgrade all nodes first"):
             await nodes.leader.save_receiver("chat", lambda _: attrs.evolve(CHAT, to=url))
