@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import enum
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from datetime import datetime
 from typing import Generic, TypeVar
 
@@ -78,6 +78,8 @@ class Declaration(Generic[T]):
     """Below this format nothing is stored: `edit` is refused, and deferred changes wait in the shared map."""
     label: Callable[[str, T], str] = lambda key, _entry: key
     """Names an entry in the review of a restore."""
+    list_parts: Callable[[T], Iterable[tuple[str, str, object]]] | None = None
+    """For an entry that holds several objects: the title, name and content of each, which the review lists instead."""
     merge: Callable[[T, T], T] | None = None
     """Combines a stored and a shared version when either may be the later one. Usually returns one of the two."""
     significant_part: Callable[[T], object] | None = None

@@ -4,16 +4,15 @@ Each declared kind has a `Sample` in a file of the folder `samples`.
 """
 
 import random
-import re
 from importlib import import_module
 from pathlib import Path
 
 import msgspec
 import pytest
 
-import acme_manager
 from acme_manager.errors import Unavailable
 from acme_manager.services.collections import registry
+from acme_manager.services.collections.catalog import list_declarations
 from acme_manager.services.collections.declaration import ShareRevisions, Writes
 from acme_manager.storage.keys import OnRestore
 from tests.unit.services.collections.harness import FaultyStorage, Node, Sample
@@ -155,13 +154,8 @@ async def test_acknowledged_changes_survive_every_fault(sample: Sample, monkeypa
 
 
 async def test_every_declaration_has_a_sample_and_is_opened_by_the_node() -> None:
-    package = Path(acme_manager.__file__).parent
-    declared = set()
-    for path in package.rglob("*.py"):
-        for name in re.findall(r"^(\w+)(?::.*)? = Declaration\b", path.read_text(), re.MULTILINE):
-            module = import_module(".".join(path.relative_to(package.parent).with_suffix("").parts))
-            declared.add(getattr(module, name).title)
+    declared = {declaration.title for declaration in list_declarations()}
     async with open_world() as world:
         opened = {collection.declaration.title for collection in world.base.collections}
     assert declared
-    assert declared <= opened <= {sample.declaration.title for sample in SAMPLES}
+    assert declared == opened <= {sample.declaration.title for sample in SAMPLES}
