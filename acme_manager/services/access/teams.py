@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Mapping, Sequence
-from contextlib import AbstractAsyncContextManager
 
-import attrs
 import trio
 
 from acme_manager.config.ui import OidcConfig, resolve_login_rights
@@ -24,52 +22,39 @@ from acme_manager.domain.text.name_lists import format_truncated_name_list
 from acme_manager.domain.text.validation_errors import ValidationErrorCollector
 from acme_manager.errors import Conflict, InvalidRequest, LoginDenied, NotFound
 from acme_manager.services.access.owners import OwnerDirectory
+from acme_manager.services.collections.declaration import Declaration, Retention, ShareValues
+from acme_manager.services.collections.layouts import RecordPerKey
 from acme_manager.services.runtime.dependencies import NodeDeps
 from acme_manager.services.state.state import TEAM_PREFIX
 from acme_manager.storage import keys
-from acme_manager.storage.records import RecordStore
+
+TEAMS = Declaration[Team](
+    kind=keys.TEAM,
+    title="Teams",
+    entry_type=Team,
+    layout=RecordPerKey(None),
+    sharing=ShareValues(TEAM_PREFIX),
+    retention=Retention("Until deleted"),
+)
 
 
-@attrs.frozen(eq=False, repr=False)
 class TeamStore:
     """Stores the teams. Every node enforces their limits; only the leader writes."""
 
-    deps: NodeDeps
-    owners: OwnerDirectory
-    reappeared_owners: set[str] = attrs.field(factory=set, init=False)  # until the rollback has been reported
-    _write_lock: trio.Lock = attrs.field(factory=trio.Lock, init=False)
-
-    @property
-    def _records(self) -> RecordStore[Team]:
-        return self.deps.make_record_store(keys.TEAM, Team)
-
-    async def read_stored_teams(self) -> Mapping[str, Team]:
-        """Return the teams in storage, by owner. Raises StorageUnavailable, StorageDenied."""
-        return {path.rpartition("/")[2]: team for path, team in (await self._records.read_all()).items()}
-
-    async def sync_with_storage(self) -> None:
-        """As the leader, update the shared map from storage, after restoring teams that a storage rollback lost.
-
-        Teams that the rollback has brought back are only noted, because the shared map may be incomplete.
-        Raises StorageUnavailable, StorageDenied.
-        """
-        async with self._write_lock:  # a concurrent change would otherwise be lost
-            stored = dict(await self.read_stored_teams())
-            if await self.deps.ring.storage.is_rolled_back():
-                self.reappeared_owners.update(stored.keys() - self.deps.state.teams.keys())
-                for owner, team in {*self.deps.state.teams.items()} - stored.items():
-                    await self._records.put(team, owner)
-                    stored[owner] = team
-            self.deps.state.teams.sync_with_storage(stored)
+    def __init__(self, deps: NodeDeps, owners: OwnerDirectory) -> None:
+        self.deps = deps
+        self.owners = owners
+        self._teams = deps.collections.open(TEAMS, deps.state.teams)
+        self._write_lock = trio.Lock()  # a new team's name is compared with the names of all other teams
 
     def list_teams(self) -> Mapping[str, Team]:
         """Return all teams, by owner. Raises StillStarting."""
-        self.deps.state.require_loaded()
+        self._teams.require_loaded()
         return dict(self.deps.state.teams.items())
 
     def get_team(self, owner: str) -> Team:
         """Return a team. Raises NotFound, StillStarting."""
-        self.deps.state.require_loaded()
+        self._teams.require_loaded()
         team = self.deps.state.teams.get(owner)
         if team is None:
             raise NotFound(f"there is no team '{owner}': check the name on the Teams page")
@@ -80,7 +65,7 @@ class TeamStore:
         try:
             return resolve_login_rights(person, config, dict(self.deps.state.teams.items()))
         except LoginDenied:
-            self.deps.state.require_loaded()
+            self._teams.require_loaded()
             raise
 
     async def save_team(self, owner: str, team: Team) -> None:
@@ -89,36 +74,22 @@ class TeamStore:
 
     async def update_team(self, owner: str, transform: Callable[[Team], Team]) -> None:
         """Apply a function to the stored team, and store the result. Raises the errors of `save_team`."""
-        async with self._write_lock:
-            stored, version = await self._read_for_update(owner)
+        keys.TEAM.build_path(self.deps.certificate_prefix, owner)  # validates the name
+
+        def transform_and_validate(stored: Team | None) -> Team:
             team = transform(stored or Team()).normalized()
             self.validate_team(owner, team)
-            async with self._record_change(owner):
-                await self._records.put(team, owner, expected=version)
-                self.deps.state.teams.publish(owner, team)
+            return team
+
+        async with self._write_lock:
+            await self._teams.edit(owner, transform_and_validate)
 
     async def matches_storage(self, owner: str) -> bool:
         """Return True if this node's copy of a team equals storage. Raises StorageUnavailable, StorageDenied."""
-        stored, _ = await self._records.get(owner)
-        return stored == self.deps.state.teams.get(owner)
-
-    async def _read_for_update(self, owner: str) -> tuple[Team | None, int]:
-        """Return the stored team and its version, and publish the team if an unconfirmed write has changed it."""
-        stored, version = await self._records.get(owner)
-        published = self.deps.state.teams.get(owner)
-        if stored == published:
-            return stored, version
-        if await self.deps.ring.storage.is_rolled_back():  # the shared map has the later state
-            return published, version
-        if stored is None:
-            self.deps.state.teams.unpublish(owner)
-        else:
-            self.deps.state.teams.publish(owner, stored)
-        return stored, version
-
-    def _record_change(self, owner: str) -> AbstractAsyncContextManager[None]:
-        path = keys.TEAM.build_path(self.deps.certificate_prefix, owner)
-        return self.deps.access_changes.record_change(TEAM_PREFIX + owner, path)
+        try:
+            return await self._teams.stored.read(owner) == self._teams.table.get(owner)
+        except Conflict:  # an unreadable record confirms nothing
+            return False
 
     def validate_team(self, owner: str, team: Team, planned_issuers: Collection[str] = ()) -> None:
         """Check that a normalized team can be stored for an owner. Raises InvalidRequest, Conflict."""
@@ -149,11 +120,7 @@ class TeamStore:
     async def remove_team(self, owner: str) -> None:
         """Remove a team's record; `TeamDeletion` does the rest. Raises NotFound and the errors of `save_team`."""
         self.get_team(owner)
-        async with self._write_lock:
-            _, version = await self._records.get(owner)
-            async with self._record_change(owner):
-                await self._records.put_tombstone(owner, expected=version)
-                self.deps.state.teams.unpublish(owner)
+        await self._teams.delete(owner)
 
 
 def _validate_team_settings(owner: str, team: Team) -> None:

@@ -15,7 +15,6 @@ from acme_manager.errors import (
     ClusterNotReady,
 )
 from acme_manager.observability.deduplication import DeduplicatingErrorLogger
-from acme_manager.services.access.teams import TeamStore
 from acme_manager.services.leader.token_reconciler import list_token_secret_paths, read_latest_token_secret
 from acme_manager.services.runtime.dependencies import NodeDeps
 from acme_manager.services.state.index_snapshot import IndexSnapshot
@@ -36,7 +35,6 @@ class StatePreloader:
 
     deps: NodeDeps
     snapshot: IndexSnapshot
-    teams: TeamStore
 
     async def run_until_loaded(self) -> None:
         """Return once this node has its state, from a leader or from storage."""
@@ -56,7 +54,7 @@ class StatePreloader:
                     error_log.log_failure(error, retry_in=_LEADER_WAIT_SECONDS)
 
     async def load_from_storage(self) -> None:
-        """Load all certificates, tokens and teams. Raises StorageUnavailable, StorageDenied."""
+        """Load all certificates, tokens and collections. Raises StorageUnavailable, StorageDenied."""
         certificates = list[Certificate]()
         token_paths = await list_token_secret_paths(self.deps.storage, self.deps.token_prefix)
         content = await self.snapshot.read() or await self.snapshot.list_all_secrets()
@@ -76,10 +74,7 @@ class StatePreloader:
         )
         tokens = [token for _, _, token in results if token is not None]
         await self.deps.collections.preload()
-        teams = await self.teams.read_stored_teams()
         if not self.deps.state.loaded.is_set():
-            for owner, team in teams.items():
-                self.deps.state.teams.put(owner, team)
             await self.deps.state.preload(certificates, tokens)
             _log.info(
                 "the cluster has no leader yet, so this node read the certificates and tokens directly from storage",

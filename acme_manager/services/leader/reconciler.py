@@ -25,7 +25,7 @@ from acme_manager.errors import (
     StaleVersion,
 )
 from acme_manager.services.access.restore_review import RestoreReviews
-from acme_manager.services.access.teams import TeamStore
+from acme_manager.services.access.teams import TEAMS
 from acme_manager.services.access.tokens import Tokens
 from acme_manager.services.backup.inventory import group_differences
 from acme_manager.services.bulk_operations.actions import BulkOperations
@@ -76,7 +76,6 @@ class StorageReconciler:
     issuing: IssuanceService
     operations: BulkOperations
     tokens: Tokens
-    teams: TeamStore
     snapshot: IndexSnapshot
     metrics: ResyncMetrics
     rollbacks: StorageRollbackTracker
@@ -101,7 +100,6 @@ class StorageReconciler:
         await retry_forever(partial(self.deps.collections.take_over, changes))
         for load in (
             self.operations.sync_with_storage,
-            self.teams.sync_with_storage,
             *self.deps.tasks.loaders,
         ):
             await retry_forever(load)
@@ -212,7 +210,6 @@ class StorageReconciler:
         differences: Sequence[Difference] = ()
         if rolled_back or compared_tokens is None:  # otherwise this new leader has just read the collections too
             differences = await self.deps.collections.reconcile(after_rollback=rolled_back)
-        await self.teams.sync_with_storage()
         previous_certificate_keys = frozenset[str]()
         if rolled_back:
             for load in self.deps.tasks.loaders:
@@ -231,11 +228,10 @@ class StorageReconciler:
             previous_keys = {"certificate": previous_certificate_keys, "token": compared_tokens.previous_ids}
             await self.restore_reviews.record_rollback(
                 result.tokens_changed,
-                self.teams.reappeared_owners,
+                [entry.label for entry in differences if entry.title == TEAMS.title and entry.change == "back"],
                 [*list_restored_certificates(previous_keys, result), *group_differences(differences)],
             )
             self.deps.collections.forget_differences()
-            self.teams.reappeared_owners.clear()
             self.metrics.rollbacks.inc()
             await self.rollbacks.report_rollback(previous_keys, result)
             self.deps.ring.storage.acknowledge_rollback()

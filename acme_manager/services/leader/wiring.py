@@ -63,7 +63,6 @@ def make_leader_services(
         issuing=issuing,
         operations=operations,
         tokens=access.tokens,
-        teams=access.teams,
         restore_reviews=access.restore_reviews,
         snapshot=snapshot,
         metrics=ResyncMetrics(context.registry),
@@ -71,7 +70,7 @@ def make_leader_services(
     )
     persisted_entries = SharedMapPersister(deps=deps, prefixes=tasks.persisted_prefixes)
     tasks.loaders.append(persisted_entries.store_again_after_rollback)
-    tasks.on_every_node.add_loops(StatePreloader(deps=deps, snapshot=snapshot, teams=access.teams).run_until_loaded)
+    tasks.on_every_node.add_loops(StatePreloader(deps=deps, snapshot=snapshot).run_until_loaded)
     tasks.on_leader.add_loops(
         snapshot.dirty_log.flush_continuously, deps.access_changes.save_continuously, in_test_copy=True
     )

@@ -178,8 +178,11 @@ async def test_member_cannot_approve_the_order_of_her_own_acme_account():
         assert not site.api.services.access.approvals.is_applicant(ApprovalParticipant(name="oidc bob"), request)
 
 
-async def test_snapshot_that_changes_no_token_ends_sessions_and_opens_a_review(monkeypatch):
+@pytest.mark.parametrize("knows_all_teams", [True, False])
+async def test_snapshot_that_changes_no_token_ends_sessions_and_opens_a_review(monkeypatch, knows_all_teams):
     async with open_site() as site:
+        if not knows_all_teams:
+            site.api.world.cluster.remove("collection/teams")
         services = site.api.services
         sessions = services.access.sessions
         with services.access.restore_reviews.watch_reviews(sessions.request_key_reload):
@@ -191,7 +194,8 @@ async def test_snapshot_that_changes_no_token_ends_sessions_and_opens_a_review(m
                 await trio.testing.wait_all_tasks_blocked()
         assert (await site.browsers["ann"].get("certificates")).goes_to.startswith("login")
         review = await site.administer("GET", "/restore-review")
-        assert (review["tokens"], review["teams"]) == ([], ["deleted"])
+        assert (review["tokens"], review["teams"]) == ([], [] if knows_all_teams else ["deleted"])
+        assert ("deleted" not in services.access.teams.list_teams()) == knows_all_teams
         assert await site.administer("GET", "/enrollments") == []
 
 

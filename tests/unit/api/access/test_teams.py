@@ -6,7 +6,7 @@ import pytest
 
 from acme_manager.domain.access.team import Team
 from acme_manager.errors import StorageUnavailable
-from acme_manager.storage import keys
+from acme_manager.services.access.teams import TEAMS
 from tests.unit.api.audit.helpers import audited, entries
 from tests.unit.api.world import ADMIN, open_api
 from tests.unit.services.world import token_params
@@ -61,7 +61,7 @@ async def test_unknown_issuer_is_refused_unless_the_team_already_has_it():
     async with open_api() as api:
         assert await put(api, {"issuers": ["tset"]}) == 400
         assert await put(api, {"issuers": ["te*"]}) == 204
-        await api.world.base.make_record_store(keys.TEAM, Team).put(Team(issuers=("retired",)), "shop")
+        await api.world.base.collections.open(TEAMS).edit("shop", lambda _: Team(issuers=("retired",)))
         assert await put(api, {"issuers": ["retired", "test"]}) == 204
 
 

@@ -9,8 +9,6 @@ from typing import Any
 
 import attrs
 import pytest
-import trio
-import trio.testing
 
 from acme_manager.domain.access.team import Team
 from acme_manager.domain.access.token import Scope
@@ -64,24 +62,6 @@ async def test_certificate_quota_and_weekly_order_limit_exempt_renewals() -> Non
         await world.certificates.renew(certificate.id, "due")
         clock.at += timedelta(days=8)
         await world.certificates.update(ALICE, certificate_params(domain="b.shop.example", san="c.shop.example"))
-
-
-async def test_team_change_during_leader_load_is_preserved(monkeypatch: pytest.MonkeyPatch) -> None:
-    async with open_world() as world, trio.open_nursery() as nursery:
-        going_on, is_behind = trio.Event(), world.cluster.storage.is_rolled_back
-
-        async def slowly() -> bool:
-            await going_on.wait()
-            return await is_behind()
-
-        monkeypatch.setattr(world.cluster.storage, "is_rolled_back", slowly)
-        nursery.start_soon(world.services.access.teams.sync_with_storage)
-        await trio.testing.wait_all_tasks_blocked()
-        nursery.start_soon(world.services.access.teams.save_team, "alice", SHOP)
-        await trio.testing.wait_all_tasks_blocked()
-        going_on.set()
-        await trio.testing.wait_all_tasks_blocked()
-        assert world.services.access.teams.list_teams() == {"alice": SHOP}
 
 
 async def test_new_team_limits_do_not_affect_existing_certificate_settings() -> None:

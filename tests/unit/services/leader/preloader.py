@@ -7,4 +7,4 @@ from tests.unit.services.world import World
 
 
 def preload(world: World) -> StatePreloader:
-    return StatePreloader(deps=world.base, snapshot=world.reconciler.snapshot, teams=world.services.access.teams)
+    return StatePreloader(deps=world.base, snapshot=world.reconciler.snapshot)

@@ -18,6 +18,7 @@ from acme_manager.errors import (
     StorageUnavailable,
 )
 from acme_manager.ports.storage import VersionedValue
+from acme_manager.services.access.teams import TEAMS
 from acme_manager.services.leader.differences import StorageResyncResult
 from acme_manager.services.runtime.jobs import Job
 from acme_manager.storage import keys
@@ -263,7 +264,7 @@ async def test_differences_after_a_storage_rollback_are_reported_on_every_node_f
         with capture_logs() as logs:
             await world.reconciler.resync()
         assert agreed == [True]
-        assert await world.services.access.teams.read_stored_teams() == {"alice": Team(guards=("pay.example",))}
+        assert await world.base.collections.open(TEAMS).stored.read("alice") == Team(guards=("pay.example",))
         message = (await world.services.health.checker.check_optional_components())["restored"]
         assert message == (
             "storage went back to an older state, noticed at 2026-11-24 12:00 UTC: "
