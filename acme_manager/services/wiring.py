@@ -16,7 +16,6 @@ from acme_manager.ports.acme_clients import AcmeClientAdministration, AcmeClient
 from acme_manager.ports.clock import Clock
 from acme_manager.ports.cluster import Cluster, ClusterPort
 from acme_manager.ports.storage import Storage
-from acme_manager.services.access.approvals import Approvals
 from acme_manager.services.access.host_access import HostAccessInspector
 from acme_manager.services.access.wiring import AccessServices, build_access_services
 from acme_manager.services.activity.wiring import ActivityServices, make_activity_services
@@ -203,10 +202,9 @@ def make_node_deps(
     )
 
 
-async def _store_shared_changes(deps: NodeDeps, approvals: Approvals) -> None:
+async def _store_shared_changes(deps: NodeDeps) -> None:
     """Store the changes that are only in the shared map, which a failover could lose. Raises OutcomeUnknown."""
     try:
-        await approvals.flush_pending_requests()
         await deps.collections.flush_before_acknowledgement()
         await deps.access_changes.flush()
     except (Unavailable, Conflict) as error:
@@ -382,7 +380,7 @@ def make_services(
         startup_gate=StartupRequestGate(deps.state),
         storage_switch_preview=StorageSwitchPreview(deps),
         resync=leader.reconciler.resync,
-        store_shared_changes=partial(_store_shared_changes, deps, access.approvals),
+        store_shared_changes=partial(_store_shared_changes, deps),
         cluster=deps.ring,
         settings=context.settings,
         clock=context.clock,

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager
+from datetime import datetime, timedelta
 
 import attrs
 import msgspec
@@ -17,13 +18,16 @@ from msgspec.structs import replace
 from acme_manager.domain.access.approval import ALL_ISSUERS, ApprovalRequest, ApprovalStatus, derive_approval_id
 from acme_manager.domain.access.team import Team
 from acme_manager.domain.certificates.certificate import SERVER_OWNER
+from acme_manager.domain.times import from_unix_milliseconds
 from acme_manager.services.access.teams import TeamStore
+from acme_manager.services.collections.declaration import Declaration, Retention, ShareValues, Writes
+from acme_manager.services.collections.layouts import RecordPerKey
 from acme_manager.services.runtime.dependencies import NodeDeps
-from acme_manager.services.runtime.stored_entries import ReplicatedRecordStore
 from acme_manager.services.state.tables import SharedMapRecords
 from acme_manager.storage import keys
+from acme_manager.util.concurrency import CooperativeIterator
 
-APPROVAL_PREFIX = "approval/"
+RETENTION = timedelta(days=30)  # of everything but approvals, after the last change
 LEGACY_APPROVAL_PREFIX = "asked/"
 
 
@@ -40,16 +44,43 @@ class LegacyApprovalEntry(msgspec.Struct, frozen=True, kw_only=True, omit_defaul
     request: ApprovalRequest | None = None
 
 
+def _is_expired(request: ApprovalRequest, now: datetime) -> bool:
+    """Return whether a request has expired. An approval for all issuers lives on in the team's approved names."""
+    is_approval = request.status is ApprovalStatus.APPROVED and request.issuer != ALL_ISSUERS
+    return not is_approval and now - from_unix_milliseconds(request.changed_at) >= RETENTION
+
+
+def _choose_later_request(stored: ApprovalRequest, shared: ApprovalRequest) -> ApprovalRequest:
+    """Return the later version. Only pending requests are shared before they are stored."""
+    is_unsaved = shared.status is ApprovalStatus.PENDING and shared.requested_at > stored.changed_at
+    return shared if is_unsaved else stored
+
+
+APPROVALS = Declaration[ApprovalRequest](
+    kind=keys.APPROVAL,
+    title="Approvals",
+    entry_type=ApprovalRequest,
+    layout=RecordPerKey(),
+    sharing=ShareValues("approval/"),
+    retention=Retention(
+        f"Until withdrawn if approved, otherwise {RETENTION.days} days after the last change", _is_expired
+    ),
+    writes=Writes.DEFERRED,
+    label=lambda _key, request: f"{request.owner}/{request.issuer}/{request.name}",
+    merge=_choose_later_request,
+)
+
+
 class ApprovalStore:
     """Reads and writes approval requests.
 
-    Methods that write raise the errors of `ReplicatedRecordStore` and `TeamStore.update_team`.
+    Methods that write raise the errors of `Collection` and `TeamStore.update_team`.
     """
 
     def __init__(self, deps: NodeDeps, teams: TeamStore) -> None:
         self._state = deps.state
         self._teams = teams
-        self._current = ReplicatedRecordStore(deps, keys.APPROVAL, APPROVAL_PREFIX, ApprovalRequest, _build_request_key)
+        self._current = deps.collections.open(APPROVALS)
         self._legacy = SharedMapRecords(deps.ring, LEGACY_APPROVAL_PREFIX, LegacyApprovalEntry)
         self._keys_by_id: dict[str, str] = {}
 
@@ -63,11 +94,12 @@ class ApprovalStore:
         """Return the request for exactly this issuer, as it was last written."""
         if issuer == ALL_ISSUERS:
             return self._read_legacy_request(owner, name)
-        return self._current.get(f"{owner}/{derive_approval_id(owner, issuer, name)}")
+        return self._current.table.get(f"{owner}/{derive_approval_id(owner, issuer, name)}")
 
     def iter_requests(self, owner: str = "") -> Iterator[ApprovalRequest]:
         """Yield the requests of an owner, or of all owners, in no particular order. The caller may wait in between."""
-        yield from self._current.iter_records(owner)
+        table = self._current.table
+        yield from table.records_of_owner(owner) if owner else table.records()
         yield from self._iter_requests_without_issuer(owner)
 
     def find_request_by_id(self, request_id: str, owner: str = "") -> ApprovalRequest | None:
@@ -76,7 +108,7 @@ class ApprovalStore:
         `owner` shortens the search among the requests in the old format.
         """
         if request_id in self._keys_by_id:
-            return self._current.get(self._keys_by_id[request_id])
+            return self._current.table.get(self._keys_by_id[request_id])
         return next(
             (request for request in self._iter_requests_without_issuer(owner) if request.id == request_id), None
         )
@@ -94,7 +126,8 @@ class ApprovalStore:
     def watch_requests(self, listener: Callable[[str, ApprovalRequest | None], None]) -> AbstractContextManager[None]:
         """Call `listener` with the key and value of each existing or changed request in the current format."""
 
-        def index_and_notify(key: str, request: ApprovalRequest | None) -> None:
+        def index_and_notify(key: str) -> None:
+            request = self._current.table.get(key)
             request_id = key.rpartition("/")[2]
             if request is None:
                 self._keys_by_id.pop(request_id, None)
@@ -102,7 +135,7 @@ class ApprovalStore:
                 self._keys_by_id[request_id] = key
             listener(key, request)
 
-        return self._current.watch_changes(index_and_notify)
+        return self._current.table.replay_and_watch_changes(index_and_notify)
 
     def iter_legacy_requests(self) -> Iterator[ApprovalRequest]:
         """Yield the requests in the old format, without the approved names that are only in a team's record."""
@@ -112,24 +145,27 @@ class ApprovalStore:
                 yield request
 
     def put_pending(self, request: ApprovalRequest) -> None:
-        """Share a pending request without waiting for storage; `flush` stores it. Raises NotLeader, NoQuorum."""
+        """Share a pending request without waiting for storage. Raises NotLeader, NoQuorum."""
         if request.issuer == ALL_ISSUERS:
             self._publish_legacy_request(request)
             return
-        self._current.put_deferred(request)
+        self._current.put(_build_request_key(request), request)
         self._remove_legacy_request(request)  # the request with an issuer replaces it
 
-    async def refresh(self, request: ApprovalRequest) -> int | None:
-        """Share a request as it is in storage, and return its version. Requests in the old format have no version."""
+    async def store_decision(self, request: ApprovalRequest, decide: Callable[[], ApprovalRequest]) -> ApprovalRequest:
+        """Bring a request up to date with storage, then store and return the result of `decide`."""
         if request.issuer == ALL_ISSUERS:
-            return None
-        return await self._current.refresh(_build_request_key(request))
+            decided = decide()
+            await self._store_legacy_decision(decided)
+            return decided
+        return await self._current.edit(_build_request_key(request), lambda _request: decide()) or request
 
-    async def put(self, request: ApprovalRequest, *, expected: int | None) -> None:
-        """Store a request after a decision, over the version that `refresh` has returned."""
+    async def refresh(self, request: ApprovalRequest) -> None:
+        """Bring a request up to date with storage. The two differ after a write whose outcome was unknown."""
         if request.issuer != ALL_ISSUERS:
-            await self._current.put(request, expected=expected)
-            return
+            await self._current.reread(_build_request_key(request))
+
+    async def _store_legacy_decision(self, request: ApprovalRequest) -> None:
         await self._set_name_approved(request, approved=request.status is ApprovalStatus.APPROVED)
         if request.status is ApprovalStatus.WITHDRAWN:  # earlier releases would show the entry as pending
             self._remove_legacy_request(request)
@@ -141,24 +177,13 @@ class ApprovalStore:
         if request.issuer == ALL_ISSUERS:
             self._remove_legacy_request(request)
         else:
-            await self._current.remove(request)
+            await self._current.delete(_build_request_key(request))
 
-    async def purge_removed_requests(self) -> None:
-        """Remove what is left of removed requests in storage."""
-        await self._current.purge_tombstones()
-
-    @property
-    def has_unsaved_requests(self) -> bool:
-        """Whether `flush` has anything to do."""
-        return self._current.has_unsaved_records
-
-    async def flush(self) -> None:
-        """Store the pending requests that are only in the shared map."""
-        await self._current.flush()
-
-    async def load_requests(self) -> None:
-        """As a new leader, read the requests from storage."""
-        await self._current.load_from_storage(_is_unsaved_request)
+    async def remove_expired_legacy_requests(self, now: datetime) -> None:
+        """Remove the expired requests in the old format."""
+        async for request in CooperativeIterator(self.iter_legacy_requests()):
+            if _is_expired(request, now):
+                self._remove_legacy_request(request)
 
     def _read_legacy_request(self, owner: str, name: str) -> ApprovalRequest | None:
         entry = self._legacy.get(f"{owner}/{name}")
@@ -209,11 +234,3 @@ class ApprovalStore:
 
 def _build_request_key(request: ApprovalRequest) -> str:
     return f"{request.owner}/{request.id}"
-
-
-def _is_unsaved_request(shared: ApprovalRequest, stored: ApprovalRequest | None) -> bool:
-    """Return True if a shared request still has to be written to storage.
-
-    Only pending requests are shared before they are stored. Decisions reach storage first.
-    """
-    return shared.status is ApprovalStatus.PENDING and (stored is None or shared.requested_at > stored.changed_at)

@@ -6,9 +6,8 @@ that issuer need none, so renewals are never blocked.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import AbstractContextManager
-from datetime import timedelta
 from operator import attrgetter
 
 import trio
@@ -21,7 +20,7 @@ from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.certificates.names import collect_certificate_names
 from acme_manager.domain.cluster import formats
 from acme_manager.domain.text.name_lists import format_truncated_name_list
-from acme_manager.domain.times import from_unix_milliseconds, to_unix_milliseconds
+from acme_manager.domain.times import to_unix_milliseconds
 from acme_manager.errors import (
     REQUEST_APPROVAL_HINT,
     AccessDenied,
@@ -37,7 +36,6 @@ from acme_manager.services.access.teams import TeamStore
 from acme_manager.services.runtime.dependencies import NodeDeps
 from acme_manager.util.concurrency import CooperativeIterator, WakeupEvent
 
-RETENTION = timedelta(days=30)  # of everything but approvals, after the last change
 MAX_OPEN_REQUESTS_PER_OWNER = 200  # pending or denied
 _MAX_APPLICANTS = 100  # of one request
 _OLDEST_FIRST = attrgetter("sort_key")
@@ -53,7 +51,7 @@ class Approvals:
         self._deps = deps
         self._store = ApprovalStore(deps, teams)
         self._lock = trio.Lock()
-        self.changed = WakeupEvent()  # rings when there is a request to store, or a decision to act on
+        self.changed = WakeupEvent()  # rings when there is a decision to act on
         self._pending_index = PendingApprovalIndex(self._with_current_teams)
         deps.state.teams.add_listener(self._pending_index.on_team_changed)
 
@@ -173,7 +171,7 @@ class Approvals:
         return not identities.isdisjoint(request.applicants)
 
     async def set_purpose(self, owner: str, request_ids: Sequence[str], purpose: str) -> None:
-        """Add a purpose to pending requests that have none, and store them."""
+        """Add a purpose to pending requests that have none."""
         async with self._lock:
             for request in list(self._store.iter_requests(owner)):
                 if (
@@ -183,15 +181,14 @@ class Approvals:
                     and not request.purpose
                 ):
                     self._store.put_pending(replace(request, purpose=purpose))
-            await self._store.flush()
 
     async def approve(self, request_id: str, participant: ApprovalParticipant) -> ApprovalRequest:
         """Approve a pending or denied request for the participant's team. An administrator approves for all teams.
 
         Raises NotFound, Denied, and Conflict for the participant's own request or one in another state.
         """
-        async with self._lock:
-            version = await self._store.refresh(self.get_request(request_id, participant))
+
+        def decide() -> ApprovalRequest:
             request = self.get_request(request_id, participant)
             _check_status_allows_action(
                 request, "approved", {ApprovalStatus.PENDING, ApprovalStatus.DENIED, ApprovalStatus.APPROVED}
@@ -202,7 +199,10 @@ class Approvals:
                     f"you can't approve your own request for {request.name}: "
                     f"ask another member of {self._describe_teams(request.teams)}, or another administrator"
                 )
-            return await self._record_decision(request, version, teams, ApprovalStatus.APPROVED, participant)
+            return self._add_decision(request, teams, ApprovalStatus.APPROVED, participant)
+
+        async with self._lock:
+            return await self._store_decision(self.get_request(request_id, participant), decide)
 
     def get_deniable_request(self, request_id: str, participant: ApprovalParticipant) -> ApprovalRequest:
         """Return a request that the participant can deny now. Raises NotFound, Denied, Conflict."""
@@ -212,12 +212,15 @@ class Approvals:
         return request
 
     async def deny(self, request_id: str, participant: ApprovalParticipant, reason: str = "") -> ApprovalRequest:
-        """Deny a request, which blocks the same request for `RETENTION`. Raises NotFound, Denied, Conflict."""
-        async with self._lock:
-            version = await self._store.refresh(self.get_request(request_id, participant))
+        """Deny a request, which blocks the same request until it expires. Raises NotFound, Denied, Conflict."""
+
+        def decide() -> ApprovalRequest:
             request = self.get_deniable_request(request_id, participant)
             teams = participant.list_represented_teams(request)
-            return await self._record_decision(request, version, teams, ApprovalStatus.DENIED, participant, reason)
+            return self._add_decision(request, teams, ApprovalStatus.DENIED, participant, reason)
+
+        async with self._lock:
+            return await self._store_decision(self.get_request(request_id, participant), decide)
 
     def get_withdrawable_request(self, request_id: str, participant: ApprovalParticipant) -> ApprovalRequest:
         """Return a request or approval that the participant can withdraw now. Raises NotFound, Denied, Conflict."""
@@ -237,14 +240,17 @@ class Approvals:
 
         Certificates that were issued stay. Raises NotFound, Denied, Conflict.
         """
+
+        def withdraw_approval() -> ApprovalRequest:
+            approval = self.get_withdrawable_request(request_id, participant)
+            teams = participant.list_represented_teams(approval)
+            return self._add_decision(approval, teams, ApprovalStatus.WITHDRAWN, participant, reason)
+
         async with self._lock:
-            version = await self._store.refresh(self.get_request(request_id, participant))
+            await self._store.refresh(self.get_request(request_id, participant))
             request = self.get_withdrawable_request(request_id, participant)
             if request.status is ApprovalStatus.APPROVED:
-                teams = participant.list_represented_teams(request)
-                return await self._record_decision(
-                    request, version, teams, ApprovalStatus.WITHDRAWN, participant, reason
-                )
+                return await self._store_decision(request, withdraw_approval)
             await self._store.remove(request)
             self.changed.notify()
             return request.with_decision(
@@ -258,26 +264,10 @@ class Approvals:
                 await self._store.remove(request)
         self.changed.notify()
 
-    async def flush_pending_requests(self) -> None:
-        """As the leader, store the requests that `require_approval` has sent."""
-        if self._store.has_unsaved_requests:
-            async with self._lock:
-                await self._store.flush()
-
-    async def load_requests(self) -> None:
-        """As a new leader, read the requests from storage."""
+    async def remove_expired_legacy_requests(self) -> None:
+        """As the leader, remove the expired requests in the format of earlier releases."""
         async with self._lock:
-            await self._store.load_requests()
-
-    async def remove_expired_requests(self) -> None:
-        """As the leader, remove requests that have not changed for `RETENTION`. Approvals last until withdrawn."""
-        now = self._deps.clock.certainly_passed_time()
-        async with self._lock:
-            await self._store.purge_removed_requests()
-            async for request in CooperativeIterator(self._store.iter_requests()):
-                is_approval = request.status is ApprovalStatus.APPROVED and request.issuer != ALL_ISSUERS
-                if not is_approval and now - from_unix_milliseconds(request.changed_at) >= RETENTION:
-                    await self._store.remove(request)
+            await self._store.remove_expired_legacy_requests(self._deps.clock.certainly_passed_time())
 
     def _find_outstanding_teams(self, owner: str, issuer: str, name: str) -> Sequence[str]:
         teams = self._store.find_protecting_teams(owner, name)
@@ -352,23 +342,21 @@ class Approvals:
         request = request.with_teams(self._store.find_protecting_teams(owner, name))
         if request != stored:
             self._store.put_pending(request)
-            self.changed.notify()
         return request
 
-    async def _record_decision(
+    def _add_decision(
         self,
         request: ApprovalRequest,
-        version: int | None,
         teams: Sequence[str],
         status: ApprovalStatus,
         participant: ApprovalParticipant,
         reason: str = "",
     ) -> ApprovalRequest:
         now = to_unix_milliseconds(self._deps.clock.now())
-        decided = request.with_decision(
-            teams, status, by=self._get_display_name(participant.name), at=now, reason=reason
-        )
-        await self._store.put(decided, expected=version)
+        return request.with_decision(teams, status, by=self._get_display_name(participant.name), at=now, reason=reason)
+
+    async def _store_decision(self, request: ApprovalRequest, decide: Callable[[], ApprovalRequest]) -> ApprovalRequest:
+        decided = await self._store.store_decision(request, decide)
         self.changed.notify()
         return decided
 

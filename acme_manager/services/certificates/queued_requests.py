@@ -44,7 +44,8 @@ from acme_manager.errors import (
     RateLimited,
     Unavailable,
 )
-from acme_manager.services.access.approvals import RETENTION, Approvals
+from acme_manager.services.access.approval_store import RETENTION
+from acme_manager.services.access.approvals import Approvals
 from acme_manager.services.access.sessions import WebSessions
 from acme_manager.services.audit.context import acting_for
 from acme_manager.services.audit.log import AuditLog
@@ -182,8 +183,7 @@ class ApprovalRequestQueue:
             await self._entries.load_from_storage()
 
     async def run_once(self) -> None:
-        """As the leader, store new approval requests, and submit the queued requests that are fully approved."""
-        await self._approvals.flush_pending_requests()
+        """As the leader, submit the queued requests that are fully approved."""
         async with self._lock:
             async for queued in CooperativeIterator(self.list_all()):
                 await self._submit_or_expire(queued)

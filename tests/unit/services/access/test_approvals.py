@@ -238,7 +238,8 @@ async def test_open_requests_are_limited_and_expire_but_approvals_stay(monkeypat
         await ask(world, "b.pay.example")
         await ask(world, "c.pay.example", caller=attrs.evolve(ALICE, username="bob"))
         clock.at += timedelta(days=32)
-        await approvals.remove_expired_requests()
+        await approvals.remove_expired_legacy_requests()
+        await world.base.collections.clean_up()
         assert statuses(world) == {(NAME, "test"): ApprovalStatus.APPROVED}
 
 
@@ -298,7 +299,7 @@ async def test_only_the_old_format_is_written_while_older_nodes_run(monkeypatch)
         await approvals.approve(request_id, member_of("pay"))
         await ask(world)
         await approvals.approve(request_id, member_of("security"))
-        await approvals.flush_pending_requests()
+        await world.services.store_shared_changes()
         assert teams.get_team("alice").agreed == (NAME,)
         assert not world.cluster.items("approval/")
         await teams.save_team("alice", Team())
