@@ -170,7 +170,7 @@ INDEX_SNAPSHOT_CHANGES = RecordKind("picture/changes/{id}", OnRestore.OMIT)  # c
 INDEX_SNAPSHOT_HEAD = RecordKind("picture/head", OnRestore.OMIT)  # the list of layers
 INDEX_SNAPSHOT_PART = RecordKind("picture/parts/{layer}/{number}", OnRestore.OMIT)  # one part of a layer
 # A certificate request that waits for approval:
-QUEUED_REQUEST = RecordKind("queued-requests/{owner}/{digest}", OnRestore.REVIEW)
+QUEUED_REQUEST = RecordKind("queued-requests/{owner}/{digest}", OnRestore.KEEP)
 RECEIVER = RecordKind("receivers/{name}", OnRestore.KEEP)  # a notification receiver, with its URL
 REPLACED_API_KEYS = RecordKind("replaced-api-keys", OnRestore.REVIEW)  # hashes of rotated keys and their replacements
 # A restore whose credentials have not been reviewed yet:

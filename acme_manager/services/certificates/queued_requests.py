@@ -50,14 +50,14 @@ from acme_manager.services.access.sessions import WebSessions
 from acme_manager.services.audit.context import acting_for
 from acme_manager.services.audit.log import AuditLog
 from acme_manager.services.certificates.actions import CertificateService
+from acme_manager.services.collections.declaration import Declaration, Retention, ShareValues
+from acme_manager.services.collections.layouts import RecordPerKey
 from acme_manager.services.orders import changes
 from acme_manager.services.runtime.dependencies import NodeDeps
-from acme_manager.services.runtime.stored_entries import ReplicatedRecordStore
 from acme_manager.storage import keys
 from acme_manager.util.concurrency import CooperativeIterator
 from acme_manager.util.paging import SortKey
 
-PREFIX = "queued-request/"
 MAX_QUEUED_REQUESTS_PER_OWNER = 50
 
 
@@ -102,6 +102,17 @@ class QueuedRequest(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tru
         return self.queued_at, self.certificate_id.key
 
 
+QUEUED_REQUESTS = Declaration[QueuedRequest](
+    kind=keys.QUEUED_REQUEST,
+    title="Requests that wait for approval",
+    entry_type=QueuedRequest,
+    layout=RecordPerKey(),
+    sharing=ShareValues("queued-request/"),
+    retention=Retention(f"Until submitted, dismissed or obsolete, at most {RETENTION.days} days"),
+    label=lambda _key, queued: queued.certificate_id.key,
+)
+
+
 class ApprovalRequestQueue:
     """Holds certificate requests until they are approved.
 
@@ -121,16 +132,16 @@ class ApprovalRequestQueue:
         self._certificates = certificates
         self._sessions = sessions
         self._audit = audit
-        self._entries = ReplicatedRecordStore(deps, keys.QUEUED_REQUEST, PREFIX, QueuedRequest, _entry_key_for_request)
+        self._entries = deps.collections.open(QUEUED_REQUESTS)
         self._lock = trio.Lock()
 
     def list_all(self) -> Sequence[QueuedRequest]:
         """Return all queued requests, oldest first."""
-        return sorted(self._entries.iter_records(), key=attrgetter("sort_key"))
+        return sorted(self._entries.table.records(), key=attrgetter("sort_key"))
 
     def get(self, certificate_id: CertificateId) -> QueuedRequest | None:
         """Return the queued request for a certificate, if there is one."""
-        return self._entries.get(_entry_key_for_certificate(certificate_id))
+        return self._entries.table.get(_entry_key_for_certificate(certificate_id))
 
     async def add(
         self,
@@ -161,12 +172,12 @@ class ApprovalRequestQueue:
         async with self._lock:
             others = [
                 other
-                for other in self._entries.iter_records(queued.owner)
+                for other in self._entries.table.records_of_owner(queued.owner)
                 if _entry_key_for_request(other) != _entry_key_for_request(queued)
             ]
             if self._deps.ring.get_data_format() < formats.APPROVALS or len(others) >= MAX_QUEUED_REQUESTS_PER_OWNER:
                 return None
-            await self._entries.put(queued)
+            await self._store(queued)
         self._approvals.changed.notify()  # the approval may have arrived meanwhile
         return queued
 
@@ -175,18 +186,16 @@ class ApprovalRequestQueue:
         async with self._lock:
             queued = self.get(certificate_id)
             if queued is not None:
-                await self._entries.remove(queued)
-
-    async def load(self) -> None:
-        """As a new leader, read the queued requests from storage."""
-        async with self._lock:
-            await self._entries.load_from_storage()
+                await self._entries.delete(_entry_key_for_request(queued))
 
     async def run_once(self) -> None:
         """As the leader, submit the queued requests that are fully approved."""
         async with self._lock:
             async for queued in CooperativeIterator(self.list_all()):
                 await self._submit_or_expire(queued)
+
+    async def _store(self, queued: QueuedRequest) -> None:
+        await self._entries.edit(_entry_key_for_request(queued), lambda _earlier: queued)
 
     async def _submit_or_expire(self, queued: QueuedRequest) -> None:
         statuses = self._approvals.collect_statuses(queued.owner, queued.approval_ids)
@@ -200,7 +209,7 @@ class ApprovalRequestQueue:
             ApprovalStatus.DENIED,
         }
         if expired or obsolete or not can_be_approved:
-            await self._entries.remove(queued)
+            await self._entries.delete(_entry_key_for_request(queued))
         elif statuses == {ApprovalStatus.APPROVED} and not queued.error:
             await self._submit_approved(queued)
 
@@ -211,13 +220,13 @@ class ApprovalRequestQueue:
         except (Unavailable, RateLimited, OperationInProgress):
             return  # the next run tries again
         except ApprovalPending as pending:  # another team has begun to protect one of the names
-            await self._entries.put(replace(queued, approval_ids=(*queued.approval_ids, *pending.ids)))
+            await self._store(replace(queued, approval_ids=(*queued.approval_ids, *pending.ids)))
         except AcmeManagerError as error:
             self._audit_submission(queued, HTTPStatus.FORBIDDEN, str(error))
-            await self._entries.put(replace(queued, error=str(error)))
+            await self._store(replace(queued, error=str(error)))
         else:
             self._audit_submission(queued, HTTPStatus.ACCEPTED)
-            await self._entries.remove(queued)
+            await self._entries.delete(_entry_key_for_request(queued))
 
     async def _start_as_requester(self, queued: QueuedRequest) -> None:
         caller = self._reauthorize_requester(queued)

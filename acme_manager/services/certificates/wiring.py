@@ -96,7 +96,6 @@ def build_certificate_services(
     abandoned_attempts = AbandonedAttemptResolver(deps=deps, attempts=issuing.attempts, revocations=orders.revocations)
     leader_tasks.add_loops(abandoned_attempts.resolve_forever)
     queued_requests = ApprovalRequestQueue(deps, access.approvals, certificates, access.sessions, audit)
-    deps.tasks.loaders.append(queued_requests.load)
     leader_tasks.add_periodic_worker(
         _TASK_INTERVAL_SECONDS, "approvals", queued_requests.run_once, access.approvals.changed
     )
