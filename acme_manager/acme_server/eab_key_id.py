@@ -22,7 +22,7 @@ _PERSONAL_KEY_ID = re.compile(
 class EabKeyId(msgspec.Struct, frozen=True):
     """A parsed key ID. Without `sso_user`, the credentials belong to the holder of the token's secret.
 
-    `user_revision` counts the user's offboardings and readmissions, so that earlier credentials never work again.
+    `user_revision` changes with each offboarding and readmission, so that earlier credentials never work again.
     """
 
     token_id: str

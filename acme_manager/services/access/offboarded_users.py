@@ -7,7 +7,6 @@ from datetime import datetime
 from operator import attrgetter
 
 import msgspec
-import trio
 
 from acme_manager.domain.access.origin import Person
 from acme_manager.domain.access.session import compute_truncated_sha256
@@ -18,18 +17,21 @@ from acme_manager.domain.alerts.severity import Severity
 from acme_manager.domain.cluster import formats
 from acme_manager.domain.text.name_lists import format_truncated_name_list
 from acme_manager.errors import AccessDenied, Conflict, NotFound
+from acme_manager.services.collections.declaration import Declaration, Retention, ShareValues
+from acme_manager.services.collections.layouts import RecordPerKey
 from acme_manager.services.runtime.dependencies import NodeDeps
-from acme_manager.services.runtime.stored_entries import ReplicatedRecordStore
 from acme_manager.storage import keys
 from acme_manager.util.paging import SortKey
 
-_PREFIX = "offboarded-user/"
+_SECONDS_PER_REVISION = 10  # an EAB key ID has nine digits for the revision
 
 
 class OffboardingRecord(msgspec.Struct, frozen=True, kw_only=True):
-    """The last offboarding or readmission of a user. `revision` counts both.
+    """The last offboarding or readmission of a user.
 
     The record stays after a readmission, because sessions depend on the revision: those from before must not return.
+    `revision` grows with each change, and keeps up with the clock. A mere count, as in earlier releases,
+    would rank a change after a restore below the changes that the backup lacks.
     """
 
     name: str
@@ -44,37 +46,45 @@ class OffboardingRecord(msgspec.Struct, frozen=True, kw_only=True):
         return -self.changed_at.timestamp(), self.name
 
 
+def _choose_latest(*records: OffboardingRecord) -> OffboardingRecord:
+    return max(records, key=attrgetter("revision", "changed_at", "is_offboarded"))
+
+
+OFFBOARDINGS = Declaration[OffboardingRecord](
+    kind=keys.OFFBOARDED_USER,
+    title="Offboardings",
+    entry_type=OffboardingRecord,
+    layout=RecordPerKey(),
+    sharing=ShareValues("offboarded-user/"),
+    retention=Retention("Forever; a readmission is recorded as a later fact"),
+    label=lambda _key, record: record.name,
+    merge=_choose_latest,
+)
+
+
 class OffboardedUsers:
     """The offboarded users. Every node reads them; only the leader writes. Methods that wait raise storage errors."""
 
     def __init__(self, deps: NodeDeps) -> None:
         self._deps = deps
-        self._records = ReplicatedRecordStore(
-            deps, keys.OFFBOARDED_USER, _PREFIX, OffboardingRecord, lambda record: _compute_key(record.name)
-        )
+        self._records = deps.collections.open(OFFBOARDINGS)
         self._read_from_storage: dict[str, OffboardingRecord] = {}  # may be ahead of the shared map
-        self._lock = trio.Lock()
-
-    async def load(self) -> None:
-        """As a new leader, read the records from storage."""
-        async with self._lock:
-            await self._records.load_from_storage()
 
     async def read_from_storage(self, name: str) -> None:
         """Make this node's knowledge of a user as current as storage, because gossip can be late or lost."""
         key = _compute_key(name)
-        stored = await self._records.read_stored(key)
+        stored = await self._records.stored.read(key)
         if stored is not None and stored.revision > self.get_revision(name):
             self._read_from_storage[key] = stored
 
     def get_record(self, name: str) -> OffboardingRecord | None:
         """Return the newest known record of a user; None if the user was never offboarded."""
         key = _compute_key(name)
-        copies = filter(None, (self._records.get(key), self._read_from_storage.get(key)))
-        return max(copies, key=lambda record: record.revision, default=None)
+        copies = list(filter(None, (self._records.table.get(key), self._read_from_storage.get(key))))
+        return _choose_latest(*copies) if copies else None
 
     def get_revision(self, name: str) -> int:
-        """Return how often a user was offboarded or readmitted."""
+        """Return a number that changes when a user is offboarded or readmitted; 0 if that never happened."""
         record = self.get_record(name)
         return record.revision if record else 0
 
@@ -90,15 +100,15 @@ class OffboardedUsers:
 
     def list_offboarded(self) -> Sequence[OffboardingRecord]:
         """Return the offboarded users, the latest first. Raises StillStarting."""
-        self._deps.state.require_loaded()
-        records = [record for record in self._records.iter_records() if record.is_offboarded]
+        self._records.require_loaded()
+        records = [record for record in self._records.table.records() if record.is_offboarded]
         return sorted(records, key=attrgetter("sort_key"))
 
     def build_alerts(self) -> Iterator[Alert]:
         """Yield an alert if offboarded users have valid tokens, as after a crash during an offboarding or a restore."""
         names_by_actor = {
             Person(record.name).actor_name.casefold(): record.name
-            for record in self._records.iter_records()
+            for record in self._records.table.records()
             if record.is_offboarded
         }
         if not names_by_actor:
@@ -127,28 +137,30 @@ class OffboardedUsers:
 
     async def offboard(self, name: str, by: str) -> None:
         """Mark a user as offboarded, unless the user already is."""
-        await self._store_state(name, by, is_offboarded=True)
+
+        def offboard_once(_stored: OffboardingRecord | None) -> OffboardingRecord | None:
+            if self.is_offboarded(name):
+                return self.get_record(name)
+            return self._build_next_record(name, by, is_offboarded=True)
+
+        await self._records.edit(_compute_key(name), offboard_once)
 
     async def readmit(self, name: str, by: str) -> None:
         """Let an offboarded user log in again. Also raises NotFound."""
-        if not await self._store_state(name, by, is_offboarded=False):
-            raise NotFound(f"the user '{name}' is not offboarded: check the name with 'acme-manager user list'")
 
-    async def _store_state(self, name: str, by: str, *, is_offboarded: bool) -> bool:
-        """Store whether a user is offboarded, and return True if that is a change."""
-        async with self._lock:
-            version = await self._records.refresh(_compute_key(name))
-            if self.is_offboarded(name) == is_offboarded:
-                return False
-            record = OffboardingRecord(
-                name=name,
-                is_offboarded=is_offboarded,
-                revision=self.get_revision(name) + 1,
-                changed_at=self._deps.clock.now().replace(microsecond=0),
-                changed_by=by,
-            )
-            await self._records.put(record, expected=version)
-            return True
+        def readmit_offboarded(_stored: OffboardingRecord | None) -> OffboardingRecord:
+            if not self.is_offboarded(name):
+                raise NotFound(f"the user '{name}' is not offboarded: check the name with 'acme-manager user list'")
+            return self._build_next_record(name, by, is_offboarded=False)
+
+        await self._records.edit(_compute_key(name), readmit_offboarded)
+
+    def _build_next_record(self, name: str, by: str, *, is_offboarded: bool) -> OffboardingRecord:
+        now = self._deps.clock.now().replace(microsecond=0)
+        revision = max(self.get_revision(name) + 1, int(now.timestamp()) // _SECONDS_PER_REVISION)
+        return OffboardingRecord(
+            name=name, is_offboarded=is_offboarded, revision=revision, changed_at=now, changed_by=by
+        )
 
 
 def _compute_key(name: str) -> str:
