@@ -174,7 +174,7 @@ QUEUED_REQUEST = RecordKind("queued-requests/{owner}/{digest}", OnRestore.KEEP)
 RECEIVER = RecordKind("receivers/{name}", OnRestore.KEEP)  # a notification receiver, with its URL
 REPLACED_API_KEYS = RecordKind("replaced-api-keys", OnRestore.REVIEW)  # hashes of rotated keys and their replacements
 # A restore whose credentials have not been reviewed yet:
-RESTORE_REVIEW = RecordKind("restore-review/{id}", OnRestore.RECOVER)
+RESTORE_REVIEW = RecordKind("restore-review/{id}", OnRestore.KEEP)
 # In progress, for this serial number only:
 REVOCATION = RecordKind("revocations/{certificate}/{serial}", OnRestore.REVERT)
 SESSION_KEY = RecordKind("session-key", OnRestore.ERASE)  # seals logins to the web UI

@@ -34,16 +34,19 @@ from acme_manager.services.backup.inventory import (
     merge_entries,
     read_inventory,
 )
-from acme_manager.services.backup.restore_record import REVIEW_KEY, RestoreReview, end_sessions_and_install_commands
+from acme_manager.services.backup.restore_record import (
+    RESTORE_REVIEWS,
+    REVIEW_KEY,
+    RestoreReview,
+    end_sessions_and_install_commands,
+)
 from acme_manager.services.runtime.dependencies import NodeDeps
-from acme_manager.services.runtime.stored_entries import ReplicatedRecordStore
 from acme_manager.services.state.tables import SharedMapRecords, unavailable_as_outcome_unknown
 from acme_manager.storage import keys
 from acme_manager.util.concurrency import CooperativeIterator
 from acme_manager.util.paging import SortKey
 
 HOLD_PREFIX = "restore-hold/"  # followed by the owner and a name; the value has the keys of the revoked certificates
-_REVIEW_PREFIX = "restore-review/"
 # The review has to fit into an entry of the shared map.
 _MAX_LISTED_TOKENS = 1000
 _MAX_LISTED_SERIALS = 100
@@ -72,36 +75,30 @@ class RestoreReviews:
     def __init__(self, deps: NodeDeps, fetches: CertificateFetchLog) -> None:
         self._deps = deps
         self._fetches = fetches
-        self._reviews = ReplicatedRecordStore(
-            deps, keys.RESTORE_REVIEW, _REVIEW_PREFIX, RestoreReview, lambda _: REVIEW_KEY
-        )
+        self._reviews = deps.collections.open(RESTORE_REVIEWS)
         self._holds = SharedMapRecords(
             deps.ring, HOLD_PREFIX, lambda _, value: msgspec.json.decode(value, type=list[str])
         )
         self._lock = trio.Lock()
 
-    async def load(self) -> None:
-        """As a new leader, read the review from storage."""
-        async with self._lock:
-            await self._reviews.load_from_storage()
-
     def watch_reviews(self, listener: Callable[[], None]) -> AbstractContextManager[None]:
         """While the block runs, call `listener` whenever a review is opened or changed, and track the tokens' use."""
 
-        def on_review_changed(_key: str, review: RestoreReview | None) -> None:
+        def on_review_changed(_key: str) -> None:
+            review = self.get_open_review()
             if review is not None:
                 self._fetches.record_first_uses_after(review.restored_at)
                 listener()
 
-        return self._reviews.watch_changes(on_review_changed)
+        return self._reviews.table.replay_and_watch_changes(on_review_changed)
 
     def get_open_review(self) -> RestoreReview | None:
         """Return the review that waits for an administrator, if there is one."""
-        return self._reviews.get(REVIEW_KEY)
+        return self._reviews.table.get(REVIEW_KEY)
 
     def require_open_review(self) -> RestoreReview:
         """Return the open review. Raises NotFound, StillStarting."""
-        self._deps.state.require_loaded()
+        self._reviews.require_loaded()
         review = self.get_open_review()
         if review is None:
             raise NotFound("no restore is waiting for a review. No action is needed")
@@ -115,11 +112,11 @@ class RestoreReviews:
         restored = await read_inventory(self._deps.storage, self._deps.certificate_prefix, keys.OnRestore.REVIEW)
         async with self._lock:
             now = self._deps.clock.now()
-            earlier = self.get_open_review() or RestoreReview(restored_at=now, token_ids=())
+            earlier = await self._reviews.reread(REVIEW_KEY) or RestoreReview(restored_at=now, token_ids=())
             all_ids = tuple(sorted({*token_ids, *(earlier.token_ids or ())}))
             is_list_known = earlier.token_ids is not None and len(all_ids) <= _MAX_LISTED_TOKENS
             listed_teams = tuple(heapq.nsmallest(_MAX_LISTED_TEAMS, {*teams, *earlier.teams}))
-            await self._reviews.put(
+            await self._store(
                 replace(
                     earlier,
                     restored_at=now,
@@ -134,14 +131,17 @@ class RestoreReviews:
         if not certificates and not unknown_serials:
             return
         async with self._lock:
-            review = self.get_open_review() or RestoreReview(restored_at=self._deps.clock.now())
+            review = await self._reviews.reread(REVIEW_KEY) or RestoreReview(restored_at=self._deps.clock.now())
             listed_serials = heapq.nsmallest(_MAX_LISTED_SERIALS, {*review.unknown_serials, *unknown_serials})
-            await self._reviews.put(replace(review, unknown_serials=tuple(listed_serials)))
+            await self._store(replace(review, unknown_serials=tuple(listed_serials)))
             for certificate in certificates:
                 with unavailable_as_outcome_unknown():
                     for hold_key in _iter_hold_keys(certificate):
                         self._holds.put(hold_key, sorted({certificate.key, *(self._holds.get(hold_key) or ())}))
                 await trio.lowlevel.checkpoint()
+
+    async def _store(self, review: RestoreReview) -> None:
+        await self._reviews.edit(REVIEW_KEY, lambda _earlier: review)
 
     def reject_held_names(self, caller: Token | None, requested: Certificate, existing: Certificate | None) -> None:
         """Raise NameOnHold if an order may replace a certificate that was revoked after the backup."""
@@ -261,9 +261,9 @@ class RestoreReviews:
     async def complete_review(self) -> Sequence[Certificate]:
         """Complete the open review, and return the certificates that are no longer on hold. Also raises NotFound."""
         async with self._lock:
-            review = self.require_open_review()
+            self.require_open_review()
             released = self.list_held_certificates()
-            await self._reviews.remove(review)
+            await self._reviews.delete(REVIEW_KEY)
             with unavailable_as_outcome_unknown():
                 await self._holds.tidy(lambda _key, _certificates: True)
         return list(filter(None, map(self._deps.state.certificates.get, released)))

@@ -95,7 +95,6 @@ def build_access_services(
         _HOST_TOKEN_BINDING_INTERVAL_SECONDS, "tokens of hosts", host_token_binder.bind_legacy_tokens
     )
     tasks.map_cleanups += (sessions.revocations.prune_shared_map, approvals.remove_expired_legacy_requests)
-    tasks.loaders += (restore_reviews.load,)
     deps.persist_decisions(LEGACY_APPROVAL_PREFIX, HOLD_PREFIX)
     invitations = InvitationStore(storage=storage, clock=clock, prefix=deps.certificate_prefix)
     install_commands = InstallCommands(invitations=invitations, sessions=sessions)

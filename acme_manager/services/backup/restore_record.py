@@ -22,9 +22,11 @@ from acme_manager.services.backup.inventory import (
     read_certificate_inventory,
     read_inventory,
 )
+from acme_manager.services.collections.declaration import Declaration, Retention, ShareValues
+from acme_manager.services.collections.layouts import RecordPerKey
+from acme_manager.services.collections.stored import StoredCollection
 from acme_manager.services.issuers.dns_status import drop_successful_results
 from acme_manager.services.runtime.persisted_entry_store import LEAKED_KEY_PREFIX, PersistedEntryStore
-from acme_manager.services.runtime.stored_entries import make_json_record_store
 from acme_manager.services.state.revoking_issuers import REVOKED_CLIENT_PREFIX, REVOKED_PREFIX
 from acme_manager.storage import keys
 from acme_manager.storage.records import list_record_paths
@@ -55,6 +57,16 @@ class RestoreReview(msgspec.Struct, frozen=True, kw_only=True):
     compared_cluster: str = ""
 
 
+RESTORE_REVIEWS = Declaration[RestoreReview](
+    kind=keys.RESTORE_REVIEW,
+    title="Reviews of restores",
+    entry_type=RestoreReview,
+    layout=RecordPerKey(),
+    sharing=ShareValues("restore-review/"),
+    retention=Retention("Until the review is complete"),
+)
+
+
 class OverwrittenState(msgspec.Struct, frozen=True, kw_only=True):
     """What storage held before a restore. `inventory` is None unless that was a later state of the backup's cluster."""
 
@@ -74,7 +86,7 @@ async def read_overwritten_state(
     unreviewed_entries: tuple[RestoredEntries, ...] = ()
     inventory = await _read_reviewed_entries(storage, prefix, with_certificates=True)
     if not is_same_cluster:  # a restore changes the cluster's ID, but its open review has the original ID
-        review, _ = await make_json_record_store(storage, prefix, keys.RESTORE_REVIEW, RestoreReview).get(REVIEW_KEY)
+        review = (await StoredCollection(RESTORE_REVIEWS, storage, prefix).read_all()).entries.get(REVIEW_KEY)
         if review is None or not backup_cluster or review.compared_cluster != backup_cluster:
             return OverwrittenState(unrelated_inventory=inventory, lasting_entries=lasting_entries)
         unreviewed_entries = review.entries
@@ -121,8 +133,11 @@ async def record_restore(
         revocations_last = sorted(merged.items(), key=lambda entry: entry[0].startswith(_REVOCATION_PREFIXES))
         await persisted.write(dict(revocations_last))
     restored = await _read_reviewed_entries(storage, prefix, with_certificates=overwritten.inventory is not None)
-    reviews = make_json_record_store(storage, prefix, keys.RESTORE_REVIEW, RestoreReview)
-    earlier, _ = await reviews.get(REVIEW_KEY)  # a review that was open at the time of the backup
+    reviews = StoredCollection(RESTORE_REVIEWS, storage, prefix)
+    restored_reviews = await reviews.read_all()
+    for path in restored_reviews.unreadable_paths:  # damage must not prevent the new review
+        await storage.purge(path)
+    earlier = restored_reviews.entries.get(REVIEW_KEY)  # a review that was open at the time of the backup
     review = earlier or RestoreReview(restored_at=now)
     changes = compare_inventories(overwritten.inventory, restored)
     if overwritten.unrelated_inventory:
@@ -139,7 +154,7 @@ async def record_restore(
         compared_cluster=overwritten.compared_cluster,
         may_lack_leaked_keys=review.may_lack_leaked_keys or overwritten.inventory is None,
     )
-    await reviews.put(review, REVIEW_KEY)
+    await reviews.edit(REVIEW_KEY, lambda _earlier: review)
     segments = AuditSegmentStore(storage, prefix)
     last_entry_at = await segments.read_last_entry_time(await segments.read_head())
     gap = build_gap_entry(last_entry_at, to_unix_milliseconds(now), "storage was restored")

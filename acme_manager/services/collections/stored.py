@@ -101,6 +101,19 @@ class StoredCollection(Generic[T]):
         await self.visit(dict.fromkeys(await self.list_names(folder), ()), collect, all_shards=True)
         return contents
 
+    async def edit(self, key: str, change: Callable[[T | None], T]) -> None:
+        """Change an entry without a leader, as a command does. No node may have a copy. Raises Conflict."""
+
+        async def edit_record(record: Record, _keys: Sequence[str]) -> None:
+            previous = record.entries.get(key)
+            entry = self._declaration.decode(key, previous)
+            if previous is not None and entry is None:
+                raise record.build_unreadable_error()
+            encoded = self._declaration.encode(key, change(entry), previous)
+            await self.write(record, self.pack(record, {**record.entries, key: encoded}))
+
+        await self.visit(group_by_record(self._layout, [key]), edit_record)
+
     async def merge_entries(self, entries: Entries) -> None:
         """Add entries to storage that no leader has loaded yet, as after a restore. Raises Conflict."""
 

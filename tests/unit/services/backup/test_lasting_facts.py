@@ -4,10 +4,10 @@ from unittest.mock import AsyncMock
 
 import pytest
 
-from acme_manager.services.backup.restore_record import REVIEW_KEY, RestoreReview
+from acme_manager.services.backup.restore_record import RESTORE_REVIEWS, REVIEW_KEY
 from acme_manager.services.certificate_store.versions import RevokedSerials
+from acme_manager.services.collections.stored import StoredCollection
 from acme_manager.services.runtime.persisted_entry_store import PersistedEntryStore
-from acme_manager.services.runtime.stored_entries import make_json_record_store
 from acme_manager.storage import keys
 from tests.unit.cli.backup_commands import create_storage
 from tests.unit.services.backup.helpers import create_backup_bytes, restore
@@ -66,9 +66,7 @@ async def test_review_names_lost_entries_although_an_earlier_restore_has_changed
     offboarding = {"record": '{"name": "ben", "is_offboarded": true}'}
     storage.seed(keys.OFFBOARDED_USER.build_path("certificates", "ben"), offboarding)
     await restore(backup, storage, replacing=True)
-    review, _ = await make_json_record_store(storage, "certificates", keys.RESTORE_REVIEW, RestoreReview).get(
-        REVIEW_KEY
-    )
+    review = await StoredCollection(RESTORE_REVIEWS, storage, "certificates").read(REVIEW_KEY)
     assert [(group.kind, group.change, *group.names) for group in review.entries] == [("Offboardings", "lost", "ben")]
     assert review.may_lack_leaked_keys
 

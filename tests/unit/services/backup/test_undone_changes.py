@@ -11,6 +11,7 @@ from acme_manager.services.backup.inventory import (
     combine_consecutive_restores,
     read_inventory,
 )
+from acme_manager.services.backup.restore_record import RESTORE_REVIEWS, REVIEW_KEY
 from acme_manager.services.notifications.stored_receiver import StoredReceiver
 from acme_manager.services.runtime.persisted_entry_store import PersistedEntryStore
 from acme_manager.storage import keys
@@ -70,7 +71,7 @@ async def test_review_names_the_entries_of_a_restored_backup(replacing):
 
     async with open_buyer(storage=target) as buyer:
         await buyer.api.services.resync()
-        await buyer.api.services.access.restore_reviews.load()
+        await buyer.api.world.base.collections.open(RESTORE_REVIEWS).reread(REVIEW_KEY)
         review = await buyer.admin.send("GET", "restore-review")
         page = await (await administrator(buyer.api)).get("restore-review")
     assert "zone" in page.id("restored-entries").text
@@ -99,7 +100,7 @@ async def test_review_names_imports_that_a_restore_has_undone():
     await restore(backup, storage, replacing=True)
     async with open_buyer(storage=storage) as buyer:
         await buyer.api.services.resync()
-        await buyer.api.services.access.restore_reviews.load()
+        await buyer.api.world.base.collections.open(RESTORE_REVIEWS).reread(REVIEW_KEY)
         (group,) = (await buyer.admin.send("GET", "restore-review"))["entries"]
     assert (group["kind"], group["change"], group["names"]) == ("Certificates", "reverted", ["alice/shop"])
 
@@ -118,7 +119,7 @@ async def test_second_restore_lists_what_either_restore_has_changed(had_newer_da
     await restore(newer_backup, target, replacing=True)
     async with open_buyer(storage=target) as buyer:
         await buyer.api.services.resync()
-        await buyer.api.services.access.restore_reviews.load()
+        await buyer.api.world.base.collections.open(RESTORE_REVIEWS).reread(REVIEW_KEY)
         groups = (await buyer.admin.send("GET", "restore-review"))["entries"]
     issuers = {group["change"]: group["names"] for group in groups if group["kind"] == "Stored issuers"}
     if had_newer_data:
