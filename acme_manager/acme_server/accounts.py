@@ -7,10 +7,10 @@ from __future__ import annotations
 
 import re
 from collections import Counter, defaultdict
-from collections.abc import Callable, Collection, Mapping, Sequence
-from contextlib import AbstractContextManager, suppress
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import AbstractContextManager
 from datetime import timedelta
-from typing import Any
+from typing import Any, cast
 
 import msgspec
 import structlog
@@ -21,17 +21,18 @@ from acme_manager.acme_server.problems import REGISTER_AGAIN_HINT, AcmeProblem
 from acme_manager.acme_server.records import AcmeAccount, AcmeAccountStatus
 from acme_manager.domain.access.throttle import get_client_network_key
 from acme_manager.domain.times import to_unix_milliseconds
-from acme_manager.errors import NotFound, RateLimited, StaleVersion, StorageUnavailable, Unavailable
+from acme_manager.errors import Conflict, NotFound, RateLimited, StorageUnavailable
 from acme_manager.ports.acme_clients import AcmeAccountSummary
 from acme_manager.ports.clock import Clock
 from acme_manager.ports.cluster import SharedMap
+from acme_manager.services.collections.declaration import Codec, Declaration, Retention, ShareValues
+from acme_manager.services.collections.layouts import RecordPerKey
 from acme_manager.services.runtime.dependencies import NodeDeps
 from acme_manager.services.state.tables import LazyCertificateIndex, SharedMapRecords
 from acme_manager.storage import keys
-from acme_manager.util.concurrency import CooperativeIterator, PeriodicYielder, map_concurrently
+from acme_manager.util.concurrency import CooperativeIterator
 
 PENDING_ACCOUNT_PREFIX = "acme-pending/"  # followed by the account's ID
-_ACCOUNT_PREFIX = "acme-account/"
 _MAX_PENDING_ACCOUNTS = 100  # a limit is needed because anybody can register
 _PENDING_RETENTION = timedelta(days=7)
 _DENIED_RETENTION = timedelta(days=30)
@@ -158,13 +159,37 @@ _ACCOUNT_ID_PATTERN = re.compile("[A-Za-z0-9_-]{43}")
 _ENDED_ACCOUNT_RETENTION = timedelta(days=365)  # until then, the client gets the reason why its account ended
 _MAX_UNUSED_ACCOUNTS_PER_TOKEN = 10_000  # accounts without a certificate
 _MIN_UNUSED_ACCOUNT_AGE = timedelta(days=1)  # before an account without a certificate can be evicted
-_MAX_CLEANUP_CONCURRENCY = 4
 
 
 class _AccountKeyAlias(msgspec.Struct, frozen=True):
     """The record at the thumbprint of a rotated key. It points to the account that has, or will have, that key."""
 
     account: str
+
+
+_AccountRecord = AcmeAccount | _AccountKeyAlias
+
+
+def _decode_record(_key_thumbprint: str, encoded: bytes) -> _AccountRecord:
+    fields = msgspec.json.decode(encoded, type=dict[str, Any])
+    if "account" in fields:
+        return msgspec.convert(fields, _AccountKeyAlias)
+    return msgspec.convert(fields, AcmeAccount)
+
+
+ACME_ACCOUNTS = Declaration[_AccountRecord](
+    kind=keys.ACME_ACCOUNT,
+    title="ACME accounts",
+    entry_type=Codec(_decode_record),
+    layout=RecordPerKey(None),
+    sharing=ShareValues("acme-account/"),
+    retention=Retention(
+        f"{_ENDED_ACCOUNT_RETENTION.days} days after the account or its token has ended; a token keeps at most "
+        f"{_MAX_UNUSED_ACCOUNTS_PER_TOKEN:,} accounts without a certificate"
+    ),
+    tombstone={"account": "deleted"},  # to earlier releases, the alias of a missing account, which they purge
+    is_optional=True,
+)
 
 
 class AcmeClientAccountStore:
@@ -174,13 +199,9 @@ class AcmeClientAccountStore:
     """
 
     def __init__(self, deps: NodeDeps) -> None:
-        self._storage = deps.storage
         self._state = deps.state
         self._clock = deps.clock
-        self._prefix = deps.certificate_prefix
-        self._ring = deps.ring
-        self._access_changes = deps.access_changes
-        self._shared_accounts = SharedMapRecords(deps.ring, _ACCOUNT_PREFIX, AcmeAccount)  # by ID
+        self._records = deps.collections.open(ACME_ACCOUNTS)
         self.pending = PendingAccounts(deps.ring, deps.clock)
         self._token_by_account: dict[str, str] = {}
         # Each value maps account IDs to creation times.
@@ -188,14 +209,17 @@ class AcmeClientAccountStore:
         self._certificates_by_account = LazyCertificateIndex(
             deps.state.certificates, lambda certificate: (certificate.acme_account,) if certificate.acme_account else ()
         )
-        deps.access_changes.record_loaders[_ACCOUNT_PREFIX] = self._load_account
-        deps.tasks.loaders.append(self._store_accounts_after_rollback)
 
     def subscribed(self) -> AbstractContextManager[None]:
         """Keep the indexes of accounts and tokens up to date while the block runs."""
-        return self._shared_accounts.watch_changes(self._update_token_index)
+        return self._records.table.replay_and_watch_changes(self._update_token_index)
 
-    def _update_token_index(self, account_id: str, account: AcmeAccount | None) -> None:
+    def _get_account(self, account_id: str) -> AcmeAccount | None:
+        record = self._records.table.get(account_id)
+        return record if isinstance(record, AcmeAccount) else None
+
+    def _update_token_index(self, account_id: str) -> None:
+        account = self._get_account(account_id)
         previous_token_id = self._token_by_account.pop(account_id, None)
         if previous_token_id is not None:
             del self._accounts_by_token[previous_token_id][account_id]
@@ -209,12 +233,12 @@ class AcmeClientAccountStore:
 
     def get_creation_time(self, account_id: str) -> int:
         """Return an account's `created_at`; 0 if the account is unknown."""
-        account = self._shared_accounts.get(account_id)
+        account = self._get_account(account_id)
         return 0 if account is None else account.created_at
 
     def list_active_accounts(self, token_id: str) -> list[AcmeAccount]:
         """Return a token's accounts that are neither deactivated nor ended, the latest first."""
-        accounts = filter(None, map(self._shared_accounts.get, self.get_accounts_of_token(token_id)))
+        accounts = filter(None, map(self._get_account, self.get_accounts_of_token(token_id)))
         return sorted(filter(self._is_active, accounts), key=lambda account: -account.created_at)
 
     async def summarize_accounts(self) -> list[AcmeAccountSummary]:
@@ -231,7 +255,9 @@ class AcmeClientAccountStore:
                 is_active=self._is_active(account),
                 certificates=[certificate.key for certificate in index.find_prepared(account.id)],
             )
-            async for _, account in CooperativeIterator(self._shared_accounts.items())
+            async for account in CooperativeIterator(
+                filter(None, map(self._get_account, tuple(self._records.table.keys())))
+            )
         ]
 
     def _is_active(self, account: AcmeAccount) -> bool:
@@ -251,18 +277,11 @@ class AcmeClientAccountStore:
         """
         if not _ACCOUNT_ID_PATTERN.fullmatch(account_id):
             return None
-        cached = self._shared_accounts.get(account_id) or self.pending.get(account_id)
-        # An unreadable entry in the shared map counts as no account.
-        if not from_storage and (cached is not None or self._shared_accounts.get_raw(account_id) is not None):
+        cached = self._get_account(account_id) or self.pending.get(account_id)
+        if cached is not None and not from_storage:
             return cached
-        # The shared map lacks an account if all nodes have been stopped since the account was last used.
-        record, _ = await self._read_record_and_version(account_id)
-        if not isinstance(record, AcmeAccount):
-            return cached
-        if self._shared_accounts.get(account_id) is None:  # no concurrent change has shared the account meanwhile
-            with suppress(Unavailable):  # only the leader can share, and it handles the client's next order
-                self.publish_account(record)
-        return record
+        record = await self._read_record(account_id)  # a leader of an earlier release doesn't share all accounts
+        return record if isinstance(record, AcmeAccount) else cached
 
     async def find_by_key(self, key: str) -> AcmeAccount | None:
         """Return the account whose current key is `key`, or None. Raises StorageUnavailable, StorageDenied."""
@@ -270,20 +289,24 @@ class AcmeClientAccountStore:
         pending_account = self.pending.get(key_thumbprint)
         if pending_account is not None:
             return pending_account
-        record, _ = await self._read_record_and_version(key_thumbprint)
+        record = await self._read_record(key_thumbprint)
         if isinstance(record, _AccountKeyAlias):
-            record, _ = await self._read_record_and_version(record.account)
+            record = await self._read_record(record.account)
         return record if isinstance(record, AcmeAccount) and record.key == key else None
 
     async def create_account(self, account: AcmeAccount) -> None:
         """Store a new account. Runs on the leader. Raises AcmeProblem, RateLimited, StaleVersion."""
-        existing, version = await self._read_record_and_version(account.id)
-        if existing not in (None, account):  # an earlier attempt may have stored this account before it timed out
-            raise AcmeProblem(
-                "malformed", f"this account key was already used by an earlier account: {REGISTER_AGAIN_HINT}"
-            )
-        await self._evict_unused_account_if_full(account.token)
-        await self._store_and_publish(account, version)
+
+        def create(existing: _AccountRecord | None) -> AcmeAccount:
+            if existing not in (None, account):  # an earlier attempt may have stored this account before it timed out
+                raise AcmeProblem(
+                    "malformed", f"this account key was already used by an earlier account: {REGISTER_AGAIN_HINT}"
+                )
+            return account
+
+        if self._records.table.get(account.id) is None:
+            await self._evict_unused_account_if_full(account.token)
+        await self._records.edit(account.id, create)
 
     async def _evict_unused_account_if_full(self, token_id: str) -> None:
         """Delete a token's oldest unused account if there are too many: some clients register at each start."""
@@ -305,133 +328,75 @@ class AcmeClientAccountStore:
                 "credentials of another API token (the limit is per token)",
                 3600.0,
             )
-        await self._delete_account(oldest_id, token_id)
+        await self._records.delete(oldest_id)
+        _log_removal(oldest_id, token_id)
 
     async def clean_up_accounts(self) -> None:
-        """Copy all accounts to the shared map, and delete accounts that ended long ago. Runs on the leader.
+        """Note which accounts have ended, and delete accounts that ended long ago. Runs on the leader.
 
-        Raises StorageUnavailable, StorageDenied, StaleVersion, NotLeader, NoQuorum.
+        Raises Unavailable and Conflict.
         """
         self.pending.remove_expired()
-        self._state.require_loaded()
-        storage_keys = await self._storage.list(keys.ACME_ACCOUNT.build_path(self._prefix))
-        stored_ids = {key.rpartition("/")[2] for key in storage_keys}
-        for account_id, account in tuple(self._shared_accounts.items()):
-            if account_id not in stored_ids:  # storage was rolled back
-                with suppress(StaleVersion):  # the account has just been created
-                    await self._store_and_publish(account, 0)
-        checkpoints = PeriodicYielder()
+        self._records.require_loaded()
+        table = self._records.table
+        outdated = {
+            key: table.get(key)
+            async for key in CooperativeIterator(tuple(table.keys()))
+            if self._apply_retention(table.get(key)) != table.get(key)
+        }
+        results = await self._records.edit_many(outdated, lambda _key, record: self._apply_retention(record))
+        for key, record in outdated.items():
+            if isinstance(record, AcmeAccount) and results[key] is None:
+                _log_removal(record.id, record.token)
 
-        async def clean_up_with_checkpoint(stored_id: str) -> None:
-            await checkpoints.yield_if_due()
-            await self._clean_up_account(stored_id, stored_ids)
-
-        await map_concurrently(clean_up_with_checkpoint, stored_ids, max_concurrency=_MAX_CLEANUP_CONCURRENCY)
-
-    async def _clean_up_account(self, account_id: str, stored_ids: Collection[str]) -> None:
-        shared_account = self._shared_accounts.get(account_id)
-        account = (
-            shared_account
-            if self._shared_accounts.get_raw(account_id) is not None
-            else (await self._read_record_and_version(account_id))[0]
-        )
-        if isinstance(account, _AccountKeyAlias) and account.account not in stored_ids:
-            await self._storage.purge(keys.ACME_ACCOUNT.build_path(self._prefix, account_id))
-        if not isinstance(account, AcmeAccount):
-            return
-        now = self._clock.now()
-        # An account without a certificate stays active too: its client may order again.
-        ended_at = 0
-        if not self._is_active(account):
-            ended_at = account.ended_at or to_unix_milliseconds(now)
-        if ended_at != account.ended_at:
-            await self.update_account(account, ended_at=ended_at)
-        elif ended_at and ended_at < to_unix_milliseconds(
-            self._clock.certainly_passed_time() - _ENDED_ACCOUNT_RETENTION
-        ):
-            await self._delete_account(account_id, account.token)
-        elif shared_account is None:
-            self.publish_account(account)
-
-    async def _delete_account(self, account_id: str, token_id: str) -> None:
-        _log.info("unused or deactivated ACME account removed. No action is needed", id=account_id, token=token_id)
-        # Remove the shared copy first: `clean_up_accounts` restores shared accounts that storage lacks.
-        self._shared_accounts.remove(account_id)
-        await self._storage.purge(keys.ACME_ACCOUNT.build_path(self._prefix, account_id))
+    def _apply_retention(self, record: _AccountRecord | None) -> _AccountRecord | None:
+        """Return a record with the current `ended_at`, or None if the record is to be deleted."""
+        if record is None:
+            return None
+        if isinstance(record, _AccountKeyAlias):
+            knows_all_accounts = self._records.is_complete and not self._records.synchronizer.needs_comparison
+            return None if knows_all_accounts and self._get_account(record.account) is None else record
+        if self._is_active(record):  # also without a certificate: its client may order again
+            return replace(record, ended_at=0)
+        if not record.ended_at:
+            return replace(record, ended_at=to_unix_milliseconds(self._clock.now()))
+        cutoff = to_unix_milliseconds(self._clock.certainly_passed_time() - _ENDED_ACCOUNT_RETENTION)
+        return None if record.ended_at < cutoff else record
 
     async def update_account(self, account: AcmeAccount, **changes: Any) -> AcmeAccount:
-        """Change fields of an account, and return the result. Runs on the leader. Raises StaleVersion.
+        """Change fields of an account, and return the result. Runs on the leader. Raises Unavailable, Conflict."""
 
-        Wherever this is interrupted, the record in storage is authoritative.
-        """
-        record, version = await self._read_record_and_version(account.id)
-        self._shared_accounts.remove(account.id)
-        changed = replace(record if isinstance(record, AcmeAccount) else account, **changes)
-        await self._store_and_publish(changed, version)
-        return changed
+        def update(record: _AccountRecord | None) -> AcmeAccount:
+            return replace(record if isinstance(record, AcmeAccount) else account, **changes)
+
+        return cast("AcmeAccount", await self._records.edit(account.id, update))
 
     async def rotate_account_key(self, account: AcmeAccount, new_key: str) -> AcmeAccount:
         """Give an account a new key that no other account has. Runs on the leader. Raises AcmeProblem, StaleVersion.
 
         Wherever this is interrupted, exactly one of the two keys works.
         """
-        key_thumbprint = compute_jwk_thumbprint(new_key)
-        existing, version = await self._read_record_and_version(key_thumbprint)
-        if existing is not None and existing != _AccountKeyAlias(account.id):
-            raise AcmeProblem(
-                "malformed", "the new key was already used by an account: create a new account key", status=409
-            )
-        if existing is None:
-            storage_key = keys.ACME_ACCOUNT.build_path(self._prefix, key_thumbprint)
-            await self._storage.put(storage_key, msgspec.to_builtins(_AccountKeyAlias(account.id)), expected=version)
+        alias = _AccountKeyAlias(account.id)
+
+        def reserve_key(existing: _AccountRecord | None) -> _AccountKeyAlias:
+            if existing not in (None, alias):
+                raise AcmeProblem(
+                    "malformed", "the new key was already used by an account: create a new account key", status=409
+                )
+            return alias
+
+        await self._records.edit(compute_jwk_thumbprint(new_key), reserve_key)
         return await self.update_account(account, key=new_key)
 
-    def publish_account(self, account: AcmeAccount) -> None:
-        """Write an account to the shared map. Runs on the leader. Raises NotLeader, NoQuorum."""
-        self._shared_accounts.put(account.id, account)
-
-    async def _store_and_publish(self, account: AcmeAccount, expected_version: int) -> None:
-        storage_key = keys.ACME_ACCOUNT.build_path(self._prefix, account.id)
-        async with self._access_changes.record_change(_ACCOUNT_PREFIX + account.id, storage_key):
-            await self._storage.put(storage_key, msgspec.to_builtins(account), expected=expected_version)
-            self.publish_account(account)
-
-    async def _store_accounts_after_rollback(self) -> None:
-        """Store the shared accounts again if storage went back in time, or a restart would undo their deactivation."""
-        if not await self._ring.storage.is_rolled_back():
-            return
-
-        async def store_if_different(account_id: str) -> None:
-            secret = await self._storage.get(keys.ACME_ACCOUNT.build_path(self._prefix, account_id))
-            account = self._shared_accounts.get(account_id)
-            if account is not None and secret.value != msgspec.json.decode(msgspec.json.encode(account)):
-                with suppress(StaleVersion):  # a request has just changed the account
-                    await self._store_and_publish(account, secret.version)
-
-        account_ids = [account_id for account_id, _ in self._shared_accounts.items()]
-        await map_concurrently(store_if_different, account_ids, max_concurrency=_MAX_CLEANUP_CONCURRENCY)
-
-    async def _load_account(self, account_id: str) -> None:
-        """As a new leader, publish an account as it is in storage."""
-        record = (await self._storage.get(keys.ACME_ACCOUNT.build_path(self._prefix, account_id))).value
+    async def _read_record(self, key_thumbprint: str) -> _AccountRecord | None:
         try:
-            account = msgspec.convert(dict(record or {}), AcmeAccount)
-        except ValueError:  # deleted, or damaged, which the account's next request reports
-            self._shared_accounts.remove(account_id)
-        else:
-            self.publish_account(account)
-
-    async def _read_record_and_version(self, key_thumbprint: str) -> tuple[AcmeAccount | _AccountKeyAlias | None, int]:
-        secret = await self._storage.get(keys.ACME_ACCOUNT.build_path(self._prefix, key_thumbprint))
-        if secret.value is None:
-            return None, secret.version
-        try:
-            record_type: type[AcmeAccount | _AccountKeyAlias] = (
-                _AccountKeyAlias if "account" in secret.value else AcmeAccount
-            )
-            return msgspec.convert(dict(secret.value), record_type), secret.version
-        except ValueError as error:
+            return await self._records.stored.read(key_thumbprint)
+        except Conflict as error:
             raise StorageUnavailable(
-                f"the storage record of the ACME account '{key_thumbprint}' is damaged ({error}): ask an "
+                f"the storage record of the ACME account '{key_thumbprint}' is damaged: ask an "
                 "administrator to restore it from a backup, or register a new account"
             ) from error
+
+
+def _log_removal(account_id: str, token_id: str) -> None:
+    _log.info("unused or deactivated ACME account removed. No action is needed", id=account_id, token=token_id)

@@ -11,7 +11,7 @@ import attrs
 import msgspec
 
 from acme_manager.domain.cluster import formats
-from acme_manager.services.collections.layouts import GrowingShards, Layout
+from acme_manager.services.collections.layouts import GrowingShards, Layout, RecordValue
 from acme_manager.services.collections.unknown_fields import is_same_json, restore_unknown_fields
 from acme_manager.services.state.tables import DECODE_ERRORS
 from acme_manager.storage.keys import OnRestore, RecordKind
@@ -86,6 +86,8 @@ class Declaration(Generic[T]):
     """A `put` that leaves this part of an entry unchanged, such as a heartbeat, is shared but not stored."""
     has_secrets: bool = False
     """Whether each write destroys the earlier versions of the record."""
+    tombstone: RecordValue = attrs.field(factory=dict)
+    """What replaces a deleted record, if earlier releases can't read an empty record."""
     is_optional: bool = False
     """Whether a leader works without the collection if storage denies access."""
 

@@ -210,7 +210,7 @@ class StoredCollection(Generic[T]):
     def _pack(self, name: str, entries: Entries, previous: RecordValue) -> dict[str, RecordValue]:
         path = self._build_path(name)
         if not entries:
-            return {path: {}}
+            return {path: self._declaration.tombstone}
         if isinstance(self._layout, GrowingShards) and self._layout.must_split(entries):
             values: dict[str, RecordValue] = {path: {"owner": RECORD_OWNER, "split": True}}
             for child, keys in distribute_to_children(name, entries).items():
@@ -236,6 +236,8 @@ class StoredCollection(Generic[T]):
         path = self._build_path(name)
         stored = await self._storage.get(path)
         value = stored.value or {}
+        if value == self._declaration.tombstone:
+            value = {}
         try:
             return Record(name, path, stored.version, value, self._layout.unpack(name, value) if value else {})
         except ValueError:

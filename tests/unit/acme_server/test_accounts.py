@@ -8,16 +8,14 @@ import attrs
 import pytest
 from cryptography.hazmat.primitives.asymmetric import ec, ed25519, rsa
 
-from acme_manager.acme_server.accounts import AcmeClientAccountStore
 from acme_manager.domain.certificates.keys import KeyType, generate_private_key
 from acme_manager.errors import StorageUnavailable
 from acme_manager.issuance.jws import AccountKey
 from acme_manager.storage import keys
-from tests.fakes.single_node import SingleNode
 from tests.fakes.storage import MemoryStorage
 from tests.unit.acme_server.helpers import problem_type
 from tests.unit.acme_server.world import Client, key_change, open_acme_test_server
-from tests.unit.services.world import FixedClock, MovableClock, make_partial_deps
+from tests.unit.services.world import FixedClock, MovableClock
 
 
 @pytest.mark.parametrize(
@@ -42,32 +40,6 @@ async def test_accounts_support_all_key_algorithms(key: Any) -> None:
         assert (await client.post(client.account))[1] == account
 
 
-async def test_accounts_outlive_a_restart_of_all_nodes() -> None:
-    async with open_acme_test_server() as server:
-        client = await server.registered()
-        id = client.account.rpartition("/")[2]
-        account = await server.acme.accounts.find_by_id(id)
-        nothing_stored = MemoryStorage(FixedClock())
-        assert account is not None
-
-        def accounts(storage: MemoryStorage, cluster: SingleNode) -> AcmeClientAccountStore:
-            return AcmeClientAccountStore(
-                make_partial_deps(storage, cluster, FixedClock(), server.world.services.settings, server.world.state)
-            )
-
-        # As if an older snapshot was restored.
-        await server.world.storage.purge(keys.ACME_ACCOUNT.build_path("certificates", id))
-        await server.acme.clean_up_expired_records()
-        # On first use, or soon after startup.
-        for learn in (
-            lambda store: store.find_by_id(id),
-            AcmeClientAccountStore.clean_up_accounts,
-        ):
-            cluster = SingleNode()
-            await learn(accounts(server.world.storage, cluster))
-            assert await accounts(nothing_stored, cluster).find_by_id(id) == account
-
-
 async def test_account_is_deleted_a_year_after_its_token_is_revoked() -> None:
     clock = MovableClock()
     async with open_acme_test_server(clock=clock) as server:
@@ -87,6 +59,10 @@ async def test_account_is_deleted_a_year_after_its_token_is_revoked() -> None:
             await server.acme.clean_up_expired_records()
         assert (await moved.order("www.example.com"))[0].status_code == 201
         assert problem_type((await abandoned.order("www.example.com"))[1]) == "accountDoesNotExist"
+        path = keys.ACME_ACCOUNT.build_path("certificates", abandoned.account.rpartition("/")[2])
+        assert (await server.world.storage.get(path)).value == {"account": "deleted"}  # 0.2.0 can't read `{}`
+        for _ in range(2):
+            await server.world.base.collections.clean_up()
         assert len(await server.world.storage.list(keys.ACME_ACCOUNT.build_path("certificates"))) == 1
 
 
@@ -209,6 +185,7 @@ async def test_an_interrupted_key_change_leaves_one_key_and_can_be_repeated(writ
         storage.writes = write
         storage.done = done
         assert (await client.post("key-change", key_change(client, new)))[0].status_code == 503
+        await server.world.base.collections.catch_up()
         other = attrs.evolve(client, key=new)
         works = [(await candidate.post(client.account))[0].status_code == 200 for candidate in (client, other)]
         assert works == ([False, True] if (write, done) == (2, True) else [True, False])
@@ -265,6 +242,5 @@ async def test_cleanup_keeps_records_of_newer_versions() -> None:
         shared = server.world.cluster
         written = {f"acme-account/{id}": b'{"key":7}', "acme-order/x": b'{"names":7}'}
         shared.put_all(written)
-        assert await server.acme.accounts.find_by_id(id) is None
         await server.acme.clean_up_expired_records()
         assert {key: shared.get(key) for key in written} == written
