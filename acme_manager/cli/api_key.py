@@ -200,7 +200,7 @@ async def _read_key_rotations(config: Config) -> ApiKeyReplacements:
     from acme_manager.storage.vault import open_vault
 
     async with open_vault(config.vault, CollectorRegistry()) as storage:
-        rotations, _ = await ApiKeyRotationStore(storage, config.vault.certificate_prefix).read_rotations()
+        rotations = await ApiKeyRotationStore(storage, config.vault.certificate_prefix).read_rotations()
     return rotations
 
 

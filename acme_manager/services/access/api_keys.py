@@ -12,9 +12,11 @@ from typing_extensions import override
 
 from acme_manager.config.api_key_rotation import ApiKeyReplacement, ApiKeyReplacements
 from acme_manager.config.model import Config
-from acme_manager.domain.cluster.formats import RECORD_OWNER
-from acme_manager.errors import Unavailable
+from acme_manager.errors import Conflict, Unavailable
 from acme_manager.ports.storage import Storage
+from acme_manager.services.collections.declaration import Declaration, Retention
+from acme_manager.services.collections.layouts import RecordPerKey
+from acme_manager.services.collections.stored import StoredCollection
 from acme_manager.services.settings import Reconfigurable, Settings
 from acme_manager.storage import keys
 
@@ -22,29 +24,40 @@ DEFAULT_API_KEY_PURPOSE = "common.api_key_hash"  # the purpose of a key that has
 _STORAGE_TIMEOUT_SECONDS = 5.0  # while a configuration waits to be applied
 
 
-@attrs.frozen(eq=False, repr=False)
-class ApiKeyRotationStore:
-    """The stored record of API key rotations, which the command `api-key` writes.
+class ApiKeyRotations(msgspec.Struct, frozen=True):
+    """The replacements of API keys, by the hash of the old key."""
 
-    `prefix` is the storage prefix of certificates.
+    keys: dict[str, ApiKeyReplacement] = {}
+
+
+API_KEY_ROTATIONS = Declaration[ApiKeyRotations](
+    kind=keys.REPLACED_API_KEYS,
+    title="Rotations of admin API keys",
+    entry_type=ApiKeyRotations,
+    layout=RecordPerKey(None),
+    sharing=None,
+    retention=Retention("Forever, because a configuration file may still have the old key"),
+    label=lambda _key, _rotations: "all",
+)
+
+
+class ApiKeyRotationStore:
+    """The stored API key rotations, which the command `api-key` writes without a leader.
+
+    Methods raise StorageUnavailable, StorageDenied, and Conflict if the record is damaged.
     """
 
-    storage: Storage
-    prefix: str
+    def __init__(self, storage: Storage, certificate_prefix: str) -> None:
+        self._stored = StoredCollection(API_KEY_ROTATIONS, storage, certificate_prefix)
 
-    async def read_rotations(self) -> tuple[ApiKeyReplacements, int]:
-        """Return the rotations and the version of their record.
-
-        Raises StorageUnavailable, StorageDenied, and ValueError if the record is damaged.
-        """
-        stored = await self.storage.get(keys.REPLACED_API_KEYS.build_path(self.prefix))
-        return msgspec.convert((stored.value or {}).get("keys", {}), dict[str, ApiKeyReplacement]), stored.version
+    async def read_rotations(self) -> ApiKeyReplacements:
+        """Return the rotations."""
+        rotations = await self._stored.read("")
+        return rotations.keys if rotations else {}
 
     async def update_rotations(self, transform: Callable[[ApiKeyReplacements], ApiKeyReplacements]) -> None:
-        """Apply a function to the stored rotations. Raises StaleVersion and the errors of `read_rotations`."""
-        rotations, version = await self.read_rotations()
-        record = {"owner": RECORD_OWNER, "keys": msgspec.to_builtins(transform(rotations))}
-        await self.storage.put(keys.REPLACED_API_KEYS.build_path(self.prefix), record, expected=version)
+        """Apply a function to the stored rotations. Also raises StaleVersion."""
+        await self._stored.edit("", lambda stored: ApiKeyRotations(dict(transform(stored.keys if stored else {}))))
 
 
 @attrs.frozen(eq=False, repr=False)
@@ -58,19 +71,19 @@ class ApiKeyRotationLoader(Reconfigurable):
     settings: Settings
 
     async def refresh_rotations(self) -> None:
-        """Copy the stored rotations into the settings. Raises ValueError if the record is damaged."""
+        """Copy the stored rotations into the settings. Raises Conflict if the record is damaged."""
         with suppress(Unavailable):
-            self.settings.replaced_keys, _ = await self.store.read_rotations()
+            self.settings.replaced_keys = await self.store.read_rotations()
 
     async def preload_rotations(self) -> None:
         """Read the rotations before a configuration file is applied.
 
         Otherwise the file alone would decide which keys are valid until the next refresh.
         """
-        # Each periodic refresh raises the ValueError again.
+        # Each periodic refresh raises the Conflict again.
         with (
             trio.move_on_after(_STORAGE_TIMEOUT_SECONDS),
-            suppress(ValueError),
+            suppress(Conflict),
         ):
             await self.refresh_rotations()
 

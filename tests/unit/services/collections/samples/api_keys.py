@@ -1,0 +1,9 @@
+from acme_manager.config.api_key_rotation import ApiKeyReplacement
+from acme_manager.services.access.api_key_audit import AUDITED_API_KEYS, AuditedApiKeys
+from acme_manager.services.access.api_keys import API_KEY_ROTATIONS, ApiKeyRotations
+from tests.unit.services.collections.harness import Sample
+
+SAMPLES = [
+    Sample(AUDITED_API_KEYS, lambda _key, number: AuditedApiKeys({str(number): "CI"}), [""]),
+    Sample(API_KEY_ROTATIONS, lambda _key, number: ApiKeyRotations({"old": ApiKeyReplacement("new", number)}), [""]),
+]
