@@ -200,8 +200,7 @@ async def _read_key_rotations(config: Config) -> ApiKeyReplacements:
     from acme_manager.storage.vault import open_vault
 
     async with open_vault(config.vault, CollectorRegistry()) as storage:
-        rotations = await ApiKeyRotationStore(storage, config.vault.certificate_prefix).read_rotations()
-    return rotations
+        return await ApiKeyRotationStore(storage, config.vault.certificate_prefix).read_rotations()
 
 
 def _replace_key_hash(config: Config, text: str, old_hash: str, new_hash: str) -> tuple[ConfigEdit, list[str]]:

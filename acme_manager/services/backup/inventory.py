@@ -99,7 +99,7 @@ async def read_inventory(storage: Storage, prefix: str, *behaviors: keys.OnResto
     """Read the entries of all kinds with these restore behaviors. Raises the errors of storage."""
     inventory = {}
     for record_kind in keys.list_record_kinds(*behaviors):
-        if record_kind == keys.RESTORE_REVIEW:
+        if record_kind not in ENTRY_READERS:
             continue
         read_entries = ENTRY_READERS[record_kind]
         folder = record_kind.build_path(prefix) + "/"

@@ -33,7 +33,7 @@ from acme_manager.storage.records import list_record_paths
 
 REVIEW_KEY = "latest"
 _REVOCATION_PREFIXES = (REVOKED_PREFIX, REVOKED_CLIENT_PREFIX)
-_REVIEWED_WITHOUT_NODES = (keys.OnRestore.KEEP, keys.OnRestore.REVIEW)
+_REVIEWED_WITHOUT_NODES = (keys.OnRestore.KEEP, keys.OnRestore.MERGE, keys.OnRestore.REVIEW)
 
 
 class RestoreReview(msgspec.Struct, frozen=True, kw_only=True):
