@@ -18,7 +18,6 @@ import trio
 import trustme
 
 from acme_manager.domain.endpoints.endpoint import MonitoredEndpoint
-from acme_manager.services.endpoints.store import StoredEndpoints
 from acme_manager.storage import keys
 from acme_manager.util.concurrency import run_in_background
 from tests.bench import machine
@@ -92,7 +91,7 @@ async def _store_endpoints(site: Site, count: int, ports: list[int]) -> None:
         )
         by_owner[owner][endpoint.key] = endpoint
     for owner, endpoints in by_owner.items():
-        record = msgspec.json.encode(StoredEndpoints(endpoints)).decode()
+        record = msgspec.json.encode({"endpoints": endpoints}).decode()
         await site.bao.write(keys.ENDPOINTS.build_path("certificates", owner), {"record": record})
 
 

@@ -11,7 +11,7 @@ from msgspec.structs import replace
 
 from acme_manager.domain.endpoints.address_policy import AddressPolicy
 from acme_manager.domain.endpoints.endpoint import MonitoredEndpoint
-from acme_manager.domain.endpoints.state import EndpointState, mark_if_overdue
+from acme_manager.domain.endpoints.state import OVERDUE_AFTER_SECONDS, EndpointState, mark_if_overdue
 from acme_manager.domain.endpoints.status import EndpointStatus
 from acme_manager.services.endpoints.budget import CheckBudget
 from acme_manager.services.endpoints.rechecks import RecheckScheduler
@@ -23,7 +23,7 @@ from acme_manager.tls_probe.endpoint import MAX_CONCURRENT_PROBES, EndpointProbe
 from acme_manager.util.concurrency import CooperativeIterator, WakeupEvent, map_concurrently
 
 _MAX_CHECKS_PER_RUN = 8 * MAX_CONCURRENT_PROBES
-# All endpoints are due at once after a restart. This pace leaves most of the CPU time to orders and pages.
+# All endpoints can be due at once after a restart. This pace leaves most of the CPU time to orders and pages.
 _CHECK_SPACING_SECONDS = 0.1
 
 
@@ -44,6 +44,7 @@ class EndpointChecker:
         self._budget = budget
         self._rechecks = rechecks
         self._prober = EndpointProber()
+        self._started_at = self._get_unix_seconds()
         self.wakeup = WakeupEvent()
 
     @property
@@ -55,13 +56,16 @@ class EndpointChecker:
         """Check a batch of the server's due endpoints, and mark overdue endpoints, including those of agents."""
         now = self._get_unix_seconds()
         await self._rechecks.schedule_rechecks(now)
+        # Storage lacks the times of checks with an unchanged result, and nothing is checked while the server is down.
+        may_be_overdue = abs(now - self._started_at) >= OVERDUE_AFTER_SECONDS
         due = []
         async for status in CooperativeIterator(self._registry.iter_all_statuses()):
-            if not status.state.due_at or not status.state.is_due(now):  # the store has yet to publish a first state
+            state = status.state if status.state.due_at else EndpointState(due_at=now)
+            if not state.is_due(now):
                 continue
-            marked = mark_if_overdue(status.state, status.endpoint.agent, now)
+            marked = mark_if_overdue(state, status.endpoint.agent, now) if may_be_overdue else state
             if marked is not status.state:
-                self._registry.states.entries.put(status.endpoint.key, marked)
+                self._registry.results.put(status.endpoint.key, marked)
             if not status.endpoint.agent:
                 due.append(status)
         batch = _select_batch(due)
@@ -76,7 +80,7 @@ class EndpointChecker:
             if endpoint.agent:
                 state = self._get_state(endpoint)
                 due_at = min(state.due_at, self._get_unix_seconds())
-                self._registry.states.entries.put(endpoint.key, replace(state, due_at=due_at))
+                self._registry.results.put(endpoint.key, replace(state, due_at=due_at))
             else:
                 await self._check(endpoint)
 

@@ -34,5 +34,5 @@ class RecheckScheduler:
             state = self._registry.states.get(key)
             if state is not None:
                 self._trust.expire_private_cas()
-                self._registry.states.entries.put(key, replace(state, due_at=min(state.due_at, now)))
+                self._registry.results.put(key, replace(state, due_at=min(state.due_at, now)))
         self._scheduled_keys = affected_keys

@@ -109,7 +109,7 @@ class EndpointCheckRecorder:
             int(self._deps.clock.now().timestamp()),
             resolution_error=report.error,
         )
-        self._registry.states.entries.put(endpoint.key, replace(state, omitted_addresses=report.omitted_addresses))
+        self._registry.results.put(endpoint.key, replace(state, omitted_addresses=report.omitted_addresses))
         self._checks.labels("failure" if state.failures else "success").inc()
         if results:
             await self._submit_to_discovery(endpoint, {pem: address_by_chain[pem] for pem in results})

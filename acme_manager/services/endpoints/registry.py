@@ -4,15 +4,24 @@ from __future__ import annotations
 
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import AbstractContextManager
 from datetime import datetime
+from operator import attrgetter
+
+from msgspec.structs import replace
 
 from acme_manager.domain.access.filter import CertificateAccessFilter
 from acme_manager.domain.alerts.alert import Alert
 from acme_manager.domain.certificates.certificate import Certificate
+from acme_manager.domain.cluster import formats
 from acme_manager.domain.endpoints.certificate_rules import has_current_serial
 from acme_manager.domain.endpoints.endpoint import MonitoredEndpoint
-from acme_manager.domain.endpoints.state import EndpointEvidence, EndpointProblemCode, EndpointState
+from acme_manager.domain.endpoints.state import (
+    FAILURES_BEFORE_ALERT,
+    EndpointEvidence,
+    EndpointProblemCode,
+    EndpointState,
+)
 from acme_manager.domain.endpoints.status import (
     EndpointStatus,
     build_endpoint_alert,
@@ -23,36 +32,54 @@ from acme_manager.domain.endpoints.status import (
 )
 from acme_manager.domain.health.health import HealthProblem, HealthReason, SubjectKind
 from acme_manager.errors import AccessDenied, NotFound
+from acme_manager.services.collections.declaration import Declaration, Retention, ShareValues, Writes
+from acme_manager.services.collections.layouts import Grouped, GrowingShards
 from acme_manager.services.runtime.dependencies import NodeDeps
-from acme_manager.services.state.tables import ReplicatedTable, SharedMapRecords
+from acme_manager.storage import keys
 from acme_manager.util.concurrency import CooperativeIterator, temporarily_append
 
-_ENDPOINT_PREFIX = "endpoint/"
-_STATE_PREFIX = "endpoint-state/"
+ENDPOINTS = Declaration[MonitoredEndpoint](
+    kind=keys.ENDPOINTS,
+    title="Endpoints",
+    entry_type=MonitoredEndpoint,
+    layout=Grouped(lambda key: key.partition("/")[0], wrapper="endpoints"),
+    sharing=ShareValues("endpoint/"),
+    retention=Retention("until deleted"),
+    first_format=formats.MONITORED_ENDPOINTS,
+    label=lambda _key, endpoint: endpoint.qualified_title,
+)
+ENDPOINT_RESULTS = Declaration[EndpointState](
+    kind=keys.ENDPOINT_RESULTS,
+    title="Results of endpoint checks",
+    entry_type=EndpointState,
+    layout=GrowingShards(),
+    sharing=ShareValues("endpoint-state/"),
+    retention=Retention("until the next check, or until the endpoint is deleted"),
+    writes=Writes.PERIODIC,
+    first_format=formats.COLLECTIONS,
+    merge=lambda stored, shared: max(shared, stored, key=attrgetter("checked_at")),
+    significant_part=lambda state: replace(
+        state, due_at=0, checked_at=0, failures=min(state.failures, FAILURES_BEFORE_ALERT)
+    ),
+    is_optional=True,
+)
 
 
 class EndpointRegistry:
-    """Holds the replicated endpoints and their states, both by the key `OWNER/ID`. Enter `subscribed` before use.
-
-    States are not stored: after a restart of all nodes, every endpoint is checked again.
-    """
+    """Holds the endpoints and their states, both by the key `OWNER/ID`."""
 
     def __init__(self, deps: NodeDeps) -> None:
         self._deps = deps
-        self.endpoints = ReplicatedTable(SharedMapRecords(deps.ring, _ENDPOINT_PREFIX, MonitoredEndpoint))
-        self.states = ReplicatedTable(SharedMapRecords(deps.ring, _STATE_PREFIX, EndpointState))
+        self.settings = deps.collections.open(ENDPOINTS)
+        self.results = deps.collections.open(ENDPOINT_RESULTS)
+        self.endpoints = self.settings.table
+        self.states = self.results.table
         self._statuses: dict[str, EndpointStatus] = {}  # by ID
         self._problems: dict[str, HealthProblem] = {}  # by ID
         self._ids_by_certificate: dict[str, set[str]] = {}
         self._certificate_listeners: list[Callable[[str], None]] = []
         self.endpoints.add_listener(self._update_status)
         self.states.add_listener(self._update_status)
-
-    @contextmanager
-    def subscribed(self) -> Iterator[None]:
-        """Follow the shared map while the block runs."""
-        with self.endpoints.subscribed(), self.states.subscribed():
-            yield
 
     def watch_changes(self, listener: Callable[[str], None]) -> AbstractContextManager[None]:
         """Call `listener` with the key of each managed certificate whose endpoints change, while the block runs."""
@@ -77,7 +104,7 @@ class EndpointRegistry:
 
     def get_status(self, access: CertificateAccessFilter, endpoint_id: str) -> EndpointStatus:
         """Return an endpoint's status. Raises StillStarting, and NotFound also for a hidden endpoint."""
-        self._deps.state.require_loaded()
+        self.settings.require_loaded()
         for status in self._iter_statuses([endpoint_id], self._deps.clock.now()):
             if self.is_accessible(status.endpoint, access):
                 return status
@@ -98,7 +125,7 @@ class EndpointRegistry:
 
     async def list_statuses(self, access: CertificateAccessFilter) -> list[EndpointStatus]:
         """Return the visible statuses, in no particular order. Raises StillStarting."""
-        self._deps.state.require_loaded()
+        self.settings.require_loaded()
         statuses = CooperativeIterator(self.iter_all_statuses())
         return [status async for status in statuses if self.is_accessible(status.endpoint, access)]
 
@@ -159,7 +186,7 @@ class EndpointRegistry:
         return alerts_by_owner
 
     async def list_unverified_alert_keys(self) -> set[str]:
-        """Return the keys of alerts that may be missing only because an endpoint has no result, as after a restart."""
+        """Return the keys of alerts that may be missing only because an endpoint has no result yet."""
         statuses = CooperativeIterator(tuple(self._statuses.values()))
         owners = {status.endpoint.owner async for status in statuses if not status.state.has_result}
         return {build_endpoint_alert_key(code, owner) for owner in owners for code in EndpointProblemCode}

@@ -17,7 +17,7 @@ from acme_manager.services.private_ca.administration import PrivateCaService
 from acme_manager.services.runtime.dependencies import NodeDeps
 
 _SCHEDULE_INTERVAL_SECONDS = 60.0
-_SYNC_INTERVAL_SECONDS = 3600.0  # finds writes whose outcome was unknown
+_CLEANUP_INTERVAL_SECONDS = 3600.0
 
 
 @attrs.frozen(kw_only=True, eq=False, repr=False)
@@ -36,15 +36,12 @@ def build_endpoint_services(
     """Build the services, and register their background tasks."""
     tasks = deps.tasks
     budget = CheckBudget()
-    store = EndpointStore(deps, registry, discovery, budget)
     trust = EndpointTrustLoader(deps, private_cas)
     recorder = EndpointCheckRecorder(deps, registry, trust, discovery)
     checker = EndpointChecker(deps, registry, recorder, budget, RecheckScheduler(deps, registry, trust))
-    registry.endpoints.add_listener(lambda _key: checker.wakeup.notify())
+    store = EndpointStore(deps, registry, discovery, budget, checker.wakeup)
     deps.context.registry.register(EndpointMetrics(registry))
-    tasks.add_subscriptions(registry.subscribed)
-    tasks.loaders.append(store.load_if_needed)
-    tasks.on_leader.add_periodic_worker(_SYNC_INTERVAL_SECONDS, "endpoint list", store.sync_with_storage)
+    tasks.on_leader.add_periodic_worker(_CLEANUP_INTERVAL_SECONDS, "endpoint list", store.remove_orphaned_results)
     tasks.on_leader.add_periodic_worker(
         _SCHEDULE_INTERVAL_SECONDS, "endpoint checks", checker.check_due_endpoints, checker.wakeup
     )

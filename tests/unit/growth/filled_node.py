@@ -139,7 +139,7 @@ async def _add_endpoints(api: Api, size: int) -> None:
     problem = EndpointProblem(code=EndpointProblemCode.UNREACHABLE, reason="no answer")
     for endpoint in endpoints[::2]:
         state = EndpointState(due_at=int(NOW.timestamp()), problems=(problem,))
-        api.services.endpoints.registry.states.publish(endpoint.key, state)
+        api.services.endpoints.registry.results.put(endpoint.key, state)
 
 
 def _add_token(

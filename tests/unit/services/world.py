@@ -288,7 +288,6 @@ async def open_world(
         services.activity.attempts.subscribed(),
         services.activity.counters.subscribed(),
         services.audit.subscribed(),
-        services.endpoints.registry.subscribed(),
         services.operations.progress_trackers.watch_state(),
     ):
         world = World(

@@ -32,9 +32,8 @@ async def test_restart_does_not_resolve_the_alert_of_a_broken_endpoint(*, is_rea
         assert await list_sent_kinds() == {"problem"}
 
         endpoints = monitor.api.services.endpoints
-        for key, _ in list(endpoints.registry.states.items()):  # a restart loses the results of checks
-            endpoints.registry.states.remove(key)
-        await endpoints.store.sync_with_storage()
+        for key, _ in list(endpoints.registry.states.items()):  # earlier releases store no results
+            endpoints.registry.results.remove(key)
         for _ in range(FAILURES_BEFORE_ALERT):
             assert await list_sent_kinds() == {"problem"}
             await monitor.run_checks()

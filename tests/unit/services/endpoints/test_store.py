@@ -2,14 +2,19 @@
 
 from __future__ import annotations
 
+import json
+
 import pytest
 import trio
 import trio.testing
 
-from acme_manager.domain.endpoints.endpoint import EndpointParams
+from acme_manager.domain.endpoints.endpoint import EndpointParams, MonitoredEndpoint
 from acme_manager.errors import InvalidRequest
 from acme_manager.services.endpoints.validation import parse_endpoint
-from tests.unit.services.endpoints.monitoring import HANGS, SHOP, Monitor, open_monitor
+from tests.fakes.storage import MemoryStorage
+from tests.unit.services.collections.harness import FaultyStorage
+from tests.unit.services.endpoints.monitoring import HANGS, SHOP, Monitor, issue_chain, open_monitor
+from tests.unit.services.world import FixedClock
 from tests.unit.web.browser import administrator
 
 
@@ -75,35 +80,43 @@ async def test_endpoints_survive_their_team_and_a_cold_start_but_not_their_remov
         assert await restarted.run_checks() == ("healthy", [])
 
 
-async def test_leader_that_has_missed_changes_undoes_none_and_continues_the_schedule() -> None:
-    async with open_monitor() as stale:
-        removed = await stale.add("removed.test")
-        await stale.add()
-        await stale.run_checks()
-        async with open_monitor(storage=stale.api.world.storage) as former:
-            await former.send("DELETE", f"endpoints/{removed['id']}", status=204)
-            await former.add("a.test:1")
-            await former.add("c.test:3", owner="bob")
-        await stale.add("b.test:2")
-        await stale.api.services.endpoints.store.sync_with_storage()
-        assert await list_addresses(stale) == ["a.test:1", "b.test:2", f"{SHOP}:443", "c.test:3"]
-        stale.network.connections.clear()
-        await stale.run_checks()
-        assert {target.port for target in stale.network.connections} == {1, 2, 3}
-
-
-async def test_rolled_back_storage_gets_its_endpoints_back(monkeypatch: pytest.MonkeyPatch) -> None:
-    async def is_rolled_back() -> bool:
-        return True
-
+async def test_outage_survives_a_restart_and_an_unchanged_result_is_not_written() -> None:
     async with open_monitor() as monitor:
         world = monitor.api.world
+        monitor.network.servers = {"127.0.0.1": issue_chain("other.example.test")}
         await monitor.add()
-        await world.storage.purge("certificates/.acme-manager/endpoints/alice")
-        monkeypatch.setattr(world.cluster.storage, "is_rolled_back", is_rolled_back)
-        await monitor.api.services.endpoints.store.load_if_needed()
+        for _ in range(2):
+            await monitor.run_checks(hours=1)
+            await world.base.collections.flush()
+        assert (await world.storage.get("certificates/.acme-manager/endpoint-results/s")).version == 1
     async with open_monitor(storage=world.storage) as restarted:
-        assert await list_addresses(restarted) == [f"{SHOP}:443"]
+        assert len(await restarted.send("GET", "endpoints?health=outage")) == 1
+        assert not restarted.network.connections
+
+
+async def test_record_of_format_25_is_read_and_checked() -> None:
+    key = MonitoredEndpoint(owner="alice", host=SHOP, port=443).key
+    record = json.dumps({"endpoints": {key: {"owner": "alice", "host": SHOP, "port": 443}}})
+    storage = MemoryStorage(FixedClock())
+    await storage.put("certificates/.acme-manager/endpoints/alice", {"record": record}, expected=0)
+    async with open_monitor(storage=storage) as monitor:
+        assert await monitor.run_checks() == ("healthy", [])
+
+
+async def test_deleted_endpoint_and_its_result_stay_deleted_after_a_rollback() -> None:
+    storage = FaultyStorage()
+    async with open_monitor(storage=storage) as monitor:
+        world = monitor.api.world
+        endpoint = await monitor.add()
+        await world.base.collections.flush()
+        snapshot = storage.take_snapshot()
+        await monitor.send("DELETE", f"endpoints/{endpoint['id']}", status=204)
+        await world.base.collections.flush()
+        storage.restore(snapshot)
+        world.cluster.storage.rolled_back = True
+        await world.base.collections.reconcile(after_rollback=True)
+        await monitor.api.services.endpoints.store.remove_orphaned_results()
+        assert not list(world.cluster.items("endpoint"))
 
 
 async def test_endpoint_that_is_removed_during_its_check_leaves_no_state(autojump_clock: trio.abc.Clock) -> None:
