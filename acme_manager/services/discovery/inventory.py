@@ -1,13 +1,13 @@
 """Keeps the inventory of discovered certificates, which agents, scanners and users submit.
 
 Each observation (one certificate at one location) is an entry of the shared map. Storage holds the observations in a
-fixed number of shards, written soon after a change. Only the UI and notifications depend on this data.
+fixed number of shards, written before a request is acknowledged. Only the UI and notifications depend on this data.
 """
 
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from collections.abc import Set as AbstractSet
 from contextlib import contextmanager
 from zlib import crc32
@@ -39,16 +39,16 @@ from acme_manager.domain.discovery.discovered import (
 from acme_manager.domain.hosts.verification import get_covering_wildcard
 from acme_manager.domain.times import SECONDS_PER_DAY
 from acme_manager.errors import Conflict, InvalidRequest, NotFound, RateLimited
+from acme_manager.services.collections.collection import Collection
+from acme_manager.services.collections.declaration import Codec, Declaration, Retention, ShareValues, Writes
+from acme_manager.services.collections.layouts import Grouped
 from acme_manager.services.discovery.ownership import OwnedNames, find_other_protecting_teams
-from acme_manager.services.runtime.background_tasks import Loop, run_and_save_on_shutdown
 from acme_manager.services.runtime.dependencies import NodeDeps
 from acme_manager.services.state.tables import LazyCertificateIndex, ReplicatedTable, SharedMapRecords
 from acme_manager.storage import keys
-from acme_manager.storage.records import RecordStore
 from acme_manager.util.concurrency import CooperativeIterator, PeriodicYielder, run_in_thread_if
 from acme_manager.util.paging import SortKey
 
-_OBSERVATION_PREFIX = "sighting/"
 IGNORED_PREFIX = "left-alone/"
 _MAX_INLINE_CERTIFICATES = 10  # more are parsed in a thread
 # Limits for the observations from one owner's sources.
@@ -59,6 +59,21 @@ _MAX_CHANGES_PER_DAY = 4 * _MAX_OBSERVATIONS
 _MAX_IGNORED_CERTIFICATES = 1000
 _STORAGE_SHARDS = 1024
 _MAX_NOTIFIED_CERTIFICATES = 1000  # for which the owners are looked up
+
+OBSERVATIONS = Declaration[DiscoveredCertificate](
+    kind=keys.DISCOVERED_CERTIFICATES,
+    title="Discovered certificates",
+    entry_type=Codec(decode_discovered_certificate),
+    layout=Grouped(lambda key: f"{crc32(key.encode()) % _STORAGE_SHARDS:03x}", field="seen"),
+    sharing=ShareValues("sighting/"),
+    retention=Retention(
+        "until expired and no longer served; results of scans at most 30 days after the last report",
+        lambda observation, now: observation.is_obsolete(int(now.timestamp())),
+    ),
+    writes=Writes.DEFERRED,
+    first_format=formats.DISCOVERY,
+    is_optional=True,
+)
 
 
 class DiscoveryEntry(msgspec.Struct, frozen=True, kw_only=True, gc=False):
@@ -127,10 +142,10 @@ class DiscoveryInventory:
     """
 
     deps: NodeDeps
-    _observations: ReplicatedTable[DiscoveredCertificate] = attrs.field(init=False)
+    _observations: Collection[DiscoveredCertificate] = attrs.field(init=False)
     _ignore_rules: ReplicatedTable[DiscoveryIgnoreRule] = attrs.field(init=False)  # by the observations' `subject`
     _managed_by_name: LazyCertificateIndex = attrs.field(init=False)
-    _dirty_shards: set[int] | None = attrs.field(default=None, init=False)  # None until storage has been read
+    _certificate_by_key: dict[str, str] = attrs.field(factory=dict, init=False)  # of each observation
     _observation_keys: dict[str, dict[str, None]] = attrs.field(factory=dict, init=False)  # ordered, by certificate
     _dirty_certificates: set[str] = attrs.field(factory=set, init=False)  # to classify again
     _entries: dict[str, DiscoveryEntry] = attrs.field(factory=dict, init=False)  # by certificate
@@ -142,12 +157,11 @@ class DiscoveryInventory:
     _changes_day: int = attrs.field(default=0, init=False)  # the day that `_changes` counts
     _changes: Counter[str] = attrs.field(factory=Counter, init=False)  # by owner
     _classification_lock: trio.Lock = attrs.field(factory=trio.Lock, init=False)
-    _save_lock: trio.Lock = attrs.field(factory=trio.Lock, init=False)
 
     def __attrs_post_init__(self) -> None:
         ring = self.deps.ring
         certificates = self.deps.state.certificates
-        self._observations = ReplicatedTable(SharedMapRecords(ring, _OBSERVATION_PREFIX, decode_discovered_certificate))
+        self._observations = self.deps.collections.open(OBSERVATIONS)
         self._ignore_rules = ReplicatedTable(SharedMapRecords(ring, IGNORED_PREFIX, DiscoveryIgnoreRule))
         self._managed_by_name = LazyCertificateIndex(
             certificates, lambda certificate: tuple(map(hash, _get_certificate_names(certificate)))
@@ -156,20 +170,21 @@ class DiscoveryInventory:
     @contextmanager
     def watch_shared_map(self) -> Iterator[None]:
         """Track changes of the shared map while the block runs."""
-        with self._observations.entries.watch_changes(self._on_observation_changed), self._ignore_rules.subscribed():
+        with (
+            self._observations.table.replay_and_watch_changes(self._on_observation_changed),
+            self._ignore_rules.subscribed(),
+        ):
             yield
 
-    def _on_observation_changed(self, key: str, new: DiscoveredCertificate | None) -> None:
-        old = self._observations.get(key)
-        if old is not None and (new is None or new.certificate != old.certificate):
-            del self._observation_keys[old.certificate][key]
-            self._dirty_certificates.add(old.certificate)
-        if new is None:
-            self._observations.remove(key)
-            return
-        self._observations.put(key, new)
-        self._dirty_certificates.add(new.certificate)
-        if old is None or new.certificate != old.certificate:
+    def _on_observation_changed(self, key: str) -> None:
+        new = self._observations.table.get(key)
+        old_certificate = self._certificate_by_key.pop(key, None)
+        if old_certificate is not None and (new is None or new.certificate != old_certificate):
+            del self._observation_keys[old_certificate][key]
+            self._dirty_certificates.add(old_certificate)
+        if new is not None:
+            self._certificate_by_key[key] = new.certificate
+            self._dirty_certificates.add(new.certificate)
             self._observation_keys.setdefault(new.certificate, {})[key] = None
 
     async def record_submission(self, owner: str, submission: DiscoveryReport, *, reporter: str = "") -> None:
@@ -189,7 +204,7 @@ class DiscoveryInventory:
         submitted = await run_in_thread_if(
             len(submission.found) > _MAX_INLINE_CERTIFICATES, parse_discovery_report, submission, owner, now, reporter
         )
-        source = self._observations.records_of_owner_by_key(build_source_key_prefix(owner, submission.by))
+        source = self._observations.table.records_of_owner_by_key(build_source_key_prefix(owner, submission.by))
         previous = {
             key: observation
             for key, observation in source.items()
@@ -203,7 +218,7 @@ class DiscoveryInventory:
         self._charge_daily_change_limit(owner, len(submitted.keys() - previous.keys()) + len(removed_keys), now)
         for key in removed_keys:
             self._removed_first_seen[previous[key].subject] = previous[key].since
-            self._remove_observation(key)
+            self._observations.remove(key)
         for subject in [*self._removed_first_seen][:-_MAX_OBSERVATIONS]:
             del self._removed_first_seen[subject]
         async for key, observation in CooperativeIterator(submitted.items()):
@@ -216,8 +231,7 @@ class DiscoveryInventory:
                 is_unchanged = replace(updated, seen=existing.seen) == existing
                 if is_unchanged and updated.seen - existing.seen < SECONDS_PER_DAY:
                     continue
-            self._observations.entries.put(key, updated)
-            self._mark_shard_dirty(key)
+            self._observations.put(key, updated)
 
     def _may_replace_observation(self, reporter: str, observation: DiscoveredCertificate) -> bool:
         if observation.reporter == reporter:
@@ -225,7 +239,7 @@ class DiscoveryInventory:
         is_from_token = observation.reporter not in {WEB_UI_REPORTER, ENDPOINT_REPORTER}
         return is_from_token and self.deps.state.tokens.get(observation.reporter) is None
 
-    def _check_capacity(self, owner: str, added: Collection[DiscoveredCertificate]) -> None:
+    def _check_capacity(self, owner: str, added: Sequence[DiscoveredCertificate]) -> None:
         """Raise InvalidRequest if the owner's limit or the global limit would be exceeded.
 
         The owner's limit keeps one owner's submissions from displacing those of others.
@@ -233,8 +247,8 @@ class DiscoveryInventory:
         if not added:
             return
         for existing, factor in (
-            (self._observations.records_of_owner(compute_short_hash(owner)), 1),
-            (self._observations.records(), _GLOBAL_LIMIT_FACTOR),
+            (self._observations.table.records_of_owner(compute_short_hash(owner)), 1),
+            (self._observations.table.records(), _GLOBAL_LIMIT_FACTOR),
         ):
             size = sum(len(observation.names) for observation in (*existing, *added))
             if len(existing) + len(added) > _MAX_OBSERVATIONS * factor or size > _MAX_NAME_CHARACTERS * factor:
@@ -303,26 +317,20 @@ class DiscoveryInventory:
         self, certificate_id: str, change: Callable[[DiscoveredCertificate], DiscoveredCertificate | None]
     ) -> None:
         """Replace or (None) remove each observation of a certificate, and store the result."""
-        if self._dirty_shards is None:  # the first save of a term would bring removed observations back
-            await self.save_dirty_shards()
         async for key in CooperativeIterator(tuple(self._observation_keys.get(certificate_id, ()))):
-            observation = self._observations.get(key)
+            observation = self._observations.table.get(key)
             if observation is None or observation.certificate != certificate_id:
                 continue
             changed = change(observation)
             if changed is None:
-                self._remove_observation(key)
+                self._observations.remove(key)
             elif changed != observation:
-                self._observations.entries.put(key, changed)
-                self._mark_shard_dirty(key)
-        await self.save_dirty_shards()
+                self._observations.put(key, changed)
+        await self._observations.flush()
 
     async def remove_expired_entries(self) -> None:
-        """As the leader, remove outdated observations and expired ignore rules. Raises NotLeader, NoQuorum."""
+        """As the leader, remove expired ignore rules. Raises NotLeader, NoQuorum."""
         now = int(self.deps.clock.certainly_passed_time().timestamp())
-        async for key, observation in CooperativeIterator(tuple(self._observations.items())):
-            if observation.is_obsolete(now):
-                self._remove_observation(key)
         await self._ignore_rules.entries.tidy(lambda _, rule: rule.until < now)
 
     def remove_host_observations(self, owner: str, host: str) -> None:
@@ -331,16 +339,8 @@ class DiscoveryInventory:
 
     def remove_source_observations(self, owner: str, source_name: str) -> None:
         """As the leader, remove all observations of one of an owner's sources."""
-        for key in self._observations.records_of_owner_by_key(build_source_key_prefix(owner, source_name)):
-            self._remove_observation(key)
-
-    def _remove_observation(self, key: str) -> None:
-        self._observations.entries.remove(key)
-        self._mark_shard_dirty(key)
-
-    def _mark_shard_dirty(self, key: str) -> None:
-        if self._dirty_shards is not None:
-            self._dirty_shards.add(_compute_shard_number(key))
+        for key in self._observations.table.records_of_owner_by_key(build_source_key_prefix(owner, source_name)):
+            self._observations.remove(key)
 
     def _get_unix_seconds(self) -> int:
         return int(self.deps.clock.now().timestamp())
@@ -398,7 +398,7 @@ class DiscoveryInventory:
                 certificate = self._dirty_certificates.pop()
                 observation_keys = self._observation_keys.get(certificate)
                 if observation_keys:
-                    candidates = map(self._observations.get, observation_keys)
+                    candidates = map(self._observations.table.get, observation_keys)
                     observations = [observation for observation in candidates if observation is not None]
                     self._entries[certificate] = self._classify_observations(observations, now)
                 else:
@@ -465,7 +465,7 @@ class DiscoveryInventory:
     async def refresh_notifications(self) -> None:
         """Classify all entries against the current managed certificates, and compute each owner's notifications."""
         version = (
-            self._observations.change_count,
+            self._observations.table.change_count,
             self._ignore_rules.change_count,
             self.deps.state.certificates.change_count,
             self._get_unix_seconds() // SECONDS_PER_DAY,
@@ -481,7 +481,7 @@ class DiscoveryInventory:
         now = self._get_unix_seconds()
         first_seen = dict[tuple[str, str], int]()
         today = now - now % SECONDS_PER_DAY
-        async for observation in CooperativeIterator(self._observations.records()):
+        async for observation in CooperativeIterator(self._observations.table.records()):
             first_seen[observation.issuer, observation.names] = min(
                 observation.since, first_seen.get((observation.issuer, observation.names), now)
             )
@@ -495,7 +495,7 @@ class DiscoveryInventory:
             ):
                 if self.deps.ring.is_leader():  # the managed certificate was deleted; only CT logs list it
                     for observation in row.seen:
-                        self._remove_observation(observation.key)
+                        self._observations.remove(observation.key)
                 continue
             if (
                 row.verdict is DiscoveredCertificateStatus.UNMANAGED
@@ -526,60 +526,6 @@ class DiscoveryInventory:
             async for row in CooperativeIterator(rows)
             if not managed_domains.isdisjoint(map(guess_dns_zone, row.names))
         ]
-
-    # --- persistence ---------------------------------------------------------------------------------------------
-
-    @property
-    def _records(self) -> RecordStore[Mapping[str, DiscoveredCertificate]]:
-        return self.deps.make_record_store(
-            keys.DISCOVERED_CERTIFICATES,
-            lambda record: msgspec.json.decode(str(record.get("seen", "{}")), type=dict[str, DiscoveredCertificate]),
-            lambda observations: {"seen": msgspec.json.encode(observations).decode()},
-        )
-
-    async def run_save_loop(self, save_loop: Loop) -> None:
-        """Run the loop that saves the observations, and save once more when the node stops. Never returns."""
-        self._dirty_shards = None  # another leader may have written since
-        await run_and_save_on_shutdown(self.deps.ring, self.save_dirty_shards, save_loop)
-
-    async def save_dirty_shards(self) -> dict[str, int]:
-        """As the leader, write the changed shards, and publish entries that only storage has. Raises storage errors."""
-        async with self._save_lock:
-            return await self._save_shards()
-
-    async def _save_shards(self) -> dict[str, int]:
-        if self._dirty_shards is None:
-            stored = {
-                key: observation
-                for shard in (await self._records.read_all()).values()
-                for key, observation in shard.items()
-            }
-            for key in stored.keys() - self._observations.keys():
-                self._observations.entries.put(key, stored[key])
-            self._dirty_shards = {
-                _compute_shard_number(key)
-                for key, observation in self._observations.items()
-                if observation != stored.get(key)
-            }
-        dirty = self._dirty_shards
-        self._dirty_shards = set()
-        shards = {number: dict[str, DiscoveredCertificate]() for number in dirty}
-        try:
-            async for key, observation in CooperativeIterator(tuple(self._observations.items()) if dirty else ()):
-                number = _compute_shard_number(key)
-                if number in shards:
-                    shards[number][key] = observation
-            while shards:
-                number, content = next(iter(shards.items()))
-                await self._records.put(content, f"{number:03x}")
-                del shards[number]
-        finally:
-            self._dirty_shards.update(shards)
-        return {"certificates": len(self._observations)}
-
-
-def _compute_shard_number(key: str) -> int:
-    return crc32(key.encode()) % _STORAGE_SHARDS
 
 
 def _get_certificate_names(certificate: Certificate) -> AbstractSet[str]:

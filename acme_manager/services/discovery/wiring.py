@@ -2,14 +2,11 @@
 
 from __future__ import annotations
 
-from functools import partial
-
 from acme_manager.services.discovery.inventory import IGNORED_PREFIX, DiscoveryInventory
 from acme_manager.services.runtime.dependencies import NodeDeps
 
 # Runs without a change do nothing.
 _NOTIFICATION_INTERVAL_SECONDS = 300.0
-_SAVE_INTERVAL_SECONDS = 10.0
 
 
 def build_discovery_inventory(deps: NodeDeps) -> DiscoveryInventory:
@@ -22,12 +19,6 @@ def build_discovery_inventory(deps: NodeDeps) -> DiscoveryInventory:
             tasks.on_every_node.make_periodic_loop(
                 _NOTIFICATION_INTERVAL_SECONDS, "news of certificates", inventory.refresh_notifications
             )
-        )
-    )
-    tasks.on_leader.add_loops(
-        partial(
-            inventory.run_save_loop,
-            tasks.on_leader.make_periodic_loop(_SAVE_INTERVAL_SECONDS, "sightings", inventory.save_dirty_shards),
         )
     )
     tasks.map_cleanups.append(inventory.remove_expired_entries)

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import json
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from datetime import timedelta
+from pathlib import Path
 
 import pytest
 from msgspec.structs import replace
@@ -148,16 +150,13 @@ async def test_discovered_certificates_survive_a_cluster_restart_until_they_age_
         )
         assert (await states(seen))["other"] == ("known", 1)
         assert "left-alone/" in world.base.tasks.persisted_prefixes
-        await seen.save_dirty_shards()
-    async with seeing(storage) as (_, seen, clock):
-        await seen.save_dirty_shards()
+        await world.base.collections.flush()
+    async with seeing(storage) as (world, seen, clock):
         assert await states(seen) == {"www.example.com": ("unknown", 1), "other": ("unknown", 1)}
         clock.at += timedelta(days=31)
-        await seen.remove_expired_entries()
-        await seen.save_dirty_shards()
+        await world.base.collections.clean_up()
         assert await states(seen) == {}
     async with seeing(storage) as (_, seen, _):
-        await seen.save_dirty_shards()
         assert await states(seen) == {}
 
 
@@ -180,7 +179,7 @@ async def test_discovery_requires_all_nodes_to_be_upgraded(monkeypatch: pytest.M
             await seen.record_submission("alice", build_report("nmap", (LEAF, "")))
         with pytest.raises(Conflict):
             await world.tokens.create_token(token_params(scope=("report",)))
-        await seen.save_dirty_shards()
+        await world.base.collections.flush()
         assert not await world.storage.list("certificates/.acme-manager/sightings")
 
 
@@ -347,3 +346,15 @@ async def test_a_wildcard_covers_one_label_and_only_the_protecting_team_ignores_
         await ignore(CertificateAccessFilter("pay"), "vault.example.com")
         await ignore(ALL_CERTIFICATES, "db.pay.example.com")
         assert {verdict for verdict, _ in (await states(seen)).values()} == {"known"}
+
+
+async def test_shard_of_an_earlier_release_is_read_and_edited_in_place() -> None:
+    path = "certificates/.acme-manager/sightings/285"
+    old_data = json.loads((Path(__file__).parents[3] / "data/format-16.json").read_text())
+    storage = MemoryStorage(MovableClock())
+    await storage.put(path, old_data[path], expected=0)
+    async with seeing(storage) as (_, seen, _):
+        (entry,) = await seen.list_visible_certificates(ALL_CERTIFICATES)
+        await seen.assign_owner(entry.about.certificate, "bob")
+    (observation,) = json.loads((await storage.get(path)).value["seen"]).values()
+    assert observation["assigned_owner"] == "bob"
