@@ -20,7 +20,6 @@ from acme_manager.domain.certificates.certificate import Certificate, encode_quo
 from acme_manager.domain.discovery.discovered import DiscoveredCertificate
 from acme_manager.domain.renewal.plan import RenewalState
 from acme_manager.domain.times import format_go_time, to_unix_milliseconds
-from acme_manager.services.activity.host_reports import HostReportRegistry
 from acme_manager.services.catalogue.catalogue import CatalogueRowCache, CertificateCatalogue
 from acme_manager.services.catalogue.host_indexes import HostIndexes
 from acme_manager.services.catalogue.host_status import HostEvaluator
@@ -38,7 +37,7 @@ from tests.bench.memory import for_each_certificate
 from tests.bench.ring_start import memory_of
 from tests.fakes.single_node import SingleNode
 from tests.fakes.storage import MemoryStorage
-from tests.unit.services.world import MovableClock, make_catalogue_deps
+from tests.unit.services.world import MovableClock, make_catalogue_deps, make_host_registry
 
 _NOW = datetime(2026, 11, 24, 12, tzinfo=UTC)
 _LIFE = timedelta(days=90)
@@ -76,7 +75,7 @@ async def bench_catalogue(certificates: int, rounds: int) -> None:
     )
     base = make_catalogue_deps(MemoryStorage(clock), shared, clock, settings, state)
     plans = RenewalPlanner(state, settings, clock)
-    reports = HostReportRegistry(shared, clock)
+    reports = make_host_registry(shared, clock)
     hosts = HostIndexes(HostEvaluator(state=state, reports=reports, plans=plans, clock=clock), settings)
     catalogue = CertificateCatalogue(CatalogueRowCache(base, plans, reports, hosts))
     state.loaded.set()

@@ -23,7 +23,6 @@ from acme_manager.domain.hosts.host_report import (
 )
 from acme_manager.domain.hosts.installed_crl import InstalledCrl
 from acme_manager.domain.times import format_rfc3339, to_unix_milliseconds
-from acme_manager.services.activity.host_reports import HostReportRegistry
 from acme_manager.services.alerts.host_alerts import summarize_host_alerts
 from acme_manager.services.catalogue.host_crl_samples import HostCrlSamples
 from acme_manager.services.catalogue.host_crls import list_most_urgent_crls
@@ -31,9 +30,10 @@ from acme_manager.services.catalogue.host_outages import HostOutagePredictor
 from acme_manager.services.catalogue.host_problems import HostProblemKind
 from acme_manager.services.catalogue.host_queries import HostQuery
 from acme_manager.services.catalogue.host_status import HostState
+from tests.fakes.single_node import SingleNode
 from tests.unit.services.alerts.host_alerts import EMPTY_FORECAST, compute_host_alerts
 from tests.unit.services.cataloguing import DAY, LE, OTHER, CatalogueSetup, certificate, open_catalogue
-from tests.unit.services.world import NOW, settings_with
+from tests.unit.services.world import NOW, make_host_registry, settings_with
 
 OWNERS = ("alice", "alice", "alice", "bob")
 DOMAINS = ("a.example", "b.example")
@@ -200,7 +200,9 @@ async def check_viewer(fleet: Fleet, access: CertificateAccessFilter) -> None:
 
 
 async def check_certificates(setup: CatalogueSetup) -> None:
-    fresh = HostReportRegistry(setup.shared, setup.clock)
+    copy = SingleNode()
+    copy.put_all(dict(setup.shared.items("")))
+    fresh = make_host_registry(copy, setup.clock)
     with fresh.subscribed():
         assert setup.reports.online_host_counts() == fresh.online_host_counts()
         assert {host.key for host in setup.reports.offline_hosts()} == {host.key for host in fresh.offline_hosts()}

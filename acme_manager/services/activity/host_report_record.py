@@ -7,6 +7,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from datetime import datetime, timedelta
 from operator import attrgetter
 from typing import Any
+from zlib import crc32
 
 import attrs
 import msgspec
@@ -21,6 +22,9 @@ from acme_manager.domain.hosts.host_report import (
 from acme_manager.domain.limits.sizes import MAX_MAP_KEY_BYTES
 from acme_manager.domain.times import MILLISECONDS_PER_DAY, from_unix_milliseconds
 from acme_manager.errors import InvalidRequest
+from acme_manager.services.collections.declaration import Codec, Declaration, Retention, ShareValues, Writes
+from acme_manager.services.collections.layouts import RecordPerKey
+from acme_manager.storage import keys
 
 REPORT_PREFIX = "report/"  # followed by owner and host
 OFFLINE_AFTER = timedelta(days=7)  # without a report
@@ -169,3 +173,23 @@ def decode_host_report(key: str, value: bytes | str) -> HostReport:
     record = msgspec.json.decode(value, type=dict[str, Any])
     host_report = msgspec.convert({**record, "owner": owner, "size": len(value)}, HostReport)
     return replace(host_report, report=attrs.evolve(host_report.report, host=host))
+
+
+def _select_significant_part(host: HostReport) -> object:
+    """Return what is worth a write. That includes the day of the report, which begins at another time for each host."""
+    day = (host.at + crc32(host.key.encode())) // MILLISECONDS_PER_DAY
+    return day, host.senders, host.keeps_stream, host.disconnected_at, host.report.comparison_key
+
+
+HOST_REPORTS = Declaration[HostReport](
+    kind=keys.HOST,
+    title="Host reports",
+    entry_type=Codec(decode_host_report, encode_host_report),
+    layout=RecordPerKey("last"),
+    sharing=ShareValues(REPORT_PREFIX),
+    retention=Retention("until the host is removed; at the limit of hosts, those that are offline longest are removed"),
+    writes=Writes.PERIODIC,
+    merge=lambda stored, shared: max(shared, stored, key=attrgetter("at")),
+    significant_part=_select_significant_part,
+    is_optional=True,
+)

@@ -1,7 +1,7 @@
 """Hosts' reports about installed and served certificates, kept in the shared map so that every node has them.
 
 Reports are not verified: only alerts, pages and the cleanup's choice of what to keep depend on them. A host's last
-report is kept until a user removes the host (`HostReportPersister` stores it). Once the agent is gone, a good result no
+report is kept until a user removes the host. Once the agent is gone, a good result no
 longer counts as verified, but a failed verification still counts.
 
 A report replaces only the certificates that its sender may see, because several agents on one host can have tokens for
@@ -40,26 +40,26 @@ from acme_manager.ports.clock import Clock
 from acme_manager.ports.cluster import SharedMap
 from acme_manager.services.activity.deployment_totals import CountedDeployment, DeploymentTotals, HostDeploymentCounts
 from acme_manager.services.activity.host_report_record import (
+    HOST_REPORTS,
     OFFLINE_AFTER,
     REPORT_PREFIX,
     UNVERIFIED_AFTER,
     HostReport,
     check_report_size,
-    decode_host_report,
     encode_host_report,
     has_install_time_gone_backwards,
     merge_crls_of_other_agents,
     merge_hidden_certificates,
 )
 from acme_manager.services.certificate_store.versions import RevokedSerials
+from acme_manager.services.collections.registry import CollectionRegistry
 from acme_manager.services.runtime.transitions import StablePeriod, TransitionSchedule, find_stable_period
-from acme_manager.services.state.tables import SharedMapRecords
 from acme_manager.util.concurrency import temporarily_append
 
 _log = structlog.get_logger(__name__)
 T = TypeVar("T")
 
-HOSTS_WORKER = "hosts"  # reads the stored reports at the start of a term
+HOSTS_WORKER = "hosts"  # its first run tells nodes of all releases that the stored reports are loaded
 _MAX_HOSTS_PER_OWNER = 10_000
 _MAX_TOTAL_BYTES = 32 * 1024 * 1024  # of all reports: every node holds them in memory
 _RESERVE_SHARE = 1 / 8  # of the total limit: extra room, so that one owner can't block the reports of the others
@@ -83,11 +83,12 @@ class _CachedTotals(msgspec.Struct, kw_only=True, eq=False):
 class HostReportRegistry:
     """The hosts' reports, written by the leader and read by all nodes."""
 
-    def __init__(self, shared: SharedMap, clock: Clock) -> None:
+    def __init__(self, shared: SharedMap, clock: Clock, collections: CollectionRegistry) -> None:
         self._clock = clock
         self._revoked = RevokedSerials(shared, clock)
         self._revoking_issuers: set[str] = set()
-        self._entries = SharedMapRecords(shared, REPORT_PREFIX, decode_host_report, encode_host_report)
+        self._shared = shared
+        self.collection = collections.open(HOST_REPORTS)
         self._reports: dict[str, HostReport] = {}
         self._installed: dict[str, dict[str, InstalledCertificate]] = {}  # by certificate key, then by report key
         self._host_counts: Counter[str] = Counter()
@@ -128,7 +129,7 @@ class HostReportRegistry:
     def subscribed(self) -> Iterator[None]:
         """Follow the shared map while the block runs."""
         with (
-            self._entries.watch_changes(self._on_report_changed),
+            self.collection.table.replay_and_watch_changes(self._on_report_changed),
             self._revoked.watch_changes(self._on_revocation),
             self._revoked.watch_leaked_versions(self._on_serial_changed),
         ):
@@ -446,12 +447,17 @@ class HostReportRegistry:
         self._fully_offline.get(host.owner, set()).discard(host.key)
 
     def publish_report(self, host: HostReport) -> None:
-        """As the leader, publish a report to every node. Raises NotLeader, NoQuorum."""
-        self._entries.put(host.key, host)
+        """As the leader, publish a report to every node. Raises InvalidRequest, NotLeader, NoQuorum."""
+        self.collection.put(host.key, host)
 
     def remove_host(self, key: str) -> None:
         """As the leader, forget a host, until it reports again. Raises NotLeader, NoQuorum."""
-        self._entries.remove(key)
+        try:
+            self.collection.stored.validate_key(key)
+        except InvalidRequest:  # earlier releases accepted the host names "." and "..", but never stored them
+            self._shared.remove(REPORT_PREFIX + key)
+        else:
+            self.collection.remove(key)
 
     def request_redelivery(self, host: HostReport) -> None:
         """As the leader, ask the agent to deliver to a destination again. Raises NotLeader, NoQuorum."""
@@ -467,11 +473,6 @@ class HostReportRegistry:
             and abs(now - host.redeliver) < _REDELIVERY_WINDOW_MS
             and any(map(can_see, host.report.certificates))
         }
-
-    async def remove_undecodable_reports(self) -> None:
-        """As the leader, remove reports that a node of another version has written. Raises NotLeader, NoQuorum."""
-        for key in tuple(self._entries.unreadable):
-            self._entries.remove(key)
 
     def _evict_until_report_fits(self, key: str, previous: HostReport | None, owner: str, size: int) -> None:
         """Evict the longest-offline hosts until a report fits the limits. Raises InvalidRequest if it can't."""
@@ -509,7 +510,8 @@ class HostReportRegistry:
         )
         self.remove_host(oldest.key)
 
-    def _on_report_changed(self, key: str, new: HostReport | None) -> None:
+    def _on_report_changed(self, key: str) -> None:
+        new = self.collection.table.get(key)
         old = self._reports.pop(key, None)
         if old is not None:
             self._remove_from_indexes(key, old)

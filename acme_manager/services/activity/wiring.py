@@ -2,15 +2,12 @@
 
 from __future__ import annotations
 
-from functools import partial
-
 import attrs
 
 from acme_manager.services.activity.attempts import IssuanceAttemptLog, IssuanceStepPublisher
 from acme_manager.services.activity.counters import CertificateEventCounter
 from acme_manager.services.activity.fetches import CertificateFetchLog
-from acme_manager.services.activity.host_report_record import REPORT_PREFIX
-from acme_manager.services.activity.host_report_storage import HostReportPersister
+from acme_manager.services.activity.host_changes import HostChanges
 from acme_manager.services.activity.host_reports import HOSTS_WORKER, HostReportRegistry
 from acme_manager.services.activity.long_poll import CertificateLongPoll
 from acme_manager.services.activity.node_status import NodeStatusExchange
@@ -18,10 +15,10 @@ from acme_manager.services.activity.plain_http import PlainHttpMonitor
 from acme_manager.services.activity.signals import UiChangeNotifier
 from acme_manager.services.discovery.inventory import DiscoveryInventory
 from acme_manager.services.discovery.wiring import build_discovery_inventory
-from acme_manager.services.runtime.background_tasks import WorkerRunTracker, run_and_save_on_shutdown
+from acme_manager.services.runtime.background_tasks import WorkerRunTracker
 from acme_manager.services.runtime.dependencies import NodeDeps
 
-_HOST_SAVE_INTERVAL_SECONDS = 60.0
+_HOST_COUNT_INTERVAL_SECONDS = 60.0
 
 
 @attrs.frozen(kw_only=True, eq=False, repr=False)
@@ -34,7 +31,7 @@ class ActivityServices:
     changes: CertificateLongPoll
     signals: UiChangeNotifier
     reports: HostReportRegistry
-    host_records: HostReportPersister
+    host_records: HostChanges
     worker_runs: WorkerRunTracker
     fetches: CertificateFetchLog
     node_status: NodeStatusExchange
@@ -50,7 +47,7 @@ def make_activity_services(deps: NodeDeps) -> ActivityServices:
     tasks = deps.tasks
     clock = context.clock
     progress = IssuanceStepPublisher()
-    reports = HostReportRegistry(ring, clock)
+    reports = HostReportRegistry(ring, clock, deps.collections)
     worker_runs = tasks.runs
     discovery = build_discovery_inventory(deps)
     services = ActivityServices(
@@ -60,20 +57,13 @@ def make_activity_services(deps: NodeDeps) -> ActivityServices:
         changes=CertificateLongPoll(state, clock),
         signals=UiChangeNotifier(state, ring, context.issuer_health),
         reports=reports,
-        host_records=HostReportPersister(
-            deps=deps, reports=reports, on_host_removed=discovery.remove_host_observations
-        ),
+        host_records=HostChanges(reports=reports, on_host_removed=discovery.remove_host_observations),
         worker_runs=worker_runs,
         fetches=CertificateFetchLog(ring, state, clock),
         node_status=NodeStatusExchange(ring, context.settings),
         plain_http=PlainHttpMonitor(ring, clock, context.registry),
         discovery=discovery,
     )
-
-    deps.access_changes.record_loaders[REPORT_PREFIX] = services.host_records.repeat_logged_removal
-    tasks.loaders.append(services.host_records.reload_after_rollback)
-    save_hosts = services.host_records.sync_to_storage
-    save_hosts_periodically = tasks.on_leader.make_periodic_loop(_HOST_SAVE_INTERVAL_SECONDS, HOSTS_WORKER, save_hosts)
 
     tasks.add_subscriptions(
         services.attempts.subscribed,
@@ -93,11 +83,11 @@ def make_activity_services(deps: NodeDeps) -> ActivityServices:
         services.plain_http.publish_callers_forever,
         services.node_status.sample_and_publish_forever,
     )
-    tasks.on_leader.add_loops(partial(run_and_save_on_shutdown, ring, save_hosts, save_hosts_periodically))
+    tasks.on_leader.add_periodic_worker(_HOST_COUNT_INTERVAL_SECONDS, HOSTS_WORKER, services.host_records.load_reports)
     tasks.map_cleanups += (
         services.counters.aggregate_deleted_certificates,
         services.attempts.delete_expired_attempts,
         services.fetches.delete_expired_records,
     )
-    tasks.map_cleanups += (reports.remove_undecodable_reports, worker_runs.remove_expired_runs)
+    tasks.map_cleanups.append(worker_runs.remove_expired_runs)
     return services

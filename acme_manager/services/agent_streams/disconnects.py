@@ -15,11 +15,10 @@ from msgspec.structs import replace
 
 from acme_manager.domain.cluster import formats
 from acme_manager.domain.times import to_unix_milliseconds
-from acme_manager.errors import AcmeManagerError, Unavailable
+from acme_manager.errors import AcmeManagerError, InvalidRequest, Unavailable
 from acme_manager.ports.clock import Clock
 from acme_manager.ports.cluster import ClusterPort
 from acme_manager.services.activity.host_report_record import HostReport
-from acme_manager.services.activity.host_report_storage import HostReportPersister
 from acme_manager.services.activity.host_reports import HostReportRegistry
 from acme_manager.services.agent_streams.presence import HostPresence
 from acme_manager.util.concurrency import CooperativeIterator
@@ -37,7 +36,6 @@ class DisconnectDetector:
     ring: ClusterPort
     presence: HostPresence
     reports: HostReportRegistry
-    records: HostReportPersister
     clock: Clock
 
     async def check_forever(self) -> None:
@@ -68,8 +66,9 @@ class DisconnectDetector:
                     updated = replace(host, disconnected_at=to_unix_milliseconds(self.clock.now()))
             if updated is not None and updates < _MAX_UPDATES_PER_CHECK:
                 updates += 1
-                self.reports.publish_report(updated)
+                with suppress(InvalidRequest):  # earlier releases accepted host names that can't be stored
+                    self.reports.publish_report(updated)
         if updates:  # a crash of all nodes would lose the marks, and an agent that is gone can't restore them
             with suppress(AcmeManagerError):  # the periodic run retries, and raises an alert
-                await self.records.sync_to_storage()
+                await self.reports.collection.flush()
         return missed_checks

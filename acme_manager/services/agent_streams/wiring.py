@@ -43,7 +43,6 @@ def build_agent_streams(
         ring=deps.ring,
         presence=streams.presence,
         reports=activity.reports,
-        records=activity.host_records,
         clock=deps.clock,
     )
     deps.tasks.on_leader.add_loops(detector.check_forever)

@@ -130,8 +130,7 @@ class CollectionRegistry:
         """As the leader, do all postponed work. Without any, storage gets no request."""
 
         async def catch_up(collection: Collection[Any]) -> None:
-            if collection.synchronizer.needs_comparison:
-                await collection.synchronizer.sync_all()
+            await collection.synchronizer.compare_once()
             await collection.synchronizer.settle()
             await collection.flush()
 

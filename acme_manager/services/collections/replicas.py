@@ -9,7 +9,7 @@ from typing import Generic, TypeVar
 import msgspec
 from typing_extensions import override
 
-from acme_manager.domain.limits.sizes import MAX_MAP_ENTRY_BYTES, MAX_MAP_KEY_BYTES
+from acme_manager.domain.limits.sizes import MAX_MAP_KEY_BYTES, MAX_SECRET_BYTES
 from acme_manager.errors import InvalidRequest
 from acme_manager.ports.cluster import SharedMap
 from acme_manager.services.collections.declaration import Declaration
@@ -64,7 +64,7 @@ class ValueReplica(Replica[T]):
 
     @override
     def can_hold(self, key: str, encoded: bytes) -> bool:
-        return len((self._prefix + key).encode()) <= MAX_MAP_KEY_BYTES and len(encoded) <= MAX_MAP_ENTRY_BYTES
+        return len((self._prefix + key).encode()) <= MAX_MAP_KEY_BYTES and len(encoded) <= MAX_SECRET_BYTES
 
     @override
     def prepare(self, key: str, encoded: bytes) -> bytes:

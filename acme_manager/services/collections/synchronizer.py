@@ -24,6 +24,7 @@ from typing import Generic, Literal, TypeVar
 
 import attrs
 import structlog
+import trio
 
 from acme_manager.errors import InvalidRequest
 from acme_manager.ports.clock import Clock
@@ -105,6 +106,7 @@ class Synchronizer(Generic[T]):
         self._tombstones: dict[str, int] = {}  # versions by record name
         self._old_tombstones: dict[str, int] = {}
         self._compared_in_term: int | None = None
+        self._comparison_lock = trio.Lock()
         self._check_rollback = CoalescedCall(self._is_rolled_back)
 
     @property
@@ -175,6 +177,12 @@ class Synchronizer(Generic[T]):
         await self.sync_records(names)
         self.announce(LoadStatus.DAMAGED if self._damaged_records else LoadStatus.COMPLETE)
         self._compared_in_term = term
+
+    async def compare_once(self) -> None:
+        """Run `sync_all`, unless this leader has already read all records."""
+        async with self._comparison_lock:
+            if self.needs_comparison:
+                await self.sync_all()
 
     async def settle(self) -> None:
         """Find out what has become of failed writes, and keep them from arriving later."""

@@ -204,7 +204,7 @@ async def test_snapshot_brings_a_removed_host_back_and_the_review_shows_the_next
         services = site.api.services
         token = site.tokens[0]
         await services.activity.fetches.flush()
-        services.activity.reports.remove_host(f"{TEAM}/db1")  # storage still has the host, as after a snapshot restore
+        site.api.world.cluster.remove(f"report/{TEAM}/db1")  # storage still has the host, as after a snapshot restore
         monkeypatch.setattr(site.api.world.cluster.storage, "is_rolled_back", AsyncMock(return_value=True))
         with services.access.restore_reviews.watch_reviews(lambda: None):
             await site.api.world.reconciler.resync()

@@ -27,7 +27,7 @@ from acme_manager.services.settings import Settings
 from acme_manager.services.state.state import ClusterState
 from tests.fakes.single_node import SingleNode
 from tests.fakes.storage import MemoryStorage
-from tests.unit.services.world import NOW, MovableClock, make_catalogue_deps, settings_with
+from tests.unit.services.world import NOW, MovableClock, make_catalogue_deps, make_host_registry, settings_with
 
 DAY = timedelta(days=1)
 LE = IssuerConfig(name="le", ca_dir_url="https://ca.test/dir", dns_challenge="route53")
@@ -99,7 +99,7 @@ def _catalogue(
 def open_catalogue(*certificates: Certificate) -> Iterator[CatalogueSetup]:
     """Set up a node whose initial state has these certificates."""
     shared, clock, settings = SingleNode(), MovableClock(), settings_with(CommonConfig(), LE, OTHER)
-    state, reports = ClusterState(shared), HostReportRegistry(shared, clock)
+    state, reports = ClusterState(shared), make_host_registry(shared, clock)
     catalogue = _catalogue(shared, state, settings, clock, reports)
     evaluator = HostEvaluator(state=state, reports=reports, plans=RenewalPlanner(state, settings, clock), clock=clock)
     shelf = CatalogueSetup(

@@ -30,6 +30,7 @@ from acme_manager.services.access.owners import OwnerDirectory
 from acme_manager.services.access.tokens import Tokens
 from acme_manager.services.activity.attempts import IssuanceStepPublisher
 from acme_manager.services.activity.counters import CertificateEventCounter
+from acme_manager.services.activity.host_reports import HostReportRegistry
 from acme_manager.services.audit.log import AuditLog, AuditMetrics
 from acme_manager.services.audit.owners import AuditObjectOwnerResolver
 from acme_manager.services.bulk_operations.actions import BulkOperations
@@ -141,6 +142,12 @@ def make_partial_deps(
     base.is_test_copy = False
     base.make_record_store = partial(NodeDeps.make_record_store, base)
     return cast("NodeDeps", base)
+
+
+def make_host_registry(cluster: SingleNode, clock: Clock) -> HostReportRegistry:
+    """Return a node's registry of host reports, on empty storage."""
+    deps = make_partial_deps(MemoryStorage(clock), cluster, clock, settings_with(CommonConfig()))
+    return HostReportRegistry(cluster, clock, deps.collections)
 
 
 def make_catalogue_deps(

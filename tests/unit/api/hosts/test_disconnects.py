@@ -23,7 +23,6 @@ def run_detector(node):
         ring=deps.ring,
         presence=presence,
         reports=services.activity.reports,
-        records=services.activity.host_records,
         clock=deps.clock,
     )
     return run_in_background(detector.check_forever)

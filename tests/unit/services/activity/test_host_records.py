@@ -1,18 +1,17 @@
 from __future__ import annotations
 
+import json
 from collections.abc import Iterator
 from contextlib import ExitStack
 from datetime import timedelta
 
 import attrs
 import pytest
-import structlog.testing
 from msgspec.structs import replace
 
 from acme_manager.config.model import CommonConfig
 from acme_manager.domain.hosts.host_report import AgentHostReport, InstalledCertificate, ServedCertificateProbe
-from acme_manager.errors import StorageUnavailable
-from acme_manager.services.activity.host_report_storage import HostReportPersister
+from acme_manager.services.activity.host_changes import HostChanges
 from acme_manager.services.activity.host_reports import HostReportRegistry
 from tests.fakes.single_node import SingleNode
 from tests.fakes.storage import MemoryStorage
@@ -32,11 +31,11 @@ class Nodes:
     storage: MemoryStorage
     stack: ExitStack
 
-    def start(self) -> HostReportPersister:
+    def start(self) -> HostChanges:
         base = make_partial_deps(self.storage, SingleNode(), self.clock, settings_with(CommonConfig()))
-        reports = HostReportRegistry(base.ring, self.clock)
+        reports = HostReportRegistry(base.ring, self.clock, base.collections)
         self.stack.enter_context(reports.subscribed())
-        return HostReportPersister(deps=base, reports=reports, on_host_removed=lambda *_: None)
+        return HostChanges(reports=reports, on_host_removed=lambda *_: None)
 
 
 @pytest.fixture
@@ -46,25 +45,16 @@ def nodes() -> Iterator[Nodes]:
         yield Nodes(clock, MemoryStorage(clock), stack)
 
 
-async def test_host_survives_a_cluster_restart_until_dismissed(nodes: Nodes) -> None:
-    first = nodes.start()
-    first.reports.accept_report("alice", REPORT)
-    assert await first.sync_to_storage() == {"hosts": 1, "changed": 1}
-    nodes.clock.at += timedelta(days=30)
-    second = nodes.start()
-    await second.sync_to_storage()
-    (host,) = second.reports.all_reports().values()
-    assert host.report == REPORT
-    assert second.reports.is_offline(host)
-    nodes.storage.down = StorageUnavailable("sealed")
-    with pytest.raises(StorageUnavailable):
-        await second.remove_hosts([host])
-    assert second.reports.all_reports()
-    nodes.storage.down = None
-    await second.remove_hosts([host])
-    assert not second.reports.all_reports()
-    third = nodes.start()
-    assert await third.sync_to_storage() == {"hosts": 0, "changed": 0}
+async def test_first_report_is_merged_with_a_record_of_format_25(nodes: Nodes) -> None:
+    await nodes.storage.put(PLACE, {"last": '{"at":1,"report":{"host":"web1"},"senders":["old"]}'}, expected=0)
+    await nodes.start().accept_report("alice", REPORT, sender="new")
+    assert json.loads((await nodes.storage.get(PLACE)).value["last"])["senders"] == ["old", "new"]
+
+
+async def test_report_with_many_certificates_survives_a_restart(nodes: Nodes) -> None:
+    installed = (InstalledCertificate(issuer="le", domain=f"{number:060}.example") for number in range(800))
+    await nodes.start().accept_report("alice", attrs.evolve(REPORT, certificates=tuple(installed)))
+    assert await nodes.start().load_reports() == {"hosts": 1}
 
 
 async def test_failed_verification_survives_a_crash_right_after_the_report(nodes: Nodes) -> None:
@@ -83,7 +73,7 @@ async def test_disconnect_survives_a_cluster_restart(nodes: Nodes) -> None:
     first.reports.publish_report(
         replace(first.reports.all_reports()["alice/web1"], keeps_stream=True, disconnected_at=7)
     )
-    await first.sync_to_storage()
+    await first.reports.collection.flush()
     second = nodes.start()
     await second.load_reports()
     assert [(host.keeps_stream, host.disconnected_at) for host in second.reports.all_reports().values()] == [(True, 7)]
@@ -93,41 +83,25 @@ async def test_host_record_is_written_on_change_and_once_a_day(nodes: Nodes) -> 
     records = nodes.start()
 
     async def written() -> int:
-        await records.sync_to_storage()
+        await records.reports.collection.flush()
         return (await nodes.storage.get(PLACE)).version
 
     records.reports.accept_report("alice", REPORT)
     assert await written() == 1
-    for hours, version in ((2, 1), (21, 1), (1, 2)):
-        nodes.clock.at += timedelta(hours=hours)
+    for _ in range(12):
+        nodes.clock.at += timedelta(hours=2)
         records.reports.accept_report("alice", REPORT)
-        assert await written() == version
+        await written()
+    assert await written() == 2
     records.reports.accept_report("alice", attrs.evolve(REPORT, version="2"))
     assert await written() == 3
     records = nodes.start()  # a new leader rereads all records and finds no difference
+    await records.load_reports()
     assert await written() == 3
 
 
-async def test_evicted_host_is_removed_from_storage(nodes: Nodes) -> None:
+async def test_host_with_an_unreadable_record_can_still_report(nodes: Nodes) -> None:
+    await nodes.storage.put(PLACE, {"last": "{}"}, expected=0)
     records = nodes.start()
-    records.reports.accept_report("alice", REPORT)
-    await records.sync_to_storage()
-    records.reports.remove_host("alice/web1")
-    await records.sync_to_storage()
-    assert await nodes.storage.list("certificates") == []
-
-
-async def test_unwritable_or_unreadable_record_does_not_block_other_hosts(nodes: Nodes) -> None:
-    await nodes.storage.put("certificates/.acme-manager/hosts/alice/odd", {"last": "{}"}, expected=0)
-    records = nodes.start()
-    records.reports.accept_report("alice", attrs.evolve(REPORT, host=".."))
-    records.reports.accept_report("alice", REPORT)
-    with structlog.testing.capture_logs() as lines:
-        await records.sync_to_storage()
-        await records.sync_to_storage()
-    assert [line["event"].partition(",")[0] for line in lines] == [
-        "ignoring a stored host report that can't be decoded; the agent's next report replaces it. No action is needed",
-        "host report can't be saved to storage",
-    ]
-    assert (await nodes.storage.get(PLACE)).value
-    assert len(records.reports.all_reports()) == 2
+    await records.accept_report("alice", REPORT)
+    assert list(records.reports.all_reports()) == ["alice/web1"]

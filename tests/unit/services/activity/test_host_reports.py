@@ -23,7 +23,7 @@ from acme_manager.services.activity.deployment_totals import HostDeploymentCount
 from acme_manager.services.activity.host_report_record import encode_host_report
 from acme_manager.services.activity.host_reports import HostReportRegistry
 from tests.fakes.single_node import SingleNode
-from tests.unit.services.world import MovableClock
+from tests.unit.services.world import MovableClock, make_host_registry
 
 ID = CertificateId("alice", "le", "a.example")
 NEW = Certificate(owner="alice", issuer="le", domain="a.example", fingerprint="new")
@@ -46,7 +46,7 @@ class Shelf:
 @pytest.fixture
 def shelf() -> Iterator[Shelf]:
     cluster, clock = SingleNode(), MovableClock()
-    reports = HostReportRegistry(cluster, clock)
+    reports = make_host_registry(cluster, clock)
     with reports.subscribed():
         yield Shelf(cluster, clock, reports)
 
@@ -56,7 +56,7 @@ def test_latest_host_report_is_visible_on_every_node(shelf: Shelf) -> None:
     shelf.reports.accept_report(
         "alice", attrs.evolve(REPORT, host="web2", certificates=(attrs.evolve(INSTALLED, serial="2"),))
     )
-    other = HostReportRegistry(shelf.cluster, shelf.clock)
+    other = make_host_registry(shelf.cluster, shelf.clock)
     with other.subscribed():
         for registry in (shelf.reports, other):
             assert [
@@ -98,7 +98,7 @@ def test_duplicate_host_name_is_distinguished_from_a_rolled_back_host(shelf: She
         shelf.reports.accept_report("alice", report)
         shelf.clock.at += timedelta(hours=1)
     shelf.reports.accept_report("alice", original)
-    other = HostReportRegistry(shelf.cluster, shelf.clock)
+    other = make_host_registry(shelf.cluster, shelf.clock)
     with other.subscribed():
         assert list_duplicated_hosts(other) == ["web1"]
     shelf.clock.at += timedelta(days=1)
@@ -120,7 +120,7 @@ def test_offline_host_is_not_verified_and_retained_until_dismissed(shelf: Shelf)
     assert shelf.reports.count_outdated_hosts(replace(NEW, fingerprint="newer")) == HostDeploymentCounts(
         outdated=1, not_served=0
     )
-    other = HostReportRegistry(shelf.cluster, shelf.clock)
+    other = make_host_registry(shelf.cluster, shelf.clock)
     with other.subscribed():  # a node that starts later
         assert other.online_host_counts() == {"alice": 1}
     shelf.reports.accept_report("alice", REPORT)
@@ -129,14 +129,12 @@ def test_offline_host_is_not_verified_and_retained_until_dismissed(shelf: Shelf)
     assert [host.report.host for host, _ in shelf.reports.hosts_with_certificate(ID)] == ["web2"]
 
 
-async def test_an_entry_of_another_version_is_left_out_and_removed(shelf: Shelf) -> None:
+def test_an_entry_of_another_version_is_left_out(shelf: Shelf) -> None:
     with structlog.testing.capture_logs() as lines:
         for value in (b"x", b"[]", b"{}", b'{"at": 1, "report": {"certificates": [1]}}'):
             shelf.cluster.put("report/alice/web1", value)
     assert len(lines) == 1, "it is said once"
     assert shelf.reports.online_host_counts() == {}
-    await shelf.reports.remove_undecodable_reports()
-    assert shelf.cluster.get("report/alice/web1") is None
 
 
 def test_deployment_status_counts_the_hosts_of_a_certificate(shelf: Shelf) -> None:

@@ -23,7 +23,7 @@ from acme_manager.services.catalogue.certificate_metrics import CertificateMetri
 from acme_manager.services.renewal.plans import RenewalPlanner
 from acme_manager.services.state.state import ClusterState
 from tests.fakes.single_node import SingleNode
-from tests.unit.services.world import NOW, MovableClock, settings_with
+from tests.unit.services.world import NOW, MovableClock, make_host_registry, settings_with
 
 Samples = dict[str, list[tuple[dict[str, str], float]]]
 
@@ -72,7 +72,7 @@ def shelf() -> Iterator[Shelf]:
     state = ClusterState(cluster)
     counters = CertificateEventCounter(cluster, state, IssuanceStepPublisher(), clock)
     plans = RenewalPlanner(state, settings_with(CommonConfig()), clock)
-    reports = HostReportRegistry(cluster, clock)
+    reports = make_host_registry(cluster, clock)
     with state.subscribed(), reports.subscribed(), counters.subscribed():
         yield Shelf(
             cluster,
