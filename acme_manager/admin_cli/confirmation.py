@@ -55,7 +55,8 @@ def confirm_action(
     changed while the question was open.
     """
     end_if_dry_run(session, action, warning=warning, objects=objects, impacts=impacts)
-    for line in _describe_details(objects, [impact for impact in impacts if is_noteworthy(impact)]):
+    shown_impacts = [impact for impact in impacts if is_noteworthy(impact) or impact.get("usage_unknown")]
+    for line in _describe_details(objects, shown_impacts):
         print_note(line)
     confirm(f"{action}? {warning}".rstrip(), yes=yes)
     if not yes:

@@ -183,6 +183,8 @@ DISCOVERED_CERTIFICATES = RecordKind("sightings/{part}", OnRestore.REVERT)
 TEAM = RecordKind("teams/{owner}", OnRestore.KEEP)  # an owner's limits and members
 # A valid certificate without a readable version:
 UNREVOKED = RecordKind("unrevoked/{certificate}/{serial}", OnRestore.REVERT)
+USAGE = RecordKind("usage/{shard}", OnRestore.REVERT)  # the last downloads of certificates and uses of tokens
+USAGE_START = RecordKind("usage-start", OnRestore.REVERT)  # the time since which USAGE has no gap
 
 
 def list_record_kinds(*behaviors: OnRestore) -> list[RecordKind]:

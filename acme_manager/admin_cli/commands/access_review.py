@@ -11,7 +11,11 @@ def _describe_use(token: JsonObject) -> str:
     hosts = ", ".join(token["hosts"])
     if token.get("endpoint_count"):  # earlier servers don't send the field
         return f"{hosts} (checking {format_count(token['endpoint_count'], 'endpoint')})"
-    return hosts or ("yes" if token["in_use"] else "no")
+    if hosts or token["in_use"]:
+        return hosts or "yes"
+    if token.get("last_used_at"):
+        return f"last used {format_time(token['last_used_at'])}"
+    return "unknown" if token.get("usage_unknown") else "no"
 
 
 _TOKEN_COLUMNS: Columns = {

@@ -41,7 +41,7 @@ def print_plan(plan: Plan, print_text: Callable[[str, Color | None], None] = pri
         print_text(f"{_SYMBOL_BY_ACTION[change.action]} {_describe(change)}{note}", _COLOR_BY_ACTION[change.action])
         for line in _format_field_changes(change):
             print_text(f"    {line}", None)
-        if change.impact and is_noteworthy(change.impact):
+        if change.impact and (is_noteworthy(change.impact) or change.impact.get("usage_unknown")):
             for line in describe_impact(change.impact):
                 print_text(f"    {escape_control_characters(line)}", "red")
     counts = Counter(change.action for change in plan.changes)

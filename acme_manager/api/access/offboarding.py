@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from datetime import datetime
 from operator import attrgetter
 
 import attrs
@@ -43,6 +44,8 @@ class ObtainedToken(msgspec.Struct, frozen=True, kw_only=True):
     - `hosts`: the hosts that have reported with the token.
     - `endpoint_count`: the number of monitored endpoints that these hosts check.
     - `in_use`: true if hosts or ACME clients depend on the token.
+    - `last_used_at`: the last recorded request within 32 days, give or take a day.
+    - `usage_unknown`: true if the token may have other users, because records of use are lost or unreadable.
     - `keeps_secret`: true if a hand-over keeps the secret, because the server has never shown it to the person.
     """
 
@@ -53,6 +56,8 @@ class ObtainedToken(msgspec.Struct, frozen=True, kw_only=True):
     hosts: list[str]
     endpoint_count: int
     in_use: bool
+    last_used_at: datetime | None
+    usage_unknown: bool
     keeps_secret: bool
 
 
@@ -266,6 +271,8 @@ async def _convert_review(review: AccessReview) -> AccessReviewResponse:
             hosts=list(reviewed.hosts),
             endpoint_count=reviewed.endpoint_count,
             in_use=reviewed.is_in_use,
+            last_used_at=reviewed.last_used_at,
+            usage_unknown=reviewed.is_usage_unknown,
             keeps_secret=reviewed.keeps_secret_without(review.history.person),
         )
         async for reviewed in CooperativeIterator(credentials.tokens)

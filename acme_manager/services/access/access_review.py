@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence
+from datetime import datetime
 from itertools import chain
 
 import attrs
@@ -18,6 +19,7 @@ from acme_manager.errors import NotFound
 from acme_manager.ports.acme_clients import AcmeAccountSummary, AcmeClientQueries
 from acme_manager.services.access.access_history import AccessHistory, read_access_history
 from acme_manager.services.access.install_commands import InstallCommands, OpenInstallCommand
+from acme_manager.services.activity.fetches import CertificateFetchLog
 from acme_manager.services.activity.host_reports import HostReportRegistry
 from acme_manager.services.audit.log import AuditLog
 from acme_manager.services.certificate_store.pending_csrs import PendingCsrStore
@@ -36,6 +38,8 @@ class ReviewedToken:
     hosts: Sequence[str]
     endpoint_count: int  # the monitored endpoints that these hosts check
     is_in_use: bool
+    last_used_at: datetime | None  # by any client, within the last month
+    is_usage_unknown: bool  # records of use are lost or unreadable
 
     def keeps_secret_without(self, person: Person | None) -> bool:
         """Return True if a hand-over keeps the secret, because the server has never shown it to the person."""
@@ -92,6 +96,7 @@ class AccessReviewer:
     deps: NodeDeps
     audit: AuditLog
     reports: HostReportRegistry
+    fetches: CertificateFetchLog
     acme_clients: AcmeClientQueries
     install_commands: InstallCommands
     unrevoked: UnrevokedCertificates
@@ -192,6 +197,7 @@ class AccessReviewer:
                 hosts_by_token[token_id].append(report.report.host)
         now = self.deps.clock.now()
         endpoint_counts = await self.count_endpoints()
+        lacks_evidence = self.fetches.get_token_use_gap_end() is not None or not self.reports.collection.is_complete
         reviewed_tokens = []
         async for token in CooperativeIterator(tokens):
             hosts = sorted(hosts_by_token.get(token.id, ()))
@@ -202,6 +208,8 @@ class AccessReviewer:
                     hosts=hosts,
                     endpoint_count=sum(endpoint_counts.get((token.username, host), 0) for host in hosts),
                     is_in_use=has_users and not has_token_expired(token, now),
+                    last_used_at=self.fetches.last_token_use(token.id),
+                    is_usage_unknown=lacks_evidence and not has_token_expired(token, now),
                 )
             )
         accounts = list(filter(is_selected, all_accounts))

@@ -106,6 +106,7 @@ def build_access_services(
         acme_clients=acme_clients,
         install_commands=install_commands,
         unrevoked=unrevoked,
+        fetches=activity.fetches,
         count_endpoints=count_endpoints,
         csrs=csrs,
     )

@@ -3,7 +3,7 @@
 Any node serves reads, but only the leader writes to the shared map. So the other nodes publish their records as a node
 attribute: gossip carries attributes anyway, as securely as everything else, every node may publish them at any time,
 and a new leader finds them. This avoids a route that would need its own secret. Records are few, because the same
-caller is recorded once in five minutes. Nothing depends on them, and any excess is dropped.
+caller is recorded once in five minutes. The leader stores them periodically.
 """
 
 from __future__ import annotations
@@ -13,6 +13,7 @@ from collections.abc import Callable, Iterable, Sequence
 from contextlib import AbstractContextManager, suppress
 from datetime import datetime, timedelta
 from itertools import islice
+from operator import attrgetter
 
 import msgspec
 import structlog
@@ -21,20 +22,23 @@ from msgspec.json import decode, encode
 from msgspec.structs import astuple
 
 from acme_manager.domain.certificates.certificate import CertificateId
+from acme_manager.domain.cluster import formats
 from acme_manager.domain.times import from_unix_milliseconds, to_unix_milliseconds
 from acme_manager.errors import InvalidRequest, Unavailable
-from acme_manager.ports.clock import Clock
-from acme_manager.ports.cluster import ClusterPort
-from acme_manager.services.state.state import ClusterState
-from acme_manager.services.state.tables import NodeAttribute, SharedMapRecords
+from acme_manager.services.activity.usage_gap import UsageGap
+from acme_manager.services.collections.declaration import Codec, Declaration, Retention, ShareValues, Writes
+from acme_manager.services.collections.layouts import GrowingShards
+from acme_manager.services.runtime.dependencies import NodeDeps
+from acme_manager.services.state.tables import NodeAttribute
+from acme_manager.storage import keys
 from acme_manager.util.concurrency import CooperativeIterator
 
 _log = structlog.get_logger(__name__)
 
 FETCHES_ATTRIBUTE = "fetches"
-_PREFIX = "fetch/"
 _MAX_CALLERS_PER_CERTIFICATE = 3
 _RECORD_INTERVAL_MS = 300_000  # for the same caller
+_STORED_PRECISION_MS = 3_600_000  # so that a client that polls causes few writes
 _RETENTION = timedelta(days=90)
 _TOKEN_USE_WINDOW = timedelta(days=32)
 _TOKEN_RECORD_INTERVAL = timedelta(days=1)
@@ -47,7 +51,7 @@ _BATCH_INTERVAL_SECONDS = 10.0  # gives the leader time to see a node's previous
 KeyedFetch = tuple[str, "CertificateFetch"]  # the certificate's key, and its download
 
 
-class CertificateFetch(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
+class CertificateFetch(msgspec.Struct, frozen=True, kw_only=True, array_like=True, gc=False):
     """A caller, and when it last received the certificate (give or take five minutes), in Unix milliseconds.
 
     `by` is as in the audit log: `token <id>`, `ACME account <id>`. `program` is the product that the caller claims to
@@ -74,32 +78,60 @@ class CertificateFetch(msgspec.Struct, frozen=True, kw_only=True, array_like=Tru
         return self.at + _RECORD_INTERVAL_MS < issued_at
 
 
+def _select_latest_callers(
+    first: Sequence[CertificateFetch], second: Sequence[CertificateFetch]
+) -> tuple[CertificateFetch, ...]:
+    """Return the last download of each of the last callers, latest first."""
+    by_caller: dict[tuple[str, str, str], CertificateFetch] = {}
+    for fetch in sorted([*first, *second], key=attrgetter("at"), reverse=True):
+        by_caller.setdefault(fetch.caller, fetch)
+    return tuple(by_caller.values())[:_MAX_CALLERS_PER_CERTIFICATE]
+
+
+# By the key of a certificate, or the ID of a token.
+USAGE = Declaration[tuple[CertificateFetch, ...]](
+    kind=keys.USAGE,
+    title="Downloads and token uses",
+    entry_type=Codec(lambda _key, value: decode(value, type=tuple[CertificateFetch, ...])),
+    layout=GrowingShards(),
+    sharing=ShareValues("fetch/"),
+    retention=Retention(
+        "90 days after the last use, or until the certificate or token is deleted",
+        lambda fetches, now: not fetches or fetches[0].when < now - _RETENTION,
+    ),
+    writes=Writes.PERIODIC,
+    first_format=formats.COLLECTIONS,
+    merge=_select_latest_callers,
+    significant_part=lambda fetches: {(fetch.caller, fetch.at // _STORED_PRECISION_MS) for fetch in fetches},
+    is_optional=True,
+)
+
+
 class CertificateFetchLog:
     """Logs certificate downloads and token use. Any node records them, and the leader writes them to the shared map.
 
     Enter `subscribed` and start `flush_forever` before use.
     """
 
-    def __init__(self, ring: ClusterPort, state: ClusterState, clock: Clock) -> None:
-        self._ring = ring
-        self._state = state
-        self._clock = clock
-        self._restored_at = 0  # Unix milliseconds
+    def __init__(self, deps: NodeDeps) -> None:
+        self._ring = deps.ring
+        self._state = deps.state
+        self._clock = deps.clock
+        self._usage = deps.collections.open(USAGE)
+        self._gap = UsageGap(deps, lambda: self._usage.is_complete)
         # Keyed by the certificate's key and the caller.
         self._pending: dict[tuple[str, tuple[str, str, str]], CertificateFetch] = {}
-        # Keyed by the certificate's key.
-        self._shared = SharedMapRecords(ring, _PREFIX, lambda _, value: decode(value, type=list[CertificateFetch]))
-        self._attribute = NodeAttribute(ring, FETCHES_ATTRIBUTE)
+        self._attribute = NodeAttribute(deps.ring, FETCHES_ATTRIBUTE)
         self._batches: dict[str, bytes] = {}  # the latest batch of each node
         self._next_batch = -math.inf  # trio.current_time() from which it may be sent
 
     def latest_fetches(self, id: CertificateId) -> Sequence[CertificateFetch]:
         """Return the last three callers, latest first."""
-        return self._shared.get(id.key) or ()
+        return self._usage.table.get(id.key) or ()
 
     def watch_downloads(self, listener: Callable[[str], None]) -> AbstractContextManager[None]:
         """Call `listener` with each certificate key or token ID whose records change, while the block runs."""
-        return self._ring.watch(_PREFIX, lambda map_key, _value: listener(map_key.removeprefix(_PREFIX)))
+        return self._usage.table.replay_and_watch_changes(listener)
 
     def record_fetch(self, id: CertificateId, *, by: str, address: str, user_agent: str) -> None:
         """Record a download of a certificate. Never raises, and takes microseconds."""
@@ -119,22 +151,30 @@ class CertificateFetchLog:
 
     def record_first_uses_after(self, restored_at: datetime) -> None:
         """Record each caller's first request after a restore of storage, however recent its previous request is."""
-        self._restored_at = to_unix_milliseconds(restored_at)
+        self._gap.restored_at = to_unix_milliseconds(restored_at)
 
     def last_token_use(self, token_id: str) -> datetime | None:
         """Return a token's last use, give or take a day; None if it was unused for longer than a monthly job's
         interval.
         """
         since = self._clock.certainly_passed_time() - _TOKEN_USE_WINDOW
-        return next((use.when for use in self._shared.get(token_id) or () if use.when > since), None)
+        return next((use.when for use in self._usage.table.get(token_id) or () if use.when > since), None)
+
+    def get_download_gap_end(self) -> datetime | None:
+        """Return the time before which downloads are unknown, or None if no download that still counts is lost."""
+        return self._gap.find_end_within(_RETENTION)
+
+    def get_token_use_gap_end(self) -> datetime | None:
+        """Return the time before which token uses are unknown, or None if no use that still counts is lost."""
+        return self._gap.find_end_within(_TOKEN_USE_WINDOW)
 
     def _queue_record(self, key: str, fetch: CertificateFetch) -> None:
         pending_key = key, fetch.caller
-        recorded = self._shared.get(key) or ()
+        recorded = self._usage.table.get(key) or ()
         if (
             pending_key not in self._pending
             and len(self._pending) < _MAX_PENDING_RECORDS
-            and _merge_into_latest_fetches(fetch, recorded, self._restored_at)
+            and _merge_into_latest_fetches(fetch, recorded, self._gap.restored_at)
         ):
             self._pending[pending_key] = fetch
 
@@ -152,6 +192,9 @@ class CertificateFetchLog:
     async def flush(self) -> None:
         """Write the pending records as the leader, or publish them for the leader. Raises NotLeader, NoQuorum."""
         if self._ring.is_leader():
+            if not self._state.loaded.is_set():  # a record would replace the stored callers
+                return
+            self._gap.record()
             pending = self._pending
             self._pending = {}
             batches = self._batches
@@ -163,12 +206,17 @@ class CertificateFetchLog:
             self._next_batch = trio.current_time() + _BATCH_INTERVAL_SECONDS
             self._publish_batch_for_leader()
 
-    async def delete_expired_records(self) -> None:
-        """As the leader, drop records older than 90 days or of deleted objects. Raises NotLeader, NoQuorum."""
-        cutoff = to_unix_milliseconds(self._clock.certainly_passed_time() - _RETENTION)
-        await self._shared.tidy(
-            lambda key, fetches: not fetches or fetches[0].at < cutoff or not self._certificate_or_token_exists(key)
-        )
+    async def store_pending(self) -> None:
+        """As the leader, store the records of the last seconds before a shutdown. Raises the errors of storage."""
+        await self.flush()
+        await self._usage.flush()
+        await self._gap.flush()
+
+    async def remove_orphaned_records(self) -> None:
+        """As the leader, drop the records of deleted certificates and tokens. Raises NotLeader, NoQuorum."""
+        async for key in CooperativeIterator(tuple(self._usage.table.keys())):
+            if self._state.loaded.is_set() and not self._certificate_or_token_exists(key):
+                self._usage.remove(key)
 
     def _certificate_or_token_exists(self, key: str) -> bool:
         return (self._state.certificates if "/" in key else self._state.tokens).get(key) is not None
@@ -194,13 +242,13 @@ class CertificateFetchLog:
 
     async def _write_to_shared_map(self, fetches: Iterable[KeyedFetch]) -> None:
         async for key, fetch in CooperativeIterator(fetches):
-            recorded = self._shared.get(key) or ()
-            if not self._certificate_or_token_exists(key):
-                continue
-            merged = _merge_into_latest_fetches(fetch, recorded, self._restored_at)
-            if merged:
-                with suppress(InvalidRequest):  # its key is too long for the map
-                    self._shared.put(key, merged)
+            self._publish_record(key, fetch)
+
+    def _publish_record(self, key: str, fetch: CertificateFetch) -> None:
+        merged = _merge_into_latest_fetches(fetch, self._usage.table.get(key) or (), self._gap.restored_at)
+        if merged and self._certificate_or_token_exists(key):
+            with suppress(InvalidRequest):  # its key is too long for the map
+                self._usage.put(key, merged)
 
 
 def product_from_user_agent(user_agent: str) -> str:
@@ -211,16 +259,15 @@ def product_from_user_agent(user_agent: str) -> str:
 
 def _merge_into_latest_fetches(
     fetch: CertificateFetch, recorded: Sequence[CertificateFetch], restored_at: int
-) -> list[CertificateFetch]:
+) -> tuple[CertificateFetch, ...]:
     """Return the latest callers including this one; empty if there is nothing to update."""
     min_interval_ms = _RECORD_INTERVAL_MS if fetch.by else _TOKEN_RECORD_INTERVAL / timedelta(milliseconds=1)
     # A request from before the restore must not hide the first request after the restore.
     recent = [other for other in recorded if other.at > restored_at] if fetch.at > restored_at else recorded
     if any(other.caller == fetch.caller and fetch.at < other.at + min_interval_ms for other in recent):
-        return []
-    others = [other for other in recorded if other.caller != fetch.caller]
-    latest = sorted([fetch, *others], key=lambda entry: entry.at, reverse=True)[:_MAX_CALLERS_PER_CERTIFICATE]
-    return latest if fetch in latest else []
+        return ()
+    latest = _select_latest_callers([fetch], recorded)
+    return latest if fetch in latest else ()
 
 
 def _decode_fetch_batch(batch: bytes) -> list[KeyedFetch]:

@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+from functools import partial
+
 import attrs
+import trio
 
 from acme_manager.services.activity.attempts import IssuanceAttemptLog, IssuanceStepPublisher
 from acme_manager.services.activity.counters import CertificateEventCounter
@@ -15,7 +18,7 @@ from acme_manager.services.activity.plain_http import PlainHttpMonitor
 from acme_manager.services.activity.signals import UiChangeNotifier
 from acme_manager.services.discovery.inventory import DiscoveryInventory
 from acme_manager.services.discovery.wiring import build_discovery_inventory
-from acme_manager.services.runtime.background_tasks import WorkerRunTracker
+from acme_manager.services.runtime.background_tasks import WorkerRunTracker, run_and_save_on_shutdown
 from acme_manager.services.runtime.dependencies import NodeDeps
 
 _HOST_COUNT_INTERVAL_SECONDS = 60.0
@@ -59,7 +62,7 @@ def make_activity_services(deps: NodeDeps) -> ActivityServices:
         reports=reports,
         host_records=HostChanges(reports=reports, on_host_removed=discovery.remove_host_observations),
         worker_runs=worker_runs,
-        fetches=CertificateFetchLog(ring, state, clock),
+        fetches=CertificateFetchLog(deps),
         node_status=NodeStatusExchange(ring, context.settings),
         plain_http=PlainHttpMonitor(ring, clock, context.registry),
         discovery=discovery,
@@ -83,11 +86,14 @@ def make_activity_services(deps: NodeDeps) -> ActivityServices:
         services.plain_http.publish_callers_forever,
         services.node_status.sample_and_publish_forever,
     )
+    tasks.on_leader.add_loops(
+        partial(run_and_save_on_shutdown, ring, services.fetches.store_pending, trio.sleep_forever)
+    )
     tasks.on_leader.add_periodic_worker(_HOST_COUNT_INTERVAL_SECONDS, HOSTS_WORKER, services.host_records.load_reports)
     tasks.map_cleanups += (
         services.counters.aggregate_deleted_certificates,
         services.attempts.delete_expired_attempts,
-        services.fetches.delete_expired_records,
+        services.fetches.remove_orphaned_records,
     )
     tasks.map_cleanups.append(worker_runs.remove_expired_runs)
     return services

@@ -24,6 +24,10 @@ from acme_manager.services.state.token_index import TokenIndex
 from acme_manager.util.concurrency import CooperativeIterator, PeriodicYielder
 
 _SWITCH_OVER_PERIOD = timedelta(days=1)  # for clients to move from a token to its replacement
+_UNKNOWN_USAGE_ADVICE = (
+    "A newer token has the same rights, but it is unknown whether clients still use this token, because the records "
+    "of its use are incomplete. Check the clients, then rotate or revoke the token on the Tokens page."
+)
 _Restrictions = tuple[str, tuple[str, ...], tuple[str, ...]]  # owner, domains and issuers
 
 
@@ -67,6 +71,7 @@ async def build_token_expiry_alerts(
     remaining = await _list_tokens_by_expiry(tokens, {token.username for token, _ in expiring})
     candidates = _ReplacementCandidates()
     yielder = PeriodicYielder()
+    gap_end = fetches.get_token_use_gap_end()
     alerts = []
     for token, expires_at in reversed(expiring):  # so that the candidates are the tokens that expire later
         while remaining and remaining[-1][1] > expires_at:
@@ -74,7 +79,9 @@ async def build_token_expiry_alerts(
             await yielder.yield_if_due()
         accounts = acme_clients.get_account_ids_for_token(token.id)
         if accounts or not candidates.has_replacement(token, fetches.last_token_use(token.id)):
-            alerts.append((token.username, _build_alert(token, expires_at, accounts)))
+            alerts.append((token.username, _build_alert(token, expires_at, _token_expiry_advice(token, accounts))))
+        elif gap_end is not None and not candidates.has_replacement(token, gap_end):  # the latest possible lost use
+            alerts.append((token.username, _build_alert(token, expires_at, _UNKNOWN_USAGE_ADVICE)))
         await yielder.yield_if_due()
     return alerts[::-1]
 
@@ -85,14 +92,14 @@ async def _list_tokens_by_expiry(tokens: TokenIndex, owners: Collection[str]) ->
     return sorted([(token, parse_token_expiry(token.expires)) async for token in owned], key=itemgetter(1))
 
 
-def _build_alert(token: Token, expires_at: datetime, acme_accounts: Collection[str]) -> Alert:
+def _build_alert(token: Token, expires_at: datetime, advice: str) -> Alert:
     key = f"token {token.id}"
     name = f" ({token.purpose})" if token.purpose else ""
     return Alert(
         key=key,
         severity=Severity.WARN,
         title=f"A token of {token.username} expires on {expires_at:%-d %b %Y}",
-        detail=f"After that date, requests with {key}{name} are rejected. {_token_expiry_advice(token, acme_accounts)}",
+        detail=f"After that date, requests with {key}{name} are rejected. {advice}",
         until=expires_at,
         page="tokens",
     )

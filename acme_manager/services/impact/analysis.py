@@ -16,7 +16,7 @@ from acme_manager.domain.certificates.certificate import Certificate, Certificat
 from acme_manager.domain.certificates.names import collect_certificate_names
 from acme_manager.domain.hosts.verification import is_name_covered
 from acme_manager.domain.text.name_lists import format_truncated_name_list
-from acme_manager.domain.times import from_unix_milliseconds
+from acme_manager.domain.times import format_utc_time, from_unix_milliseconds
 from acme_manager.domain.versions.model import FlawKind, Verdict
 from acme_manager.ports.acme_clients import AcmeClientQueries
 from acme_manager.services.activity.fetches import CertificateFetchLog
@@ -128,9 +128,22 @@ class ImpactAnalyzer:
             if holder.requested_name in names or not is_name_covered(all_names, holder.requested_name)
         ]
 
-    def summarize(self, kind: str, object_id: str, dependents: Iterable[Dependent]) -> Impact:
+    def summarize(
+        self, kind: str, object_id: str, dependents: Iterable[Dependent], *, tokens: Sequence[str] = ()
+    ) -> Impact:
         """Return the impact on these dependents."""
-        return build_impact(kind, object_id, dependents, self.deps.clock.now())
+        missing_evidence = self._describe_missing_evidence(concerns_tokens=bool(tokens) or kind in {"token", "team"})
+        return build_impact(
+            kind, object_id, dependents, self.deps.clock.now(), tokens=tokens, missing_evidence=missing_evidence
+        )
+
+    def _describe_missing_evidence(self, *, concerns_tokens: bool) -> str:
+        endpoints = self.holders.endpoints
+        for collection in (self.reports.collection, endpoints.settings, endpoints.results):
+            if not collection.is_complete:
+                return f"some {collection.declaration.title.lower()} could not be read from storage"
+        gap_end = self.fetches.get_token_use_gap_end() if concerns_tokens else self.fetches.get_download_gap_end()
+        return f"the records of API clients before {format_utc_time(gap_end)} are incomplete" if gap_end else ""
 
     async def list_dependents(self, certificate: Certificate, action: ImpactAction) -> list[Dependent]:
         """Return the hosts and clients that an action on a certificate affects."""
@@ -188,7 +201,7 @@ class ImpactAnalyzer:
     ) -> Impact:
         dependents = {dependent for token in tokens for dependent in dependents_by_token[token.id]}
         token_ids = sorted(token.id for token in tokens)
-        return build_impact(kind, object_id, dependents, self.deps.clock.now(), tokens=token_ids)
+        return self.summarize(kind, object_id, dependents, tokens=token_ids)
 
     async def _list_token_dependents(
         self, tokens: Sequence[Token], action: ImpactAction

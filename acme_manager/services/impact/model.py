@@ -72,6 +72,8 @@ class Impact(msgspec.Struct, frozen=True, kw_only=True):
 
     - `exists`: false if the server has no such object, or the caller may not see it.
     - `serial`: of a certificate, the serial number of its current version.
+    - `in_use`: true if the server knows a dependent.
+    - `usage_unknown`: true if there may be other dependents, because records of use are lost or unreadable.
     - `dependents`: the first 100 of `dependent_count`, the earliest outage first.
     - `hosts`: the names of the hosts among the listed dependents.
     - `tokens`: the IDs of the tokens that stop working.
@@ -84,6 +86,7 @@ class Impact(msgspec.Struct, frozen=True, kw_only=True):
     exists: bool = True
     serial: str = ""
     in_use: bool
+    usage_unknown: bool = False
     summary: str
     dependents: Sequence[Dependent] = ()
     dependent_count: int = 0
@@ -99,9 +102,15 @@ def build_missing_impact(kind: str, object_id: str) -> Impact:
 
 
 def build_impact(
-    kind: str, object_id: str, dependents: Iterable[Dependent], now: datetime, *, tokens: Sequence[str] = ()
+    kind: str,
+    object_id: str,
+    dependents: Iterable[Dependent],
+    now: datetime,
+    *,
+    tokens: Sequence[str] = (),
+    missing_evidence: str = "",
 ) -> Impact:
-    """Return the impact on these dependents."""
+    """Return the impact on these dependents. `missing_evidence` is a clause that says why there may be others."""
     by_urgency = sorted(
         dependents, key=lambda dependent: (dependent.outage_at is None, dependent.outage_at or now, dependent.label)
     )
@@ -111,7 +120,8 @@ def build_impact(
         kind=kind,
         id=object_id,
         in_use=bool(by_urgency),
-        summary=_summarize(by_urgency, outage_at, now),
+        usage_unknown=bool(missing_evidence),
+        summary=_summarize(by_urgency, outage_at, now, missing_evidence),
         dependents=listed,
         dependent_count=len(by_urgency),
         hosts=list(dict.fromkeys(dependent.name for dependent in listed if dependent.kind is DependentKind.HOST)),
@@ -120,9 +130,15 @@ def build_impact(
     )
 
 
-def _summarize(dependents: Sequence[Dependent], outage_at: datetime | None, now: datetime) -> str:
+def _summarize(
+    dependents: Sequence[Dependent], outage_at: datetime | None, now: datetime, missing_evidence: str
+) -> str:
     if not dependents:
-        return _NOT_IN_USE_SUMMARY
+        return (
+            f"Usage unknown: no dependent is recorded, but {missing_evidence}."
+            if missing_evidence
+            else _NOT_IN_USE_SUMMARY
+        )
     sentences = ["In use."]
     for kind, prefix in _SUMMARY_PREFIXES.items():
         labels = dict.fromkeys(dependent.label for dependent in dependents if dependent.kind is kind)
@@ -134,4 +150,6 @@ def _summarize(dependents: Sequence[Dependent], outage_at: datetime | None, now:
         sentences.append("First outage: immediately.")
     else:
         sentences.append(f"First outage: {format_utc_time(outage_at)}.")
+    if missing_evidence:
+        sentences.append(f"There may be other dependents, because {missing_evidence}.")
     return " ".join(sentences)

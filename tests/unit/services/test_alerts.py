@@ -140,6 +140,7 @@ async def test_ca_outage_is_one_alert_for_all_resulting_failures() -> None:
 
 async def test_expiring_token_raises_no_alert_once_replaced() -> None:
     async with open_world() as world:
+        await world.services.activity.fetches.flush()  # a new installation, which has lost no token uses
         with world.services.catalogue.certificates.watch_state(), world.services.activity.reports.subscribed():
             soon, late = (format_go_time(NOW + timedelta(days=days)) for days in (5, 50))
             world.state.tokens.put("old", attrs.evolve(ALICE, id="old", expires=soon, purpose="Kim's laptop"))
@@ -155,6 +156,7 @@ async def test_expiring_token_raises_no_alert_once_replaced() -> None:
 async def test_token_still_in_use_is_not_replaced_by_another_hosts_token() -> None:
     clock = MovableClock()
     async with open_world(clock=clock) as world:
+        await world.services.activity.fetches.flush()  # a new installation, which has lost no token uses
         services, ends = world.services, [format_go_time(NOW + timedelta(days=days)) for days in (5, 50)]
         with services.catalogue.certificates.watch_state(), services.activity.reports.subscribed():
             for name, end, made in zip("ab", ends, (90, 40), strict=True):

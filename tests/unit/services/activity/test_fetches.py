@@ -5,11 +5,13 @@ from datetime import timedelta
 
 from trio.testing import MockClock
 
+from acme_manager.config.model import CommonConfig
 from acme_manager.domain.certificates.certificate import Certificate, CertificateId
 from acme_manager.services.activity.fetches import CertificateFetchLog
 from acme_manager.services.state.state import ClusterState
 from tests.fakes.single_node import Seat, SingleNode
-from tests.unit.services.world import NOW, MovableClock
+from tests.fakes.storage import MemoryStorage
+from tests.unit.services.world import NOW, MovableClock, make_partial_deps, settings_with
 
 WEB = CertificateId("alice", name="web")
 
@@ -21,14 +23,20 @@ class Site:
         self.cluster, self.clock, self.state = SingleNode("a"), MovableClock(), ClusterState(SingleNode())
         for id in keys or (WEB,):
             self.state.certificates.put(id.key, Certificate(owner=id.owner, name=id.name))
+        self.state.loaded.set()
+        self.deps = {}
         self.leader, self.other = self.node("a", leads=True), self.node("b", leads=False)
 
     def node(self, name: str, *, leads: bool) -> CertificateFetchLog:
-        return CertificateFetchLog(Seat(name, self.cluster, leads=leads), self.state, self.clock)
+        seat = Seat(name, self.cluster, leads=leads)
+        self.deps[name] = make_partial_deps(
+            MemoryStorage(self.clock), seat, self.clock, settings_with(CommonConfig()), self.state
+        )
+        return CertificateFetchLog(self.deps[name])
 
     @property
     def writes(self) -> int:
-        return int(self.cluster.get_statistics()["writes"])
+        return int(self.cluster.get_statistics()["writes"]) - 1  # without the start of the records
 
     def seen(self) -> list[tuple[str, str, str]]:
         assert self.leader.latest_fetches(WEB) == self.other.latest_fetches(WEB)
@@ -131,13 +139,13 @@ async def test_fetch_records_are_removed_with_the_certificate_or_after_90_days()
     fetch(site.leader)
     await site.leader.flush()
     site.clock.at += timedelta(days=90)
-    await site.leader.delete_expired_records()
+    await site.deps["a"].collections.clean_up()
     assert site.seen() != []
     site.clock.at += timedelta(seconds=1)
-    await site.leader.delete_expired_records()
+    await site.deps["a"].collections.clean_up()
     assert site.seen() == []
     fetch(site.leader)
     await site.leader.flush()
     site.state.certificates.remove(WEB.key)
-    await site.leader.delete_expired_records()
+    await site.leader.remove_orphaned_records()
     assert site.seen() == []

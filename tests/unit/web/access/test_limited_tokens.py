@@ -98,7 +98,7 @@ async def test_hidden_certificates_are_indistinguishable_from_missing_ones(by: s
         fields = {"domains": ("mine*",), "limits_reading": True}
         alice, headers = await (member(api) if by == "group" else owner(api, **fields)), api.token(**fields)
         token = (await alice.get()).form("logout").values["form_token"]
-        await api.services.activity.reports.collection.flush()
+        await api.world.base.collections.flush()
         before = snapshot(api)
         for path, route in get_routes(api):
             if route.query and not path.startswith("login"):
@@ -128,9 +128,11 @@ async def test_hidden_certificates_are_indistinguishable_from_missing_ones(by: s
                 answers.append((response.status_code, told, text.replace(response.headers["X-Request-Id"], "")))
             assert answers[0] == answers[1], (method, path)
         api.services.activity.reports.remove_host(f"alice/{NOTHING['host']}")
-        await api.services.activity.reports.collection.flush()
+        await api.world.base.collections.flush()
         after = snapshot(api)
-        assert {key for key in before | after if before.get(key) != after.get(key)} == set()
+        changed = {key for key in before | after if before.get(key) != after.get(key)}
+        traces_of_removed_host = ("access-changes", f"hosts/alice/{NOTHING['host']}")
+        assert changed <= {f"certificates/.acme-manager/{path}" for path in traces_of_removed_host}
 
 
 async def test_restricted_token_sees_all_certificates_it_covers() -> None:

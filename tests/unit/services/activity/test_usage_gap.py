@@ -1,0 +1,69 @@
+"""Token uses survive a restart. Where they are lost, no answer says that a token is unused."""
+
+from contextlib import asynccontextmanager
+from datetime import timedelta
+
+import pytest
+
+from acme_manager.services.alerts.token_expiry import build_token_expiry_alerts
+from acme_manager.services.impact.model import ImpactAction
+from tests.unit.services.world import NOW, MovableClock, open_world, token_params
+
+RECORDS = "certificates/.acme-manager"
+
+
+@asynccontextmanager
+async def run_node(storage=None, *, day):
+    clock = MovableClock()
+    clock.at += timedelta(days=day)
+    async with open_world(storage, clock=clock) as world:
+        yield world
+        await world.services.activity.fetches.store_pending()
+
+
+async def preview(world):
+    impacts = await world.services.impact.analyze_tokens(world.state.tokens.records(), ImpactAction.REVOKE)
+    return impacts[0]
+
+
+async def test_use_just_before_a_shutdown_survives():
+    async with run_node(day=0) as world:
+        await world.tokens.create_token(token_params())
+        world.services.activity.fetches.record_token_use(*world.state.tokens.keys())
+    async with run_node(world.storage, day=1) as world:
+        impact = await preview(world)
+        assert (impact.in_use, impact.usage_unknown) == (True, False)
+
+
+@pytest.mark.parametrize("loss", [None, "upgrade", "damage", "restore"])
+async def test_usage_is_unknown_until_lost_uses_no_longer_count(loss):
+    async with run_node(day=0) as world:
+        for duration in ("30d", "300d"):
+            await world.tokens.create_token(token_params(duration=duration))
+    storage = world.storage
+    if loss == "upgrade":
+        await storage.purge(f"{RECORDS}/usage-start")
+    if loss == "damage":
+        await storage.put(f"{RECORDS}/usage/s", {"entries": "?"}, expected=0)
+    async with run_node(storage, day=28) as world:
+        if loss == "restore":
+            world.services.activity.fetches.record_first_uses_after(NOW + timedelta(days=28))
+        assert (await preview(world)).usage_unknown == bool(loss)
+    await storage.purge(f"{RECORDS}/usage/s")
+
+    async with run_node(storage, day=29) as world:
+        clock = world.base.clock
+        impact = await preview(world)
+        assert impact.summary.startswith("Usage unknown") == bool(loss)
+        assert not impact.in_use
+        assert not impact.warnings
+        alerts = await build_token_expiry_alerts(
+            world.state.token_index, world.services.activity.fetches, world.acme_clients, clock.now()
+        )
+        assert ["unknown" in alert.detail for _, alert in alerts] == ([True] if loss else [])
+        reviewer = world.services.access.offboarding.reviewer
+        credentials = await reviewer._collect_credentials(world.state.tokens.records(), bool)
+        assert {token.is_usage_unknown for token in credentials.tokens} == {bool(loss)}
+        assert not credentials.ids_in_use
+        clock.at += timedelta(days=32)
+        assert not (await preview(world)).usage_unknown
