@@ -20,19 +20,17 @@ from acme_manager.acme_server.jws import compute_jwk_thumbprint
 from acme_manager.acme_server.problems import REGISTER_AGAIN_HINT, AcmeProblem
 from acme_manager.acme_server.records import AcmeAccount, AcmeAccountStatus
 from acme_manager.domain.access.throttle import get_client_network_key
+from acme_manager.domain.cluster import formats
 from acme_manager.domain.times import to_unix_milliseconds
 from acme_manager.errors import Conflict, NotFound, RateLimited, StorageUnavailable
 from acme_manager.ports.acme_clients import AcmeAccountSummary
-from acme_manager.ports.clock import Clock
-from acme_manager.ports.cluster import SharedMap
-from acme_manager.services.collections.declaration import Codec, Declaration, Retention, ShareValues
-from acme_manager.services.collections.layouts import RecordPerKey
+from acme_manager.services.collections.declaration import Codec, Declaration, Retention, ShareValues, Writes
+from acme_manager.services.collections.layouts import GrowingShards, RecordPerKey
 from acme_manager.services.runtime.dependencies import NodeDeps
-from acme_manager.services.state.tables import LazyCertificateIndex, SharedMapRecords
+from acme_manager.services.state.tables import LazyCertificateIndex
 from acme_manager.storage import keys
 from acme_manager.util.concurrency import CooperativeIterator
 
-PENDING_ACCOUNT_PREFIX = "acme-pending/"  # followed by the account's ID
 _MAX_PENDING_ACCOUNTS = 100  # a limit is needed because anybody can register
 _PENDING_RETENTION = timedelta(days=7)
 _DENIED_RETENTION = timedelta(days=30)
@@ -55,15 +53,37 @@ class PendingAccount(AcmeAccount, frozen=True, kw_only=True, omit_defaults=True)
         return f"{self.forwarded_for} via {self.address}" if self.forwarded_for else self.address
 
 
-class PendingAccounts(SharedMapRecords[PendingAccount]):
+PENDING_ACME_ACCOUNTS = Declaration[PendingAccount](
+    kind=keys.PENDING_ACME_ACCOUNTS,
+    title="Pending and denied ACME clients",
+    entry_type=PendingAccount,
+    layout=GrowingShards(),
+    sharing=ShareValues("acme-pending/"),
+    retention=Retention(
+        f"{_PENDING_RETENTION.days} days, {_DENIED_RETENTION.days} days if denied; at most {_MAX_PENDING_ACCOUNTS}"
+    ),
+    writes=Writes.DEFERRED,
+    first_format=formats.COLLECTIONS,
+)
+
+
+class PendingAccounts:
     """The accounts without permissions, by ID, until an administrator binds them to a token or denies them.
 
-    These accounts have no records in storage, since most are never approved. Only the leader writes.
+    Only the leader writes.
     """
 
-    def __init__(self, shared_map: SharedMap, clock: Clock) -> None:
-        super().__init__(shared_map, PENDING_ACCOUNT_PREFIX, PendingAccount)
-        self._clock = clock
+    def __init__(self, deps: NodeDeps) -> None:
+        self._accounts = deps.collections.open(PENDING_ACME_ACCOUNTS)
+        self._clock = deps.clock
+
+    def get(self, account_id: str) -> PendingAccount | None:
+        """Return the pending or denied account with this ID, if there is one."""
+        return self._accounts.table.get(account_id)
+
+    def remove(self, account_id: str) -> None:
+        """Remove an account. Raises NotLeader, NoQuorum."""
+        self._accounts.remove(account_id)
 
     def require_account(self, account_id: str) -> PendingAccount:
         """Return the pending or denied account with this ID. Raises NotFound."""
@@ -94,12 +114,12 @@ class PendingAccounts(SharedMapRecords[PendingAccount]):
                     "too many ACME clients are waiting for an administrator's approval: try again in a minute", 60.0
                 )
             self.remove(evicted.id)
-        self.put(account.id, account)
+        self._accounts.put(account.id, account)
 
     def deny_account(self, account_id: str) -> PendingAccount:
         """Mark a pending account as denied, and return it. Raises NotFound, NotLeader, NoQuorum."""
         denied = replace(self.require_account(account_id), refused_at=to_unix_milliseconds(self._clock.now()))
-        self.put(account_id, denied)
+        self._accounts.put(account_id, denied)
         return denied
 
     def remove_awaiting_approval(self) -> int:
@@ -118,7 +138,7 @@ class PendingAccounts(SharedMapRecords[PendingAccount]):
                 self.remove(account.id)
 
     def _list_newest_first(self) -> list[PendingAccount]:
-        accounts = [account for _, account in self.items()]
+        accounts = self._accounts.table.records()
         return sorted(accounts, key=lambda account: account.created_at, reverse=True)
 
 
@@ -202,7 +222,7 @@ class AcmeClientAccountStore:
         self._state = deps.state
         self._clock = deps.clock
         self._records = deps.collections.open(ACME_ACCOUNTS)
-        self.pending = PendingAccounts(deps.ring, deps.clock)
+        self.pending = PendingAccounts(deps)
         self._token_by_account: dict[str, str] = {}
         # Each value maps account IDs to creation times.
         self._accounts_by_token: defaultdict[str, dict[str, int]] = defaultdict(dict)

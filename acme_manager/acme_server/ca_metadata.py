@@ -11,7 +11,7 @@ from acme_manager.domain.acme_server.client_behaviors import AcmeClientBehavior
 from acme_manager.domain.cluster import formats
 from acme_manager.errors import Unavailable
 from acme_manager.ports.issuance import IssuerMetadata
-from acme_manager.services.state.tables import SharedMapRecords
+from acme_manager.services.collections.collection import Collection
 from acme_manager.services.wiring import Services
 
 CA_QUERY_TIMEOUT_SECONDS = 5.0
@@ -20,7 +20,7 @@ CA_QUERY_TIMEOUT_SECONDS = 5.0
 class CaMetadataSource:
     """Reads the metadata of CAs. The leader, which reads it for every order, shares the last result with all nodes."""
 
-    def __init__(self, services: Services, last_known: SharedMapRecords[LastKnownCaMetadata]) -> None:
+    def __init__(self, services: Services, last_known: Collection[LastKnownCaMetadata]) -> None:
         self._services = services
         self._last_known = last_known  # by issuer
 
@@ -38,7 +38,7 @@ class CaMetadataSource:
         metadata = await self._fetch_and_remember(issuer)
         if metadata is not None:
             return metadata
-        last_known = self._last_known.get(issuer)
+        last_known = self._last_known.table.get(issuer)
         if last_known is not None and last_known.ca_dir_url == config.ca_dir_url:
             return IssuerMetadata(caa_identities=last_known.caa_identities, profiles=last_known.profiles)
         if client.caches_profiles and not config.fallback and config.type != VAULT_PKI:
@@ -49,9 +49,10 @@ class CaMetadataSource:
             raise AcmeProblem("serverInternal", message, status=503, retry_after=60)
         return IssuerMetadata()
 
-    async def forget_removed_issuers(self) -> None:
+    def forget_removed_issuers(self) -> None:
         """Remove the metadata of issuers that have left the configuration. Raises NotLeader, NoQuorum."""
-        await self._last_known.tidy(lambda issuer, _metadata: issuer not in self._services.settings.issuers)
+        for issuer in self._last_known.table.keys() - self._services.settings.issuers.keys():
+            self._last_known.remove(issuer)
 
     async def _fetch_and_remember(self, issuer: str) -> IssuerMetadata | None:
         config = self._services.settings.issuers.get(issuer)
@@ -64,7 +65,7 @@ class CaMetadataSource:
             record = LastKnownCaMetadata(
                 ca_dir_url=config.ca_dir_url, caa_identities=metadata.caa_identities, profiles=metadata.profiles
             )
-            if record != self._last_known.get(issuer):
+            if record != self._last_known.table.get(issuer):
                 with suppress(Unavailable):  # this node is losing the leadership
                     self._last_known.put(issuer, record)
         return metadata

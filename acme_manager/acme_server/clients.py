@@ -11,11 +11,24 @@ from acme_manager.acme_server.accounts import AcmeClientAccountStore
 from acme_manager.acme_server.orders import AcmeOrderTable
 from acme_manager.acme_server.records import AcmeAccountStatus, LastKnownCaMetadata
 from acme_manager.domain.access.origin import CredentialOrigin
+from acme_manager.domain.cluster import formats
 from acme_manager.ports.acme_clients import AcmeAccountSummary, AcmeClientAdministration
+from acme_manager.services.collections.declaration import Declaration, Retention, ShareValues, Writes
+from acme_manager.services.collections.layouts import GrowingShards
 from acme_manager.services.runtime.dependencies import NodeDeps
-from acme_manager.services.state.tables import SharedMapRecords
+from acme_manager.storage import keys
 
 CA_METADATA_PREFIX = "acme-ca-metadata/"
+ACME_CA_METADATA = Declaration[LastKnownCaMetadata](
+    kind=keys.ACME_CA_METADATA,
+    title="Last known profiles of CAs",
+    entry_type=LastKnownCaMetadata,
+    layout=GrowingShards(),
+    sharing=ShareValues(CA_METADATA_PREFIX),
+    retention=Retention("Until the issuer is removed"),
+    writes=Writes.DEFERRED,
+    first_format=formats.COLLECTIONS,
+)
 
 
 class AcmeClientRegistry(AcmeClientAdministration):
@@ -25,7 +38,7 @@ class AcmeClientRegistry(AcmeClientAdministration):
         self._settings = deps.context.settings
         self.accounts = AcmeClientAccountStore(deps)
         self.orders = AcmeOrderTable(deps.ring, deps.state, deps.clock)
-        self.ca_metadata = SharedMapRecords(deps.ring, CA_METADATA_PREFIX, LastKnownCaMetadata)
+        self.ca_metadata = deps.collections.open(ACME_CA_METADATA)
 
     @override
     async def list_accounts(self) -> Sequence[AcmeAccountSummary]:

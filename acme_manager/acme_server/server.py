@@ -22,9 +22,8 @@ from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 from cryptography.hazmat.primitives.serialization import Encoding
 from hypercorn.typing import ASGIFramework
 
-from acme_manager.acme_server.accounts import PENDING_ACCOUNT_PREFIX
 from acme_manager.acme_server.ca_metadata import CaMetadataSource
-from acme_manager.acme_server.clients import CA_METADATA_PREFIX, AcmeClientRegistry
+from acme_manager.acme_server.clients import AcmeClientRegistry
 from acme_manager.acme_server.eab_key_id import EabKeyId
 from acme_manager.acme_server.jws import ReplayNonceManager, decode_base64url, jwk_to_der
 from acme_manager.acme_server.lineage import (
@@ -62,13 +61,11 @@ from acme_manager.ports.storage import Storage
 from acme_manager.services.certificate_store.versions import (
     CertificateVersion,
     LoadedVersion,
-    RevokedSerials,
     with_certificate_details,
 )
 from acme_manager.services.certificates.actions import CertificateService
 from acme_manager.services.certificates.server_certificate import ManagedServerCertificate
 from acme_manager.services.runtime.dependencies import NodeDeps
-from acme_manager.services.state.revoking_issuers import REVOKED_PREFIX
 from acme_manager.services.state.state import ClusterState
 from acme_manager.services.wiring import Services
 from acme_manager.storage import keys
@@ -230,7 +227,7 @@ class AcmeServer:
         Raises the errors of AcmeClientAccountStore.clean_up_accounts, and of deleting a certificate.
         """
         self.orders.remove_expired_orders()
-        await self.ca_metadata.forget_removed_issuers()
+        self.ca_metadata.forget_removed_issuers()
         await self.superseded_cleaner.delete_superseded_certificates()
         await self.accounts.clean_up_accounts()
 
@@ -485,10 +482,6 @@ def create_acme_server(
     acme = AcmeServer(services, deps.state, deps.storage, clients)
     tasks = deps.tasks
     tasks.add_subscriptions(acme.subscribed)
-    # The order matters: the last kind of entries may be too many for one record.
-    tasks.persisted_prefixes.append(CA_METADATA_PREFIX)
-    deps.persist_decisions(PENDING_ACCOUNT_PREFIX, *RevokedSerials.PERSISTED_PREFIXES)
-    tasks.persisted_prefixes.append(REVOKED_PREFIX)
     if not acme.config.url:
         return acme, None
     tasks.on_every_node.add_loops(tasks.delay_until_state_loaded(acme.master_secret.preload_with_retries))

@@ -7,10 +7,21 @@ from collections.abc import Iterable
 
 from acme_manager.domain.cluster import formats
 from acme_manager.errors import Conflict
+from acme_manager.services.collections.declaration import Declaration, Retention, ShareValues, Writes
+from acme_manager.services.collections.layouts import GrowingShards
 from acme_manager.services.runtime.dependencies import NodeDeps
-from acme_manager.services.state.tables import SharedMapRecords
+from acme_manager.storage import keys
 
-_PREFIX = "get-started/"
+DISMISSED_STEPS = Declaration[bool](
+    kind=keys.DISMISSED_STEPS,
+    title="Dismissed steps of Get started",
+    entry_type=bool,
+    layout=GrowingShards(),
+    sharing=ShareValues("get-started/"),
+    retention=Retention("Forever"),
+    writes=Writes.DEFERRED,
+    first_format=formats.COLLECTIONS,
+)
 
 
 class ChecklistStep(enum.StrEnum):
@@ -24,19 +35,18 @@ class ChecklistStep(enum.StrEnum):
 
 
 class DismissedChecklistSteps:
-    """The dismissed steps, for all administrators. They are among the shared map entries that the leader persists."""
+    """The dismissed steps, for all administrators."""
 
     def __init__(self, deps: NodeDeps) -> None:
         self._ring = deps.ring
-        self._records = SharedMapRecords(deps.ring, _PREFIX, bool)
-        deps.persist_decisions(_PREFIX)
+        self._records = deps.collections.open(DISMISSED_STEPS)
 
     def __contains__(self, step: ChecklistStep) -> bool:
-        return bool(self._records.get(step))
+        return bool(self._records.table.get(step))
 
     def update(self, steps: Iterable[ChecklistStep], *, is_dismissed: bool) -> None:
         """Dismiss steps, or show them again. Raises Conflict, NotLeader, NoQuorum."""
         if self._ring.get_data_format() < formats.DISMISSED_CHECKLIST_STEPS:
             raise Conflict("the checklist can't be changed while some nodes run an older release: upgrade all nodes")
         for step in steps:
-            self._records.put(step, is_dismissed)
+            self._records.put(step.value, is_dismissed)

@@ -206,7 +206,6 @@ async def _store_shared_changes(deps: NodeDeps) -> None:
     """Store the changes that are only in the shared map, which a failover could lose. Raises OutcomeUnknown."""
     try:
         await deps.collections.flush_before_acknowledgement()
-        await deps.access_changes.flush()
     except (Unavailable, Conflict) as error:
         raise OutcomeUnknown(
             f"the request was carried out, but its result could not be stored, and may be lost: {error}. Check the "

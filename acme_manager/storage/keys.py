@@ -154,7 +154,23 @@ IDENTITY = RecordKind("identity", OnRestore.OMIT)  # distinguishes this storage 
 INVITATION = RecordKind("invitations/{id}", OnRestore.ERASE)  # the encrypted data that a joining node needs
 # All stored issuers and DNS credentials, with their secrets:
 ISSUER_SETTINGS = RecordKind("issuer-settings", OnRestore.KEEP)
-PERSISTED_ENTRIES = RecordKind("kept-entries", OnRestore.RECOVER)  # order counts per owner, and similar limits
+PERSISTED_ENTRIES = RecordKind("kept-entries", OnRestore.RECOVER)  # below format 27, instead of the following shards
+ACME_CA_METADATA = RecordKind("acme-server/ca-metadata/{shard}", OnRestore.REVERT)
+PENDING_ACME_ACCOUNTS = RecordKind("acme-server/pending/{shard}", OnRestore.KEEP)
+COMPROMISED_KEYS = RecordKind("leaked-keys/{shard}", OnRestore.MERGE)
+RETIRED_KEYS = RecordKind("retired-keys/{shard}", OnRestore.MERGE)
+REVOKED_SERIALS = RecordKind("revoked-serials/{shard}", OnRestore.MERGE)
+REVOKED_CLIENT_SERIALS = RecordKind("revoked-client-serials/{shard}", OnRestore.MERGE)
+CERTIFICATE_LOSSES = RecordKind("losses/{shard}", OnRestore.REVERT)
+DISMISSED_STEPS = RecordKind("get-started/{shard}", OnRestore.REVERT)
+DNS_TEST_RESULTS = RecordKind("dns-status/tests/{shard}", OnRestore.REVERT)
+DNS_ORDER_RESULTS = RecordKind("dns-status/orders/{shard}", OnRestore.REVERT)
+DNS_ZONE_FAILURES = RecordKind("dns-status/failures/{shard}", OnRestore.REVERT)
+HELD_NAMES = RecordKind("restore-holds/{shard}", OnRestore.KEEP)
+IDENTITY_REPORTS = RecordKind("identity-scan/{shard}", OnRestore.REVERT)
+IGNORE_RULES = RecordKind("ignore-rules/{shard}", OnRestore.KEEP)  # of discovered certificates
+LEGACY_APPROVALS = RecordKind("legacy-approvals/{shard}", OnRestore.KEEP)
+ORDER_COUNTS = RecordKind("order-counts/{shard}", OnRestore.REVERT)
 KEY_SEARCH = RecordKind("pasted-keys", OnRestore.REVERT)  # progress of the search for pasted private keys
 LAST_BACKUP = RecordKind("last-backup", OnRestore.REVERT)  # the time of the last scheduled backup
 # A TXT record that could not be removed yet:

@@ -41,15 +41,12 @@ class LeaderTermRunner:
     reconcile_interval: float  # seconds between two comparisons with storage
     # The loops start once the certificates are known, and never return.
     background_loops: Sequence[Callable[[], Awaitable[None]]] = ()
-    restore_shared_map: Callable[[], Awaitable[None]] | None = None  # restores persisted entries in a new cluster
 
     async def __call__(self, term: int) -> None:
         """Lead for one term. Never returns."""
         _log.info("this node is the leader", term=term)
         with self.reconciler.snapshot.track_changes(term):
             async with self.jobs.open():
-                if self.restore_shared_map and self.state.is_cold_start:
-                    await self.restore_shared_map()  # first, because these entries validate writes
                 is_reconciled = await self.reconciler.take_over_as_leader()
                 self.state.announce_load_complete(self.cluster.get_latest_stamp())
                 if is_reconciled:
@@ -124,6 +121,5 @@ def register_leader_term(deps: NodeDeps, leader: LeaderServices, on_reconciled: 
         on_reconciled=on_reconciled,
         reconcile_interval=deps.context.flags.check_renewal_interval,
         background_loops=tasks.on_leader.test_copy_loops if deps.is_test_copy else tasks.on_leader.loops,
-        restore_shared_map=leader.persisted_entries.restore_from_storage,
     )
     tasks.term_tasks.append(term_runner)

@@ -18,17 +18,16 @@ from msgspec.structs import replace
 from acme_manager.domain.access.approval import ALL_ISSUERS, ApprovalRequest, ApprovalStatus, derive_approval_id
 from acme_manager.domain.access.team import Team
 from acme_manager.domain.certificates.certificate import SERVER_OWNER
+from acme_manager.domain.cluster import formats
 from acme_manager.domain.times import from_unix_milliseconds
 from acme_manager.services.access.teams import TeamStore
 from acme_manager.services.collections.declaration import Declaration, Retention, ShareValues, Writes
-from acme_manager.services.collections.layouts import RecordPerKey
+from acme_manager.services.collections.layouts import GrowingShards, RecordPerKey
 from acme_manager.services.runtime.dependencies import NodeDeps
-from acme_manager.services.state.tables import SharedMapRecords
 from acme_manager.storage import keys
 from acme_manager.util.concurrency import CooperativeIterator
 
 RETENTION = timedelta(days=30)  # of everything but approvals, after the last change
-LEGACY_APPROVAL_PREFIX = "asked/"
 
 
 class LegacyApprovalEntry(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -69,6 +68,16 @@ APPROVALS = Declaration[ApprovalRequest](
     label=lambda _key, request: f"{request.owner}/{request.issuer}/{request.name}",
     merge=_choose_later_request,
 )
+LEGACY_APPROVALS = Declaration[LegacyApprovalEntry](
+    kind=keys.LEGACY_APPROVALS,
+    title="Approval requests for all issuers",
+    entry_type=LegacyApprovalEntry,
+    layout=GrowingShards(),
+    sharing=ShareValues("asked/"),
+    retention=Retention(f"{RETENTION.days} days after the last change"),
+    writes=Writes.DEFERRED,
+    first_format=formats.COLLECTIONS,
+)
 
 
 class ApprovalStore:
@@ -81,7 +90,7 @@ class ApprovalStore:
         self._state = deps.state
         self._teams = teams
         self._current = deps.collections.open(APPROVALS)
-        self._legacy = SharedMapRecords(deps.ring, LEGACY_APPROVAL_PREFIX, LegacyApprovalEntry)
+        self._legacy = deps.collections.open(LEGACY_APPROVALS)
         self._keys_by_id: dict[str, str] = {}
 
     def find_protecting_teams(self, owner: str, name: str) -> Sequence[str]:
@@ -114,7 +123,8 @@ class ApprovalStore:
         )
 
     def _iter_requests_without_issuer(self, owner: str) -> Iterator[ApprovalRequest]:
-        legacy_keys = {key for key, _ in self._legacy.items(f"{owner}/" if owner else "")}
+        table = self._legacy.table
+        legacy_keys = set(table.records_of_owner_by_key(owner) if owner else table.keys())
         approved_names = self._state.team_index.approved_names
         for team in [owner] if owner else approved_names:
             legacy_keys.update(f"{team}/{name}" for name in approved_names.get(team, ()))
@@ -139,7 +149,7 @@ class ApprovalStore:
 
     def iter_legacy_requests(self) -> Iterator[ApprovalRequest]:
         """Yield the requests in the old format, without the approved names that are only in a team's record."""
-        for key, _ in self._legacy.items(""):
+        for key in tuple(self._legacy.table.keys()):
             request = self._read_legacy_request(*key.split("/", 1))
             if request is not None:
                 yield request
@@ -186,7 +196,7 @@ class ApprovalStore:
                 self._remove_legacy_request(request)
 
     def _read_legacy_request(self, owner: str, name: str) -> ApprovalRequest | None:
-        entry = self._legacy.get(f"{owner}/{name}")
+        entry = self._legacy.table.get(f"{owner}/{name}")
         approved = self._state.team_index.is_name_approved(owner, name)
         if entry is not None and entry.request is not None:
             was_approved = entry.request.status is ApprovalStatus.APPROVED
@@ -218,7 +228,7 @@ class ApprovalStore:
 
     def _remove_legacy_request(self, request: ApprovalRequest) -> None:
         key = f"{request.owner}/{request.name}"
-        if self._legacy.get_raw(key) is not None:
+        if self._legacy.table.get(key) is not None:
             self._legacy.remove(key)
 
     async def _set_name_approved(self, request: ApprovalRequest, *, approved: bool) -> None:

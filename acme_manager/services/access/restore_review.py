@@ -24,6 +24,7 @@ from acme_manager.domain.alerts.alert import Alert
 from acme_manager.domain.alerts.runbook_alerts import build_runbook_alert
 from acme_manager.domain.alerts.severity import Severity
 from acme_manager.domain.certificates.certificate import Certificate
+from acme_manager.domain.cluster import formats
 from acme_manager.domain.text.name_lists import format_truncated_name_list
 from acme_manager.domain.times import to_unix_milliseconds
 from acme_manager.errors import NameOnHold, NotFound
@@ -40,13 +41,14 @@ from acme_manager.services.backup.restore_record import (
     RestoreReview,
     end_sessions_and_install_commands,
 )
+from acme_manager.services.collections.declaration import Codec, Declaration, Retention, ShareValues, Writes
+from acme_manager.services.collections.layouts import GrowingShards
 from acme_manager.services.runtime.dependencies import NodeDeps
-from acme_manager.services.state.tables import SharedMapRecords, unavailable_as_outcome_unknown
+from acme_manager.services.state.tables import unavailable_as_outcome_unknown
 from acme_manager.storage import keys
 from acme_manager.util.concurrency import CooperativeIterator
 from acme_manager.util.paging import SortKey
 
-HOLD_PREFIX = "restore-hold/"  # followed by the owner and a name; the value has the keys of the revoked certificates
 # The review has to fit into an entry of the shared map.
 _MAX_LISTED_TOKENS = 1000
 _MAX_LISTED_SERIALS = 100
@@ -69,6 +71,19 @@ class RestoredToken(msgspec.Struct, frozen=True, kw_only=True):
         return not self.held_certificates, self.was_used_since, self.token.id
 
 
+# By owner and name: the keys of the revoked certificates.
+HELD_NAMES = Declaration[list[str]](
+    kind=keys.HELD_NAMES,
+    title="Names on hold after a restore",
+    entry_type=Codec(lambda _key, value: msgspec.json.decode(value, type=list[str])),
+    layout=GrowingShards(),
+    sharing=ShareValues("restore-hold/"),
+    retention=Retention("Until the review of the restore is completed"),
+    writes=Writes.DEFERRED,
+    first_format=formats.COLLECTIONS,
+)
+
+
 class RestoreReviews:
     """The open review and its holds. Every node reads them; only the leader writes, and raises storage errors."""
 
@@ -76,9 +91,7 @@ class RestoreReviews:
         self._deps = deps
         self._fetches = fetches
         self._reviews = deps.collections.open(RESTORE_REVIEWS)
-        self._holds = SharedMapRecords(
-            deps.ring, HOLD_PREFIX, lambda _, value: msgspec.json.decode(value, type=list[str])
-        )
+        self._holds = deps.collections.open(HELD_NAMES)
         self._lock = trio.Lock()
 
     def watch_reviews(self, listener: Callable[[], None]) -> AbstractContextManager[None]:
@@ -137,7 +150,7 @@ class RestoreReviews:
             for certificate in certificates:
                 with unavailable_as_outcome_unknown():
                     for hold_key in _iter_hold_keys(certificate):
-                        self._holds.put(hold_key, sorted({certificate.key, *(self._holds.get(hold_key) or ())}))
+                        self._holds.put(hold_key, sorted({certificate.key, *(self._holds.table.get(hold_key) or ())}))
                 await trio.lowlevel.checkpoint()
 
     async def _store(self, review: RestoreReview) -> None:
@@ -153,7 +166,7 @@ class RestoreReviews:
         keeps_issuer = existing is not None and existing.issuer == requested.issuer
         for hold_key in _iter_hold_keys(requested):
             name = hold_key.removeprefix(f"{requested.owner}/")
-            held_certificates = self._holds.get(hold_key)
+            held_certificates = self._holds.table.get(hold_key)
             if held_certificates and (requested.key in held_certificates or hold_key not in own_keys):
                 raise NameOnHold(
                     f"{name} is on hold: the server was restored from a backup, and a certificate for this name was "
@@ -180,7 +193,7 @@ class RestoreReviews:
 
     def list_held_certificates(self) -> list[str]:
         """Return the keys of the certificates whose names are on hold."""
-        return sorted({key for _, certificate_keys in self._holds.items() for key in certificate_keys})
+        return sorted({key for _, certificate_keys in self._holds.table.items() for key in certificate_keys})
 
     async def list_restored_entries(self, review: RestoreReview) -> list[RestoredEntries]:
         """Return the entries to check, other than tokens. No CRL need show that an imported key has leaked."""
@@ -265,7 +278,8 @@ class RestoreReviews:
             released = self.list_held_certificates()
             await self._reviews.delete(REVIEW_KEY)
             with unavailable_as_outcome_unknown():
-                await self._holds.tidy(lambda _key, _certificates: True)
+                async for hold_key in CooperativeIterator(tuple(self._holds.table.keys())):
+                    self._holds.remove(hold_key)
         return list(filter(None, map(self._deps.state.certificates.get, released)))
 
 

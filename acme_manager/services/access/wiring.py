@@ -11,7 +11,6 @@ from acme_manager.oidc.providers import OidcClientCache
 from acme_manager.ports.acme_clients import AcmeClientAdministration
 from acme_manager.services.access.access_review import AccessReviewer, AgentEndpointCounter
 from acme_manager.services.access.api_key_audit import ApiKeyChangeAuditor
-from acme_manager.services.access.approval_store import LEGACY_APPROVAL_PREFIX
 from acme_manager.services.access.approvals import Approvals
 from acme_manager.services.access.enrollment import HostEnrollment, HostTokenBinder
 from acme_manager.services.access.freshness import AccessFreshness
@@ -20,7 +19,7 @@ from acme_manager.services.access.invitations import InvitationStore
 from acme_manager.services.access.offboarded_users import OffboardedUsers
 from acme_manager.services.access.offboarding import Offboarding
 from acme_manager.services.access.owners import OwnerDirectory
-from acme_manager.services.access.restore_review import HOLD_PREFIX, RestoreReviews
+from acme_manager.services.access.restore_review import RestoreReviews
 from acme_manager.services.access.sessions import WebSessions
 from acme_manager.services.access.team_deletion import TeamDeletion
 from acme_manager.services.access.teams import TeamStore
@@ -95,7 +94,6 @@ def build_access_services(
         _HOST_TOKEN_BINDING_INTERVAL_SECONDS, "tokens of hosts", host_token_binder.bind_legacy_tokens
     )
     tasks.map_cleanups += (sessions.revocations.prune_shared_map, approvals.remove_expired_legacy_requests)
-    deps.persist_decisions(LEGACY_APPROVAL_PREFIX, HOLD_PREFIX)
     invitations = InvitationStore(storage=storage, clock=clock, prefix=deps.certificate_prefix)
     install_commands = InstallCommands(invitations=invitations, sessions=sessions)
     csrs = PendingCsrStore(deps)

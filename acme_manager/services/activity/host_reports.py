@@ -51,7 +51,7 @@ from acme_manager.services.activity.host_report_record import (
     merge_crls_of_other_agents,
     merge_hidden_certificates,
 )
-from acme_manager.services.certificate_store.versions import RevokedSerials
+from acme_manager.services.certificate_store.versions import RevocationLookup
 from acme_manager.services.collections.registry import CollectionRegistry
 from acme_manager.services.runtime.transitions import StablePeriod, TransitionSchedule, find_stable_period
 from acme_manager.util.concurrency import temporarily_append
@@ -85,7 +85,7 @@ class HostReportRegistry:
 
     def __init__(self, shared: SharedMap, clock: Clock, collections: CollectionRegistry) -> None:
         self._clock = clock
-        self._revoked = RevokedSerials(shared, clock)
+        self._revoked = RevocationLookup(shared, clock)
         self._revoking_issuers: set[str] = set()
         self._shared = shared
         self.collection = collections.open(HOST_REPORTS)

@@ -22,11 +22,12 @@ from acme_manager.services.backup.inventory import (
     read_certificate_inventory,
     read_inventory,
 )
+from acme_manager.services.collections.catalog import list_declarations
 from acme_manager.services.collections.declaration import Declaration, Retention, ShareValues
+from acme_manager.services.collections.kept_entries import edit_kept_entries, read_kept_entries
 from acme_manager.services.collections.layouts import RecordPerKey
 from acme_manager.services.collections.stored import StoredCollection
 from acme_manager.services.issuers.dns_status import drop_successful_results
-from acme_manager.services.runtime.persisted_entry_store import LEAKED_KEY_PREFIX, PersistedEntryStore
 from acme_manager.services.state.revoking_issuers import REVOKED_CLIENT_PREFIX, REVOKED_PREFIX
 from acme_manager.storage import keys
 from acme_manager.storage.records import list_record_paths
@@ -81,7 +82,7 @@ async def read_overwritten_state(
     storage: Storage, prefix: str, backup_cluster: str, *, is_same_cluster: bool
 ) -> OverwrittenState:
     """Read what the review needs from the data that a restore is about to erase. Raises the errors of storage."""
-    entries = await PersistedEntryStore(storage, prefix).read()
+    entries = await read_kept_entries(storage, prefix, list_declarations())
     lasting_entries = await _select_lasting_entries(storage, prefix, entries)
     unreviewed_entries: tuple[RestoredEntries, ...] = ()
     inventory = await _read_reviewed_entries(storage, prefix, with_certificates=True)
@@ -115,7 +116,7 @@ async def _select_lasting_entries(storage: Storage, prefix: str, entries: Mappin
     return {
         key: value
         for key, value in entries.items()
-        if key.startswith(LEAKED_KEY_PREFIX)
+        if key.startswith(("leaked/", "retired/"))
         or (key.startswith(_REVOCATION_PREFIXES) and key.split("/")[1] not in private_serials)
     }
 
@@ -126,12 +127,12 @@ async def record_restore(
     """Open the review of storage that was restored while no node was running. Raises the errors of storage."""
     await end_sessions_and_install_commands(storage, prefix)
     overwritten = overwritten or OverwrittenState()
-    persisted = PersistedEntryStore(storage, prefix)
-    restored_entries = await persisted.read()
-    merged = {**overwritten.lasting_entries, **drop_successful_results(restored_entries)}
-    if merged != restored_entries:
-        revocations_last = sorted(merged.items(), key=lambda entry: entry[0].startswith(_REVOCATION_PREFIXES))
-        await persisted.write(dict(revocations_last))
+    await edit_kept_entries(
+        storage,
+        prefix,
+        list_declarations(),
+        lambda entries: {**overwritten.lasting_entries, **drop_successful_results(entries)},
+    )
     restored = await _read_reviewed_entries(storage, prefix, with_certificates=overwritten.inventory is not None)
     reviews = StoredCollection(RESTORE_REVIEWS, storage, prefix)
     restored_reviews = await reviews.read_all()

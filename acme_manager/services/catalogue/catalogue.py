@@ -120,7 +120,7 @@ class CatalogueRowCache:
         self._config: Config | None = None  # the configuration that all rows are based on
         self._rows = ObservableTable[CatalogueRow]()
         self._dirty_keys = KeyBacklog()
-        self._revoked = RevokedSerials(deps.ring, deps.clock)
+        self._revoked = RevokedSerials(deps)
         self._dirty_serials = KeyBacklog()
         self._refresh_schedule = DelayQueue()  # when conditions change with time
         self._refreshed_at = datetime.min.replace(tzinfo=UTC)

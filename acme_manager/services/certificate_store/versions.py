@@ -40,8 +40,14 @@ from acme_manager.errors import InvalidRequest, StorageDenied
 from acme_manager.ports.clock import Clock
 from acme_manager.ports.cluster import SharedMap
 from acme_manager.ports.storage import SecretVersionInfo
+from acme_manager.services.certificate_store.revocation_facts import (
+    COMPROMISED_KEYS,
+    NEVER_EXPIRES,
+    RETIRED_KEYS,
+    REVOKED_CLIENT_SERIALS,
+    REVOKED_SERIALS,
+)
 from acme_manager.services.runtime.dependencies import NodeDeps
-from acme_manager.services.runtime.persisted_entry_store import LEAKED_KEY_PREFIX
 from acme_manager.services.state.revoking_issuers import REVOKED_CLIENT_PREFIX, REVOKED_PREFIX
 from acme_manager.storage import keys
 from acme_manager.util.concurrency import map_concurrently
@@ -52,25 +58,11 @@ _MAX_CONCURRENT_READS = 4
 _AUTHORITY_PREFIX = "revoked-authority/"  # + serial/issuer: the authority key ID; not kept in storage
 _UNTRUSTED_PREFIX = "untrusted/"  # like REVOKED_PREFIX, for rejected chains; not kept in storage
 _LEAKED_VERSION_PREFIX = "leaked-version/"  # + serial/certificate ID; the value is the expiry; not kept in storage
-_RETIRED_KEY_PREFIX = "retired/"  # like LEAKED_KEY_PREFIX, for the key of a certificate revoked in use, for any reason
 _RETIRED_KEY_RETENTION_AFTER_EXPIRY = timedelta(days=90)  # an agent may be offline for a long time
-_LEAKED_KEY_RETENTION = timedelta(days=1000)  # longer than hosts keep a key
 
 
-class RevokedSerials:
-    """The serial numbers of revoked certificates that have not expired. Writes raise NotLeader, NoQuorum.
-
-    They are in the shared map. Until a certificate expires, an ACME client may ask about the certificate, and a host
-    may serve it. The leader therefore also persists the entries in storage (leader/persisted_entries.py). If an entry
-    is lost and Vault has denied destroying the certificate, the certificate is revoked again, which CAs accept.
-    """
-
-    # If storage is short of space, the last are dropped first.
-    PERSISTED_PREFIXES = (
-        LEAKED_KEY_PREFIX,
-        REVOKED_CLIENT_PREFIX,
-        _RETIRED_KEY_PREFIX,
-    )
+class RevocationLookup:
+    """Looks up in the shared map which versions of certificates are revoked, untrusted or have a compromised key."""
 
     def __init__(self, shared: SharedMap, clock: Clock) -> None:
         self._shared = shared
@@ -99,17 +91,6 @@ class RevokedSerials:
         """Return whether clients reject the chain of a certificate, for example because its root is retired."""
         return any(self._shared.get(f"{_UNTRUSTED_PREFIX}{serial}/{issuer}") for issuer in issuers)
 
-    def record_chain_result(self, certificate: Certificate, *, is_untrusted: bool) -> None:
-        """Publish to all nodes whether clients reject the chain of one version. The result outlasts a renewal."""
-        entry_key = f"{_UNTRUSTED_PREFIX}{normalize_serial(certificate.serial)}/{certificate.actual_issuer}"
-        if is_untrusted == (self._shared.get(entry_key) is not None):
-            return
-        validity = get_validity_period(certificate)
-        if not is_untrusted:
-            self._shared.remove(entry_key)
-        elif validity is not None and validity.end > self._clock.now():
-            self._shared.put(entry_key, str(to_unix_milliseconds(validity.end)).encode())
-
     @contextmanager
     def watch_changes(self, listener: Callable[[str, str], None]) -> Iterator[None]:
         """Call `listener` with the serial number and issuer of each changed revocation or chain result."""
@@ -125,12 +106,46 @@ class RevokedSerials:
         ):
             yield
 
+    def is_leaked_version(self, certificate: Certificate, serial: str) -> bool:
+        """Return True if `record_leaked_version` has recorded this serial number for the certificate."""
+        return self._shared.get(f"{_LEAKED_VERSION_PREFIX}{serial}/{certificate.key}") is not None
+
+    @contextmanager
+    def watch_leaked_versions(self, listener: Callable[[str], None]) -> Iterator[None]:
+        """Call `listener` with the serial number of each leaked version that is recorded or removed."""
+        with self._shared.watch(_LEAKED_VERSION_PREFIX, lambda map_key, _value: listener(map_key.split("/")[1])):
+            yield
+
+
+class RevokedSerials(RevocationLookup):
+    """Records revocations and the keys that must not be used again. Writes raise NotLeader, NoQuorum.
+
+    A revocation is kept until the certificate expires: an ACME client may ask about it, and a host may serve it.
+    """
+
+    def __init__(self, deps: NodeDeps) -> None:
+        super().__init__(deps.ring, deps.clock)
+        self._serials = deps.collections.open(REVOKED_SERIALS)
+        self._client_serials = deps.collections.open(REVOKED_CLIENT_SERIALS)
+        self._compromised_keys = deps.collections.open(COMPROMISED_KEYS)
+        self._retired_keys = deps.collections.open(RETIRED_KEYS)
+
+    def record_chain_result(self, certificate: Certificate, *, is_untrusted: bool) -> None:
+        """Publish to all nodes whether clients reject the chain of one version. The result outlasts a renewal."""
+        entry_key = f"{_UNTRUSTED_PREFIX}{normalize_serial(certificate.serial)}/{certificate.actual_issuer}"
+        if is_untrusted == (self._shared.get(entry_key) is not None):
+            return
+        validity = get_validity_period(certificate)
+        if not is_untrusted:
+            self._shared.remove(entry_key)
+        elif validity is not None and validity.end > self._clock.now():
+            self._shared.put(entry_key, str(to_unix_milliseconds(validity.end)).encode())
+
     def record_revocation(self, stored: StoredCertificate) -> None:
         """Publish to all nodes that a certificate was revoked."""
         cert_info = parse_leaf_certificate(stored.cert)
-        prefix = REVOKED_CLIENT_PREFIX if stored.certificate.acme_account else REVOKED_PREFIX
-        entry_key = f"{prefix}{cert_info.serial}/{stored.certificate.actual_issuer}"
-        self._shared.put(entry_key, str(to_unix_milliseconds(cert_info.not_after)).encode())
+        serials = self._client_serials if stored.certificate.acme_account else self._serials
+        serials.put(f"{cert_info.serial}/{stored.certificate.actual_issuer}", to_unix_milliseconds(cert_info.not_after))
         authority = compute_ari_certificate_id(stored.cert).partition(".")[0]
         self._shared.put(
             f"{_AUTHORITY_PREFIX}{cert_info.serial}/{stored.certificate.actual_issuer}", authority.encode()
@@ -138,7 +153,7 @@ class RevokedSerials:
 
     def record_serial(self, serial: str, issuer: str, until: datetime) -> None:
         """Publish to all nodes that a CA's CRL lists a serial number."""
-        self._shared.put(f"{REVOKED_PREFIX}{serial}/{issuer}", str(to_unix_milliseconds(until)).encode())
+        self._serials.put(f"{serial}/{issuer}", to_unix_milliseconds(until))
 
     def may_be_signed_by(self, serial: str, issuer: str, authority: str) -> bool:
         """Return False if a revoked certificate is known to have another authority key identifier (base64url)."""
@@ -160,11 +175,11 @@ class RevokedSerials:
 
     def is_key_hash_leaked(self, key_hash: str) -> bool:
         """Return True if the key with this result of `hash_public_key` is compromised."""
-        return self._shared.get(LEAKED_KEY_PREFIX + key_hash) is not None
+        return self._compromised_keys.table.get(key_hash) is not None
 
     def has_any_leaked_key(self) -> bool:
         """Return True if at least one key is recorded as compromised."""
-        return any(self._shared.items(LEAKED_KEY_PREFIX))
+        return len(self._compromised_keys.table) > 0
 
     def record_leaked_key(self, stored: StoredCertificate) -> None:
         """Publish to all nodes that the private key of a certificate is compromised."""
@@ -172,12 +187,7 @@ class RevokedSerials:
 
     def record_leaked_key_hash(self, key_hash: str) -> None:
         """Publish to all nodes that the key with this result of `hash_public_key` is compromised."""
-        until = to_unix_milliseconds(self._clock.now() + _LEAKED_KEY_RETENTION)
-        self._shared.put(LEAKED_KEY_PREFIX + key_hash, str(until).encode())
-
-    def is_leaked_version(self, certificate: Certificate, serial: str) -> bool:
-        """Return True if `record_leaked_version` has recorded this serial number for the certificate."""
-        return self._shared.get(f"{_LEAKED_VERSION_PREFIX}{serial}/{certificate.key}") is not None
+        self._compromised_keys.put(key_hash, NEVER_EXPIRES)
 
     def record_leaked_version(self, certificate: Certificate, version: CertificateVersion) -> None:
         """Publish to all nodes that an unexpired version has a compromised key.
@@ -190,39 +200,25 @@ class RevokedSerials:
             expiry = str(to_unix_milliseconds(version.not_after)).encode()
             self._shared.put(f"{_LEAKED_VERSION_PREFIX}{version.serial}/{certificate.key}", expiry)
 
-    @contextmanager
-    def watch_leaked_versions(self, listener: Callable[[str], None]) -> Iterator[None]:
-        """Call `listener` with the serial number of each leaked version that is recorded or removed."""
-        with self._shared.watch(_LEAKED_VERSION_PREFIX, lambda map_key, _value: listener(map_key.split("/")[1])):
-            yield
-
     def retire_key(self, stored: StoredCertificate) -> None:
         """Publish to all nodes that agents should not reuse the key of a revoked certificate."""
         leaf = x509.load_pem_x509_certificate(stored.cert.encode())
         until = to_unix_milliseconds(leaf.not_valid_after_utc + _RETIRED_KEY_RETENTION_AFTER_EXPIRY)
-        self._shared.put(
-            _entry_key_for_public_key(encode_public_key_info(leaf), _RETIRED_KEY_PREFIX), str(until).encode()
-        )
+        self._retired_keys.put(hash_public_key(encode_public_key_info(leaf)), until)
 
     def reject_retired_key(self, csr: str) -> None:
         """Raise InvalidRequest for a CSR with a key that `retire_key` has recorded."""
-        if (
-            csr
-            and self._shared.get(_entry_key_for_public_key(parse_csr(csr).public_key_info, _RETIRED_KEY_PREFIX))
-            is not None
-        ):
+        if csr and self._retired_keys.table.get(hash_public_key(parse_csr(csr).public_key_info)) is not None:
             problem = "the CSR uses the key of a certificate that was revoked"
             raise InvalidRequest(
                 f"invalid 'csr' parameter: {problem}: create another key and send a new CSR for it", "csr"
             )
 
     def remove_expired_entries(self) -> None:
-        """Remove the entries that have expired, and those that only earlier releases used."""
+        """Remove the expired entries that are only in the shared map, and those that only earlier releases used."""
         now = to_unix_milliseconds(self._clock.certainly_passed_time())
         entries = [
-            entry
-            for prefix in (REVOKED_PREFIX, _UNTRUSTED_PREFIX, _LEAKED_VERSION_PREFIX, *self.PERSISTED_PREFIXES)
-            for entry in self._shared.items(prefix)
+            entry for prefix in (_UNTRUSTED_PREFIX, _LEAKED_VERSION_PREFIX) for entry in self._shared.items(prefix)
         ]
         for key, until in entries:
             if int(until) <= now:
@@ -235,10 +231,6 @@ class RevokedSerials:
                 self._shared.remove(key)
         for key, _ in list(self._shared.items("cleanup/")):
             self._shared.remove(key)
-
-
-def _entry_key_for_public_key(public_key: bytes, prefix: str) -> str:
-    return prefix + hash_public_key(public_key)
 
 
 class CertificateVersion(msgspec.Struct, frozen=True, kw_only=True):

@@ -30,11 +30,12 @@ from acme_manager.domain.cluster import formats
 from acme_manager.domain.private_ca.crl_bundle import CRL_PEM_BLOCK
 from acme_manager.domain.text.name_lists import format_truncated_name_list
 from acme_manager.errors import AcmeManagerError, InvalidRequest
-from acme_manager.ports.cluster import SharedMap
+from acme_manager.services.collections.declaration import Declaration, Retention, ShareValues, Writes
+from acme_manager.services.collections.layouts import GrowingShards
+from acme_manager.services.collections.registry import CollectionRegistry
 from acme_manager.services.revocation.revocation import RevocationService
 from acme_manager.services.runtime.background_tasks import WorkerStats, wrap_loop_in_context
 from acme_manager.services.runtime.dependencies import NodeDeps
-from acme_manager.services.state.tables import SharedMapRecords
 from acme_manager.storage import keys
 from acme_manager.util.concurrency import CooperativeIterator
 
@@ -43,7 +44,6 @@ _log = structlog.get_logger(__name__)
 MAX_LISTED_FINDINGS = 20  # in the report; the log has all
 SCAN_INTERVAL_SECONDS = 60.0
 CRL_TIMEOUT_SECONDS = 30.0
-_PREFIX = "identity-scan/"
 _REPORT_KEY = "report"
 
 
@@ -65,15 +65,27 @@ class IdentityReport(msgspec.Struct, frozen=True, kw_only=True):
     clean_issuers: frozenset[str] = frozenset()
 
 
+IDENTITY_REPORTS = Declaration[IdentityReport](
+    kind=keys.IDENTITY_REPORTS,
+    title="Results of the identity scan",
+    entry_type=IdentityReport,
+    layout=GrowingShards(),
+    sharing=ShareValues("identity-scan/"),
+    retention=Retention("Until the next scan"),
+    writes=Writes.DEFERRED,
+    first_format=formats.COLLECTIONS,
+)
+
+
 class IdentityReports:
     """The latest report, which every node can read and only the leader writes."""
 
-    def __init__(self, shared: SharedMap) -> None:
-        self._entries = SharedMapRecords(shared, _PREFIX, IdentityReport)
+    def __init__(self, collections: CollectionRegistry) -> None:
+        self._entries = collections.open(IDENTITY_REPORTS)
 
     def latest(self) -> IdentityReport:
         """Return the latest report; an empty one before the first scan has ended."""
-        return self._entries.get(_REPORT_KEY) or IdentityReport()
+        return self._entries.table.get(_REPORT_KEY) or IdentityReport()
 
     def publish(self, report: IdentityReport) -> None:
         """Replace the report if it differs. Raises NotLeader, NoQuorum."""
@@ -109,7 +121,7 @@ class IdentityScan:
 
     async def run_once(self) -> WorkerStats:
         """Finish the scan and update the report. Raises StorageUnavailable, StorageDenied, NotLeader, NoQuorum."""
-        reports = IdentityReports(self.deps.ring)
+        reports = IdentityReports(self.deps.collections)
         issuers = frozenset(filter(self.deps.issuers.is_private_ca, self.deps.issuers.names()))
         clean_issuers = reports.latest().clean_issuers
         if issuers <= clean_issuers:
@@ -232,10 +244,9 @@ def _find_unrequested_identities(
 
 
 def schedule_identity_scan(deps: NodeDeps, revocations: RevocationService) -> None:
-    """Schedule the scan on the leader, and persist its report across a restart of the whole cluster."""
+    """Schedule the scan on the leader."""
     scan = IdentityScan(deps=deps, revocations=revocations)
     leader_tasks = deps.tasks.on_leader
-    deps.tasks.persisted_prefixes.append(_PREFIX)
     leader_tasks.add_loops(
         wrap_loop_in_context(
             scan.leadership_term, leader_tasks.make_periodic_loop(SCAN_INTERVAL_SECONDS, "identity scan", scan.run_once)

@@ -14,6 +14,7 @@ from acme_manager.errors import AcmeManagerError, Conflict, StaleVersion, Storag
 from acme_manager.ports.storage import Storage
 from acme_manager.services.collections.collection import Collection
 from acme_manager.services.collections.declaration import Codec, Declaration, ShareRevisions, ShareValues, Writes
+from acme_manager.services.collections.kept_entries import KeptEntries, get_kept_prefix
 from acme_manager.services.collections.replicas import Replica, RevisionReplica, ValueReplica
 from acme_manager.services.collections.stored import StoredCollection
 from acme_manager.services.collections.synchronizer import CollectionDeps, Difference, LoadStatus
@@ -41,6 +42,7 @@ class CollectionRegistry:
         self._collections: dict[Declaration[Any], Collection[Any]] = {}
         self._subscriptions: list[Callable[[], AbstractContextManager[None]]] = []
         self._active_subscriptions: ExitStack | None = None
+        self._kept_entries = KeptEntries(storage, certificate_prefix, deps)
         self._revision_announced = WakeupEvent()
         self._flushed_counts: dict[Collection[Any], int] = {}
         self._flush_awaited = CoalescedCall(partial(self._run_for_each, self._flush_if_awaited, self._is_awaited))
@@ -54,6 +56,10 @@ class CollectionRegistry:
             stored = StoredCollection(declaration, self._storage, self._prefix)
             replica = self._make_replica(declaration, table)
             self._collections[declaration] = Collection(declaration, stored, replica, self._deps)
+            kept_prefix = get_kept_prefix(declaration)
+            if kept_prefix:
+                self._kept_entries.collections[kept_prefix] = self._collections[declaration]
+                self._subscribe(partial(self._deps.cluster.watch, kept_prefix, self._kept_entries.log_change))
         return self._collections[declaration]
 
     @contextmanager
@@ -96,7 +102,7 @@ class CollectionRegistry:
                     await synchronizer.sync_all()
                     await synchronizer.settle()
 
-        await self._run_for_each(take_over)
+        await self._kept_entries.take_over(previous, partial(self._run_for_each, take_over))
 
     async def reconcile(self, *, after_rollback: bool) -> Sequence[Difference]:
         """Compare the copies with storage, and return what rollbacks have changed since `forget_differences`.
@@ -109,6 +115,8 @@ class CollectionRegistry:
                 with self._tolerate_denial(collection):
                     await collection.synchronizer.sync_all()
 
+        if after_rollback:
+            await self._kept_entries.repair_rollback()
         await self._run_for_each(reconcile, _is_shared)
         return [difference for collection in self for difference in collection.synchronizer.differences.values()]
 
@@ -124,6 +132,7 @@ class CollectionRegistry:
 
     async def flush(self) -> None:
         """Store all deferred changes, including observations."""
+        await self._kept_entries.save()
         await self._run_for_each(Collection.flush)
 
     async def catch_up(self) -> None:
@@ -134,6 +143,7 @@ class CollectionRegistry:
             await collection.synchronizer.settle()
             await collection.flush()
 
+        await self._kept_entries.save()
         await self._run_for_each(catch_up)
 
     async def clean_up(self) -> None:
@@ -176,6 +186,7 @@ class CollectionRegistry:
         count = collection.deferred_change_count
         try:
             with self._tolerate_denial(collection):
+                await self._kept_entries.save_before_acknowledgement(collection.declaration)
                 await collection.flush()
         except (Conflict, StorageDenied) as error:
             if not _is_transient(error):  # left to `catch_up`, so that unrelated requests don't fail too

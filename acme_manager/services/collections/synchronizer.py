@@ -93,6 +93,7 @@ class Synchronizer(Generic[T]):
         self, declaration: Declaration[T], stored: StoredCollection[T], replica: Replica[T], deps: CollectionDeps
     ) -> None:
         self.differences: dict[str, Difference] = {}  # by key, until the review has them
+        self.awaits_move = False  # the entries are still saved in `kept-entries` (kept_entries.py)
         self._declaration = declaration
         self._stored = stored
         self._replica = replica
@@ -111,8 +112,8 @@ class Synchronizer(Generic[T]):
 
     @property
     def is_supported(self) -> bool:
-        """Whether all nodes run a release that knows the records."""
-        return self._cluster.get_data_format() >= self._declaration.first_format
+        """Whether all nodes run a release that knows the records, and the entries are stored there."""
+        return self._cluster.get_data_format() >= self._declaration.first_format and not self.awaits_move
 
     @property
     def status(self) -> bytes | None:
@@ -276,6 +277,8 @@ class Synchronizer(Generic[T]):
                 declaration.decode(key, copy), self._deps.clock.certainly_passed_time()
             )
             return stored if has_expired else declaration.merge_encoded(key, stored, copy)
+        if self.awaits_move:
+            return copy
         unsaved = self._unsaved.get(key)
         if unsaved and (unsaved.term == self._cluster.leader_term() or is_same_json(unsaved.replaced, stored)):
             return copy

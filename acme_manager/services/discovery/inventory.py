@@ -41,15 +41,24 @@ from acme_manager.domain.times import SECONDS_PER_DAY
 from acme_manager.errors import Conflict, InvalidRequest, NotFound, RateLimited
 from acme_manager.services.collections.collection import Collection
 from acme_manager.services.collections.declaration import Codec, Declaration, Retention, ShareValues, Writes
-from acme_manager.services.collections.layouts import Grouped
+from acme_manager.services.collections.layouts import Grouped, GrowingShards
 from acme_manager.services.discovery.ownership import OwnedNames, find_other_protecting_teams
 from acme_manager.services.runtime.dependencies import NodeDeps
-from acme_manager.services.state.tables import LazyCertificateIndex, ReplicatedTable, SharedMapRecords
+from acme_manager.services.state.tables import LazyCertificateIndex
 from acme_manager.storage import keys
 from acme_manager.util.concurrency import CooperativeIterator, PeriodicYielder, run_in_thread_if
 from acme_manager.util.paging import SortKey
 
-IGNORED_PREFIX = "left-alone/"
+IGNORE_RULES = Declaration[DiscoveryIgnoreRule](
+    kind=keys.IGNORE_RULES,
+    title="Ignored discovered certificates",
+    entry_type=DiscoveryIgnoreRule,
+    layout=GrowingShards(),
+    sharing=ShareValues("left-alone/"),
+    retention=Retention("Until the ignore period ends", lambda rule, now: rule.until < int(now.timestamp())),
+    writes=Writes.DEFERRED,
+    first_format=formats.COLLECTIONS,
+)
 _MAX_INLINE_CERTIFICATES = 10  # more are parsed in a thread
 # Limits for the observations from one owner's sources.
 _MAX_OBSERVATIONS = 50_000
@@ -143,7 +152,7 @@ class DiscoveryInventory:
 
     deps: NodeDeps
     _observations: Collection[DiscoveredCertificate] = attrs.field(init=False)
-    _ignore_rules: ReplicatedTable[DiscoveryIgnoreRule] = attrs.field(init=False)  # by the observations' `subject`
+    _ignore_rules: Collection[DiscoveryIgnoreRule] = attrs.field(init=False)  # by the observations' `subject`
     _managed_by_name: LazyCertificateIndex = attrs.field(init=False)
     _certificate_by_key: dict[str, str] = attrs.field(factory=dict, init=False)  # of each observation
     _observation_keys: dict[str, dict[str, None]] = attrs.field(factory=dict, init=False)  # ordered, by certificate
@@ -159,10 +168,9 @@ class DiscoveryInventory:
     _classification_lock: trio.Lock = attrs.field(factory=trio.Lock, init=False)
 
     def __attrs_post_init__(self) -> None:
-        ring = self.deps.ring
         certificates = self.deps.state.certificates
         self._observations = self.deps.collections.open(OBSERVATIONS)
-        self._ignore_rules = ReplicatedTable(SharedMapRecords(ring, IGNORED_PREFIX, DiscoveryIgnoreRule))
+        self._ignore_rules = self.deps.collections.open(IGNORE_RULES)
         self._managed_by_name = LazyCertificateIndex(
             certificates, lambda certificate: tuple(map(hash, _get_certificate_names(certificate)))
         )
@@ -170,10 +178,7 @@ class DiscoveryInventory:
     @contextmanager
     def watch_shared_map(self) -> Iterator[None]:
         """Track changes of the shared map while the block runs."""
-        with (
-            self._observations.table.replay_and_watch_changes(self._on_observation_changed),
-            self._ignore_rules.subscribed(),
-        ):
+        with self._observations.table.replay_and_watch_changes(self._on_observation_changed):
             yield
 
     def _on_observation_changed(self, key: str) -> None:
@@ -290,15 +295,13 @@ class DiscoveryInventory:
                 "to ignore a certificate, give a reason and a date in the future until which to ignore it",
                 "until" if reason else "why",
             )
-        if len(self._ignore_rules) >= _MAX_IGNORED_CERTIFICATES:
+        if len(self._ignore_rules.table) >= _MAX_IGNORED_CERTIFICATES:
             raise InvalidRequest(
                 f"the limit of {_MAX_IGNORED_CERTIFICATES} ignored certificates is reached: wait until the ignore "
                 "period of one of them expires",
                 "why",
             )
-        self._ignore_rules.entries.put(
-            certificate.about.subject, DiscoveryIgnoreRule(reason=reason, by=by, until=until)
-        )
+        self._ignore_rules.put(certificate.about.subject, DiscoveryIgnoreRule(reason=reason, by=by, until=until))
         self._dirty_certificates.add(certificate.about.certificate)
 
     async def assign_owner(self, certificate_id: str, owner: str) -> None:
@@ -327,11 +330,6 @@ class DiscoveryInventory:
             elif changed != observation:
                 self._observations.put(key, changed)
         await self._observations.flush()
-
-    async def remove_expired_entries(self) -> None:
-        """As the leader, remove expired ignore rules. Raises NotLeader, NoQuorum."""
-        now = int(self.deps.clock.certainly_passed_time().timestamp())
-        await self._ignore_rules.entries.tidy(lambda _, rule: rule.until < now)
 
     def remove_host_observations(self, owner: str, host: str) -> None:
         """As the leader, remove all observations that a host's agent has submitted."""
@@ -425,7 +423,7 @@ class DiscoveryInventory:
                 first,
                 (record for name in sorted(covering) for record in self._managed_by_name.find_prepared(hash(name))),
             )
-        ignore_rule = self._ignore_rules.get(first.subject) if len(self._ignore_rules) else None
+        ignore_rule = self._ignore_rules.table.get(first.subject) if len(self._ignore_rules.table) else None
         verdict = classify_discovered_certificate(observations, issued, newer, ignore_rule, now)
         related = (
             (issued or newer)
@@ -466,7 +464,7 @@ class DiscoveryInventory:
         """Classify all entries against the current managed certificates, and compute each owner's notifications."""
         version = (
             self._observations.table.change_count,
-            self._ignore_rules.change_count,
+            self._ignore_rules.table.change_count,
             self.deps.state.certificates.change_count,
             self._get_unix_seconds() // SECONDS_PER_DAY,
         )

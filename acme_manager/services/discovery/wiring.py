@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from acme_manager.services.discovery.inventory import IGNORED_PREFIX, DiscoveryInventory
+from acme_manager.services.discovery.inventory import DiscoveryInventory
 from acme_manager.services.runtime.dependencies import NodeDeps
 
 # Runs without a change do nothing.
@@ -21,6 +21,4 @@ def build_discovery_inventory(deps: NodeDeps) -> DiscoveryInventory:
             )
         )
     )
-    tasks.map_cleanups.append(inventory.remove_expired_entries)
-    deps.persist_decisions(IGNORED_PREFIX)
     return inventory

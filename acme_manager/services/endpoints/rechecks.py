@@ -18,7 +18,7 @@ class RecheckScheduler:
         self._deps = deps
         self._registry = registry
         self._trust = trust
-        self._revoked = RevokedSerials(deps.ring, deps.clock)
+        self._revoked = RevokedSerials(deps)
         self._scheduled_keys: set[str] = set()
 
     async def schedule_rechecks(self, now: int) -> None:

@@ -69,7 +69,7 @@ class EndpointCheckRecorder:
         self._registry = registry
         self._trust = trust
         self._discovery = discovery
-        self._revoked = RevokedSerials(deps.ring, deps.clock)
+        self._revoked = RevokedSerials(deps)
         self._by_names = LazyCertificateIndex(
             deps.state.certificates,
             lambda record: [_hash_names(record.owner, collect_certificate_names(record.domain, record.san))],

@@ -20,13 +20,14 @@ from acme_manager.domain.certificates.names import parse_san_leniently
 from acme_manager.domain.cluster import formats
 from acme_manager.domain.hosts.verification import is_name_covered
 from acme_manager.errors import Unavailable
+from acme_manager.services.collections.declaration import Declaration, Retention, ShareValues, Writes
+from acme_manager.services.collections.layouts import GrowingShards
 from acme_manager.services.runtime.dependencies import NodeDeps
-from acme_manager.services.state.tables import SharedMapRecords
+from acme_manager.storage import keys
 from acme_manager.util.concurrency import CooperativeIterator
 
-LOSS_PREFIX = "loss/"
 _NAME_LOSS_DURATION = timedelta(days=1)  # the server can't tell whether clients still use a name
-# All persisted entries of the shared map must fit into one storage record.
+# Every computation of the alerts evaluates all losses.
 _MAX_LOSSES_PER_KIND = 100
 _MAX_NAMES_PER_LOSS = 3
 
@@ -47,13 +48,27 @@ class CertificateLoss(msgspec.Struct, frozen=True, kw_only=True):
     credentials: str = ""
 
 
+CERTIFICATE_LOSSES = Declaration[CertificateLoss](
+    kind=keys.CERTIFICATE_LOSSES,
+    title="Names and DNS credentials that certificates have lost",
+    entry_type=CertificateLoss,
+    layout=GrowingShards(),
+    sharing=ShareValues("loss/"),
+    retention=Retention(
+        f"Until the loss has ended and another is recorded; at most {_MAX_LOSSES_PER_KIND} of each kind"
+    ),
+    writes=Writes.DEFERRED,
+    first_format=formats.COLLECTIONS,
+)
+
+
 class CertificateLosses:
     """The losses of one kind, by certificate key. Every node reads the losses; only the leader writes."""
 
     def __init__(self, deps: NodeDeps, kind: LossKind) -> None:
         self._deps = deps
         self._kind = kind
-        self._records = SharedMapRecords(deps.ring, LOSS_PREFIX, CertificateLoss)
+        self._records = deps.collections.open(CERTIFICATE_LOSSES)
 
     async def record(self, losses: Mapping[str, CertificateLoss]) -> None:
         """Publish new losses, and remove the losses that have ended. A certificate keeps an earlier loss that lasts."""
@@ -80,7 +95,9 @@ class CertificateLosses:
         return active
 
     def _read_all(self) -> dict[str, CertificateLoss]:
-        return {key.partition("/")[2]: loss for key, loss in self._records.items(f"{self._kind}/")}
+        return {
+            key.partition("/")[2]: loss for key, loss in self._records.table.items() if key.startswith(f"{self._kind}/")
+        }
 
     def _lacks_names(self, certificate: Certificate, loss: CertificateLoss) -> bool:
         if abs(self._deps.clock.now() - loss.at) >= _NAME_LOSS_DURATION:

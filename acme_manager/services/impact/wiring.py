@@ -8,7 +8,7 @@ from acme_manager.services.access.issuance_policy import CertificateAuthorizer
 from acme_manager.services.activity.wiring import ActivityServices
 from acme_manager.services.impact.analysis import ImpactAnalyzer
 from acme_manager.services.impact.holders import HolderFinder
-from acme_manager.services.impact.losses import LOSS_PREFIX
+from acme_manager.services.impact.losses import CERTIFICATE_LOSSES
 from acme_manager.services.impact.side_effects import SideEffectFinder
 from acme_manager.services.impact.version_check import VersionChecker
 from acme_manager.services.runtime.dependencies import NodeDeps
@@ -24,7 +24,7 @@ def build_impact_analyzer(
     version_checker: VersionChecker,
 ) -> ImpactAnalyzer:
     """Build the impact analyzer."""
-    deps.tasks.persisted_prefixes.append(LOSS_PREFIX)
+    deps.collections.open(CERTIFICATE_LOSSES)  # before the leader loads the collections
     return ImpactAnalyzer(
         deps=deps,
         holders=HolderFinder(

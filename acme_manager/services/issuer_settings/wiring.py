@@ -10,7 +10,7 @@ from acme_manager.services.issuer_settings.change_impact import SettingsImpactAn
 from acme_manager.services.issuer_settings.service import IssuerSettingsService
 from acme_manager.services.issuer_settings.store import IssuerSettingsStore
 from acme_manager.services.issuer_settings.validation import IssuerSettingsValidator
-from acme_manager.services.issuers.dns_status import DNS_STATUS_PREFIXES, DnsStatusRecords
+from acme_manager.services.issuers.dns_status import DnsStatusRecords
 from acme_manager.services.runtime.dependencies import NodeDeps
 
 _REFRESH_INTERVAL_SECONDS = 10.0  # a run reads storage only if the node's copy may be outdated
@@ -23,12 +23,11 @@ def build_issuer_settings_service(
     store = IssuerSettingsStore(deps)
     tasks = deps.tasks
     tasks.loaders.insert(0, store.load_as_leader)  # the other loaders may need the issuers
-    tasks.persisted_prefixes.extend(DNS_STATUS_PREFIXES)
     tasks.add_subscriptions(store.subscribed)
     tasks.on_every_node.add_periodic_worker(
         _REFRESH_INTERVAL_SECONDS, "stored issuers", store.refresh, store.refresh_requested
     )
-    dns_status = DnsStatusRecords(deps.ring, deps.context.settings, deps.clock)
+    dns_status = DnsStatusRecords(deps.collections, deps.ring, deps.context.settings, deps.clock)
     return IssuerSettingsService(
         settings=deps.context.settings,
         store=store,

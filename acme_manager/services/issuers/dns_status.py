@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping
+from collections.abc import Container, Mapping
 from contextlib import suppress
 from datetime import datetime, timedelta
 from typing import Any, Literal
@@ -16,8 +16,12 @@ from acme_manager.domain.limits.sizes import truncate_text
 from acme_manager.errors import DnsFailed, Unavailable
 from acme_manager.ports.clock import Clock
 from acme_manager.ports.cluster import ClusterPort
+from acme_manager.services.collections.collection import Collection
+from acme_manager.services.collections.declaration import Declaration, Retention, ShareValues, Writes
+from acme_manager.services.collections.layouts import GrowingShards
+from acme_manager.services.collections.registry import CollectionRegistry
 from acme_manager.services.settings import Settings
-from acme_manager.services.state.tables import SharedMapRecords
+from acme_manager.storage import keys
 
 _TEST_PREFIX = "dns-test/"
 _ORDER_PREFIX = "dns-order/"
@@ -48,24 +52,56 @@ class DnsCredentialsStatus(DnsCredentialsTest, frozen=True, kw_only=True):
     source: Literal["test", "order"]
 
 
+DNS_TEST_RESULTS = Declaration[DnsCredentialsTest](
+    kind=keys.DNS_TEST_RESULTS,
+    title="Test results of DNS credentials",
+    entry_type=DnsCredentialsTest,
+    layout=GrowingShards(),
+    sharing=ShareValues(_TEST_PREFIX),
+    retention=Retention("Until the credentials are tested again, changed or deleted"),
+    writes=Writes.DEFERRED,
+    first_format=formats.COLLECTIONS,
+)
+DNS_ORDER_RESULTS = Declaration[DnsCredentialsTest](
+    kind=keys.DNS_ORDER_RESULTS,
+    title="Order results of DNS credentials",
+    entry_type=DnsCredentialsTest,
+    layout=GrowingShards(),
+    sharing=ShareValues(_ORDER_PREFIX),
+    retention=Retention("Until the credentials are used again, changed or deleted"),
+    writes=Writes.DEFERRED,
+    first_format=formats.COLLECTIONS,
+)
+DNS_ZONE_FAILURES = Declaration[DnsCredentialsStatus](
+    kind=keys.DNS_ZONE_FAILURES,
+    title="Failed zones of DNS credentials",
+    entry_type=DnsCredentialsStatus,
+    layout=GrowingShards(),
+    sharing=ShareValues(_FAILURE_PREFIX),
+    retention=Retention("Until the credentials work in the zone, or are changed or deleted"),
+    writes=Writes.DEFERRED,
+    first_format=formats.COLLECTIONS,
+)
+
+
 class DnsStatusRecords:
-    """The results in the shared map. Only the leader writes.
+    """The results, which every node reads. Only the leader writes.
 
     A test removes the result of the last order, so no clock decides which result is newer. Providers grant
     permissions per zone, so a failure that blocks renewals lasts until a success in the same zone.
     """
 
-    def __init__(self, ring: ClusterPort, settings: Settings, clock: Clock) -> None:
+    def __init__(self, collections: CollectionRegistry, ring: ClusterPort, settings: Settings, clock: Clock) -> None:
         self._ring = ring
         self._settings = settings
         self._clock = clock
-        self._tests = SharedMapRecords(ring, _TEST_PREFIX, DnsCredentialsTest)
-        self._orders = SharedMapRecords(ring, _ORDER_PREFIX, DnsCredentialsTest)
-        self._failures = SharedMapRecords(ring, _FAILURE_PREFIX, DnsCredentialsStatus)  # by NAME/ZONE
+        self._tests = collections.open(DNS_TEST_RESULTS)
+        self._orders = collections.open(DNS_ORDER_RESULTS)
+        self._failures = collections.open(DNS_ZONE_FAILURES)  # by NAME/ZONE
 
     def get_last_test(self, name: str) -> DnsCredentialsTest | None:
         """Return the last test's result, or None if the credentials have not been tested since they were saved."""
-        return self._tests.get(name)
+        return self._tests.table.get(name)
 
     def get_status(self, name: str) -> DnsCredentialsStatus | None:
         """Return a failure that blocks renewals, or else the latest result since the credentials were saved, if any."""
@@ -77,7 +113,7 @@ class DnsStatusRecords:
         credentials = self._settings.config.dns_credentials.get(name)
         if credentials is None:
             return {}
-        recorded = {zone: self._failures.get(f"{name}/{zone}") for zone in (UNKNOWN_ZONE, *credentials.zones)}
+        recorded = {zone: self._failures.table.get(f"{name}/{zone}") for zone in (UNKNOWN_ZONE, *credentials.zones)}
         latest = self._get_latest_result(name)
         if latest is not None and latest.blocks_renewals:  # earlier releases record only the latest result
             recorded[_find_zone(credentials, latest.domain)] = latest
@@ -116,7 +152,7 @@ class DnsStatusRecords:
         result = self._build_result(record.domain or record.name, str(error or ""), blocks_renewals=is_rejected)
         with suppress(Unavailable):
             self._update_zone(credentials, _to_status(result, "order"))
-        previous = self._orders.get(credentials.name)
+        previous = self._orders.table.get(credentials.name)
         if (
             previous is None
             or (previous.ok, previous.blocks_renewals) != (result.ok, is_rejected)
@@ -125,17 +161,17 @@ class DnsStatusRecords:
             with suppress(Unavailable):
                 self._orders.put(credentials.name, result)
 
-    def forget(self, name: str, unchanged_zones: Collection[str] = ()) -> None:
+    def forget(self, name: str, unchanged_zones: Container[str] = ()) -> None:
         """Remove the results of changed or deleted credentials, except for the failures in `unchanged_zones`."""
         _remove_result(self._tests, name)
         _remove_result(self._orders, name)
-        for key, _ in self._failures.items(f"{name}/"):
-            if key.removeprefix(f"{name}/") not in unchanged_zones:
+        for key in tuple(self._failures.table.keys()):
+            if key.startswith(f"{name}/") and key.removeprefix(f"{name}/") not in unchanged_zones:
                 _remove_result(self._failures, key)
 
     def _get_latest_result(self, name: str) -> DnsCredentialsStatus | None:
-        order = self._orders.get(name)
-        result = order or self._tests.get(name)
+        order = self._orders.table.get(name)
+        result = order or self._tests.table.get(name)
         if result is None:
             return None
         return _to_status(result, "order" if order else "test")
@@ -146,7 +182,7 @@ class DnsStatusRecords:
         if status.ok:
             _remove_result(self._failures, key)
         elif status.blocks_renewals and self._can_publish(credentials, formats.DNS_ZONE_FAILURES):
-            previous = self._failures.get(key)
+            previous = self._failures.table.get(key)
             if previous is None or status.source == "test" or abs(status.at - previous.at) >= _MIN_REPUBLISH_INTERVAL:
                 self._failures.put(key, status)
 
@@ -185,7 +221,7 @@ def _to_status(result: DnsCredentialsTest, source: Literal["test", "order"]) -> 
     return DnsCredentialsStatus(**msgspec.structs.asdict(result), source=source)
 
 
-def _remove_result(results: SharedMapRecords[Any], key: str) -> None:
-    if results.get(key) is not None:
+def _remove_result(results: Collection[Any], key: str) -> None:
+    if results.table.get(key) is not None:
         with suppress(Unavailable):
             results.remove(key)

@@ -6,20 +6,16 @@ from functools import partial
 
 import attrs
 
-from acme_manager.services.access.restore_review import HOLD_PREFIX
 from acme_manager.services.access.wiring import AccessServices
 from acme_manager.services.bulk_operations.actions import BulkOperations
 from acme_manager.services.certificates.wiring import CertificateServices
 from acme_manager.services.leader.differences import ResyncMetrics, StorageRollbackTracker
-from acme_manager.services.leader.persisted_entries import SharedMapPersister
 from acme_manager.services.leader.preload import StatePreloader
 from acme_manager.services.leader.reconciler import StorageReconciler
 from acme_manager.services.orders.issuing import IssuanceService
 from acme_manager.services.runtime.background_tasks import run_and_save_on_shutdown
 from acme_manager.services.runtime.dependencies import NodeDeps
-from acme_manager.services.runtime.persisted_entry_store import LEAKED_KEY_PREFIX
 from acme_manager.services.state.index_snapshot import SNAPSHOT_INTERVAL_SECONDS, IndexSnapshot
-from acme_manager.util.concurrency import WakeupEvent
 
 _PERSIST_INTERVAL_SECONDS = 30.0  # a run without a change writes nothing
 
@@ -30,7 +26,6 @@ class LeaderServices:
 
     reconciler: StorageReconciler
     rollbacks: StorageRollbackTracker
-    persisted_entries: SharedMapPersister
 
 
 def make_leader_services(
@@ -68,24 +63,13 @@ def make_leader_services(
         metrics=ResyncMetrics(context.registry),
         rollbacks=rollbacks,
     )
-    persisted_entries = SharedMapPersister(deps=deps, prefixes=tasks.persisted_prefixes)
-    tasks.loaders.append(persisted_entries.store_again_after_rollback)
     tasks.on_every_node.add_loops(StatePreloader(deps=deps, snapshot=snapshot).run_until_loaded)
     tasks.on_leader.add_loops(
         snapshot.dirty_log.flush_continuously, deps.access_changes.save_continuously, in_test_copy=True
     )
     _schedule_collection_tasks(deps)
-    save_now = WakeupEvent()
-    save_periodically = tasks.on_leader.make_periodic_loop(
-        _PERSIST_INTERVAL_SECONDS, "limits", persisted_entries.save_if_changed, save_now
-    )
-    tasks.on_leader.add_loops(
-        partial(persisted_entries.run_with_final_save, save_periodically),
-        partial(persisted_entries.save_promptly, LEAKED_KEY_PREFIX, save_now),
-        partial(persisted_entries.save_promptly, HOLD_PREFIX, save_now),
-    )
     tasks.on_leader.add_periodic_worker(SNAPSHOT_INTERVAL_SECONDS, "storage picture", snapshot.update_if_worthwhile)
-    return LeaderServices(reconciler=reconciler, rollbacks=rollbacks, persisted_entries=persisted_entries)
+    return LeaderServices(reconciler=reconciler, rollbacks=rollbacks)
 
 
 def _schedule_collection_tasks(deps: NodeDeps) -> None:

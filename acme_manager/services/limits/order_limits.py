@@ -1,7 +1,7 @@
 """Rate limits of this server's API: how often each owner may order the same certificate (`common.rate_limit_*`).
 
 Only requests that cause work at a CA count. A request is counted in advance, atomically, and refunded if it fails
-before the CA validates or issues anything. The counts are in the shared map, for the next leader.
+before the CA validates or issues anything.
 """
 
 from __future__ import annotations
@@ -10,7 +10,6 @@ import math
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from datetime import datetime, timedelta
-from operator import itemgetter
 
 import msgspec
 from msgspec.structs import replace
@@ -20,17 +19,21 @@ from acme_manager.domain.access.filter import ALL_CERTIFICATES, CertificateAcces
 from acme_manager.domain.access.token import Token
 from acme_manager.domain.certificates.certificate import Certificate, CertificateId
 from acme_manager.domain.clock_skew import is_recorded_in_future
+from acme_manager.domain.cluster import formats
 from acme_manager.domain.orders.causes import REFUSED_KEY
 from acme_manager.domain.times import from_unix_milliseconds, parse_go_duration, to_unix_milliseconds
 from acme_manager.errors import IssuanceFailed, RateLimited, Unavailable
-from acme_manager.ports.cluster import SharedMap
 from acme_manager.ports.issuance import IssuanceStep
 from acme_manager.services.activity.attempts import IssuanceStepPublisher
+from acme_manager.services.collections.declaration import Declaration, Retention, ShareValues, Writes
+from acme_manager.services.collections.layouts import GrowingShards
+from acme_manager.services.collections.registry import CollectionRegistry
 from acme_manager.services.runtime.dependencies import NodeDeps
-from acme_manager.services.state.tables import SharedMapRecords
+from acme_manager.storage import keys
+from acme_manager.util.concurrency import CooperativeIterator
 from acme_manager.util.paging import SortKey
 
-PREFIX = "ratelimit/"  # the Go original's name for these keys
+_PREFIX = "ratelimit/"  # the Go original's name for these keys
 _WEEK_SECONDS = 7 * 86400.0
 
 
@@ -78,6 +81,18 @@ class Usage(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     def sort_key(self) -> SortKey:
         """The place in a list: the fullest window first."""
         return -self.request_count / max(1, self.max_requests), self.id.key
+
+
+ORDER_COUNTS = Declaration[Usage](
+    kind=keys.ORDER_COUNTS,
+    title="Order counts",
+    entry_type=Usage,
+    layout=GrowingShards(),
+    sharing=ShareValues(_PREFIX),
+    retention=Retention("Until the longest rate limit window of the owner's tokens has ended"),
+    writes=Writes.DEFERRED,
+    first_format=formats.COLLECTIONS,
+)
 
 
 def effective_limit_for_token(token: Token, default_limit: RequestLimit) -> RequestLimit:
@@ -128,10 +143,11 @@ def refund_order(usage: Usage | None, spent: Usage) -> Usage | None:
     return replace(usage, request_count=usage.request_count - 1) if usage.request_count > 1 else None
 
 
-def reset_order_count(shared: SharedMap, id: CertificateId) -> None:
+def reset_order_count(collections: CollectionRegistry, id: CertificateId) -> None:
     """As the leader, reset the count of orders for one certificate. Raises NotLeader, NoQuorum."""
-    if shared.get(PREFIX + id.key) is not None:
-        shared.remove(PREFIX + id.key)
+    counts = collections.open(ORDER_COUNTS)
+    if counts.table.get(id.key) is not None:
+        counts.remove(id.key)
 
 
 class OrderRateLimiter:
@@ -139,7 +155,7 @@ class OrderRateLimiter:
 
     def __init__(self, deps: NodeDeps, progress: IssuanceStepPublisher) -> None:
         context = deps.context
-        self._counts = SharedMapRecords(deps.ring, PREFIX, Usage)
+        self._counts = deps.collections.open(ORDER_COUNTS)
         self._state = deps.state
         self._progress = progress
         self._clock = context.clock
@@ -184,7 +200,7 @@ class OrderRateLimiter:
             return 0.0
         try:
             count_order(
-                self._counts.get(certificate.key),
+                self._counts.table.get(certificate.key),
                 certificate.id,
                 effective_limit_for_token(caller, self._default_limit()),
                 self._clock.now(),
@@ -195,13 +211,14 @@ class OrderRateLimiter:
 
     def count_orders_this_week(self, owner: str) -> int:
         """Return how many orders an owner has placed in the present week of the limit for its team."""
-        usage = self._counts.get(CertificateId(owner).key)
+        usage = self._counts.table.get(CertificateId(owner).key)
         return 0 if usage is None or usage.is_expired(_WEEK_SECONDS, self._clock.now()) else usage.request_count
 
     def list(self, access: CertificateAccessFilter = ALL_CERTIFICATES) -> Sequence[Usage]:
         """Return the counts for visible certificates, sorted by key."""
-        entries = sorted(self._counts.items("" if access.owner is None else f"{access.owner}/"), key=itemgetter(0))
-        return [usage for _, usage in entries if usage.issuer and access.covers(self._certificate_for_usage(usage))]
+        table = self._counts.table
+        counts = table.records() if access.owner is None else table.records_of_owner(access.owner)
+        return [usage for usage in counts if usage.issuer and access.covers(self._certificate_for_usage(usage))]
 
     def _certificate_for_usage(self, usage: Usage) -> Certificate:
         ordered = Certificate(owner=usage.owner, issuer=usage.issuer, domain=usage.domain)
@@ -216,9 +233,10 @@ class OrderRateLimiter:
             max_window[token.username] = max(
                 effective_limit_for_token(token, default_limit).window, max_window.get(token.username, 0)
             )
-        await self._counts.tidy(
-            lambda _, usage: usage.is_expired(max(usage.window, max_window.get(usage.owner, 0)), now)
-        )
+        async for key in CooperativeIterator(tuple(self._counts.table.keys())):
+            usage = self._counts.table.get(key)
+            if usage is not None and usage.is_expired(max(usage.window, max_window.get(usage.owner, 0)), now):
+                self._counts.remove(key)
 
     def _compute_usage_after_order(self, caller: Token, requested: Certificate) -> Sequence[Usage]:
         """Return the counts with one more order: for the certificate, and for its owner if that is a limited team.
@@ -234,7 +252,10 @@ class OrderRateLimiter:
         if weekly_limit and not (current and set(current.identifiers) == set(requested.identifiers)):
             limits[CertificateId(requested.owner)] = RequestLimit(_WEEK_SECONDS, weekly_limit)
         try:
-            return [count_order(self._counts.get(id.key), id, limit, self._clock.now()) for id, limit in limits.items()]
+            return [
+                count_order(self._counts.table.get(id.key), id, limit, self._clock.now())
+                for id, limit in limits.items()
+            ]
         except RateLimited:
             self._blocked.labels(requested.issuer, requested.owner, "update" if current else "create").inc()
             raise
@@ -245,7 +266,7 @@ class OrderRateLimiter:
 
     def _refund_usage(self, spent: Usage) -> None:
         key = spent.id.key
-        remaining = refund_order(self._counts.get(key), spent)
+        remaining = refund_order(self._counts.table.get(key), spent)
         with suppress(Unavailable):  # no longer the leader: the request stays counted until the window ends
             if remaining is None:
                 self._counts.remove(key)

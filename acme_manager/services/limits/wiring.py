@@ -6,7 +6,7 @@ import attrs
 
 from acme_manager.services.activity.attempts import IssuanceStepPublisher
 from acme_manager.services.limits.ca_budgets import BudgetCollector, CaRateLimitBudgets
-from acme_manager.services.limits.order_limits import PREFIX, OrderRateLimiter
+from acme_manager.services.limits.order_limits import OrderRateLimiter
 from acme_manager.services.runtime.dependencies import NodeDeps
 
 
@@ -29,5 +29,4 @@ def build_limit_services(deps: NodeDeps, progress: IssuanceStepPublisher) -> Lim
 
     tasks.add_subscriptions(budgets.subscribed)
     tasks.map_cleanups.append(rate_limits.remove_expired_counts)
-    deps.persist_decisions(PREFIX)
     return LimitServices(budgets=budgets, rate_limits=rate_limits)

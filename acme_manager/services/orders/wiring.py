@@ -64,7 +64,7 @@ def build_issuance_service(
         budgets=limits.budgets,
         progress=progress,
         attempts=attempts,
-        dns_status=DnsStatusRecords(deps.ring, context.settings, deps.clock),
+        dns_status=DnsStatusRecords(deps.collections, deps.ring, context.settings, deps.clock),
         fallback=IssuerFailover(deps),
         key_reuse=KeyReusePolicy(deps.state, version_checker.reports, revocations.versions.revoked),
         version_checker=version_checker,

@@ -17,7 +17,7 @@ def build_preflight_checker(
 ) -> PreflightChecker:
     """Build the preflight checker, and register the periodic check of challenges that CAs have skipped."""
     dns = deps.solvers
-    revoked = RevokedSerials(deps.ring, deps.clock)
+    revoked = RevokedSerials(deps)
     monitor = SkippedChallengeMonitor(deps=deps, attempts=attempts, dns=dns)
     deps.tasks.on_leader.add_periodic_worker(
         _SKIPPED_CHALLENGE_INTERVAL_SECONDS, "challenges ahead", monitor.check_skipped_challenges

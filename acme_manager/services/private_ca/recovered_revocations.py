@@ -74,7 +74,7 @@ class RecoveredRevocationHandler:
 
         await map_concurrently(apply_revocations, ids, max_concurrency=_MAX_CONCURRENT_READS)
         await self.restore_reviews.hold_names(held, unknown_serials)
-        await self.deps.access_changes.flush()
+        await self.deps.collections.flush_before_acknowledgement()
 
 
 def _is_valid_successor(current: StoredCertificate, serial: str, revoked_at: Mapping[str, datetime]) -> bool:

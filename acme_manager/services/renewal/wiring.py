@@ -39,7 +39,7 @@ def build_renewal_services(
     interval = context.flags.check_renewal_interval
     plans = RenewalPlanner(state, settings, clock)
     metrics = RenewalMetrics(context.registry)
-    revoked = RevokedSerials(deps.ring, clock)
+    revoked = RevokedSerials(deps)
     results = CrlRevocationChecker.create_result_counter(context.registry)
     crl_worker = CrlRevocationChecker(deps=deps, revoked=revoked, result_counter=results)
     renewals = RenewalScheduler(

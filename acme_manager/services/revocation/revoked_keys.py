@@ -29,7 +29,7 @@ def prevent_key_reuse(deps: NodeDeps, revoked: RevokedSerials, stored: StoredCer
     certificate = stored.certificate
     current = deps.state.certificates.get(certificate.key)
     if leaked and current is not None and current.serial == certificate.serial:
-        reset_order_count(deps.ring, certificate.id)  # so that the rate limit does not delay its replacement
+        reset_order_count(deps.collections, certificate.id)  # so that the rate limit does not delay its replacement
     if not certificate.csr or certificate.acme_account:
         return
     if current is None or current.serial == certificate.serial:

@@ -21,7 +21,7 @@ def build_revocation_service(
     deps: NodeDeps, progress: IssuanceStepPublisher, audit: CertificateAudit
 ) -> RevocationService:
     """Create the revocation service, and schedule the retries of failed revocations."""
-    revoked = RevokedSerials(deps.ring, deps.clock)
+    revoked = RevokedSerials(deps)
     versions = CertificateVersionStore(deps=deps, revoked=revoked)
     signer = RevocationSigner(shared_keys=SharedKeyFinder(deps=deps, versions=versions))
     archive = CertificateArchive(deps.storage, deps.certificate_prefix)

@@ -57,7 +57,7 @@ _WORKER_TITLES = {
     "house CA": "private CA",
     "last backup": "backup age check",
     "left TXT records": "TXT record cleanup",
-    "limits": "rate limits",
+    "limits": "rate limits",  # on nodes of earlier releases
     "map upkeep": "cluster state maintenance",
     "news of certificates": "discovery notifications",
     "operations": "bulk operations",
@@ -373,8 +373,6 @@ class BackgroundTasks:
         """Functions that remove old entries from the shared map. The leader calls them hourly."""
         self.loaders: list[Callable[[], Awaitable[None]]] = []
         """Functions with which a new leader reads storage before it accepts orders, and again after a rollback."""
-        self.persisted_prefixes: list[str] = []
-        """Prefixes of shared map entries that survive a restart of the whole cluster (leader/persisted_entries.py)."""
         self.on_every_node.add_loops(
             self.on_leader.make_periodic_loop(_MAP_CLEANUP_INTERVAL_SECONDS, "map upkeep", self._run_map_cleanups)
         )

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Mapping
-from functools import partial
 from typing import Any, TypeVar
 
 import attrs
@@ -105,15 +104,6 @@ class NodeDeps:
     ) -> RecordStore[T]:
         """Return the records of a kind in storage."""
         return RecordStore(self.storage, self.certificate_prefix, kind, decode, encode)
-
-    def persist_decisions(self, *prefixes: str) -> None:
-        """Make shared map entries without records of their own survive a failover and a restart of all nodes.
-
-        A request that changes such an entry is answered only after the access change log has the entry.
-        """
-        self.tasks.persisted_prefixes.extend(prefixes)
-        for prefix in prefixes:
-            self.tasks.add_subscriptions(partial(self.access_changes.watch_entries, prefix))
 
     @property
     def is_test_copy(self) -> bool:

@@ -9,15 +9,14 @@ The log also fences former leaders. Each change starts with a check-and-set writ
 leader has claimed the log. That leader rewrites the records whose change was in progress, so that a delayed
 check-and-set write of such a record fails too.
 
-Some decisions, such as the denial of an ACME client, have no record of their own in storage, but only an entry in the
-shared map. The log carries the values of these entries.
+Below format 27, the log also carries the values of some entries (collections/kept_entries.py).
 """
 
 from __future__ import annotations
 
 from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
-from contextlib import AbstractAsyncContextManager, AbstractContextManager, asynccontextmanager, suppress
+from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppress
 from hashlib import blake2b
 
 import msgspec
@@ -137,20 +136,32 @@ class AccessChangeLog:
             for key in previous.get_paths(prefix):
                 await load_record(key)
         with unavailable_as_outcome_unknown():
-            for key, change in previous.changes.items():
-                value = self._cluster.get(key) if change.paths else change.value
+            for key in previous.changes:
+                value = self._cluster.get(key)
                 if value is None:
                     self._cluster.remove(key)
                 else:
                     self._cluster.put(key, value)
         self._restored_term = self._cluster.leader_term()
 
-    def watch_entries(self, prefix: str) -> AbstractContextManager[None]:
-        """Log the leader's changes of the shared map below a prefix while the block runs. `flush` stores them."""
-        return self._cluster.watch(prefix, self._on_entry_changed)
+    def record_value(self, key: str, value: bytes | None) -> None:
+        """On the leader, log the new value of a shared map entry. `flush` stores the value."""
+        if self._restored_term is not None and self._restored_term == self._cluster.leader_term():
+            self._changes[key] = LoggedChange(value=value)
+            self._finished_at.pop(key, None)
+            self._finished_at[key] = trio.current_time()
+            self._entry_change_count += 1
+            self._changed.notify()
+
+    async def replace_restored_values(self) -> None:
+        """After a rollback, store the log with current values, so that no later leader publishes the restored ones."""
+        for key, change in self._changes.items():
+            if not change.paths:
+                self._changes[key] = LoggedChange(value=self._cluster.get(key))
+        await self._save()
 
     async def flush(self) -> None:
-        """Store the changes that `watch_entries` has logged."""
+        """Store the changes that `record_value` has logged."""
         if self._saved_entry_change_count < self._entry_change_count:
             await self._save()
 
@@ -254,14 +265,6 @@ class AccessChangeLog:
     def _compute_digest(self) -> str:
         logged_sum = sum(self._token_hashes.get(key, 0) for key in self._changes)
         return f"{(self._token_hash_sum - logged_sum) % _DIGEST_MODULUS:032x}"
-
-    def _on_entry_changed(self, key: str, value: bytes | None) -> None:
-        if self._restored_term is not None and self._restored_term == self._cluster.leader_term():
-            self._changes[key] = LoggedChange(value=value)
-            self._finished_at.pop(key, None)
-            self._finished_at[key] = trio.current_time()
-            self._entry_change_count += 1
-            self._changed.notify()
 
     def _on_token_changed(self, token_id: str) -> None:
         key = TOKEN_PREFIX + token_id

@@ -10,8 +10,7 @@ import trio
 
 from acme_manager.config.ui import OidcConfig
 from acme_manager.domain.access.session import LoginPermissions
-from acme_manager.services.runtime.persisted_entry_store import LEAKED_KEY_PREFIX
-from acme_manager.storage import keys
+from acme_manager.services.certificate_store.revocation_facts import COMPROMISED_KEYS
 from tests.simulation.full_stack.cluster import ISSUER, run_concurrently, run_scenario
 from tests.simulation.full_stack.network import GOSSIP_PORT, STORAGE_PORT
 from tests.simulation.full_stack.records import CERTIFICATE_PATH, create_certificate
@@ -178,9 +177,7 @@ def test_backup_right_after_a_revocation_has_the_leaked_key():
         (await request_certificate(leader, headers, "host.example.com")).raise_for_status()
         revocation = f"{CERTIFICATE_PATH}?owner=web&revoke=true&reason=keyCompromise"
         (await leader.client.delete(revocation, headers=ADMIN)).raise_for_status()
-        await trio.sleep(0.5)
         deps = leader.server.services.certificates.deletion.deps
-        stored = await deps.storage.get(keys.PERSISTED_ENTRIES.build_path(deps.certificate_prefix))
-        assert LEAKED_KEY_PREFIX in str(stored.value)
+        assert (await deps.collections.open(COMPROMISED_KEYS).stored.read_all()).entries
 
     run_scenario(scenario, 0, print)

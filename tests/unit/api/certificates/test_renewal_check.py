@@ -35,6 +35,6 @@ async def test_compromised_key_cannot_be_confirmed():
         stored = await services.certificates.actions.request(
             ALICE, certificate_params(name="shop", csr=OWN_CSR, **NAMES)
         )
-        RevokedSerials(services.cluster, services.clock).record_leaked_key(stored)
+        RevokedSerials(buyer.api.world.base).record_leaked_key(stored)
         assert await list_failed_checks(buyer, preflight=False) == {"version"}
         await buyer.send("POST", "certificate/renew", 400, name="shop", allow_in_use=True)

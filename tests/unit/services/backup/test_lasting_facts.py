@@ -7,10 +7,10 @@ import pytest
 from acme_manager.services.backup.restore_record import RESTORE_REVIEWS, REVIEW_KEY
 from acme_manager.services.certificate_store.versions import RevokedSerials
 from acme_manager.services.collections.stored import StoredCollection
-from acme_manager.services.runtime.persisted_entry_store import PersistedEntryStore
 from acme_manager.storage import keys
 from tests.unit.cli.backup_commands import create_storage
 from tests.unit.services.backup.helpers import create_backup_bytes, restore
+from tests.unit.services.collections.old_data import read_entries, write_old_entries
 from tests.unit.services.imports.buyer import open_buyer
 
 
@@ -40,10 +40,10 @@ async def test_replacing_restore_keeps_the_revocations_that_it_cannot_undo():
     storage = create_storage("production")
     backup = await create_backup_bytes(storage)
     lasting = {"revoked/a1/public": "1", "revoked-client/a2/public": "1"}
-    await PersistedEntryStore(storage, "certificates").write({**lasting, "revoked/b1/private": "1"})
+    await write_old_entries(storage, {**lasting, "revoked/b1/private": "1"})
     storage.seed(keys.PRIVATE_CA_REVOKED.build_path("certificates", "b1"), {"pem": ""})
     await restore(backup, storage, replacing=True)
-    entries = await PersistedEntryStore(storage, "certificates").read()
+    entries = await read_entries(storage)
     assert entries == lasting
 
 
@@ -55,7 +55,7 @@ async def test_stored_certificate_with_a_revoked_serial_number_is_an_outage(is_r
         if is_row_cached:
             await buyer.send("GET", "certificates")
         until = services.clock.now().replace(year=2100)
-        RevokedSerials(services.cluster, services.clock).record_serial(issued["serial"], "test", until)
+        RevokedSerials(buyer.api.world.base).record_serial(issued["serial"], "test", until)
         [certificate] = await buyer.send("GET", "certificates")
         assert (certificate["status"], certificate["health"]["level"]) == ("revoked", "outage")
 
@@ -74,8 +74,8 @@ async def test_review_names_lost_entries_although_an_earlier_restore_has_changed
 async def test_replacing_restore_keeps_more_compromised_keys_than_one_record_holds():
     storage = create_storage("production")
     compromised = [(f"leaked/{number:064x}", "1900000000000") for number in range(12_500)]
-    await PersistedEntryStore(storage, "certificates").write(dict(compromised[:6_000]))
+    await write_old_entries(storage, dict(compromised[:6_000]))
     backup = await create_backup_bytes(storage)
-    await PersistedEntryStore(storage, "certificates").write(dict(compromised))
+    await write_old_entries(storage, dict(compromised))
     await restore(backup, storage, replacing=True)
-    assert await PersistedEntryStore(storage, "certificates").read() == dict(compromised)
+    assert await read_entries(storage) == dict(compromised)

@@ -13,10 +13,10 @@ from acme_manager.services.backup.inventory import (
 )
 from acme_manager.services.backup.restore_record import RESTORE_REVIEWS, REVIEW_KEY
 from acme_manager.services.notifications.stored_receiver import StoredReceiver
-from acme_manager.services.runtime.persisted_entry_store import PersistedEntryStore
 from acme_manager.storage import keys
 from tests.unit.cli.backup_commands import create_storage
 from tests.unit.services.backup.helpers import create_backup_bytes, restore
+from tests.unit.services.collections.old_data import read_entries, write_old_entries
 from tests.unit.services.imports.buyer import open_buyer
 from tests.unit.web.browser import administrator
 
@@ -43,12 +43,11 @@ async def restrict_entries(buyer):
     await buyer.api.services.receivers.delete_receiver("chat")
     await buyer.send("POST", "certificate/replace-key", 202, name="shop")
     await buyer.api.services.certificates.leaked_keys.run_once()
-    buyer.api.world.base.tasks.persisted_prefixes.append("leaked/")
-    await buyer.api.world.leader.persisted_entries.save_if_changed()
+    await buyer.api.world.base.collections.flush()
 
 
 async def has_leaked_key(storage):
-    entries = await PersistedEntryStore(storage, "certificates").read()
+    entries = await read_entries(storage)
     return any(key.startswith("leaked/") for key in entries or ())
 
 
@@ -141,12 +140,12 @@ async def test_restore_keeps_only_the_failures_of_dns_credentials():
     result = {"at": "2026-01-01T00:00:00Z", "domain": "example.com", "error": ""}
     passed = json.dumps({**result, "ok": True})
     failed = json.dumps({**result, "ok": False})
-    kept = {"dns-test/broken": passed, "dns-order/broken": failed, "dns-test/damaged": "{", "leaked/key": "1"}
-    dropped = {"dns-test/tested": passed, "dns-test/used": failed, "dns-order/used": passed}
+    kept = {"dns-test/broken": passed, "dns-order/broken": failed, "leaked/key": "1"}
+    dropped = {"dns-test/damaged": "{", "dns-test/tested": passed, "dns-test/used": failed, "dns-order/used": passed}
     storage = create_storage("production", "")
-    await PersistedEntryStore(storage, "certificates").write({**kept, **dropped})
+    await write_old_entries(storage, {**kept, **dropped})
     await restore(await create_backup_bytes(storage), storage, replacing=True)
-    entries = await PersistedEntryStore(storage, "certificates").read()
+    entries = await read_entries(storage)
     assert entries == kept
 
 
@@ -157,7 +156,7 @@ async def test_running_nodes_keep_their_entries_through_a_snapshot_restore(monke
         backup = await create_backup_bytes(world.storage)
         await restrict_entries(buyer)
         current = await read_inventory(world.storage, "certificates", keys.OnRestore.KEEP)
-        await PersistedEntryStore(world.storage, "certificates").write({})
+        await write_old_entries(world.storage, {})
         await restore(backup, world.storage, replacing=True)
         monkeypatch.setattr(world.cluster.storage, "is_rolled_back", AsyncMock(return_value=True))
         await buyer.api.services.resync()

@@ -107,9 +107,11 @@ async def test_revocation_is_remembered_until_expiry() -> None:
         await cleaning.storage.purge(WEB)
         revocations = cleaning.world.issuing.open_orders.revocations
         cleaning.clock.at += timedelta(days=4)
+        await cleaning.world.base.collections.clean_up()
         await revocations.run_once()
         assert len(list(cleaning.world.cluster.items("revoked/"))) == 1
         cleaning.clock.at += timedelta(days=2)
+        await cleaning.world.base.collections.clean_up()
         await revocations.run_once()
         assert [*cleaning.world.cluster.items("revoked/"), *cleaning.world.cluster.items("cleanup/")] == []
 

@@ -43,7 +43,8 @@ class Scenario:
         self.last_number += 1
         changed = {**self.model, key: self.last_number}
         entry = self.sample.make(key, self.last_number)
-        if key in self.model and not self.declaration.holds_facts and self.random.random() < 0.4:
+        is_unchanged = key in self.model and entry == self.sample.make(key, self.model[key])  # a type with few values
+        if is_unchanged or (key in self.model and not self.declaration.holds_facts and self.random.random() < 0.4):
             del changed[key]
             entry = None
         self.storage.faults = [fault]

@@ -149,10 +149,9 @@ async def test_discovered_certificates_survive_a_cluster_restart_until_they_age_
             discovered, "the printer's own", "API key", int(clock.at.timestamp()) + 60 * SECONDS_PER_DAY
         )
         assert (await states(seen))["other"] == ("known", 1)
-        assert "left-alone/" in world.base.tasks.persisted_prefixes
         await world.base.collections.flush()
     async with seeing(storage) as (world, seen, clock):
-        assert await states(seen) == {"www.example.com": ("unknown", 1), "other": ("unknown", 1)}
+        assert await states(seen) == {"www.example.com": ("unknown", 1), "other": ("known", 1)}
         clock.at += timedelta(days=31)
         await world.base.collections.clean_up()
         assert await states(seen) == {}

@@ -357,8 +357,7 @@ async def test_earlier_version_with_a_leaked_key_gets_no_deployment_period() -> 
         await monitor.send("POST", "certificate/renew", {"name": "shop"}, headers=monitor.api.token())
         assert await monitor.run_checks() == HEALTHY
         served_key = extract_leaf_public_key(str(monitor.network.servers["127.0.0.1"]))
-        services = monitor.api.services
-        RevokedSerials(services.cluster, services.clock).record_leaked_key_hash(hash_public_key(served_key))
+        RevokedSerials(monitor.api.world.base).record_leaked_key_hash(hash_public_key(served_key))
         assert await monitor.run_checks(hours=1) == ("at_risk", ["endpoint_key_compromised"])
 
 

@@ -341,6 +341,6 @@ async def test_certificate_that_the_private_ca_has_revoked_is_refused(monkeypatc
         monkeypatch.setattr(services.issuers, "is_private_ca", lambda name: name == "test")
         leaf = sign_csr(await buyer.get_csr(**NAMES))
         serial = f"{x509.load_pem_x509_certificate(leaf).serial_number:x}"
-        RevokedSerials(services.cluster, services.clock).record_serial(serial, "test", EXPIRY)
+        RevokedSerials(buyer.api.world.base).record_serial(serial, "test", EXPIRY)
         problem = await buyer.upload(leaf, CA_BUNDLE, status=400, allow_in_use=True)
         assert "has revoked this certificate" in problem["detail"]

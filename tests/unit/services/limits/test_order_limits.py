@@ -174,7 +174,6 @@ async def test_counts_are_removed_when_no_token_window_covers_them() -> None:
         at.world.state.tokens.publish("odd", attrs.evolve(ALICE, id="odd", rate_limit_window="a while"))
         at.order()
         at.order(replace(CERTIFICATE, owner="bob"))
-        at.world.cluster.put("ratelimit/carol/x", b"{}")
         for hours, left in ((0.5, ["alice", "bob"]), (1, ["alice"]), (23, [])):
             at.clock.at += timedelta(hours=hours)
             await at.limits.remove_expired_counts()

@@ -41,7 +41,7 @@ def worker(
     world = renewing.world
     checker = CrlRevocationChecker(
         deps=world.base,
-        revoked=RevokedSerials(world.cluster, world.base.clock),
+        revoked=RevokedSerials(world.base),
         result_counter=CrlRevocationChecker.create_result_counter(renewing.registry),
         fetch=fetch,
     )

@@ -145,19 +145,6 @@ async def test_new_leader_publishes_the_absence_of_a_token_that_it_has_never_see
             assert published == [(f"token/{token.id}", None)]
 
 
-async def test_decision_without_a_record_survives_the_loss_of_gossip(autojump_clock):
-    storage = ObservedStorage()
-    async with open_world(storage) as former:
-        former.cluster.put("decision/withdrawn", b"old")
-        shared_map = copy_shared_map(former)
-        with former.base.access_changes.watch_entries("decision/"):
-            former.cluster.put("decision/made", b"denied")
-            former.cluster.remove("decision/withdrawn")
-            await former.services.store_shared_changes()
-    async with next_leader(storage, shared_map) as leader:
-        assert dict(leader.cluster.items("decision/")) == {"decision/made": b"denied"}
-
-
 @pytest.mark.parametrize("change", ["widen token", "rotate token", "widen team", "delete team"])
 async def test_delayed_write_of_a_former_leader_fails(change, autojump_clock):
     storage = ObservedStorage()
