@@ -277,7 +277,7 @@ def make_services(
     operations = build_bulk_operations(
         deps, lifecycle, issuing.open_orders, renewal.scheduler, limits.budgets, activity.reports, impact
     )
-    leader = make_leader_services(deps, issuing, lifecycle, operations, access)
+    leader = make_leader_services(deps, issuing, lifecycle, access)
     catalogue = build_catalogue_services(deps, activity, renewal.plans)
     health = make_health_services(
         deps, issuing.store, activity, storage_health, storage_denial, leader.rollbacks.health_results

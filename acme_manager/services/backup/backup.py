@@ -29,7 +29,7 @@ from msgspec.structs import replace
 from prometheus_client import CollectorRegistry, Gauge
 
 from acme_manager.config.model import VaultConfig
-from acme_manager.domain.bulk_operations.operation import BulkOperation, BulkOperationState
+from acme_manager.domain.bulk_operations.operation import BulkOperationState
 from acme_manager.domain.cluster import formats
 from acme_manager.domain.cluster.formats import RECORD_OWNER
 from acme_manager.domain.times import format_rfc3339
@@ -39,9 +39,10 @@ from acme_manager.ports.storage import Storage
 from acme_manager.ring.fence_store import FenceRecordStore
 from acme_manager.ring.storage_guard.identity import StorageIdentity, identity_from_json
 from acme_manager.services.backup.restore_record import OverwrittenState, read_overwritten_state, record_restore
+from acme_manager.services.collections.stored import StoredCollection
+from acme_manager.services.runtime.bulk_operation_records import BULK_OPERATIONS
 from acme_manager.storage import keys
 from acme_manager.storage.keys import strip_slashes
-from acme_manager.storage.records import RecordStore
 from acme_manager.util.clock import SystemClock
 from acme_manager.util.concurrency import map_concurrently
 
@@ -407,10 +408,12 @@ class BackupRestorer:
         Bulk operations are paused: they may have been stopped since the backup.
         """
         await record_restore(self.storage, self.prefixes["certificate_prefix"], SystemClock().now(), overwritten)
-        operations = RecordStore(self.storage, self.prefixes["certificate_prefix"], keys.BULK_OPERATION, BulkOperation)
-        for operation in (await operations.read_all()).values():
+        operations = StoredCollection(BULK_OPERATIONS, self.storage, self.prefixes["certificate_prefix"])
+        contents = await operations.read_all()
+        for key, operation in contents.entries.items():
             if operation.state is BulkOperationState.RUNNING:
-                await operations.put(operation.transition_to(BulkOperationState.PAUSED, operation.since), operation.id)
+                paused = operation.transition_to(BulkOperationState.PAUSED, operation.since + 1)  # the newer version
+                await operations.merge_entries({key: BULK_OPERATIONS.encode(key, paused, contents.encoded[key])})
         identity, version = await self._fence_store.read_identity()
         if identity is not None:
             await self._fence_store.write_identity(replace(identity, restoring=""), version)

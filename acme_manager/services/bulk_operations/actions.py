@@ -1,14 +1,12 @@
 """Implements `/api/v1/operations`: previews, starts, pauses, resumes and aborts bulk operations.
 
-A record is stored with check-and-set, and copied to the shared map for every node to see. The leader executes it
-(services/bulk_operations/runs.py).
+The leader executes the operations (services/bulk_operations/runs.py).
 """
 
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Sequence
 from collections.abc import Set as AbstractSet
-from contextlib import suppress
 
 import attrs
 import msgspec
@@ -34,11 +32,9 @@ from acme_manager.domain.text.name_lists import format_truncated_name_list
 from acme_manager.domain.text.search import parse_pasted_serial
 from acme_manager.domain.times import MILLISECONDS_PER_DAY, to_unix_milliseconds
 from acme_manager.errors import (
-    AcmeManagerError,
     BulkOperationNotFound,
     Conflict,
     InvalidRequest,
-    StaleVersion,
     StorageUnavailable,
 )
 from acme_manager.services.bulk_operations.drills import ReplacementDrills
@@ -56,16 +52,16 @@ from acme_manager.services.bulk_operations.progress import (
 )
 from acme_manager.services.bulk_operations.selection import record_selection, require_previewed_selection
 from acme_manager.services.certificate_store.take_over import CertificateTakeOver
+from acme_manager.services.collections.collection import Collection
+from acme_manager.services.runtime.bulk_operation_records import BULK_OPERATIONS, MAX_RETAINED_OPERATIONS
 from acme_manager.services.runtime.dependencies import NodeDeps
-from acme_manager.storage import keys
-from acme_manager.storage.records import RecordStore
+from acme_manager.services.state.tables import unavailable_as_outcome_unknown
 from acme_manager.util.concurrency import raise_on_timeout, run_in_thread_if
 from acme_manager.util.paging import SortKey
 
 _log = structlog.get_logger(__name__)
 
 _MAX_OPEN_OPERATIONS = 20
-_MAX_RETAINED_OPERATIONS = 50  # finished or aborted; drills and emergencies are counted separately
 _STORAGE_TIMEOUT_SECONDS = 30.0
 _MAX_INLINE_SELECTOR_ITEMS = 1000  # more serials and names are parsed in a thread
 _MAX_SPREAD_DAYS = 90  # over a longer period, regular renewals do the job
@@ -87,74 +83,22 @@ class BulkOperations:
         init=False,
     )
     _write_lock: trio.Lock = attrs.field(factory=trio.Lock, init=False)
-    _unconfirmed_ids: set[str] = attrs.field(factory=set, init=False)  # may be stored, but never started
-
-    @property
-    def _records(self) -> RecordStore[BulkOperation]:
-        return self.deps.make_record_store(keys.BULK_OPERATION, BulkOperation)
-
-    async def store_unconfirmed_aborts(self) -> None:
-        """Record in storage that operations with an unconfirmed start were aborted, once storage responds again."""
-        if self._unconfirmed_ids:
-            with suppress(StorageUnavailable, StaleVersion):
-                async with self._write_lock:
-                    await self.sync_with_storage()
-
-    async def load_late_writes(self) -> None:
-        """As a new leader, read storage again once the previous leader's last write can no longer be in progress.
-
-        Otherwise an operation whose record arrived late would start at some later change of leader.
-        """
-        while True:
-            await trio.sleep(2 * _STORAGE_TIMEOUT_SECONDS)
-            with suppress(AcmeManagerError):  # the health checks report storage failures
-                async with self._write_lock:
-                    await self.sync_with_storage()
-                return
-
-    async def sync_with_storage(self) -> None:
-        """As a new leader, reconcile the shared map with storage.
-
-        Raises StorageUnavailable, StorageDenied, StaleVersion.
-        """
-        stored = {operation.id: operation for operation in (await self._records.read_all()).values()}
-        for operation_id in {*stored, *self.deps.state.operations.keys()}:
-            published = self.deps.state.operations.get(operation_id)
-            latest = self._pick_newer_version(stored.get(operation_id), published)
-            if latest is None:
-                self.deps.state.operations.unpublish(operation_id)
-            elif latest is published:
-                await self._store_published_version(latest)
-            elif latest != published:
-                self.deps.state.publish_bulk_operation(latest)
-        self._unconfirmed_ids.clear()
-
-    async def _store_published_version(self, published: BulkOperation) -> None:
-        """Store the version from the shared map, unless storage has received a later change meanwhile."""
-        stored, version = await self._records.get(published.id)
-        if self._pick_newer_version(stored, published) is published:
-            await self._records.put(published, published.id, expected=version)
-
-    @staticmethod
-    def _pick_newer_version(stored: BulkOperation | None, published: BulkOperation | None) -> BulkOperation | None:
-        """Return the stored operation, or the published one if storage was rolled back.
-
-        Otherwise a stopped operation would start again, and an operation started since could not be stopped.
-        """
-        if published is None:
-            return stored
-        was_rolled_back = stored.since < published.since if stored else not published.state.is_final
-        return published if was_rolled_back else stored
+    _collection: Collection[BulkOperation] = attrs.field(
+        default=attrs.Factory(
+            lambda self: self.deps.collections.open(BULK_OPERATIONS, self.deps.state.operations), takes_self=True
+        ),
+        init=False,
+    )
 
     def list_operations(self) -> Sequence[BulkOperation]:
         """Return all operations, newest first."""
-        self.deps.state.require_loaded()
+        self._collection.require_loaded()
         operations = (operation for _, operation in self.deps.state.operations.items())
         return sorted(operations, key=get_operation_sort_key)
 
     def get_operation(self, operation_id: str) -> BulkOperation:
         """Return an operation. Raises OperationNotFound."""
-        self.deps.state.require_loaded()
+        self._collection.require_loaded()
         operation = self.deps.state.operations.get(operation_id)
         if operation is None:
             raise BulkOperationNotFound(operation_id)
@@ -313,52 +257,42 @@ class BulkOperations:
             )
 
     async def _store_new_operation(self, draft: BulkOperation) -> BulkOperation:
-        number = (
-            max(
-                (_parse_operation_number(operation_id) for operation_id, _ in self.deps.state.operations.items()),
-                default=0,
-            )
-            + 1
-        )
-        while True:
-            operation = attrs.evolve(draft, id=str(number))
-            if not self.deps.ring.is_leader():
-                raise self.deps.ring.explain_why_not_writable()
-            # Once it is in storage, the other nodes must learn of it, even if the caller has disconnected.
-            with trio.CancelScope(shield=True):
-                try:
-                    await self._put_with_timeout(operation, expected=0)
-                except StaleVersion:  # taken by an operation that the map does not have, or that was removed
-                    number += 1
-                except StorageUnavailable:  # the write may have succeeded, and the next leader would start it
-                    self._unconfirmed_ids.add(operation.id)
-                    # Adding 1 makes the aborted operation the newer version.
-                    aborted = operation.transition_to(BulkOperationState.ABORTED, operation.since + 1)
-                    self.deps.state.publish_bulk_operation(aborted)
-                    raise
-                else:
-                    self.deps.state.publish_bulk_operation(operation)
-                    return operation
+        used_ids = [*await self._collection.stored.list_names(), *self._collection.table.keys()]
+        operation = attrs.evolve(draft, id=str(max(map(_parse_operation_number, used_ids), default=0) + 1))
+        may_be_stored = False
+
+        def create(existing: BulkOperation | None) -> BulkOperation:
+            nonlocal may_be_stored
+            if existing is not None:
+                raise Conflict(f"bulk operation {operation.id} has just been started: check that operation, then retry")
+            may_be_stored = True
+            return operation
+
+        try:
+            return await self._edit(operation.id, create)
+        except StorageUnavailable:
+            if may_be_stored:  # an operation must not run after its request has failed
+                # Adding 1 makes the aborted operation the newer version.
+                aborted = operation.transition_to(BulkOperationState.ABORTED, operation.since + 1)
+                with unavailable_as_outcome_unknown():
+                    self._collection.put(operation.id, aborted)
+            raise
 
     async def _store_state_change(
         self, operation_id: str, new_state: BulkOperationState, progress: BulkOperationProgress | None
     ) -> BulkOperation:
-        async with self._write_lock:
-            await self.deps.ring.confirm_leadership()
-            stored, version = await self._records.get(operation_id)
-            published = self.deps.state.operations.get(operation_id)
-            current = self._pick_newer_version(stored, published)
+        published = self._collection.table.get(operation_id)
+
+        def change(current: BulkOperation | None) -> BulkOperation:
             if current is None:
                 raise BulkOperationNotFound(operation_id)
-            if current != published:  # storage applied an earlier change without confirming it
-                self.deps.state.publish_bulk_operation(current)
-                if current.state is new_state:
-                    return current
+            if current != published and current.state is new_state:
+                return current  # storage applied an earlier attempt without confirming it
             try:
                 changed = current.transition_to(new_state, to_unix_milliseconds(self.deps.clock.now()))
             except ValueError as error:
                 raise Conflict(f"the bulk operation can't be {_VERB_BY_STATE[new_state]}: {error}") from error
-            # `_pick_newer_version` relies on `since`, and this node's clock may be behind the previous leader's.
+            # Versions are merged by `since`, and this node's clock may be behind the previous leader's.
             changed = attrs.evolve(changed, since=max(changed.since, current.since))
             if progress is not None:
                 changed = attrs.evolve(
@@ -366,15 +300,21 @@ class BulkOperations:
                 )
             if changed.share and new_state.is_final:
                 changed = self.drills.with_final_outcome(changed)
-            with trio.CancelScope(shield=True):
-                await self._put_with_timeout(changed, expected=version)
-                self.deps.state.publish_bulk_operation(changed)
             return changed
 
-    async def _put_with_timeout(self, operation: BulkOperation, *, expected: int) -> None:
+        async with self._write_lock:
+            await self.deps.ring.confirm_leadership()
+            operation = await self._edit(operation_id, change)
+        self.deps.state.remove_progress_of_ended_operations()
+        return operation
+
+    async def _edit(self, operation_id: str, change: Callable[[BulkOperation | None], BulkOperation]) -> BulkOperation:
+        """Store and publish a change, even if the caller disconnects."""
         message = f"storage did not answer within {_STORAGE_TIMEOUT_SECONDS:g} s: check the bulk operation, then retry"
-        with raise_on_timeout(_STORAGE_TIMEOUT_SECONDS, StorageUnavailable(message)):
-            await self._records.put(operation, operation.id, expected=expected)
+        with trio.CancelScope(shield=True), raise_on_timeout(_STORAGE_TIMEOUT_SECONDS, StorageUnavailable(message)):
+            operation = await self._collection.edit(operation_id, change)
+        assert operation is not None
+        return operation
 
     async def _prune_finished_operations(self) -> None:
         finished = [operation for operation in self.list_operations() if operation.state.is_final]
@@ -382,12 +322,11 @@ class BulkOperations:
         emergencies = [operation for operation in finished if operation.is_emergency]
         others = [operation for operation in finished if not (operation.share or operation.is_emergency)]
         for operation in (
-            *drills[_MAX_RETAINED_OPERATIONS:],
-            *emergencies[_MAX_RETAINED_OPERATIONS:],
-            *others[_MAX_RETAINED_OPERATIONS:],
+            *drills[MAX_RETAINED_OPERATIONS:],
+            *emergencies[MAX_RETAINED_OPERATIONS:],
+            *others[MAX_RETAINED_OPERATIONS:],
         ):
-            await self._records.delete_record(operation.id)
-            self.deps.state.operations.unpublish(operation.id)
+            await self._collection.delete(operation.id)
 
     async def _build_expanded_selector(self, params: OperationParams) -> CertificateSelector:
         resolved = attrs.evolve(

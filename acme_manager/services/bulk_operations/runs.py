@@ -118,7 +118,7 @@ class BulkOperationRunner:
             self._deps.state.renewals.watch_changes(self._mark_dirty),
             self._reports.watch_changes(self._mark_dirty),
         ):
-            async with run_in_background(self._operations.load_late_writes) as nursery:
+            async with run_in_background() as nursery:
                 self._nursery = nursery
                 try:
                     yield
@@ -132,7 +132,6 @@ class BulkOperationRunner:
         if not (self._renewals.is_running and self._deps.tasks.runs.has_finished_a_run(HOSTS_WORKER)):
             self._schedule_wakeup()  # renewals are still starting, or the hosts' reports are not loaded yet
             return
-        await self._operations.store_unconfirmed_aborts()
         self._retry_pending_revocations()
         began = trio.current_time()
         if began < self._cooldown_until:

@@ -28,7 +28,6 @@ from acme_manager.services.access.restore_review import RestoreReviews
 from acme_manager.services.access.teams import TEAMS
 from acme_manager.services.access.tokens import Tokens
 from acme_manager.services.backup.inventory import group_differences
-from acme_manager.services.bulk_operations.actions import BulkOperations
 from acme_manager.services.certificates.deletion import RemovalKind
 from acme_manager.services.certificates.wiring import CertificateServices
 from acme_manager.services.collections.synchronizer import Difference
@@ -74,7 +73,6 @@ class StorageReconciler:
     deps: NodeDeps
     lifecycle: CertificateServices
     issuing: IssuanceService
-    operations: BulkOperations
     tokens: Tokens
     snapshot: IndexSnapshot
     metrics: ResyncMetrics
@@ -98,10 +96,7 @@ class StorageReconciler:
         changes = await retry_forever(self.deps.access_changes.claim)
         await retry_forever(self.snapshot.begin_term)
         await retry_forever(partial(self.deps.collections.take_over, changes))
-        for load in (
-            self.operations.sync_with_storage,
-            *self.deps.tasks.loaders,
-        ):
+        for load in self.deps.tasks.loaders:
             await retry_forever(load)
         compared_tokens = await retry_forever(partial(self._load_changed_tokens, changes))
         await retry_forever(partial(self.deps.access_changes.restore, changes))

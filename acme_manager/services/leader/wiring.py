@@ -7,7 +7,6 @@ from functools import partial
 import attrs
 
 from acme_manager.services.access.wiring import AccessServices
-from acme_manager.services.bulk_operations.actions import BulkOperations
 from acme_manager.services.certificates.wiring import CertificateServices
 from acme_manager.services.leader.differences import ResyncMetrics, StorageRollbackTracker
 from acme_manager.services.leader.preload import StatePreloader
@@ -32,7 +31,6 @@ def make_leader_services(
     deps: NodeDeps,
     issuing: IssuanceService,
     lifecycle: CertificateServices,
-    operations: BulkOperations,
     access: AccessServices,
 ) -> LeaderServices:
     """Create the services that keep storage and the shared map consistent."""
@@ -56,7 +54,6 @@ def make_leader_services(
         deps=deps,
         lifecycle=lifecycle,
         issuing=issuing,
-        operations=operations,
         tokens=access.tokens,
         restore_reviews=access.restore_reviews,
         snapshot=snapshot,

@@ -278,13 +278,13 @@ class ClusterState:
             operations.append(attrs.evolve(operation, confirmed=None) if is_successor else operation)
         return compute_effective_issue_time(operations, new, self.get_renewal_state(new), now, applied_operation_ids)
 
-    def publish_bulk_operation(self, operation: BulkOperation) -> None:
-        """Publish a stored bulk operation to every node. Raises OutcomeUnknown."""
+    def remove_progress_of_ended_operations(self) -> None:
+        """Remove the entries about single certificates of bulk operations that have ended. Raises OutcomeUnknown."""
+        open_ids = {operation.id for operation in self.open_operations}
         with unavailable_as_outcome_unknown():
-            self.operations.entries.put(operation.id, operation)
-            if operation.state.is_final:
-                for prefix in (_GONE_PREFIX, _SPARED_PREFIX, _SERVED_PREFIX):
-                    for key, _ in list(self._shared.items(f"{prefix}{operation.id}/")):
+            for prefix in (_GONE_PREFIX, _SPARED_PREFIX, _SERVED_PREFIX):
+                for key, _ in list(self._shared.items(prefix)):
+                    if key.removeprefix(prefix).partition("/")[0] not in open_ids:
                         self._shared.remove(key)
 
     def get_team(self, owner: str) -> Team:

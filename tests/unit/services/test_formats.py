@@ -60,7 +60,7 @@ async def test_records_of_the_first_release_are_read_completely() -> None:
     )
     assert (made.private_key, made.certificate.name, bool(made.csr)) == ("a key", "shop", True)
     async with open_world(storage, lead=False, load=False) as world:
-        await world.operations.sync_with_storage()
+        await world.base.collections.reconcile(after_rollback=True)
         operation = world.state.operations.get("7")
         assert operation is not None
         assert (len(operation.selector.serials), operation.failures[0].cause) == (30, "caa")
@@ -81,7 +81,7 @@ async def test_records_of_format_6_are_read_completely_and_written_unchanged() -
     assert (order.certificate.domain, order.certificate.key_type) == ("open.example.test", "ec256")
     assert order.private_key.startswith("-----BEGIN")
     async with open_world(storage, lead=False, load=False) as world:
-        await world.operations.sync_with_storage()
+        await world.base.collections.reconcile(after_rollback=True)
         await world.reconciler.resync()
         assert [(operation.kind, operation.selector.all) for _, operation in world.state.operations.items()] == [
             ("renew", True)

@@ -67,7 +67,7 @@ async def test_an_operation_belongs_to_the_only_owner_that_it_selects() -> None:
             (CertificateSelector(owners=("alice", "bob")), ""),
             (CertificateSelector(all=True), ""),
         ):
-            world.state.publish_bulk_operation(attrs.evolve(operation, selector=selector))
+            world.state.operations.publish("1", attrs.evolve(operation, selector=selector))
             assert _owner_resolver(world).owner_of("operation.pause", "1") == owner
 
 

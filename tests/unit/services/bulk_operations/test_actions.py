@@ -313,8 +313,10 @@ async def test_pause_resume_and_abort_apply_immediately_to_unstarted_items(autoj
 async def test_unconfirmed_storage_write_neither_starts_nor_continues_an_operation(
     autojump_clock: trio.abc.Clock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async def unanswered(*args: Any, **named: Any) -> int:
-        await put(*args, **named)
+    async def unanswered(path: str, *args: Any, **named: Any) -> int:
+        version = await put(path, *args, **named)
+        if "/operations/" not in path:
+            return version
         raise StorageUnavailable("no answer")
 
     async with open_operating() as operating:
@@ -325,6 +327,7 @@ async def test_unconfirmed_storage_write_neither_starts_nor_continues_an_operati
         with pytest.raises(StorageUnavailable):
             await operating.start("revoke", all=True)
         monkeypatch.setattr(storage, "put", put)
+        await operating.renewing.world.base.collections.catch_up()
         await trio.sleep(120)
         assert ((await storage.get(where)).value or {})["state"] == "aborted"  # so no leader begins it
         await operating.start(all=True, days=7)
@@ -366,11 +369,11 @@ async def test_aborted_operation_does_not_restart_after_a_storage_restore(autoju
         await trio.sleep(HOUR)
         await operations.change_state("1", BulkOperationState.ABORTED)
         await storage.put(where, before.value or {}, expected=before.version + 1)  # Vault's own snapshot
-        await operations.sync_with_storage()  # of the next leader
+        await operating.renewing.world.base.collections.reconcile(after_rollback=True)  # of the next leader
         assert (await operating.get_status())[0] == ((await storage.get(where)).value or {})["state"] == "aborted"
         await operating.start(all=True)
         await storage.purge(keys.BULK_OPERATION.build_path("certificates", "2"))  # the snapshot is from before
-        await operations.sync_with_storage()
+        await operating.renewing.world.base.collections.reconcile(after_rollback=True)
         await storage.purge(keys.BULK_OPERATION.build_path("certificates", "2"))
         await operations.change_state("2", BulkOperationState.ABORTED)
     await restore(backup, restored)
@@ -810,6 +813,8 @@ async def test_the_last_fifty_are_kept_and_only_so_many_may_be_open(autojump_clo
             await operating.start(all=True)
         operation_ids = [operation.id for operation in operations.list_operations()]
         assert operation_ids == [str(number) for number in range(75, 5, -1)]
+        for _ in range(2):  # tombstones outlive one cleanup
+            await operating.renewing.world.base.collections.clean_up()
         assert len(await storage.list("certificates/.acme-manager/operations")) == 70
         with pytest.raises(Conflict, match="20 bulk operations are already in progress"):
             await operating.start(all=True)

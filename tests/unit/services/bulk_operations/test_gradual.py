@@ -100,7 +100,7 @@ async def test_next_leader_continues_and_a_pause_causes_no_burst(
         assert 7 < there < 23
         operations = operating.renewing.world.operations
         operating.renewing.world.state.operations.unpublish(running.id)
-        await operations.sync_with_storage()  # like a new leader, which has only storage
+        await operating.renewing.world.base.collections.reconcile(after_rollback=True)  # only storage has it
         assert operations.get_operation(running.id) == running
         await operations.change_state(running.id, BulkOperationState.PAUSED)
         await operating.renewing.world.certificates.renew_for_caller(

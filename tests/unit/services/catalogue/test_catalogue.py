@@ -229,7 +229,7 @@ async def test_a_condition_changes_with_time_and_with_everything_that_it_depends
             total=1,
             since=0,
         )
-        shelf.state.publish_bulk_operation(operation)
+        shelf.state.operations.publish("1", operation)
         assert await code() is ConditionCode.HELD
         shelf.state.operations.unpublish("1")
         assert await code() is ConditionCode.UNSEEN

@@ -319,16 +319,3 @@ async def test_bulk_operation_stays_aborted_although_the_clock_of_its_leader_was
     async with fail_over_after(abort, prepare=start_replacement, deployment=deployment) as world:
         await trio.sleep(10)
         assert world.operations.get_operation("1").state is BulkOperationState.ABORTED
-
-
-async def test_bulk_operation_whose_record_arrives_late_is_not_left_for_a_later_leader(autojump_clock: object) -> None:
-    deployment = create_deployment()
-    path = keys.BULK_OPERATION.build_path("certificates", "1")
-    async with deployment.open_leader(workers=False) as world:
-        await start_replacement(world)
-    late_record = (await deployment.storage.get(path)).value
-    await deployment.storage.purge(path)
-    async with deployment.open_leader() as world:
-        await deployment.storage.put(path, late_record, expected=0)
-        await trio.sleep(90)
-        assert world.operations.get_operation("1").state is BulkOperationState.DONE

@@ -1,0 +1,24 @@
+"""Declares the collection of bulk operations, which both their service and a restore write."""
+
+from __future__ import annotations
+
+from acme_manager.domain.bulk_operations.operation import BulkOperation
+from acme_manager.services.collections.declaration import Declaration, Retention, ShareValues, Writes
+from acme_manager.services.collections.layouts import RecordPerKey
+from acme_manager.storage import keys
+
+MAX_RETAINED_OPERATIONS = 50
+
+BULK_OPERATIONS = Declaration[BulkOperation](
+    kind=keys.BULK_OPERATION,
+    title="Bulk operations",
+    entry_type=BulkOperation,
+    layout=RecordPerKey(field=None),
+    sharing=ShareValues("operation/"),
+    retention=Retention(
+        f"until {MAX_RETAINED_OPERATIONS} later operations have ended; drills and emergencies are counted separately"
+    ),
+    writes=Writes.DEFERRED,  # only to abort an operation whose start storage has not confirmed
+    label=lambda key, operation: f"{key} ({operation.kind.value})",
+    merge=lambda stored, shared: shared if shared.since > stored.since else stored,
+)
