@@ -3,20 +3,23 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Iterable, Mapping
-from typing import Any
+from collections.abc import Callable, Iterable
 
 import attrs
 import msgspec
 
 from acme_manager.config.model import NotificationReceiver
 from acme_manager.domain.access.patterns import validate_pattern_complexity
+from acme_manager.domain.cluster import formats
 from acme_manager.domain.notifications.receiver_urls import ReceiverType, validate_receiver_url
 from acme_manager.domain.renewal.calendar import parse_time_span, parse_time_zone
 from acme_manager.domain.text.encoding import decode_base64_or_empty
 from acme_manager.domain.text.validation_errors import ValidationErrorCollector
 from acme_manager.errors import InvalidRequest
 from acme_manager.notifiers.send import SIGNING_SECRET_PREFIX, normalize_apprise_url
+from acme_manager.services.collections.declaration import Codec, Declaration, Retention, ShareRevisions
+from acme_manager.services.collections.layouts import RecordPerKey
+from acme_manager.storage import keys
 
 MAX_DELAY_SECONDS = 7 * 86400
 _NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,62}")
@@ -100,17 +103,28 @@ class _ReceiverRecord(msgspec.Struct, frozen=True, kw_only=True):
     revision: str
 
 
-def encode_receiver(receiver: StoredReceiver) -> Mapping[str, Any]:
-    """Return a receiver's record."""
-    record: Mapping[str, Any] = msgspec.to_builtins(msgspec.convert(receiver, _ReceiverRecord, from_attributes=True))
-    return record
+def _encode_receiver(receiver: StoredReceiver) -> bytes:
+    return msgspec.json.encode(msgspec.convert(receiver, _ReceiverRecord, from_attributes=True))
 
 
-def decode_receiver(record: Mapping[str, Any]) -> StoredReceiver:
+def _decode_receiver(_name: str, record: bytes) -> StoredReceiver:
     """Parse a record. Raises ValueError, also for a URL that is not allowed: a backup may have been tampered with."""
-    receiver = StoredReceiver(**msgspec.structs.asdict(msgspec.convert(record, _ReceiverRecord)))
+    receiver = StoredReceiver(**msgspec.structs.asdict(msgspec.json.decode(record, type=_ReceiverRecord)))
     try:
         validate_receiver(receiver)
     except InvalidRequest as error:
         raise ValueError(str(error)) from None
     return receiver
+
+
+RECEIVERS = Declaration[StoredReceiver](
+    kind=keys.RECEIVER,
+    title="Notification receivers",
+    entry_type=Codec(_decode_receiver, _encode_receiver),
+    layout=RecordPerKey(field=None),
+    sharing=ShareRevisions("receiver/revisions"),
+    retention=Retention("until deleted"),
+    first_format=formats.STORED_RECEIVERS,
+    has_secrets=True,
+    is_optional=True,
+)

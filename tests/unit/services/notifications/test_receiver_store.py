@@ -84,10 +84,10 @@ class Nodes:
         self.shared = SingleNode()
         self.storage = MemoryStorage(clock)
         self.seats = (Seat("first", self.shared, leads=True), Seat("second", self.shared))
-        self.leader, self.follower = (
-            ReceiverStore(make_partial_deps(self.storage, seat, clock, settings_with(CommonConfig())))
-            for seat in self.seats
-        )
+        self.deps = [make_partial_deps(self.storage, seat, clock, settings_with(CommonConfig())) for seat in self.seats]
+        self.leader, self.follower = map(ReceiverStore, self.deps)
+        for deps in self.deps:
+            deps.state.loaded.set()
 
 
 def list_urls(store: ReceiverStore) -> list[str]:
@@ -117,17 +117,31 @@ async def test_follower_keeps_receivers_while_storage_is_down_unless_they_change
     assert not any([(await nodes.storage.get(deleted_path, info.version)).value for info in versions])
 
 
-async def test_new_leader_finds_unannounced_receivers_and_skips_forbidden_records() -> None:
+async def test_record_of_format_25_is_read_and_forbidden_records_are_skipped() -> None:
     nodes = Nodes()
-    await nodes.leader.save_receiver("chat", lambda _: CHAT)
-    await nodes.follower.refresh()
-    record = (await nodes.storage.get(PATH)).value
-    await nodes.storage.put(f"{PATH}-2", {**record, "name": "chat-2", "to": "ntfys://example.com/2"}, expected=0)
-    await nodes.storage.put(f"{PATH}-3", {**record, "name": "chat-3", "to": "slack://a/b/c?template=/x"}, expected=0)
-    nodes.seats[0].leading, nodes.seats[1].leading = False, True
+    record = {
+        "owner": "acme-server",
+        "name": "chat",
+        "type": "apprise",
+        "to": CHAT.to,
+        "signing_secret": "",
+        "min_severity": "warning",
+        "owners": [],
+        "quiet_hours": [],
+        "timezone": "UTC",
+        "after": 900,
+        "digest": True,
+        "revision": "a",
+    }
+    await nodes.storage.put(PATH, record, expected=0)
+    await nodes.storage.put(f"{PATH}-2", {**record, "name": "chat-2", "to": "slack://a/b/c?template=/x"}, expected=0)
+    await nodes.deps[0].collections.catch_up()
+    assert nodes.shared.get("receiver/revisions") == b'{"chat":"a"}'
     for store in (nodes.follower, nodes.leader):
-        assert await store.refresh()
-        assert list_urls(store) == [CHAT.to, "ntfys://example.com/2"]
+        assert not await store.refresh(), "one receiver is unreadable"
+        assert list_urls(store) == [CHAT.to]
+    saved = await nodes.leader.save_receiver("chat", lambda current: attrs.evolve(current, digest=False))
+    assert (await nodes.storage.get(PATH)).value == record | {"digest": False, "revision": saved.revision}
 
 
 async def test_receivers_are_refused_while_older_nodes_run(monkeypatch: pytest.MonkeyPatch) -> None:
