@@ -12,7 +12,10 @@ def restore_unknown_fields(original: bytes, understood: bytes, edited: bytes) ->
     """Return `edited` with the fields that `original` has and its re-encoded form, `understood`, lacks."""
     if is_same_json(original, understood):
         return edited
-    return msgspec.json.encode(_restore(*map(msgspec.json.decode, (original, understood, edited))))
+    try:
+        return msgspec.json.encode(_restore(*map(msgspec.json.decode, (original, understood, edited))))
+    except msgspec.DecodeError:  # a codec may accept text that is not JSON
+        return edited
 
 
 def is_same_json(first: bytes | None, second: bytes | None) -> bool:

@@ -23,7 +23,6 @@ from acme_manager.domain.alerts.alert import Alert
 from acme_manager.domain.alerts.severity import Severity
 from acme_manager.domain.certificates.titles import format_certificate_title
 from acme_manager.domain.cluster import formats
-from acme_manager.domain.cluster.formats import RECORD_OWNER
 from acme_manager.domain.notifications.schedule import (
     DIGEST_KEY,
     Notification,
@@ -54,24 +53,23 @@ from acme_manager.services.alerts.system import (
     get_no_leader_alert,
     node_local_alerts,
 )
+from acme_manager.services.collections.collection import Collection
+from acme_manager.services.collections.stored import RecordTooLarge
+from acme_manager.services.notifications.history import SENT_NOTIFICATIONS, StatesByReceiver, decode_notification_states
 from acme_manager.services.notifications.notifier import Notifier
 from acme_manager.services.notifications.silencer import Silencer
 from acme_manager.services.renewal.plans import RenewalPlanner
 from acme_manager.services.runtime.dependencies import NodeDeps
 from acme_manager.services.state.state import ClusterState
 from acme_manager.services.state.tables import NodeAttribute
-from acme_manager.storage import keys
 from acme_manager.util.concurrency import CooperativeIterator, map_concurrently
 
 _log = structlog.get_logger(__name__)
 
 _LEADERLESS_STAGGER_SECONDS = 60.0  # how long each node waits for the node before it
 _ADDRESS_REFRESH_INTERVAL_SECONDS = 600.0  # for receiver addresses that are stored as secrets
-_MAX_STORED_CHARS = 500_000  # OpenBao's Raft accepts twice as much
+_MAX_DETAILED_HISTORY_BYTES = 500_000  # as a JSON string; a larger history is stored without the retry details
 _AUDIT_LOG_RECEIVER = NotificationReceiver(name="", to="", after=60.0)  # configured receivers have names
-
-StatesByReceiver = dict[str, NotificationState]
-"""The notification state of each receiver, by name."""
 
 TargetedMessage = tuple[str, Notification]
 """A target and its message. An empty target means all targets of the address that aren't tracked separately."""
@@ -88,9 +86,9 @@ class NotificationDispatcher:
     deps: NodeDeps
     record_in_audit_log: Callable[[Notification], None]  # receives the notifications for administrators
     _states: StatesByReceiver = attrs.field(factory=dict)
-    _stored_json: str = ""  # the states as they are in storage
-    _version: int | None = None  # of that record; None: this node does not lead, or has to read it
-    _has_new_term: bool = False  # another leader may have changed that record since this node read it
+    _stored_states: StatesByReceiver = attrs.field(factory=dict)
+    _loaded_in_term: int | None = None  # None if the states have to be read
+    _history: Collection[StatesByReceiver] = attrs.field(init=False)
     _leaderless_states: StatesByReceiver = attrs.field(factory=dict)  # only about the no-leader alert
     _addresses_refreshed_at: float = -_ADDRESS_REFRESH_INTERVAL_SECONDS
     _refreshed_names: set[str] = attrs.field(factory=set)
@@ -98,6 +96,7 @@ class NotificationDispatcher:
 
     def __attrs_post_init__(self) -> None:
         self._sent_attribute = NodeAttribute(self.deps.ring, "told")
+        self._history = self.deps.collections.open(SENT_NOTIFICATIONS)
 
     @property
     def context(self) -> SystemAlertContext:
@@ -115,27 +114,20 @@ class NotificationDispatcher:
             await self.notifier.refresh_receiver_addresses()
         self.alerts.node_alerts.exchange(node_local_alerts(self.context), trio.current_time())
         if self.context.cluster.is_leader():
-            if self.deps.state.loaded.is_set():
+            if self.deps.state.loaded.is_set() and self.deps.access_changes.is_claimed:
                 await self._dispatch_as_leader(has_all_receivers=has_all_receivers)
         else:
-            self._version = None
+            self._loaded_in_term = None
             await self._dispatch_as_follower()
 
     # --- as the leader -------------------------------------------------------------------------------------------
 
-    async def reload_states_at_next_run(self) -> None:
-        """As a new leader, read the states again. No run may have noticed that another node was the leader."""
-        self._has_new_term = True
-
     async def _dispatch_as_leader(self, *, has_all_receivers: bool) -> None:
-        if self._has_new_term:
-            self._has_new_term = False
-            self._version = None
-        if self._version is None:
-            secret = await self.deps.storage.get_consistent(keys.NOTIFICATIONS.build_path(self.deps.certificate_prefix))
-            self._version = secret.version
-            self._stored_json = (secret.value or {}).get("ledgers", "{}")
-            self._states = _decode_notification_states(self._stored_json)
+        term = self.context.cluster.leader_term()
+        if self._loaded_in_term != term:
+            self._stored_states = await self._history.reread("") or {}
+            self._states = dict(self._stored_states)
+            self._loaded_in_term = term
         # A receiver that can't be read at the moment keeps its state, or it would get all notifications again.
         states = {} if has_all_receivers else dict(self._states)
         outgoing = dict[str, Sequence[TargetedMessage]]()
@@ -217,21 +209,26 @@ class NotificationDispatcher:
     async def _store_states(self, states: StatesByReceiver) -> None:
         """Write the notification states to storage, if they have changed."""
         self._states = dict(states)
-        text = msgspec.json.encode(states).decode()
-        if self.context.cluster.get_data_format() < formats.DELIVERIES or len(text) > _MAX_STORED_CHARS:
-            text = msgspec.json.encode(
-                {name: downgrade_state_to_format_11(state) for name, state in states.items()}
-            ).decode()
-        if text == self._stored_json:
+        cluster = self.context.cluster
+        to_store = dict(states)
+        size = len(msgspec.json.encode(msgspec.json.encode(states).decode()))
+        if cluster.get_data_format() < formats.DELIVERIES or size > _MAX_DETAILED_HISTORY_BYTES:
+            to_store = {name: downgrade_state_to_format_11(state) for name, state in states.items()}
+        if to_store == self._stored_states:
             return
-        # If the write fails, the states must be read again.
-        expected = self._version or 0
-        self._version = None
-        record = {"owner": RECORD_OWNER, "ledgers": text}
-        self._version = await self.deps.storage.put(
-            keys.NOTIFICATIONS.build_path(self.deps.certificate_prefix), record, expected=expected
-        )
-        self._stored_json = text
+        term = self._loaded_in_term
+        self._loaded_in_term = None  # if the write fails, the states must be read again
+        if term != cluster.leader_term():  # another leader may have sent notifications since this run began
+            raise cluster.explain_why_not_writable()
+        try:
+            await self._history.edit("", lambda _stored: to_store)
+        except RecordTooLarge:
+            _log.warning(
+                "notification history is too large for storage, so the next leader may repeat notifications. Resolve "
+                "alerts, or remove receivers"
+            )
+        self._stored_states = to_store
+        self._loaded_in_term = term
 
     # --- without a leader ----------------------------------------------------------------------------------------
 
@@ -327,7 +324,7 @@ class NotificationDispatcher:
     ) -> Iterator[NotificationState]:
         """Yield the states that nodes published for a receiver while the cluster had no leader."""
         for value in self._sent_attribute.values_by_node(alive_only=alive_only).values():
-            if (state := _decode_notification_states(value).get(receiver.name)) is not None:
+            if (state := decode_notification_states(value).get(receiver.name)) is not None:
                 yield state
 
 
@@ -339,18 +336,6 @@ def _select_alerts_by_severity(
         return alerts
     sent_keys = {key for key, tracked in state.problems.items() if tracked.tried and not tracked.over}
     return {key: alert for key, alert in alerts.items() if alert.severity is Severity.BAD or key in sent_keys}
-
-
-def _decode_notification_states(text: str | bytes) -> StatesByReceiver:
-    try:
-        return msgspec.json.decode(text, type=StatesByReceiver)
-    except msgspec.DecodeError as error:  # written by a node of another version
-        _log.warning(
-            "notification history can't be read; some notifications may be repeated. If this recurs, check that all "
-            "nodes run the same release",
-            error=str(error),
-        )
-        return {}
 
 
 def _quiet_hours_calendar(receiver: NotificationReceiver) -> RenewalCalendar:

@@ -50,7 +50,6 @@ def make_notifier_and_dispatcher(
         deps=deps,
         record_in_audit_log=record_alert_in_audit_log,
     )
-    deps.tasks.loaders += (dispatcher.reload_states_at_next_run,)
     interval = min([_DISPATCH_INTERVAL_SECONDS, *(receiver.after for receiver in settings.common.notifications)])
     receivers_changed = WakeupEvent()
     deps.tasks.add_subscriptions(lambda: receivers.watch_changes(receivers_changed.notify))

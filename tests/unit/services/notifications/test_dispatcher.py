@@ -63,9 +63,27 @@ async def test_node_that_leads_again_resolves_the_alert_that_another_leader_has_
         assert await now.after(second, minutes=1) == []
         assert await now.after(second, minutes=15) == ["Issuer test is unavailable"]
         now.world.issuer_health.record_check("test", None)
-        await first.reload_states_at_next_run()
+        now.world.cluster.term += 1
+        before_takeover = await now.world.storage.get(KEY)
+        assert await now.after(first, minutes=1) == []
+        assert await now.world.storage.get(KEY) == before_takeover
+        await now.world.base.access_changes.claim()
         assert await now.after(first, minutes=1) == []
         assert await now.after(first, minutes=15) == ["Resolved: Issuer test is unavailable"]
+
+
+@pytest.mark.parametrize("fault", ["unreadable", "too large"])
+async def test_unusable_history_does_not_stop_notifications(fault: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    async with scene() as now:
+        if fault == "unreadable":
+            await now.world.storage.put(KEY, {"ledgers": "{"}, expected=0)
+        else:
+            monkeypatch.setattr("acme_manager.services.collections.stored._MAX_RECORD_BYTES", 10)
+        now.world.issuer_health.record_check("test", NoQuorum("connection refused"))
+        node = make_dispatcher(now.world)
+        assert await now.after(node) == []
+        assert await now.after(node, minutes=15) == ["Issuer test is unavailable"]
+        assert await now.after(node, minutes=15) == []
 
 
 async def test_without_receivers_alert_and_resolution_are_logged_once_across_leaders() -> None:
