@@ -54,6 +54,7 @@ from acme_manager.services.impact.version_check import VersionChecker
 from acme_manager.services.impact.wiring import build_impact_analyzer
 from acme_manager.services.imports.wiring import ImportServices, build_import_services
 from acme_manager.services.issuer_settings.service import IssuerSettingsService
+from acme_manager.services.issuer_settings.store import IssuerSettingsStore
 from acme_manager.services.issuer_settings.wiring import build_issuer_settings_service
 from acme_manager.services.issuers.health import IssuerHealthRegistry
 from acme_manager.services.issuers.issuers import IssuerRegistry
@@ -277,7 +278,8 @@ def make_services(
     operations = build_bulk_operations(
         deps, lifecycle, issuing.open_orders, renewal.scheduler, limits.budgets, activity.reports, impact
     )
-    leader = make_leader_services(deps, issuing, lifecycle, access)
+    issuer_settings = IssuerSettingsStore(deps)
+    leader = make_leader_services(deps, issuing, lifecycle, access, issuer_settings.apply_as_new_leader)
     catalogue = build_catalogue_services(deps, activity, renewal.plans)
     health = make_health_services(
         deps, issuing.store, activity, storage_health, storage_denial, leader.rollbacks.health_results
@@ -374,7 +376,9 @@ def make_services(
         challenges=challenges,
         agent_packages=AgentPackageRepository(context.flags.agent_packages),
         issuers=deps.issuers,
-        issuer_settings=build_issuer_settings_service(deps, impact, issuing.cancellation.clean_up_deleted_credentials),
+        issuer_settings=build_issuer_settings_service(
+            deps, issuer_settings, impact, issuing.cancellation.clean_up_deleted_credentials
+        ),
         issuer_health=context.issuer_health,
         startup_gate=StartupRequestGate(deps.state),
         storage_switch_preview=StorageSwitchPreview(deps),

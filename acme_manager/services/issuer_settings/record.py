@@ -18,11 +18,14 @@ from acme_manager.config.stored_dns_credentials import (
 from acme_manager.config.stored_entries import StoredEntries, with_stored_entries
 from acme_manager.config.stored_issuer import IssuerParams, build_issuer_config
 from acme_manager.domain.limits.sizes import KIB
-from acme_manager.errors import Conflict, InvalidRequest
+from acme_manager.errors import InvalidRequest
 from acme_manager.ports.storage import Storage
+from acme_manager.services.collections.declaration import Codec, Declaration, Retention, ShareRevisions
+from acme_manager.services.collections.layouts import RecordPerKey
+from acme_manager.services.collections.stored import StoredCollection
 from acme_manager.storage import keys
-from acme_manager.storage.records import RecordStore
 
+REVISION_MAP_KEY = "issuer-settings/revision"
 _MAX_RECORD_BYTES = 400 * KIB  # as a JSON string inside the secret
 
 
@@ -45,42 +48,40 @@ class IssuerSettingsRecord(msgspec.Struct, frozen=True, kw_only=True):
         )
 
 
-def open_record_store(storage: Storage, prefix: str) -> RecordStore[str]:
-    """Return access to the record's JSON text."""
-    return RecordStore(
-        storage, prefix, keys.ISSUER_SETTINGS, lambda secret: str(secret.get("record")), lambda text: {"record": text}
-    )
-
-
-def encode_record(record: IssuerSettingsRecord) -> str:
-    """Return the record's JSON text. Raises InvalidRequest if storage might refuse its size."""
+def check_record_size(record: IssuerSettingsRecord) -> None:
+    """Raise InvalidRequest if storage might refuse the record's size."""
     text = msgspec.json.encode(record).decode()
     if len(msgspec.json.encode(text)) > _MAX_RECORD_BYTES:
         raise InvalidRequest(
             f"the stored issuers and DNS credentials would exceed {_MAX_RECORD_BYTES // KIB} KiB: delete unused "
             "entries, or shorten the CA bundles"
         )
-    return text
 
 
-def decode_record(text: str | None) -> IssuerSettingsRecord:
-    """Parse the record. Raises Conflict for a damaged record, which must not be mistaken for an empty record."""
-    if text is None:
-        return IssuerSettingsRecord()
+def _decode_record(_key: str, text: bytes) -> IssuerSettingsRecord:
     try:
         record = msgspec.json.decode(text, type=IssuerSettingsRecord)
         record.build_entries()
         # The allowlist also applies to a record that was written directly to storage.
         credentials = {name: normalize_dns_credentials(params, None) for name, params in record.dns_credentials.items()}
-    except (msgspec.DecodeError, InvalidRequest) as error:
-        raise Conflict(
-            f"the stored issuers and DNS credentials can't be read: {error}. Restore the storage record "
-            f"'{keys.ISSUER_SETTINGS.path}' from a backup, or delete the record"
-        ) from None
+    except InvalidRequest as error:
+        raise ValueError(str(error)) from None
     return replace(record, dns_credentials=credentials)
+
+
+ISSUER_SETTINGS = Declaration[IssuerSettingsRecord](
+    kind=keys.ISSUER_SETTINGS,
+    title="Stored issuers and DNS credentials",
+    entry_type=Codec(_decode_record),
+    layout=RecordPerKey(),
+    sharing=ShareRevisions(REVISION_MAP_KEY),
+    retention=Retention("until deleted"),
+    label=lambda _key, record: ", ".join(sorted({*record.issuers, *record.dns_credentials})) or "default issuer",
+    has_secrets=True,
+)
 
 
 async def read_complete_config(storage: Storage, config: Config) -> Config:
     """Add the stored entries to the configuration of a one-shot command. Raises Conflict and storage errors."""
-    text, _ = await open_record_store(storage, config.vault.certificate_prefix).get()
-    return with_stored_entries(config, decode_record(text).build_entries())
+    record = await StoredCollection(ISSUER_SETTINGS, storage, config.vault.certificate_prefix).read("")
+    return with_stored_entries(config, (record or IssuerSettingsRecord()).build_entries())

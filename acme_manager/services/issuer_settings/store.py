@@ -1,43 +1,34 @@
-"""Keeps each node's configuration in line with the stored issuers and DNS credentials.
-
-The record contains secrets, so it never enters the shared map. The leader publishes only the record's revision, and a
-node reads storage when it has another revision. A new leader reads the record before it resumes or accepts orders.
-"""
+"""Keeps each node's configuration in line with the stored issuers and DNS credentials."""
 
 from __future__ import annotations
 
 import math
-import secrets
 from collections.abc import AsyncIterator, Callable
 from contextlib import AbstractContextManager, asynccontextmanager, suppress
 
 import structlog
 import trio
-from msgspec.structs import replace
 
 from acme_manager.config.stored_entries import with_stored_entries
-from acme_manager.errors import ConfigInvalid, Conflict, InvalidRequest, StorageDenied, Unavailable
+from acme_manager.errors import ConfigInvalid, Conflict, InvalidRequest, Unavailable
 from acme_manager.services.issuer_settings.record import (
+    ISSUER_SETTINGS,
+    REVISION_MAP_KEY,
     IssuerSettingsRecord,
-    decode_record,
-    encode_record,
-    open_record_store,
+    check_record_size,
 )
 from acme_manager.services.runtime.dependencies import NodeDeps
 from acme_manager.services.settings import ConfigSubscriber, Reconfigurable, prepare_parts
-from acme_manager.services.state.tables import SharedMapRecords, unavailable_as_outcome_unknown
 from acme_manager.storage.records import limit_storage_wait
 from acme_manager.util.concurrency import WakeupEvent
 
 _log = structlog.get_logger(__name__)
 
-_REVISION_KEY = "revision"
-_RELOAD_INTERVAL_SECONDS = 600.0  # finds changes that the leader has not made, such as a restore
 _CATCH_UP_TIMEOUT_SECONDS = 3.0  # how long after a change requests wait for this node to apply the change
 
 
 class IssuerSettingsStore:
-    """The record in storage, and this node's copy. Every node reads the record; only the leader writes.
+    """Applies the stored record to this node, and changes the record on the leader. `record` is the applied version.
 
     `components` are the parts of the node that are built from issuers and DNS credentials.
     """
@@ -47,21 +38,20 @@ class IssuerSettingsStore:
         self.components: list[Reconfigurable] = [ConfigSubscriber(deps.solvers.apply_credentials)]
         self.refresh_requested = WakeupEvent()
         self._deps = deps
-        self._records = open_record_store(deps.storage, deps.certificate_prefix)
-        self._published = SharedMapRecords(deps.ring, "issuer-settings/", str)
+        self._collection = deps.collections.open(ISSUER_SETTINGS)
+        self._collection.table.add_listener(lambda _key: self.refresh_requested.notify())
         self._lock = trio.Lock()
-        self._loaded_at = -math.inf  # monotonic time; minus infinity if the copy may differ from storage
         self._catch_up_deadline = -math.inf
         self._applied = trio.Event()
 
     def subscribed(self) -> AbstractContextManager[None]:
         """Request a refresh whenever the leader announces a change, while the block runs."""
 
-        def on_announcement(_key: str, _revision: str | None) -> None:
+        def on_announcement(_key: str, _revision: bytes | None) -> None:
             self._catch_up_deadline = trio.current_time() + _CATCH_UP_TIMEOUT_SECONDS
             self.refresh_requested.notify()
 
-        return self._published.watch_changes(on_announcement)
+        return self._deps.ring.watch(REVISION_MAP_KEY, on_announcement)
 
     async def wait_until_current(self) -> None:
         """Wait briefly for an announced change, so that a client sees its own change on every node."""
@@ -71,18 +61,21 @@ class IssuerSettingsStore:
 
     async def refresh(self) -> None:
         """Apply the record if it may have changed. Raises Conflict and ConfigInvalid if it can't be applied."""
-        if self._is_outdated() or trio.current_time() - self._loaded_at >= _RELOAD_INTERVAL_SECONDS:
-            # The health checks report storage errors. The last known entries stay in use until the next run.
-            with suppress(Unavailable, StorageDenied), limit_storage_wait():
-                async with self._lock:
-                    await self._load()
+        # The health checks report storage errors. The last known entries stay in use until the next run.
+        with suppress(Unavailable), limit_storage_wait():
+            await self._collection.refresh()
+        async with self._lock:
+            await self._apply_copy()
+        if self._deps.state.loaded.is_set() and not self._collection.is_complete:
+            with suppress(Unavailable), limit_storage_wait():
+                await self._collection.stored.read("")  # raises the error that describes a damaged record
 
-    async def load_as_leader(self) -> None:
-        """Apply and announce the record, whose last change the previous leader may not have announced."""
+    async def apply_as_new_leader(self) -> None:
+        """Apply the record that the takeover has loaded, before orders are resumed or accepted."""
         # An unusable record must not stop the issuers in config.yml. The next refresh reports the error.
-        with suppress(Conflict, ConfigInvalid):
+        with suppress(ConfigInvalid):
             async with self._lock:
-                await self._load()
+                await self._apply_copy()
 
     async def update(
         self, change: Callable[[IssuerSettingsRecord], IssuerSettingsRecord]
@@ -92,57 +85,39 @@ class IssuerSettingsStore:
         Raises InvalidRequest, Conflict, Unavailable, StaleVersion, and the errors of `change`.
         """
         async with self._lock:
-            version = await self._load()
+            await self._collection.reread("")
+            await self._apply_copy()
             previous = self.record
             record = change(previous)
             if record == previous:
                 return previous, record
-            record = replace(record, revision=secrets.token_hex(8))
-            text = encode_record(record)
+            check_record_size(record)
+
+            def replace_previous(current: IssuerSettingsRecord | None) -> IssuerSettingsRecord:
+                if (current or IssuerSettingsRecord()) != previous:
+                    raise Conflict("the stored issuers and DNS credentials have changed meanwhile: repeat the request")
+                return record
+
             try:
                 async with self._apply_on_success(record):
-                    self._loaded_at = -math.inf  # the write may succeed although it raises
-                    await self._records.put(text, expected=version)
+                    await self._collection.edit("", replace_previous)
+                    self.record = self._get_copy()  # with the new revision
             except ConfigInvalid as error:
                 raise InvalidRequest(f"the server can't use these settings: {error.error_lines}") from error
-            self._announce_revision()
-            with unavailable_as_outcome_unknown():
-                await self._records.destroy_history()  # the earlier versions contain replaced secrets
-        return previous, record
+            return previous, self.record
+
+    def _get_copy(self) -> IssuerSettingsRecord:
+        return self._collection.table.get("") or IssuerSettingsRecord()
 
     def _is_outdated(self) -> bool:
-        return self._published.get(_REVISION_KEY) not in {None, self.record.revision}
+        return self._collection.is_outdated or self._get_copy().revision != self.record.revision
 
-    async def _is_copy_newer_than_storage(self) -> bool:
-        """Return True if this node has the announced record, and a restored snapshot has replaced that record."""
-        is_announced = self._published.get(_REVISION_KEY) == self.record.revision
-        return is_announced and await self._deps.ring.storage.is_rolled_back()
-
-    async def _load(self) -> int:
-        """Apply the record that is in storage, and return its version. A snapshot must not undo restrictions."""
-        self._loaded_at = -math.inf
-        term = self._deps.ring.leader_term()
-        text, version = await self._records.get()
-        record = decode_record(text)
-        if record != self.record and await self._is_copy_newer_than_storage():
-            if term is None:
-                return version  # the leader stores the current record again
-            record = self.record
-            await self._records.put(encode_record(record), expected=version)
-            await self._records.destroy_history()
-            version += 1
+    async def _apply_copy(self) -> None:
+        record = self._get_copy()
         if record != self.record:
             async with self._apply_on_success(record):
                 _log.info("applying the stored issuers and DNS credentials", revision=record.revision)
-        if term is not None and term == self._deps.ring.leader_term():
-            self._announce_revision()
-        self._loaded_at = trio.current_time()
-        return version
-
-    def _announce_revision(self) -> None:
-        if self.record.revision != (self._published.get(_REVISION_KEY) or ""):
-            with unavailable_as_outcome_unknown():
-                self._published.put(_REVISION_KEY, self.record.revision)
+                self.record = record
 
     @asynccontextmanager
     async def _apply_on_success(self, record: IssuerSettingsRecord) -> AsyncIterator[None]:
@@ -156,7 +131,6 @@ class IssuerSettingsStore:
                 switch()
                 settings.stored_entries = entries
                 settings.apply_config(config)
-                self.record = record
         self._applied.set()
         self._applied = trio.Event()
         for wakeup in self._deps.tasks.recheck_triggers:

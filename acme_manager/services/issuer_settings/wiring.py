@@ -17,12 +17,13 @@ _REFRESH_INTERVAL_SECONDS = 10.0  # a run reads storage only if the node's copy 
 
 
 def build_issuer_settings_service(
-    deps: NodeDeps, impact: ImpactAnalyzer, clean_up_deleted_credentials: Callable[[str], Awaitable[None]]
+    deps: NodeDeps,
+    store: IssuerSettingsStore,
+    impact: ImpactAnalyzer,
+    clean_up_deleted_credentials: Callable[[str], Awaitable[None]],
 ) -> IssuerSettingsService:
     """Create the service. Starts nothing."""
-    store = IssuerSettingsStore(deps)
     tasks = deps.tasks
-    tasks.loaders.insert(0, store.load_as_leader)  # the other loaders may need the issuers
     tasks.add_subscriptions(store.subscribed)
     tasks.on_every_node.add_periodic_worker(
         _REFRESH_INTERVAL_SECONDS, "stored issuers", store.refresh, store.refresh_requested

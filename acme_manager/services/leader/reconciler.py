@@ -73,6 +73,7 @@ class StorageReconciler:
     deps: NodeDeps
     lifecycle: CertificateServices
     issuing: IssuanceService
+    apply_issuer_settings: Callable[[], Awaitable[None]]
     tokens: Tokens
     snapshot: IndexSnapshot
     metrics: ResyncMetrics
@@ -96,6 +97,7 @@ class StorageReconciler:
         changes = await retry_forever(self.deps.access_changes.claim)
         await retry_forever(self.snapshot.begin_term)
         await retry_forever(partial(self.deps.collections.take_over, changes))
+        await retry_forever(self.apply_issuer_settings)
         for load in self.deps.tasks.loaders:
             await retry_forever(load)
         compared_tokens = await retry_forever(partial(self._load_changed_tokens, changes))

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Awaitable, Callable
 from functools import partial
 
 import attrs
@@ -32,6 +33,7 @@ def make_leader_services(
     issuing: IssuanceService,
     lifecycle: CertificateServices,
     access: AccessServices,
+    apply_issuer_settings: Callable[[], Awaitable[None]],
 ) -> LeaderServices:
     """Create the services that keep storage and the shared map consistent."""
     context = deps.context
@@ -54,6 +56,7 @@ def make_leader_services(
         deps=deps,
         lifecycle=lifecycle,
         issuing=issuing,
+        apply_issuer_settings=apply_issuer_settings,
         tokens=access.tokens,
         restore_reviews=access.restore_reviews,
         snapshot=snapshot,

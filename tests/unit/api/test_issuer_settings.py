@@ -210,12 +210,21 @@ async def test_new_challenge_of_an_issuer_warns_about_renewals(challenge, is_at_
         assert ("alice/web" in saved["warning"]) is is_at_risk
 
 
+async def test_record_of_format_25_is_applied_by_a_new_leader():
+    text = '{"revision":"a","issuers":{"ca":{"ca_dir_url":"https://ca.test/dir"}},"dns_credentials":{}}'
+    async with open_api() as api:
+        await api.world.storage.put(RECORD_PATH, {"owner": "acme-server", "record": text}, expected=0)
+        await api.world.reconciler.take_over_as_leader()
+        assert "ca" in api.services.settings.issuers
+        assert api.world.cluster.get("issuer-settings/revision") == b'"a"'
+
+
 async def test_damaged_record_is_not_overwritten_and_does_not_stop_a_leader():
     async with open_api() as api:
         await send(api, "PUT /issuers/ca", 201, CA)
         await api.world.storage.put(RECORD_PATH, {"record": "{"}, expected=1)
         store = api.services.issuer_settings.store
-        await store.load_as_leader()
+        await api.world.reconciler.take_over_as_leader()
         with pytest.raises(Conflict):
             await store.refresh()
         assert "can't be read" in await send(api, "PUT /issuers/other", 409, CA)
