@@ -32,13 +32,14 @@ from acme_manager.config.model import VaultConfig
 from acme_manager.domain.bulk_operations.operation import BulkOperationState
 from acme_manager.domain.cluster import formats
 from acme_manager.domain.cluster.formats import RECORD_OWNER
-from acme_manager.domain.times import format_rfc3339
-from acme_manager.errors import BackupInvalid, Conflict, StaleVersion, Unavailable
+from acme_manager.errors import BackupInvalid, Conflict, Unavailable
 from acme_manager.observability.metrics import METRIC_PREFIX
 from acme_manager.ports.storage import Storage
 from acme_manager.ring.fence_store import FenceRecordStore
 from acme_manager.ring.storage_guard.identity import StorageIdentity, identity_from_json
 from acme_manager.services.backup.restore_record import OverwrittenState, read_overwritten_state, record_restore
+from acme_manager.services.collections.declaration import Declaration, Retention
+from acme_manager.services.collections.layouts import RecordPerKey
 from acme_manager.services.collections.stored import StoredCollection
 from acme_manager.services.runtime.bulk_operation_records import BULK_OPERATIONS
 from acme_manager.storage import keys
@@ -453,13 +454,13 @@ async def track_backup_outcome(
 async def _record_last_backup(storage: Storage, prefix: str, backup_time: datetime, interval_seconds: float) -> None:
     if not interval_seconds:
         return
-    key = keys.LAST_BACKUP.build_path(prefix)
-    record = {"owner": RECORD_OWNER, "at": format_rfc3339(backup_time), "interval": interval_seconds}
+    stored = StoredCollection(LAST_BACKUP, storage, prefix)
+    record = LastBackupRecord(backup_time.replace(microsecond=0), interval_seconds)
     try:
-        stored = await storage.get(key)
-        if backup_time != _NEVER or stored.value is None:
-            await storage.put(key, record, expected=stored.version)
-    except (StaleVersion, Unavailable) as error:
+        previous = await stored.read("")
+        if record.last is not None or previous is None:
+            await stored.merge_entries({"": LAST_BACKUP.encode("", record)})
+    except (Conflict, Unavailable) as error:
         _log.warning(
             "backup time not saved to storage, so the backup metrics and alerts won't count this backup. The backup "
             "itself is not affected. Check that storage is reachable and unsealed",
@@ -471,7 +472,7 @@ class LastBackupRecord(msgspec.Struct, frozen=True):
     """The time of the last scheduled backup, and the seconds between backups (0 if they are not scheduled)."""
 
     at: datetime
-    interval: float
+    interval: float = 0.0
 
     @property
     def last(self) -> datetime | None:
@@ -483,15 +484,24 @@ class LastBackupRecord(msgspec.Struct, frozen=True):
         return self.interval > 0 and now > self.at + timedelta(seconds=1.5 * self.interval)
 
 
+LAST_BACKUP = Declaration[LastBackupRecord](
+    kind=keys.LAST_BACKUP,
+    title="Time of the last scheduled backup",
+    entry_type=LastBackupRecord,
+    layout=RecordPerKey(field=None),
+    sharing=None,  # the backup command writes the record, without a leader
+    retention=Retention("until the next scheduled backup"),
+)
+
+
 class LastBackupMonitor:
     """Exports the last backup's record as metrics.
 
     Both gauges are 0 without scheduled backups, and NaN until the record has been read from storage.
     """
 
-    def __init__(self, registry: CollectorRegistry, storage: Storage, prefix: str) -> None:
-        self._storage = storage
-        self._prefix = prefix
+    def __init__(self, registry: CollectorRegistry, stored: StoredCollection[LastBackupRecord]) -> None:
+        self._stored = stored
         self.record: LastBackupRecord | None = None
         timestamp_help = (
             "Unix time of the last scheduled backup by acme-manager-server backup; 0 if there has been none"
@@ -506,11 +516,8 @@ class LastBackupMonitor:
 
     async def refresh_from_storage(self) -> None:
         """Read the record and update the gauges. While storage is unavailable, the previous values stay."""
-        with suppress(Unavailable):
-            stored = (await self._storage.get(keys.LAST_BACKUP.build_path(self._prefix))).value or {}
-            with suppress(LookupError, ValueError, TypeError):  # the record was edited manually
-                interval = float(stored.get("interval", 0))
-                record = LastBackupRecord(datetime.fromisoformat(stored["at"]), interval) if stored else None
-                self.record = record
-                self._interval_gauge.set(record.interval if record else 0.0)
-                self._timestamp_gauge.set(record.at.timestamp() if record else 0.0)
+        with suppress(Unavailable, Conflict):  # a Conflict means that the record was edited manually
+            record = await self._stored.read("")
+            self.record = record
+            self._interval_gauge.set(record.interval if record else 0.0)
+            self._timestamp_gauge.set(record.at.timestamp() if record else 0.0)

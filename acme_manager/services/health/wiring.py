@@ -9,7 +9,7 @@ import attrs
 
 from acme_manager.services.activity.signals import CLUSTER
 from acme_manager.services.activity.wiring import ActivityServices
-from acme_manager.services.backup.backup import LastBackupMonitor
+from acme_manager.services.backup.backup import LAST_BACKUP, LastBackupMonitor
 from acme_manager.services.certificate_store.store import CertificateStore
 from acme_manager.services.health import monitors
 from acme_manager.services.health.checks import ConfiguredPlugins, DnsProviderMonitor
@@ -92,7 +92,7 @@ def make_health_services(
     issuer_exchange = IssuerHealthExchange(deps)
     tasks.add_subscriptions(issuer_exchange.subscribed)
 
-    backup = LastBackupMonitor(context.registry, deps.storage, deps.certificate_prefix)
+    backup = LastBackupMonitor(context.registry, deps.collections.open(LAST_BACKUP).stored)
 
     async def refresh_health() -> None:
         issuer_exchange.publish_if_leader()

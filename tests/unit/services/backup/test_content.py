@@ -16,12 +16,13 @@ from acme_manager.errors import BackupInvalid, Conflict, StorageUnavailable
 from acme_manager.ports.storage import VersionedValue
 from acme_manager.ring.storage_guard.identity import StorageIdentity, identity_from_json, identity_to_json
 from acme_manager.services.backup.backup import (
+    LAST_BACKUP,
     BackupSecretRecord,
     LastBackupMonitor,
     track_backup_outcome,
 )
+from acme_manager.services.collections.stored import StoredCollection
 from acme_manager.storage import keys
-from acme_manager.storage.keys import LAST_BACKUP
 from acme_manager.util.clock import SystemClock
 from tests.fakes.storage import MemoryStorage
 from tests.parts.program import PATIENCE
@@ -284,7 +285,7 @@ AT = datetime(2026, 12, 21, 22, 0, tzinfo=UTC)
 
 async def test_metrics_show_the_backup_record_only_if_it_exists() -> None:
     storage, registry = MemoryStorage(SystemClock()), CollectorRegistry()
-    latest = LastBackupMonitor(registry, storage, "/certificates/")
+    latest = LastBackupMonitor(registry, StoredCollection(LAST_BACKUP, storage, "/certificates/"))
 
     async def read_metrics() -> tuple[float | None, float | None]:
         await latest.refresh_from_storage()
@@ -302,9 +303,9 @@ async def test_metrics_show_the_backup_record_only_if_it_exists() -> None:
     storage.down = StorageUnavailable("away")
     assert await read_metrics() == (AT.timestamp(), 86400)
     storage.down = None
-    await storage.put(LAST_BACKUP.build_path("certificates"), {"at": "yesterday", "interval": 5}, expected=2)
+    await storage.put(keys.LAST_BACKUP.build_path("certificates"), {"at": "yesterday", "interval": 5}, expected=2)
     assert await read_metrics() == (AT.timestamp(), 86400)
-    await storage.purge(LAST_BACKUP.build_path("certificates"))
+    await storage.purge(keys.LAST_BACKUP.build_path("certificates"))
     assert await read_metrics() == (0, 0)
 
 
@@ -312,10 +313,10 @@ async def test_metrics_show_the_backup_record_only_if_it_exists() -> None:
 async def test_an_invalid_backup_record_leaves_the_last_valid_values(record: dict[str, object]) -> None:
     storage = MemoryStorage(SystemClock())
     registry = CollectorRegistry()
-    latest = LastBackupMonitor(registry, storage, "certificates")
-    await storage.put(LAST_BACKUP.build_path("certificates"), {"at": AT.isoformat(), "interval": 60}, expected=0)
+    latest = LastBackupMonitor(registry, StoredCollection(LAST_BACKUP, storage, "certificates"))
+    await storage.put(keys.LAST_BACKUP.build_path("certificates"), {"at": AT.isoformat(), "interval": 60}, expected=0)
     await latest.refresh_from_storage()
-    await storage.put(LAST_BACKUP.build_path("certificates"), record, expected=1)
+    await storage.put(keys.LAST_BACKUP.build_path("certificates"), record, expected=1)
     await latest.refresh_from_storage()
     assert latest.record is not None
     assert (latest.record.at, latest.record.interval) == (AT, 60)
@@ -325,7 +326,7 @@ async def test_an_invalid_backup_record_leaves_the_last_valid_values(record: dic
 
 async def test_failed_backup_is_recorded_and_preserves_the_last_success() -> None:
     storage = MemoryStorage(SystemClock())
-    latest = LastBackupMonitor(CollectorRegistry(), storage, "certificates")
+    latest = LastBackupMonitor(CollectorRegistry(), StoredCollection(LAST_BACKUP, storage, "certificates"))
 
     async def fail(interval: float) -> tuple[datetime | None, bool] | None:
         with pytest.raises(OSError, match="disk"):
