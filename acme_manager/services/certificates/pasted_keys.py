@@ -15,6 +15,7 @@ from functools import partial
 from typing import Any
 
 import attrs
+import msgspec
 import structlog
 
 from acme_manager.domain.certificates.certificate import CertificateId, certificate_from_json, strip_pasted_private_keys
@@ -23,6 +24,9 @@ from acme_manager.domain.cluster import formats
 from acme_manager.domain.times import to_unix_milliseconds
 from acme_manager.errors import OperationInProgress, StaleVersion, StorageDenied
 from acme_manager.services.audit.log import AuditLog
+from acme_manager.services.collections.collection import Collection
+from acme_manager.services.collections.declaration import Declaration, Retention
+from acme_manager.services.collections.layouts import RecordPerKey
 from acme_manager.services.revocation.revocation import RevocationService
 from acme_manager.services.runtime.dependencies import NodeDeps
 from acme_manager.services.runtime.jobs import Job
@@ -37,6 +41,24 @@ _SCAN_BATCH_SIZE = 200
 _MAX_CONCURRENT_READS = 4
 
 
+class KeySearchProgress(msgspec.Struct, frozen=True, omit_defaults=True):
+    """How far the search of old certificate versions has got. `upto` is the last path that was searched."""
+
+    upto: str = ""
+    done: bool = False
+
+
+KEY_SEARCH = Declaration[KeySearchProgress](
+    kind=keys.KEY_SEARCH,
+    title="Progress of the search for pasted private keys",
+    entry_type=KeySearchProgress,
+    layout=RecordPerKey(field=None),
+    sharing=None,
+    retention=Retention("permanently"),
+    is_optional=True,
+)
+
+
 @attrs.define(kw_only=True, eq=False, repr=False)
 class PastedKeyRemover:
     """Removes pasted private keys from storage, on the leader. `wakeup` is signalled when a key is found."""
@@ -45,6 +67,9 @@ class PastedKeyRemover:
     audit: AuditLog
     revocations: RevocationService
     wakeup: WakeupEvent = attrs.field(factory=WakeupEvent)
+    _progress: Collection[KeySearchProgress] = attrs.field(
+        default=attrs.Factory(lambda self: self.deps.collections.open(KEY_SEARCH), takes_self=True), init=False
+    )
     # Secrets with a key, by their path.
     _pending_removals: dict[str, CertificateId] = attrs.field(factory=dict, init=False)
     _loaded: bool = attrs.field(default=False, init=False)
@@ -90,17 +115,14 @@ class PastedKeyRemover:
 
     async def _scan_all_versions(self) -> int:
         """Scan all versions of all certificates, resuming an earlier scan. Do nothing if a scan has finished."""
-        progress_path = keys.KEY_SEARCH.build_path(self.deps.certificate_prefix)
         removed = 0
-        progress_entry = await self.deps.storage.get(progress_path)
-        progress = progress_entry.value or {}
-        version = progress_entry.version
-        if progress.get("done"):
+        progress = await self._read_progress()
+        if progress.done:
             return 0
         all_keys = await self.deps.storage.list(
             self.deps.certificate_prefix, skip=keys.build_internal_records_prefix(self.deps.certificate_prefix)
         )
-        remaining_keys = [key for key in all_keys if key > progress.get("upto", "")]
+        remaining_keys = [key for key in all_keys if key > progress.upto]
         _log.info(
             "searching old certificate versions in storage for private keys that were pasted into requests",
             secrets=len(remaining_keys),
@@ -111,9 +133,9 @@ class PastedKeyRemover:
             removed += await self._process_pending_removals()
             if self._pending_removals:
                 return removed  # other jobs are using these certificates: the next run retries
-            version = await self.deps.storage.put(progress_path, {"upto": batch[-1]}, expected=version)
+            await self._save_progress(KeySearchProgress(upto=batch[-1]))
         # If Vault denied something, the next process tries everything again, perhaps with a corrected policy.
-        await self.deps.storage.put(progress_path, {"upto": ""} if self._denied else {"done": True}, expected=version)
+        await self._save_progress(KeySearchProgress(done=not self._denied))
         _log.info("finished searching old certificate versions for pasted private keys", removed=removed)
         return removed
 
@@ -154,16 +176,16 @@ class PastedKeyRemover:
             return 0
         await self._record_disclosure(id, [value for value in versions.values() if value is not None])
         newest = await self.deps.storage.get(key)
-        progress_version = 0
+        was_scan_finished = False
         if newest.value is not None and newest.version in versions:
-            progress_version = await self._reset_finished_scan()  # in case this process dies here
+            was_scan_finished = (await self._read_progress()).done
+            if was_scan_finished:
+                await self._save_progress(KeySearchProgress())  # in case this process dies here
             await self.deps.storage.put(key, strip_pasted_private_keys(newest.value), expected=newest.version)
         await self.revocations.save_copies_for_revocation(id, include_current=False)
         await self.deps.storage.destroy_versions(key, sorted(versions))
-        if progress_version:
-            await self.deps.storage.put(
-                keys.KEY_SEARCH.build_path(self.deps.certificate_prefix), {"done": True}, expected=progress_version
-            )
+        if was_scan_finished:
+            await self._save_progress(KeySearchProgress(done=True))
         _log.warning(
             "a private key had been pasted into a certificate's metadata, and has been removed from storage",
             key=id.key,
@@ -210,10 +232,8 @@ class PastedKeyRemover:
         await self._disclosures.put(disclosure, id)
         self.deps.state.disclosures.publish(id.key, disclosure)
 
-    async def _reset_finished_scan(self) -> int:
-        """If the scan has finished, reset it and return the new version of its progress record. Otherwise return 0."""
-        progress_path = keys.KEY_SEARCH.build_path(self.deps.certificate_prefix)
-        progress_entry = await self.deps.storage.get(progress_path)
-        if progress_entry.value and progress_entry.value.get("done"):
-            return await self.deps.storage.put(progress_path, {"upto": ""}, expected=progress_entry.version)
-        return 0
+    async def _read_progress(self) -> KeySearchProgress:
+        return await self._progress.stored.read("") or KeySearchProgress()
+
+    async def _save_progress(self, progress: KeySearchProgress) -> None:
+        await self._progress.edit("", lambda _stored: progress)
