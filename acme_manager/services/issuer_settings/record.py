@@ -6,6 +6,8 @@ reads half of a change.
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+
 import msgspec
 from msgspec.structs import replace
 
@@ -69,6 +71,15 @@ def _decode_record(_key: str, text: bytes) -> IssuerSettingsRecord:
     return replace(record, dns_credentials=credentials)
 
 
+def _list_parts(record: IssuerSettingsRecord) -> Iterator[tuple[str, str, object]]:
+    for name, issuer in record.issuers.items():
+        yield "Stored issuers", name, issuer
+    for name, credentials in record.dns_credentials.items():
+        yield "DNS credentials", name, credentials
+    if record.default_issuer:
+        yield "Default issuer", record.default_issuer, None
+
+
 ISSUER_SETTINGS = Declaration[IssuerSettingsRecord](
     kind=keys.ISSUER_SETTINGS,
     title="Stored issuers and DNS credentials",
@@ -77,6 +88,7 @@ ISSUER_SETTINGS = Declaration[IssuerSettingsRecord](
     sharing=ShareRevisions(REVISION_MAP_KEY),
     retention=Retention("until deleted"),
     label=lambda _key, record: ", ".join(sorted({*record.issuers, *record.dns_credentials})) or "default issuer",
+    list_parts=_list_parts,
     has_secrets=True,
 )
 

@@ -16,6 +16,8 @@ import trio.testing
 from acme_manager.domain.certificates.certificate import CertificateId
 from acme_manager.domain.cluster import formats
 from acme_manager.errors import InvalidRequest, StorageUnavailable
+from acme_manager.services.certificates.pasted_keys import KEY_SEARCH, KeySearchProgress
+from acme_manager.services.collections.stored import StoredCollection
 from acme_manager.services.runtime.jobs import Job
 from tests.fakes.single_node import SingleNode
 from tests.unit.services.certificates.first_release import FIRST_RELEASE, CountingStorage, first_release
@@ -53,7 +55,8 @@ def keys_in(world: World) -> list[str]:
         for version in history
         if _has_key(version.value)
     ]
-    return locations + [key for key, value in world.cluster.items("") if _has_key(json.loads(value or b"0"))]
+    entries = [(key, value) for key, value in world.cluster.items("") if not key.startswith("collection/")]
+    return locations + [key for key, value in entries if _has_key(json.loads(value or b"0"))]
 
 
 def _has_key(value: Any) -> bool:
@@ -129,6 +132,13 @@ async def test_later_key_is_removed_without_a_new_scan_unless_interrupted() -> N
             await following.services.certificates.pasted_keys.run_once()
             assert keys_in(following) == [], last
     assert ends[:2] == [False, True]
+
+
+@pytest.mark.parametrize("progress", [{"done": True}, {"upto": "certificates/alice"}])
+async def test_search_progress_of_format_25_is_read(progress: dict[str, object]) -> None:
+    storage = await first_release()
+    await storage.put("certificates/.acme-manager/pasted-keys", progress, expected=0)
+    assert await StoredCollection(KEY_SEARCH, storage, "certificates").read("") == KeySearchProgress(**progress)
 
 
 async def test_foreign_secrets_are_not_modified() -> None:
