@@ -457,9 +457,7 @@ async def _record_last_backup(storage: Storage, prefix: str, backup_time: dateti
     stored = StoredCollection(LAST_BACKUP, storage, prefix)
     record = LastBackupRecord(backup_time.replace(microsecond=0), interval_seconds)
     try:
-        previous = await stored.read("")
-        if record.last is not None or previous is None:
-            await stored.merge_entries({"": LAST_BACKUP.encode("", record)})
+        await stored.edit("", lambda previous: previous if previous and record.last is None else record)
     except (Conflict, Unavailable) as error:
         _log.warning(
             "backup time not saved to storage, so the backup metrics and alerts won't count this backup. The backup "
