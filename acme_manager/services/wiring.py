@@ -39,6 +39,7 @@ from acme_manager.services.certificates.wiring import (
     CertificateServices,
     build_certificate_services,
     build_storage_cleanup,
+    schedule_interrupted_requests,
 )
 from acme_manager.services.collections.registry import CollectionRegistry
 from acme_manager.services.collections.synchronizer import CollectionDeps
@@ -307,7 +308,9 @@ def make_services(
         owners=access.owners,
         reports=activity.reports,
         restore_reviews=access.restore_reviews,
+        pending_moves=lifecycle.restoration.pending_moves,
     )
+    schedule_interrupted_requests(deps, lifecycle, moves)
     private_cas = PrivateCaService(
         deps=deps,
         store=issuing.store,

@@ -106,6 +106,10 @@ class RecordKind(msgspec.Struct, frozen=True):
                 elements.append(name)
         return "/".join(elements)
 
+    def build_key(self, *names: str | CertificateId) -> str:
+        """Return the part of a path below the folder of this kind. Raises InvalidRequest."""
+        return self.build_path("", *names).removeprefix(self.build_path("")).removeprefix("/")
+
 
 # Recently changed tokens, teams, approvals and ACME accounts:
 ACCESS_CHANGES = RecordKind("access-changes", OnRestore.OMIT)
@@ -145,6 +149,7 @@ ENDPOINT_RESULTS = RecordKind("endpoint-results/{shard}", OnRestore.REVERT)  # t
 ENDPOINTS = RecordKind("endpoints/{owner}", OnRestore.KEEP)  # all monitored endpoints of an owner
 FENCE = RecordKind("fence", OnRestore.OMIT)  # the leader, its term, and the voters
 HOST = RecordKind("hosts/{owner}/{host}", OnRestore.REVERT)  # a host's last report
+PENDING_MOVE = RecordKind("moves/{digest}", OnRestore.REVERT)  # a rename, transfer or restoration in progress
 # The CSR for an imported certificate, with its private key:
 PENDING_CSR = RecordKind("csrs/{certificate}", OnRestore.REVIEW)
 PRIVATE_CA = RecordKind("house-ca", OnRestore.RECOVER)  # the private CA in embedded storage, with its keys

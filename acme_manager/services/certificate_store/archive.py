@@ -8,13 +8,15 @@ from __future__ import annotations
 
 import hashlib
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from collections.abc import Set as AbstractSet
+from contextlib import suppress
 from datetime import datetime
 from typing import Any
 
 import msgspec
 
+from acme_manager.domain.bulk_operations.operation import normalize_serial
 from acme_manager.domain.certificates.certificate import (
     Certificate,
     CertificateId,
@@ -26,9 +28,12 @@ from acme_manager.domain.certificates.cleanup import compute_earliest_destructio
 from acme_manager.domain.certificates.issued import list_current_and_previous_serials
 from acme_manager.domain.certificates.keys import parse_leaf_certificate
 from acme_manager.domain.times import to_unix_milliseconds
-from acme_manager.ports.storage import Storage
+from acme_manager.errors import Conflict
+from acme_manager.services.collections.declaration import Codec, Declaration, Retention
+from acme_manager.services.collections.layouts import RecordPerKey
+from acme_manager.services.collections.registry import CollectionRegistry
+from acme_manager.services.collections.stored import StoredCollection
 from acme_manager.storage import keys
-from acme_manager.storage.records import RecordStore
 from acme_manager.util.concurrency import CooperativeIterator, map_concurrently
 
 _MAX_CONCURRENT_READS = 4
@@ -95,6 +100,15 @@ class ArchivedCertificate(msgspec.Struct, frozen=True, kw_only=True):
         """Until when the storage cleanup keeps the certificate at least."""
         return compute_earliest_destruction_time(self.written_at, self.expires_at)
 
+    def is_version_of(self, current: Certificate) -> bool:
+        """Return True if the certificate exists, perhaps renewed, because its deletion or restore was interrupted."""
+        if compute_deletion_id(current) == self.deletion_id:
+            return True
+        certificate = self.stored.certificate
+        if certificate.imported or certificate.actual_issuer != current.actual_issuer:  # serial numbers may repeat
+            return False
+        return normalize_serial(certificate.serial) in list_current_and_previous_serials(current)[1:]
+
     def has_deletion_id(self, deletion_id: str) -> bool:
         """Return True for the certificate's identity, and for the identity that was listed before it was archived."""
         former_id = compute_version_deletion_id(self.stored.certificate.id, self.version, self.written_at)
@@ -104,17 +118,18 @@ class ArchivedCertificate(msgspec.Struct, frozen=True, kw_only=True):
 class ArchiveEntry(msgspec.Struct, frozen=True, kw_only=True):
     """What the path of a record says, so that lists are sorted and paged without reading the records."""
 
+    key: str
     path: str
     id_digest: str
     position: int  # about the time of the deletion in Unix milliseconds; increases with each deletion of one ID
     deletion_id: str
 
 
-class CertificateArchive:
-    """Reads and writes the archive. Methods raise StorageUnavailable, StorageDenied and InvalidRequest."""
+class ArchiveReader:
+    """Reads the archive, also without a node. Methods raise StorageUnavailable, StorageDenied and InvalidRequest."""
 
-    def __init__(self, storage: Storage, prefix: str) -> None:
-        self._records = RecordStore(storage, prefix, keys.DELETED_CERTIFICATE, _decode_record, _encode_record)
+    def __init__(self, stored: StoredCollection[ArchivedCertificate]) -> None:
+        self._stored = stored
 
     async def list_entries(self, owner: str | None) -> Sequence[ArchiveEntry]:
         """Return the entries of an owner, or (None) of all owners. Recent deletions come first."""
@@ -122,14 +137,35 @@ class CertificateArchive:
 
     async def read(self, entry: ArchiveEntry) -> ArchivedCertificate | None:
         """Return the certificate of an entry, or None if its record is gone or unreadable."""
-        archived, _ = await self._records.get_by_path(entry.path)
-        return archived
+        return await self._stored.read_or_skip(entry.key)
 
     async def find(self, id: CertificateId) -> Sequence[ArchivedCertificate]:
         """Return the deleted certificates that had an ID. Recent deletions come first."""
         entries = await self._list_entries_of(id)
         records = await map_concurrently(self.read, entries, max_concurrency=_MAX_CONCURRENT_READS)
         return [archived for archived in records if archived and archived.stored.certificate.key == id.key]
+
+    async def _list_entries_of(self, id: CertificateId) -> Sequence[ArchiveEntry]:
+        id_digest = compute_id_digest(id)
+        return [entry for entry in await self._list_folder(*_get_folder(id)) if entry.id_digest == id_digest]
+
+    async def _list_folder(self, *names: str) -> Sequence[ArchiveEntry]:
+        entry_keys = await self._stored.list_names(keys.DELETED_CERTIFICATE.build_key(*names))
+        entries = []
+        async for key in CooperativeIterator(entry_keys):
+            name = _ENTRY_NAME.fullmatch(key.rpartition("/")[2])
+            if name is not None:
+                fields = {"key": key, "path": self._stored.locate_path(key), **name.groupdict()}
+                entries.append(msgspec.convert(fields, ArchiveEntry, strict=False))
+        return sorted(entries, key=lambda entry: -entry.position)
+
+
+class CertificateArchive(ArchiveReader):
+    """Also writes the archive, on the leader."""
+
+    def __init__(self, collections: CollectionRegistry) -> None:
+        self._collection = collections.open(DELETED_CERTIFICATES)
+        super().__init__(self._collection.stored)
 
     async def save(self, archived: ArchivedCertificate) -> None:
         """Add a certificate, in place of any record that an interrupted deletion or restore has left of it."""
@@ -139,7 +175,7 @@ class CertificateArchive:
         if entries:
             position = max(position, entries[0].position + 1)
         name = f"{compute_id_digest(id)}-{position}-{archived.deletion_id}"
-        await self._records.put(archived, *_get_folder(id), name)
+        await self._collection.edit(keys.DELETED_CERTIFICATE.build_key(*_get_folder(id), name), lambda _: archived)
         await self._remove_records(archived.stored.certificate, entries)
 
     async def discard(self, certificate: Certificate) -> None:
@@ -149,23 +185,8 @@ class CertificateArchive:
     async def _remove_records(self, certificate: Certificate, entries: Sequence[ArchiveEntry]) -> None:
         for entry in entries:
             if entry.deletion_id == compute_deletion_id(certificate):
-                names = (*_get_folder(certificate.id), entry.path.rpartition("/")[2])
-                await self._records.delete_record(*names)
-                if (await self._records.storage.get(entry.path)).version:  # Vault has denied purging the record
-                    await self._records.destroy_history(*names)
-
-    async def _list_entries_of(self, id: CertificateId) -> Sequence[ArchiveEntry]:
-        id_digest = compute_id_digest(id)
-        return [entry for entry in await self._list_folder(*_get_folder(id)) if entry.id_digest == id_digest]
-
-    async def _list_folder(self, *names: str) -> Sequence[ArchiveEntry]:
-        paths = await self._records.storage.list(keys.DELETED_CERTIFICATE.build_path(self._records.prefix, *names))
-        entries = []
-        async for path in CooperativeIterator(paths):
-            name = _ENTRY_NAME.fullmatch(path.rpartition("/")[2])
-            if name is not None:
-                entries.append(msgspec.convert({"path": path, **name.groupdict()}, ArchiveEntry, strict=False))
-        return sorted(entries, key=lambda entry: -entry.position)
+                with suppress(Conflict):  # an unreadable record is logged, and must not fail a revocation
+                    await self._collection.delete(entry.key)
 
 
 def _get_folder(id: CertificateId) -> tuple[str, str]:
@@ -182,21 +203,32 @@ class _ArchiveRecord(msgspec.Struct, frozen=True, kw_only=True):
     deletion: Deletion | None = None
 
 
-def _encode_record(archived: ArchivedCertificate) -> Mapping[str, Any]:
+def _encode_record(archived: ArchivedCertificate) -> bytes:
     record = _ArchiveRecord(
         secret=stored_certificate_to_json(archived.stored),
         version=archived.version,
         written_at=archived.written_at,
         deletion=archived.deletion,
     )
-    return dict(msgspec.to_builtins(record))
+    return msgspec.json.encode(record)
 
 
-def _decode_record(value: Mapping[str, Any]) -> ArchivedCertificate:
-    record = msgspec.convert(value, _ArchiveRecord)
+def _decode_record(_key: str, encoded: bytes) -> ArchivedCertificate:
+    record = msgspec.json.decode(encoded, type=_ArchiveRecord)
     return ArchivedCertificate(
         stored=stored_certificate_from_json(record.secret),
         version=record.version,
         written_at=record.written_at,
         deletion=record.deletion,
     )
+
+
+DELETED_CERTIFICATES = Declaration[ArchivedCertificate](
+    kind=keys.DELETED_CERTIFICATE,
+    title="Deleted certificates",
+    entry_type=Codec(_decode_record, _encode_record),
+    layout=RecordPerKey(field=None),
+    sharing=None,
+    retention=Retention("Until restored, revoked, or destroyed by the storage cleanup"),
+    has_secrets=True,
+)

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
+from functools import partial
 from typing import Any
 
 import attrs
@@ -14,11 +15,14 @@ from acme_manager.domain.certificates.certificate import (
     certificate_from_json,
     certificate_to_json,
 )
-from acme_manager.domain.certificates.keys import extract_csr_public_key
+from acme_manager.domain.certificates.keys import extract_csr_public_key, extract_leaf_public_key
 from acme_manager.domain.limits.sizes import MAX_PENDING_CSRS_PER_OWNER
-from acme_manager.errors import Conflict
+from acme_manager.errors import AcmeManagerError, Conflict
+from acme_manager.services.collections.declaration import Codec, Declaration, Retention
+from acme_manager.services.collections.layouts import RecordPerKey
 from acme_manager.services.runtime.dependencies import NodeDeps
 from acme_manager.storage import keys
+from acme_manager.util.concurrency import CooperativeIterator
 
 
 @attrs.frozen(kw_only=True)
@@ -39,45 +43,87 @@ class PendingCsr:
 class PendingCsrStore:
     """At most one CSR for each certificate, written in that certificate's job. Methods raise the errors of storage.
 
-    A CSR never expires, because a certificate that was bought for the CSR is worthless without the key.
+    A CSR never expires, because a certificate that was bought for the CSR is worthless without the key. A CSR stops
+    being pending with the write of its certificate, even if its own record is left over.
     """
 
     def __init__(self, deps: NodeDeps) -> None:
         self._deps = deps
-        self._records = deps.make_record_store(keys.PENDING_CSR, _decode, _encode)
+        self._csrs = deps.collections.open(PENDING_CSRS)
+        self._cleaned_in_term: int | None = None
 
-    async def get(self, id: CertificateId) -> tuple[PendingCsr | None, int]:
-        """Return a certificate's pending CSR, if there is one, and the version of its record."""
-        return await self._records.get(id)
+    async def get(self, id: CertificateId) -> PendingCsr | None:
+        """Return a certificate's pending CSR, if there is one. Raises Conflict if its record is unreadable."""
+        pending = await self._csrs.stored.read(keys.PENDING_CSR.build_key(id))
+        return None if pending is None or await self._is_answered(pending) else pending
 
     async def list_of_owner(self, owner: str | None) -> Sequence[PendingCsr]:
         """Return the pending CSRs of an owner, or (None) of all owners."""
-        folder = () if owner is None else (owner,)
-        return list((await self._records.read_all(*folder)).values())
+        stored = await self._csrs.stored.read_all_or_skip("" if owner is None else keys.PENDING_CSR.build_key(owner))
+        return [
+            stored[key] async for key in CooperativeIterator(sorted(stored)) if not await self._is_answered(stored[key])
+        ]
 
-    async def put(self, pending: PendingCsr, *, expected: int) -> None:
-        """Store a CSR over the `expected` version. Raises Conflict if its owner has too many CSRs."""
+    async def put(self, pending: PendingCsr) -> None:
+        """Store a CSR in place of any other. Raises Conflict if its owner has too many CSRs."""
         owner = pending.certificate.owner
-        folder = keys.PENDING_CSR.build_path(self._deps.certificate_prefix, owner)
-        if not expected and len(await self._deps.storage.list(folder)) >= MAX_PENDING_CSRS_PER_OWNER:
+        key = keys.PENDING_CSR.build_key(pending.certificate.id)
+        existing = set(await self._csrs.stored.list_names(owner))
+        if key not in existing and len(existing) >= MAX_PENDING_CSRS_PER_OWNER:
             raise Conflict(
                 f"'{owner}' has reached the limit of {MAX_PENDING_CSRS_PER_OWNER} pending CSRs: import their "
                 "certificates, or cancel unused CSRs with 'acme-manager certificate cancel-csr'"
             )
-        await self._deps.ring.confirm_leadership()
-        await self._records.put(pending, pending.certificate.id, expected=expected)
+        current = self._deps.state.certificates.get(key)
+        if current is not None:  # if the clock went back, the current version would look like the answer
+            pending = attrs.evolve(pending, created_at=max(pending.created_at, current.issued_at))
+        await self._csrs.edit(key, lambda _: pending)
 
     async def delete(self, id: CertificateId) -> None:
         """Destroy a CSR and its private key."""
-        await self._deps.ring.confirm_leadership()
-        await self._records.delete_record(id)
+        try:
+            await self._csrs.delete(keys.PENDING_CSR.build_key(id))
+        except AcmeManagerError:
+            self._cleaned_in_term = None
+            raise
 
     async def delete_host_csr(self, id: CertificateId) -> None:
         """Outside a job, delete a CSR whose key is on a host. A CSR with a server-generated key stays."""
         async with self._deps.jobs.record_locks.hold(id.key):
-            pending, _ = await self.get(id)
-            if pending is not None and not pending.private_key:
-                await self.delete(id)
+            await self._csrs.edit(
+                keys.PENDING_CSR.build_key(id), lambda pending: pending if pending and pending.private_key else None
+            )
+
+    async def delete_answered(self) -> None:
+        """Delete the records that interrupted imports have left. Reads storage only if there may be such records."""
+        term = self._deps.ring.leader_term()
+        if self._cleaned_in_term == term:
+            return
+        self._cleaned_in_term = term
+        try:
+            for key, pending in (await self._csrs.stored.read_all_or_skip()).items():
+                if await self._is_answered(pending):
+                    await self._csrs.edit(key, partial(_keep_if_changed, pending))
+        except AcmeManagerError:
+            self._cleaned_in_term = None
+            raise
+
+    async def _is_answered(self, pending: PendingCsr) -> bool:
+        """Return True if the current version was imported after the CSR's creation, with its key and all its names."""
+        current = self._deps.state.certificates.get(pending.certificate.key)
+        if current is None or not current.imported or current.issued_at <= pending.created_at:
+            return False
+        if not set(pending.certificate.identifiers) <= set(current.identifiers):
+            return False
+        stored = await self._deps.storage.get(keys.build_certificate_path(self._deps.certificate_prefix, current.id))
+        try:
+            return extract_leaf_public_key(str((stored.value or {}).get("cert"))) == pending.public_key
+        except ValueError:
+            return False
+
+
+def _keep_if_changed(expected: PendingCsr, pending: PendingCsr | None) -> PendingCsr | None:
+    return None if pending == expected else pending
 
 
 class _StoredCsr(msgspec.Struct, frozen=True, kw_only=True):
@@ -87,21 +133,32 @@ class _StoredCsr(msgspec.Struct, frozen=True, kw_only=True):
     created_at: int
 
 
-def _encode(pending: PendingCsr) -> Mapping[str, Any]:
+def _encode(pending: PendingCsr) -> bytes:
     stored = _StoredCsr(
         request=certificate_to_json(pending.certificate),
         csr_pem=pending.csr,
         private_key=pending.private_key,
         created_at=pending.created_at,
     )
-    return msgspec.structs.asdict(stored)
+    return msgspec.json.encode(stored)
 
 
-def _decode(record: Mapping[str, Any]) -> PendingCsr:
-    stored = msgspec.convert(record, _StoredCsr)
+def _decode(_key: str, encoded: bytes) -> PendingCsr:
+    stored = msgspec.json.decode(encoded, type=_StoredCsr)
     return PendingCsr(
         certificate=certificate_from_json(stored.request),
         csr=stored.csr_pem,
         private_key=stored.private_key,
         created_at=stored.created_at,
     )
+
+
+PENDING_CSRS = Declaration[PendingCsr](
+    kind=keys.PENDING_CSR,
+    title="Pending CSRs",
+    entry_type=Codec(_decode, _encode),
+    layout=RecordPerKey(field=None),
+    sharing=None,
+    retention=Retention("Until the certificate is imported, or the CSR is canceled"),
+    has_secrets=True,
+)

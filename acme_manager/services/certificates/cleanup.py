@@ -56,9 +56,12 @@ from acme_manager.ports.storage import SecretVersionInfo, Storage
 from acme_manager.services.audit.change import record_system_change
 from acme_manager.services.audit.log import AuditLog
 from acme_manager.services.certificate_store.archive import (
-    CertificateArchive,
+    DELETED_CERTIFICATES,
+    ArchiveReader,
 )
-from acme_manager.services.revocation.revocation import Revoker, read_expiries_from_copies
+from acme_manager.services.collections.stored import StoredCollection
+from acme_manager.services.revocation.copies import read_expiries_from_copies
+from acme_manager.services.revocation.revocation import Revoker
 from acme_manager.services.runtime.dependencies import NodeDeps
 from acme_manager.services.runtime.jobs import Job
 from acme_manager.storage import keys
@@ -359,7 +362,7 @@ class CleanupScanner:
 
     async def _scan_archive(self, on_decisions: DecisionHandler, at: datetime) -> AbstractSet[str]:
         """Call `on_decisions` for each deleted certificate in the archive, and return their serial numbers."""
-        archive = CertificateArchive(self.storage, self.certificate_prefix)
+        archive = ArchiveReader(StoredCollection(DELETED_CERTIFICATES, self.storage, self.certificate_prefix))
         serials = set()
         for entry in await archive.list_entries(None):  # one at a time, because entries with one ID share their job
             archived = await archive.read(entry)

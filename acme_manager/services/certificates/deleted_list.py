@@ -31,7 +31,6 @@ from acme_manager.services.certificate_store.archive import (
     ArchivedCertificate,
     ArchiveEntry,
     Deletion,
-    compute_deletion_id,
     compute_id_digest,
     compute_version_deletion_id,
 )
@@ -260,7 +259,7 @@ class DeletedCertificateList:
         """Return None if the certificate exists, because its deletion or its restore was interrupted."""
         certificate = archived.stored.certificate
         current = self.deps.state.certificates.get(certificate.key)
-        if current is not None and compute_deletion_id(current) == archived.deletion_id:
+        if current is not None and archived.is_version_of(current):
             return None
         revoked = self.archiver.is_revoked(certificate)
         expires_at = archived.expires_at

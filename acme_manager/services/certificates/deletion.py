@@ -48,6 +48,9 @@ from acme_manager.services.certificate_store.versions import (
     serials_in_use_by_acme_clients,
 )
 from acme_manager.services.certificates.actions import CertificateService
+from acme_manager.services.collections.collection import Collection
+from acme_manager.services.collections.declaration import Declaration, Retention
+from acme_manager.services.collections.layouts import RecordPerKey
 from acme_manager.services.orders import changes
 from acme_manager.services.orders.issuing import IssuanceService
 from acme_manager.services.preflight.validation import check_token_may_modify
@@ -55,7 +58,6 @@ from acme_manager.services.revocation.revocation import REVOCATION_ERRORS, Revoc
 from acme_manager.services.runtime.dependencies import NodeDeps
 from acme_manager.services.runtime.jobs import CertificateJobSpec, Job
 from acme_manager.storage import keys
-from acme_manager.storage.records import RecordStore
 
 _log = structlog.get_logger(__name__)
 
@@ -98,6 +100,24 @@ class PendingSerialRevocation(PendingDeletion, frozen=True, kw_only=True):
     key_compromised: bool = msgspec.field(name="key_known")  # whether the private key may be compromised
 
 
+PENDING_DELETIONS = Declaration[PendingDeletion](
+    kind=keys.DELETION,
+    title="Deletions in progress",
+    entry_type=PendingDeletion,
+    layout=RecordPerKey(field=None),
+    sharing=None,
+    retention=Retention("Until finished; a new leader resumes them within a day"),
+)
+PENDING_REVOCATIONS = Declaration[PendingSerialRevocation](
+    kind=keys.REVOCATION,
+    title="Revocations in progress",
+    entry_type=PendingSerialRevocation,
+    layout=RecordPerKey(field=None),
+    sharing=None,
+    retention=Retention("Until finished; a new leader resumes them within a day"),
+)
+
+
 @attrs.frozen(kw_only=True, eq=False, repr=False)
 class DeletionService:
     """Deletes and revokes certificates and their earlier versions."""
@@ -105,16 +125,8 @@ class DeletionService:
     certificates: CertificateService
     deps: NodeDeps
     issuing: IssuanceService
-
-    @property
-    def pending_deletions(self) -> RecordStore[PendingDeletion]:
-        """The unfinished deletions with revocation."""
-        return self.deps.make_record_store(keys.DELETION, PendingDeletion)
-
-    @property
-    def pending_serial_revocations(self) -> RecordStore[PendingSerialRevocation]:
-        """The unfinished revocations of single serial numbers."""
-        return self.deps.make_record_store(keys.REVOCATION, PendingSerialRevocation)
+    pending_deletions: Collection[PendingDeletion]
+    pending_serial_revocations: Collection[PendingSerialRevocation]
 
     @property
     def revocations(self) -> RevocationService:
@@ -220,8 +232,8 @@ class DeletionService:
 
         Raises StorageUnavailable, StorageDenied, NotLeader, NoQuorum.
         """
-        for job_key, pending in (await self.pending_serial_revocations.read_all()).items():
-            if self.deps.jobs.is_running(job_key):
+        for key, pending in (await self.pending_serial_revocations.stored.read_all_or_skip()).items():
+            if self.deps.jobs.is_running(self.pending_serial_revocations.stored.locate_path(key)):
                 continue
             matches = (
                 await self.revocations.find_by_serial(pending.serial, [pending.id]) if self._is_recent(pending) else ()
@@ -230,7 +242,7 @@ class DeletionService:
                 (match for match in matches if match.stored and match.stored.certificate.id == pending.id), None
             )
             if version is None:
-                await self.pending_serial_revocations.delete_record(pending.id, pending.serial)
+                await self.pending_serial_revocations.delete(key)
             else:
                 with acting_for(pending.origin), suppress(*REVOCATION_ERRORS):
                     await self._run_serial_revocation(version, pending, is_retry=True)
@@ -287,7 +299,7 @@ class DeletionService:
 
         Raises StorageUnavailable, StorageDenied.
         """
-        for pending in (await self.pending_deletions.read_all()).values():
+        for pending in (await self.pending_deletions.stored.read_all_or_skip()).values():
             if not self.deps.jobs.is_running(pending.id.key):
                 work = partial(self._finish_deletion, pending)
                 self.deps.jobs.start_or_join(pending.id.key, ("delete", True, pending.reason), work)
@@ -372,8 +384,8 @@ class DeletionService:
             certificate=current.id.key, serial=current.serial, reason=reason, at=at, origin=get_current_origin()
         )
         if self.deps.ring.get_data_format() >= formats.REVOCATIONS:
-            await self.pending_deletions.put(pending, pending.id)
-        async with self._removing_record_afterwards(self.pending_deletions, pending.id):
+            await self.pending_deletions.edit(pending.certificate, lambda _: pending)
+        async with self._removing_record_afterwards(self.pending_deletions, pending.certificate):
             await self._revoke_and_delete(pending.id, job, reason=reason)
 
     async def _finish_deletion(self, pending: PendingDeletion, job: Job[None]) -> None:
@@ -382,10 +394,10 @@ class DeletionService:
         if current is None and self.issuing.store.exists(pending.id):  # only the publication is missing
             self.deps.state.unpublish_certificate(pending.id.key, revoked=True)
         if current is None or current.certificate.serial != pending.serial or not self._is_recent(pending):
-            return await self.pending_deletions.delete_record(pending.id)
+            return await self.pending_deletions.delete(pending.certificate)
         while True:
             with acting_for(pending.origin), suppress(IssuerUnavailable):
-                async with self._removing_record_afterwards(self.pending_deletions, pending.id, is_retry=True):
+                async with self._removing_record_afterwards(self.pending_deletions, pending.certificate, is_retry=True):
                     return await self._revoke_and_delete(pending.id, job, reason=pending.reason)
             await trio.sleep(_CA_RETRY_SECONDS)
 
@@ -394,7 +406,7 @@ class DeletionService:
 
     @asynccontextmanager
     async def _removing_record_afterwards(
-        self, records: RecordStore[Any], *record_key: str | CertificateId, is_retry: bool = False
+        self, records: Collection[Any], key: str, *, is_retry: bool = False
     ) -> AsyncIterator[None]:
         """Remove a pending record when the block ends, unless the action has to be retried.
 
@@ -408,7 +420,7 @@ class DeletionService:
                 raise
             failure = error
         with suppress(Unavailable):  # a later run removes it
-            await records.delete_record(*record_key)
+            await records.delete(key)
         if failure is not None:
             raise failure
 
@@ -426,11 +438,10 @@ class DeletionService:
         self, version: LoadedVersion, pending: PendingSerialRevocation, *, is_retry: bool = False
     ) -> bool:
         assert version.stored is not None, "see revoke_one"
+        key = keys.REVOCATION.build_key(pending.id, pending.serial)
         if not is_retry:
-            await self.pending_serial_revocations.put(pending, pending.id, pending.serial)
-        async with self._removing_record_afterwards(
-            self.pending_serial_revocations, pending.id, pending.serial, is_retry=is_retry
-        ):
+            await self.pending_serial_revocations.edit(key, lambda _: pending)
+        async with self._removing_record_afterwards(self.pending_serial_revocations, key, is_retry=is_retry):
             was_valid = await self.revocations.revoker.revoke(
                 version.stored, pending.reason, key_compromised=pending.key_compromised
             )

@@ -21,8 +21,6 @@ from acme_manager.domain.certificates.certificate import (
     Certificate,
     CertificateId,
     StoredCertificate,
-    stored_certificate_from_json,
-    stored_certificate_to_json,
 )
 from acme_manager.domain.certificates.keys import UNREADABLE_X509, parse_leaf_certificate
 from acme_manager.domain.certificates.validation import list_unrequested_identities
@@ -145,19 +143,18 @@ class IdentityScan:
         self.deps.state.require_loaded()
         certificates = self.deps.state.certificates.iter_records_cooperatively()
         records = [record.id async for record in certificates if record.actual_issuer in issuers or record.others]
-        copies = await self.deps.storage.list(keys.UNREVOKED.build_path(self.deps.certificate_prefix))
+        copies = await self.revocations.unrevoked.copies.stored.list_names()
         return _ScanProgress(issuers=issuers, records=records, copies=list(copies))
 
     async def _scan_remaining(self, progress: _ScanProgress) -> None:
         while progress.records:
             self._record_findings(progress, await self._scan_record(progress.records[-1], progress.issuers))
             progress.records.pop()
-        copies = self.deps.make_record_store(keys.UNREVOKED, stored_certificate_from_json, stored_certificate_to_json)
         while progress.copies:
-            copy, _ = await copies.get_by_path(progress.copies[-1])
+            copy = await self.revocations.unrevoked.copies.stored.read_or_skip(progress.copies[-1])
             if copy is not None:
                 self._record_findings(
-                    progress, list(_find_unrequested_identities(copy, copy.certificate, progress.issuers))
+                    progress, list(_find_unrequested_identities(copy.stored, copy.stored.certificate, progress.issuers))
                 )
             progress.copies.pop()
 

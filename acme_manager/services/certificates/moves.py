@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Container
+from collections.abc import Container, Sequence
 from contextlib import nullcontext
 from functools import partial
 
@@ -25,11 +25,12 @@ from acme_manager.services.access.owners import OwnerDirectory
 from acme_manager.services.access.restore_review import RestoreReviews
 from acme_manager.services.activity.host_reports import HostReportRegistry
 from acme_manager.services.certificate_store.archive import CertificateArchive
+from acme_manager.services.certificate_store.versions import LoadedVersion
 from acme_manager.services.certificates.actions import CertificateService
+from acme_manager.services.certificates.pending_moves import PendingMove, PendingMoves
 from acme_manager.services.orders.issuing import IssuanceService
 from acme_manager.services.preflight.validation import check_certificate_name, check_new_certificate_id
 from acme_manager.services.runtime.dependencies import NodeDeps
-from acme_manager.services.runtime.jobs import Job
 
 
 @attrs.frozen(kw_only=True, eq=False, repr=False)
@@ -43,6 +44,7 @@ class CertificateMoves:
     owners: OwnerDirectory
     reports: HostReportRegistry
     restore_reviews: RestoreReviews
+    pending_moves: PendingMoves
 
     async def rename(
         self, old_id: CertificateId, new_id: CertificateId, *, versions: Container[str] | None, preview: bool
@@ -119,7 +121,14 @@ class CertificateMoves:
             raise OperationInProgress
         work = partial(self._move_record, current.id, moved.id, versions)
         with authorization.reserve_quota(moved) if changes_owner else nullcontext():
-            return await self.deps.jobs.run_or_join(current.key, ("move", moved.key), work)
+            return await self.deps.jobs.run_or_join(current.key, ("move", moved.key), lambda _: work())
+
+    async def finish_interrupted(self, move: PendingMove) -> None:
+        """Complete a move that has left the certificate under both IDs."""
+        source, _ = await self.issuing.store.read_version(CertificateId.from_key(move.source))
+        target, _ = await self.issuing.store.read_version(CertificateId.from_key(move.target))
+        if source and target and _is_same_certificate(source.certificate, target.certificate):
+            await self._move_record(source.certificate.id, target.certificate.id, None)
 
     def _check_movable(self, current: Certificate, moved: Certificate) -> None:
         if moved.owner != current.owner:
@@ -178,12 +187,12 @@ class CertificateMoves:
         """Raise Conflict if an import under the new ID would not find the key of a pending CSR."""
         if not certificate.imported:
             return
-        pending, _ = await self.certificates.manual_orders.csrs.get(certificate.id)
+        pending = await self.certificates.manual_orders.csrs.get(certificate.id)
         if pending is not None:
             raise Conflict(f"{certificate.key} has a pending CSR: first import its certificate, or cancel the CSR")
 
     async def _move_record(
-        self, old_id: CertificateId, new_id: CertificateId, versions: Container[str] | None, _job: Job[Certificate]
+        self, old_id: CertificateId, new_id: CertificateId, versions: Container[str] | None
     ) -> Certificate:
         """Move a certificate and its private key to another storage path. The copy is written first.
 
@@ -206,22 +215,22 @@ class CertificateMoves:
             if existing is not None:
                 _check_is_same_certificate(current, existing.certificate)
             await self.archive.discard(current)  # from an interrupted deletion
-            if existing is None or existing.certificate.issued_at < current.issued_at:
-                moved = replace(current, owner=new_id.owner, name=new_id.name, updated_at=now, others="")
-                await self._move_revocation_copies(old_id, new_id, list_current_and_previous_serials(moved))
-                await store.write(attrs.evolve(stored, certificate=moved, issued=""), expected=version)
-            else:
-                moved = existing.certificate
-                await self._move_revocation_copies(old_id, new_id, list_current_and_previous_serials(moved))
-                store.publish(existing)
-            await self.issuing.open_orders.withdraw(old_id)
-            await store.purge(old_id)
+            own_versions = await self._read_own_versions(old_id)
+            async with self.pending_moves.record(PendingMove(source=old_id.key, target=new_id.key)):
+                if existing is None or existing.certificate.issued_at < current.issued_at:
+                    moved = replace(current, owner=new_id.owner, name=new_id.name, updated_at=now, others="")
+                    await store.write(attrs.evolve(stored, certificate=moved, issued=""), expected=version)
+                else:
+                    moved = existing.certificate
+                    store.publish(existing)
+                orders = self.issuing.open_orders
+                await orders.revocations.move_copies(own_versions, new_id, list_current_and_previous_serials(moved))
+                await orders.withdraw(old_id)
+                await store.purge(old_id)
         return moved
 
-    async def _move_revocation_copies(
-        self, old_id: CertificateId, new_id: CertificateId, serials_in_record: Collection[str]
-    ) -> None:
-        """Move the data needed to revoke a certificate's versions. The new record already lists `serials_in_record`.
+    async def _read_own_versions(self, old_id: CertificateId) -> Sequence[LoadedVersion]:
+        """Return the versions that must stay revocable under the new ID.
 
         Deleted certificates that had the old ID stay there, with their owner.
 
@@ -237,8 +246,7 @@ class CertificateMoves:
         deleted_serials = {
             serial for archived in await revocations.archiver.archive.find(old_id) for serial in archived.serials
         }
-        own_versions = [version for version in versions if version.info.serial not in deleted_serials]
-        await revocations.move_copies(own_versions, new_id, serials_in_record)
+        return [version for version in versions if version.info.serial not in deleted_serials]
 
 
 def _check_version(current: Certificate, versions: Container[str] | None) -> None:
@@ -246,9 +254,13 @@ def _check_version(current: Certificate, versions: Container[str] | None) -> Non
         raise EditConflict(current.version)
 
 
+def _is_same_certificate(current: Certificate, existing: Certificate) -> bool:
+    return not set(list_current_and_previous_serials(existing)).isdisjoint(list_current_and_previous_serials(current))
+
+
 def _check_is_same_certificate(current: Certificate, existing: Certificate) -> None:
     """Raise Conflict unless the certificate with the new ID is the copy from an interrupted move."""
-    if set(list_current_and_previous_serials(existing)).isdisjoint(list_current_and_previous_serials(current)):
+    if not _is_same_certificate(current, existing):
         raise Conflict(
             f"a different certificate {existing.key} already exists: delete either {existing.key} or {current.key}"
         )

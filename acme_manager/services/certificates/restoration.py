@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from functools import partial
 
 import attrs
@@ -25,6 +25,7 @@ from acme_manager.services.certificate_store.archiver import CertificateArchiver
 from acme_manager.services.certificate_store.store import CertificateStore
 from acme_manager.services.certificates.actions import CertificateService
 from acme_manager.services.certificates.deletion import DeletionService
+from acme_manager.services.certificates.pending_moves import PendingMove, PendingMoves
 from acme_manager.services.impact.version_check import VersionChecker
 from acme_manager.services.preflight.validation import (
     check_certificate_name,
@@ -48,13 +49,14 @@ class RestorationService:
     revocations: RevocationService
     restore_reviews: RestoreReviews
     version_checker: VersionChecker
+    pending_moves: PendingMoves
 
     async def restore(
         self, id: CertificateId, caller: Token, *, deletion_id: str = "", new_name: str = ""
     ) -> StoredCertificate:
         """Restore the deleted certificate with `deletion_id`, or else the last one that had the ID.
 
-        The certificate leaves the archive last, so repeating the call completes an interrupted restore.
+        The certificate leaves the archive last. The leader completes an interrupted restore.
 
         Raises CertificateExists if the ID or the new name is taken, CertificateNotFound, InputRejected if the
         certificate was revoked, InvalidRequest, NameNotAllowed, NameOnHold, OperationInProgress, Unavailable.
@@ -95,31 +97,50 @@ class RestorationService:
             self._check_new_name(caller, original, restored)
 
         stored, newest_version = await self.store.read_version(restored.id)
-        if stored is None:
-            authorization = self.certificates.authorization
-            authorization.authorize_certificate(caller, restored, request_approval=True)
-            with authorization.reserve_quota(restored):
-                # A leftover record would make the next leader revoke the certificate.
-                await self.removal.pending_deletions.delete_record(restored.id)
-                if is_at_former_path and not is_renamed:
-                    stored = await self.store.undelete(id, archived.version)
-                else:
-                    stored = await self._write_new_version(archived, restored, newest_version)
-        elif stored.cert != archived.stored.cert:
+        if stored is not None and stored.cert != archived.stored.cert:
             raise CertificateExists(
                 restored.key,
                 advice=f"another certificate has the ID {restored.key}. Restore the deleted certificate under a "
                 "new name",
             )
-        self.store.publish(stored)
+        authorization = self.certificates.authorization
+        if stored is None:
+            authorization.authorize_certificate(caller, restored, request_approval=True)
+        move = PendingMove(source=original.key, target=restored.key, deletion_id=archived.deletion_id)
+        with authorization.reserve_quota(restored) if stored is None else nullcontext():
+            async with self.pending_moves.record(move):
+                if stored is None:
+                    # A leftover record would make the next leader revoke the certificate.
+                    await self.removal.pending_deletions.delete(restored.key)
+                    if is_at_former_path and not is_renamed:
+                        stored = await self.store.undelete(id, archived.version)
+                    else:
+                        stored = await self._write_new_version(archived, restored, newest_version)
+                self.store.publish(stored)
+                await self._remove_from_archive(archived, restored.id)
+        return stored
 
-        if is_renamed:
-            await self._detach_from_former_id(archived, restored.id, is_at_former_path=is_at_former_path)
+    async def finish_interrupted(self, move: PendingMove) -> None:
+        """Complete a restore that has left the restored certificate in the archive."""
+        source_id = CertificateId.from_key(move.source)
+        async with self.deps.jobs.record_locks.hold(move.target):
+            stored, _ = await self.store.read_version(CertificateId.from_key(move.target))
+            if stored is None:
+                return
+            self.store.publish(stored)
+        for archived in await self.archiver.archive.find(source_id):
+            is_restored = archived.is_version_of(replace(stored.certificate, name=source_id.name))
+            if is_restored and archived.deletion_id == move.deletion_id:
+                await self._remove_from_archive(archived, stored.certificate.id)
+
+    async def _remove_from_archive(self, archived: ArchivedCertificate, new_id: CertificateId) -> None:
+        original = archived.stored.certificate
+        if new_id.key != original.key:
+            await self._detach_from_former_id(archived, new_id)
         else:
             with suppress(Unavailable, InvalidRequest):  # the copy expires with the certificate
-                await self.revocations.unrevoked.remove_copy(id, normalize_serial(original.serial))
+                await self.revocations.unrevoked.remove_copy(new_id, normalize_serial(original.serial))
         await self.archiver.archive.discard(original)
-        return stored
 
     async def _select(self, id: CertificateId, caller: Token, deletion_id: str, new_name: str) -> ArchivedCertificate:
         """Return the deleted certificate that the caller means. Raises CertificateNotFound, CertificateExists."""
@@ -169,9 +190,7 @@ class RestorationService:
         stored = attrs.evolve(archived.stored, certificate=certificate, issued="")
         return await self.store.write(stored, expected=newest_version)
 
-    async def _detach_from_former_id(
-        self, archived: ArchivedCertificate, new_id: CertificateId, *, is_at_former_path: bool
-    ) -> None:
+    async def _detach_from_former_id(self, archived: ArchivedCertificate, new_id: CertificateId) -> None:
         """Leave nothing under the former ID that could restore or revoke the certificate."""
         original = archived.stored.certificate
         versions = await self.revocations.read_all_versions(original.id)
@@ -181,6 +200,7 @@ class RestorationService:
             own_serials -= {normalize_serial(successor.serial)}
         own_versions = [version for version in versions if version.info.serial in own_serials]
         await self.revocations.move_copies(own_versions, new_id, [normalize_serial(original.serial)])
+        is_at_former_path = await self.archiver.is_at_former_path(archived)
         if is_at_former_path and not any(version.has_foreign_fields for version in versions):
             await self.store.purge(original.id)
         else:

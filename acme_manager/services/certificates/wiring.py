@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from functools import partial
+
 import attrs
 
 from acme_manager.services.access.issuance_policy import CertificateAuthorizer
@@ -16,11 +18,13 @@ from acme_manager.services.certificates.choices import RequestChoiceService
 from acme_manager.services.certificates.cleanup import CleanupScanner, StorageCleanup, cleanup_rules_from_flags
 from acme_manager.services.certificates.deleted_counts import DeletedCertificateCounter
 from acme_manager.services.certificates.deleted_list import DeletedCertificateList
-from acme_manager.services.certificates.deletion import DeletionService
+from acme_manager.services.certificates.deletion import PENDING_DELETIONS, PENDING_REVOCATIONS, DeletionService
 from acme_manager.services.certificates.identity_scan import schedule_identity_scan
 from acme_manager.services.certificates.leaked_keys import LeakedKeyTracker
 from acme_manager.services.certificates.leaked_versions import LeakedVersionFinder
+from acme_manager.services.certificates.moves import CertificateMoves
 from acme_manager.services.certificates.pasted_keys import PastedKeyRemover
+from acme_manager.services.certificates.pending_moves import PendingMoves
 from acme_manager.services.certificates.queued_requests import ApprovalRequestQueue
 from acme_manager.services.certificates.restoration import RestorationService
 from acme_manager.services.limits.wiring import LimitServices
@@ -29,6 +33,7 @@ from acme_manager.services.revocation.revocation import Revoker
 from acme_manager.services.runtime.background_tasks import wrap_loop_in_context
 from acme_manager.services.runtime.dependencies import NodeDeps
 
+_INTERRUPTED_REQUESTS_INTERVAL_SECONDS = 60.0
 _TASK_INTERVAL_SECONDS = 60.0  # a run with nothing to do reads one record or folder
 _SHARED_NAMES_INTERVAL_SECONDS = 10.0  # a run with nothing to do costs nothing
 _DELETED_COUNT_INTERVAL_SECONDS = 300.0
@@ -90,7 +95,13 @@ def build_certificate_services(
     leaked_versions = LeakedVersionFinder(deps=deps, reports=reports, revocations=orders.revocations)
     leader_tasks.add_periodic_worker(_TASK_INTERVAL_SECONDS, "leaked versions", leaked_versions.run_once)
     schedule_identity_scan(deps, orders.revocations)
-    removal = DeletionService(deps=deps, certificates=certificates, issuing=issuing)
+    removal = DeletionService(
+        deps=deps,
+        certificates=certificates,
+        issuing=issuing,
+        pending_deletions=deps.collections.open(PENDING_DELETIONS),
+        pending_serial_revocations=deps.collections.open(PENDING_REVOCATIONS),
+    )
     leader_tasks.add_periodic_worker(_TASK_INTERVAL_SECONDS, "deletions", removal.finish_pending_deletions)
     leader_tasks.add_periodic_worker(_TASK_INTERVAL_SECONDS, "cut-off revocations", removal.finish_pending_revocations)
     abandoned_attempts = AbandonedAttemptResolver(deps=deps, attempts=issuing.attempts, revocations=orders.revocations)
@@ -110,6 +121,7 @@ def build_certificate_services(
             store=issuing.store,
             archiver=orders.revocations.archiver,
             removal=removal,
+            pending_moves=PendingMoves(deps),
             revocations=orders.revocations,
             restore_reviews=access.restore_reviews,
         ),
@@ -126,6 +138,18 @@ def build_certificate_services(
         queued_requests=queued_requests,
         shared_names=shared_names,
     )
+
+
+def schedule_interrupted_requests(deps: NodeDeps, services: CertificateServices, moves: CertificateMoves) -> None:
+    """Have the leader remove what interrupted imports, renames, transfers and restorations have left."""
+    work = partial(finish_interrupted_requests, services, moves)
+    deps.tasks.on_leader.add_periodic_worker(_INTERRUPTED_REQUESTS_INTERVAL_SECONDS, "interrupted requests", work)
+
+
+async def finish_interrupted_requests(services: CertificateServices, moves: CertificateMoves) -> None:
+    """Run the worker once. Without leftovers, only the first run of a term reads storage."""
+    await moves.pending_moves.finish_all(moves.finish_interrupted, services.restoration.finish_interrupted)
+    await services.actions.manual_orders.csrs.delete_answered()
 
 
 def _build_leaked_key_tracker(deps: NodeDeps, issuing: IssuanceService) -> LeakedKeyTracker:

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
-from contextlib import suppress
 from typing import Generic, TypeVar
 
 import attrs
 import msgspec
+import structlog
 
 from acme_manager.domain.cluster.formats import RECORD_OWNER
 from acme_manager.domain.limits.sizes import KIB, MAX_SECRET_BYTES
@@ -25,6 +25,7 @@ from acme_manager.storage.keys import validate_storage_path
 from acme_manager.util.concurrency import KeyedLocks, map_concurrently
 
 T = TypeVar("T")
+_log = structlog.get_logger(__name__)
 
 _MAX_CONCURRENT_REQUESTS = 8
 _MAX_RECORD_BYTES = MAX_SECRET_BYTES - KIB
@@ -62,6 +63,15 @@ class Contents(Generic[T]):
     unreadable_paths: set[str] = attrs.field(factory=set)
 
 
+def log_unreadable_record(path: str) -> None:
+    """Tell the administrator that a record is ignored."""
+    _log.error(
+        "skipping a record in storage that can't be read; it was edited manually or written by another "
+        "version. Restore the record from a backup, or delete it",
+        key=path,
+    )
+
+
 class StoredCollection(Generic[T]):
     """Reads and writes the records of a declared kind. Methods that wait raise the errors of storage."""
 
@@ -82,6 +92,21 @@ class StoredCollection(Generic[T]):
         if not record.is_readable or (entry is None and key in record.entries):
             raise record.build_unreadable_error()
         return entry
+
+    async def read_or_skip(self, key: str) -> T | None:
+        """Return an entry like `read`, but log and skip an unreadable entry."""
+        try:
+            return await self.read(key)
+        except Conflict:
+            log_unreadable_record(self.locate_path(key))
+            return None
+
+    async def read_all_or_skip(self, folder: str = "") -> Mapping[str, T]:
+        """Return the entries of `read_all`, and log the unreadable records."""
+        contents = await self.read_all(folder)
+        for path in sorted(contents.unreadable_paths):
+            log_unreadable_record(path)
+        return contents.entries
 
     async def read_all(self, folder: str = "") -> Contents[T]:
         """Return all entries, or those of the records in a subfolder."""
@@ -133,9 +158,13 @@ class StoredCollection(Generic[T]):
         paths = await self._storage.list(self._build_path(folder) if folder else self._base_path)
         return [path.removeprefix(f"{self._base_path}/") for path in paths]
 
+    def locate_path(self, key: str) -> str:
+        """Return the path at which the search for an entry starts. Raises InvalidRequest."""
+        return self._build_path(self._layout.locate(key))
+
     def validate_key(self, key: str) -> None:
         """Raise InvalidRequest if an entry's record would have an invalid path."""
-        self._build_path(self._layout.locate(key))
+        self.locate_path(key)
 
     def parse_path(self, path: str) -> str | None:
         """Return the name of the record at a path, or None if the path belongs to another kind."""
@@ -196,16 +225,26 @@ class StoredCollection(Generic[T]):
 
     async def destroy_replaced_secrets(self, record: Record) -> None:
         """Destroy all versions of a record with secrets but the newest, unless Vault denies that."""
-        if self._declaration.has_secrets:
-            with suppress(StorageDenied):
+        if self._declaration.has_secrets and record.version:
+            try:
                 versions = await self._storage.list_versions(record.path)
                 replaced = [info.version for info in versions[:-1] if not info.destroyed]
                 await self._storage.destroy_versions(record.path, replaced)
+            except StorageDenied as denied:
+                _log.error(
+                    "storage denied destroying an old version of a Vault secret. That version may contain a private "
+                    "key or a credential; correct the Vault policy to allow destroying versions of this secret",
+                    path=record.path,
+                    error=denied,
+                )
 
-    async def purge(self, record: Record) -> None:
-        """Remove a record with its history, unless Vault denies that."""
-        with suppress(StorageDenied):
+    async def purge(self, record: Record) -> bool:
+        """Remove a record with its history. Return False if Vault denies that."""
+        try:
             await self._storage.purge(record.path)
+        except StorageDenied:
+            return False
+        return True
 
     def _pack(self, name: str, entries: Entries, previous: RecordValue) -> dict[str, RecordValue]:
         path = self._build_path(name)

@@ -11,6 +11,7 @@ Editing, flushing, loading and repairing a rollback are all the same step, under
 
 A write that fails may still arrive. Its record is *unsettled* until a later step has seen or written a higher version,
 after which the check-and-set of the late write must fail. For the same reason, a deletion leaves a tombstone.
+Only the settled records of an unshared collection are removed at once, because readers count and page their paths.
 """
 
 from __future__ import annotations
@@ -23,7 +24,6 @@ from functools import partial
 from typing import Generic, Literal, TypeVar
 
 import attrs
-import structlog
 import trio
 
 from acme_manager.errors import InvalidRequest
@@ -32,7 +32,7 @@ from acme_manager.ports.cluster import ClusterPort
 from acme_manager.services.collections.declaration import Declaration, ShareValues, Writes
 from acme_manager.services.collections.layouts import Entries, RecordPerKey, group_by_record, select_keys_of_records
 from acme_manager.services.collections.replicas import Replica
-from acme_manager.services.collections.stored import Record, RecordTooLarge, StoredCollection
+from acme_manager.services.collections.stored import Record, RecordTooLarge, StoredCollection, log_unreadable_record
 from acme_manager.services.collections.unknown_fields import is_same_json
 from acme_manager.services.state.access_changes import AccessChangeLog, PreviousChanges
 from acme_manager.services.state.state import ClusterState
@@ -42,7 +42,6 @@ from acme_manager.util.coalesced_call import CoalescedCall
 from acme_manager.util.concurrency import CooperativeIterator, WakeupEvent
 
 T = TypeVar("T")
-_log = structlog.get_logger(__name__)
 
 _STATUS_PREFIX = "collection/"  # + the folder of the kind; the value is a LoadStatus
 _MAX_LOGGED_KEYS_PER_WRITE = 8  # one key is enough to make the next leader read the whole record
@@ -332,7 +331,13 @@ class Synchronizer(Generic[T]):
         entries = _apply(record.entries, changes)
         values = self._stored.pack(record, entries)
         fence: AbstractAsyncContextManager[None]
-        if self._declaration.writes is Writes.PERIODIC and not is_edit and None not in changes.values():
+        if self._declaration.sharing is None:
+            await self._cluster.confirm_leadership()
+            fence = nullcontext()  # the next leader has no copy that the log could correct
+            is_removable = isinstance(self._declaration.layout, RecordPerKey) and record.name not in self._unsettled
+            if not entries and is_removable and await self._stored.purge(record):
+                return
+        elif self._declaration.writes is Writes.PERIODIC and not is_edit and None not in changes.values():
             await self._cluster.confirm_leadership(max_age=_LEADERSHIP_MAX_AGE_SECONDS)
             fence = nullcontext()  # observations would crowd decisions out of the log
         else:
@@ -375,11 +380,7 @@ class Synchronizer(Generic[T]):
 
     def _report_damage(self, record: Record) -> None:
         if record.name not in self._damaged_records:
-            _log.error(
-                "skipping a record in storage that can't be read; it was edited manually or written by another "
-                "version. Restore the record from a backup, or delete it",
-                key=record.path,
-            )
+            log_unreadable_record(record.path)
         self._damaged_records.add(record.name)
 
     def _note_tombstone(self, name: str, version: int) -> None:

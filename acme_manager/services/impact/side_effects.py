@@ -17,7 +17,7 @@ from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.certificates.keys import encode_public_key_info, load_der_csr, parse_csr
 from acme_manager.domain.text.name_lists import format_truncated_name_list
 from acme_manager.errors import InvalidRequest, Unavailable
-from acme_manager.services.certificate_store.archive import CertificateArchive, compute_deletion_id, compute_id_digest
+from acme_manager.services.certificate_store.archive import CertificateArchive, compute_id_digest
 from acme_manager.services.certificate_store.versions import CertificateVersionStore
 from acme_manager.services.runtime.dependencies import NodeDeps
 from acme_manager.util.concurrency import CooperativeIterator, map_concurrently
@@ -78,10 +78,10 @@ class SideEffectFinder:
         descriptions = defaultdict[str, list[str]](list)
         for entry in await self.archive.list_entries(owners.pop() if len(owners) == 1 else None):
             current = by_digest.get(entry.id_digest)
-            if current is None or compute_deletion_id(current) == entry.deletion_id:
+            if current is None:
                 continue
             archived = await self.archive.read(entry)
-            if archived is None or not access.covers(archived.stored.certificate):
+            if archived is None or archived.is_version_of(current) or not access.covers(archived.stored.certificate):
                 continue
             if archived.expires_at is not None and archived.expires_at > self.deps.clock.now():
                 descriptions[current.key].append(f"{current.key} (deletion ID {entry.deletion_id})")

@@ -58,7 +58,7 @@ class CsrService:
 
     async def get_visible(self, id: CertificateId, access: CertificateAccessFilter) -> PendingCsr:
         """On any node, return one pending CSR. Raises NotFound, and the errors of storage."""
-        pending, _ = await self.store.get(id)
+        pending = await self.store.get(id)
         if pending is None or not access.covers(pending.certificate):
             raise _build_not_found_error(id)
         return attrs.evolve(pending, private_key="")
@@ -101,7 +101,7 @@ class CsrService:
         if self.has_compromised_key(pending):
             raise _build_compromised_key_error(pending)
         if pending is not target.pending:
-            await self.store.put(pending, expected=target.pending_version)
+            await self.store.put(pending)
         return pending
 
     def _get_host_csr(self, params: CsrParams, base: Certificate, target: ImportTarget) -> PendingCsr:

@@ -103,13 +103,13 @@ class CertificateImporter:
         )
         if options.preview:
             return result
+        if current is not None and revocation_reason is RevocationReason.keyCompromise:
+            self.revoked.record_leaked_key(current)  # first, because this stays true if the import fails
         await self._store(stored, target)
         if current is not None and current.certificate.imported and result.previous_needs_revocation:
             report_unrevoked_import(target.id, current.certificate.serial)
-        with suppress(Unavailable):  # the import has succeeded, and a leftover CSR can be cancelled
-            if current is not None and revocation_reason is RevocationReason.keyCompromise:
-                self.revoked.record_leaked_key(current)
-            if key.is_pending_csr:
+        if key.is_pending_csr:
+            with suppress(Unavailable):  # the CSR is no longer pending, and the leader deletes its record later
                 await self.orders.csrs.delete(target.id)
         return result
 

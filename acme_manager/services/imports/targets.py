@@ -36,13 +36,12 @@ T = TypeVar("T")
 
 @attrs.frozen(kw_only=True)
 class ImportTarget:
-    """What storage has under a certificate's ID, with the versions for check-and-set."""
+    """What storage has under a certificate's ID, with the version for check-and-set."""
 
     id: CertificateId
     current: StoredCertificate | None
     version: int
     pending: PendingCsr | None
-    pending_version: int
 
 
 @attrs.frozen(kw_only=True, eq=False, repr=False)
@@ -74,7 +73,7 @@ class ImportTargets:
 
     async def _load(self, caller: Token, id: CertificateId) -> ImportTarget:
         current, version = await self.store.read_version(id)
-        pending, pending_version = await self.certificates.manual_orders.csrs.get(id)
+        pending = await self.certificates.manual_orders.csrs.get(id)
         for existing in (current, pending):
             if existing is None:
                 continue
@@ -88,7 +87,7 @@ class ImportTargets:
             raise InvalidRequest(
                 f"{id.key} belongs to an ACME client or to this server itself: choose a different name", "name"
             )
-        return ImportTarget(id=id, current=current, version=version, pending=pending, pending_version=pending_version)
+        return ImportTarget(id=id, current=current, version=version, pending=pending)
 
     async def validate_settings(
         self, caller: Token, target: ImportTarget, base: Certificate, **changes: Any

@@ -89,7 +89,7 @@ class ManualOrders:
 
     async def _store_host_csr(self, requested: Certificate, current: StoredCertificate | None) -> bool:
         """Store a caller's CSR. Return False if the same request is already pending. Raises Conflict."""
-        pending, version = await self.csrs.get(requested.id)
+        pending = await self.csrs.get(requested.id)
         csr = parse_csr(requested.csr)
         if pending is not None:
             if changes.normalize_for_comparison(pending.certificate) == changes.normalize_for_comparison(requested):
@@ -97,9 +97,7 @@ class ManualOrders:
             if has_unique_key(pending, current) and (pending.private_key or pending.public_key != csr.public_key_info):
                 raise build_other_key_conflict(pending)
         now = to_unix_milliseconds(self._deps.clock.now())
-        await self.csrs.put(
-            PendingCsr(certificate=requested, csr=csr_to_pem(csr.der), created_at=now), expected=version
-        )
+        await self.csrs.put(PendingCsr(certificate=requested, csr=csr_to_pem(csr.der), created_at=now))
         return True
 
     def build_new_version(

@@ -6,9 +6,7 @@ import enum
 from collections.abc import Awaitable, Callable, Container, Iterable, Mapping, Sequence
 from collections.abc import Set as AbstractSet
 from contextlib import suppress
-from datetime import datetime
 from functools import partial
-from typing import Any
 
 import attrs
 import msgspec
@@ -22,11 +20,8 @@ from acme_manager.domain.certificates.certificate import (
     Certificate,
     CertificateId,
     StoredCertificate,
-    stored_certificate_from_json,
-    stored_certificate_to_json,
 )
 from acme_manager.domain.certificates.issued import IssuedCertificate, attach_previous_certificates
-from acme_manager.domain.certificates.keys import parse_leaf_certificate
 from acme_manager.domain.cluster import formats
 from acme_manager.domain.request_bodies import RevocationReason
 from acme_manager.errors import (
@@ -41,7 +36,6 @@ from acme_manager.errors import (
     Unavailable,
 )
 from acme_manager.ports.issuance import IssuanceStep
-from acme_manager.ports.storage import Storage
 from acme_manager.services.activity.attempts import IssuanceStepPublisher
 from acme_manager.services.audit.certificates import CertificateAudit
 from acme_manager.services.certificate_store.archive import (
@@ -54,14 +48,14 @@ from acme_manager.services.certificate_store.versions import (
     LoadedVersion,
     RevokedSerials,
     serials_in_use_by_acme_clients,
-    with_certificate_details,
 )
+from acme_manager.services.collections.collection import Collection
+from acme_manager.services.revocation.copies import RevocationCopy
 from acme_manager.services.revocation.revoked_keys import prevent_key_reuse
 from acme_manager.services.revocation.signing import RevocationSigner
 from acme_manager.services.runtime.dependencies import NodeDeps
 from acme_manager.storage import keys
-from acme_manager.storage.records import RecordStore
-from acme_manager.util.concurrency import raise_on_timeout
+from acme_manager.util.concurrency import CooperativeIterator, raise_on_timeout
 
 _log = structlog.get_logger(__name__)
 
@@ -400,11 +394,8 @@ class UnrevokedCertificates:
 
     deps: NodeDeps
     revoke: Callable[[StoredCertificate, int | None], Awaitable[object]]
-    _schedule: dict[str, _ScheduledCheck] = attrs.field(factory=dict, init=False)  # by path
-
-    @property
-    def _records(self) -> RecordStore[LoadedVersion]:
-        return self.deps.make_record_store(keys.UNREVOKED, self._copy_from_json, _copy_to_json)
+    copies: Collection[RevocationCopy]
+    _schedule: dict[str, _ScheduledCheck] = attrs.field(factory=dict, init=False)  # by key
 
     def register_metrics(self) -> None:
         """Register the metric, which is 0 on all nodes but the leader."""
@@ -431,8 +422,8 @@ class UnrevokedCertificates:
 
     async def load(self) -> None:
         """Load the copies that an earlier leader left, and schedule each for an immediate check."""
-        paths = await self.deps.storage.list(keys.UNREVOKED.build_path(self.deps.certificate_prefix))
-        self._schedule = {path: _ScheduledCheck(trio.current_time()) for path in paths}
+        copy_keys = await self.copies.stored.list_names()
+        self._schedule = {key: _ScheduledCheck(trio.current_time()) for key in copy_keys}
 
     async def queue_for_retry(self, version: LoadedVersion, reason: int | None, error: AcmeManagerError) -> None:
         """Save a certificate whose revocation failed, and schedule a retry.
@@ -441,120 +432,112 @@ class UnrevokedCertificates:
         """
         refused = is_revocation_refused(error)
         info = replace(version.info, unrevoked=str(error))
-        path = await self._write_copy(attrs.evolve(version, info=info, reason=reason), with_key=not refused)
-        self._schedule_retry(path, refused=refused)
+        key = await self._write_copy(attrs.evolve(version, info=info, reason=reason), with_key=not refused)
+        self._schedule_retry(key, refused=refused)
         _log.warning(
             "certificate not revoked yet and still valid; the revocation will be retried until it expires. If this "
             "persists, revoke the certificate directly at the CA",
-            path=path,
+            path=self.copies.stored.locate_path(key),
             error=str(error),
             alerted_as="revocation",
         )
 
     async def save_copy(self, version: LoadedVersion) -> None:
         """As the leader, save a copy of a certificate whose version is about to be removed without revocation."""
-        if self._copy_path(version) not in self._schedule:
-            path = await self._write_copy(version)
-            self._schedule[path] = self._check_at_expiry(version.info)
+        if self._copy_key(version) not in self._schedule:
+            key = await self._write_copy(version)
+            self._schedule[key] = self._check_at_expiry(version.info)
 
     async def _write_copy(self, version: LoadedVersion, *, with_key: bool = False) -> str:
-        path = self._copy_path(version)
+        key = self._copy_key(version)
         stored = version.stored
-        assert stored is not None, "it has a path"
-        copy = attrs.evolve(stored, ca_issuer="", private_key=stored.private_key if with_key else "")
-        previous_version = await self._records.put(
-            attrs.evolve(version, stored=copy), stored.certificate.id, version.info.serial
+        assert stored is not None, "see _copy_key"
+        copy = RevocationCopy(
+            stored=attrs.evolve(stored, ca_issuer="", private_key=stored.private_key if with_key else ""),
+            version=version.info.version,
+            created=version.info.created,
+            reason=version.reason,
+            error=version.info.unrevoked,
         )
-        if previous_version and not with_key:
-            try:
-                await self.deps.storage.destroy_versions(path, [previous_version])  # it may have the key
-            except StorageDenied as denied:
-                _log.error(
-                    "storage denied destroying an old version of the Vault secret of a certificate that awaits "
-                    "revocation. That version may contain the private key; correct the Vault policy to allow "
-                    "destroying versions of this secret",
-                    path=path,
-                    error=denied,
-                )
-        return path
+        await self.copies.edit(key, lambda _: copy)
+        return key
 
-    def _copy_path(self, version: LoadedVersion) -> str:
+    def _copy_key(self, version: LoadedVersion) -> str:
         assert version.stored is not None, "a version that can't be read has no certificate"
-        return keys.UNREVOKED.build_path(
-            self.deps.certificate_prefix, version.stored.certificate.id, version.info.serial
-        )
+        return keys.UNREVOKED.build_key(version.stored.certificate.id, version.info.serial)
 
     async def find_by_serial(self, serial: str) -> Sequence[LoadedVersion]:
         """As the leader, return the valid copies with a serial number, which two CAs may have assigned."""
-        paths = [path for path in self._schedule if path.rpartition("/")[2] == serial]
-        copies = [(await self._records.get_by_path(path))[0] for path in paths]
+        copy_keys = [key for key in self._schedule if key.rpartition("/")[2] == serial]
+        copies = [await self._read_copy(key) for key in copy_keys]
         return [attrs.evolve(copy, has_copy=True) for copy in copies if copy is not None and copy.info.valid]
 
     async def find_certificate_ids(self, serials: Container[str]) -> set[CertificateId]:
         """As the leader, return the certificates that have a copy with one of these serial numbers."""
-        paths = [path for path in self._schedule if path.rpartition("/")[2] in serials]
-        copies = [(await self._records.get_by_path(path))[0] for path in paths]
+        copy_keys = [key for key in self._schedule if key.rpartition("/")[2] in serials]
+        copies = [await self._read_copy(key) for key in copy_keys]
         return {copy.stored.certificate.id for copy in copies if copy is not None and copy.stored is not None}
 
     async def list_valid_copies(self, id: CertificateId) -> Sequence[LoadedVersion]:
         """Return the copies of one certificate's versions that are still valid."""
-        copies = [(copy, copy.stored) for copy in (await self._records.read_all(id)).values() if copy.info.valid]
+        copies = [(copy, copy.stored) for copy in await self._read_folder(id) if copy.info.valid]
         return [copy for copy, stored in copies if stored is not None and stored.certificate.id.key == id.key]
 
     async def list_certificates_of_owner(self, owner: str | None) -> Sequence[Certificate]:
         """Return the certificates in the valid copies of an owner, or (None) of all. Also raises InvalidRequest."""
         folder = () if owner is None else (owner,)
-        copies = (await self._records.read_all(*folder)).values()
+        copies = await self._read_folder(*folder)
         return [copy.stored.certificate for copy in copies if copy.stored is not None and copy.info.valid]
 
     async def remove_copy(self, id: CertificateId, serial: str) -> None:
         """Remove the copy of a certificate that has been revoked."""
-        await self._records.delete_record(id, serial)
-        self._schedule.pop(keys.UNREVOKED.build_path(self.deps.certificate_prefix, id, serial), None)
+        key = keys.UNREVOKED.build_key(id, serial)
+        await self.copies.delete(key)
+        self._schedule.pop(key, None)
 
     async def run_once(self) -> Mapping[str, int]:
         """Retry the revocations that are due, and remove expired copies. Also raises NotLeader, NoQuorum."""
         revoked = 0
         unavailable_issuers = set[str]()
-        due_paths = [path for path, check in self._schedule.items() if check.at <= trio.current_time()]
-        for path in due_paths:
-            if await self._process_due_copy(path, unavailable_issuers):
+        due_keys = [key for key, check in self._schedule.items() if check.at <= trio.current_time()]
+        for key in due_keys:
+            if await self._process_due_copy(key, unavailable_issuers):
                 revoked += 1
         return {
             "revoked": revoked,
             "left": self._count_in_state(_RevocationState.UNANSWERED) + self._count_in_state(_RevocationState.REFUSED),
         }
 
-    async def _process_due_copy(self, path: str, unavailable_issuers: set[str]) -> bool:
+    async def _process_due_copy(self, key: str, unavailable_issuers: set[str]) -> bool:
         """Retry, reschedule or remove one copy. Return True if its CA revoked the certificate."""
-        version, _ = await self._records.get_by_path(path)
+        version = await self._read_copy(key)
         if version is None:  # already removed elsewhere
-            self._schedule.pop(path, None)
+            self._schedule.pop(key, None)
             return False
         info = version.info
         if info.valid and not info.unrevoked:
-            self._schedule[path] = self._check_at_expiry(info)
+            self._schedule[key] = self._check_at_expiry(info)
             return False
         if not info.valid and info.not_after is not None and info.not_after > self.deps.clock.certainly_passed_time():
             # If the clock is right, no CA revokes it any more, so it does not count as pending.
-            self._schedule[path] = _ScheduledCheck(
+            self._schedule[key] = _ScheduledCheck(
                 trio.current_time() + _RETRY_REFUSED_SECONDS, _RevocationState.UNASKED
             )
             return False
-        if info.valid and not await self._retry_revocation(path, version, unavailable_issuers):
+        if info.valid and not await self._retry_revocation(key, version, unavailable_issuers):
             return False
-        await self.deps.storage.purge(path)
-        self._schedule.pop(path, None)
+        await self.copies.delete(key)
+        self._schedule.pop(key, None)
         if info.unrevoked:
             _log.info(
                 "certificate revoked on retry"
                 if info.valid
                 else "certificate expired before its revocation succeeded; retries have stopped. No action is needed",
-                path=path,
+                path=self.copies.stored.locate_path(key),
             )
         return info.valid
 
-    async def _retry_revocation(self, path: str, version: LoadedVersion, unavailable_issuers: set[str]) -> bool:
+    async def _retry_revocation(self, key: str, version: LoadedVersion, unavailable_issuers: set[str]) -> bool:
         """Ask the CA again to revoke a certificate, and return True if it did."""
         assert version.stored is not None, "a copy always has its certificate"
         if version.info.issuer in unavailable_issuers:
@@ -563,13 +546,13 @@ class UnrevokedCertificates:
             await self.revoke(version.stored, version.reason)
         except REVOCATION_ERRORS as error:
             refused = is_revocation_refused(error)
-            self._schedule_retry(path, refused=refused)
+            self._schedule_retry(key, refused=refused)
             if isinstance(error, IssuerUnavailable):
                 unavailable_issuers.add(version.info.issuer)
             _log.info(
                 "certificate still not revoked; the revocation will be retried. If this persists, revoke the "
                 "certificate directly at the CA",
-                path=path,
+                path=self.copies.stored.locate_path(key),
                 error=str(error),
             )
             if refused and version.stored.private_key:
@@ -581,52 +564,23 @@ class UnrevokedCertificates:
         remaining_seconds = (info.not_after - self.deps.clock.now()).total_seconds() if info.not_after else 0.0
         return _ScheduledCheck(trio.current_time() + remaining_seconds, _RevocationState.UNASKED)
 
-    def _schedule_retry(self, path: str, *, refused: bool) -> None:
+    def _schedule_retry(self, key: str, *, refused: bool) -> None:
         if refused:
             delay = _RETRY_REFUSED_SECONDS
             state = _RevocationState.REFUSED
         else:
             delay = _RETRY_UNANSWERED_SECONDS
             state = _RevocationState.UNANSWERED
-        self._schedule[path] = _ScheduledCheck(trio.current_time() + delay, state)
+        self._schedule[key] = _ScheduledCheck(trio.current_time() + delay, state)
 
-    def _copy_from_json(self, value: Mapping[str, Any]) -> LoadedVersion:
-        """Decode a stored copy. Raises ValueError."""
-        try:
-            number = int(value["unrevoked_version"])
-            created = datetime.fromisoformat(value["unrevoked_created"])
-        except (KeyError, TypeError) as error:
-            raise ValueError(f"its version is missing: {error!r}") from error
-        stored = stored_certificate_from_json(value)
-        version = CertificateVersion(version=number, created=created, deleted=False, destroyed=True)
-        detailed = with_certificate_details(version, stored, self.deps.clock.now())
-        info = replace(detailed, unrevoked=str(value.get("unrevoked_error") or ""))
-        return LoadedVersion(info=info, stored=stored, reason=value.get("unrevoked_reason"))
+    async def _read_copy(self, key: str) -> LoadedVersion | None:
+        copy = await self.copies.stored.read_or_skip(key)
+        return None if copy is None else copy.to_version(self.deps.clock.now())
 
-
-def _copy_to_json(version: LoadedVersion) -> Mapping[str, Any]:
-    assert version.stored is not None, "there are copies only of what can be read"
-    return stored_certificate_to_json(version.stored) | {
-        "unrevoked_version": version.info.version,
-        "unrevoked_created": version.info.created.isoformat(),
-        "unrevoked_reason": version.reason,
-        "unrevoked_error": version.info.unrevoked,
-    }
-
-
-async def read_expiries_from_copies(storage: Storage, prefix: str, id: CertificateId) -> Mapping[int, datetime]:
-    """Return when the versions of a certificate that have a copy expire, by version number.
-
-    Raises StorageUnavailable, StorageDenied, InvalidRequest, and ValueError for a damaged copy.
-    """
-    folder = keys.UNREVOKED.build_path(prefix, id)
-    expiries = {}
-    for path in await storage.list(folder):
-        value = (await storage.get(path)).value if path.rpartition("/")[0] == folder else None
-        if value is not None:
-            leaf = parse_leaf_certificate(stored_certificate_from_json(value).cert)
-            expiries[int(value.get("unrevoked_version", 0))] = leaf.not_after
-    return expiries
+    async def _read_folder(self, *names: str | CertificateId) -> Sequence[LoadedVersion]:
+        copies = await self.copies.stored.read_all_or_skip(keys.UNREVOKED.build_key(*names))
+        now = self.deps.clock.now()
+        return [copies[key].to_version(now) async for key in CooperativeIterator(sorted(copies))]
 
 
 def is_revocation_refused(error: AcmeManagerError) -> bool:

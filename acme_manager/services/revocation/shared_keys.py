@@ -10,11 +10,11 @@ import attrs
 import msgspec
 from cryptography import x509
 
-from acme_manager.domain.certificates.certificate import Certificate, StoredCertificate, stored_certificate_from_json
+from acme_manager.domain.certificates.certificate import Certificate, StoredCertificate
 from acme_manager.domain.certificates.keys import encode_public_key_info
 from acme_manager.services.certificate_store.versions import CertificateVersionStore
+from acme_manager.services.revocation.copies import REVOCATION_COPIES
 from acme_manager.services.runtime.dependencies import NodeDeps
-from acme_manager.storage import keys
 from acme_manager.util.concurrency import map_concurrently
 
 _MAX_CONCURRENT_READS = 4
@@ -53,7 +53,7 @@ class SharedKeyFinder:
     versions: CertificateVersionStore
     # By the certificate's key, with the fingerprint that was current when storage was read.
     _uses_by_record: dict[str, tuple[str, Sequence[_KeyUse]]] = attrs.field(factory=dict, init=False)
-    _uses_by_copy_path: dict[str, Sequence[_KeyUse]] = attrs.field(factory=dict, init=False)
+    _uses_by_copy_key: dict[str, Sequence[_KeyUse]] = attrs.field(factory=dict, init=False)
 
     async def is_key_of_valid_successor(self, stored: StoredCertificate) -> bool:
         """Return True if `stored` is an earlier version, and the valid current version has the same key."""
@@ -108,17 +108,16 @@ class SharedKeyFinder:
         self._uses_by_record[certificate.key] = certificate.fingerprint, uses
 
     async def _list_uses_in_copies(self) -> Iterable[_KeyUse]:
-        cache = self._uses_by_copy_path
-        paths = set(await self.deps.storage.list(keys.UNREVOKED.build_path(self.deps.certificate_prefix)))
-        await map_concurrently(self._read_copy, sorted(paths - cache.keys()), max_concurrency=_MAX_CONCURRENT_READS)
-        for path in cache.keys() - paths:
-            del cache[path]
-        return [use for uses in cache.values() for use in uses]
+        cache = self._uses_by_copy_key
+        copies = self.deps.collections.open(REVOCATION_COPIES).stored
 
-    async def _read_copy(self, path: str) -> None:
-        value = (await self.deps.storage.get(path)).value
-        try:
-            uses = [] if value is None else [_describe_key_use(stored_certificate_from_json(value))]
-        except ValueError:  # a damaged copy names no key
-            uses = []
-        self._uses_by_copy_path[path] = uses
+        async def read_copy(key: str) -> None:
+            copy = await copies.read_or_skip(key)
+            if copy is not None:
+                cache[key] = [_describe_key_use(copy.stored)]
+
+        copy_keys = set(await copies.list_names())
+        await map_concurrently(read_copy, sorted(copy_keys - cache.keys()), max_concurrency=_MAX_CONCURRENT_READS)
+        for key in cache.keys() - copy_keys:
+            del cache[key]
+        return [use for uses in cache.values() for use in uses]

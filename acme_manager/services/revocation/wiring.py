@@ -9,6 +9,7 @@ from acme_manager.services.certificate_store.archive import (
 )
 from acme_manager.services.certificate_store.archiver import CertificateArchiver
 from acme_manager.services.certificate_store.versions import CertificateVersionStore, RevokedSerials
+from acme_manager.services.revocation.copies import REVOCATION_COPIES
 from acme_manager.services.revocation.revocation import RevocationService, Revoker, UnrevokedCertificates
 from acme_manager.services.revocation.shared_keys import SharedKeyFinder
 from acme_manager.services.revocation.signing import RevocationSigner
@@ -24,10 +25,10 @@ def build_revocation_service(
     revoked = RevokedSerials(deps)
     versions = CertificateVersionStore(deps=deps, revoked=revoked)
     signer = RevocationSigner(shared_keys=SharedKeyFinder(deps=deps, versions=versions))
-    archive = CertificateArchive(deps.storage, deps.certificate_prefix)
+    archive = CertificateArchive(deps.collections)
     archiver = CertificateArchiver(deps=deps, archive=archive, versions=versions)
     revoker = Revoker(deps=deps, progress=progress, revoked=revoked, signer=signer, audit=audit, archive=archive)
-    unrevoked = UnrevokedCertificates(deps=deps, revoke=revoker.revoke)
+    unrevoked = UnrevokedCertificates(deps=deps, revoke=revoker.revoke, copies=deps.collections.open(REVOCATION_COPIES))
     unrevoked.register_metrics()
     revocations = RevocationService(
         deps=deps, revoker=revoker, versions=versions, unrevoked=unrevoked, archiver=archiver

@@ -182,7 +182,6 @@ async def _plant(api: Api, things: OwnerData) -> None:
     csr = csr_to_pem(create_csr(LEAF_KEY, to_buy.identifiers))
     await services.imports.csrs.store.put(
         PendingCsr(certificate=to_buy, csr=csr, private_key=key_to_pem(LEAF_KEY), created_at=to_buy.issued_at),
-        expected=0,
     )
     world.state.publish_certificate(
         certificate(things.domain("lost"), owner, issuer=mark("issuer"), serial=mark("number"))

@@ -416,10 +416,12 @@ async def test_interrupted_revocation_waits_for_its_ca_and_expires_after_a_day(
             "key_compromised": True,
             "at": to_unix_milliseconds(NOW) - age,
         }
-        await notes.put(PendingSerialRevocation(certificate=EXAMPLE.key, **note), EXAMPLE, made.serial)
+        await notes.edit(
+            f"{EXAMPLE.key}/{made.serial}", lambda _: PendingSerialRevocation(certificate=EXAMPLE.key, **note)
+        )
         await world.removal.finish_pending_revocations()
-        assert len(await notes.read_all()) == expects_revocation
+        assert len(await notes.stored.read_all_or_skip()) == expects_revocation
         away = False
         await world.removal.finish_pending_revocations()
-        assert (await notes.read_all(), len(world.ca.revoked)) == ({}, expects_revocation)
+        assert (await notes.stored.read_all_or_skip(), len(world.ca.revoked)) == ({}, expects_revocation)
         assert bool(world.certificates.get_metadata(EXAMPLE).revoked_at) is expects_revocation

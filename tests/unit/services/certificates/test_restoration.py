@@ -76,7 +76,7 @@ async def test_old_deletion_marker_does_not_revoke_a_restored_certificate() -> N
     async with open_world() as world:
         made = await world.certificates.request(ALICE, certificate_params())
         noted = PendingDeletion(certificate=EXAMPLE.key, serial=made.certificate.serial, at=to_unix_milliseconds(NOW))
-        await world.removal.pending_deletions.put(noted, noted.id)
+        await world.removal.pending_deletions.edit(noted.certificate, lambda _: noted)
         await world.removal.delete(EXAMPLE, revoke=False)
         await world.services.certificates.restoration.restore(EXAMPLE, ALICE)
     async with open_world(world.storage, ca=world.ca) as world:

@@ -69,6 +69,13 @@ class FaultyStorage(MemoryStorage):
             self._late_writes.append((key, value, expected))
         raise StorageUnavailable(fault)
 
+    async def purge(self, key: str) -> None:
+        fault = self.faults.pop(0) if self.faults else "ok"
+        if fault in {"ok", "lost response"}:
+            await super().purge(key)
+        if fault != "ok":
+            raise StorageUnavailable(fault)
+
     async def deliver_late_writes(self) -> None:
         while self._late_writes:
             key, value, expected = self._late_writes.pop()
