@@ -42,7 +42,7 @@ class UsageGap:
         if not self._are_records_complete():
             return self._deps.clock.now()
         end = from_unix_milliseconds(self._compute_end())
-        return end if end > self._deps.clock.certainly_passed_time() - period else None
+        return end if end > self._deps.clock.now() - period else None
 
     def record(self) -> None:
         """As the leader, store the end of the gap, which outlasts the review of a restore and the repair of damage."""

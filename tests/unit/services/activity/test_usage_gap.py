@@ -1,7 +1,7 @@
 """Token uses survive a restart. Where they are lost, no answer says that a token is unused."""
 
 from contextlib import asynccontextmanager
-from datetime import timedelta
+from datetime import UTC, datetime, timedelta
 
 import pytest
 
@@ -26,7 +26,9 @@ async def preview(world):
     return impacts[0]
 
 
-async def test_use_just_before_a_shutdown_survives():
+async def test_use_just_before_a_shutdown_survives(monkeypatch):
+    # A node that has just started doesn't trust its clock yet.
+    monkeypatch.setattr(MovableClock, "certainly_passed_time", lambda _: datetime.fromtimestamp(0, UTC))
     async with run_node(day=0) as world:
         await world.tokens.create_token(token_params())
         world.services.activity.fetches.record_token_use(*world.state.tokens.keys())
