@@ -187,7 +187,7 @@ HOST_REPORTS = Declaration[HostReport](
     entry_type=Codec(decode_host_report, encode_host_report),
     layout=RecordPerKey("last"),
     sharing=ShareValues(REPORT_PREFIX),
-    retention=Retention("until the host is removed; at the limit of hosts, those that are offline longest are removed"),
+    retention=Retention("Until the host is removed; at the limit of hosts, those that are offline longest are removed"),
     writes=Writes.PERIODIC,
     merge=lambda stored, shared: max(shared, stored, key=attrgetter("at")),
     significant_part=_select_significant_part,

@@ -58,6 +58,7 @@ IGNORE_RULES = Declaration[DiscoveryIgnoreRule](
     retention=Retention("Until the ignore period ends", lambda rule, now: rule.until < int(now.timestamp())),
     writes=Writes.DEFERRED,
     first_format=formats.COLLECTIONS,
+    label=lambda _subject, rule: f"{rule.reason} (ignored by {rule.by})",
 )
 _MAX_INLINE_CERTIFICATES = 10  # more are parsed in a thread
 # Limits for the observations from one owner's sources.
@@ -76,7 +77,7 @@ OBSERVATIONS = Declaration[DiscoveredCertificate](
     layout=Grouped(lambda key: f"{crc32(key.encode()) % _STORAGE_SHARDS:03x}", field="seen"),
     sharing=ShareValues("sighting/"),
     retention=Retention(
-        "until expired and no longer served; results of scans at most 30 days after the last report",
+        "Until expired and no longer served; results of scans at most 30 days after the last report",
         lambda observation, now: observation.is_obsolete(int(now.timestamp())),
     ),
     writes=Writes.DEFERRED,

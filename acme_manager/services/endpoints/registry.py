@@ -44,7 +44,7 @@ ENDPOINTS = Declaration[MonitoredEndpoint](
     entry_type=MonitoredEndpoint,
     layout=Grouped(lambda key: key.partition("/")[0], wrapper="endpoints"),
     sharing=ShareValues("endpoint/"),
-    retention=Retention("until deleted"),
+    retention=Retention("Until deleted"),
     first_format=formats.MONITORED_ENDPOINTS,
     label=lambda _key, endpoint: endpoint.qualified_title,
 )
@@ -54,7 +54,7 @@ ENDPOINT_RESULTS = Declaration[EndpointState](
     entry_type=EndpointState,
     layout=GrowingShards(),
     sharing=ShareValues("endpoint-state/"),
-    retention=Retention("until the next check, or until the endpoint is deleted"),
+    retention=Retention("Until the next check, or until the endpoint is deleted"),
     writes=Writes.PERIODIC,
     first_format=formats.COLLECTIONS,
     merge=lambda stored, shared: max(shared, stored, key=attrgetter("checked_at")),

@@ -15,7 +15,7 @@ Below format 27, the log also carries the values of some entries (collections/ke
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
+from collections.abc import AsyncIterator, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppress
 from hashlib import blake2b
 
@@ -83,8 +83,6 @@ class AccessChangeLog:
         self._cluster = cluster
         self._tokens = state.tokens
         self._path = keys.ACCESS_CHANGES.build_path(prefix)
-        self.record_loaders: dict[str, Callable[[str], Awaitable[None]]] = {}
-        """By prefix of the shared map: a function that publishes one record as it is in storage, given its key."""
         self._changes: dict[str, LoggedChange] = {}  # by shared map key
         self._restored_term: int | None = None
         self._entry_change_count = 0
@@ -144,9 +142,6 @@ class AccessChangeLog:
         Another node may have an intermediate state that this node has never received, such as a token that was revoked
         right after its creation. Without an entry of the new term, gossip would spread that state.
         """
-        for prefix, load_record in self.record_loaders.items():
-            for key in previous.get_paths(prefix):
-                await load_record(key)
         with unavailable_as_outcome_unknown():
             for key in previous.changes:
                 value = self._cluster.get(key)
