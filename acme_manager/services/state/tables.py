@@ -489,14 +489,6 @@ class ReplicatedTable(ObservableTable[T]):
         with unavailable_as_outcome_unknown():
             self.entries.remove(key)
 
-    def sync_with_storage(self, stored: Mapping[str, T]) -> None:
-        """As a new leader, make every node's table equal to storage. Raises OutcomeUnknown."""
-        for key in self.keys() - stored.keys():
-            self.unpublish(key)
-        for key, record in stored.items():
-            if record != self.get(key) or not self.is_shared(key):  # a preloaded record is only on this node
-                self.publish(key, record)
-
     def is_shared(self, key: str) -> bool:
         """Return whether the other nodes know of a record."""
         return self.entries.get_raw(key) is not None
