@@ -143,7 +143,7 @@ COMPROMISED_KEY_BATCH = RecordKind("compromised-keys/{digest}", OnRestore.RECOVE
 # A restorable certificate, with its private key:
 DELETED_CERTIFICATE = RecordKind("deleted/{owner}/{shard}/{entry}", OnRestore.REVERT)
 DELETION = RecordKind("deletions/{certificate}", OnRestore.REVERT)  # a deletion in progress, with revocation
-DISCLOSURE = RecordKind("disclosed/{certificate}", OnRestore.RECOVER)  # marks a private key as disclosed
+DISCLOSURE = RecordKind("disclosed/{certificate}", OnRestore.KEEP)  # marks a private key as disclosed
 ENDED_SESSION = RecordKind("ended-sessions/{until-digest}", OnRestore.REVERT)  # a web UI session that has logged out
 ENDPOINT_RESULTS = RecordKind("endpoint-results/{shard}", OnRestore.REVERT)  # the last check of each endpoint
 ENDPOINTS = RecordKind("endpoints/{owner}", OnRestore.KEEP)  # all monitored endpoints of an owner

@@ -11,16 +11,15 @@ from contextlib import asynccontextmanager, suppress
 import attrs
 
 from acme_manager.domain.certificates.certificate import Certificate
-from acme_manager.domain.certificates.disclosure import KeyDisclosure, derive_key_identifier, hash_public_key
+from acme_manager.domain.certificates.disclosure import derive_key_identifier, hash_public_key
 from acme_manager.domain.certificates.keys import extract_leaf_public_key
 from acme_manager.domain.request_bodies import RevocationReason
-from acme_manager.domain.times import to_unix_milliseconds
 from acme_manager.services.certificate_store.store import CertificateStore
 from acme_manager.services.certificate_store.versions import RevokedSerials
+from acme_manager.services.certificates.disclosures import KeyDisclosures
 from acme_manager.services.orders.key_reuse import KeyReusePolicy
 from acme_manager.services.runtime.background_tasks import WorkerStats
 from acme_manager.services.runtime.dependencies import NodeDeps
-from acme_manager.storage import keys
 from acme_manager.util.concurrency import CooperativeIterator, WakeupEvent
 
 
@@ -29,6 +28,7 @@ class LeakedKeyTracker:
     """Records the compromised keys of imported certificates, and marks all users of such keys. Runs on the leader."""
 
     deps: NodeDeps
+    disclosures: KeyDisclosures
     store: CertificateStore
     revoked: RevokedSerials
     key_reuse: KeyReusePolicy
@@ -59,7 +59,7 @@ class LeakedKeyTracker:
             key_hash = await self._find_key_hash(certificate)
             current_hashes[certificate.fingerprint] = key_hash
             if self.revoked.is_key_hash_leaked(key_hash) and self._needs_alert(certificate):
-                await self._mark_as_disclosed(certificate)
+                await self.disclosures.record(certificate)
         self._key_hashes = current_hashes
         return {"certificates checked": len(with_supplied_keys)}
 
@@ -96,12 +96,3 @@ class LeakedKeyTracker:
             and state.bulk_revocation_reason_for(certificate) is not RevocationReason.keyCompromise
             and not self.key_reuse.find_reason_to_replace_key(certificate)
         )
-
-    async def _mark_as_disclosed(self, certificate: Certificate) -> None:
-        disclosure = KeyDisclosure(
-            certificate=certificate.key,
-            key=derive_key_identifier(certificate),
-            found_at=to_unix_milliseconds(self.deps.clock.now()),
-        )
-        await self.deps.make_record_store(keys.DISCLOSURE, KeyDisclosure).put(disclosure, certificate.id)
-        self.deps.state.disclosures.publish(certificate.key, disclosure)

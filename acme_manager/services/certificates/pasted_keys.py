@@ -19,11 +19,11 @@ import msgspec
 import structlog
 
 from acme_manager.domain.certificates.certificate import CertificateId, certificate_from_json, strip_pasted_private_keys
-from acme_manager.domain.certificates.disclosure import KeyDisclosure, derive_key_identifier
+from acme_manager.domain.certificates.disclosure import derive_key_identifier
 from acme_manager.domain.cluster import formats
-from acme_manager.domain.times import to_unix_milliseconds
 from acme_manager.errors import OperationInProgress, StaleVersion, StorageDenied
 from acme_manager.services.audit.log import AuditLog
+from acme_manager.services.certificates.disclosures import KeyDisclosures
 from acme_manager.services.collections.collection import Collection
 from acme_manager.services.collections.declaration import Declaration, Retention
 from acme_manager.services.collections.layouts import RecordPerKey
@@ -31,7 +31,6 @@ from acme_manager.services.revocation.revocation import RevocationService
 from acme_manager.services.runtime.dependencies import NodeDeps
 from acme_manager.services.runtime.jobs import Job
 from acme_manager.storage import keys
-from acme_manager.storage.records import RecordStore
 from acme_manager.util.concurrency import WakeupEvent, map_concurrently
 
 _log = structlog.get_logger(__name__)
@@ -65,6 +64,7 @@ class PastedKeyRemover:
 
     deps: NodeDeps
     audit: AuditLog
+    disclosures: KeyDisclosures
     revocations: RevocationService
     wakeup: WakeupEvent = attrs.field(factory=WakeupEvent)
     _progress: Collection[KeySearchProgress] = attrs.field(
@@ -72,46 +72,20 @@ class PastedKeyRemover:
     )
     # Secrets with a key, by their path.
     _pending_removals: dict[str, CertificateId] = attrs.field(factory=dict, init=False)
-    _loaded: bool = attrs.field(default=False, init=False)
     _denied: bool = attrs.field(default=False, init=False)  # whether Vault has refused a removal
-
-    @property
-    def _disclosures(self) -> RecordStore[KeyDisclosure]:
-        return self.deps.make_record_store(keys.DISCLOSURE, KeyDisclosure)
 
     def schedule_removal(self, key: str, id: CertificateId) -> None:
         """Schedule the removal of a pasted key from a certificate's secret."""
         self._pending_removals[key] = id
         self.wakeup.notify()
 
-    async def reload_disclosures_at_next_run(self) -> None:
-        """As a new leader, read the disclosures again: another leader may have stored more than it has published."""
-        self._loaded = False
-
     async def run_once(self) -> Mapping[str, int]:
         """Remove the keys found so far, and scan for more if that was never done. Raises StorageUnavailable."""
-        if not self._loaded:
-            await self._publish_stored_disclosures()
-        await self._clear_disclosures_of_replaced_keys()
+        await self.disclosures.clear_replaced_keys()
         removed = await self._process_pending_removals()
         if not self._denied and self.deps.ring.get_data_format() >= formats.WITHOUT_PASTED_KEYS:
             removed += await self._scan_all_versions()
         return {"removed": removed, "waiting": len(self._pending_removals)}
-
-    async def _publish_stored_disclosures(self) -> None:
-        """Publish the stored key disclosures to all nodes."""
-        for disclosure in (await self._disclosures.read_all()).values():
-            self.deps.state.disclosures.publish(disclosure.certificate, disclosure)
-        self._loaded = True
-
-    async def _clear_disclosures_of_replaced_keys(self) -> None:
-        """Remove the disclosures of certificates that now have a different key."""
-        for key, disclosure in list(self.deps.state.disclosures.items()):
-            certificate = self.deps.state.certificates.get(key)
-            if certificate is not None and not disclosure.applies_to(certificate):
-                await self._disclosures.delete_record(certificate.id)
-                self.deps.state.disclosures.unpublish(key)
-                _log.info("the certificate's exposed private key has been replaced. No action is needed", key=key)
 
     async def _scan_all_versions(self) -> int:
         """Scan all versions of all certificates, resuming an earlier scan. Do nothing if a scan has finished."""
@@ -224,13 +198,7 @@ class PastedKeyRemover:
             derive_key_identifier(certificate_from_json(record)) for record in records
         }:
             return
-        disclosure = KeyDisclosure(
-            certificate=id.key,
-            key=derive_key_identifier(certificate),
-            found_at=to_unix_milliseconds(self.deps.clock.now()),
-        )
-        await self._disclosures.put(disclosure, id)
-        self.deps.state.disclosures.publish(id.key, disclosure)
+        await self.disclosures.record(certificate)
 
     async def _read_progress(self) -> KeySearchProgress:
         return await self._progress.stored.read("") or KeySearchProgress()

@@ -19,6 +19,7 @@ from acme_manager.services.certificates.cleanup import CleanupScanner, StorageCl
 from acme_manager.services.certificates.deleted_counts import DeletedCertificateCounter
 from acme_manager.services.certificates.deleted_list import DeletedCertificateList
 from acme_manager.services.certificates.deletion import PENDING_DELETIONS, PENDING_REVOCATIONS, DeletionService
+from acme_manager.services.certificates.disclosures import KeyDisclosures
 from acme_manager.services.certificates.identity_scan import schedule_identity_scan
 from acme_manager.services.certificates.leaked_keys import LeakedKeyTracker
 from acme_manager.services.certificates.leaked_versions import LeakedVersionFinder
@@ -81,8 +82,9 @@ def build_certificate_services(
         get_reached_deletion_limit=deleted_counter.get_reached_limit,
     )
     certificates = CertificateService(issuing, limits.rate_limits, authorization, access.restore_reviews)
-    pasted_keys = PastedKeyRemover(deps=deps, audit=audit, revocations=orders.revocations)
-    deps.tasks.loaders.append(pasted_keys.reload_disclosures_at_next_run)
+    pasted_keys = PastedKeyRemover(
+        deps=deps, disclosures=KeyDisclosures(deps), audit=audit, revocations=orders.revocations
+    )
     shared_names = SharedNameMonitor(deps=deps, audit=audit, with_new_names=issuing.store.with_new_names)
     leader_tasks.add_periodic_worker(_SHARED_NAMES_INTERVAL_SECONDS, "shared names", shared_names.run_once)
     leader_tasks.add_periodic_worker(_TASK_INTERVAL_SECONDS, "pasted keys", pasted_keys.run_once, pasted_keys.wakeup)
@@ -154,7 +156,9 @@ async def finish_interrupted_requests(services: CertificateServices, moves: Cert
 
 def _build_leaked_key_tracker(deps: NodeDeps, issuing: IssuanceService) -> LeakedKeyTracker:
     revoked = issuing.open_orders.revocations.revoker.revoked
-    tracker = LeakedKeyTracker(deps=deps, store=issuing.store, revoked=revoked, key_reuse=issuing.key_reuse)
+    tracker = LeakedKeyTracker(
+        deps=deps, disclosures=KeyDisclosures(deps), store=issuing.store, revoked=revoked, key_reuse=issuing.key_reuse
+    )
     leader_tasks = deps.tasks.on_leader
     worker = leader_tasks.make_periodic_loop(_TASK_INTERVAL_SECONDS, "leaked keys", tracker.run_once, tracker.wakeup)
     leader_tasks.add_loops(wrap_loop_in_context(tracker.watch_operations, worker))

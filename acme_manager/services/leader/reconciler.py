@@ -98,8 +98,6 @@ class StorageReconciler:
         await retry_forever(self.snapshot.begin_term)
         await retry_forever(partial(self.deps.collections.take_over, changes))
         await retry_forever(self.apply_issuer_settings)
-        for load in self.deps.tasks.loaders:
-            await retry_forever(load)
         compared_tokens = await retry_forever(partial(self._load_changed_tokens, changes))
         await retry_forever(partial(self.deps.access_changes.restore, changes))
         self.deps.state.announce_access_loaded(self.deps.ring.get_latest_stamp())
@@ -209,8 +207,6 @@ class StorageReconciler:
             differences = await self.deps.collections.reconcile(after_rollback=rolled_back)
         previous_certificate_keys = frozenset[str]()
         if rolled_back:
-            for load in self.deps.tasks.loaders:
-                await load()
             await self.snapshot.discard()
             previous_certificate_keys = frozenset(self.deps.state.certificates.keys())
         compared_tokens = compared_tokens or await self._compare_all_tokens()

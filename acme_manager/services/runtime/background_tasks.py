@@ -371,8 +371,6 @@ class BackgroundTasks:
         """Tasks that start with a leadership term, and receive the term number."""
         self.map_cleanups: list[Callable[[], Awaitable[None]]] = []
         """Functions that remove old entries from the shared map. The leader calls them hourly."""
-        self.loaders: list[Callable[[], Awaitable[None]]] = []
-        """Functions with which a new leader reads storage before it accepts orders, and again after a rollback."""
         self.on_every_node.add_loops(
             self.on_leader.make_periodic_loop(_MAP_CLEANUP_INTERVAL_SECONDS, "map upkeep", self._run_map_cleanups)
         )

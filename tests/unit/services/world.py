@@ -138,7 +138,6 @@ def make_partial_deps(
     collection_deps = CollectionDeps(cluster=cluster, state=base.state, change_log=base.access_changes, clock=clock)
     base.collections = CollectionRegistry(storage, "certificates", collection_deps)
     cluster.subscriptions.enter_context(base.collections.subscribed())
-    base.tasks = SimpleNamespace(loaders=[])
     base.is_test_copy = False
     base.make_record_store = partial(NodeDeps.make_record_store, base)
     return cast("NodeDeps", base)

@@ -13,7 +13,6 @@ import trio
 from acme_manager.domain.access.team import Team
 from acme_manager.domain.bulk_operations.operation import BulkOperationKind, BulkOperationState
 from acme_manager.domain.certificates.certificate import CertificateId
-from acme_manager.domain.certificates.disclosure import KeyDisclosure
 from acme_manager.domain.certificates.keys import leaf_matches_csr_key, parse_csr
 from acme_manager.domain.request_bodies import LabelParams, OperationParams
 from acme_manager.errors import (
@@ -291,11 +290,14 @@ async def test_node_that_leads_again_publishes_the_key_disclosures_of_other_lead
     async with create_deployment().open_follower({}) as node:
         async with lead(node, workers=False):
             certificate = (await create(node)).certificate
-            await node.services.certificates.pasted_keys.run_once()
-        disclosure = KeyDisclosure(certificate=certificate.key, key=certificate.fingerprint, found_at=1)
-        await node.base.make_record_store(keys.DISCLOSURE, KeyDisclosure).put(disclosure, EXAMPLE)
+        old_record = {
+            "owner": ".acme-manager",
+            "certificate": EXAMPLE.key,
+            "key": certificate.fingerprint,
+            "found_at": 1,
+        }
+        await node.base.storage.put(f"certificates/.acme-manager/disclosed/{EXAMPLE.key}", old_record, expected=0)
         async with lead(node, workers=False):
-            await node.services.certificates.pasted_keys.run_once()
             assert node.state.is_key_disclosed(certificate)
 
 
