@@ -85,20 +85,6 @@ class RecordStore(Generic[T]):
         except StorageDenied:
             await self._write_over_version(path, {}, None)
 
-    async def put_tombstone(self, *names: str | CertificateId, expected: int) -> None:
-        """Empty a record that may be created again later. Raises StaleVersion.
-
-        Storage has no conditional deletion, so a former leader's delayed `delete_record` could remove a later record.
-        """
-        await self.storage.put(self.kind.build_path(self.prefix, *names), {}, expected=expected)
-
-    async def destroy_history(self, *names: str | CertificateId) -> None:
-        """Destroy all versions of a record but the newest, unless Vault denies that."""
-        path = self.kind.build_path(self.prefix, *names)
-        with suppress(StorageDenied):
-            versions = await self.storage.list_versions(path)
-            await self.storage.destroy_versions(path, [info.version for info in versions[:-1] if not info.destroyed])
-
     async def _write_over_version(self, path: str, value: Mapping[str, Any], expected: int | None) -> int:
         version = (await self.storage.get(path)).version if expected is None else expected
         await self.storage.put(path, value, expected=version)

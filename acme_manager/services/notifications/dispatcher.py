@@ -114,7 +114,7 @@ class NotificationDispatcher:
             await self.notifier.refresh_receiver_addresses()
         self.alerts.node_alerts.exchange(node_local_alerts(self.context), trio.current_time())
         if self.context.cluster.is_leader():
-            if self.deps.state.loaded.is_set() and self.deps.access_changes.is_claimed:
+            if self.deps.state.loaded.is_set():
                 await self._dispatch_as_leader(has_all_receivers=has_all_receivers)
         else:
             self._loaded_in_term = None

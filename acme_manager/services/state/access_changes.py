@@ -90,7 +90,6 @@ class AccessChangeLog:
         self._finished_at: dict[str, float] = {}  # by key, the oldest first
         self._in_progress = Counter[str]()  # by key
         self._unknown_outcomes: set[str] = set()  # keys whose failed write may still arrive in storage
-        self._claimed_term: int | None = None
         self._version = 0
         self._saved_digest = ""
         self._is_denied = False
@@ -105,19 +104,8 @@ class AccessChangeLog:
         """Whether every possible leader keeps the log, and storage allows it."""
         return not self._is_denied and self._cluster.get_data_format() >= formats.ACCESS_CHANGE_LOG
 
-    @property
-    def is_claimed(self) -> bool:
-        """Whether this leader has taken over the log. An earlier write would erase the previous leader's entries."""
-        return self._claimed_term is not None and self._claimed_term == self._cluster.leader_term()
-
     async def claim(self) -> PreviousChanges:
         """As a new leader, take over the log, stop the writes of former leaders, and return the logged changes."""
-        term = self._cluster.leader_term()
-        previous = await self._take_over()
-        self._claimed_term = term
-        return previous
-
-    async def _take_over(self) -> PreviousChanges:
         self._is_denied = False
         self._version = 0
         self._reset(_LogContent())

@@ -64,10 +64,6 @@ async def test_node_that_leads_again_resolves_the_alert_that_another_leader_has_
         assert await now.after(second, minutes=15) == ["Issuer test is unavailable"]
         now.world.issuer_health.record_check("test", None)
         now.world.cluster.term += 1
-        before_takeover = await now.world.storage.get(KEY)
-        assert await now.after(first, minutes=1) == []
-        assert await now.world.storage.get(KEY) == before_takeover
-        await now.world.base.access_changes.claim()
         assert await now.after(first, minutes=1) == []
         assert await now.after(first, minutes=15) == ["Resolved: Issuer test is unavailable"]
 
