@@ -48,7 +48,7 @@ from acme_manager.domain.limits.ca_rate_limits import CaRateLimits
 from acme_manager.http_server.responses.problem_kinds import ALL_PROBLEM_KINDS
 from acme_manager.plugin_runner import PluginMetrics, PluginRunner
 from acme_manager.util.clock import SystemClock
-from scripts import acme_client_table, ansible_tables, architecture
+from scripts import acme_client_table, ansible_tables, architecture, storage_tables
 from scripts.manual import ROOT, Rows, Table, escape_cell, with_tables
 
 _DURATION = re.compile(r"([0-9.]+[a-z]+)+")
@@ -281,6 +281,7 @@ TABLES: Mapping[str, Mapping[str, Table]] = {
     **acme_client_table.TABLES,
     **ansible_tables.TABLES,
     **architecture.TABLES,
+    **storage_tables.TABLES,
 }
 """By page, and by the heading above the table."""
 

@@ -211,7 +211,11 @@ async def _print_dry_run(config: Config, flags: Flags, file: Path, backup_file: 
             else:
                 safety_copy = await _inspect_existing_data(config, flags, restorer, file, header, key_file)
                 if flags.backup_replace or not existing_keys:
-                    _print_secret_changes(backup_keys, set(existing_keys))
+                    erased_keys = set(restorer.select_keys_to_erase(existing_keys))
+                    kept_keys = set(existing_keys) - erased_keys
+                    _print_secret_changes(backup_keys - kept_keys, erased_keys)
+                    for key in sorted(kept_keys):
+                        print(f"Would keep {key}, and add the backup's entries")
                 await restorer.require_replaceable(
                     existing_keys, footer, replace_existing=flags.backup_replace, is_backup_empty=reader.empty
                 )

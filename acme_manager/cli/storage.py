@@ -36,6 +36,7 @@ from acme_manager.services.audit.outbox import (
     submit_audit_entry_with_retry,
 )
 from acme_manager.services.backup.backup import get_backup_prefixes, list_stored_keys
+from acme_manager.services.backup.facts import StoredFacts
 from acme_manager.services.backup.restore_record import record_restore
 from acme_manager.services.private_ca.builtin_ca import (
     create_intermediate_csr,
@@ -62,7 +63,7 @@ from acme_manager.util.pki_files import MAX_FILE_BYTES, PkiFile, PkiObjectKind, 
 
 PROGRAM = "acme-manager-server storage"
 _LOGIN_AFTER_RESTORE_TIMEOUT_SECONDS = 60.0
-_STORAGE_START_TIMEOUT_SECONDS = 20.0
+_WRITE_AFTER_RESTORE_TIMEOUT_SECONDS = 40.0
 
 
 def main(words: Sequence[str]) -> int:
@@ -226,6 +227,8 @@ async def _restore_into_running_cluster(
     previous_cluster_id = (await admin_client.fetch_health()).cluster_id
     safety_snapshot = node.folder.path / format_snapshot_file_name(SystemClock().now())
     await snapshots.save_snapshot(node, safety_snapshot)
+    async with open_vault(vault, CollectorRegistry()) as storage:
+        facts = await StoredFacts(storage, vault.certificate_prefix).read()
     await snapshots.restore_snapshot(node, snapshot_file, open_seekable_as_invoker)
     print(f"The snapshot was restored on all nodes. The previous data was saved to {safety_snapshot}")
     with trio.move_on_after(_LOGIN_AFTER_RESTORE_TIMEOUT_SECONDS):
@@ -240,24 +243,39 @@ async def _restore_into_running_cluster(
                 "The snapshot is from another cluster, so a full restart is required: stop the server on all nodes, "
                 "and only then start it again on each node"
             )
+    await _write_to_restored_storage(
+        vault,
+        lambda restored: StoredFacts(restored, vault.certificate_prefix).merge(facts),
+        problem="revocations, compromised keys and offboardings since the snapshot may be lost",
+        advice="Check them, and repeat the missing changes",
+    )
 
 
 async def _open_restore_review(vault: VaultConfig) -> None:
-    """Record a restore that no running node can notice. Storage needs a moment to start after a restore."""
+    """Record a restore that no running node can notice."""
+    await _write_to_restored_storage(
+        vault,
+        lambda storage: record_restore(storage, vault.certificate_prefix, vault.token_prefix, SystemClock().now()),
+        problem="the server will not ask for a review of this restore",
+        advice="Tokens that were revoked after the snapshot are valid again: revoke them again",
+    )
+
+
+async def _write_to_restored_storage(
+    vault: VaultConfig, write: Callable[[Storage], Awaitable[None]], *, problem: str, advice: str
+) -> None:
+    """Retry a write, because storage needs a moment to start after a restore. Print a warning if the write fails."""
     last_error = "storage did not answer"
-    with trio.move_on_after(_STORAGE_START_TIMEOUT_SECONDS):
+    with trio.move_on_after(_WRITE_AFTER_RESTORE_TIMEOUT_SECONDS):
         while True:
             try:
                 async with open_vault(vault, CollectorRegistry()) as storage:
-                    await record_restore(storage, vault.certificate_prefix, SystemClock().now())
+                    await write(storage)
                     return
             except AcmeManagerError as error:
                 last_error = str(error)
             await trio.sleep(0.5)
-    print(
-        f"Warning: the server will not ask for a review of this restore ({last_error}). Tokens that were revoked after "
-        "the snapshot are valid again: revoke them again"
-    )
+    print(f"Warning: {problem} ({last_error}). {advice}")
 
 
 def _build_restore_audit_command(snapshot_file: Path) -> AuditedCommand:

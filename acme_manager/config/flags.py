@@ -405,7 +405,8 @@ class Flags:
         "backup.replace",
         False,
         "For restore: first delete ACME Manager's existing data, which is everything under the storage paths that "
-        "certificate_prefix and token_prefix set in config.yml. The command saves a safety copy of that data.",
+        "certificate_prefix and token_prefix set in config.yml, except for facts such as revocations and compromised "
+        "keys. The command saves a safety copy of that data.",
         common=False,
     )
     backup_skip_safety_copy: bool = flag(

@@ -181,7 +181,7 @@ LAST_BACKUP = RecordKind("last-backup", OnRestore.REVERT)  # the time of the las
 # A TXT record that could not be removed yet:
 LEFTOVER_TXT_RECORD = RecordKind("left-records/{digest}", OnRestore.REVERT)
 # Always empty, so listing it is cheap however many secrets there are:
-EMPTY_FOLDER = RecordKind("nothing", OnRestore.REVERT)
+EMPTY_FOLDER = RecordKind("nothing", OnRestore.OMIT)
 NOTIFICATIONS = RecordKind("notifications", OnRestore.REVERT)  # the alerts for which notifications were sent
 SILENCES = RecordKind("silences", OnRestore.KEEP)  # all silences of alerts
 BULK_OPERATION = RecordKind("operations/{id}", OnRestore.KEEP)

@@ -13,7 +13,13 @@ from msgspec.structs import replace
 from acme_manager.errors import StaleVersion
 from acme_manager.ports.clock import Clock
 from acme_manager.ports.storage import SecretVersionInfo, VersionedValue
-from acme_manager.storage.keys import strip_slashes, validate_storage_path
+from acme_manager.storage.keys import (
+    OnRestore,
+    build_internal_records_prefix,
+    list_record_kinds,
+    strip_slashes,
+    validate_storage_path,
+)
 
 
 @attrs.define
@@ -64,6 +70,12 @@ class MemoryStorage:
         history = self._histories.setdefault(key, [])
         info = SecretVersionInfo(len(history) + 1, self._clock.now(), deleted=False, destroyed=False)
         history.append(_Version(info, copy.deepcopy(dict(value))))
+
+    def list_keys_of_no_kind(self, prefix: str) -> Sequence[str]:
+        """Return the keys of the internal records that no `RecordKind` covers."""
+        internal_folder = f"{build_internal_records_prefix(prefix)}/"
+        known = tuple(f"{kind.build_path(prefix)}/" for kind in list_record_kinds(*OnRestore))
+        return [key for key in self._histories if key.startswith(internal_folder) and not f"{key}/".startswith(known)]
 
     async def delete(self, key: str) -> None:
         for newest in (await self._history(key))[-1:]:

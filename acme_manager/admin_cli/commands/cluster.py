@@ -214,5 +214,7 @@ def _print_restore_review(review: JsonObject) -> None:
         {"Serial number": "serial"},
     )
     print_note(
-        "Repeat every change since the backup, starting with revocations and token rotations. Then add --complete."
+        "Repeat every change since the backup, starting with revocations and token rotations. Repeat edits of "
+        "certificates before you renew them. Where changes are unknown, lost entries are not listed. "
+        "Then add --complete."
     )

@@ -44,7 +44,7 @@ class RestoreReviewResponse(msgspec.Struct, frozen=True, kw_only=True):
     `held_certificates` were revoked after the backup. Their names get no new certificate until the review is complete.
     `unknown_serials` has the serial numbers of up to 100 revoked certificates that the backup lacks. Their keys can't
     be blocked. If there are any, tokens from before the restore get no new names from a private CA until then.
-    `entries` are the issuers, DNS credentials and other entries that the restore has changed, or may have changed.
+    `entries` are the tokens, certificates and other entries that the restore has changed, or may have changed.
     """
 
     restored_at: str

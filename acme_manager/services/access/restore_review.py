@@ -30,12 +30,14 @@ from acme_manager.domain.times import to_unix_milliseconds
 from acme_manager.errors import NameOnHold, NotFound
 from acme_manager.services.activity.fetches import CertificateFetchLog
 from acme_manager.services.backup.inventory import (
+    CERTIFICATES_TITLE,
     RestoredEntries,
     compare_inventories,
     merge_entries,
     read_inventory,
 )
 from acme_manager.services.backup.restore_record import (
+    MAX_LISTED_SERIALS,
     RESTORE_REVIEWS,
     REVIEW_KEY,
     RestoreReview,
@@ -51,7 +53,6 @@ from acme_manager.util.paging import SortKey
 
 # The review has to fit into an entry of the shared map.
 _MAX_LISTED_TOKENS = 1000
-_MAX_LISTED_SERIALS = 100
 _MAX_LISTED_TEAMS = 100
 _COMPLETE_REVIEW_HINT = (
     "Ask an administrator to complete the review of the restore with 'acme-manager cluster review-restore'"
@@ -122,7 +123,10 @@ class RestoreReviews:
     ) -> None:
         """Open a review after storage went back in time under running nodes, which know what came back."""
         await end_sessions_and_install_commands(self._deps.storage, self._deps.certificate_prefix)
-        restored = await read_inventory(self._deps.storage, self._deps.certificate_prefix, keys.OnRestore.REVIEW)
+        unshared = [
+            collection.declaration for collection in self._deps.collections if not collection.declaration.sharing
+        ]
+        restored = await read_inventory(self._deps.storage, self._deps.certificate_prefix, unshared)
         async with self._lock:
             now = self._deps.clock.now()
             earlier = await self._reviews.reread(REVIEW_KEY) or RestoreReview(restored_at=now, token_ids=())
@@ -145,7 +149,7 @@ class RestoreReviews:
             return
         async with self._lock:
             review = await self._reviews.reread(REVIEW_KEY) or RestoreReview(restored_at=self._deps.clock.now())
-            listed_serials = heapq.nsmallest(_MAX_LISTED_SERIALS, {*review.unknown_serials, *unknown_serials})
+            listed_serials = heapq.nsmallest(MAX_LISTED_SERIALS, {*review.unknown_serials, *unknown_serials})
             await self._store(replace(review, unknown_serials=tuple(listed_serials)))
             for certificate in certificates:
                 with unavailable_as_outcome_unknown():
@@ -196,11 +200,17 @@ class RestoreReviews:
         return sorted({key for _, certificate_keys in self._holds.table.items() for key in certificate_keys})
 
     async def list_restored_entries(self, review: RestoreReview) -> list[RestoredEntries]:
-        """Return the entries to check, other than tokens. No CRL need show that an imported key has leaked."""
+        """Return the entries to check. No CRL need show that an imported key has leaked."""
         entries = list(review.entries)
         if review.may_lack_leaked_keys:
-            certificates = self._deps.state.certificates.iter_records_cooperatively()
-            imported = [certificate.key async for certificate in certificates if certificate.imported]
+            certificate_keys = []
+            imported = []
+            async for certificate in self._deps.state.certificates.iter_records_cooperatively():
+                certificate_keys.append(certificate.key)
+                if certificate.imported:
+                    imported.append(certificate.key)
+            if certificate_keys:
+                entries.append(RestoredEntries.from_names(CERTIFICATES_TITLE, "unknown", certificate_keys))
             if imported:
                 entries.append(RestoredEntries.from_names("Keys of imported certificates", "unknown", imported))
         return entries

@@ -19,6 +19,7 @@ import zlib
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from contextlib import asynccontextmanager, suppress
 from datetime import UTC, datetime, timedelta
+from functools import cached_property
 from math import nan
 from typing import Annotated, Any, Literal
 
@@ -37,6 +38,7 @@ from acme_manager.observability.metrics import METRIC_PREFIX
 from acme_manager.ports.storage import Storage
 from acme_manager.ring.fence_store import FenceRecordStore
 from acme_manager.ring.storage_guard.identity import StorageIdentity, identity_from_json
+from acme_manager.services.backup.facts import StoredFacts
 from acme_manager.services.backup.restore_record import OverwrittenState, read_overwritten_state, record_restore
 from acme_manager.services.collections.declaration import Declaration, Retention
 from acme_manager.services.collections.layouts import RecordPerKey
@@ -311,11 +313,21 @@ class BackupRestorer:
 
     Storage first gets a new identity, which keeps nodes from using it until the restore has finished. There is no
     leader record: the first node to start founds the cluster, whatever its name.
+
+    Existing facts are never erased, so an interruption can't lose them. The backup's facts are merged into them.
     """
 
     storage: Storage
     prefixes: Mapping[Prefix, str]
     as_test_copy: bool = False
+
+    @cached_property
+    def _facts(self) -> StoredFacts:
+        return StoredFacts(self.storage, self.prefixes["certificate_prefix"])
+
+    def select_keys_to_erase(self, existing_keys: Sequence[str]) -> list[str]:
+        """Return the keys of the existing secrets that a restore erases."""
+        return [key for key in existing_keys if not self._facts.has_path(key)]
 
     async def prepare_storage(
         self,
@@ -344,10 +356,14 @@ class BackupRestorer:
         overwritten = await read_overwritten_state(
             self.storage,
             self.prefixes["certificate_prefix"],
+            self.prefixes["token_prefix"],
             header.cluster,
             is_same_cluster=existing is not None and existing.id == header.cluster,
         )
-        await map_concurrently(self.storage.purge, existing_keys, max_concurrency=_MAX_CONCURRENT_REQUESTS)
+        await self._facts.prepare_for_restore()
+        await map_concurrently(
+            self.storage.purge, self.select_keys_to_erase(existing_keys), max_concurrency=_MAX_CONCURRENT_REQUESTS
+        )
         identity = StorageIdentity(id=secrets.token_hex(8), format=footer.format, restoring=header.id)
         if self.as_test_copy:  # the format keeps out the releases that would ignore the mark
             identity = replace(identity, test_copy=True, format=max(footer.format, formats.TEST_COPIES))
@@ -408,7 +424,15 @@ class BackupRestorer:
 
         Bulk operations are paused: they may have been stopped since the backup.
         """
-        await record_restore(self.storage, self.prefixes["certificate_prefix"], SystemClock().now(), overwritten)
+        later_revocations = await self._facts.list_later_revocations()
+        overwritten = replace(overwritten or OverwrittenState(), later_revocations=later_revocations)
+        await record_restore(
+            self.storage,
+            self.prefixes["certificate_prefix"],
+            self.prefixes["token_prefix"],
+            SystemClock().now(),
+            overwritten,
+        )
         operations = StoredCollection(BULK_OPERATIONS, self.storage, self.prefixes["certificate_prefix"])
         contents = await operations.read_all()
         for key, operation in contents.entries.items():
@@ -421,10 +445,27 @@ class BackupRestorer:
 
     async def _restore_secret(self, secret: BackupSecretRecord) -> None:
         key = f"{self.prefixes[secret.below]}/{secret.key}"
+        if self._facts.has_path(key):
+            await self._merge_facts(key, secret)
+            return
         for number in range((await self.storage.get(key)).version, len(secret.versions)):
             await self.storage.put(key, secret.versions[number] or {}, expected=number)
         if secret.versions[-1] is None:
             await self.storage.delete(key)
+
+    async def _merge_facts(self, key: str, secret: BackupSecretRecord) -> None:
+        """Merge the newest readable version of a record. Facts only grow, so the earlier versions add nothing."""
+        for value in reversed(secret.versions):
+            try:
+                await self._facts.merge_record(key, value or {})
+            except ValueError:
+                _log.warning(
+                    "skipping a version of a record in the backup that can't be read. Repeat the revocations, key "
+                    "replacements or offboardings that the record held",
+                    key=key,
+                )
+            else:
+                return
 
     @property
     def _fence_store(self) -> FenceRecordStore:

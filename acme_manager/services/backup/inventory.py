@@ -1,34 +1,57 @@
-"""Lists the entries in storage that hold decisions of people, to tell which decisions a restore has undone.
-
-The records are read as plain JSON, because they may be damaged or come from another release.
-"""
+"""Lists the entries that hold decisions of people, to tell which decisions a restore has undone."""
 
 from __future__ import annotations
 
 import hashlib
 import json
 from collections import defaultdict
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
-from functools import partial
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from typing import Any
 
 import msgspec
 from msgspec.structs import replace
 
+from acme_manager.domain.access.token import Token, token_from_json, token_to_json
+from acme_manager.domain.certificates.certificate import (
+    CERTIFICATE_FIELDS,
+    Certificate,
+    FieldChangeEffect,
+    certificate_from_json,
+)
 from acme_manager.ports.storage import Storage
+from acme_manager.services.collections.declaration import Declaration
+from acme_manager.services.collections.stored import StoredCollection
 from acme_manager.services.collections.synchronizer import Difference
 from acme_manager.storage import keys
-from acme_manager.storage.records import list_record_paths
 from acme_manager.util.concurrency import map_concurrently
 
+CERTIFICATES_TITLE = "Certificates"
+_VERSIONS_TITLE = "Certificate versions"
 _MAX_CONCURRENT_READS = 8
-_CERTIFICATE_DECISIONS = ("domain", "san", "issuer", "moved_to", "imported")
-_MAX_NAME_BYTES_PER_GROUP = 800  # all groups have to fit into one entry of the shared map
+_MAX_NAME_BYTES = 10_000  # of all groups, which have to fit into one entry of the shared map
+_MAX_UNKNOWN_NAME_BYTES_PER_GROUP = 800  # the ordinary lists show these entries too
+_CERTIFICATE_SETTINGS = (
+    *(
+        field.name
+        for field in CERTIFICATE_FIELDS
+        if field.change is not FieldChangeEffect.READ_ONLY and field.name != "csr"
+    ),
+    "moved_to",
+    "imported",
+)
+_FIELDS_OF_TOKEN_SECRET = {"tokenHash", "expires", "updated_at", "renewal", "created_by", "provenance"}
 
-Inventory = Mapping[tuple[str, str], bytes]
-"""The digest of each entry's content, by the entry's kind and name."""
 
-_Entries = Iterator[tuple[str, str, object]]  # the kind, name and content of each entry in a record
+class InventoryEntry(msgspec.Struct, frozen=True):
+    """An entry's name for people, and a digest of its content. A detail is compared only while its `parent` exists."""
+
+    label: str
+    digest: bytes = b""
+    parent: tuple[str, str] | None = None
+
+
+Inventory = Mapping[tuple[str, str], InventoryEntry]
+"""Entries by the title of their kind, and their key."""
 
 
 class RestoredEntries(msgspec.Struct, frozen=True, kw_only=True):
@@ -44,117 +67,124 @@ class RestoredEntries(msgspec.Struct, frozen=True, kw_only=True):
     omitted: int = 0
 
     @classmethod
-    def from_names(cls, kind: str, change: str, names: Collection[str]) -> RestoredEntries:
+    def from_names(
+        cls, kind: str, change: str, names: Collection[str], max_bytes: int = _MAX_NAME_BYTES
+    ) -> RestoredEntries:
         """Return a group with as many of the names as fit."""
+        if change == "unknown":
+            max_bytes = min(max_bytes, _MAX_UNKNOWN_NAME_BYTES_PER_GROUP)
         listed = []
         size = 0
         for name in sorted(names):
             size += len(json.dumps(name))
-            if size > _MAX_NAME_BYTES_PER_GROUP:
+            if size > max_bytes:
                 break
             listed.append(name)
         return cls(kind=kind, change=change, names=tuple(listed), omitted=len(names) - len(listed))
 
 
-def _read_whole_record(kind: str, name: str, record: Mapping[str, Any]) -> _Entries:
-    yield kind, name, record
-
-
-def _read_issuer_settings(_name: str, record: Mapping[str, Any]) -> _Entries:
-    settings = json.loads(record["record"])
-    for kind, field in (("Stored issuers", "issuers"), ("DNS credentials", "dns_credentials")):
-        for name, entry in settings[field].items():
-            yield kind, name, entry
-    if settings.get("default_issuer"):
-        yield "Default issuer", settings["default_issuer"], None
-
-
-def _read_silences(_name: str, record: Mapping[str, Any]) -> _Entries:
-    for silence in json.loads(record["record"])["silences"].values():
-        yield "Silences", f"{silence['id']} ({silence['title']})", silence
-
-
-def _read_offboarding(_name: str, record: Mapping[str, Any]) -> _Entries:
-    user = json.loads(record["record"])
-    if user["is_offboarded"]:
-        yield "Offboardings", user["name"], None
-
-
-ENTRY_READERS: Mapping[keys.RecordKind, Callable[[str, Mapping[str, Any]], _Entries]] = {
-    keys.ACME_ACCOUNT: partial(_read_whole_record, "ACME accounts"),
-    keys.APPROVAL: partial(_read_whole_record, "Approvals"),
-    keys.ENDPOINTS: partial(_read_whole_record, "Endpoint lists of owners"),
-    keys.ISSUER_SETTINGS: _read_issuer_settings,
-    keys.OFFBOARDED_USER: _read_offboarding,
-    keys.PENDING_CSR: partial(_read_whole_record, "Pending CSRs"),
-    keys.QUEUED_REQUEST: partial(_read_whole_record, "Requests that wait for approval"),
-    keys.RECEIVER: partial(_read_whole_record, "Notification receivers"),
-    keys.REPLACED_API_KEYS: partial(_read_whole_record, "Rotations of admin API keys"),
-    keys.SILENCES: _read_silences,
-    keys.TEAM: partial(_read_whole_record, "Teams"),
-}
-
-
-async def read_inventory(storage: Storage, prefix: str, *behaviors: keys.OnRestore) -> Inventory:
-    """Read the entries of all kinds with these restore behaviors. Raises the errors of storage."""
-    inventory = {}
-    for record_kind in keys.list_record_kinds(*behaviors):
-        if record_kind not in ENTRY_READERS:
+async def read_inventory(storage: Storage, prefix: str, declarations: Iterable[Declaration[Any]]) -> Inventory:
+    """Read the entries of those collections that hold decisions. Raises the errors of storage."""
+    inventory = dict[tuple[str, str], InventoryEntry]()
+    for declaration in declarations:
+        if declaration.kind.on_restore not in {keys.OnRestore.KEEP, keys.OnRestore.REVIEW}:
             continue
-        read_entries = ENTRY_READERS[record_kind]
-        folder = record_kind.build_path(prefix) + "/"
-        paths = await list_record_paths(storage, prefix, record_kind)
-        records = await map_concurrently(storage.get, paths, max_concurrency=_MAX_CONCURRENT_READS)
-        for path, record in zip(paths, records, strict=True):
-            if not record.value:
+        contents = await StoredCollection(declaration, storage, prefix).read_all()
+        for path in contents.unreadable_paths:
+            inventory |= _describe_unreadable(path)
+        for key, entry in contents.entries.items():
+            if declaration.list_parts is None:
+                digest = hashlib.sha256(declaration.encode(key, entry)).digest()
+                inventory[declaration.title, key] = InventoryEntry(declaration.label(key, entry), digest)
                 continue
-            record_name = path.removeprefix(folder) if record_kind.is_folder else "all"
-            try:
-                entries = list(read_entries(record_name, record.value))
-            except (ValueError, LookupError, TypeError, AttributeError):  # a restore is the remedy for such damage
-                entries = [("Unreadable records", path, record.value)]
-            for kind, name, content in entries:
-                inventory[kind, name] = _compute_digest(content)
+            for title, name, content in declaration.list_parts(entry):
+                inventory[title, name] = InventoryEntry(name, _compute_digest(content))
     return inventory
 
 
-async def read_certificate_inventory(storage: Storage, prefix: str) -> Inventory:
-    """Read each certificate's names, issuer and imported version. Automatic renewals change no entry."""
+async def read_certificates_and_tokens(storage: Storage, certificate_prefix: str, token_prefix: str) -> Inventory:
+    """Read the entries of all certificates and tokens. Raises the errors of storage."""
+    inventory = dict[tuple[str, str], InventoryEntry]()
+
+    async def add_record(path: str) -> None:
+        certificate_id = keys.parse_certificate_path(certificate_prefix, path)
+        token_path = keys.parse_token_path(token_prefix, path)
+        if certificate_id is None and token_path is None:
+            return
+        record = (await storage.get(path)).value or {}
+        try:
+            if certificate_id and record.get("cert"):
+                inventory.update(describe_certificate(certificate_id.key, certificate_from_json(record)))
+            elif token_path and record:
+                inventory.update(describe_token(token_from_json(token_path[1], record)))
+        except (ValueError, TypeError):  # a restore is the remedy for such damage
+            inventory.update(_describe_unreadable(path))
+
+    paths = {
+        *await storage.list(certificate_prefix, skip=keys.build_internal_records_prefix(certificate_prefix)),
+        *await storage.list(token_prefix),
+    }
+    await map_concurrently(add_record, sorted(paths), max_concurrency=_MAX_CONCURRENT_READS)
+    return inventory
+
+
+def describe_certificate(key: str, certificate: Certificate) -> Inventory:
+    """Return entries for a certificate's settings, its version and each of its names."""
+    parent = (CERTIFICATES_TITLE, key)
+    settings = [getattr(certificate, field) for field in _CERTIFICATE_SETTINGS]
     inventory = {}
-
-    async def add_certificate(path: str) -> None:
-        certificate_id = keys.parse_certificate_path(prefix, path)
-        if certificate_id is None:
-            return
-        record = (await storage.get(path)).value
-        if not record:
-            return
-        content = {field: record[field] for field in _CERTIFICATE_DECISIONS if record.get(field)}
-        if record.get("imported"):
-            content["serial"] = record.get("serial")
-        inventory["Certificates", certificate_id.key] = _compute_digest(content)
-
-    paths = await storage.list(prefix, skip=keys.build_internal_records_prefix(prefix))
-    await map_concurrently(add_certificate, paths, max_concurrency=_MAX_CONCURRENT_READS)
+    if certificate.imported:  # an import is a decision, unlike a renewal
+        settings.append(certificate.serial)
+    else:
+        inventory[_VERSIONS_TITLE, key] = InventoryEntry(key, certificate.serial.encode(), parent)
+    inventory[parent] = InventoryEntry(key, _compute_digest(settings))
+    for name in filter(None, map(str.strip, (certificate.domain, *certificate.san.split(",")))):
+        label = f"{name} in {key}"
+        inventory["Certificate names", label] = InventoryEntry(label, parent=parent)
     return inventory
+
+
+def list_serials(inventory: Inventory) -> set[str]:
+    """Return the serial numbers of the issued certificates."""
+    return {entry.digest.decode() for (title, _), entry in inventory.items() if title == _VERSIONS_TITLE}
+
+
+def describe_token(token: Token) -> Inventory:
+    """Return entries for a token's settings and its secret. A token that renews itself changes neither."""
+    parent = ("Tokens", token.id)
+    name = token.token_name or token.host
+    label = f"{token.id} ({token.username}/{name})" if name else f"{token.id} ({token.username})"
+    settings = {field: value for field, value in token_to_json(token).items() if field not in _FIELDS_OF_TOKEN_SECRET}
+    renewable_until = token.renewal.until if token.renewal else ""
+    return {
+        parent: InventoryEntry(label, _compute_digest([settings, renewable_until, token.provenance.granted_issuers])),
+        ("Rotated tokens", token.id): InventoryEntry(label, _compute_digest(token.token_hash), parent),
+    }
+
+
+def _describe_unreadable(path: str) -> Inventory:
+    return {("Unreadable records", path): InventoryEntry(path)}
 
 
 def _compute_digest(content: object) -> bytes:
-    return hashlib.sha256(json.dumps(content, sort_keys=True).encode()).digest()
+    return hashlib.sha256(msgspec.json.encode(content, order="deterministic")).digest()
 
 
 def compare_inventories(newer: Inventory | None, restored: Inventory) -> list[RestoredEntries]:
     """Return the entries that a restore has changed, or all restored entries if the newer state is unknown."""
     groups = defaultdict[tuple[str, str], list[str]](list)
-    for kind, name in {*restored, *(newer or ())}:
+    for key, entry in {**(newer or {}), **restored}.items():
+        kind, _ = key
+        if entry.parent and not (newer and entry.parent in newer and entry.parent in restored):
+            continue
         if newer is None:
-            groups[kind, "unknown"].append(name)
-        elif (kind, name) not in newer:
-            groups[kind, "back"].append(name)
-        elif (kind, name) not in restored:
-            groups[kind, "lost"].append(name)
-        elif newer[kind, name] != restored[kind, name]:
-            groups[kind, "reverted"].append(name)
+            groups[kind, "unknown"].append(entry.label)
+        elif key not in newer:
+            groups[kind, "back"].append(entry.label)
+        elif key not in restored:
+            groups[kind, "lost"].append(entry.label)
+        elif newer[key].digest != entry.digest:
+            groups[kind, "reverted"].append(entry.label)
     return [RestoredEntries.from_names(kind, change, names) for (kind, change), names in groups.items()]
 
 
@@ -184,11 +214,14 @@ def combine_consecutive_restores(
                 yield replace(group, names=changed_once)
 
 
-def merge_entries(groups: Iterable[RestoredEntries]) -> tuple[RestoredEntries, ...]:
+def merge_entries(groups: Collection[RestoredEntries]) -> tuple[RestoredEntries, ...]:
     """Combine the groups of several restores into one sorted group for each kind and change."""
     merged = dict[tuple[str, str], RestoredEntries]()
+    group_count = len({(group.kind, group.change) for group in groups})
     for group in groups:
         earlier = merged.get((group.kind, group.change), group)
-        union = RestoredEntries.from_names(group.kind, group.change, {*earlier.names, *group.names})
+        union = RestoredEntries.from_names(
+            group.kind, group.change, {*earlier.names, *group.names}, _MAX_NAME_BYTES // group_count
+        )
         merged[group.kind, group.change] = replace(union, omitted=union.omitted + max(earlier.omitted, group.omitted))
     return tuple(merged[key] for key in sorted(merged))

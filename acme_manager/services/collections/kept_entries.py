@@ -204,14 +204,13 @@ async def edit_kept_entries(
     """Without a node, change the entries of some kinds, whether or not they have moved. Facts can only be added."""
     previous = await read_kept_entries(storage, prefix, declarations)
     changed = change(previous)
-    if changed == previous:
-        return
-    for declaration in filter(get_kept_prefix, declarations):
-        await _fill_shards(declaration, StoredCollection(declaration, storage, prefix), changed)
+    if changed != previous:
+        for declaration in filter(get_kept_prefix, declarations):
+            await _fill_shards(declaration, StoredCollection(declaration, storage, prefix), changed)
     record = _KeptRecord(storage, prefix)
     content = await record.read()
-    if content.is_in_use:
-        others = {key: text for key, text in content.entries.items() if key not in previous}
+    others = {key: text for key, text in content.entries.items() if key not in previous}
+    if content.is_in_use and {**others, **changed} != content.entries:  # earlier releases don't read facts in shards
         await record.write({**others, **changed}, formats.COMPROMISED_KEY_BATCHES)
 
 

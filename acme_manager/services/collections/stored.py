@@ -151,6 +151,11 @@ class StoredCollection(Generic[T]):
 
         await self.visit(group_by_record(self._layout, entries), merge)
 
+    async def merge_record(self, name: str, value: RecordValue) -> None:
+        """Add the entries of a record from other storage, whose shards may differ. Raises ValueError, Conflict."""
+        if value and value != self._declaration.tombstone and not self._is_split(Record(name, "", 0, value, {})):
+            await self.merge_entries(self._layout.unpack(name, value))
+
     async def list_names(self, folder: str = "") -> Iterable[str]:
         """Return the names of the records from which all entries can be reached."""
         if isinstance(self._layout, GrowingShards) or not self._declaration.kind.is_folder:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 from datetime import datetime, timedelta
 from functools import partial
 
@@ -11,11 +11,13 @@ import structlog
 from msgspec.structs import replace
 from prometheus_client import CollectorRegistry, Counter, Gauge
 
+from acme_manager.domain.access.token import Token
+from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.clock_skew import should_wait_until
 from acme_manager.domain.times import format_utc_time
 from acme_manager.ports.clock import Clock
 from acme_manager.ports.cluster import SharedMap
-from acme_manager.services.backup.inventory import RestoredEntries
+from acme_manager.services.backup.inventory import Inventory, InventoryEntry, describe_certificate, describe_token
 from acme_manager.services.runtime.readiness import HealthResults
 from acme_manager.services.state.tables import SharedMapRecords
 from acme_manager.util.concurrency import CooperativeIterator
@@ -174,17 +176,22 @@ class StorageRollbackTracker:
         }
 
 
-def list_restored_certificates(
-    previous_keys: Mapping[str, Collection[str]], result: StorageResyncResult
-) -> list[RestoredEntries]:
-    """Return the certificates that a rollback has changed, for the review. Unlike the notice, a review is stored."""
-    return [
-        RestoredEntries.from_names(
-            "Certificates", "reverted" if difference.change == "older" else difference.change, difference.keys
-        )
-        for difference in _classify_differences(previous_keys, result)
-        if difference.kind == "certificate"
-    ]
+async def describe_differing_records(
+    result: StorageResyncResult,
+    get_certificate: Callable[[str], Certificate | None],
+    get_token: Callable[[str], Token | None],
+) -> Inventory:
+    """Return the certificates and tokens that differed, as they were before or after the comparison."""
+    inventory = dict[tuple[str, str], InventoryEntry]()
+    async for key in CooperativeIterator([*result.certificates_changed, *result.certificates_gone]):
+        certificate = get_certificate(key)
+        if certificate is not None:
+            inventory |= describe_certificate(key, certificate)
+    async for token_id in CooperativeIterator([*result.tokens_changed, *result.tokens_gone]):
+        token = get_token(token_id)
+        if token is not None:
+            inventory |= describe_token(token)
+    return inventory
 
 
 def _classify_differences(

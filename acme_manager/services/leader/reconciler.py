@@ -12,6 +12,7 @@ import msgspec
 import structlog
 import trio
 
+from acme_manager.domain.access.token import Token
 from acme_manager.domain.certificates.certificate import (
     Certificate,
     StoredCertificate,
@@ -27,7 +28,7 @@ from acme_manager.errors import (
 from acme_manager.services.access.restore_review import RestoreReviews
 from acme_manager.services.access.teams import TEAMS
 from acme_manager.services.access.tokens import Tokens
-from acme_manager.services.backup.inventory import group_differences
+from acme_manager.services.backup.inventory import compare_inventories, group_differences
 from acme_manager.services.certificates.deletion import RemovalKind
 from acme_manager.services.certificates.wiring import CertificateServices
 from acme_manager.services.collections.synchronizer import Difference
@@ -35,7 +36,7 @@ from acme_manager.services.leader.differences import (
     ResyncMetrics,
     StorageResyncResult,
     StorageRollbackTracker,
-    list_restored_certificates,
+    describe_differing_records,
 )
 from acme_manager.services.leader.retry import retry_forever
 from acme_manager.services.leader.token_reconciler import TokenReconciler
@@ -56,9 +57,9 @@ _THROTTLE_SLEEP_FACTOR = 2.0  # a throttled comparison sleeps this multiple of e
 
 
 class _TokenComparison(msgspec.Struct, frozen=True):
-    """A finished comparison of all tokens: the IDs that the shared map had before, and the differences."""
+    """A finished comparison of all tokens: the tokens that the shared map had before, and the differences."""
 
-    previous_ids: frozenset[str]
+    previous_tokens: Mapping[str, Token]
     result: StorageResyncResult
 
 
@@ -205,10 +206,10 @@ class StorageReconciler:
         differences: Sequence[Difference] = ()
         if rolled_back or compared_tokens is None:  # otherwise this new leader has just read the collections too
             differences = await self.deps.collections.reconcile(after_rollback=rolled_back)
-        previous_certificate_keys = frozenset[str]()
+        previous_certificates = dict[str, Certificate]()
         if rolled_back:
             await self.snapshot.discard()
-            previous_certificate_keys = frozenset(self.deps.state.certificates.keys())
+            previous_certificates = dict(self.deps.state.certificates.items())
         compared_tokens = compared_tokens or await self._compare_all_tokens()
         result.tokens = compared_tokens.result.tokens
         result.tokens_changed += compared_tokens.result.tokens_changed
@@ -218,11 +219,19 @@ class StorageReconciler:
         )
         result.seconds = round(trio.current_time() - started_at, 3)
         if rolled_back:
-            previous_keys = {"certificate": previous_certificate_keys, "token": compared_tokens.previous_ids}
+            previous_keys = {
+                "certificate": previous_certificates.keys(),
+                "token": compared_tokens.previous_tokens.keys(),
+            }
+            state = self.deps.state
+            newer = await describe_differing_records(
+                result, previous_certificates.get, compared_tokens.previous_tokens.get
+            )
+            restored = await describe_differing_records(result, state.certificates.get, state.tokens.get)
             await self.restore_reviews.record_rollback(
                 result.tokens_changed,
                 [entry.label for entry in differences if entry.title == TEAMS.title and entry.change == "back"],
-                [*list_restored_certificates(previous_keys, result), *group_differences(differences)],
+                [*compare_inventories(newer, restored), *group_differences(differences)],
             )
             self.deps.collections.forget_differences()
             self.metrics.rollbacks.inc()
@@ -230,7 +239,7 @@ class StorageReconciler:
             self.deps.ring.storage.acknowledge_rollback()
 
     async def _compare_all_tokens(self) -> _TokenComparison:
-        comparison = _TokenComparison(frozenset(self.deps.state.tokens.keys()), StorageResyncResult())
+        comparison = _TokenComparison(dict(self.deps.state.tokens.items()), StorageResyncResult())
         await TokenReconciler(self.deps, self.tokens).reconcile_all_tokens(comparison.result)
         self.deps.state.load_progress.tokens_loaded.set()
         return comparison

@@ -329,6 +329,9 @@ async def open_world(
                 await world.reconciler.take_over_as_leader()
                 state.announce_load_complete(cluster.get_latest_stamp())
             yield world
+    if isinstance(storage, MemoryStorage):
+        undeclared = storage.list_keys_of_no_kind(base.certificate_prefix)
+        assert not undeclared, f"declare a collection for {undeclared}"
 
 
 def preflight(world: World, dns: DnsSolverFactory | None = None, **changes: Any) -> PreflightChecker:

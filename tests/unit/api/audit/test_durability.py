@@ -182,7 +182,7 @@ async def test_entries_name_each_issued_and_revoked_certificate() -> None:
 async def test_restore_is_reported_as_a_gap() -> None:
     async with open_api() as api, audited(api):
         await api.client.post("/api/v1/certificate", json=BODY, headers=api.token())
-    await record_restore(api.world.storage, "certificates", NOW + timedelta(days=1))
+    await record_restore(api.world.storage, "certificates", "tokens", NOW + timedelta(days=1))
     async with open_api(storage=api.world.storage) as restored, audited(restored):
         result = await (await restored.client.get("/api/v1/audit/verify", headers=ADMIN)).get_json()
         assert result["gaps"] == [

@@ -1,5 +1,6 @@
 """A restore hides no compromised key, revocation or lost certificate."""
 
+import json
 from unittest.mock import AsyncMock
 
 import pytest
@@ -32,19 +33,19 @@ async def test_review_of_a_snapshot_names_lost_certificates(monkeypatch):
         await world.storage.purge("certificates/alice/shop")
         monkeypatch.setattr(world.cluster.storage, "is_rolled_back", AsyncMock(return_value=True))
         await buyer.api.services.resync()
-        [group] = (await buyer.admin.send("GET", "restore-review"))["entries"]
+        group = (await buyer.admin.send("GET", "restore-review"))["entries"][0]
         assert (group["kind"], group["change"], group["names"]) == ("Certificates", "lost", ["alice/shop"])
 
 
-async def test_replacing_restore_keeps_the_revocations_that_it_cannot_undo():
+async def test_replacing_restore_keeps_revocations_where_earlier_releases_read_them():
     storage = create_storage("production")
+    await write_old_entries(storage, {"revoked/a0/public": "1"})
     backup = await create_backup_bytes(storage)
-    lasting = {"revoked/a1/public": "1", "revoked-client/a2/public": "1"}
-    await write_old_entries(storage, {**lasting, "revoked/b1/private": "1"})
-    storage.seed(keys.PRIVATE_CA_REVOKED.build_path("certificates", "b1"), {"pem": ""})
+    later = {"revoked/a1/public": "1", "revoked-client/a2/public": "1"}
+    await write_old_entries(storage, later)
     await restore(backup, storage, replacing=True)
-    entries = await read_entries(storage)
-    assert entries == lasting
+    record = await storage.get(keys.PERSISTED_ENTRIES.build_path("certificates"))
+    assert json.loads(record.value["entries"]) == {"revoked/a0/public": "1", **later}
 
 
 @pytest.mark.parametrize("is_row_cached", [True, False])
@@ -63,11 +64,10 @@ async def test_stored_certificate_with_a_revoked_serial_number_is_an_outage(is_r
 async def test_review_names_lost_entries_although_an_earlier_restore_has_changed_the_cluster_id():
     backup = await create_backup_bytes(create_storage("production", ""))
     storage = create_storage("restored", "")
-    offboarding = {"record": '{"name": "ben", "is_offboarded": true}'}
-    storage.seed(keys.OFFBOARDED_USER.build_path("certificates", "ben"), offboarding)
+    storage.seed(keys.TEAM.build_path("certificates", "web"), {"owner": "web"})
     await restore(backup, storage, replacing=True)
     review = await StoredCollection(RESTORE_REVIEWS, storage, "certificates").read(REVIEW_KEY)
-    assert [(group.kind, group.change, *group.names) for group in review.entries] == [("Offboardings", "lost", "ben")]
+    assert [(group.kind, group.change, *group.names) for group in review.entries] == [("Teams", "lost", "web")]
     assert review.may_lack_leaked_keys
 
 

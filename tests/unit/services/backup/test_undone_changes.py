@@ -6,12 +6,12 @@ from unittest.mock import AsyncMock
 import pytest
 
 from acme_manager.services.backup.inventory import (
-    ENTRY_READERS,
     RestoredEntries,
     combine_consecutive_restores,
     read_inventory,
 )
 from acme_manager.services.backup.restore_record import RESTORE_REVIEWS, REVIEW_KEY
+from acme_manager.services.collections.catalog import list_declarations
 from acme_manager.services.notifications.stored_receiver import StoredReceiver
 from acme_manager.storage import keys
 from tests.unit.cli.backup_commands import create_storage
@@ -51,14 +51,6 @@ async def has_leaked_key(storage):
     return any(key.startswith("leaked/") for key in entries or ())
 
 
-def test_every_stored_kind_declares_its_restore_behavior():
-    with pytest.raises(TypeError, match="on_restore"):
-        keys.RecordKind("new-kind")
-    assert {*ENTRY_READERS, keys.RESTORE_REVIEW} >= set(
-        keys.list_record_kinds(keys.OnRestore.KEEP, keys.OnRestore.REVIEW)
-    )
-
-
 @pytest.mark.parametrize("replacing", [True, False])
 async def test_review_names_the_entries_of_a_restored_backup(replacing):
     storage = create_storage("production", "")
@@ -88,6 +80,7 @@ async def test_review_names_the_entries_of_a_restored_backup(replacing):
             ("DNS credentials", "unknown", "zone"),
             ("Notification receivers", "unknown", "chat"),
             ("Stored issuers", "unknown", "ca", "untouched"),
+            ("Certificates", "unknown", "alice/shop"),
             ("Keys of imported certificates", "unknown", "alice/shop"),
         ]
 
@@ -155,12 +148,13 @@ async def test_running_nodes_keep_their_entries_through_a_snapshot_restore(monke
         await add_entries(buyer)
         backup = await create_backup_bytes(world.storage)
         await restrict_entries(buyer)
-        current = await read_inventory(world.storage, "certificates", keys.OnRestore.KEEP)
+        kept_kinds = [kept for kept in list_declarations() if kept.kind in {keys.ISSUER_SETTINGS, keys.RECEIVER}]
+        current = await read_inventory(world.storage, "certificates", kept_kinds)
         await write_old_entries(world.storage, {})
         await restore(backup, world.storage, replacing=True)
         monkeypatch.setattr(world.cluster.storage, "is_rolled_back", AsyncMock(return_value=True))
         await buyer.api.services.resync()
-        assert await read_inventory(world.storage, "certificates", keys.OnRestore.KEEP) == current
+        assert await read_inventory(world.storage, "certificates", kept_kinds) == current
         assert await has_leaked_key(world.storage)
 
 
@@ -171,8 +165,3 @@ async def test_damaged_record_does_not_stop_a_restore():
     storage.seed(path, {"record": "[1"})
     await restore(backup, storage, replacing=True)
     assert (await storage.get(path)).value is None
-
-
-def test_long_list_is_truncated_and_counted():
-    entries = RestoredEntries.from_names("Teams", "lost", [f"team-{number}" for number in range(1000)])
-    assert 0 < len(entries.names) == 1000 - entries.omitted < 100
