@@ -129,13 +129,13 @@ AUDIT_SEGMENT = RecordKind("audit/{thousand}/{number}", OnRestore.REVERT)  # wri
 # The leader's entries that are not in a segment yet:
 AUDIT_WRITE_AHEAD = RecordKind("audit-write-ahead", OnRestore.OMIT)
 # Revoked serial numbers without certificates:
-CA_CRL_ADDITION = RecordKind("private-ca/crl-additions/{id}", OnRestore.RECOVER)
+CA_CRL_ADDITION = RecordKind("private-ca/crl-additions/{id}", OnRestore.MERGE)
 # Serial numbers that have left a CRL because they expired:
 CA_EXPIRED_SERIALS = RecordKind("private-ca/expired/{id}", OnRestore.REVERT)
 # Retired roots of which only the fingerprint is known:
-CA_LOST_ROOTS = RecordKind("private-ca/lost-roots", OnRestore.RECOVER)
+CA_LOST_ROOTS = RecordKind("private-ca/lost-roots", OnRestore.MERGE)
 # Roots that are no longer in the trust bundle:
-CA_RETIRED_ROOTS = RecordKind("private-ca/retired-roots", OnRestore.RECOVER)
+CA_RETIRED_ROOTS = RecordKind("private-ca/retired-roots", OnRestore.MERGE)
 # Changes with the CRLs and roots, so that no node serves old ones:
 CA_VERSION = RecordKind("private-ca/version", OnRestore.REVERT)
 # Hashes of compromised keys that did not fit into PERSISTED_ENTRIES; written only once:
@@ -154,7 +154,7 @@ PENDING_MOVE = RecordKind("moves/{digest}", OnRestore.REVERT)  # a rename, trans
 PENDING_CSR = RecordKind("csrs/{certificate}", OnRestore.REVIEW)
 PRIVATE_CA = RecordKind("house-ca", OnRestore.RECOVER)  # the private CA in embedded storage, with its keys
 # A certificate that any private CA has revoked:
-PRIVATE_CA_REVOKED = RecordKind("house-ca-revoked/{serial}", OnRestore.RECOVER)
+PRIVATE_CA_REVOKED = RecordKind("house-ca-revoked/{serial}", OnRestore.MERGE)
 IDENTITY = RecordKind("identity", OnRestore.OMIT)  # distinguishes this storage from any other
 INVITATION = RecordKind("invitations/{id}", OnRestore.ERASE)  # the encrypted data that a joining node needs
 # All stored issuers and DNS credentials, with their secrets:

@@ -16,7 +16,8 @@ from cryptography import x509
 from acme_manager.domain.private_ca.ca_hierarchy import PrivateCaAuthority, SignedCrl
 from acme_manager.errors import IssuanceFailed, PkiRequestTooLarge
 from acme_manager.issuance.pki_engine import PkiEngineApi, format_serial_number
-from acme_manager.services.private_ca.records import CrlAddition, PrivateCaRecords
+from acme_manager.services.private_ca.declarations import CrlAddition
+from acme_manager.services.private_ca.records import PrivateCaRecords
 from acme_manager.util.concurrency import run_in_thread_if
 
 # By default, OpenBao accepts 1,000 strings in a request. An entry has four.

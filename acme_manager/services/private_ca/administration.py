@@ -17,7 +17,7 @@ from acme_manager.domain.certificates.certificate import Certificate, StoredCert
 from acme_manager.domain.cluster import formats
 from acme_manager.domain.discovery.pem_files import iter_certificates_in_text
 from acme_manager.domain.private_ca.builtin import get_newest_root
-from acme_manager.domain.private_ca.ca_hierarchy import PrivateCaAuthority, find_root_certificates
+from acme_manager.domain.private_ca.ca_hierarchy import PrivateCaAuthority, certificate_to_pem, find_root_certificates
 from acme_manager.domain.renewal.plan import get_validity_period
 from acme_manager.domain.text.name_lists import format_truncated_name_list
 from acme_manager.domain.times import format_utc_time
@@ -32,11 +32,20 @@ from acme_manager.services.impact.model import Dependent, DependentKind, Impact,
 from acme_manager.services.private_ca.builtin_ca import (
     BuiltinCaMaintainer,
     add_builtin_root,
-    builtin_ca_record,
     check_offline_root_crl_expiry,
+)
+from acme_manager.services.private_ca.declarations import (
+    ALL_DECLARATIONS,
+    LOST_ROOTS,
+    RETIRED_ROOTS,
+    Fingerprints,
+    PemRecord,
+    merge_fingerprints,
+    merge_roots,
 )
 from acme_manager.services.private_ca.engine_ca import EnginePrivateCa
 from acme_manager.services.private_ca.publication import PublishedCaState, read_engine_certificate
+from acme_manager.services.private_ca.records import PrivateCaRecords
 from acme_manager.services.private_ca.recovered_revocations import RecoveredRevocationHandler
 from acme_manager.services.private_ca.recovery import RestoredRevocations
 from acme_manager.services.private_ca.revalidation import CertificateRevalidator
@@ -95,6 +104,10 @@ class PrivateCaService:
     _maintainer: BuiltinCaMaintainer | None = attrs.field(default=None, init=False)
     _hierarchies: dict[str, Hashable] = attrs.field(factory=dict, init=False)  # as last seen, by engine
 
+    def __attrs_post_init__(self) -> None:
+        for declaration in ALL_DECLARATIONS:
+            self._deps.collections.open(declaration)
+
     def register_background_tasks(self, engines: Callable[[str], PkiEngine]) -> None:
         """Have the leader maintain the built-in CA and all CRLs, and have every node watch the CRLs."""
         tasks = self._deps.tasks
@@ -146,10 +159,14 @@ class PrivateCaService:
 
     async def reconcile(self) -> WorkerStats:
         """Make the CRLs of all engines agree with the copies of revoked certificates in storage."""
+        stats = await self._reconcile_engines()
+        self._revalidator.check_now.notify()
+        return stats
+
+    async def _reconcile_engines(self) -> WorkerStats:
         totals = Counter[str]()
         for ca in dict.fromkeys(self._cas_by_issuer().values()):
-            totals.update(await ca.reconcile())
-        self._revalidator.check_now.notify()
+            totals.update(await ca.reconcile(self._recovered_revocations.hold_restored_certificates))
         return totals
 
     async def revalidate(self) -> WorkerStats:
@@ -161,6 +178,8 @@ class PrivateCaService:
             await self._take_over.wait_until_loaded()
             if self._maintainer:
                 await self._maintainer.apply_changes()
+            if self._recovered_revocations.restore_reviews.get_open_review() is not None:
+                await self._reconcile_engines()  # `storage restore` merges the revocations after the snapshot
             return await self._revalidator.run_once(cas)
         except Unavailable:  # storage and the cluster have their own alerts, and the next run continues
             return {}
@@ -191,6 +210,8 @@ class PrivateCaService:
         if any(authority.retired for authority in published.authorities):
             problem = f"all roots of the PKI engine '{ca.path}' are revoked or retired"
             advice = f"Create a root, and make it the default issuer: vault write {ca.path}/root/rotate/internal"
+            if ca.built_in:  # a restore has lost the root that replaced the retired root
+                advice = f"Create a root: acme-manager issuer list-root {issuer}"
         else:
             problem = f"the PKI engine '{ca.path}' does not have its root certificate"
             advice = f"Import the root: vault write {ca.path}/issuers/import/cert pem_bundle=@root.pem"
@@ -347,8 +368,8 @@ class PrivateCaService:
                 _require_default_issuer_under_other_root(ca, published, root)
             if not force:
                 await self._require_root_unused(ca, published, root)
-            await self._deps.ring.confirm_leadership()
-            await ca.records.add_retired_root(root.certificate)
+            retired = PemRecord(certificate_to_pem(root.certificate))
+            await self._deps.collections.open(RETIRED_ROOTS).edit("", partial(merge_roots, other=retired))
         await self._publish_roots(ca)
         return root
 
@@ -363,8 +384,8 @@ class PrivateCaService:
             raise InvalidRequest("'fingerprint' must be a SHA-256 fingerprint of 64 hex digits", "fingerprint")
         if any(authority.fingerprint == normalized for authority in (await ca.read_published()).authorities):
             raise InvalidRequest(f"issuer '{issuer}' still has this root: retire the root without 'lost'", "lost")
-        await self._deps.ring.confirm_leadership()
-        await ca.records.add_lost_root(normalized)
+        lost = Fingerprints((normalized,))
+        await self._deps.collections.open(LOST_ROOTS).edit("", partial(merge_fingerprints, other=lost))
         await ca.records.announce_change()
         return normalized
 
@@ -376,8 +397,8 @@ class PrivateCaService:
 
     async def _require_newer_root(self, published: PublishedCaState, root: PrivateCaAuthority) -> None:
         """Raise Conflict unless the built-in CA can go on signing under its newest root."""
-        bundle, _ = await builtin_ca_record(self._deps.storage, self._deps.certificate_prefix).get()
-        newest = get_newest_root(bundle or "")
+        bundle = await PrivateCaRecords(self._deps.storage, self._deps.certificate_prefix).read_builtin_bundle()
+        newest = get_newest_root(bundle)
         intermediates = [authority.certificate for authority in published.crl_signers if not authority.is_root]
         cas = [authority.certificate for authority in published.authorities]
         can_sign = any(newest in find_root_certificates(signer, cas) for signer in intermediates)

@@ -36,9 +36,8 @@ from acme_manager.services.private_ca.records import PrivateCaRecords
 from acme_manager.services.runtime.background_tasks import WorkerStats
 from acme_manager.services.runtime.dependencies import NodeDeps
 from acme_manager.services.runtime.readiness import HealthResults
-from acme_manager.storage.keys import IDENTITY, PRIVATE_CA
+from acme_manager.storage.keys import IDENTITY
 from acme_manager.storage.pki import PkiEngine
-from acme_manager.storage.records import RecordStore
 
 _log = structlog.get_logger(__name__)
 # A new CRL is built each week, and after each revocation.
@@ -67,7 +66,7 @@ class BuiltinCaMaintainer:
         """Run early if `storage ca-signed` has changed the CA since the last run, or another intermediate is due."""
         if self._last_run is None:
             return
-        bundle, _ = await builtin_ca_record(self._deps.storage, self._deps.certificate_prefix).get()
+        bundle = await self._ca_records.read_builtin_bundle()
         if bundle and (bundle, await self._select_signer(bundle)) != self._last_run:
             await self.run_once()
 
@@ -86,12 +85,12 @@ class BuiltinCaMaintainer:
         engine_paths = {issuer.engine for issuer in config.issuers.values() if issuer.type == VAULT_PKI}
         if config.embedded is None or not engine_paths:
             return {}
-        records = builtin_ca_record(self._deps.storage, self._deps.certificate_prefix)
+        records = self._ca_records
         now = self._deps.clock.now()
-        stored_bundle, version = await records.get()
-        bundle = rotate_ca_bundle_if_due(stored_bundle or "", now, config.crl_base_url)
+        stored_bundle = await records.read_builtin_bundle()
+        bundle = rotate_ca_bundle_if_due(stored_bundle, now, config.crl_base_url)
         if bundle != stored_bundle:
-            await records.put(bundle, expected=version)
+            await records.replace_builtin_bundle(stored_bundle, bundle)
             _log.info(
                 "created a new root or intermediate certificate for the private CA",
                 certificates=len(split_ca_bundle(bundle)),
@@ -141,17 +140,12 @@ class BuiltinCaMaintainer:
         return issuer_ids[signing_pem]
 
 
-def builtin_ca_record(storage: Storage, prefix: str) -> RecordStore[str]:
-    """Return the storage record of the built-in CA, which holds the PEM bundle of domain/private_ca/builtin.py."""
-    return RecordStore(storage, prefix, PRIVATE_CA, lambda record: str(record["pem"]), lambda pem: {"pem": pem})
-
-
 async def create_intermediate_csr(storage: Storage, prefix: str) -> str:
     """Generate a key for a new intermediate, and return its CSR (PEM), to be signed by an offline root."""
-    records = builtin_ca_record(storage, prefix)
-    stored_bundle, version = await records.get()
-    bundle, request = prepare_intermediate_csr(stored_bundle or "")
-    await records.put(bundle, expected=version)
+    records = PrivateCaRecords(storage, prefix)
+    stored_bundle = await records.read_builtin_bundle()
+    bundle, request = prepare_intermediate_csr(stored_bundle)
+    await records.replace_builtin_bundle(stored_bundle, bundle)
     return request
 
 
@@ -159,10 +153,10 @@ async def import_from_offline_root(
     storage: Storage, prefix: str, signed: str, now: datetime, *, dry_run: bool = False
 ) -> Sequence[str]:
     """Store an intermediate or a CRL from an offline CA (PEM), and return warnings. Raises InvalidRequest, Conflict."""
-    records = builtin_ca_record(storage, prefix)
-    stored_bundle, version = await records.get()
-    warnings = validate_offline_root_import(stored_bundle or "", signed, now)
-    bundle = import_signed_intermediate(stored_bundle or "", signed)
+    records = PrivateCaRecords(storage, prefix)
+    stored_bundle = await records.read_builtin_bundle()
+    warnings = validate_offline_root_import(stored_bundle, signed, now)
+    bundle = import_signed_intermediate(stored_bundle, signed)
     if has_policy_ca(bundle):
         identity = (await storage.get(IDENTITY.build_path(prefix))).value
         if identity is not None and identity_from_json(identity).format < formats.POLICY_CAS:
@@ -171,17 +165,17 @@ async def import_from_offline_root(
                 "the file again"
             )
     if not dry_run:
-        await records.put(bundle, expected=version)
-        await PrivateCaRecords(storage, prefix).announce_change()
+        await records.replace_builtin_bundle(stored_bundle, bundle)
+        await records.announce_change()
     return warnings
 
 
 async def add_builtin_root(deps: NodeDeps) -> None:
     """Store a new root with an intermediate. Raises Conflict."""
-    records = builtin_ca_record(deps.storage, deps.certificate_prefix)
-    stored_bundle, version = await records.get()
-    bundle = add_new_root_to_bundle(stored_bundle or "", deps.clock.now(), deps.context.settings.config.crl_base_url)
-    await records.put(bundle, expected=version)
+    records = PrivateCaRecords(deps.storage, deps.certificate_prefix)
+    stored_bundle = await records.read_builtin_bundle()
+    bundle = add_new_root_to_bundle(stored_bundle, deps.clock.now(), deps.context.settings.config.crl_base_url)
+    await records.replace_builtin_bundle(stored_bundle, bundle)
 
 
 async def _read_default_issuer_id(engine: PkiEngine) -> str:

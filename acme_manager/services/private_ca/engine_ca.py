@@ -16,7 +16,12 @@ from acme_manager.ports.clock import Clock
 from acme_manager.ports.issuance import TrustBundle
 from acme_manager.services.private_ca.publication import CaPublicationReader, PublishedCaState
 from acme_manager.services.private_ca.records import PrivateCaRecords
-from acme_manager.services.private_ca.recovery import BeforeRevoking, RestoredRevocations, RevocationRecovery
+from acme_manager.services.private_ca.recovery import (
+    BeforeRevoking,
+    BeforeRevokingAgain,
+    RestoredRevocations,
+    RevocationRecovery,
+)
 from acme_manager.services.private_ca.revoker import PrivateCaRevoker
 from acme_manager.services.private_ca.signing_ca import evaluate_signing_ca, validate_successors
 
@@ -113,12 +118,12 @@ class EnginePrivateCa:
             self._restore_error = ""
         return result
 
-    async def reconcile(self) -> Mapping[str, int]:
+    async def reconcile(self, before_revoking: BeforeRevokingAgain | None = None) -> Mapping[str, int]:
         """Call `RevocationRecovery.reconcile`, and raise an alert if the engine refuses. Raises Unavailable."""
         if not await self._publication.is_set_up():  # the health check of the issuer reports that
             return {}
         try:
-            figures = await self.recovery.reconcile()
+            figures = await self.recovery.reconcile(before_revoking)
         except IssuanceFailed as error:
             self._reconcile_error = str(error)
             return {}

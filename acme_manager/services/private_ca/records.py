@@ -2,23 +2,34 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Sequence
+from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
 from datetime import datetime, timedelta
 from secrets import token_hex
 from typing import Generic, TypeVar
 
-import msgspec
 from cryptography import x509
 
 from acme_manager.domain.certificates.keys import encode_public_key_info
 from acme_manager.domain.private_ca.builtin import split_ca_bundle
 from acme_manager.domain.private_ca.ca_hierarchy import certificate_to_pem, find_root_certificates, is_crl_signed_by
 from acme_manager.domain.private_ca.crl_bundle import CRL_PEM_BLOCK
-from acme_manager.errors import StaleVersion
+from acme_manager.errors import Conflict, StaleVersion
 from acme_manager.ports.storage import Storage
-from acme_manager.storage import keys
-from acme_manager.storage.records import RecordStore
+from acme_manager.services.collections.stored import StoredCollection
+from acme_manager.services.private_ca.declarations import (
+    BUILTIN_CA,
+    CHANGE_TOKEN,
+    CRL_ADDITIONS,
+    EXPIRED_SERIALS,
+    LOST_ROOTS,
+    RETIRED_ROOTS,
+    REVOKED_CERTIFICATES,
+    ChangeToken,
+    CrlAddition,
+    ExpiredSerials,
+    PemRecord,
+)
 from acme_manager.util.concurrency import map_concurrently
 
 EXPIRED_SERIALS_RETENTION = timedelta(days=90)
@@ -29,95 +40,67 @@ _SERIALS_PER_RECORD = 5000  # about 200 KiB
 T = TypeVar("T")
 
 
-class CrlAddition(msgspec.Struct, frozen=True, kw_only=True):
-    """Serial numbers that an engine can't revoke, because it has no certificates for them.
-
-    `pem` is a CRL of the CA with only these entries, which expired a second after it was signed. Nodes merge it into
-    the engine's CRL until the CA expires.
-    """
-
-    crl_scope: str
-    pem: str
-    ca_expiry: datetime
-
-
-class _ExpiredSerials(msgspec.Struct, frozen=True, kw_only=True):
-    serials: str  # in hex, separated by spaces: OpenBao limits the number of strings in a request
-    noticed_at: datetime
-
-
-class _PemRecord(msgspec.Struct, frozen=True):
-    pem: str
-
-
-class _Fingerprints(msgspec.Struct, frozen=True):
-    fingerprints: tuple[str, ...]
-
-
-class _ChangeToken(msgspec.Struct, frozen=True):
-    version: str
-
-
 class _ImmutableRecords(Generic[T]):
     """A folder of records that never change, so that each is read only once."""
 
-    def __init__(self, records: RecordStore[T]) -> None:
+    def __init__(self, records: StoredCollection[T]) -> None:
         self._records = records
         self._cached: dict[str, T] = {}
 
     async def read_all(self) -> dict[str, T]:
-        """Return the records by path."""
-        records = self._records
-        paths = await records.storage.list(records.kind.build_path(records.prefix))
-        by_path = {path: self._cached[path] for path in paths if path in self._cached}
-        unread = [path for path in paths if path not in by_path]
-        results = await map_concurrently(records.get_by_path, unread, max_concurrency=MAX_CONCURRENCY)
-        for path, (record, _) in zip(unread, results, strict=True):
-            if record is not None:
-                by_path[path] = record
-        self._cached = by_path
-        return by_path
+        """Return the records by key."""
+        names = list(await self._records.list_names())
+        by_key = {key: self._cached[key] for key in names if key in self._cached}
+        unread = [key for key in names if key not in by_key]
+        results = await map_concurrently(self._records.read_or_skip, unread, max_concurrency=MAX_CONCURRENCY)
+        by_key |= {key: record for key, record in zip(unread, results, strict=True) if record is not None}
+        self._cached = by_key
+        return by_key
 
     async def add(self, record: T) -> None:
         """Store a new record."""
-        await self._records.put(record, token_hex(8), expected=0)
+        await self._records.edit(token_hex(8), lambda _: record)
+
+    async def remove_where(self, is_obsolete: Callable[[T], bool]) -> None:
+        """Remove the records that are no longer needed."""
+        for key, record in (await self.read_all()).items():
+            if is_obsolete(record):
+                await self._records.delete(key)
 
 
 class PrivateCaRecords:
     """The records of all private CAs. All methods raise StorageUnavailable and StorageDenied."""
 
     def __init__(self, storage: Storage, prefix: str) -> None:
-        self._storage = storage
-        self._prefix = prefix
-        self._revoked = RecordStore(storage, prefix, keys.PRIVATE_CA_REVOKED, _PemRecord)
-        self._built_in_ca = RecordStore(storage, prefix, keys.PRIVATE_CA, _PemRecord)
-        self._retired = RecordStore(storage, prefix, keys.CA_RETIRED_ROOTS, _PemRecord)
-        self._lost = RecordStore(storage, prefix, keys.CA_LOST_ROOTS, _Fingerprints)
-        self._version = RecordStore(storage, prefix, keys.CA_VERSION, _ChangeToken)
-        self._additions = _ImmutableRecords(RecordStore(storage, prefix, keys.CA_CRL_ADDITION, CrlAddition))
-        self._expired = _ImmutableRecords(RecordStore(storage, prefix, keys.CA_EXPIRED_SERIALS, _ExpiredSerials))
+        self._revoked = StoredCollection(REVOKED_CERTIFICATES, storage, prefix)
+        self._built_in_ca = StoredCollection(BUILTIN_CA, storage, prefix)
+        self._retired = StoredCollection(RETIRED_ROOTS, storage, prefix)
+        self._lost = StoredCollection(LOST_ROOTS, storage, prefix)
+        self._version = StoredCollection(CHANGE_TOKEN, storage, prefix)
+        self._additions = _ImmutableRecords(StoredCollection(CRL_ADDITIONS, storage, prefix))
+        self._expired = _ImmutableRecords(StoredCollection(EXPIRED_SERIALS, storage, prefix))
 
     async def read_change_token(self) -> str:
         """Return a token that changes whenever a node has changed a CRL or the roots."""
-        record, _ = await self._version.get()
+        record = await self._version.read_or_skip("")
         return record.version if record else ""
 
     async def announce_change(self) -> None:
         """Make every node read the roots and CRLs again before it serves them."""
         with suppress(StaleVersion):  # another node has just written a new token, which has the same effect
-            await self._version.put(_ChangeToken(token_hex(8)))
+            await self._version.edit("", lambda _: ChangeToken(token_hex(8)))
 
     async def list_revoked_serials(self) -> set[int]:
         """Return the serial numbers of the revoked certificates that storage has a copy of."""
         serials = set[int]()
-        for path in await self._storage.list(keys.PRIVATE_CA_REVOKED.build_path(self._prefix)):
+        for key in await self._revoked.list_names():
             with suppress(ValueError):
-                serials.add(int(path.rpartition("/")[2], 16))
+                serials.add(int(key, 16))
         return serials
 
     async def read_revoked_certificate(self, serial: int) -> x509.Certificate | None:
         """Return the copy of a revoked certificate, or None if there is no readable copy."""
-        record, _ = await self._revoked.get(f"{serial:x}")
+        record = await self._revoked.read_or_skip(f"{serial:x}")
         try:
             return x509.load_pem_x509_certificate(record.pem.encode()) if record else None
         except ValueError:
@@ -125,10 +108,9 @@ class PrivateCaRecords:
 
     async def add_revoked(self, certificate: x509.Certificate) -> None:
         """Keep a copy of a revoked certificate, with which a new engine can revoke it again."""
-        with suppress(StaleVersion):  # the copy exists
-            await self._revoked.put(
-                _PemRecord(certificate_to_pem(certificate)), f"{certificate.serial_number:x}", expected=0
-            )
+        copy = PemRecord(certificate_to_pem(certificate))
+        with suppress(Conflict):  # the record exists
+            await self._revoked.edit(f"{certificate.serial_number:x}", lambda existing: existing or copy)
 
     async def list_expired_serials(self) -> set[int]:
         """Return the serial numbers that have left a CRL because their certificates expired."""
@@ -139,8 +121,8 @@ class PrivateCaRecords:
         """Replace the copies of expired certificates by their serial numbers."""
         for start in range(0, len(serials), _SERIALS_PER_RECORD):
             names = [f"{serial:x}" for serial in serials[start : start + _SERIALS_PER_RECORD]]
-            await self._expired.add(_ExpiredSerials(serials=" ".join(names), noticed_at=now))
-            await map_concurrently(self._revoked.delete_record, names, max_concurrency=MAX_CONCURRENCY)
+            await self._expired.add(ExpiredSerials(serials=" ".join(names), noticed_at=now))
+            await map_concurrently(self._revoked.delete, names, max_concurrency=MAX_CONCURRENCY)
 
     async def list_crl_additions(self) -> Collection[CrlAddition]:
         """Return the additions to all CRLs."""
@@ -152,39 +134,37 @@ class PrivateCaRecords:
 
     async def remove_obsolete(self, now: datetime) -> None:
         """Remove old lists of expired serial numbers, and the additions of expired CAs."""
-        for path, expired in (await self._expired.read_all()).items():
-            if expired.noticed_at + EXPIRED_SERIALS_RETENTION < now:
-                await self._storage.purge(path)
-        for path, addition in (await self._additions.read_all()).items():
-            if addition.ca_expiry < now:
-                await self._storage.purge(path)
+        await self._expired.remove_where(lambda expired: expired.noticed_at + EXPIRED_SERIALS_RETENTION < now)
+        await self._additions.remove_where(lambda addition: addition.ca_expiry < now)
 
     async def list_retired_roots(self) -> list[x509.Certificate]:
         """Return the roots that an administrator has retired."""
-        record, _ = await self._retired.get()
+        record = await self._retired.read_or_skip("")
         return x509.load_pem_x509_certificates(record.pem.encode()) if record else []
-
-    async def add_retired_root(self, root: x509.Certificate) -> None:
-        """Mark a root as retired. Also raises StaleVersion."""
-        record, version = await self._retired.get()
-        earlier = record.pem if record else ""
-        await self._retired.put(_PemRecord(earlier + certificate_to_pem(root)), expected=version)
 
     async def list_lost_roots(self) -> Sequence[str]:
         """Return the fingerprints of the roots that were lost in a restore, and then retired."""
-        record, _ = await self._lost.get()
+        record = await self._lost.read_or_skip("")
         return record.fingerprints if record else ()
 
-    async def add_lost_root(self, fingerprint: str) -> None:
-        """Retire a root that no engine has. Also raises StaleVersion."""
-        record, version = await self._lost.get()
-        earlier = record.fingerprints if record else ()
-        if fingerprint not in earlier:
-            await self._lost.put(_Fingerprints((*earlier, fingerprint)), expected=version)
+    async def read_builtin_bundle(self) -> str:
+        """Return the PEM bundle of domain/private_ca/builtin.py, or an empty text. Also raises Conflict."""
+        record = await self._built_in_ca.read("")
+        return record.pem if record else ""
+
+    async def replace_builtin_bundle(self, expected: str, bundle: str) -> None:
+        """Store the bundle of the built-in CA. Also raises Conflict unless the stored bundle is `expected`."""
+
+        def replace_bundle(record: PemRecord | None) -> PemRecord:
+            if (record.pem if record else "") != expected:
+                raise Conflict("the private CA was changed at the same time: try again")
+            return PemRecord(bundle)
+
+        await self._built_in_ca.edit("", replace_bundle)
 
     async def list_offline_root_crls(self) -> list[str]:
         """Return the CRLs (PEM) that `storage ca-signed` has imported, without those of and below retired roots."""
-        record, _ = await self._built_in_ca.get()
+        record = await self._built_in_ca.read_or_skip("")
         bundle = record.pem if record else ""
         crls = CRL_PEM_BLOCK.findall(bundle)
         retired_roots = set(await self.list_retired_roots() if crls else ())

@@ -6,7 +6,7 @@ certificate had been superseded: its successor existed at the time of the revoca
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from datetime import datetime, timedelta
 
 import attrs
@@ -40,6 +40,29 @@ class RecoveredRevocationHandler:
     revoked_serials: RevokedSerials
     archive: CertificateArchive
     restore_reviews: RestoreReviews
+
+    async def hold_restored_certificates(self, revoked_serials: Collection[int], are_all_after_backup: bool) -> None:
+        """Hold the certificates that the backup shows as valid, although the restore has kept their revocations.
+
+        The restore has kept the compromised keys too, so no key has to be blocked. Raises Unavailable.
+        """
+        review = self.restore_reviews.get_open_review()
+        if review is None and not are_all_after_backup:
+            return
+        await self.take_over.wait_until_loaded()
+        revoked = {f"{number:x}" for number in revoked_serials}
+        unknown_serials = set(revoked if are_all_after_backup else ())
+        restored_at = review.restored_at if review else self.deps.clock.now()
+        held = []
+        async for certificate in self.deps.state.certificates.iter_records_cooperatively():
+            serials = list_current_and_previous_serials(certificate)
+            unknown_serials.difference_update(serials)
+            if from_unix_milliseconds(certificate.issued_at) < restored_at:  # else possibly issued to the thief
+                serials = serials[:1]
+            if not certificate.revoked_at and not revoked.isdisjoint(serials):
+                held.append(certificate)
+        await self.restore_reviews.hold_names(held, unknown_serials)
+        await self.deps.collections.flush_before_acknowledgement()
 
     async def block_keys_and_hold_names(self, revocation_times: Mapping[int, datetime]) -> None:
         """Call this before the serial numbers are revoked, so that a retry repeats it. Raises Unavailable."""

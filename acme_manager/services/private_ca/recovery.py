@@ -1,7 +1,7 @@
 """Restores the revocations that were lost in a storage restore.
 
-There are two sources. Storage has a copy of each revoked certificate, which covers the time up to the backup. Agents
-have the last CRL, which covers the time after the backup.
+There are two sources. Storage has a copy of each revoked certificate, which covers the time up to the backup, or up
+to the restore if the overwritten data was readable. Agents have the last CRL, which covers the time after the backup.
 """
 
 from __future__ import annotations
@@ -34,6 +34,8 @@ _MAX_ENGINE_LOOKUPS = 1000  # for one agent's CRL; further serial numbers become
 _RETRY_SECONDS = 10.0
 
 BeforeRevoking = Callable[[Mapping[int, datetime]], Awaitable[None]]
+BeforeRevokingAgain = Callable[[Collection[int], bool], Awaitable[None]]
+"""Gets the serial numbers, and whether the engine was rolled back. A new engine also lacks the older revocations."""
 
 
 class RestoredRevocations(msgspec.Struct, frozen=True, kw_only=True):
@@ -110,7 +112,7 @@ class RevocationRecovery:
         )
         return published, [certificate for certificate in certificates if certificate]
 
-    async def reconcile(self) -> Mapping[str, int]:
+    async def reconcile(self, before_revoking: BeforeRevokingAgain | None) -> Mapping[str, int]:
         """As the leader, make the CRLs and the copies in storage agree. Return the counts of the changes."""
         published, unlisted = await self._find_unlisted_certificates()
         passed = self._clock.certainly_passed_time()
@@ -120,6 +122,9 @@ class RevocationRecovery:
             if _is_lost_revocation(certificate, published, passed)
         ]
         if lost:
+            if before_revoking is not None:
+                was_complete = _issuer_ids(published) == self._complete_issuers
+                await before_revoking([certificate.serial_number for certificate in lost], was_complete)
             published = await self._revoker.revoke_batch(lost)
             _log.info(
                 "revoked certificates were missing from the private CA's CRL and have been added back. "

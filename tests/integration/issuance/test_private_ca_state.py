@@ -12,15 +12,15 @@ from acme_manager.domain.certificates.keys import key_to_pem, read_private_key
 from acme_manager.domain.cluster import formats
 from acme_manager.domain.hosts.host_report import AgentHostReport, InstalledCertificate
 from acme_manager.domain.private_ca.crl_bundle import parse_crl_bundle
-from acme_manager.errors import CertificateRejected, Conflict
+from acme_manager.errors import CertificateRejected, Conflict, NameOnHold
 from acme_manager.ring.storage_guard.identity import StorageIdentity, identity_to_json
 from acme_manager.services.health.issuers import IssuerHealthChecker
 from acme_manager.services.private_ca import revalidation
 from acme_manager.services.private_ca.builtin_ca import (
-    builtin_ca_record,
     create_intermediate_csr,
     import_from_offline_root,
 )
+from acme_manager.services.private_ca.records import PrivateCaRecords
 from acme_manager.storage.keys import IDENTITY
 from acme_manager.util.clock import SystemClock
 from acme_manager.util.concurrency import WakeupEvent
@@ -138,7 +138,7 @@ async def sign_offline(node, name, *cas, **dates):
     """Have the first of these offline CAs sign an intermediate, and import the result."""
     base = node.api.world.base
     await create_intermediate_csr(base.storage, base.certificate_prefix)
-    bundle, _ = await builtin_ca_record(base.storage, base.certificate_prefix).get()
+    bundle = await PrivateCaRecords(base.storage, base.certificate_prefix).read_builtin_bundle()
     key = read_private_key(bundle.rpartition("END CERTIFICATE-----")[2])
     signed = to_pem(make_ca(name, cas[0], key=key, **dates).certificate)
     signed += "".join(to_pem(ca.certificate) + ca.sign_crl() for ca in cas)
@@ -223,3 +223,16 @@ async def test_earlier_version_under_a_retired_root_is_an_outage(tmp_path, is_re
         install_current_version()
         await run_checks(node)
         assert await read_status() == ("not_verified", "ok")
+
+
+async def test_revocation_that_a_restore_has_kept_reaches_the_crl_and_holds_the_name(tmp_path):
+    async with open_node(tmp_path, built_in=True) as (_, node):
+        await node.set_up_engine()
+        leaf, _ = await node.issue("worker")
+        assert not (await node.ca.read_published()).lists_certificate(leaf)
+        await node.ca.records.add_revoked(leaf)
+        await node.api.services.private_cas.reconcile()
+        assert (await node.ca.read_published()).lists_certificate(leaf)
+        held = node.api.world.state.certificates.get(WORKER.key)
+        with pytest.raises(NameOnHold):
+            node.api.services.access.restore_reviews.reject_held_names(None, held, held)
