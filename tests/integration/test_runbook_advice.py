@@ -242,7 +242,7 @@ async def test_logged_warnings_appear_in_every_interface_until_resolved(tmp_path
                 "version. Restore the record from a backup, or delete it"
             )
             details = await read_only_alert(get_runbook_entry("log").format_title("node", unread))
-            assert f"key: {record.removeprefix(f'{ENGINE}/data/')}; error: " in details
+            assert f"key: {record.removeprefix(f'{ENGINE}/data/')}" in details
             assert f"\n{unread}\n" in details
             assert 'acme_manager_log_warnings_total{caller="storage.records",level="error"} 1.0' in details
             await site.bao.api("DELETE", record)

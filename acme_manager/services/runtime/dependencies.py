@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Mapping
-from typing import Any, TypeVar
+from collections.abc import Awaitable, Callable
 
 import attrs
 import msgspec
@@ -29,14 +28,10 @@ from acme_manager.services.state.access_changes import AccessChangeLog
 from acme_manager.services.state.dirty_log import DirtyLog
 from acme_manager.services.state.state import ClusterState
 from acme_manager.storage.guarded import GuardedStorage
-from acme_manager.storage.keys import RecordKind
-from acme_manager.storage.records import RecordStore
 from acme_manager.util.clock import SystemClock
 from acme_manager.util.concurrency import WakeupEvent
 from acme_manager.util.pauses import PauseDetector
 from acme_manager.util.systemd import SystemdNotifier
-
-T = TypeVar("T")
 
 
 class NodeContext(msgspec.Struct, frozen=True, kw_only=True):
@@ -95,15 +90,6 @@ class NodeDeps:
     state: ClusterState
     jobs: JobRunner
     tasks: BackgroundTasks
-
-    def make_record_store(
-        self,
-        kind: RecordKind,
-        decode: type[T] | Callable[[Mapping[str, Any]], T],
-        encode: Callable[[T], Mapping[str, Any]] = msgspec.to_builtins,
-    ) -> RecordStore[T]:
-        """Return the records of a kind in storage."""
-        return RecordStore(self.storage, self.certificate_prefix, kind, decode, encode)
 
     @property
     def is_test_copy(self) -> bool:

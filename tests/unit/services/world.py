@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from contextlib import asynccontextmanager, nullcontext
 from datetime import UTC, datetime, timedelta
-from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, cast
@@ -139,7 +138,7 @@ def make_partial_deps(
     base.collections = CollectionRegistry(storage, "certificates", collection_deps)
     cluster.subscriptions.enter_context(base.collections.subscribed())
     base.is_test_copy = False
-    base.make_record_store = partial(NodeDeps.make_record_store, base)
+
     return cast("NodeDeps", base)
 
 
