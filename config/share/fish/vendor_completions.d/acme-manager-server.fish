@@ -19,7 +19,7 @@ complete -c acme-manager-server -o backup.keep-for -x -d 'With -backup.keep: als
 complete -c acme-manager-server -o backup.passphrase-file -r -d 'For restore: file with the passphrase of -backup.identity-file, if the key is encrypted.'
 complete -c acme-manager-server -o backup.previous-cluster -x -d 'With -backup.keep: ID of a cluster whose backups count as this cluster\'s, and are deleted in turn. \'unknown\' selects backups without an ID in their name. Repeat the flag for several clusters.'
 complete -c acme-manager-server -o backup.recipient -x -d 'For backup: age or SSH public key to encrypt the backup to. Repeat the flag for several keys.'
-complete -c acme-manager-server -o backup.replace -d 'For restore: first delete ACME Manager\'s existing data, which is everything under the storage paths that certificate_prefix and token_prefix set in config.yml. The command saves a safety copy of that data.'
+complete -c acme-manager-server -o backup.replace -d 'For restore: first delete ACME Manager\'s existing data, which is everything under the storage paths that certificate_prefix and token_prefix set in config.yml, except for facts such as revocations and compromised keys. The command saves a safety copy of that data.'
 complete -c acme-manager-server -o backup.skip-safety-copy -d 'For restore with -backup.replace: erase the existing data without saving a copy of it.'
 complete -c acme-manager-server -o check-config-interval -x -d 'How often to check the configuration file for changes.'
 complete -c acme-manager-server -o check-issuer-interval -x -d 'How often to check that each configured CA (issuer) is reachable.'
