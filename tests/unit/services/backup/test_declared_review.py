@@ -54,8 +54,8 @@ async def test_restore_keeps_every_kind_of_fact(sample):
     later_facts = dict.fromkeys(sample.keys[::2], 2)
     restored = await store(target, sample, later_facts)
     await restore(backup, target, replacing=True)
-    union = await store(source, sample, later_facts)
-    assert (await restored.read_all()).entries == (await union.read_all()).entries
+    union = dict.fromkeys(sample.keys[:2], 1) | later_facts
+    assert (await restored.read_all()).entries == {key: sample.make(key, number) for key, number in union.items()}
 
 
 async def test_interrupted_restore_merges_differently_split_shards_and_replaces_damage(monkeypatch):

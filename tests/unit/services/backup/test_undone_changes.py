@@ -71,6 +71,7 @@ async def test_review_names_the_entries_of_a_restored_backup(replacing):
     entries = [(group["kind"], group["change"], *group["names"]) for group in review["entries"]]
     if replacing:
         assert entries == [
+            ("Bulk operations", "lost", "1 (replace)"),
             ("DNS credentials", "reverted", "zone"),
             ("Notification receivers", "back", "chat"),
             ("Stored issuers", "reverted", "ca"),
