@@ -138,10 +138,10 @@ class ImpactAnalyzer:
         )
 
     def _describe_missing_evidence(self, *, concerns_tokens: bool) -> str:
-        endpoints = self.holders.endpoints
-        for collection in (self.reports.collection, endpoints.settings, endpoints.results):
-            if not collection.is_complete:
-                return f"some {collection.declaration.title.lower()} could not be read from storage"
+        if not self.reports.collection.is_complete:
+            return "some host reports could not be read from storage"
+        if not self.holders.endpoints.is_complete:
+            return "some monitored endpoints could not be read from storage"
         gap_end = self.fetches.get_token_use_gap_end() if concerns_tokens else self.fetches.get_download_gap_end()
         return f"the records of API clients before {format_utc_time(gap_end)} are incomplete" if gap_end else ""
 

@@ -30,6 +30,10 @@ UNKNOWN_SERIAL = ""  # stands for an earlier version whose serial number the ser
 class MonitoredEndpoints(Protocol):
     """What the impact analysis needs to know about monitored endpoints."""
 
+    @property
+    def is_complete(self) -> bool:
+        """Whether all stored endpoints and their results could be read."""
+
     def list_statuses_of_certificate(self, certificate_key: str) -> Iterable[EndpointStatus]:
         """Return the endpoints that serve a managed certificate, or should serve it."""
 
