@@ -363,8 +363,9 @@ class PluginDnsProvider(msgspec.Struct, frozen=True, kw_only=True):
             return
         failure = parse_plugin_failure(result.output)
         reason = failure.error if failure else f"exit code {result.returncode}; {LEADER_LOG_HINT}"
+        verb = "change" if change.action == HOLD_ACTION else change.action  # a session both writes and removes
         raise DnsFailed(
-            f"plugin '{self.plugin.name}' failed to {change.action} the TXT record {change.name}: {reason}",
+            f"plugin '{self.plugin.name}' failed to {verb} the TXT record {change.name}: {reason}",
             cause=(failure.cause or self.classify_error(failure.error)) if failure else "",
             retry_after=failure.retry_after if failure else None,
             # A cause that is guessed from a library's text may be about a later step, such as reloading the zone.

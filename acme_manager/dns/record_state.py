@@ -134,7 +134,7 @@ class TxtValueSlots:
 
 @attrs.frozen(kw_only=True, eq=False)
 class UnconfirmedRemoval:
-    """A removal that the provider has reported as done, and that the name servers have yet to confirm."""
+    """A record that the provider has reported as removed or refused, which the name servers have yet to confirm."""
 
     propagation_timeout: float  # of the provider, in seconds
     can_retry: bool

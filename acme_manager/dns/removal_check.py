@@ -13,7 +13,7 @@ from acme_manager.util.concurrency import map_concurrently
 
 _log = structlog.get_logger(__name__)
 
-STILL_VISIBLE_REASON = "the DNS provider reported the removal, but a name server still returns the record"
+STILL_VISIBLE_REASON = "a name server still returns the record after the request to remove the record"
 _MIN_GRACE_SECONDS = 600.0  # name servers of some providers cache their own answers
 _MAX_CONCURRENT_CHECKS = 32
 _RUN_TIMEOUT_SECONDS = 30.0  # the next run checks the remaining records

@@ -229,11 +229,13 @@ class DnsSolverFactory:
         success without removing anything. So each version is tried. Raises DnsFailed if all versions fail.
         """
         former_versions = self._former_credentials.get(record.credentials) or ()
-        factories = [self] + [
+        factories = [
             self.with_credentials({**self._credentials, credentials.name: credentials})
             for credentials in former_versions
             if credentials.provider == record.provider
         ]
+        if not factories or self.get_credentials(record.credentials) is not None:
+            factories.insert(0, self)
         failures = []
         for factory in factories:
             try:

@@ -53,6 +53,7 @@ class TxtRecordWriter:
         self._get_credentials = get_credentials
         self._initial_credentials: dict[DnsProviderBinding, DnsCredentials | None] = {}
         self._retry_providers: dict[TxtRecord, DnsProviderWithTiming] = {}  # set up with edited credentials
+        self._write_failures: dict[TxtRecord, list[DnsFailed]] = {}
 
     async def get_provider_for_record(self, record: TxtRecord) -> DnsProviderWithTiming:
         """Return a record's provider. The provider that wrote a record removes it, even after a reconfiguration."""
@@ -93,6 +94,7 @@ class TxtRecordWriter:
         """
         provider = await self.get_provider_for_record(record)
         failures: list[DnsFailed] = []
+        self._write_failures[record] = failures
 
         async def reference_and_write(name: str, value: str) -> None:
             if record not in attempted:
@@ -136,7 +138,7 @@ class TxtRecordWriter:
 
         async def try_remove_record(record: TxtRecord) -> None:
             try:
-                await self.remove_record(record)
+                await self._remove_attempted_record(record)
                 del remaining[record]
                 self._state.unconfirmed_removals[record] = UnconfirmedRemoval(
                     propagation_timeout=self._providers[get_provider_binding(record)].timing.timeout,
@@ -159,6 +161,17 @@ class TxtRecordWriter:
             for record, reason in remaining.items():
                 self._state.report_leftover(record, reason, self._metrics, can_retry=self._can_remove_later(record))
         return failures
+
+    async def _remove_attempted_record(self, record: TxtRecord) -> None:
+        """Remove a record. Raises DnsFailed, except for the failure that is expected after a refused write."""
+        try:
+            await self.remove_record(record)
+        except DnsFailed as error:
+            write_failures = self._write_failures.get(record, [])
+            was_refused = bool(write_failures) and all(failure.is_refusal for failure in write_failures)
+            can_retry_help = not error.is_refusal and self._can_remove_later(record)
+            if can_retry_help or not was_refused:
+                raise
 
     def _can_remove_later(self, record: TxtRecord) -> bool:
         """Return False if only the plugin process that wrote a record can remove the record."""

@@ -146,7 +146,9 @@ class SettingsImpactAnalyzer:
         remaining = {other: entry for other, entry in config.dns_credentials.items() if other not in deleted}
         risks = await self._find_risks(attrs.evolve(config, dns_credentials=remaining), deleted_keys)
         references = list_credentials_references(config, name)
-        return await self._build_credentials_impact(name, risks, "renewed with", references)
+        result = await self._build_credentials_impact(name, risks, "renewed with", references)
+        summary = f"{result.impact.summary} A deletion cancels running orders that use the credentials."
+        return DnsCredentialsImpact(replace(result.impact, summary=summary), result.losses)
 
     async def analyze_dns_credentials_updates(
         self, updates: Sequence[DnsCredentialsUpdateParams]

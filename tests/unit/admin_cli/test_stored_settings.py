@@ -106,5 +106,6 @@ async def test_dns_credentials_with_a_working_replacement_are_deleted_without_fo
         await create_credentials("new")
         prune_all = await cli.text("apply -f - --prune --dry-run", stdin="version: 1\ndns_credentials: []")
         assert "renewed with 'old': lab/www" in prune_all
+        assert "cancels running orders" in await cli.text("dns delete old --dry-run")
         await cli.run("dns delete old --yes")
         assert "lab/www" in await cli.text("dns delete new --yes", expect=1)

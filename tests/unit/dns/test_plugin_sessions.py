@@ -103,5 +103,5 @@ async def test_session_process_crash_is_reported_on_removal(tmp_path: Path) -> N
     holding = provider(tmp_path, "os.remove = lambda _: os.kill(os.getpid(), 9)\nhold()")
     async with holding.open_session_scope():
         await holding.put_txt(NAME, "one")
-        with pytest.raises(DnsFailed, match="failed to hold the TXT record"):
+        with pytest.raises(DnsFailed, match="failed to change the TXT record"):
             await holding.remove_txt(NAME, "one")

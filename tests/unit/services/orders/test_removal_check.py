@@ -11,6 +11,7 @@ from acme_manager.dns.challenge import compute_challenge_txt_value
 from acme_manager.dns.credentials import DnsProviderBinding
 from acme_manager.dns.preflight import run_txt_record_write_test
 from acme_manager.domain.certificates.names import parse_identifier
+from acme_manager.errors import AcmeManagerError, DnsFailed
 from acme_manager.ports.challenges import Challenge
 from tests.fakes.zones import ServedLookup
 from tests.unit.services.orders.dns_zone import PARAMS, Zone, save_credentials
@@ -63,6 +64,37 @@ async def test_no_leftover_is_reported_without_evidence(case, autojump_clock):
             assert await world.issuing.open_orders.orphaned_txt_records.run_once() == NOTHING
         assert sum(entry["log_level"] == "warning" for entry in logs) == (case == "unreachable")
         assert not solvers.record_state.unconfirmed_removals
+
+
+class RefusingZone(Zone):
+    """Fails like a library with a wrong secret, whose error does not say whether the change was applied."""
+
+    async def _simulate_call(self, action: str, name: str, value: str) -> None:
+        raise DnsFailed("401 Unauthorized", cause="credentials", outcome_unknown=True)
+
+
+@pytest.mark.parametrize("was_written", [False, True])
+async def test_refused_record_is_a_leftover_only_if_visible(was_written, autojump_clock):
+    zone = RefusingZone()
+    async with open_world() as world:
+        await zone.connect(world)
+        with pytest.raises(AcmeManagerError, match="401"):
+            await world.certificates.request(ALICE, PARAMS)
+        if not was_written:
+            zone.records.clear()
+        await trio.sleep(601)
+        result = await world.issuing.open_orders.orphaned_txt_records.run_once()
+        assert bool(result["left"]) == was_written
+
+
+async def test_retry_with_deleted_credentials_logs_the_error_of_the_provider(autojump_clock):
+    value = compute_challenge_txt_value(Challenge(parse_identifier("example.com"), "dns-01", "token", "auth"))
+    async with open_world() as world:
+        await Zone(failing={("remove", value)}, refusal="the zone is locked").connect(world)
+        await world.certificates.request(ALICE, PARAMS)
+        with capture_logs() as logs:
+            await world.services.issuer_settings.delete_dns_credentials("zone", force=True)
+    assert {entry["reason"] for entry in logs if "next_in" in entry} == {"the zone is locked"}
 
 
 async def test_record_that_is_visible_counts_despite_a_library_error(autojump_clock):
