@@ -244,7 +244,7 @@ async def test_logged_warnings_appear_in_every_interface_until_resolved(tmp_path
             details = await read_only_alert(get_runbook_entry("log").format_title("node", unread))
             assert f"key: {record.removeprefix(f'{ENGINE}/data/')}" in details
             assert f"\n{unread}\n" in details
-            assert 'acme_manager_log_warnings_total{caller="storage.records",level="error"} 1.0' in details
+            assert 'acme_manager_log_warnings_total{caller="services.collections.stored",level="error"} 1.0' in details
             await site.bao.api("DELETE", record)
             operator.reload()
             await eventually(partial(holds, read_only_alert, ""))

@@ -82,7 +82,7 @@ REVOKED_CERTIFICATES = Declaration[PemRecord](
     layout=RecordPerKey(field=None),
     sharing=None,
     retention=Retention("Until the certificate has expired and left the CRL"),
-    merge=lambda stored, _other: stored,
+    merge=lambda *copies: max(copies, key=lambda copy: len(copy.pem)),  # equal, unless a copy is truncated
 )
 CRL_ADDITIONS = Declaration[CrlAddition](
     kind=keys.CA_CRL_ADDITION,
@@ -91,7 +91,7 @@ CRL_ADDITIONS = Declaration[CrlAddition](
     layout=RecordPerKey(field=None),
     sharing=None,
     retention=Retention("Until the CA expires"),
-    merge=lambda stored, _other: stored,
+    merge=lambda *copies: max(copies, key=lambda copy: len(copy.pem)),  # equal, unless a copy is truncated
 )
 EXPIRED_SERIALS = Declaration[ExpiredSerials](
     kind=keys.CA_EXPIRED_SERIALS,

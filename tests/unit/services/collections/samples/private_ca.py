@@ -14,6 +14,6 @@ SAMPLES = [
     Sample(ca.LOST_ROOTS, lambda _, count: ca.Fingerprints(tuple(map(str, range(count)))), [""]),
     Sample(ca.CHANGE_TOKEN, lambda _, number: ca.ChangeToken(str(number)), [""]),
     Sample(ca.REVOKED_CERTIFICATES, make_pem),
-    Sample(ca.CRL_ADDITIONS, lambda key, number: ca.CrlAddition(crl_scope=key, pem=str(number), ca_expiry=NOW)),
+    Sample(ca.CRL_ADDITIONS, lambda key, number: ca.CrlAddition(crl_scope=key, pem="A" * number, ca_expiry=NOW)),
     Sample(ca.EXPIRED_SERIALS, lambda _, number: ca.ExpiredSerials(serials=f"{number:x}", noticed_at=NOW)),
 ]
