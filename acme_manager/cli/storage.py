@@ -36,7 +36,7 @@ from acme_manager.services.audit.outbox import (
     submit_audit_entry_with_retry,
 )
 from acme_manager.services.backup.backup import get_backup_prefixes, list_stored_keys
-from acme_manager.services.backup.facts import StoredFacts
+from acme_manager.services.backup.facts import Facts, StoredFacts
 from acme_manager.services.backup.restore_record import record_restore
 from acme_manager.services.private_ca.builtin_ca import (
     create_intermediate_csr,
@@ -227,8 +227,7 @@ async def _restore_into_running_cluster(
     previous_cluster_id = (await admin_client.fetch_health()).cluster_id
     safety_snapshot = node.folder.path / format_snapshot_file_name(SystemClock().now())
     await snapshots.save_snapshot(node, safety_snapshot)
-    async with open_vault(vault, CollectorRegistry()) as storage:
-        facts = await StoredFacts(storage, vault.certificate_prefix).read()
+    facts = await _read_facts(vault)
     await snapshots.restore_snapshot(node, snapshot_file, open_seekable_as_invoker)
     print(f"The snapshot was restored on all nodes. The previous data was saved to {safety_snapshot}")
     with trio.move_on_after(_LOGIN_AFTER_RESTORE_TIMEOUT_SECONDS):
@@ -249,6 +248,19 @@ async def _restore_into_running_cluster(
         problem="revocations, compromised keys and offboardings since the snapshot may be lost",
         advice="Check them, and repeat the missing changes",
     )
+
+
+async def _read_facts(vault: VaultConfig) -> Facts:
+    """Return the facts in storage. A failure is only a warning, because the restore may be the remedy."""
+    try:
+        async with open_vault(vault, CollectorRegistry()) as storage:
+            return await StoredFacts(storage, vault.certificate_prefix).read()
+    except AcmeManagerError as error:
+        print(
+            f"Warning: the current data can't be read ({error}). After the restore, repeat the revocations, key "
+            "replacements and offboardings since the snapshot"
+        )
+        return {}
 
 
 async def _open_restore_review(vault: VaultConfig) -> None:
