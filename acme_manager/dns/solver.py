@@ -425,7 +425,7 @@ class Dns01Solver:
                     record, attempted, partial(self.observer.on_write_delayed, record)
                 )
             except DnsFailed as error:
-                already_exists = await self._exists_despite_error(record, error)
+                already_exists = await self._exists_despite_error(record, error)  # noqa: ASYNC120 a cancellation wins
                 self.on_record_result(record, None if already_exists else error)
                 if record in required and not already_exists:
                     raise
