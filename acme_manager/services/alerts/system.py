@@ -29,7 +29,7 @@ from acme_manager.domain.times import format_utc_time
 from acme_manager.errors import StorageUnavailable, WrongStorage
 from acme_manager.observability.recent_warnings import LoggedWarning
 from acme_manager.ports.clock import Clock
-from acme_manager.ports.cluster import Cluster
+from acme_manager.ports.cluster import ClusterPort
 from acme_manager.ring.seeds import parse_seed
 from acme_manager.services.access.offboarded_users import OffboardedUsers
 from acme_manager.services.access.restore_review import RestoreReviews
@@ -38,6 +38,7 @@ from acme_manager.services.activity.plain_http import PlainHttpMonitor
 from acme_manager.services.alerts.identities import identity_alerts
 from acme_manager.services.backup.backup import LastBackupMonitor
 from acme_manager.services.certificates.identity_scan import IdentityReports
+from acme_manager.services.collections.damage import list_damaged_paths
 from acme_manager.services.issuers.dns_status import DnsStatusRecords
 from acme_manager.services.issuers.health import IssuerHealth, IssuerHealthRegistry
 from acme_manager.services.issuers.renewability_monitor import RenewabilityMonitor
@@ -64,7 +65,7 @@ PLAIN_HTTP_ALERT_KEY = "plain callers"  # operators know of this alert, since th
 class SystemAlertContext:
     """The inputs from which system alerts are computed."""
 
-    cluster: Cluster
+    cluster: ClusterPort
     settings: Settings
     clock: Clock
     health: NodeHealthChecker
@@ -106,6 +107,7 @@ def compute_system_alerts(
     if is_admin:
         alerts += [*identity_alerts(context.identity_reports.latest()), *_previous_ca_certificate_alerts(context)]
         alerts += [
+            *_damaged_record_alerts(context),
             *context.restore_reviews.build_alerts(),
             *context.offboarded_users.build_alerts(),
             *_configuration_alerts(context),
@@ -155,6 +157,13 @@ def _storage_alerts(context: SystemAlertContext, *, for_owner: bool) -> Iterator
 def _storage_rollback_alerts(context: SystemAlertContext) -> Iterator[Alert]:
     if rollback := context.health.latest.get("restored"):
         yield build_runbook_alert("restored", "restored", reason=rollback)
+
+
+def _damaged_record_alerts(context: SystemAlertContext) -> Iterator[Alert]:
+    paths = list_damaged_paths(context.cluster)
+    if paths:
+        reason = f"Unreadable: {format_truncated_name_list(paths)}"
+        yield build_runbook_alert("damaged records", "damaged records", reason=reason, severity=Severity.BAD)
 
 
 def _issuer_health_alerts(context: SystemAlertContext, *, for_owner: bool) -> Iterator[Alert]:

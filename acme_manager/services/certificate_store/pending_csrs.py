@@ -53,8 +53,8 @@ class PendingCsrStore:
         self._cleaned_in_term: int | None = None
 
     async def get(self, id: CertificateId) -> PendingCsr | None:
-        """Return a certificate's pending CSR, if there is one. Raises Conflict if its record is unreadable."""
-        pending = await self._csrs.stored.read(keys.PENDING_CSR.build_key(id))
+        """Return a certificate's pending CSR, if there is a readable one."""
+        pending = await self._csrs.stored.read_or_skip(keys.PENDING_CSR.build_key(id))
         return None if pending is None or await self._is_answered(pending) else pending
 
     async def list_of_owner(self, owner: str | None) -> Sequence[PendingCsr]:
@@ -69,6 +69,8 @@ class PendingCsrStore:
         owner = pending.certificate.owner
         key = keys.PENDING_CSR.build_key(pending.certificate.id)
         existing = set(await self._csrs.stored.list_names(owner))
+        if len(existing) >= MAX_PENDING_CSRS_PER_OWNER:  # some records may be tombstones
+            existing = set(await self._csrs.stored.read_all_or_skip(owner))
         if key not in existing and len(existing) >= MAX_PENDING_CSRS_PER_OWNER:
             raise Conflict(
                 f"'{owner}' has reached the limit of {MAX_PENDING_CSRS_PER_OWNER} pending CSRs: import their "

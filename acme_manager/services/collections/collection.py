@@ -100,8 +100,10 @@ class Collection(Generic[T]):
         await self.synchronizer.sync_records([name], change_encoded)
 
     async def delete(self, key: str) -> None:
-        """Delete an entry from storage and from all nodes, if it exists."""
-        await self.edit(key, lambda _entry: None)
+        """Delete an entry from storage and from all nodes, even if the entry is unreadable."""
+        await self.synchronizer.sync_keys(
+            [key], lambda entries, _requested: {**self._encode_edits(entries, {key: None}), key: None}
+        )
 
     async def reread(self, key: str) -> T | None:
         """As the leader, return the entry that `edit` would start from."""
@@ -184,7 +186,7 @@ class Collection(Generic[T]):
                 encoded = self.declaration.encode(key, entry, previous)
                 if encoded != previous:
                     edits[key] = self._replica.prepare(key, encoded)
-            elif previous is not None:
+            elif self.declaration.decode(key, previous) is not None:
                 self._check_deletion(key, previous)
                 edits[key] = None
         if edits and not self.is_supported:

@@ -109,6 +109,11 @@ class Declaration(Generic[T]):
         """Whether entries stay true, so that only their expiry removes them."""
         return self.kind.on_restore is OnRestore.MERGE
 
+    @property
+    def is_replaceable(self) -> bool:
+        """Whether a change may overwrite unreadable data: not facts, and not a kind's only record of secrets."""
+        return not self.holds_facts and (self.kind.is_folder or not self.has_secrets)
+
     def decode(self, key: str, encoded: bytes | None) -> T | None:
         """Return an entry, or None if the entry is missing or unreadable."""
         if encoded is None:

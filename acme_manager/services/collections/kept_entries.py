@@ -26,7 +26,7 @@ from acme_manager.ports.storage import Storage, VersionedValue
 from acme_manager.services.collections.collection import Collection
 from acme_manager.services.collections.declaration import Declaration, ShareValues
 from acme_manager.services.collections.layouts import Entries, group_by_record
-from acme_manager.services.collections.stored import Record, StoredCollection
+from acme_manager.services.collections.stored import Record, StoredCollection, log_unreadable_record
 from acme_manager.services.collections.synchronizer import CollectionDeps
 from acme_manager.services.state.access_changes import PreviousChanges
 from acme_manager.storage.keys import COMPROMISED_KEY_BATCH, PERSISTED_ENTRIES, OnRestore
@@ -91,7 +91,7 @@ class KeptEntries:
         is_cold_start = self._deps.state.is_cold_start
         await self._load(only_facts=not is_cold_start, has_logged_values=bool(logged))
         if self._is_in_use and logged:
-            is_log_outdated = not is_cold_start and await self._cluster.storage.is_rolled_back()
+            is_log_outdated = not is_cold_start and await self._deps.is_storage_behind()
             await self._publish(logged, only_facts=is_log_outdated)
         await load_collections()
         self._loaded_term = self._cluster.leader_term()
@@ -229,6 +229,9 @@ async def _fill_shards(
             filled = _merge(declaration, record.entries, filled)
         if confirm_leadership is not None:  # a leader always writes, so that a late write of an earlier move fails
             await confirm_leadership()
+            if not record.is_readable:  # the shared map has the valid entries, and the leader must start
+                log_unreadable_record(record.path, stored.describe_damage(record))
+                record = record.discard_unreadable_value()
         elif filled == record.entries:
             return
         await stored.write(record, stored.pack(record, filled))
@@ -329,11 +332,7 @@ def _decode_entries(path: str, stored: VersionedValue) -> MapEntries | None:
     try:
         return msgspec.json.decode(str(stored.value.get("entries")), type=dict[str, str])
     except ValueError:
-        _log.error(
-            "skipping a record in storage that can't be read; it was edited manually or written by another "
-            "version. Restore the record from a backup, or delete it",
-            key=path,
-        )
+        log_unreadable_record(path)
         return None
 
 

@@ -17,7 +17,7 @@ from acme_manager.services.collections.declaration import Codec, Declaration, Sh
 from acme_manager.services.collections.kept_entries import KeptEntries, get_kept_prefix
 from acme_manager.services.collections.replicas import Replica, RevisionReplica, ValueReplica
 from acme_manager.services.collections.stored import StoredCollection
-from acme_manager.services.collections.synchronizer import CollectionDeps, Difference, LoadStatus
+from acme_manager.services.collections.synchronizer import CollectionDeps, Difference, LoadStatus, Pace
 from acme_manager.services.state.access_changes import PreviousChanges
 from acme_manager.services.state.tables import ObservableTable, ReplicatedTable, SharedMapRecords
 from acme_manager.util.coalesced_call import CoalescedCall
@@ -92,11 +92,10 @@ class CollectionRegistry:
         async def take_over(collection: Collection[Any]) -> None:
             synchronizer = collection.synchronizer
             logged_records = synchronizer.begin_term(previous)
-            is_large = len(collection.table) > _MAX_ENTRIES_READ_AT_FAILOVER
             with self._tolerate_denial(collection):
                 if not _is_shared(collection):
                     await synchronizer.settle()
-                elif is_large and is_log_sufficient:
+                elif _is_large(collection) and is_log_sufficient:
                     await synchronizer.sync_records(logged_records)
                 else:
                     await synchronizer.sync_all()
@@ -104,16 +103,17 @@ class CollectionRegistry:
 
         await self._kept_entries.take_over(previous, partial(self._run_for_each, take_over))
 
-    async def reconcile(self, *, after_rollback: bool) -> Sequence[Difference]:
+    async def reconcile(self, *, after_rollback: bool, pace: Pace | None = None) -> Sequence[Difference]:
         """Compare the copies with storage, and return what rollbacks have changed since `forget_differences`.
 
         Collections with deferred writes can be very large, so they are read only after a rollback or damage.
+        `pace` applies to large collections.
         """
 
         async def reconcile(collection: Collection[Any]) -> None:
             if after_rollback or collection.declaration.writes is Writes.IMMEDIATE or not collection.is_complete:
                 with self._tolerate_denial(collection):
-                    await collection.synchronizer.sync_all()
+                    await collection.synchronizer.sync_all(pace if _is_large(collection) else None)
 
         if after_rollback:
             await self._kept_entries.repair_rollback()
@@ -251,6 +251,10 @@ class CollectionRegistry:
 
 def _is_shared(collection: Collection[Any]) -> bool:
     return collection.declaration.sharing is not None
+
+
+def _is_large(collection: Collection[Any]) -> bool:
+    return len(collection.table) > _MAX_ENTRIES_READ_AT_FAILOVER
 
 
 def _is_transient(error: AcmeManagerError) -> bool:

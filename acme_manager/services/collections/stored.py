@@ -17,6 +17,7 @@ from acme_manager.services.collections.declaration import Declaration
 from acme_manager.services.collections.layouts import (
     Entries,
     GrowingShards,
+    RecordPerKey,
     RecordValue,
     distribute_to_children,
     group_by_record,
@@ -29,6 +30,7 @@ _log = structlog.get_logger(__name__)
 
 _MAX_CONCURRENT_REQUESTS = 8
 _MAX_RECORD_BYTES = MAX_SECRET_BYTES - KIB
+_INVALID_ENTRY = "the content is not valid JSON, or has missing or invalid fields"
 
 
 class RecordTooLarge(Conflict):
@@ -45,6 +47,10 @@ class Record:
     value: RecordValue
     entries: Entries
     is_readable: bool = True
+
+    def discard_unreadable_value(self) -> Record:
+        """Return the record in a form that may be overwritten."""
+        return self if self.is_readable else attrs.evolve(self, value={}, is_readable=True)
 
     def build_unreadable_error(self) -> Conflict:
         """Return the error for an operation that depends on an unreadable part of this record."""
@@ -63,12 +69,13 @@ class Contents(Generic[T]):
     unreadable_paths: set[str] = attrs.field(factory=set)
 
 
-def log_unreadable_record(path: str) -> None:
-    """Tell the administrator that a record is ignored."""
+def log_unreadable_record(path: str, error: str = _INVALID_ENTRY) -> None:
+    """Tell the administrator that a record is ignored. `error` must not quote the record, which may be secret."""
     _log.error(
         "skipping a record in storage that can't be read; it was edited manually or written by another "
         "version. Restore the record from a backup, or delete it",
         key=path,
+        error=error,
     )
 
 
@@ -81,6 +88,7 @@ class StoredCollection(Generic[T]):
         self._storage = storage
         self._base_path = declaration.kind.build_path(certificate_prefix)
         self._locks = KeyedLocks()
+        self._tombstones: dict[str, int] = {}
 
     async def read(self, key: str) -> T | None:
         """Return an entry, if it exists. Raises Conflict if it is unreadable, InvalidRequest for an invalid key."""
@@ -115,6 +123,8 @@ class StoredCollection(Generic[T]):
         async def collect(record: Record, _keys: Sequence[str]) -> None:
             if not record.is_readable:
                 contents.unreadable_paths.add(record.path)
+            if record.version and not record.value:
+                self.note_tombstone(record.name, record.version)
             for key, encoded in record.entries.items():
                 entry = self._declaration.decode(key, encoded)
                 if entry is None:
@@ -173,6 +183,11 @@ class StoredCollection(Generic[T]):
             return [self._layout.locate("")]
         paths = await self._storage.list(self._build_path(folder) if folder else self._base_path)
         return [path.removeprefix(f"{self._base_path}/") for path in paths]
+
+    def describe_damage(self, record: Record) -> str:
+        """Return which kind of entry a damaged record holds, and what is wrong."""
+        cause = _INVALID_ENTRY if record.is_readable else "the list of entries is missing, or is not a JSON object"
+        return f"{self._declaration.title}: {cause}"
 
     def locate_path(self, key: str) -> str:
         """Return the path at which the search for an entry starts. Raises InvalidRequest."""
@@ -253,6 +268,17 @@ class StoredCollection(Generic[T]):
                     path=record.path,
                     error=denied,
                 )
+
+    def note_tombstone(self, name: str, version: int) -> None:
+        """Remember an empty record, so that the leader can purge the record later."""
+        if isinstance(self._layout, RecordPerKey):  # other layouts have few records
+            self._tombstones[name] = version
+
+    def take_tombstones(self) -> dict[str, int]:
+        """Return the versions of the tombstones that were noted since the previous call, by record name."""
+        tombstones = self._tombstones
+        self._tombstones = {}
+        return tombstones
 
     async def purge(self, record: Record) -> bool:
         """Remove a record with its history. Return False if Vault denies that."""

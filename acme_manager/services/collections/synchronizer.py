@@ -11,14 +11,18 @@ Editing, flushing, loading and repairing a rollback are all the same step, under
 
 A write that fails may still arrive. Its record is *unsettled* until a later step has seen or written a higher version,
 after which the check-and-set of the late write must fail. For the same reason, a deletion leaves a tombstone.
-Only the settled records of an unshared collection are removed at once, because readers count and page their paths.
+A removal has no check-and-set, so a late one can hit a new record. Only unshared records whose loss needs no review are
+removed at once, because readers count and page their paths.
+
+An unreadable entry counts as the nodes' copy of that entry, which repairs the record. Without a copy, the entry counts
+as missing, and its record is reported as damaged until a change replaces what is unreadable.
 """
 
 from __future__ import annotations
 
 import enum
 import hashlib
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, nullcontext, suppress
 from functools import partial
 from typing import Generic, Literal, TypeVar
@@ -29,6 +33,7 @@ import trio
 from acme_manager.errors import InvalidRequest
 from acme_manager.ports.clock import Clock
 from acme_manager.ports.cluster import ClusterPort
+from acme_manager.services.collections.damage import DamagedRecords
 from acme_manager.services.collections.declaration import Declaration, ShareValues, Writes
 from acme_manager.services.collections.layouts import Entries, RecordPerKey, group_by_record, select_keys_of_records
 from acme_manager.services.collections.replicas import Replica
@@ -49,6 +54,9 @@ _LEADERSHIP_MAX_AGE_SECONDS = 1.0
 
 Change = Callable[[Entries, Sequence[str]], Mapping[str, bytes | None]]
 """Gets a record's entries and the requested keys in that record. Returns the changed entries, None for a deletion."""
+
+Pace = Callable[[Callable[[str], Awaitable[None]], Collection[str]], Awaitable[None]]
+"""Calls a function for each of some record names, slowly enough for background work."""
 
 
 class LoadStatus(bytes, enum.Enum):
@@ -78,6 +86,10 @@ class CollectionDeps:
     clock: Clock
     flush_requested: WakeupEvent = attrs.field(factory=WakeupEvent)
 
+    async def is_storage_behind(self) -> bool:
+        """Return whether storage was rolled back, so that the nodes' copies may be newer."""
+        return await self.cluster.storage.is_rolled_back()
+
 
 @attrs.frozen(repr=False)
 class _UnsavedChange:
@@ -98,16 +110,16 @@ class Synchronizer(Generic[T]):
         self._replica = replica
         self._deps = deps
         self._cluster = deps.cluster
-        self._status_key = _STATUS_PREFIX + declaration.kind.path.partition("/{")[0]
+        folder = declaration.kind.path.partition("/{")[0]
+        self._status_key = _STATUS_PREFIX + folder
         self._unsaved: dict[str, _UnsavedChange] = {}  # by key
         self._unsettled: dict[str, int] = {}  # by record name: the version that a late write expects
         self._doubtful_keys: set[str] = set()  # in the log of earlier leaders, or in an unsettled deletion
-        self._damaged_records: set[str] = set()
-        self._tombstones: dict[str, int] = {}  # versions by record name
-        self._old_tombstones: dict[str, int] = {}
+        self._damaged = DamagedRecords(deps.cluster, folder)
+        self._old_tombstones: dict[str, int] = {}  # versions by record name
         self._compared_in_term: int | None = None
         self._comparison_lock = trio.Lock()
-        self._check_rollback = CoalescedCall(self._is_rolled_back)
+        self._check_rollback = CoalescedCall(deps.is_storage_behind)
 
     @property
     def is_supported(self) -> bool:
@@ -159,13 +171,16 @@ class Synchronizer(Generic[T]):
         step = partial(self._run_step, self._require_term(), change, is_whole_record=False)
         await self._stored.visit(group_by_record(self._declaration.layout, keys), step)
 
-    async def sync_records(self, names: Iterable[str], change: Change | None = None) -> None:
+    async def sync_records(self, names: Iterable[str], change: Change | None = None, pace: Pace | None = None) -> None:
         """Run the step for all entries of some records."""
         groups = select_keys_of_records(self._declaration.layout, names, self._list_keys())
         step = partial(self._run_step, self._require_term(), change, is_whole_record=True)
-        await self._stored.visit(groups, step, all_shards=True)
+        if pace is None:
+            await self._stored.visit(groups, step, all_shards=True)
+        else:
+            await pace(lambda name: self._stored.visit({name: groups[name]}, step, all_shards=True), sorted(groups))
 
-    async def sync_all(self) -> None:
+    async def sync_all(self, pace: Pace | None = None) -> None:
         """Run the step for all entries in storage and in the copy, and announce the result."""
         term = self._require_term()
         names = set(await self._stored.list_names())
@@ -173,9 +188,9 @@ class Synchronizer(Generic[T]):
             with suppress(InvalidRequest):  # earlier releases share some entries that have no valid path
                 self._stored.validate_key(key)
                 names.add(self._declaration.layout.locate(key))
-        self._damaged_records.clear()
-        await self.sync_records(names)
-        self.announce(LoadStatus.DAMAGED if self._damaged_records else LoadStatus.COMPLETE)
+        with self._damaged.rebuilding():
+            await self.sync_records(names, pace=pace)
+        self.announce(LoadStatus.DAMAGED if self._damaged else LoadStatus.COMPLETE)
         self._compared_in_term = term
 
     async def compare_once(self) -> None:
@@ -207,19 +222,12 @@ class Synchronizer(Generic[T]):
                 await self._stored.purge(record)
 
         await self._stored.visit(dict.fromkeys(self._old_tombstones, ()), purge)
-        self._old_tombstones = self._tombstones
-        self._tombstones = {}
+        self._old_tombstones = self._stored.take_tombstones()
 
     async def _run_step(
         self, term: int, change: Change | None, record: Record, requested: Sequence[str], *, is_whole_record: bool
     ) -> None:
-        keys = {*requested, *record.entries} if is_whole_record else set(requested)
-        unreadable = self._find_unreadable(record, keys)
-        if unreadable or not record.is_readable:
-            self._report_damage(record)
-            if not is_whole_record or (change is not None and not record.is_readable):
-                raise record.build_unreadable_error()
-            keys -= unreadable
+        keys, unreadable = self._select_keys(record, {*requested, *(record.entries if is_whole_record else ())})
         is_rolled_back = self._may_be_rolled_back(record, keys) and await self._check_rollback()
 
         # Nothing waits from here to the write, so no deferred change can come in between.
@@ -227,13 +235,24 @@ class Synchronizer(Generic[T]):
         valid = {key: self._choose_version(record, key, is_rolled_back=is_rolled_back) for key in sorted(keys)}
         for key, encoded in valid.items():
             self._replica.publish(key, encoded)
+        valid |= {key: self._replica.get(key) for key in sorted(unreadable) if self._has_copy(key)}
+        lost_keys = (unreadable & record.entries.keys()) - valid.keys()
+        is_record_lost = not record.is_readable and not self._has_complete_copy(record, unreadable)
+        if lost_keys or is_record_lost:
+            self._announce_damage(record, is_damaged=True)
         edits = change(_apply(record.entries, valid), requested) if change else {}
-        if not unreadable.isdisjoint(edits):
+        edits = {key: edit for key, edit in edits.items() if edit is not None or valid.get(key) or key in unreadable}
+        touches_loss = is_record_lost or not lost_keys.isdisjoint({*requested, *edits})
+        is_refused = touches_loss and not self._declaration.is_replaceable
+        if is_refused and (edits or not is_whole_record):
             raise record.build_unreadable_error()
-        if not self.is_supported or not record.is_readable:
+        is_changed = bool(edits) or any(key in self._unsaved for key in unreadable)
+        if not self.is_supported or (is_record_lost and (is_refused or not is_changed)):
             return
         try:
             await self._commit(term, record, valid, edits)
+            if record.path in self._damaged and lost_keys <= edits.keys():
+                self._announce_damage(record, is_damaged=False)
         except RecordTooLarge:
             if change is not None or not is_whole_record:
                 raise
@@ -242,6 +261,17 @@ class Synchronizer(Generic[T]):
         finally:
             if edits and record.name in self._unsettled:
                 self._deps.flush_requested.notify()
+
+    def _select_keys(self, record: Record, keys: set[str]) -> tuple[set[str], set[str]]:
+        """Return the readable and the unreadable keys of a step. Damage extends the step to the whole record."""
+        if record.path not in self._damaged:
+            if record.is_readable and not self._find_unreadable(record, keys):
+                return keys, set()
+            log_unreadable_record(record.path, self._stored.describe_damage(record))
+        groups = select_keys_of_records(self._declaration.layout, [record.name], self._list_keys())
+        keys = {*keys, *record.entries, *groups[record.name]}
+        unreadable = self._find_unreadable(record, keys)
+        return keys - unreadable, unreadable
 
     async def _commit(
         self, term: int, record: Record, valid: Mapping[str, bytes | None], edits: Mapping[str, bytes | None]
@@ -253,10 +283,10 @@ class Synchronizer(Generic[T]):
             for key, encoded in valid.items()
             if self._declaration.differs_significantly(key, record.entries.get(key), encoded)
         }
-        if edits or repairs or self._unsettled.get(record.name) == record.version:
+        if edits or repairs or not record.is_readable or self._unsettled.get(record.name) == record.version:
             await self._write(record, {**repairs, **edits}, is_edit=bool(edits))
         elif record.version and not record.value:
-            self._note_tombstone(record.name, record.version)
+            self._stored.note_tombstone(record.name, record.version)
         with unavailable_as_outcome_unknown():
             self._require_term(term)
             self._publish_stored_edits(edits, unsaved)
@@ -324,18 +354,16 @@ class Synchronizer(Generic[T]):
             if key not in self._unsaved
         )
 
-    async def _is_rolled_back(self) -> bool:
-        return await self._cluster.storage.is_rolled_back()
-
     async def _write(self, record: Record, changes: Mapping[str, bytes | None], *, is_edit: bool) -> None:
         entries = _apply(record.entries, changes)
-        values = self._stored.pack(record, entries)
+        values = self._stored.pack(record.discard_unreadable_value(), entries)
         fence: AbstractAsyncContextManager[None]
         if self._declaration.sharing is None:
             await self._cluster.confirm_leadership()
             fence = nullcontext()  # the next leader has no copy that the log could correct
             is_removable = isinstance(self._declaration.layout, RecordPerKey) and record.name not in self._unsettled
-            if not entries and is_removable and await self._stored.purge(record):
+            is_loss_reviewed = self._declaration.kind.on_restore is OnRestore.REVIEW
+            if not entries and is_removable and not is_loss_reviewed and await self._stored.purge(record):
                 return
         elif self._declaration.writes is Writes.PERIODIC and not is_edit and None not in changes.values():
             await self._cluster.confirm_leadership(max_age=_LEADERSHIP_MAX_AGE_SECONDS)
@@ -347,7 +375,7 @@ class Synchronizer(Generic[T]):
             self._doubtful_keys.update(changes.keys() - entries.keys())
             await self._stored.write(record, values)
         if not entries:
-            self._note_tombstone(record.name, record.version + 1)
+            self._stored.note_tombstone(record.name, record.version + 1)
 
     def _build_log_keys(self, record: Record, changes: Mapping[str, bytes | None]) -> list[str]:
         sharing = self._declaration.sharing
@@ -378,14 +406,27 @@ class Synchronizer(Generic[T]):
     def _is_usable(self, key: str, encoded: bytes) -> bool:
         return self._replica.can_hold(key, encoded) and self._declaration.decode(key, encoded) is not None
 
-    def _report_damage(self, record: Record) -> None:
-        if record.name not in self._damaged_records:
-            log_unreadable_record(record.path)
-        self._damaged_records.add(record.name)
+    def _has_copy(self, key: str) -> bool:
+        return key in self._unsaved or (self._replica.get(key) is not None and self._replica.is_current(key))
 
-    def _note_tombstone(self, name: str, version: int) -> None:
-        if isinstance(self._declaration.layout, RecordPerKey):  # other layouts have few records
-            self._tombstones[name] = version
+    def _has_complete_copy(self, record: Record, keys: Iterable[str]) -> bool:
+        if record.path in self._damaged:
+            return False
+        return self._was_loaded and self._deps.state.loaded.is_set() and all(map(self._replica.is_current, keys))
+
+    @property
+    def _was_loaded(self) -> bool:
+        return self.status in {LoadStatus.COMPLETE, LoadStatus.DAMAGED}
+
+    def _announce_damage(self, record: Record, *, is_damaged: bool) -> None:
+        if self._declaration.sharing is None:  # each reader of such a record notices the damage
+            return
+        if is_damaged:
+            self._damaged.add(record.path)
+        else:
+            self._damaged.discard(record.path)
+        if self._was_loaded:
+            self.announce(LoadStatus.DAMAGED if self._damaged else LoadStatus.COMPLETE)
 
     def _list_keys(self) -> list[str]:
         return [*self._replica.list_keys(), *self._unsaved]

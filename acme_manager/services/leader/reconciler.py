@@ -205,7 +205,8 @@ class StorageReconciler:
         rolled_back = await self.deps.ring.storage.is_rolled_back()
         differences: Sequence[Difference] = ()
         if rolled_back or compared_tokens is None:  # otherwise this new leader has just read the collections too
-            differences = await self.deps.collections.reconcile(after_rollback=rolled_back)
+            pace = partial(self._process_keys, throttled=True) if throttled and not rolled_back else None
+            differences = await self.deps.collections.reconcile(after_rollback=rolled_back, pace=pace)
         previous_certificates = dict[str, Certificate]()
         if rolled_back:
             await self.snapshot.discard()

@@ -26,7 +26,7 @@ from msgspec.structs import replace
 
 from acme_manager.domain.cluster import formats
 from acme_manager.domain.cluster.formats import RECORD_OWNER
-from acme_manager.errors import StaleVersion, StorageDenied, Unavailable
+from acme_manager.errors import StaleVersion, StateNotCurrent, StorageDenied, Unavailable
 from acme_manager.ports.cluster import ClusterPort
 from acme_manager.ports.storage import Storage, VersionedValue
 from acme_manager.services.state.state import TOKEN_PREFIX, ClusterState
@@ -84,6 +84,7 @@ class AccessChangeLog:
         self._tokens = state.tokens
         self._path = keys.ACCESS_CHANGES.build_path(prefix)
         self._changes: dict[str, LoggedChange] = {}  # by shared map key
+        self._claimed_term: int | None = None
         self._restored_term: int | None = None
         self._entry_change_count = 0
         self._saved_entry_change_count = 0
@@ -106,17 +107,19 @@ class AccessChangeLog:
 
     async def claim(self) -> PreviousChanges:
         """As a new leader, take over the log, stop the writes of former leaders, and return the logged changes."""
+        term = self._cluster.leader_term()
+        self._claimed_term = None
         self._is_denied = False
         self._version = 0
-        self._reset(_LogContent())
-        if not self._is_enabled:
-            return PreviousChanges()
-        try:
-            content = await self._claim_log_record()
-        except StorageDenied as error:
-            self._disable(error)
-            return PreviousChanges()
+        content = _LogContent()
         self._reset(content)
+        if self._is_enabled:
+            try:
+                content = await self._claim_log_record()
+            except StorageDenied as error:
+                self._disable(error)
+        self._reset(content)
+        self._claimed_term = term
         for change in content.changes.values():
             if change.in_progress:
                 for path in change.paths:
@@ -218,6 +221,7 @@ class AccessChangeLog:
 
     async def _write_log(self) -> None:
         self._forget_old_changes()
+        claimed_term = self._claimed_term
         while self._is_enabled:
             unfinished_keys = self._in_progress.keys() | self._unknown_outcomes
             changes = {
@@ -230,6 +234,8 @@ class AccessChangeLog:
             except StaleVersion:  # another leader, a write whose response was lost, or restored storage
                 version = (await self._storage.get_consistent(self._path)).version
                 await self._cluster.confirm_leadership()
+                if claimed_term != self._cluster.leader_term():  # only `claim` may replace another leader's log
+                    raise StateNotCurrent("the new leader is still taking over: try again in a few seconds") from None
                 self._version = version
             except StorageDenied as error:
                 if self._version:  # the next leader would trust the outdated record

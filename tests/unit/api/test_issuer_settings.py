@@ -14,7 +14,6 @@ from acme_manager.config.stored_entries import with_stored_entries
 from acme_manager.domain.alerts.runbook import get_runbook_entry
 from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.cluster import formats
-from acme_manager.errors import Conflict
 from acme_manager.storage import keys
 from tests.unit.api.audit.helpers import audited, entries
 from tests.unit.api.issuer_settings import CA, DNS, FIELDS, SECRET, send
@@ -219,15 +218,14 @@ async def test_record_of_format_25_is_applied_by_a_new_leader():
         assert api.world.cluster.get("issuer-settings/revision") == b'"a"'
 
 
-async def test_damaged_record_is_not_overwritten_and_does_not_stop_a_leader():
+async def test_damaged_record_is_repaired_from_memory_and_does_not_stop_a_leader():
     async with open_api() as api:
         await send(api, "PUT /issuers/ca", 201, CA)
         await api.world.storage.put(RECORD_PATH, {"record": "{"}, expected=1)
         store = api.services.issuer_settings.store
         await api.world.reconciler.take_over_as_leader()
-        with pytest.raises(Conflict):
-            await store.refresh()
-        assert "can't be read" in await send(api, "PUT /issuers/other", 409, CA)
+        await store.refresh()
+        await send(api, "PUT /issuers/other", 201, CA)
         await send(api, "GET /issuers/ca", 200)
 
 

@@ -9,8 +9,8 @@ import pytest
 from acme_manager.domain.access.filter import ALL_CERTIFICATES
 from acme_manager.domain.certificates.certificate import CertificateId
 from acme_manager.errors import StorageUnavailable, Unavailable
+from acme_manager.services.certificate_store.pending_csrs import PENDING_CSRS
 from acme_manager.services.certificates.wiring import finish_interrupted_requests
-from acme_manager.storage import keys
 from tests.fakes.offline_ca import CA_BUNDLE, sign_csr
 from tests.fakes.storage import MemoryStorage
 from tests.unit.services.certificates.helpers import read_page
@@ -92,16 +92,16 @@ async def test_restored_certificate_is_not_listed_as_deleted_after_its_renewal(m
 async def test_csr_stops_being_pending_with_the_write_of_its_certificate(monkeypatch) -> None:
     async with open_buyer() as buyer:
         world = buyer.api.world
-        folder = keys.PENDING_CSR.build_path("certificates")
+        csrs = world.base.collections.open(PENDING_CSRS)
         csr = await buyer.get_csr(**NAMES)
         world.base.clock.at += timedelta(seconds=1)
         await buyer.upload(sign_csr(OWN_CSR), CA_BUNDLE, OWN_KEY)
         await finish(world)
         assert len(await buyer.send("GET", "csrs")) == 1  # a certificate with another key is no answer
         with monkeypatch.context() as patch:
-            patch.setattr(world.storage, "purge", refuse)
+            patch.setattr(csrs, "delete", refuse)
             await buyer.upload(sign_csr(csr), CA_BUNDLE)
-        assert await world.storage.list(folder)
+        assert await csrs.stored.read_all_or_skip()
         assert await buyer.send("GET", "csrs") == []
         await finish(world)
-        assert not await world.storage.list(folder)
+        assert not await csrs.stored.read_all_or_skip()

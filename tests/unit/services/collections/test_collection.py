@@ -78,8 +78,7 @@ async def test_unknown_fields_and_unreadable_neighbors_survive_an_edit(storage):
     storage.seed(f"{FOLDER}/all", {"new": 3, "record": json.dumps({"new": 4, "notes": {"a": entry, "b": "?"}})})
     node = await Node(declare_notes(layout=ONE_RECORD), storage).lead()
     await node.collection.edit_record("all", lambda notes: notes.update(a=replace(notes["a"], text="")))
-    with pytest.raises(Conflict, match="can't be read"):
-        await node.collection.edit("b", lambda _: Note(1))
+    assert await node.collection.reread("b") is None
     del entry["text"]
     record = (await storage.get(f"{FOLDER}/all")).value
     assert (record["new"], json.loads(record["record"])) == (3, {"new": 4, "notes": {"a": entry, "b": "?"}})
@@ -87,9 +86,9 @@ async def test_unknown_fields_and_unreadable_neighbors_survive_an_edit(storage):
     assert not node.collection.is_complete
 
 
-async def test_damaged_record_is_not_overwritten_and_fails_only_its_own_request(storage):
+async def test_damaged_record_of_facts_is_not_overwritten_and_fails_only_its_own_request(storage):
     storage.seed(f"{FOLDER}/all", {"record": "{"})
-    node = await Node(declare_notes(layout=ONE_RECORD, writes=Writes.DEFERRED), storage).lead()
+    node = await Node(declare_notes(OnRestore.MERGE, layout=ONE_RECORD, writes=Writes.DEFERRED), storage).lead()
     node.collection.put("a", Note(1))
     with pytest.raises(Conflict):
         await node.registry.flush_before_acknowledgement()
@@ -208,3 +207,29 @@ async def test_entries_that_fit_only_storage_or_only_the_map_do_not_stop_a_new_l
     assert len(node.collection.table) == 60
     with pytest.raises(Conflict, match="would exceed"):
         await node.registry.catch_up()
+
+
+async def test_write_before_the_claim_leaves_the_log_of_the_previous_leader(storage):
+    former = await Node(declare_notes(), storage).lead()
+    await former.collection.edit("a", lambda _: Note(1))
+    node = Node(declare_notes(), storage)
+    node.cluster.leading = True
+    with pytest.raises(Unavailable):
+        await node.collection.edit("b", lambda _: Note(1))
+    assert set((await node.deps.access_changes.claim()).changes) == {"note/a"}
+
+
+async def test_large_collection_is_compared_at_the_pace_of_the_caller(storage):
+    request_counts = []
+
+    async def pace(process, names):
+        for name in names:
+            await process(name)
+            request_counts.append(storage.request_count)
+
+    for number in range(101):
+        storage.seed(f"{FOLDER}/{number}", {"record": '{"number":1}'})
+    node = await Node(declare_notes(), storage).lead()
+    await node.registry.reconcile(after_rollback=False, pace=pace)
+    assert len(set(request_counts)) == 101
+    assert request_counts[-1] == storage.request_count

@@ -41,6 +41,4 @@ async def test_any_test_of_a_node_fails_if_it_stores_a_record_of_no_kind() -> No
 
 def test_only_collections_and_the_reconciler_ask_whether_storage_was_rolled_back() -> None:
     callers = {path for path in find_modules_with(".is_rolled_back") if not path.startswith("ring/storage_guard/")}
-    assert {path for path in callers if not path.startswith("services/collections/")} == {
-        "services/leader/reconciler.py"
-    }
+    assert callers == {"services/collections/synchronizer.py", "services/leader/reconciler.py"}

@@ -68,3 +68,17 @@ async def test_record_that_may_not_be_removed_is_emptied_and_loses_its_secret() 
     await node.collection.delete("a")
     assert await node.collection.stored.read("a") is None
     assert (await storage.get(node.collection.stored.locate_path("a"), 1)).value is None
+
+
+async def test_reviewed_record_leaves_a_tombstone_that_even_another_leader_purges_later() -> None:
+    storage = FaultyStorage()
+    notes = declare_notes(PENDING_CSRS.kind.on_restore, sharing=None, has_secrets=True)
+    node = await Node(notes, storage).lead()
+    await node.collection.edit("a", lambda _: Note(1, "hunter2"))
+    await node.collection.delete("a")
+    assert "hunter2" not in str(storage.take_snapshot())
+    node = await Node(notes, storage).lead()
+    assert not await node.collection.stored.read_all_or_skip()
+    for names in (["a"], []):
+        await node.registry.clean_up()
+        assert await node.collection.stored.list_names() == names

@@ -396,3 +396,17 @@ async def test_unrestricted_private_ca_is_reported_with_its_tokens_until_the_adv
         assert await reported_owners() == ["star"]
         configure("bare", restricted=True)
         assert await reported_owners() == []
+
+
+async def test_damaged_team_is_reported_until_it_is_created_again():
+    path = "certificates/.acme-manager/teams/shop"
+    async with open_api() as api:
+        admin = await administrator(api)
+        await api.world.storage.put(path, {"record": "{", "names": 1}, expected=0)
+        await api.world.reconciler.resync()
+        home_page = (await admin.get()).text
+        assert get_runbook_entry("damaged records").title in home_page
+        assert f"Unreadable: {path}" in home_page
+        await api.services.access.teams.save_team("shop", Team())
+        assert "Unreadable:" not in (await admin.get()).text
+        await api.services.access.teams.remove_team("shop")
