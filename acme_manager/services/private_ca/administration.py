@@ -180,6 +180,9 @@ class PrivateCaService:
                 await self._maintainer.apply_changes()
             if self._recovered_revocations.restore_reviews.get_open_review() is not None:
                 await self._reconcile_engines()  # `storage restore` merges the revocations after the snapshot
+                hold_names = partial(self._recovered_revocations.hold_restored_certificates, are_all_after_backup=True)
+                for ca in dict.fromkeys(cas.values()):
+                    await ca.restore_from_memory(hold_names)
             return await self._revalidator.run_once(cas)
         except Unavailable:  # storage and the cluster have their own alerts, and the next run continues
             return {}

@@ -1,7 +1,7 @@
 """Declares the records of private CAs. Revocations and retirements are facts, which a restore merges.
 
 Revocations are too many for the shared map. If storage is rolled back under running nodes, they come back from the
-engine or from the agents' CRLs (recovery.py).
+engine, or from the CRLs that the leader and the agents have (recovery.py).
 """
 
 from __future__ import annotations

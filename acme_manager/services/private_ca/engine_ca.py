@@ -109,7 +109,7 @@ class EnginePrivateCa:
             result = await self.recovery.restore_from_crl(crl, before_revoking)
         except (IssuanceFailed, Conflict) as error:
             self._restore_error = (
-                "an agent's CRL lists revocations that were lost in a storage restore, and they can't be recovered: "
+                "an earlier CRL lists revocations that were lost in a storage restore, and they can't be recovered: "
                 f"{error}"
             )
             self._restore_error_until = trio.current_time() + _LOST_ALERT_SECONDS
@@ -117,6 +117,15 @@ class EnginePrivateCa:
         if result.restored:
             self._restore_error = ""
         return result
+
+    async def restore_from_memory(self, before_revoking: BeforeRevoking) -> None:
+        """After a rollback, restore the revocations in the CRLs that this node has served. Raises Unavailable."""
+        fuller_crls = self._publication.fuller_crls
+        for crl in tuple(fuller_crls):
+            with suppress(IssuanceFailed, Conflict):  # raises an alert, and the next call tries again
+                await self.restore_from(crl, before_revoking)
+                if crl in fuller_crls:
+                    fuller_crls.remove(crl)
 
     async def reconcile(self, before_revoking: BeforeRevokingAgain | None = None) -> Mapping[str, int]:
         """Call `RevocationRecovery.reconcile`, and raise an alert if the engine refuses. Raises Unavailable."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Hashable, Mapping, Sequence
 from contextlib import suppress
 from datetime import datetime, timedelta
@@ -34,6 +35,7 @@ from acme_manager.services.private_ca.additions import merge_crl_additions, pars
 from acme_manager.services.private_ca.records import PrivateCaRecords
 from acme_manager.util.coalesced_call import CoalescedCall
 
+_MAX_FULLER_CRLS = 16
 _MAX_CACHE_AGE = timedelta(minutes=1)  # until a CRL is noticed that the engine has built without a request from a node
 _REBUILD_AT_LIFETIME_FRACTION_LEFT = 1 / 2  # by default, engines let their CRLs expire
 _REMERGE_AT_LIFETIME_FRACTION_LEFT = 1 / 3
@@ -109,6 +111,8 @@ class CaPublicationReader:
         self._crls: dict[str, _CachedCrl] = {}  # by CRL scope
         self._rebuilding = trio.Lock()
         self.read = CoalescedCall(self._read_if_changed)  # shared, because the route that serves the result is public
+        self.fuller_crls = deque[str](maxlen=_MAX_FULLER_CRLS)
+        """Earlier CRLs (PEM) with serial numbers that their successors lack, because of expiry or a rollback."""
         self.rebuild_error = ""
         """Why the engine has failed to rebuild its CRLs; empty after a rebuild has succeeded."""
         self.merge_error = ""
@@ -170,7 +174,12 @@ class CaPublicationReader:
             with suppress(IssuanceFailed, StorageUnavailable):  # the old CRL is better than none; this raises an alert
                 await self.rebuild_crls()
             crls = await self._read_engine_crls(signers)
+        earlier_crls = self._crls
         self._crls = await self._apply_crl_additions(crls, signers)
+        for scope, earlier in earlier_crls.items():
+            current = self._crls.get(scope)
+            if earlier.merged.serials and (current is None or not earlier.merged.serials <= current.merged.serials):
+                self.fuller_crls.append(earlier.merged.pem)
         merged = {signers[scope]: cached.merged for scope, cached in self._crls.items()}
         retired_roots = await self._records.list_retired_roots()
         authorities = [

@@ -1,7 +1,8 @@
 """Restores the revocations that were lost in a storage restore.
 
 There are two sources. Storage has a copy of each revoked certificate, which covers the time up to the backup, or up
-to the restore if the overwritten data was readable. Agents have the last CRL, which covers the time after the backup.
+to the restore if the overwritten data was readable. Agents and running nodes have the last CRL, which covers the time
+after the backup.
 """
 
 from __future__ import annotations
@@ -210,7 +211,7 @@ class RevocationRecovery:
                 await before_revoking(lost)
                 await self._restore_lost_revocations(signer, lost, stored)
                 _log.info(
-                    "revocations restored from an agent's CRL; they were missing from the private CA's CRL. No "
+                    "revocations restored from an earlier CRL; they were missing from the private CA's CRL. No "
                     "action is needed",
                     ca=signer.name,
                     count=len(lost),

@@ -21,7 +21,7 @@ from acme_manager.services.private_ca.builtin_ca import (
     import_from_offline_root,
 )
 from acme_manager.services.private_ca.records import PrivateCaRecords
-from acme_manager.storage.keys import IDENTITY
+from acme_manager.storage.keys import CA_RETIRED_ROOTS, IDENTITY, PRIVATE_CA_REVOKED
 from acme_manager.util.clock import SystemClock
 from acme_manager.util.concurrency import WakeupEvent
 from tests.fakes.hierarchy import make_ca, to_pem
@@ -236,3 +236,53 @@ async def test_revocation_that_a_restore_has_kept_reaches_the_crl_and_holds_the_
         held = node.api.world.state.certificates.get(WORKER.key)
         with pytest.raises(NameOnHold):
             node.api.services.access.restore_reviews.reject_held_names(None, held, held)
+
+
+async def lose_engine_and_notice_rollback(bao, node):
+    await bao.api("DELETE", "sys/mounts/pki")
+    await node.set_up_engine()
+    await node.trust()  # a host asks before the leader has noticed
+    await node.api.world.base.collections.reconcile(after_rollback=True)
+    await node.api.services.access.restore_reviews.record_rollback([], [])
+    node.api.world.base.clock.offset += timedelta(seconds=61)  # the next periodic check
+    await node.api.services.private_cas.revalidate()
+
+
+async def test_running_leader_restores_a_revocation_that_storage_and_engine_have_lost(tmp_path):
+    async with open_node(tmp_path, built_in=True) as (bao, node):
+        await node.set_up_engine()
+        leaf, _ = await node.issue("worker")
+        await node.ca.revoke_certificate(leaf)
+        prefix = node.api.world.base.certificate_prefix
+        await node.vault.purge(PRIVATE_CA_REVOKED.build_path(prefix, f"{leaf.serial_number:x}"))
+        await lose_engine_and_notice_rollback(bao, node)
+        assert await node.listed_serials() == {leaf.serial_number}
+        held = node.api.world.state.certificates.get(WORKER.key)
+        with pytest.raises(NameOnHold):
+            node.api.services.access.restore_reviews.reject_held_names(None, held, held)
+
+
+async def test_ca_recovers_from_a_rollback_that_leaves_only_a_retired_root(tmp_path):
+    async with open_node(tmp_path, built_in=True) as (bao, node):
+        records = node.ca.records
+        await node.set_up_engine()
+        await node.issue("worker")
+        old_bundle = await records.read_builtin_bundle()
+        (old,) = [root["fingerprint"] for root in await node.roots()]
+        (await node.as_admin("roots")).raise_for_status()
+        (lost,) = {root["fingerprint"] for root in await node.roots()} - {old}
+        (await node.as_admin("roots/retire", fingerprint=old, force=True)).raise_for_status()
+
+        await records.replace_builtin_bundle(await records.read_builtin_bundle(), old_bundle)
+        await node.vault.purge(CA_RETIRED_ROOTS.build_path(node.api.world.base.certificate_prefix))
+        await lose_engine_and_notice_rollback(bao, node)
+        assert (await node.trust()).status_code == 503
+
+        with case("the steps in 'Roots after a restore'"):
+            (await node.as_admin("roots")).raise_for_status()
+            (await node.as_admin("roots/retire", fingerprint=old, force=True)).raise_for_status()
+            await node.api.world.certificates.renew(WORKER, "test")
+            (await node.as_admin("roots/retire", fingerprint=lost, lost=True)).raise_for_status()
+        assert (await run_checks(node), get_renewal_state(node).defect) == ("", "")
+        assert {root.fingerprint for root in (await node.ca.fetch_trust_bundle()).retired_roots} == {old, lost}
+        assert (await node.trust()).is_success
