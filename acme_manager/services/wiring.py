@@ -310,7 +310,7 @@ def make_services(
         restore_reviews=access.restore_reviews,
         pending_moves=lifecycle.restoration.pending_moves,
     )
-    schedule_interrupted_requests(deps, lifecycle, moves)
+    schedule_interrupted_requests(deps, lifecycle, moves, access)
     private_cas = PrivateCaService(
         deps=deps,
         store=issuing.store,

@@ -55,6 +55,24 @@ class ObtainedCredentials:
     ended_accounts: Sequence[AcmeAccountSummary]
     install_commands: Sequence[OpenInstallCommand] = ()
 
+    def select(self, ids: set[str]) -> ObtainedCredentials:
+        """Return only the tokens, active accounts and install commands that have these IDs."""
+        return ObtainedCredentials(
+            tokens=[reviewed for reviewed in self.tokens if reviewed.token.id in ids],
+            accounts=[account for account in self.accounts if account.id in ids],
+            ended_accounts=(),
+            install_commands=[command for command in self.install_commands if command.id in ids],
+        )
+
+    @property
+    def ids(self) -> set[str]:
+        """The IDs of the tokens, active accounts and install commands."""
+        return {
+            *(reviewed.token.id for reviewed in self.tokens),
+            *(account.id for account in self.accounts),
+            *(command.id for command in self.install_commands),
+        }
+
     @property
     def ids_in_use(self) -> list[str]:
         """The IDs of the tokens and ACME accounts without which hosts would get no more certificates."""
@@ -197,11 +215,12 @@ class AccessReviewer:
                 hosts_by_token[token_id].append(report.report.host)
         now = self.deps.clock.now()
         endpoint_counts = await self.count_endpoints()
-        lacks_evidence = self.fetches.get_token_use_gap_end() is not None or not self.reports.collection.is_complete
         reviewed_tokens = []
         async for token in CooperativeIterator(tokens):
             hosts = sorted(hosts_by_token.get(token.id, ()))
             has_users = bool(hosts or token.host) or token.id in ids_with_clients
+            has_gap = self.fetches.get_token_use_gap_end(token) is not None
+            lacks_evidence = has_gap or not self.reports.collection.is_complete
             reviewed_tokens.append(
                 ReviewedToken(
                     token=token,

@@ -7,18 +7,27 @@ from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
 
 import attrs
+import msgspec
 
 from acme_manager.domain.access.origin import UNKNOWN_ADMINISTRATOR, CredentialOrigin, Person
+from acme_manager.domain.access.session import compute_truncated_sha256
 from acme_manager.domain.access.token import Token, has_token_expired, remove_creator_from_purpose
+from acme_manager.domain.audit.entries import SYSTEM_ACTOR
+from acme_manager.domain.cluster import formats
 from acme_manager.domain.text.name_lists import format_truncated_name_list
 from acme_manager.errors import AcmeManagerError, Conflict, InvalidRequest, NotFound, TokenNotFound
 from acme_manager.ports.acme_clients import AcmeClientAdministration
 from acme_manager.services.access.access_review import AccessReview, AccessReviewer, ObtainedCredentials
 from acme_manager.services.access.invitations import InvitationStore
 from acme_manager.services.access.offboarded_users import OffboardedUsers
+from acme_manager.services.access.pending_requests import PendingRequests
 from acme_manager.services.access.tokens import Tokens
+from acme_manager.services.audit.log import AuditLog
 from acme_manager.services.certificate_store.pending_csrs import PendingCsrStore
+from acme_manager.services.collections.declaration import Declaration, Retention
+from acme_manager.services.collections.layouts import RecordPerKey
 from acme_manager.services.runtime.dependencies import NodeDeps
+from acme_manager.storage import keys
 
 AuditRecorder = Callable[[str, str, str], None]
 """Records a step in the audit log, given the action, its object and the owner."""
@@ -41,6 +50,27 @@ class OffboardingRequest:
     hand_over: Collection[str]
     in_use: InUseDecision
     force: bool
+
+
+class PendingOffboarding(msgspec.Struct, frozen=True, kw_only=True):
+    """What an administrator has confirmed: the credentials to end and to hand over, and the CSRs to cancel."""
+
+    person: Person
+    successor: CredentialOrigin
+    ended_ids: tuple[str, ...]
+    kept_ids: tuple[str, ...]
+    csr_keys: tuple[str, ...]
+
+
+PENDING_OFFBOARDINGS = Declaration[PendingOffboarding](
+    kind=keys.PENDING_OFFBOARDING,
+    title="Offboardings in progress",
+    entry_type=PendingOffboarding,
+    layout=RecordPerKey(),
+    sharing=None,
+    retention=Retention("Until finished"),
+    first_format=formats.COLLECTIONS,
+)
 
 
 @attrs.frozen(kw_only=True)
@@ -68,7 +98,7 @@ class OffboardingResult:
 
 @attrs.frozen(kw_only=True, eq=False, repr=False)
 class Offboarding:
-    """Offboards people on the leader. An offboarding that was interrupted can be repeated."""
+    """Offboards people on the leader."""
 
     deps: NodeDeps
     users: OffboardedUsers
@@ -77,6 +107,8 @@ class Offboarding:
     invitations: InvitationStore
     csrs: PendingCsrStore
     acme_clients: AcmeClientAdministration
+    audit: AuditLog
+    pending: PendingRequests[PendingOffboarding]
 
     def has_valid_api_key(self, person: Person) -> bool:
         """Return True if the person's admin API key is still in this node's configuration."""
@@ -90,11 +122,52 @@ class Offboarding:
         review = await self.reviewer.review_person(person)
         self._check_person(request, review)
         kept_ids = self._choose_credentials_to_keep(request, review.credentials)
-        if not person.has_api_key:
-            await self.users.offboard(person.name, request.successor.creator)
-        await self.tokens.wait_for_running_changes()
-        credentials = await self.reviewer.find_credentials_of_person(person)  # the person may just have added one
-        result = OffboardingResult(review=attrs.evolve(review, credentials=credentials))
+        pending = PendingOffboarding(
+            person=person,
+            successor=request.successor,
+            ended_ids=tuple(sorted(review.credentials.ids - kept_ids)),
+            kept_ids=tuple(sorted(kept_ids)),
+            csr_keys=tuple(certificate.key for certificate in review.pending_csrs),
+        )
+        async with self.pending.record(compute_truncated_sha256(person.actor_name.casefold()), pending):
+            if not person.has_api_key:
+                await self.users.offboard(person.name, request.successor.creator)
+            await self.tokens.wait_for_running_changes()
+            credentials = await self.reviewer.find_credentials_of_person(person)  # the person may just have added one
+            return await self._apply(pending, attrs.evolve(review, credentials=credentials), record)
+
+    async def finish_interrupted(self) -> None:
+        """As the leader, finish the offboardings that were interrupted. Raises the errors of storage."""
+        await self.pending.finish_all(self._finish)
+
+    async def _finish(self, pending: PendingOffboarding) -> None:
+        """Do the confirmed steps, except for hand-overs with a new secret, which nobody would receive."""
+        person = pending.person
+        has_access = self.has_valid_api_key(person) if person.has_api_key else not self.users.is_offboarded(person.name)
+        if has_access:  # the request had no effect, or the person was readmitted
+            return
+        review = await self.reviewer.review_person(person)
+        kept_ids = set[str]() if self.users.is_offboarded(pending.successor.sso_user) else set(pending.kept_ids)
+        kept_ids -= {
+            reviewed.token.id for reviewed in review.credentials.tokens if not reviewed.keeps_secret_without(person)
+        }
+        confirmed = attrs.evolve(
+            review,
+            credentials=review.credentials.select({*pending.ended_ids, *kept_ids}),
+            pending_csrs=[certificate for certificate in review.pending_csrs if certificate.key in pending.csr_keys],
+        )
+
+        def record(action: str, object: str, owner: str) -> None:
+            detail = f"interrupted offboarding of {person.name} by {pending.successor.creator}"
+            self.audit.record_action(actor=SYSTEM_ACTOR, action=action, object=object, owner=owner, detail=detail)
+
+        await self._apply(pending, confirmed, record)
+
+    async def _apply(
+        self, request: PendingOffboarding, review: AccessReview, record: AuditRecorder
+    ) -> OffboardingResult:
+        kept_ids = set(request.kept_ids)
+        result = OffboardingResult(review=review)
         await self._end_credentials(request, kept_ids, result, record)
         for certificate in review.pending_csrs:  # otherwise, a colleague would buy a certificate for the person's key
             await self.csrs.delete_host_csr(certificate.id)
@@ -153,7 +226,7 @@ class Offboarding:
         return kept_ids
 
     async def _end_credentials(
-        self, request: OffboardingRequest, kept_ids: Collection[str], result: OffboardingResult, record: AuditRecorder
+        self, request: PendingOffboarding, kept_ids: Collection[str], result: OffboardingResult, record: AuditRecorder
     ) -> None:
         credentials = result.review.credentials
         for command in credentials.install_commands:
@@ -176,7 +249,7 @@ class Offboarding:
                 result.ended.append(token.id)
 
     async def _hand_over_accounts(
-        self, request: OffboardingRequest, kept_ids: Collection[str], result: OffboardingResult, record: AuditRecorder
+        self, request: PendingOffboarding, kept_ids: Collection[str], result: OffboardingResult, record: AuditRecorder
     ) -> None:
         for account in result.review.credentials.accounts:
             if account.id in kept_ids:
@@ -186,7 +259,7 @@ class Offboarding:
                 result.handed_over.append(account.id)
 
     async def _hand_over_tokens(
-        self, request: OffboardingRequest, kept_ids: Collection[str], result: OffboardingResult, record: AuditRecorder
+        self, request: PendingOffboarding, kept_ids: Collection[str], result: OffboardingResult, record: AuditRecorder
     ) -> None:
         """Hand over tokens. A token whose secret the person has seen gets a new secret."""
         kept_tokens = [reviewed for reviewed in result.review.credentials.tokens if reviewed.token.id in kept_ids]

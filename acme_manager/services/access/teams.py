@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Mapping, Sequence
 
+import msgspec
 import trio
 
 from acme_manager.config.ui import OidcConfig, resolve_login_rights
@@ -22,6 +23,7 @@ from acme_manager.domain.text.name_lists import format_truncated_name_list
 from acme_manager.domain.text.validation_errors import ValidationErrorCollector
 from acme_manager.errors import Conflict, InvalidRequest, LoginDenied, NotFound
 from acme_manager.services.access.owners import OwnerDirectory
+from acme_manager.services.access.pending_requests import PendingRequests
 from acme_manager.services.collections.declaration import Declaration, Retention, ShareValues
 from acme_manager.services.collections.layouts import RecordPerKey
 from acme_manager.services.runtime.dependencies import NodeDeps
@@ -38,12 +40,32 @@ TEAMS = Declaration[Team](
 )
 
 
+class PendingTeamDeletion(msgspec.Struct, frozen=True, kw_only=True):
+    """A team as it was when its deletion was confirmed. `token_ids` is None if the tokens stay valid."""
+
+    owner: str
+    team: Team
+    token_ids: tuple[str, ...] | None
+
+
+PENDING_TEAM_DELETIONS = Declaration[PendingTeamDeletion](
+    kind=keys.PENDING_TEAM_DELETION,
+    title="Team deletions in progress",
+    entry_type=PendingTeamDeletion,
+    layout=RecordPerKey(),
+    sharing=None,
+    retention=Retention("Until finished"),
+    first_format=formats.COLLECTIONS,
+)
+
+
 class TeamStore:
     """Stores the teams. Every node enforces their limits; only the leader writes."""
 
     def __init__(self, deps: NodeDeps, owners: OwnerDirectory) -> None:
         self.deps = deps
         self.owners = owners
+        self.pending_deletions = PendingRequests(deps, PENDING_TEAM_DELETIONS)
         self._teams = deps.collections.open(TEAMS, deps.state.teams)
         self._write_lock = trio.Lock()  # a new team's name is compared with the names of all other teams
 
@@ -82,6 +104,8 @@ class TeamStore:
             return team
 
         async with self._write_lock:
+            if self._teams.table.get(owner) is None:  # the deletion of an earlier team must not hit the new team
+                await self.pending_deletions.discard(owner)
             await self._teams.edit(owner, transform_and_validate)
 
     async def matches_storage(self, owner: str) -> bool:

@@ -17,8 +17,9 @@ from acme_manager.services.access.freshness import AccessFreshness
 from acme_manager.services.access.install_commands import InstallCommands
 from acme_manager.services.access.invitations import InvitationStore
 from acme_manager.services.access.offboarded_users import OffboardedUsers
-from acme_manager.services.access.offboarding import Offboarding
+from acme_manager.services.access.offboarding import PENDING_OFFBOARDINGS, Offboarding
 from acme_manager.services.access.owners import OwnerDirectory
+from acme_manager.services.access.pending_requests import PendingRequests
 from acme_manager.services.access.restore_review import RestoreReviews
 from acme_manager.services.access.sessions import WebSessions
 from acme_manager.services.access.team_deletion import TeamDeletion
@@ -111,7 +112,9 @@ def build_access_services(
     return AccessServices(
         owners=owners,
         approvals=approvals,
-        team_deletion=TeamDeletion(teams=teams, tokens=tokens, approvals=approvals, install_commands=install_commands),
+        team_deletion=TeamDeletion(
+            teams=teams, tokens=tokens, approvals=approvals, install_commands=install_commands, audit=audit
+        ),
         teams=teams,
         tokens=tokens,
         freshness=freshness,
@@ -123,6 +126,8 @@ def build_access_services(
         host_token_binder=host_token_binder,
         offboarding=Offboarding(
             deps=deps,
+            audit=audit,
+            pending=PendingRequests(deps, PENDING_OFFBOARDINGS),
             users=users,
             reviewer=reviewer,
             csrs=csrs,

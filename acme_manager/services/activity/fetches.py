@@ -21,7 +21,9 @@ import trio
 from msgspec.json import decode, encode
 from msgspec.structs import astuple
 
-from acme_manager.domain.certificates.certificate import CertificateId
+from acme_manager.domain.access.token import Token
+from acme_manager.domain.certificates.certificate import Certificate, CertificateId
+from acme_manager.domain.certificates.issued import iter_previous_certificates
 from acme_manager.domain.cluster import formats
 from acme_manager.domain.times import from_unix_milliseconds, to_unix_milliseconds
 from acme_manager.errors import InvalidRequest, Unavailable
@@ -160,13 +162,16 @@ class CertificateFetchLog:
         since = self._clock.certainly_passed_time() - _TOKEN_USE_WINDOW
         return next((use.when for use in self._usage.table.get(token_id) or () if use.when > since), None)
 
-    def get_download_gap_end(self) -> datetime | None:
+    def get_download_gap_end(self, certificate: Certificate | None) -> datetime | None:
         """Return the time before which downloads are unknown, or None if no download that still counts is lost."""
-        return self._gap.find_end_within(_RETENTION)
+        return self._gap.find_end_within(_RETENTION, _find_first_issuance(certificate) if certificate else 0)
 
-    def get_token_use_gap_end(self) -> datetime | None:
+    def get_token_use_gap_end(self, token: Token | None) -> datetime | None:
         """Return the time before which token uses are unknown, or None if no use that still counts is lost."""
-        return self._gap.find_end_within(_TOKEN_USE_WINDOW)
+        # A token that has renewed itself keeps its users, and no longer shows when its first secret was created.
+        if token is None or (token.renewal and token.renewal.hash):
+            return self._gap.find_end_within(_TOKEN_USE_WINDOW, 0)
+        return self._gap.find_end_within(_TOKEN_USE_WINDOW, token.updated_at)
 
     def _queue_record(self, key: str, fetch: CertificateFetch) -> None:
         pending_key = key, fetch.caller
@@ -249,6 +254,12 @@ class CertificateFetchLog:
         if merged and self._certificate_or_token_exists(key):
             with suppress(InvalidRequest):  # its key is too long for the map
                 self._usage.put(key, merged)
+
+
+def _find_first_issuance(certificate: Certificate) -> int:
+    """Return when the first version was issued, in Unix milliseconds; 0 if the record no longer lists that version."""
+    earlier = [previous.issued_at for previous in iter_previous_certificates(certificate)]
+    return min([certificate.issued_at, *earlier]) if len(earlier) >= certificate.renewal_count else 0
 
 
 def product_from_user_agent(user_agent: str) -> str:

@@ -37,11 +37,16 @@ class UsageGap:
         self._start = deps.collections.open(USAGE_START)
         self._node_started_at = to_unix_milliseconds(deps.clock.now())
 
-    def find_end_within(self, period: timedelta) -> datetime | None:
-        """Return the time before which uses are unknown, or None if all uses of the past period are recorded."""
+    def find_end_within(self, period: timedelta, created_at: int) -> datetime | None:
+        """Return the time before which uses are unknown, or None if all uses of the past period are recorded.
+
+        `created_at` is the earliest time of a use, in Unix milliseconds; 0 if that is unknown.
+        """
         if not self._are_records_complete():
             return self._deps.clock.now()
         end = from_unix_milliseconds(self._compute_end())
+        if from_unix_milliseconds(created_at) > end:
+            return None
         return end if end > self._deps.clock.now() - period else None
 
     def record(self) -> None:

@@ -71,13 +71,13 @@ async def build_token_expiry_alerts(
     remaining = await _list_tokens_by_expiry(tokens, {token.username for token, _ in expiring})
     candidates = _ReplacementCandidates()
     yielder = PeriodicYielder()
-    gap_end = fetches.get_token_use_gap_end()
     alerts = []
     for token, expires_at in reversed(expiring):  # so that the candidates are the tokens that expire later
         while remaining and remaining[-1][1] > expires_at:
             candidates.add(*remaining.pop())
             await yielder.yield_if_due()
         accounts = acme_clients.get_account_ids_for_token(token.id)
+        gap_end = fetches.get_token_use_gap_end(token)
         if accounts or not candidates.has_replacement(token, fetches.last_token_use(token.id)):
             alerts.append((token.username, _build_alert(token, expires_at, _token_expiry_advice(token, accounts))))
         elif gap_end is not None and not candidates.has_replacement(token, gap_end):  # the latest possible lost use

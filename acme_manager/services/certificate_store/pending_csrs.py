@@ -33,6 +33,7 @@ class PendingCsr:
     csr: str = attrs.field(repr=False)
     private_key: str = attrs.field(default="", repr=False)
     created_at: int  # Unix milliseconds
+    has_new_key: bool = attrs.field(default=False, eq=False)  # set by the store; False in records of earlier releases
 
     @property
     def public_key(self) -> bytes:
@@ -79,6 +80,7 @@ class PendingCsrStore:
         current = self._deps.state.certificates.get(key)
         if current is not None:  # if the clock went back, the current version would look like the answer
             pending = attrs.evolve(pending, created_at=max(pending.created_at, current.issued_at))
+        pending = attrs.evolve(pending, has_new_key=current is None or not await self._has_current_key(pending))
         await self._csrs.edit(key, lambda _: pending)
 
     async def delete(self, id: CertificateId) -> None:
@@ -111,13 +113,20 @@ class PendingCsrStore:
             raise
 
     async def _is_answered(self, pending: PendingCsr) -> bool:
-        """Return True if the current version was imported after the CSR's creation, with its key and all its names."""
+        """Return True if the current version was imported after the CSR's creation, with the CSR's key.
+
+        If the key is reused, a version that lacks some of the names answers an earlier CSR.
+        """
         current = self._deps.state.certificates.get(pending.certificate.key)
         if current is None or not current.imported or current.issued_at <= pending.created_at:
             return False
-        if not set(pending.certificate.identifiers) <= set(current.identifiers):
+        if not pending.has_new_key and not set(pending.certificate.identifiers) <= set(current.identifiers):
             return False
-        stored = await self._deps.storage.get(keys.build_certificate_path(self._deps.certificate_prefix, current.id))
+        return await self._has_current_key(pending)
+
+    async def _has_current_key(self, pending: PendingCsr) -> bool:
+        path = keys.build_certificate_path(self._deps.certificate_prefix, pending.certificate.id)
+        stored = await self._deps.storage.get(path)
         try:
             return extract_leaf_public_key(str((stored.value or {}).get("cert"))) == pending.public_key
         except ValueError:
@@ -128,11 +137,12 @@ def _keep_if_changed(expected: PendingCsr, pending: PendingCsr | None) -> Pendin
     return None if pending == expected else pending
 
 
-class _StoredCsr(msgspec.Struct, frozen=True, kw_only=True):
+class _StoredCsr(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     request: dict[str, Any]
     csr_pem: str
     private_key: str
     created_at: int
+    has_new_key: bool = False
 
 
 def _encode(pending: PendingCsr) -> bytes:
@@ -141,6 +151,7 @@ def _encode(pending: PendingCsr) -> bytes:
         csr_pem=pending.csr,
         private_key=pending.private_key,
         created_at=pending.created_at,
+        has_new_key=pending.has_new_key,
     )
     return msgspec.json.encode(stored)
 
@@ -152,6 +163,7 @@ def _decode(_key: str, encoded: bytes) -> PendingCsr:
         csr=stored.csr_pem,
         private_key=stored.private_key,
         created_at=stored.created_at,
+        has_new_key=stored.has_new_key,
     )
 
 

@@ -6,6 +6,7 @@ from functools import partial
 
 import attrs
 
+from acme_manager.errors import AcmeManagerError
 from acme_manager.services.access.issuance_policy import CertificateAuthorizer
 from acme_manager.services.access.wiring import AccessServices
 from acme_manager.services.activity.host_reports import HostReportRegistry
@@ -142,16 +143,32 @@ def build_certificate_services(
     )
 
 
-def schedule_interrupted_requests(deps: NodeDeps, services: CertificateServices, moves: CertificateMoves) -> None:
-    """Have the leader remove what interrupted imports, renames, transfers and restorations have left."""
-    work = partial(finish_interrupted_requests, services, moves)
+def schedule_interrupted_requests(
+    deps: NodeDeps, services: CertificateServices, moves: CertificateMoves, access: AccessServices
+) -> None:
+    """Have the leader finish the requests that were interrupted between their writes."""
+    work = partial(finish_interrupted_requests, services, moves, access)
     deps.tasks.on_leader.add_periodic_worker(_INTERRUPTED_REQUESTS_INTERVAL_SECONDS, "interrupted requests", work)
 
 
-async def finish_interrupted_requests(services: CertificateServices, moves: CertificateMoves) -> None:
+async def finish_interrupted_requests(
+    services: CertificateServices, moves: CertificateMoves, access: AccessServices
+) -> None:
     """Run the worker once. Without leftovers, only the first run of a term reads storage."""
-    await moves.pending_moves.finish_all(moves.finish_interrupted, services.restoration.finish_interrupted)
-    await services.actions.manual_orders.csrs.delete_answered()
+    await services.actions.take_over.wait_until_loaded()
+    errors = []
+    for finish in (
+        access.offboarding.finish_interrupted,
+        access.team_deletion.finish_interrupted,
+        partial(moves.pending_moves.finish_all, moves.finish_interrupted, services.restoration.finish_interrupted),
+        services.actions.manual_orders.csrs.delete_answered,
+    ):
+        try:
+            await finish()
+        except AcmeManagerError as error:
+            errors.append(error)
+    if errors:
+        raise errors[0]
 
 
 def _build_leaked_key_tracker(deps: NodeDeps, issuing: IssuanceService) -> LeakedKeyTracker:

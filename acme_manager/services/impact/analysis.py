@@ -132,18 +132,27 @@ class ImpactAnalyzer:
         self, kind: str, object_id: str, dependents: Iterable[Dependent], *, tokens: Sequence[str] = ()
     ) -> Impact:
         """Return the impact on these dependents."""
-        missing_evidence = self._describe_missing_evidence(concerns_tokens=bool(tokens) or kind in {"token", "team"})
+        missing_evidence = self._describe_missing_evidence(kind, object_id, tokens)
         return build_impact(
             kind, object_id, dependents, self.deps.clock.now(), tokens=tokens, missing_evidence=missing_evidence
         )
 
-    def _describe_missing_evidence(self, *, concerns_tokens: bool) -> str:
+    def _describe_missing_evidence(self, kind: str, object_id: str, token_ids: Sequence[str]) -> str:
         if not self.reports.collection.is_complete:
             return "some host reports could not be read from storage"
         if not self.holders.endpoints.is_complete:
             return "some monitored endpoints could not be read from storage"
-        gap_end = self.fetches.get_token_use_gap_end() if concerns_tokens else self.fetches.get_download_gap_end()
+        gap_end = self._find_gap_end(kind, object_id, token_ids)
         return f"the records of API clients before {format_utc_time(gap_end)} are incomplete" if gap_end else ""
+
+    def _find_gap_end(self, kind: str, object_id: str, token_ids: Sequence[str]) -> datetime | None:
+        state = self.deps.state
+        if kind == "token":
+            return self.fetches.get_token_use_gap_end(state.tokens.get(object_id))
+        if token_ids or kind == "team":
+            ends = (self.fetches.get_token_use_gap_end(state.tokens.get(token_id)) for token_id in token_ids)
+            return next(filter(None, ends), None)
+        return self.fetches.get_download_gap_end(state.certificates.get(object_id) if kind == "certificate" else None)
 
     async def list_dependents(self, certificate: Certificate, action: ImpactAction) -> list[Dependent]:
         """Return the hosts and clients that an action on a certificate affects."""

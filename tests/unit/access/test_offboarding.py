@@ -38,6 +38,7 @@ from tests.unit.api.audit.helpers import audited, entries
 from tests.unit.api.served import serving
 from tests.unit.api.world import ADMIN
 from tests.unit.services.certificates.helpers import csr_for
+from tests.unit.services.certificates.test_interrupted_requests import finish
 from tests.unit.services.world import NOW, token_params
 from tests.unit.web.browser import administrator
 
@@ -360,6 +361,28 @@ async def test_interrupted_offboarding_raises_an_alert_until_it_is_repeated():
         assert "still have valid tokens" in str(await site.administer("GET", "/alerts"))
         await offboard(site, in_use="hand_over")
         assert not list(users.build_alerts())
+
+
+@pytest.mark.parametrize(
+    ("in_use", "is_readmitted", "still_valid"),
+    [("end", False, False), ("hand_over", False, True), ("end", True, True)],
+)
+async def test_leader_finishes_an_interrupted_offboarding_as_confirmed(monkeypatch, in_use, is_readmitted, still_valid):
+    async with open_site() as site:
+        offboarding = site.api.services.access.offboarding
+        with monkeypatch.context() as patch:
+            patch.setattr(offboarding.tokens, "wait_for_running_changes", AsyncMock(side_effect=StorageUnavailable("")))
+            assert (await offboard(site, in_use=in_use))[0] == 503
+        if is_readmitted:
+            await offboarding.users.readmit("ann", "admin")
+        await finish(site.api.world)
+        for holder in (site.tokens[0], site.hosts[0]):
+            assert await can_download(site, holder.bearer) == still_valid
+        review = await site.administer("GET", "/access-review?user=ann")
+        assert bool(review["install_commands"]) == is_readmitted
+        if in_use == "hand_over":  # nobody would receive this token's new secret
+            assert [token["id"] for token in review["tokens"]] == [site.tokens[0].id]
+            assert list(offboarding.users.build_alerts())
 
 
 async def test_command_line(tmp_path, monkeypatch):

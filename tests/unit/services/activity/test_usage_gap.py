@@ -7,7 +7,7 @@ import pytest
 
 from acme_manager.services.alerts.token_expiry import build_token_expiry_alerts
 from acme_manager.services.impact.model import ImpactAction
-from tests.unit.services.world import NOW, MovableClock, open_world, token_params
+from tests.unit.services.world import ALICE, NOW, MovableClock, certificate_params, open_world, token_params
 
 RECORDS = "certificates/.acme-manager"
 
@@ -69,3 +69,17 @@ async def test_usage_is_unknown_until_lost_uses_no_longer_count(loss):
         assert not credentials.ids_in_use
         clock.at += timedelta(days=32)
         assert not (await preview(world)).usage_unknown
+
+
+@pytest.mark.parametrize("is_older_than_gap", [True, False])
+async def test_gap_concerns_only_tokens_and_certificates_that_existed(is_older_than_gap):
+    async with run_node(day=0) as world:
+        await world.tokens.create_token(token_params())
+        certificate = (await world.certificates.request(ALICE, certificate_params())).certificate
+        world.services.activity.fetches.record_first_uses_after(NOW + timedelta(hours=1 if is_older_than_gap else -1))
+        world.base.clock.at += timedelta(days=1)
+        await world.certificates.renew(certificate.id, "due")
+        assert (await preview(world)).usage_unknown == is_older_than_gap
+        assert world.services.impact.summarize("certificate", certificate.key, ()).usage_unknown == is_older_than_gap
+        review = await world.services.access.offboarding.reviewer.review_token(*world.state.tokens.keys())
+        assert [token.is_usage_unknown for token in review.credentials.tokens] == [is_older_than_gap]

@@ -7,6 +7,7 @@ from datetime import timedelta
 import pytest
 
 from acme_manager.domain.access.filter import ALL_CERTIFICATES
+from acme_manager.domain.access.team import Team
 from acme_manager.domain.certificates.certificate import CertificateId
 from acme_manager.errors import StorageUnavailable, Unavailable
 from acme_manager.services.certificate_store.pending_csrs import PENDING_CSRS
@@ -15,7 +16,7 @@ from tests.fakes.offline_ca import CA_BUNDLE, sign_csr
 from tests.fakes.storage import MemoryStorage
 from tests.unit.services.certificates.helpers import read_page
 from tests.unit.services.imports.buyer import NAMES, OWN_CSR, OWN_KEY, open_buyer
-from tests.unit.services.world import ALICE, FixedClock, World, certificate_params, open_world
+from tests.unit.services.world import ALICE, FixedClock, World, certificate_params, open_world, token_params
 
 WWW = CertificateId("alice", name="www")
 MAIL = CertificateId("alice", name="mail")
@@ -40,7 +41,9 @@ class WriteLimit:
 
 
 async def finish(world: World) -> None:
-    await finish_interrupted_requests(world.services.certificates, world.services.certificate_moves)
+    await finish_interrupted_requests(
+        world.services.certificates, world.services.certificate_moves, world.services.access
+    )
 
 
 async def refuse(_path: str) -> None:
@@ -89,7 +92,8 @@ async def test_restored_certificate_is_not_listed_as_deleted_after_its_renewal(m
         assert (await read_page(world)).total == 0
 
 
-async def test_csr_stops_being_pending_with_the_write_of_its_certificate(monkeypatch) -> None:
+@pytest.mark.parametrize("names", [None, [NAMES["domain"]]], ids=["all names", "the CA has dropped a name"])
+async def test_csr_stops_being_pending_with_the_write_of_its_certificate(monkeypatch, names) -> None:
     async with open_buyer() as buyer:
         world = buyer.api.world
         csrs = world.base.collections.open(PENDING_CSRS)
@@ -100,8 +104,48 @@ async def test_csr_stops_being_pending_with_the_write_of_its_certificate(monkeyp
         assert len(await buyer.send("GET", "csrs")) == 1  # a certificate with another key is no answer
         with monkeypatch.context() as patch:
             patch.setattr(csrs, "delete", refuse)
-            await buyer.upload(sign_csr(csr), CA_BUNDLE)
+            await buyer.upload(sign_csr(csr, names=names), CA_BUNDLE, accept_warnings=True)
         assert await csrs.stored.read_all_or_skip()
         assert await buyer.send("GET", "csrs") == []
         await finish(world)
         assert not await csrs.stored.read_all_or_skip()
+
+
+async def delete_team_with_write_limit(world: World, allowed: int) -> WriteLimit:
+    await world.services.access.teams.save_team("shop", Team(most_certificates=3))
+    for _ in range(2):
+        await world.tokens.create_token(token_params(username="shop"))
+    with pytest.MonkeyPatch.context() as patch, suppress(Unavailable):
+        limit = WriteLimit(patch, world.storage, allowed)
+        await world.services.access.team_deletion.delete_team("shop", revoke_tokens=True, on_revoked=lambda _: None)
+    return limit
+
+
+async def test_next_leader_finishes_a_team_deletion() -> None:
+    for allowed in itertools.count():
+        async with open_world() as world:
+            limit = await delete_team_with_write_limit(world, allowed)
+        async with open_world(world.storage) as world:
+            await finish(world)
+            assert (len(world.state.teams), len(world.state.tokens)) == ((0, 0) if allowed else (1, 2))
+        if limit.left >= 0:
+            return
+
+
+@pytest.mark.parametrize("change", ["new token", "edited team", "recreated team"])
+async def test_interrupted_team_deletion_spares_what_was_not_confirmed(change: str) -> None:
+    async with open_world() as world:
+        teams = world.services.access.teams
+        await delete_team_with_write_limit(world, 1)
+        spared_ids = set(world.state.tokens.keys())
+        if change == "new token":
+            token, _ = await world.tokens.create_token(token_params(username="shop"))
+            spared_ids = {token.id}
+        elif change == "edited team":
+            await teams.save_team("shop", Team(most_certificates=4))
+        else:
+            await teams.remove_team("shop")
+            await teams.save_team("shop", Team(most_certificates=3))
+        await finish(world)
+        assert set(world.state.tokens.keys()) == spared_ids
+        assert "shop" in teams.list_teams()

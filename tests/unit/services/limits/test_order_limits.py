@@ -188,3 +188,18 @@ async def test_unreadable_count_is_ignored(value: bytes) -> None:
         assert at.counts() == []
         at.order()
         assert at.counts() == [1]
+
+
+async def test_rollback_under_running_nodes_does_not_reset_the_limit() -> None:
+    async with _setting() as setting:
+        world = setting.world
+        folder = "certificates/.acme-manager/order-counts"
+        setting.order()
+        await world.base.collections.flush()
+        (path,) = await world.storage.list(folder)
+        await world.storage.purge(path)
+        world.cluster.storage.rolled_back = True
+        await world.base.collections.reconcile(after_rollback=True)
+        assert await world.storage.list(folder)
+        with pytest.raises(RateLimited):
+            setting.order()
