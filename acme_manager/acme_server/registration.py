@@ -29,6 +29,7 @@ from acme_manager.domain.limits.sizes import truncate_text
 from acme_manager.domain.times import to_unix_milliseconds
 from acme_manager.errors import InvalidRequest, TokenNotFound
 from acme_manager.http_server.responses.json import build_struct_from_attributes
+from acme_manager.services.access.offboarded_users import describe_unreadable_offboarding
 
 _MAX_CONTACTS = 10
 _MAX_TEXT_LENGTH = 300
@@ -155,6 +156,8 @@ class AcmeAccountActions:
             raise AcmeProblem(
                 "malformed", "the external account binding must contain the same account key that signs the request"
             )
+        if key_id.sso_user and self.server.users.is_unreadable(key_id.sso_user):
+            raise AcmeProblem("unauthorized", describe_unreadable_offboarding(key_id.sso_user))
         if key_id.sso_user and key_id.user_revision != self.server.users.get_revision(key_id.sso_user):
             raise AcmeProblem(
                 "unauthorized",

@@ -41,7 +41,7 @@ from acme_manager.services.certificates.wiring import (
     build_storage_cleanup,
     schedule_interrupted_requests,
 )
-from acme_manager.services.collections.registry import CollectionRegistry
+from acme_manager.services.collections.registry import ChangeCounts, CollectionRegistry
 from acme_manager.services.collections.synchronizer import CollectionDeps
 from acme_manager.services.dane.tlsa_monitor import TlsaMonitor
 from acme_manager.services.dane.wiring import make_tlsa_monitor
@@ -141,7 +141,8 @@ class Services:
     startup_gate: StartupRequestGate
     storage_switch_preview: StorageSwitchPreview
     resync: Callable[[], Awaitable[StorageResyncResult]]  # on the leader only
-    store_shared_changes: Callable[[], Awaitable[None]]  # on the leader, before it acknowledges a request
+    count_shared_changes: Callable[[], ChangeCounts]  # at the start of a request
+    store_shared_changes: Callable[[ChangeCounts], Awaitable[None]]  # on the leader, before it acknowledges a request
     cluster: Cluster
     settings: Settings
     clock: Clock
@@ -204,10 +205,10 @@ def make_node_deps(
     )
 
 
-async def _store_shared_changes(deps: NodeDeps) -> None:
+async def _store_shared_changes(deps: NodeDeps, since: ChangeCounts) -> None:
     """Store the changes that are only in the shared map, which a failover could lose. Raises OutcomeUnknown."""
     try:
-        await deps.collections.flush_before_acknowledgement()
+        await deps.collections.flush_before_acknowledgement(since)
     except (Unavailable, Conflict) as error:
         raise OutcomeUnknown(
             f"the request was carried out, but its result could not be stored, and may be lost: {error}. Check the "
@@ -386,6 +387,7 @@ def make_services(
         startup_gate=StartupRequestGate(deps.state),
         storage_switch_preview=StorageSwitchPreview(deps),
         resync=leader.reconciler.resync,
+        count_shared_changes=deps.collections.count_changes,
         store_shared_changes=partial(_store_shared_changes, deps),
         cluster=deps.ring,
         settings=context.settings,

@@ -512,9 +512,10 @@ async def serve_on_leader(handler: Callable[[], Awaitable[Response]]) -> Respons
     """Run the handler for the current request on the leader. Raises as `LeaderForwarder.run_on_leader` does."""
     services = current_services()
     request = current_request()
+    change_counts = services.count_shared_changes()
 
     async def store_changes(change: AuditedChange, status: int) -> None:
-        await services.store_shared_changes()
+        await services.store_shared_changes(change_counts)
         needs_no_write = request.changes_only_memory and not change.may_have_had_effect
         if status < HTTPStatus.BAD_REQUEST and not (needs_no_write or request.is_open_to_anonymous):
             await change.store_result(status)

@@ -28,13 +28,14 @@ from acme_manager.domain.access.restrictions import (
 )
 from acme_manager.domain.access.team import Team
 from acme_manager.domain.access.token import Scope, Token
-from acme_manager.domain.certificates.certificate import Certificate
+from acme_manager.domain.certificates.certificate import SERVER_OWNER, Certificate
 from acme_manager.domain.certificates.keys import csrs_have_same_key
 from acme_manager.domain.certificates.names import Identifier
 from acme_manager.domain.limits.sizes import MAX_DELETED_CERTIFICATES_QUOTA_FACTOR
 from acme_manager.domain.text.name_lists import format_truncated_name_list
 from acme_manager.errors import InvalidRequest, NameNotAllowed
 from acme_manager.services.access.approvals import Approvals
+from acme_manager.services.access.teams import TEAMS, describe_unreadable_team
 from acme_manager.services.runtime.dependencies import NodeDeps
 
 _TEAM_ADVICE = "ask an administrator to change the team's limits on the Teams page"
@@ -72,6 +73,7 @@ class CertificateAuthorizer:
     def authorize_new_issuer(self, caller: Token, ordered: Certificate) -> None:
         """Like `authorize_certificate`, for an existing certificate that gets all of its names from another issuer."""
         check_token_restrictions(caller, ordered.issuer, ordered.identifiers)
+        self._check_teams_readable(ordered, ordered.issuer, ordered.identifiers)
         self._check_issuer_allowed(caller, ordered.owner, ordered.issuer)
         self._check_team_names(ordered.owner, ordered.issuer, ordered.identifiers)
         self.approvals.require_approval(ordered, requester=caller)
@@ -85,6 +87,7 @@ class CertificateAuthorizer:
         existing = self.deps.state.certificates.get(requested.id.key)
         issuer, added = self._find_added_names(requested, existing)
         if added or move_to:
+            self._check_teams_readable(requested, move_to or issuer, added)
             self._check_issuer_allowed(caller, requested.owner, move_to or issuer)
         elif existing is not None and _certifies_another_key(requested, existing):
             self._check_restricted_issuer_grant(caller, requested.owner, issuer)
@@ -166,6 +169,24 @@ class CertificateAuthorizer:
             return requested.issuer, requested.identifiers
         held = set(existing.identifiers)
         return current_issuer, [identifier for identifier in requested.identifiers if identifier not in held]
+
+    def _check_teams_readable(self, requested: Certificate, issuer: str, added: Sequence[Identifier]) -> None:
+        """Raise NameNotAllowed if an unreadable team may limit the owner, or protect one of the added names."""
+        teams = self.deps.collections.open(TEAMS, self.deps.state.teams)
+        owner = requested.owner
+        if not teams.is_damaged or owner == SERVER_OWNER:
+            return
+        if issuer == requested.issuer and self._is_renewal_with_new_account(requested):
+            return
+        if teams.is_unreadable(owner) and owner not in self.declared_teams:
+            raise NameNotAllowed(describe_unreadable_team(owner), requested.domain)
+        new_names = self._filter_out_held_names(owner, issuer, [identifier.value for identifier in added])
+        if new_names and not any(map(teams.is_unreadable, self.declared_teams)):
+            raise NameNotAllowed(
+                f"{new_names[0]} may be protected by a team whose record can't be read: ask an administrator to save "
+                "the team that the alert names again",
+                new_names[0],
+            )
 
     def _check_issuer_allowed(self, caller: Token, owner: str, issuer: str) -> None:
         team = self._get_team(owner)

@@ -93,8 +93,14 @@ class OffboardedUsers:
         record = self.get_record(name)
         return record is not None and record.is_offboarded
 
+    def is_unreadable(self, name: str) -> bool:
+        """Return True if a user may be offboarded, because the user's record can't be read."""
+        return self._records.is_unreadable(_compute_key(name))
+
     def reject_offboarded(self, name: str) -> None:
-        """Raise AccessDenied if a user is offboarded."""
+        """Raise AccessDenied if a user is or may be offboarded."""
+        if self.is_unreadable(name):
+            raise AccessDenied(describe_unreadable_offboarding(name))
         if self.is_offboarded(name):
             raise AccessDenied(f"the user '{name}' was offboarded, and can't obtain credentials")
 
@@ -161,6 +167,11 @@ class OffboardedUsers:
         return OffboardingRecord(
             name=name, is_offboarded=is_offboarded, revision=revision, changed_at=now, changed_by=by
         )
+
+
+def describe_unreadable_offboarding(name: str) -> str:
+    """Return why a user whose record can't be read is refused."""
+    return f"the offboarding record of '{name}' can't be read: ask an administrator to restore the record from a backup"
 
 
 def _compute_key(name: str) -> str:

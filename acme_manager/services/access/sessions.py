@@ -53,7 +53,7 @@ from acme_manager.errors import (
 from acme_manager.observability.deduplication import DeduplicatingErrorLogger
 from acme_manager.services.access.freshness import AccessFreshness
 from acme_manager.services.access.logouts import RevokedSessions
-from acme_manager.services.access.offboarded_users import OffboardedUsers
+from acme_manager.services.access.offboarded_users import OffboardedUsers, describe_unreadable_offboarding
 from acme_manager.services.access.tokens import Tokens
 from acme_manager.services.runtime.dependencies import NodeDeps
 from acme_manager.storage import keys
@@ -148,6 +148,8 @@ class WebSessions:
             raise NotAuthenticated(
                 "single sign-on (ui.oidc) is not configured: log in with a token or the admin API key"
             )
+        if self._users.is_unreadable(name):
+            raise LoginDenied(describe_unreadable_offboarding(name))
         if self._users.is_offboarded(name):
             raise LoginDenied(f"the user '{name}' was offboarded: ask an administrator to readmit the user")
         if self.is_user_locked_out(name):
@@ -327,6 +329,8 @@ class WebSessions:
                 if session.groups and session.owner not in self.get_granted_owners(session):
                     # once the state is loaded, this means that the team's groups have changed
                     self._state.require_loaded()
+                    return None
+                if self._users.is_unreadable(session.name):
                     return None
                 return None if self.is_user_locked_out(session.name) else self._build_oidc_credential(session.name)
             case LoginMethod.TOKEN:

@@ -147,6 +147,11 @@ class TeamStore:
         await self._teams.delete(owner)
 
 
+def describe_unreadable_team(owner: str) -> str:
+    """Return why a request that depends on the limits of an unreadable team is refused."""
+    return f"the limits of the team '{owner}' can't be read: ask an administrator to save the team again"
+
+
 def _validate_team_settings(owner: str, team: Team) -> None:
     validate_field_sizes(team)
     errors = ValidationErrorCollector()

@@ -45,6 +45,7 @@ from acme_manager.domain.times import to_unix_milliseconds
 from acme_manager.errors import Conflict, InvalidRequest, NotAuthenticated, TokenNotFound
 from acme_manager.services.access.offboarded_users import OffboardedUsers
 from acme_manager.services.access.owners import OwnerDirectory
+from acme_manager.services.access.teams import TEAMS, describe_unreadable_team
 from acme_manager.services.access.token_lifetime import cap_token_days, check_token_lifetime
 from acme_manager.services.access.token_names import TokenNameGuard
 from acme_manager.services.access.token_quota import TokenQuota
@@ -94,6 +95,7 @@ class Tokens:
         self._cluster = deps.ring
         self._owners = owners
         self._users = users
+        self._teams = deps.collections.open(TEAMS, deps.state.teams)
         self._settings = deps.context.settings
         self._writer = TokenWriter(deps)
         self._names = TokenNameGuard(deps, self._writer)
@@ -200,7 +202,9 @@ class Tokens:
             return token, encode_bearer_token(token_id, secret)
 
     def check_lifetime(self, token: Token) -> None:
-        """Raise InvalidRequest if a token exceeds the maximum token lifetime of its team."""
+        """Raise InvalidRequest if a token exceeds the maximum token lifetime of its team. Also raises Conflict."""
+        if self._teams.is_unreadable(token.username):
+            raise Conflict(describe_unreadable_team(token.username))
         check_token_lifetime(self._state.get_team(token.username), token, self._clock.now())
 
     def cap_token_days(self, owner: str, days: int) -> int:

@@ -40,7 +40,7 @@ _log = structlog.get_logger(__name__)
 FETCHES_ATTRIBUTE = "fetches"
 _MAX_CALLERS_PER_CERTIFICATE = 3
 _RECORD_INTERVAL_MS = 300_000  # for the same caller
-_STORED_PRECISION_MS = 3_600_000  # so that a client that polls causes few writes
+_STORED_PRECISION_MS = 86_400_000  # so that a client that polls causes few writes
 _RETENTION = timedelta(days=90)
 _TOKEN_USE_WINDOW = timedelta(days=32)
 _TOKEN_RECORD_INTERVAL = timedelta(days=1)

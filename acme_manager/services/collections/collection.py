@@ -8,8 +8,9 @@ from typing import Generic, TypeVar
 import trio
 
 from acme_manager.errors import Conflict, StateNotCurrent
+from acme_manager.services.collections.damage import list_damaged_paths
 from acme_manager.services.collections.declaration import Declaration, Writes
-from acme_manager.services.collections.layouts import Entries
+from acme_manager.services.collections.layouts import Entries, GrowingShards
 from acme_manager.services.collections.replicas import Replica, RevisionReplica
 from acme_manager.services.collections.stored import StoredCollection
 from acme_manager.services.collections.synchronizer import CollectionDeps, LoadStatus, Synchronizer
@@ -37,6 +38,7 @@ class Collection(Generic[T]):
         self._deps = deps
         self._refresh_lock = trio.Lock()
         self._local_status: LoadStatus | None = None  # of this node's own read of storage
+        self._unreadable_at_preload: set[str] = set()  # paths
 
     @property
     def is_supported(self) -> bool:
@@ -52,6 +54,20 @@ class Collection(Generic[T]):
     def is_outdated(self) -> bool:
         """Whether the leader has announced revisions that this node has yet to read."""
         return isinstance(self._replica, RevisionReplica) and not all(map(self.is_current, self._replica.list_keys()))
+
+    @property
+    def is_damaged(self) -> bool:
+        """Whether `table` lacks entries because their records are unreadable."""
+        return self._status == LoadStatus.DAMAGED
+
+    def is_unreadable(self, key: str) -> bool:
+        """Return True if `table` lacks an entry that an unreadable record may hold."""
+        if not self.is_damaged or self.table.get(key) is not None:
+            return False
+        if isinstance(self.declaration.layout, GrowingShards):  # only storage knows the shard of a key
+            return True
+        paths = list_damaged_paths(self._deps.cluster) if self.synchronizer.status else self._unreadable_at_preload
+        return self.stored.locate_path(key) in paths
 
     def is_current(self, key: str) -> bool:
         """Return False if the leader has announced another revision of an entry than `table` has."""
@@ -145,6 +161,7 @@ class Collection(Generic[T]):
         async for key, entry in CooperativeIterator(contents.entries.items()):
             if self._deps.state.is_cold_start and self.table.get(key) is None:
                 self.table.put(key, entry)
+        self._unreadable_at_preload = contents.unreadable_paths
         self._local_status = LoadStatus.DAMAGED if contents.unreadable_paths else LoadStatus.COMPLETE
 
     async def delete_expired(self) -> None:

@@ -79,7 +79,7 @@ class GrowingShards:
 
     A shard that outgrows `max_bytes` is split by the next hex digit of the keys' hashes: `s` into `s0` to `sf`, and so
     on. The children are written first, and count only once their parent has been replaced with a marker. Readers always
-    start at the root, so an interrupted split changes nothing.
+    start at the root, so an interrupted split changes nothing. For facts, a missing parent counts as a marker.
     """
 
     max_bytes: int = 64 * 1024
@@ -121,6 +121,13 @@ def group_by_record(layout: Layout, keys: Iterable[str]) -> dict[str, list[str]]
     for key in keys:
         groups.setdefault(layout.locate(key), []).append(key)
     return groups
+
+
+def sort_by_record(layout: Layout, keys: Iterable[str]) -> list[str]:
+    """Return keys in an order in which the keys of each record or shard are adjacent."""
+    if isinstance(layout, GrowingShards):
+        return sorted(keys, key=lambda key: hashlib.sha256(key.encode()).digest())
+    return sorted(keys, key=layout.locate)
 
 
 def select_keys_of_records(layout: Layout, names: Iterable[str], keys: Iterable[str]) -> dict[str, list[str]]:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
 from functools import partial
 from typing import Any, TypeVar
@@ -31,6 +31,8 @@ _MAX_CONCURRENT_COLLECTIONS = 4
 _RETRY_SECONDS = 1.0
 _REFRESH_INTERVAL_SECONDS = 600.0  # finds secrets that were changed directly in storage
 
+ChangeCounts = Mapping[Collection[Any], int]
+
 
 class CollectionRegistry:
     """All collections of a node. Enter `subscribed` before use. Methods that wait raise Unavailable and Conflict."""
@@ -45,7 +47,8 @@ class CollectionRegistry:
         self._kept_entries = KeptEntries(storage, certificate_prefix, deps)
         self._revision_announced = WakeupEvent()
         self._flushed_counts: dict[Collection[Any], int] = {}
-        self._flush_awaited = CoalescedCall(partial(self._run_for_each, self._flush_if_awaited, self._is_awaited))
+        self._failed_counts: dict[Collection[Any], int] = {}  # at the last flush that had a lasting error
+        self._flushes: dict[Collection[Any], CoalescedCall[None]] = {}
 
     def __iter__(self) -> Iterator[Collection[Any]]:
         return iter(self._collections.values())
@@ -55,7 +58,9 @@ class CollectionRegistry:
         if declaration not in self._collections:
             stored = StoredCollection(declaration, self._storage, self._prefix)
             replica = self._make_replica(declaration, table)
-            self._collections[declaration] = Collection(declaration, stored, replica, self._deps)
+            collection = Collection(declaration, stored, replica, self._deps)
+            self._collections[declaration] = collection
+            self._flushes[collection] = CoalescedCall(partial(self._flush_deferred, collection))
             kept_prefix = get_kept_prefix(declaration)
             if kept_prefix:
                 self._kept_entries.collections[kept_prefix] = self._collections[declaration]
@@ -92,10 +97,14 @@ class CollectionRegistry:
         async def take_over(collection: Collection[Any]) -> None:
             synchronizer = collection.synchronizer
             logged_records = synchronizer.begin_term(previous)
+            declaration = collection.declaration
+            may_lack_decisions = previous.is_full and (
+                declaration.writes is Writes.IMMEDIATE or declaration.holds_facts
+            )
             with self._tolerate_denial(collection):
                 if not _is_shared(collection):
                     await synchronizer.settle()
-                elif _is_large(collection) and is_log_sufficient:
+                elif _is_large(collection) and is_log_sufficient and not may_lack_decisions:
                     await synchronizer.sync_records(logged_records)
                 else:
                     await synchronizer.sync_all()
@@ -125,10 +134,22 @@ class CollectionRegistry:
         for collection in self:
             collection.synchronizer.differences.clear()
 
-    async def flush_before_acknowledgement(self) -> None:
-        """Store the changes of all collections with `Writes.DEFERRED`."""
-        if any(map(self._is_awaited, self)):
-            await self._flush_awaited()
+    def count_changes(self) -> ChangeCounts:
+        """Return how many deferred changes each collection has had, to mark the start of a request."""
+        return {collection: collection.deferred_change_count for collection in self}
+
+    async def flush_before_acknowledgement(self, since: ChangeCounts | None = None) -> None:
+        """Store the changes of all collections with `Writes.DEFERRED`.
+
+        Changes from before `since` that had a lasting error are left to `catch_up`, so that unrelated requests succeed.
+        """
+
+        def is_awaited(collection: Collection[Any]) -> bool:
+            excused_count = min(self._failed_counts.get(collection, 0), (since or {}).get(collection, 0))
+            return collection.deferred_change_count > max(self._flushed_counts.get(collection, 0), excused_count)
+
+        if any(map(is_awaited, self)):
+            await self._run_for_each(lambda collection: self._flushes[collection](), is_awaited)
 
     async def flush(self) -> None:
         """Store all deferred changes, including observations."""
@@ -161,7 +182,7 @@ class CollectionRegistry:
         while True:
             await self._deps.flush_requested.wait()
             try:
-                await self.flush_before_acknowledgement()
+                await self.flush_before_acknowledgement(self.count_changes())
                 await self._run_for_each(lambda collection: collection.synchronizer.settle())
             except AcmeManagerError as error:  # `catch_up` reports errors that last
                 if _is_transient(error):
@@ -179,18 +200,15 @@ class CollectionRegistry:
                     partial(Collection.refresh, force=timeout.cancelled_caught and not is_outdated)
                 )
 
-    def _is_awaited(self, collection: Collection[Any]) -> bool:
-        return self._flushed_counts.get(collection, 0) < collection.deferred_change_count
-
-    async def _flush_if_awaited(self, collection: Collection[Any]) -> None:
+    async def _flush_deferred(self, collection: Collection[Any]) -> None:
         count = collection.deferred_change_count
         try:
             with self._tolerate_denial(collection):
                 await self._kept_entries.save_before_acknowledgement(collection.declaration)
                 await collection.flush()
         except (Conflict, StorageDenied) as error:
-            if not _is_transient(error):  # left to `catch_up`, so that unrelated requests don't fail too
-                self._flushed_counts[collection] = count
+            if not _is_transient(error):
+                self._failed_counts[collection] = count
             raise
         self._flushed_counts[collection] = count
 

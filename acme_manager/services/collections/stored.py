@@ -30,6 +30,7 @@ _log = structlog.get_logger(__name__)
 
 _MAX_CONCURRENT_REQUESTS = 8
 _MAX_RECORD_BYTES = MAX_SECRET_BYTES - KIB
+_SPLIT_MARKER: RecordValue = {"owner": RECORD_OWNER, "split": True}
 _INVALID_ENTRY = "the content is not valid JSON, or has missing or invalid fields"
 
 
@@ -134,6 +135,8 @@ class StoredCollection(Generic[T]):
                     contents.encoded[key] = encoded
 
         await self.visit(dict.fromkeys(await self.list_names(folder), ()), collect, all_shards=True)
+        for path in sorted(contents.unreadable_paths):  # the record may have been a split marker
+            await self.visit(dict.fromkeys(await self._list_fact_shards_below(path), ()), collect)
         return contents
 
     async def edit(self, key: str, change: Callable[[T | None], T]) -> None:
@@ -293,7 +296,7 @@ class StoredCollection(Generic[T]):
         if not entries:
             return {path: self._declaration.tombstone}
         if isinstance(self._layout, GrowingShards) and self._layout.must_split(entries):
-            values: dict[str, RecordValue] = {path: {"owner": RECORD_OWNER, "split": True}}
+            values: dict[str, RecordValue] = {path: _SPLIT_MARKER}
             for child, keys in distribute_to_children(name, entries).items():
                 values |= self._pack(child, {key: entries[key] for key in keys}, previous)
             return values
@@ -313,9 +316,20 @@ class StoredCollection(Generic[T]):
         validate_storage_path(name)
         return f"{self._base_path}/{name}"
 
+    async def _list_fact_shards_below(self, path: str) -> list[str]:
+        """Return the names of a shard's descendants. Only facts are valid even if an interrupted split left them."""
+        if not (self._declaration.holds_facts and isinstance(self._layout, GrowingShards)):
+            return []
+        paths = await self._storage.list(self._base_path)
+        return [
+            other.removeprefix(f"{self._base_path}/") for other in paths if other.startswith(path) and other != path
+        ]
+
     async def _read_record(self, name: str) -> Record:
         path = self._build_path(name)
         stored = await self._storage.get(path)
+        if stored.value is None and await self._list_fact_shards_below(path):  # the split marker was deleted
+            return Record(name, path, stored.version, _SPLIT_MARKER, {})
         value = stored.value or {}
         if value == self._declaration.tombstone:
             value = {}

@@ -30,12 +30,18 @@ from typing import Generic, Literal, TypeVar
 import attrs
 import trio
 
-from acme_manager.errors import InvalidRequest
+from acme_manager.errors import Conflict, InvalidRequest
 from acme_manager.ports.clock import Clock
 from acme_manager.ports.cluster import ClusterPort
 from acme_manager.services.collections.damage import DamagedRecords
 from acme_manager.services.collections.declaration import Declaration, ShareValues, Writes
-from acme_manager.services.collections.layouts import Entries, RecordPerKey, group_by_record, select_keys_of_records
+from acme_manager.services.collections.layouts import (
+    Entries,
+    RecordPerKey,
+    group_by_record,
+    select_keys_of_records,
+    sort_by_record,
+)
 from acme_manager.services.collections.replicas import Replica
 from acme_manager.services.collections.stored import Record, RecordTooLarge, StoredCollection, log_unreadable_record
 from acme_manager.services.collections.unknown_fields import is_same_json
@@ -50,6 +56,7 @@ T = TypeVar("T")
 
 _STATUS_PREFIX = "collection/"  # + the folder of the kind; the value is a LoadStatus
 _MAX_LOGGED_KEYS_PER_WRITE = 8  # one key is enough to make the next leader read the whole record
+_FLUSH_BATCH_KEYS = 2000  # a step blocks the event loop while it encodes its entries
 _LEADERSHIP_MAX_AGE_SECONDS = 1.0
 
 Change = Callable[[Entries, Sequence[str]], Mapping[str, bytes | None]]
@@ -210,8 +217,17 @@ class Synchronizer(Generic[T]):
 
     async def flush(self) -> None:
         """Store the deferred changes."""
-        if self._unsaved and self.is_supported:
-            await self.sync_keys(self._unsaved)
+        if not self._unsaved or not self.is_supported:
+            return
+        keys = sort_by_record(self._declaration.layout, self._unsaved)
+        conflicts: list[Conflict] = []
+        for start in range(0, len(keys), _FLUSH_BATCH_KEYS):
+            try:
+                await self.sync_keys(keys[start : start + _FLUSH_BATCH_KEYS])
+            except Conflict as error:  # concerns only one record
+                conflicts.append(error)
+        if conflicts:
+            raise conflicts[0]
 
     async def purge_tombstones(self) -> None:
         """Remove the tombstones that are unchanged since the previous call, so that no write is still under way."""
@@ -341,7 +357,8 @@ class Synchronizer(Generic[T]):
         """Return whether an entry that only the copy has may be a deleted entry, rather than an unsaved entry."""
         if self._declaration.writes is Writes.PERIODIC and not isinstance(self._declaration.layout, RecordPerKey):
             return key in self._doubtful_keys
-        return record.version > 0
+        is_purged = isinstance(self._declaration.layout, RecordPerKey) and key in self._doubtful_keys
+        return record.version > 0 or is_purged
 
     def _may_be_rolled_back(self, record: Record, keys: Iterable[str]) -> bool:
         is_first_load = self.status is None and self._deps.state.is_cold_start

@@ -50,6 +50,7 @@ class RecoveredRevocationHandler:
         if review is None and not are_all_after_backup:
             return
         await self.take_over.wait_until_loaded()
+        change_counts = self.deps.collections.count_changes()
         revoked = {f"{number:x}" for number in revoked_serials}
         unknown_serials = set(revoked if are_all_after_backup else ())
         restored_at = review.restored_at if review else self.deps.clock.now()
@@ -62,11 +63,12 @@ class RecoveredRevocationHandler:
             if not certificate.revoked_at and not revoked.isdisjoint(serials):
                 held.append(certificate)
         await self.restore_reviews.hold_names(held, unknown_serials)
-        await self.deps.collections.flush_before_acknowledgement()
+        await self.deps.collections.flush_before_acknowledgement(change_counts)
 
     async def block_keys_and_hold_names(self, revocation_times: Mapping[int, datetime]) -> None:
         """Call this before the serial numbers are revoked, so that a retry repeats it. Raises Unavailable."""
         await self.take_over.wait_until_loaded()
+        change_counts = self.deps.collections.count_changes()
         revoked_at = {f"{number:x}": time for number, time in revocation_times.items()}
         ids = await self.revocations.unrevoked.find_certificate_ids(revoked_at.keys())  # includes deleted certificates
         unknown_serials = set(revoked_at)
@@ -97,7 +99,7 @@ class RecoveredRevocationHandler:
 
         await map_concurrently(apply_revocations, ids, max_concurrency=_MAX_CONCURRENT_READS)
         await self.restore_reviews.hold_names(held, unknown_serials)
-        await self.deps.collections.flush_before_acknowledgement()
+        await self.deps.collections.flush_before_acknowledgement(change_counts)
 
 
 def _is_valid_successor(current: StoredCertificate, serial: str, revoked_at: Mapping[str, datetime]) -> bool:

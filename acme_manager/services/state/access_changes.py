@@ -68,6 +68,11 @@ class PreviousChanges(msgspec.Struct, frozen=True, kw_only=True):
     changes: Mapping[str, LoggedChange] = {}  # by shared map key
     other_tokens_match: bool = False
 
+    @property
+    def is_full(self) -> bool:
+        """Whether recent changes may have been crowded out of the log."""
+        return len(self.changes) >= _MAX_FINISHED_CHANGES
+
     def get_paths(self, prefix: str) -> Mapping[str, Sequence[str]]:
         """Return the paths of the records below a prefix of the shared map, by the rest of their keys."""
         return {

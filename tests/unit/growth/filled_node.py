@@ -120,7 +120,7 @@ async def _fill(api: Api, size: int) -> None:
     for token_id in ("caller", ALICE.place["token"]):
         _add_token(api, token_id, days_left=80, scope=tuple(Scope))
     _add_token(api, ALICE.place["machine"], days_left=80, purpose="host new.example")
-    await api.services.store_shared_changes()
+    await api.services.store_shared_changes({})
     found = tuple(
         DiscoveryReportItem(certificate=pem(make_certificate(name, name)), place=f"{name}:443")
         for name in map("found{}.example".format, range(size))
@@ -199,5 +199,5 @@ async def _add_approval_request(api: Api, number: int) -> None:
     if number % 4 == 0:
         with pytest.raises(ApprovalPending) as pending:
             approvals.require_approval(certificate(name, OWNER, issuer="test"), requester=requester)
-        await api.services.store_shared_changes()
+        await api.services.store_shared_changes({})
         await approvals.approve(pending.value.ids[0], ApprovalParticipant(name="administrator", is_admin=True))

@@ -89,10 +89,12 @@ async def test_unknown_fields_and_unreadable_neighbors_survive_an_edit(storage):
 async def test_damaged_record_of_facts_is_not_overwritten_and_fails_only_its_own_request(storage):
     storage.seed(f"{FOLDER}/all", {"record": "{"})
     node = await Node(declare_notes(OnRestore.MERGE, layout=ONE_RECORD, writes=Writes.DEFERRED), storage).lead()
+    counts_before = node.registry.count_changes()
     node.collection.put("a", Note(1))
-    with pytest.raises(Conflict):
-        await node.registry.flush_before_acknowledgement()
-    await node.registry.flush_before_acknowledgement()
+    for _request in range(2):
+        with pytest.raises(Conflict):
+            await node.registry.flush_before_acknowledgement(counts_before)
+    await node.registry.flush_before_acknowledgement(node.registry.count_changes())
     assert (await storage.get(f"{FOLDER}/all")).version == 1
 
 

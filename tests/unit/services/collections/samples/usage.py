@@ -5,7 +5,7 @@ from tests.unit.services.world import NOW
 
 
 def make_fetches(_key: str, number: int) -> tuple[CertificateFetch]:
-    return (CertificateFetch(by="token t", address="", program="", at=int(NOW.timestamp() + number * 3600) * 1000),)
+    return (CertificateFetch(by="token t", address="", program="", at=int(NOW.timestamp() + number * 86400) * 1000),)
 
 
 SAMPLES = [Sample(USAGE, make_fetches), Sample(USAGE_START, lambda _key, number: number, [""])]
