@@ -16,7 +16,7 @@ from acme_manager.errors import Conflict, Unavailable
 from acme_manager.ports.storage import Storage
 from acme_manager.services.collections.declaration import Declaration, Retention
 from acme_manager.services.collections.layouts import RecordPerKey
-from acme_manager.services.collections.stored import StoredCollection
+from acme_manager.services.collections.offline import OfflineCollection
 from acme_manager.services.settings import Reconfigurable, Settings
 from acme_manager.storage import keys
 
@@ -48,7 +48,7 @@ class ApiKeyRotationStore:
     """
 
     def __init__(self, storage: Storage, certificate_prefix: str) -> None:
-        self._stored = StoredCollection(API_KEY_ROTATIONS, storage, certificate_prefix)
+        self._stored = OfflineCollection(API_KEY_ROTATIONS, storage, certificate_prefix)
 
     async def read_rotations(self) -> ApiKeyReplacements:
         """Return the rotations."""

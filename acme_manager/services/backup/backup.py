@@ -42,6 +42,7 @@ from acme_manager.services.backup.facts import StoredFacts
 from acme_manager.services.backup.restore_record import OverwrittenState, read_overwritten_state, record_restore
 from acme_manager.services.collections.declaration import Declaration, Retention
 from acme_manager.services.collections.layouts import RecordPerKey
+from acme_manager.services.collections.offline import OfflineCollection
 from acme_manager.services.collections.stored import StoredCollection
 from acme_manager.services.runtime.bulk_operation_records import BULK_OPERATIONS
 from acme_manager.storage import keys
@@ -433,7 +434,7 @@ class BackupRestorer:
             SystemClock().now(),
             overwritten,
         )
-        operations = StoredCollection(BULK_OPERATIONS, self.storage, self.prefixes["certificate_prefix"])
+        operations = OfflineCollection(BULK_OPERATIONS, self.storage, self.prefixes["certificate_prefix"])
         contents = await operations.read_all()
         for key, operation in contents.entries.items():
             if operation.state is BulkOperationState.RUNNING:
@@ -495,7 +496,7 @@ async def track_backup_outcome(
 async def _record_last_backup(storage: Storage, prefix: str, backup_time: datetime, interval_seconds: float) -> None:
     if not interval_seconds:
         return
-    stored = StoredCollection(LAST_BACKUP, storage, prefix)
+    stored = OfflineCollection(LAST_BACKUP, storage, prefix)
     record = LastBackupRecord(backup_time.replace(microsecond=0), interval_seconds)
     try:
         await stored.edit("", lambda previous: previous if previous and record.last is None else record)

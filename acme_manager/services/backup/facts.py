@@ -10,7 +10,7 @@ from acme_manager.services.collections.catalog import list_declarations
 from acme_manager.services.collections.declaration import Declaration
 from acme_manager.services.collections.kept_entries import copy_kept_entries, get_kept_prefix, read_kept_entries
 from acme_manager.services.collections.layouts import Entries, RecordValue
-from acme_manager.services.collections.stored import StoredCollection
+from acme_manager.services.collections.offline import OfflineCollection
 from acme_manager.storage.keys import PRIVATE_CA_REVOKED
 
 Facts = Mapping[Declaration[Any], Entries]
@@ -24,7 +24,7 @@ class StoredFacts:
         self._prefix = certificate_prefix
         self._restored_paths = set[str]()
         self._collections = {
-            declaration: StoredCollection(declaration, storage, certificate_prefix)
+            declaration: OfflineCollection(declaration, storage, certificate_prefix)
             for declaration in list_declarations()
             if declaration.holds_facts
         }

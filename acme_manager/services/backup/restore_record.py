@@ -28,6 +28,7 @@ from acme_manager.services.collections.catalog import list_declarations
 from acme_manager.services.collections.declaration import Declaration, Retention, ShareValues
 from acme_manager.services.collections.kept_entries import copy_kept_entries, edit_kept_entries
 from acme_manager.services.collections.layouts import RecordPerKey
+from acme_manager.services.collections.offline import OfflineCollection
 from acme_manager.services.collections.stored import StoredCollection
 from acme_manager.services.issuers.dns_status import drop_successful_results
 from acme_manager.storage import keys
@@ -127,7 +128,7 @@ async def record_restore(
     await end_sessions_and_install_commands(storage, prefix)
     overwritten = overwritten or OverwrittenState()
     await edit_kept_entries(storage, prefix, list_declarations(), drop_successful_results)
-    reviews = StoredCollection(RESTORE_REVIEWS, storage, prefix)
+    reviews = OfflineCollection(RESTORE_REVIEWS, storage, prefix)
     restored_reviews = await reviews.read_all()
     for path in restored_reviews.unreadable_paths:  # damage must not prevent the new review
         await storage.purge(path)

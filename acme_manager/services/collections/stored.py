@@ -20,7 +20,6 @@ from acme_manager.services.collections.layouts import (
     RecordPerKey,
     RecordValue,
     distribute_to_children,
-    group_by_record,
 )
 from acme_manager.storage.keys import validate_storage_path
 from acme_manager.util.concurrency import KeyedLocks, map_concurrently
@@ -81,7 +80,7 @@ def log_unreadable_record(path: str, error: str = _INVALID_ENTRY) -> None:
 
 
 class StoredCollection(Generic[T]):
-    """Reads and writes the records of a declared kind. Methods that wait raise the errors of storage."""
+    """Reads a kind's records, and writes them for this package. Methods that wait raise the errors of storage."""
 
     def __init__(self, declaration: Declaration[T], storage: Storage, certificate_prefix: str) -> None:
         self._declaration = declaration
@@ -138,47 +137,6 @@ class StoredCollection(Generic[T]):
         for path in sorted(contents.unreadable_paths):  # the record may have been a split marker
             await self.visit(dict.fromkeys(await self._list_fact_shards_below(path), ()), collect)
         return contents
-
-    async def edit(self, key: str, change: Callable[[T | None], T]) -> None:
-        """Change an entry without a leader, as a command does. No node may have a copy. Raises Conflict."""
-
-        async def edit_record(record: Record, _keys: Sequence[str]) -> None:
-            previous = record.entries.get(key)
-            entry = self._declaration.decode(key, previous)
-            if previous is not None and entry is None:
-                raise record.build_unreadable_error()
-            encoded = self._declaration.encode(key, change(entry), previous)
-            if encoded != previous:
-                await self.write(record, self.pack(record, {**record.entries, key: encoded}))
-
-        await self.visit(group_by_record(self._layout, [key]), edit_record)
-
-    async def delete(self, key: str) -> None:
-        """Delete an entry without a leader, like `edit`. Raises Conflict."""
-
-        async def delete_entry(record: Record, _keys: Sequence[str]) -> None:
-            others = {other: encoded for other, encoded in record.entries.items() if other != key}
-            if key in record.entries and (others or not await self.purge(record)):
-                await self.write(record, self.pack(record, others))
-
-        await self.visit(group_by_record(self._layout, [key]), delete_entry)
-
-    async def merge_entries(self, entries: Entries) -> None:
-        """Add entries to storage that no leader has loaded yet, as after a restore. Raises Conflict."""
-
-        async def merge(record: Record, keys: Sequence[str]) -> None:
-            merged = dict(record.entries)
-            for key in keys:
-                merged[key] = self._declaration.merge_encoded(key, merged.get(key), entries[key]) or entries[key]
-            if merged != record.entries:
-                await self.write(record, self.pack(record, merged))
-
-        await self.visit(group_by_record(self._layout, entries), merge)
-
-    async def merge_record(self, name: str, value: RecordValue) -> None:
-        """Add the entries of a record from other storage, whose shards may differ. Raises ValueError, Conflict."""
-        if value and value != self._declaration.tombstone and not self._is_split(Record(name, "", 0, value, {})):
-            await self.merge_entries(self._layout.unpack(name, value))
 
     async def list_names(self, folder: str = "") -> Iterable[str]:
         """Return the names of the records from which all entries can be reached."""

@@ -16,6 +16,7 @@ from acme_manager.domain.private_ca.ca_hierarchy import certificate_to_pem, find
 from acme_manager.domain.private_ca.crl_bundle import CRL_PEM_BLOCK
 from acme_manager.errors import Conflict, StaleVersion
 from acme_manager.ports.storage import Storage
+from acme_manager.services.collections.offline import OfflineCollection
 from acme_manager.services.collections.stored import StoredCollection
 from acme_manager.services.private_ca.declarations import (
     BUILTIN_CA,
@@ -43,7 +44,7 @@ T = TypeVar("T")
 class _ImmutableRecords(Generic[T]):
     """A folder of records that never change, so that each is read only once."""
 
-    def __init__(self, records: StoredCollection[T]) -> None:
+    def __init__(self, records: OfflineCollection[T]) -> None:
         self._records = records
         self._cached: dict[str, T] = {}
 
@@ -72,13 +73,13 @@ class PrivateCaRecords:
     """The records of all private CAs. All methods raise StorageUnavailable and StorageDenied."""
 
     def __init__(self, storage: Storage, prefix: str) -> None:
-        self._revoked = StoredCollection(REVOKED_CERTIFICATES, storage, prefix)
-        self._built_in_ca = StoredCollection(BUILTIN_CA, storage, prefix)
+        self._revoked = OfflineCollection(REVOKED_CERTIFICATES, storage, prefix)
+        self._built_in_ca = OfflineCollection(BUILTIN_CA, storage, prefix)
         self._retired = StoredCollection(RETIRED_ROOTS, storage, prefix)
         self._lost = StoredCollection(LOST_ROOTS, storage, prefix)
-        self._version = StoredCollection(CHANGE_TOKEN, storage, prefix)
-        self._additions = _ImmutableRecords(StoredCollection(CRL_ADDITIONS, storage, prefix))
-        self._expired = _ImmutableRecords(StoredCollection(EXPIRED_SERIALS, storage, prefix))
+        self._version = OfflineCollection(CHANGE_TOKEN, storage, prefix)
+        self._additions = _ImmutableRecords(OfflineCollection(CRL_ADDITIONS, storage, prefix))
+        self._expired = _ImmutableRecords(OfflineCollection(EXPIRED_SERIALS, storage, prefix))
 
     async def read_change_token(self) -> str:
         """Return a token that changes whenever a node has changed a CRL or the roots."""

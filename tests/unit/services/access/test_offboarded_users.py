@@ -3,6 +3,7 @@ from datetime import timedelta
 import pytest
 
 from acme_manager.services.access.offboarded_users import OFFBOARDINGS
+from acme_manager.services.collections.offline import OfflineCollection
 from tests.unit.services.world import MovableClock, open_world
 
 
@@ -22,6 +23,8 @@ async def test_decision_after_a_restore_outranks_the_decisions_that_the_backup_l
         await users.offboard("ann", "admin")
         if is_readmitted:
             await users.readmit("ann", "admin")
-        await restored.base.collections.open(OFFBOARDINGS).stored.merge_entries(surviving_copy.encoded)
+        await OfflineCollection(OFFBOARDINGS, restored.base.storage, "certificates").merge_entries(
+            surviving_copy.encoded
+        )
         await restored.base.collections.reconcile(after_rollback=True)
         assert users.is_offboarded("ann") != is_readmitted

@@ -12,6 +12,7 @@ from acme_manager.services.access.offboarded_users import OFFBOARDINGS
 from acme_manager.services.access.teams import TEAMS
 from acme_manager.services.backup.restore_record import RESTORE_REVIEWS
 from acme_manager.services.certificates.queued_requests import QUEUED_REQUESTS
+from acme_manager.services.collections.offline import OfflineCollection
 from acme_manager.services.collections.stored import StoredCollection
 from tests.fakes.storage import MemoryStorage
 from tests.unit.services.world import FixedClock
@@ -55,5 +56,5 @@ async def test_record_keeps_its_path_and_encoding(name: str) -> None:
     storage = MemoryStorage(FixedClock())
     storage.seed(f"old/.acme-manager/{name}", record)
     [(key, entry)] = (await StoredCollection(declaration, storage, "old").read_all()).entries.items()
-    await StoredCollection(declaration, storage, "new").edit(key, lambda _: entry)
+    await OfflineCollection(declaration, storage, "new").edit(key, lambda _: entry)
     assert_has_fields((await storage.get(f"new/.acme-manager/{name}")).value, record)

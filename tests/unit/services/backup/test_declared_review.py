@@ -9,6 +9,7 @@ from acme_manager.services.backup.inventory import RestoredEntries, merge_entrie
 from acme_manager.services.backup.restore_record import RESTORE_REVIEWS, REVIEW_KEY
 from acme_manager.services.collections.catalog import list_declarations
 from acme_manager.services.collections.layouts import GrowingShards
+from acme_manager.services.collections.offline import OfflineCollection
 from acme_manager.services.collections.stored import StoredCollection
 from acme_manager.storage import keys
 from acme_manager.storage.keys import OnRestore
@@ -27,7 +28,7 @@ def for_each_sample(*rules):
 
 
 async def store(storage, sample, numbers):
-    stored = StoredCollection(sample.declaration, storage, "certificates")
+    stored = OfflineCollection(sample.declaration, storage, "certificates")
     await stored.merge_entries({key: sample.declaration.encode(key, sample.make(key, numbers[key])) for key in numbers})
     return stored
 

@@ -11,6 +11,7 @@ from acme_manager.domain.cluster import formats
 from acme_manager.errors import Conflict, InvalidRequest, NotLeader, StateNotCurrent, StorageDenied, Unavailable
 from acme_manager.services.collections.declaration import ShareRevisions, Writes
 from acme_manager.services.collections.layouts import Grouped, GrowingShards
+from acme_manager.services.collections.offline import OfflineCollection
 from acme_manager.services.collections.synchronizer import Difference
 from acme_manager.services.state.access_changes import PreviousChanges
 from acme_manager.storage.keys import OnRestore
@@ -31,7 +32,9 @@ async def test_shards_grow_and_a_failover_does_not_read_them_all(storage):
     node = await Node(notes, storage).lead()
     await node.collection.edit_many("abcde", lambda *_: Note(1))
     assert len(await storage.list(FOLDER)) == 1
-    await node.collection.stored.merge_entries({str(number): b'{"number":1}' for number in range(2000)})
+    await OfflineCollection(notes, storage, "certificates").merge_entries(
+        {str(number): b'{"number":1}' for number in range(2000)}
+    )
     storage.seed("certificates/.acme-manager/access-changes", {})
     node = await Node(notes, storage).lead()
     assert len(node.collection.table) == 2005

@@ -39,6 +39,17 @@ async def test_any_test_of_a_node_fails_if_it_stores_a_record_of_no_kind() -> No
             await world.base.storage.put("certificates/.acme-manager/teams-2/web", {"limit": 1}, expected=0)
 
 
+def test_only_listed_modules_write_without_a_leader() -> None:
+    assert find_modules_with("OfflineCollection") == {
+        "services/collections/offline.py",
+        "services/access/api_keys.py",  # the command `api-key`
+        "services/backup/backup.py",
+        "services/backup/facts.py",
+        "services/backup/restore_record.py",
+        "services/private_ca/records.py",  # the commands for an offline root, and also running nodes
+    }
+
+
 def test_only_collections_and_the_reconciler_ask_whether_storage_was_rolled_back() -> None:
     callers = {path for path in find_modules_with(".is_rolled_back") if not path.startswith("ring/storage_guard/")}
     assert callers == {"services/collections/synchronizer.py", "services/leader/reconciler.py"}

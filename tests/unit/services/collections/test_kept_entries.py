@@ -13,6 +13,7 @@ from acme_manager.services.access.restore_review import HELD_NAMES
 from acme_manager.services.certificate_store.revocation_facts import COMPROMISED_KEYS, REVOKED_SERIALS
 from acme_manager.services.collections import kept_entries
 from acme_manager.services.collections.layouts import GrowingShards
+from acme_manager.services.collections.offline import OfflineCollection
 from acme_manager.services.collections.stored import StoredCollection
 from tests.unit.services.collections.harness import FaultyStorage, Node
 from tests.unit.services.collections.old_data import BATCH_FOLDER, RECORD_PATH, read_entries, write_old_entries
@@ -174,7 +175,7 @@ async def test_snapshot_from_before_the_move(storage, event, restored_format):
 
 async def test_offline_copy_keeps_added_facts_and_brings_no_decision_back(storage):
     await kept_entries.copy_kept_entries(storage, "certificates", [HELD_NAMES, COMPROMISED_KEYS])
-    facts = StoredCollection(COMPROMISED_KEYS, storage, "certificates")
+    facts = OfflineCollection(COMPROMISED_KEYS, storage, "certificates")
     assert set((await facts.read_all()).entries) == {"a", "b", "c"}
     assert await StoredCollection(HELD_NAMES, storage, "certificates").read("x") == ["x"]
     await facts.merge_entries({"later": EXPIRY.encode()})

@@ -6,7 +6,7 @@ from acme_manager.domain.certificates.certificate import certificate_to_json, st
 from acme_manager.errors import StorageDenied
 from acme_manager.services.certificate_store.archive import DELETED_CERTIFICATES
 from acme_manager.services.certificate_store.pending_csrs import PENDING_CSRS
-from acme_manager.services.collections.stored import StoredCollection
+from acme_manager.services.collections.offline import OfflineCollection
 from acme_manager.services.private_ca import declarations as ca
 from acme_manager.services.revocation.copies import REVOCATION_COPIES
 from acme_manager.storage.keys import OnRestore
@@ -49,7 +49,7 @@ async def test_encoding_is_unchanged(name: str) -> None:
     value = {"owner": ".acme-manager", **fields}
     storage = FaultyStorage()
     storage.seed(path, value)
-    stored = StoredCollection(declaration, storage, "certificates")
+    stored = OfflineCollection(declaration, storage, "certificates")
     [(key, entry)] = (await stored.read_all()).entries.items()
     await stored.delete(key)
     assert (await storage.get(path)).version == 0
