@@ -69,3 +69,18 @@ def add_key_replacement(
 def end_grace_periods(replacements: ApiKeyReplacements) -> ApiKeyReplacements:
     """Return the replacements with all old keys expired."""
     return {old: ApiKeyReplacement(replacement.new, 0) for old, replacement in replacements.items()}
+
+
+def merge_key_replacements(stored: ApiKeyReplacements, other: ApiKeyReplacements) -> ApiKeyReplacements:
+    """Return the union of two copies, in which no replaced key and no ended grace period is valid again.
+
+    If a key was rotated again right after a restore, the copies have unrelated successors. The stored successor wins.
+    """
+    merged = {**other, **stored}
+    for old in sorted(stored.keys() & other.keys()):
+        merged[old] = ApiKeyReplacement(stored[old].new, min(stored[old].until, other[old].until))
+        newest = find_newest_key_hash(old, merged)
+        other_newest = find_newest_key_hash(other[old].new, merged)
+        if other_newest != newest:
+            merged.setdefault(other_newest, ApiKeyReplacement(newest, 0))
+    return merged

@@ -10,7 +10,7 @@ import msgspec
 import trio
 from typing_extensions import override
 
-from acme_manager.config.api_key_rotation import ApiKeyReplacement, ApiKeyReplacements
+from acme_manager.config.api_key_rotation import ApiKeyReplacement, ApiKeyReplacements, merge_key_replacements
 from acme_manager.config.model import Config
 from acme_manager.errors import Conflict, Unavailable
 from acme_manager.ports.storage import Storage
@@ -37,7 +37,7 @@ API_KEY_ROTATIONS = Declaration[ApiKeyRotations](
     layout=RecordPerKey(None),
     sharing=None,
     retention=Retention("Forever, because a configuration file may still have the old key"),
-    label=lambda _key, _rotations: "all",
+    merge=lambda stored, other: ApiKeyRotations(dict(merge_key_replacements(stored.keys, other.keys))),
 )
 
 
@@ -64,16 +64,17 @@ class ApiKeyRotationStore:
 class ApiKeyRotationLoader(Reconfigurable):
     """Applies the stored API key rotations on this node.
 
-    While storage is unavailable, the rotations that were last read stay in effect.
+    A rotation that the node has read stays in effect, even if storage is unavailable or restored from a snapshot.
     """
 
     store: ApiKeyRotationStore
     settings: Settings
 
     async def refresh_rotations(self) -> None:
-        """Copy the stored rotations into the settings. Raises Conflict if the record is damaged."""
+        """Merge the stored rotations into the settings. Raises Conflict if the record is damaged."""
         with suppress(Unavailable):
-            self.settings.replaced_keys = await self.store.read_rotations()
+            stored = await self.store.read_rotations()
+            self.settings.replaced_keys = merge_key_replacements(stored, self.settings.replaced_keys)
 
     async def preload_rotations(self) -> None:
         """Read the rotations before a configuration file is applied.

@@ -5,5 +5,7 @@ from tests.unit.services.collections.harness import Sample
 
 SAMPLES = [
     Sample(AUDITED_API_KEYS, lambda _key, number: AuditedApiKeys({str(number): "CI"}), [""]),
-    Sample(API_KEY_ROTATIONS, lambda _key, number: ApiKeyRotations({"old": ApiKeyReplacement("new", number)}), [""]),
+    Sample(
+        API_KEY_ROTATIONS, lambda _key, number: ApiKeyRotations({"old": ApiKeyReplacement("new", 1000 - number)}), [""]
+    ),
 ]
