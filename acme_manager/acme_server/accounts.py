@@ -9,7 +9,7 @@ import re
 from collections import Counter, defaultdict
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractContextManager
-from datetime import timedelta
+from datetime import datetime, timedelta
 from typing import Any, cast
 
 import msgspec
@@ -53,6 +53,11 @@ class PendingAccount(AcmeAccount, frozen=True, kw_only=True, omit_defaults=True)
         return f"{self.forwarded_for} via {self.address}" if self.forwarded_for else self.address
 
 
+def _is_pending_account_expired(account: PendingAccount, now: datetime) -> bool:
+    retention = _DENIED_RETENTION if account.refused_at else _PENDING_RETENTION
+    return (account.refused_at or account.created_at) < to_unix_milliseconds(now - retention)
+
+
 PENDING_ACME_ACCOUNTS = Declaration[PendingAccount](
     kind=keys.PENDING_ACME_ACCOUNTS,
     title="Pending and denied ACME clients",
@@ -60,7 +65,8 @@ PENDING_ACME_ACCOUNTS = Declaration[PendingAccount](
     layout=GrowingShards(),
     sharing=ShareValues("acme-pending/"),
     retention=Retention(
-        f"{_PENDING_RETENTION.days} days, {_DENIED_RETENTION.days} days if denied; at most {_MAX_PENDING_ACCOUNTS}"
+        f"{_PENDING_RETENTION.days} days, {_DENIED_RETENTION.days} days if denied; at most {_MAX_PENDING_ACCOUNTS}",
+        _is_pending_account_expired,
     ),
     writes=Writes.DEFERRED,
     first_format=formats.COLLECTIONS,
@@ -101,7 +107,6 @@ class PendingAccounts:
 
     def add_account(self, account: PendingAccount) -> None:
         """Add an account, evicting another if the list is full. Raises RateLimited, NotLeader, NoQuorum."""
-        self.remove_expired()
         accounts = self._list_newest_first()
         if len(accounts) >= _MAX_PENDING_ACCOUNTS:
             denied = [candidate for candidate in accounts if candidate.refused_at]
@@ -128,14 +133,6 @@ class PendingAccounts:
         for account in waiting:
             self.remove(account.id)
         return len(waiting)
-
-    def remove_expired(self) -> None:
-        """Remove undecided and denied accounts after their retention period. Raises NotLeader, NoQuorum."""
-        now = self._clock.certainly_passed_time()
-        for account in self._list_newest_first():
-            retention = _DENIED_RETENTION if account.refused_at else _PENDING_RETENTION
-            if (account.refused_at or account.created_at) < to_unix_milliseconds(now - retention):
-                self.remove(account.id)
 
     def _list_newest_first(self) -> list[PendingAccount]:
         accounts = self._accounts.table.records()
@@ -356,7 +353,6 @@ class AcmeClientAccountStore:
 
         Raises Unavailable and Conflict.
         """
-        self.pending.remove_expired()
         self._records.require_loaded()
         table = self._records.table
         outdated = {

@@ -64,7 +64,7 @@ def find_names():
             if isinstance(value, Blueprint):
                 blueprints[value.name] = value
             elif isinstance(value, type) and (value.__module__, value.__name__) == (module.__name__, name):
-                for line in _describe_class(value):
+                for line in describe_class(value):
                     places.setdefault(line, []).append(f"{module.__name__}.{name}")
             elif module.__name__.endswith("storage.keys") and isinstance(value, msgspec.Struct):
                 for path_template in msgspec.structs.astuple(value):
@@ -112,7 +112,7 @@ def explain_missing(line, snapshot, places):
     return f"{where} {change}:\n    was: {line}\n    now: {successor}"
 
 
-def _describe_class(cls):
+def describe_class(cls):
     if issubclass(cls, enum.Enum):
         values = [member.value for member in cls]
         if values and all(isinstance(value, str) for value in values):

@@ -25,7 +25,6 @@ from acme_manager.services.collections.declaration import Declaration, Retention
 from acme_manager.services.collections.layouts import GrowingShards, RecordPerKey
 from acme_manager.services.runtime.dependencies import NodeDeps
 from acme_manager.storage import keys
-from acme_manager.util.concurrency import CooperativeIterator
 
 RETENTION = timedelta(days=30)  # of everything but approvals, after the last change
 
@@ -74,7 +73,10 @@ LEGACY_APPROVALS = Declaration[LegacyApprovalEntry](
     entry_type=LegacyApprovalEntry,
     layout=GrowingShards(),
     sharing=ShareValues("asked/"),
-    retention=Retention(f"{RETENTION.days} days after the last change"),
+    retention=Retention(
+        f"{RETENTION.days} days after the last change",
+        lambda entry, now: now - from_unix_milliseconds(entry.at) >= RETENTION,
+    ),
     writes=Writes.DEFERRED,
     first_format=formats.COLLECTIONS,
 )
@@ -188,12 +190,6 @@ class ApprovalStore:
             self._remove_legacy_request(request)
         else:
             await self._current.delete(_build_request_key(request))
-
-    async def remove_expired_legacy_requests(self, now: datetime) -> None:
-        """Remove the expired requests in the old format."""
-        async for request in CooperativeIterator(self.iter_legacy_requests()):
-            if _is_expired(request, now):
-                self._remove_legacy_request(request)
 
     def _read_legacy_request(self, owner: str, name: str) -> ApprovalRequest | None:
         entry = self._legacy.table.get(f"{owner}/{name}")

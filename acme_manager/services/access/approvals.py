@@ -264,11 +264,6 @@ class Approvals:
                 await self._store.remove(request)
         self.changed.notify()
 
-    async def remove_expired_legacy_requests(self) -> None:
-        """As the leader, remove the expired requests in the format of earlier releases."""
-        async with self._lock:
-            await self._store.remove_expired_legacy_requests(self._deps.clock.certainly_passed_time())
-
     def _find_outstanding_teams(self, owner: str, issuer: str, name: str) -> Sequence[str]:
         teams = self._store.find_protecting_teams(owner, name)
         if not teams or self._deps.state.team_index.is_name_approved(owner, name):

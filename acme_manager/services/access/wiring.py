@@ -94,7 +94,7 @@ def build_access_services(
     tasks.on_leader.add_periodic_worker(
         _HOST_TOKEN_BINDING_INTERVAL_SECONDS, "tokens of hosts", host_token_binder.bind_legacy_tokens
     )
-    tasks.map_cleanups += (sessions.revocations.prune_shared_map, approvals.remove_expired_legacy_requests)
+    tasks.map_cleanups.append(sessions.revocations.prune_shared_map)
     invitations = InvitationStore(storage=storage, clock=clock, prefix=deps.certificate_prefix)
     install_commands = InstallCommands(invitations=invitations, sessions=sessions)
     csrs = PendingCsrStore(deps)

@@ -108,7 +108,10 @@ QUEUED_REQUESTS = Declaration[QueuedRequest](
     entry_type=QueuedRequest,
     layout=RecordPerKey(),
     sharing=ShareValues("queued-request/"),
-    retention=Retention(f"Until submitted, dismissed or obsolete, at most {RETENTION.days} days"),
+    retention=Retention(
+        f"Until submitted, dismissed or obsolete, at most {RETENTION.days} days",
+        lambda queued, now: now - from_unix_milliseconds(queued.queued_at) >= RETENTION,
+    ),
     label=lambda _key, queued: queued.certificate_id.key,
 )
 
@@ -192,14 +195,13 @@ class ApprovalRequestQueue:
         """As the leader, submit the queued requests that are fully approved."""
         async with self._lock:
             async for queued in CooperativeIterator(self.list_all()):
-                await self._submit_or_expire(queued)
+                await self._submit_or_discard(queued)
 
     async def _store(self, queued: QueuedRequest) -> None:
         await self._entries.edit(_entry_key_for_request(queued), lambda _earlier: queued)
 
-    async def _submit_or_expire(self, queued: QueuedRequest) -> None:
+    async def _submit_or_discard(self, queued: QueuedRequest) -> None:
         statuses = self._approvals.collect_statuses(queued.owner, queued.approval_ids)
-        expired = self._deps.clock.certainly_passed_time() - from_unix_milliseconds(queued.queued_at) >= RETENTION
         exists = self._deps.state.certificates.get(queued.certificate_id.key) is not None
         obsolete = exists != bool(queued.edited)  # a new certificate was issued meanwhile, or an edited one deleted
         # A denial can be reversed.
@@ -208,7 +210,7 @@ class ApprovalRequestQueue:
             ApprovalStatus.APPROVED,
             ApprovalStatus.DENIED,
         }
-        if expired or obsolete or not can_be_approved:
+        if obsolete or not can_be_approved:
             await self._entries.delete(_entry_key_for_request(queued))
         elif statuses == {ApprovalStatus.APPROVED} and not queued.error:
             await self._submit_approved(queued)

@@ -238,7 +238,6 @@ async def test_open_requests_are_limited_and_expire_but_approvals_stay(monkeypat
         await ask(world, "b.pay.example")
         await ask(world, "c.pay.example", caller=attrs.evolve(ALICE, username="bob"))
         clock.at += timedelta(days=32)
-        await approvals.remove_expired_legacy_requests()
         await world.base.collections.clean_up()
         assert statuses(world) == {(NAME, "test"): ApprovalStatus.APPROVED}
 

@@ -1,14 +1,21 @@
 """No kind of record bypasses the collections unnoticed."""
 
+import re
 from collections import Counter
+from itertools import permutations
 from pathlib import Path
 
+import msgspec
 import pytest
 
 import acme_manager
 from acme_manager.services.collections.catalog import list_declarations
+from acme_manager.services.collections.declaration import ShareValues
+from acme_manager.storage import keys
 from acme_manager.storage.keys import OnRestore, list_record_kinds
 from scripts.storage_tables import load_own_stores
+from tests.parts.serialized_names import UPDATE_COMMAND, describe_class, read_snapshot
+from tests.unit.services.collections.test_contract import SAMPLES
 from tests.unit.services.world import open_world
 
 PACKAGE = Path(acme_manager.__file__).parent
@@ -53,3 +60,30 @@ def test_only_listed_modules_write_without_a_leader() -> None:
 def test_only_collections_and_the_reconciler_ask_whether_storage_was_rolled_back() -> None:
     callers = {path for path in find_modules_with(".is_rolled_back") if not path.startswith("ring/storage_guard/")}
     assert callers == {"services/collections/synchronizer.py", "services/leader/reconciler.py"}
+
+
+def test_no_two_kinds_overlap_in_the_shared_map() -> None:
+    sharings = [declaration.sharing for declaration in list_declarations() if declaration.sharing]
+    prefixes = [sharing.prefix if isinstance(sharing, ShareValues) else sharing.map_key for sharing in sharings]
+    assert not [(first, second) for first, second in permutations(prefixes, 2) if first.startswith(second)]
+
+
+def test_retention_that_names_a_period_is_enforced() -> None:
+    unenforced = {
+        declaration.kind
+        for declaration in list_declarations()
+        if re.search(r"\d (minute|hour|day|week|month|year)", declaration.retention.description)
+        and declaration.retention.is_expired is None
+    }
+    # The expiry of an ACME account depends on its token. The private CA deletes its own records.
+    assert unenforced <= {keys.ACME_ACCOUNT, keys.CA_EXPIRED_SERIALS}, "pass `is_expired` to Retention"
+
+
+def test_fields_of_all_entries_are_pinned() -> None:
+    pinned = set(read_snapshot())
+    entries = [sample.make(sample.keys[0], 1) for sample in SAMPLES if sample.declaration in list_declarations()]
+    classes = {type(entry) for entry in entries if isinstance(entry, msgspec.Struct)}
+    unpinned = sorted(
+        f"{cls.__module__}.{cls.__name__}" for cls in classes if not pinned.issuperset(describe_class(cls))
+    )
+    assert not unpinned, f"run: {UPDATE_COMMAND} {' '.join(unpinned)}"

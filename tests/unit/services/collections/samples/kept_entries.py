@@ -4,6 +4,7 @@ from acme_manager.acme_server.accounts import PENDING_ACME_ACCOUNTS, PendingAcco
 from acme_manager.acme_server.clients import ACME_CA_METADATA
 from acme_manager.acme_server.records import LastKnownCaMetadata
 from acme_manager.domain.discovery.discovered import DiscoveryIgnoreRule
+from acme_manager.domain.times import to_unix_milliseconds
 from acme_manager.services.access.approval_store import LEGACY_APPROVALS, LegacyApprovalEntry
 from acme_manager.services.access.restore_review import HELD_NAMES
 from acme_manager.services.certificate_store import revocation_facts
@@ -47,8 +48,11 @@ SAMPLES = [
     Sample(dns_status.DNS_ZONE_FAILURES, make_dns_failure),
     Sample(ORDER_COUNTS, make_usage),
     Sample(ACME_CA_METADATA, make_ca_metadata),
-    Sample(PENDING_ACME_ACCOUNTS, lambda key, number: PendingAccount(id=key, key="{}", created_at=number)),
-    Sample(LEGACY_APPROVALS, lambda key, number: LegacyApprovalEntry(by=key, at=number)),
+    Sample(
+        PENDING_ACME_ACCOUNTS,
+        lambda key, number: PendingAccount(id=key, key="{}", created_at=to_unix_milliseconds(NOW) + number),
+    ),
+    Sample(LEGACY_APPROVALS, lambda key, number: LegacyApprovalEntry(by=key, at=to_unix_milliseconds(NOW) + number)),
     Sample(IGNORE_RULES, lambda key, number: DiscoveryIgnoreRule(reason="lab", by=key, until=4_000_000_000 + number)),
     Sample(HELD_NAMES, lambda _key, number: [f"shop/{number}"]),
     Sample(IDENTITY_REPORTS, lambda _key, number: IdentityReport(total=number)),
