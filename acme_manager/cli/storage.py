@@ -37,11 +37,13 @@ from acme_manager.services.audit.outbox import (
 )
 from acme_manager.services.backup.backup import get_backup_prefixes, list_stored_keys
 from acme_manager.services.backup.facts import Facts, StoredFacts
-from acme_manager.services.backup.restore_record import record_restore
+from acme_manager.services.backup.restore_record import OverwrittenState, record_restore
+from acme_manager.services.collections.stored import StoredCollection
 from acme_manager.services.private_ca.builtin_ca import (
     create_intermediate_csr,
     import_from_offline_root,
 )
+from acme_manager.services.private_ca.declarations import REVOKED_CERTIFICATES
 from acme_manager.services.runtime.storage import must_start_embedded_storage, run_embedded_storage_for_command
 from acme_manager.services.runtime.storage_node import build_storage_node
 from acme_manager.storage.embedded import administration, snapshots
@@ -237,7 +239,7 @@ async def _restore_into_running_cluster(
                 break
             await trio.sleep(0.5)
         if (await admin_client.fetch_health()).cluster_id != previous_cluster_id:
-            await _open_restore_review(vault)
+            await _open_restore_review(vault, frozenset(facts.get(REVOKED_CERTIFICATES, ())))
             print(
                 "The snapshot is from another cluster, so a full restart is required: stop the server on all nodes, "
                 "and only then start it again on each node"
@@ -263,11 +265,17 @@ async def _read_facts(vault: VaultConfig) -> Facts:
         return {}
 
 
-async def _open_restore_review(vault: VaultConfig) -> None:
-    """Record a restore that no running node can notice."""
+async def _open_restore_review(vault: VaultConfig, revoked_serials: frozenset[str] = frozenset()) -> None:
+    """Record a restore that no running node can notice. `revoked_serials` are from the overwritten data."""
+
+    async def open_review(storage: Storage) -> None:
+        restored_serials = await StoredCollection(REVOKED_CERTIFICATES, storage, vault.certificate_prefix).list_names()
+        overwritten = OverwrittenState(later_revocations=revoked_serials.difference(restored_serials))
+        await record_restore(storage, vault.certificate_prefix, vault.token_prefix, SystemClock().now(), overwritten)
+
     await _write_to_restored_storage(
         vault,
-        lambda storage: record_restore(storage, vault.certificate_prefix, vault.token_prefix, SystemClock().now()),
+        open_review,
         problem="the server will not ask for a review of this restore",
         advice="Tokens that were revoked after the snapshot are valid again: revoke them again",
     )

@@ -58,6 +58,11 @@ class RestoreReview(msgspec.Struct, frozen=True, kw_only=True):
     may_lack_leaked_keys: bool = False
     compared_cluster: str = ""
 
+    @property
+    def is_from_running_nodes(self) -> bool:
+        """Whether running nodes have noticed a rollback. Otherwise, `record_restore` has opened the review."""
+        return not self.compared_cluster and not self.may_lack_leaked_keys
+
 
 RESTORE_REVIEWS = Declaration[RestoreReview](
     kind=keys.RESTORE_REVIEW,

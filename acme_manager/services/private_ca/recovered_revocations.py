@@ -46,11 +46,13 @@ class RecoveredRevocationHandler:
 
         The restore has kept the compromised keys too, so no key has to be blocked. Raises Unavailable.
         """
+        await self.take_over.wait_until_loaded()
         review = self.restore_reviews.get_open_review()
         if review is None and not are_all_after_backup:
             return
-        await self.take_over.wait_until_loaded()
         change_counts = self.deps.collections.count_changes()
+        if review is not None and review.is_from_running_nodes:
+            are_all_after_backup = True  # unlike a backup, a snapshot includes the engine with the earlier revocations
         revoked = {f"{number:x}" for number in revoked_serials}
         unknown_serials = set(revoked if are_all_after_backup else ())
         restored_at = review.restored_at if review else self.deps.clock.now()

@@ -2,6 +2,7 @@
 
 import re
 from collections import Counter
+from datetime import timedelta
 from itertools import permutations
 from pathlib import Path
 
@@ -16,7 +17,7 @@ from acme_manager.storage.keys import OnRestore, list_record_kinds
 from scripts.storage_tables import load_own_stores
 from tests.parts.serialized_names import UPDATE_COMMAND, describe_class, read_snapshot
 from tests.unit.services.collections.test_contract import SAMPLES
-from tests.unit.services.world import open_world
+from tests.unit.services.world import NOW, open_world
 
 PACKAGE = Path(acme_manager.__file__).parent
 OWN_KINDS = [kind for store in load_own_stores().values() for kind in store.record_kinds]
@@ -87,3 +88,13 @@ def test_fields_of_all_entries_are_pinned() -> None:
         f"{cls.__module__}.{cls.__name__}" for cls in classes if not pinned.issuperset(describe_class(cls))
     )
     assert not unpinned, f"run: {UPDATE_COMMAND} {' '.join(unpinned)}"
+
+
+@pytest.mark.parametrize(
+    ("kind", "days"), [(keys.PENDING_ACME_ACCOUNTS, 7), (keys.LEGACY_APPROVALS, 30), (keys.QUEUED_REQUEST, 30)]
+)
+def test_undecided_requests_expire(kind, days) -> None:
+    [sample] = [sample for sample in SAMPLES if sample.declaration.kind is kind]
+    entry = sample.make(sample.keys[0], 1)
+    assert not sample.declaration.is_expired(entry, NOW + timedelta(days=days, hours=-1))
+    assert sample.declaration.is_expired(entry, NOW + timedelta(days=days, hours=1))
