@@ -68,7 +68,7 @@ async def test_client_without_eab_can_order_after_approval() -> None:
         assert id_of(client) in problem["detail"]
         assert (await client.post(client.account, {"contact": []}))[0].status_code == 403
         clock.at += timedelta(days=4)  # a long weekend
-        await server.api.world.base.collections.clean_up()
+        await server.world.base.collections.clean_up()
         token = await server.token()
         stranger = await server.http.post("/api/v1/acme-account/approve", json={"account": id_of(client)})
         assert stranger.status_code == 401

@@ -69,7 +69,7 @@ async def test_acme_clients_can_finish_their_orders_and_still_wait_for_approval(
         await site.client().post("new-account", {}, kid="")
         clock.ahead = YEAR
         await site.acme.clean_up_expired_records()
-        await site.api.world.base.collections.clean_up()
+        await site.world.base.collections.clean_up()
         clock.ahead = timedelta()
         _, order = await client.post(answer.headers["Location"])
         assert (order["status"], len(site.acme.accounts.pending.list_awaiting_approval())) == ("ready", 1)
