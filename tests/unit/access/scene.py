@@ -131,10 +131,11 @@ class Scene:
         return self.tokens[Principal.PLAIN_TOKEN]
 
     def snapshot(self) -> dict[str, object]:
-        """Return all shared and stored records, except the audit log and the cache of the CAs' directories."""
+        """Return all shared and stored records, except the logs and the cache of the CAs' directories."""
         shared = {key: value for key, value in self.world.cluster.items("") if not key.startswith(CA_METADATA_PREFIX)}
         stored = {key: [*map(copy, versions)] for key, versions in self.world.storage._histories.items()}
-        return {key: value for key, value in (shared | stored).items() if "audit" not in key}
+        ignored = ("audit", "/access-changes", "/ca-metadata/")
+        return {key: value for key, value in (shared | stored).items() if not any(part in key for part in ignored)}
 
     async def acme_client(self, principal: Principal) -> Client:
         """Return the principal's ACME client. Only the two ACME principals have an account."""

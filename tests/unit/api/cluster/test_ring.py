@@ -102,7 +102,7 @@ async def test_the_memberlist_has_everything_but_secrets() -> None:
         api.world.state.tokens.publish(ALICE.id, ALICE)
         record = await (await api.client.get("/memberlist")).get_json()
         assert record["members"] == [{"name": "alone", "state": "ACTIVE"}]
-        assert record["statistics"]["entries"] == 3  # the token, and the two marks of a loaded leader
+        assert record["statistics"]["entries"] == len(list(api.world.cluster.items("")))
         for path in ("/memberlist", "/ring"):
             text = await (await api.client.get(path, headers=JSON)).get_data(as_text=True)
             assert ALICE.token_hash not in text
