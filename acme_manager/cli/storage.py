@@ -37,13 +37,18 @@ from acme_manager.services.audit.outbox import (
 )
 from acme_manager.services.backup.backup import get_backup_prefixes, list_stored_keys
 from acme_manager.services.backup.facts import Facts, StoredFacts
-from acme_manager.services.backup.restore_record import OverwrittenState, record_restore
+from acme_manager.services.backup.restore_record import (
+    OverwrittenState,
+    record_restore,
+    record_restore_under_running_nodes,
+)
 from acme_manager.services.collections.stored import StoredCollection
 from acme_manager.services.private_ca.builtin_ca import (
     create_intermediate_csr,
     import_from_offline_root,
 )
 from acme_manager.services.private_ca.declarations import REVOKED_CERTIFICATES
+from acme_manager.services.private_ca.records import PrivateCaRecords
 from acme_manager.services.runtime.storage import must_start_embedded_storage, run_embedded_storage_for_command
 from acme_manager.services.runtime.storage_node import build_storage_node
 from acme_manager.storage.embedded import administration, snapshots
@@ -230,6 +235,7 @@ async def _restore_into_running_cluster(
     safety_snapshot = node.folder.path / format_snapshot_file_name(SystemClock().now())
     await snapshots.save_snapshot(node, safety_snapshot)
     facts = await _read_facts(vault)
+    started_at = SystemClock().now()
     await snapshots.restore_snapshot(node, snapshot_file, open_seekable_as_invoker)
     print(f"The snapshot was restored on all nodes. The previous data was saved to {safety_snapshot}")
     with trio.move_on_after(_LOGIN_AFTER_RESTORE_TIMEOUT_SECONDS):
@@ -246,10 +252,22 @@ async def _restore_into_running_cluster(
             )
     await _write_to_restored_storage(
         vault,
-        lambda restored: StoredFacts(restored, vault.certificate_prefix).merge(facts),
+        lambda restored: _merge_facts(restored, vault.certificate_prefix, facts),
         problem="revocations, compromised keys and offboardings since the snapshot may be lost",
         advice="Check them, and repeat the missing changes",
     )
+    await _write_to_restored_storage(
+        vault,
+        lambda restored: record_restore_under_running_nodes(restored, vault.certificate_prefix, started_at),
+        problem="the review of this restore is not stored yet",
+        advice="Keep the nodes running until 'acme-manager cluster review-restore' shows the review",
+    )
+
+
+async def _merge_facts(storage: Storage, prefix: str, facts: Facts) -> None:
+    """Add facts to restored storage, and have the nodes compare their CRLs with the added revocations."""
+    await StoredFacts(storage, prefix).merge(facts)
+    await PrivateCaRecords(storage, prefix).announce_change()
 
 
 async def _read_facts(vault: VaultConfig) -> Facts:

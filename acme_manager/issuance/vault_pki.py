@@ -17,6 +17,7 @@ from acme_manager.config.model import IssuerConfig
 from acme_manager.domain.certificates.keys import encode_public_key_info, read_private_key
 from acme_manager.domain.orders.order import AcmeStatus, CaOrder
 from acme_manager.domain.private_ca.builtin import is_root_ca
+from acme_manager.domain.private_ca.ca_hierarchy import find_root_certificates
 from acme_manager.errors import AcmeDirectoryUnavailable, IssuanceFailed, StorageUnavailable
 from acme_manager.issuance.base import ConcurrencyLimitedIssuer
 from acme_manager.issuance.metrics import IssuanceMetrics
@@ -44,6 +45,7 @@ class PkiIssuer(ConcurrencyLimitedIssuer):
         """For `built_in`, see PkiSigner."""
         super().__init__(config, metrics)
         self._signer = PkiSigner(config, engine, clock, built_in=built_in)
+        self._built_in = built_in
         self.ca = ca
 
     async def check_signing_ca(self) -> SigningCaStatus | None:
@@ -82,6 +84,12 @@ class PkiIssuer(ConcurrencyLimitedIssuer):
         serial = format_serial_number(self._parse_leaf_certificate(order.certificate).serial_number)
         leaf, *authorities = x509.load_pem_x509_certificates(order.certificate.encode())
         trust = await self.ca.read_trust_store(authorities)
+        roots = find_root_certificates(leaf, authorities) if self._built_in and trust.retired_roots else set()
+        if roots and roots <= trust.retired_roots:
+            raise IssuanceFailed(
+                f"issuer '{self.config.name}' can only sign under a retired root, which clients reject. A restore may "
+                f"have lost the newer root. Create a root: acme-manager issuer add-root {self.config.name}"
+            )
         omitted_root = ""
         if len(authorities) > 1 and is_root_ca(to_pem(authorities[-1:])):
             omitted_root = to_pem([authorities.pop()])

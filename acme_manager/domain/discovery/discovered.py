@@ -287,6 +287,7 @@ class DiscoveryIgnoreRule(msgspec.Struct, frozen=True, kw_only=True):
     reason: str = msgspec.field(name="why")
     by: str
     until: int
+    name: str = ""  # the certificate's first name, for the review of a restore; empty in rules of earlier releases
 
 
 def find_managed_successor(discovery: DiscoveredCertificate, candidates: Iterable[Certificate]) -> Certificate | None:

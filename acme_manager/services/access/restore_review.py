@@ -24,7 +24,6 @@ from acme_manager.domain.alerts.alert import Alert
 from acme_manager.domain.alerts.runbook_alerts import build_runbook_alert
 from acme_manager.domain.alerts.severity import Severity
 from acme_manager.domain.certificates.certificate import Certificate
-from acme_manager.domain.cluster import formats
 from acme_manager.domain.text.name_lists import format_truncated_name_list
 from acme_manager.domain.times import to_unix_milliseconds
 from acme_manager.errors import NameOnHold, NotFound
@@ -33,21 +32,20 @@ from acme_manager.services.backup.inventory import (
     CERTIFICATES_TITLE,
     RestoredEntries,
     compare_inventories,
+    iter_hold_keys,
     merge_entries,
     read_inventory,
 )
 from acme_manager.services.backup.restore_record import (
+    HELD_NAMES,
     MAX_LISTED_SERIALS,
     RESTORE_REVIEWS,
     REVIEW_KEY,
     RestoreReview,
     end_sessions_and_install_commands,
 )
-from acme_manager.services.collections.declaration import Codec, Declaration, Retention, ShareValues, Writes
-from acme_manager.services.collections.layouts import GrowingShards
 from acme_manager.services.runtime.dependencies import NodeDeps
 from acme_manager.services.state.tables import unavailable_as_outcome_unknown
-from acme_manager.storage import keys
 from acme_manager.util.concurrency import CooperativeIterator
 from acme_manager.util.paging import SortKey
 
@@ -70,19 +68,6 @@ class RestoredToken(msgspec.Struct, frozen=True, kw_only=True):
     def sort_key(self) -> SortKey:
         """The place in a list: first the tokens that can access a held certificate, then the unused tokens."""
         return not self.held_certificates, self.was_used_since, self.token.id
-
-
-# By owner and name: the keys of the revoked certificates.
-HELD_NAMES = Declaration[list[str]](
-    kind=keys.HELD_NAMES,
-    title="Names on hold after a restore",
-    entry_type=Codec(lambda _key, value: msgspec.json.decode(value, type=list[str])),
-    layout=GrowingShards(),
-    sharing=ShareValues("restore-hold/"),
-    retention=Retention("Until the review of the restore is completed"),
-    writes=Writes.DEFERRED,
-    first_format=formats.COLLECTIONS,
-)
 
 
 class RestoreReviews:
@@ -153,7 +138,7 @@ class RestoreReviews:
             await self._store(replace(review, unknown_serials=tuple(listed_serials)))
             for certificate in certificates:
                 with unavailable_as_outcome_unknown():
-                    for hold_key in _iter_hold_keys(certificate):
+                    for hold_key in iter_hold_keys(certificate):
                         self._holds.put(hold_key, sorted({certificate.key, *(self._holds.table.get(hold_key) or ())}))
                 await trio.lowlevel.checkpoint()
 
@@ -165,10 +150,10 @@ class RestoreReviews:
         review = self.get_open_review()
         if review is None:
             return
-        own_keys = set(_iter_hold_keys(existing)) if existing else set()
+        own_keys = set(iter_hold_keys(existing)) if existing else set()
         holds_new_names = self._holds_new_names(review, caller, requested.issuer)
         keeps_issuer = existing is not None and existing.issuer == requested.issuer
-        for hold_key in _iter_hold_keys(requested):
+        for hold_key in iter_hold_keys(requested):
             name = hold_key.removeprefix(f"{requested.owner}/")
             held_certificates = self._holds.table.get(hold_key)
             if held_certificates and (requested.key in held_certificates or hold_key not in own_keys):
@@ -296,11 +281,6 @@ class RestoreReviews:
 def _has_secret_from_before(token: Token, review: RestoreReview) -> bool:
     has_renewed_itself = token.renewal is not None and bool(token.renewal.hash)
     return token.updated_at <= to_unix_milliseconds(review.restored_at) or has_renewed_itself
-
-
-def _iter_hold_keys(certificate: Certificate) -> Iterator[str]:
-    for identifier in certificate.identifiers:
-        yield f"{certificate.owner}/{identifier.value}"
 
 
 def _list_accessible_keys(token: Token, certificates: Iterable[Certificate]) -> list[str]:

@@ -3,7 +3,7 @@
 Any node serves reads, but only the leader writes to the shared map. So the other nodes publish their records as a node
 attribute: gossip carries attributes anyway, as securely as everything else, every node may publish them at any time,
 and a new leader finds them. This avoids a route that would need its own secret. Records are few, because the same
-caller is recorded once in five minutes. The leader stores them periodically.
+caller is recorded once in five minutes. The leader stores them periodically, and a first use at once.
 """
 
 from __future__ import annotations
@@ -31,6 +31,7 @@ from acme_manager.services.activity.usage_gap import UsageGap
 from acme_manager.services.collections.declaration import Codec, Declaration, Retention, ShareValues, Writes
 from acme_manager.services.collections.layouts import GrowingShards
 from acme_manager.services.runtime.dependencies import NodeDeps
+from acme_manager.services.runtime.early_flush import EarlyFlush
 from acme_manager.services.state.tables import NodeAttribute
 from acme_manager.storage import keys
 from acme_manager.util.concurrency import CooperativeIterator
@@ -120,6 +121,7 @@ class CertificateFetchLog:
         self._state = deps.state
         self._clock = deps.clock
         self._usage = deps.collections.open(USAGE)
+        self.early_flush = EarlyFlush(self._usage.flush)
         self._gap = UsageGap(deps, lambda: self._usage.is_complete)
         # Keyed by the certificate's key and the caller.
         self._pending: dict[tuple[str, tuple[str, str, str]], CertificateFetch] = {}
@@ -250,10 +252,13 @@ class CertificateFetchLog:
             self._publish_record(key, fetch)
 
     def _publish_record(self, key: str, fetch: CertificateFetch) -> None:
-        merged = _merge_into_latest_fetches(fetch, self._usage.table.get(key) or (), self._gap.restored_at)
+        recorded = self._usage.table.get(key) or ()
+        merged = _merge_into_latest_fetches(fetch, recorded, self._gap.restored_at)
         if merged and self._certificate_or_token_exists(key):
             with suppress(InvalidRequest):  # its key is too long for the map
                 self._usage.put(key, merged)
+            if not recorded or fetch.when - recorded[0].when > _TOKEN_USE_WINDOW:  # storage says "not in use"
+                self.early_flush.request()
 
 
 def _find_first_issuance(certificate: Certificate) -> int:

@@ -12,6 +12,7 @@ import msgspec
 from msgspec.structs import replace
 
 from acme_manager.domain.access.token import Token, token_from_json, token_to_json
+from acme_manager.domain.bulk_operations.operation import normalize_serial
 from acme_manager.domain.certificates.certificate import (
     CERTIFICATE_FIELDS,
     Certificate,
@@ -48,6 +49,7 @@ class InventoryEntry(msgspec.Struct, frozen=True):
     label: str
     digest: bytes = b""
     parent: tuple[str, str] | None = None
+    hold_keys: tuple[str, ...] = ()  # of a certificate version that its record shows as valid
 
 
 Inventory = Mapping[tuple[str, str], InventoryEntry]
@@ -136,12 +138,30 @@ def describe_certificate(key: str, certificate: Certificate) -> Inventory:
     if certificate.imported:  # an import is a decision, unlike a renewal
         settings.append(certificate.serial)
     else:
-        inventory[_VERSIONS_TITLE, key] = InventoryEntry(key, certificate.serial.encode(), parent)
+        serial = normalize_serial(certificate.serial)
+        hold_keys = () if certificate.revoked_at else tuple(iter_hold_keys(certificate))
+        inventory[_VERSIONS_TITLE, key] = InventoryEntry(key, serial.encode(), parent, hold_keys)
     inventory[parent] = InventoryEntry(key, _compute_digest(settings))
     for name in filter(None, map(str.strip, (certificate.domain, *certificate.san.split(",")))):
         label = f"{name} in {key}"
         inventory["Certificate names", label] = InventoryEntry(label, parent=parent)
     return inventory
+
+
+def iter_hold_keys(certificate: Certificate) -> Iterator[str]:
+    """Yield the keys with which a review puts a certificate's names on hold."""
+    for identifier in certificate.identifiers:
+        yield f"{certificate.owner}/{identifier.value}"
+
+
+def find_holds(inventory: Inventory, revoked_serials: Collection[str]) -> Mapping[str, set[str]]:
+    """Return, by hold key, the keys of the certificates that look valid although they are revoked."""
+    holds = defaultdict[str, set[str]](set)
+    for (title, key), entry in inventory.items():
+        if title == _VERSIONS_TITLE and entry.digest.decode() in revoked_serials:
+            for hold_key in entry.hold_keys:
+                holds[hold_key].add(key)
+    return holds
 
 
 def list_serials(inventory: Inventory) -> set[str]:
@@ -152,7 +172,7 @@ def list_serials(inventory: Inventory) -> set[str]:
 def describe_token(token: Token) -> Inventory:
     """Return entries for a token's settings and its secret. A token that renews itself changes neither."""
     parent = ("Tokens", token.id)
-    name = token.token_name or token.host
+    name = token.token_name or token.host or token.purpose
     label = f"{token.id} ({token.username}/{name})" if name else f"{token.id} ({token.username})"
     settings = {field: value for field, value in token_to_json(token).items() if field not in _FIELDS_OF_TOKEN_SECRET}
     renewable_until = token.renewal.until if token.renewal else ""

@@ -2,13 +2,17 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from contextlib import suppress
 from datetime import datetime
+from functools import partial
+from typing import Any
 
 import msgspec
 from msgspec.structs import replace
 
 from acme_manager.domain.audit.entries import build_gap_entry
+from acme_manager.domain.cluster import formats
 from acme_manager.domain.times import to_unix_milliseconds
 from acme_manager.errors import Conflict
 from acme_manager.ports.storage import Storage
@@ -19,15 +23,21 @@ from acme_manager.services.backup.inventory import (
     RestoredEntries,
     combine_consecutive_restores,
     compare_inventories,
+    find_holds,
     list_serials,
     merge_entries,
     read_certificates_and_tokens,
     read_inventory,
 )
 from acme_manager.services.collections.catalog import list_declarations
-from acme_manager.services.collections.declaration import Declaration, Retention, ShareValues
-from acme_manager.services.collections.kept_entries import copy_kept_entries, edit_kept_entries
-from acme_manager.services.collections.layouts import RecordPerKey
+from acme_manager.services.collections.declaration import Codec, Declaration, Retention, ShareValues, Writes
+from acme_manager.services.collections.kept_entries import (
+    MapEntries,
+    copy_kept_entries,
+    edit_kept_entries,
+    get_kept_prefix,
+)
+from acme_manager.services.collections.layouts import GrowingShards, RecordPerKey
 from acme_manager.services.collections.offline import OfflineCollection
 from acme_manager.services.collections.stored import StoredCollection
 from acme_manager.services.issuers.dns_status import drop_successful_results
@@ -74,6 +84,19 @@ RESTORE_REVIEWS = Declaration[RestoreReview](
 )
 
 
+# By owner and name: the keys of the revoked certificates.
+HELD_NAMES = Declaration[list[str]](
+    kind=keys.HELD_NAMES,
+    title="Names on hold after a restore",
+    entry_type=Codec(lambda _key, value: msgspec.json.decode(value, type=list[str])),
+    layout=GrowingShards(),
+    sharing=ShareValues("restore-hold/"),
+    retention=Retention("Until the review of the restore is completed"),
+    writes=Writes.DEFERRED,
+    first_format=formats.COLLECTIONS,
+)
+
+
 class OverwrittenState(msgspec.Struct, frozen=True, kw_only=True):
     """What storage held before a restore. `inventory` is None unless that was a later state of the backup's cluster."""
 
@@ -105,8 +128,12 @@ async def read_overwritten_state(
     )
 
 
+def _list_reviewed_declarations() -> list[Declaration[Any]]:
+    return [declaration for declaration in list_declarations() if declaration.kind is not keys.RESTORE_REVIEW]
+
+
 async def _read_reviewed_entries(storage: Storage, prefix: str) -> Inventory:
-    declarations = [declaration for declaration in list_declarations() if declaration.kind is not keys.RESTORE_REVIEW]
+    declarations = _list_reviewed_declarations()
     with suppress(Conflict):  # the inventory names damaged records
         await copy_kept_entries(storage, prefix, declarations)
     return await read_inventory(storage, prefix, declarations)
@@ -142,7 +169,11 @@ async def record_restore(
     changes = await _list_changes(storage, prefix, token_prefix, overwritten)
     unknown_serials = overwritten.later_revocations
     if unknown_serials:
-        unknown_serials -= list_serials(await read_certificates_and_tokens(storage, prefix, token_prefix))
+        restored = await read_certificates_and_tokens(storage, prefix, token_prefix)
+        unknown_serials -= list_serials(restored)
+        # The PKI engine may still list these revocations, so no node would notice that the backup lacks them.
+        holds = find_holds(restored, overwritten.later_revocations)
+        await edit_kept_entries(storage, prefix, [HELD_NAMES], partial(_add_holds, holds))
     review = replace(
         review,
         restored_at=now,
@@ -159,6 +190,38 @@ async def record_restore(
     last_entry_at = await segments.read_last_entry_time(await segments.read_head())
     gap = build_gap_entry(last_entry_at, to_unix_milliseconds(now), "storage was restored")
     await AuditInbox(storage, prefix).submit_batch([gap])
+
+
+def _add_holds(holds: Mapping[str, set[str]], entries: MapEntries) -> MapEntries:
+    merged = dict(entries)
+    for hold_key, certificate_keys in holds.items():
+        map_key = get_kept_prefix(HELD_NAMES) + hold_key
+        earlier = HELD_NAMES.decode(hold_key, entries.get(map_key, "[]").encode()) or []
+        merged[map_key] = HELD_NAMES.encode(hold_key, sorted({*earlier, *certificate_keys})).decode()
+    return merged
+
+
+async def record_restore_under_running_nodes(storage: Storage, prefix: str, started_at: datetime) -> None:
+    """Open a review, in case the nodes stop before they notice a restored snapshot. Raises the errors of storage.
+
+    Nodes that do notice the snapshot replace this review with the exact differences.
+    """
+    entries = compare_inventories(None, await read_inventory(storage, prefix, _list_reviewed_declarations()))
+
+    def open_review(earlier: RestoreReview | None) -> RestoreReview:
+        if earlier is not None and earlier.restored_at >= started_at:
+            return earlier
+        review = earlier or RestoreReview(restored_at=started_at)
+        return replace(
+            review,
+            restored_at=started_at,
+            token_ids=None,
+            entries=merge_entries([*review.entries, *entries]),
+            may_lack_leaked_keys=True,
+        )
+
+    await end_sessions_and_install_commands(storage, prefix)
+    await OfflineCollection(RESTORE_REVIEWS, storage, prefix).edit(REVIEW_KEY, open_review)
 
 
 async def end_sessions_and_install_commands(storage: Storage, prefix: str) -> None:

@@ -58,7 +58,7 @@ IGNORE_RULES = Declaration[DiscoveryIgnoreRule](
     retention=Retention("Until the ignore period ends", lambda rule, now: rule.until < int(now.timestamp())),
     writes=Writes.DEFERRED,
     first_format=formats.COLLECTIONS,
-    label=lambda _subject, rule: f"{rule.reason} (ignored by {rule.by})",
+    label=lambda subject, rule: f"{rule.name or subject}: {rule.reason} (ignored by {rule.by})",
 )
 _MAX_INLINE_CERTIFICATES = 10  # more are parsed in a thread
 # Limits for the observations from one owner's sources.
@@ -302,7 +302,8 @@ class DiscoveryInventory:
                 "period of one of them expires",
                 "why",
             )
-        self._ignore_rules.put(certificate.about.subject, DiscoveryIgnoreRule(reason=reason, by=by, until=until))
+        rule = DiscoveryIgnoreRule(reason=reason, by=by, until=until, name=certificate.about.names.partition(",")[0])
+        self._ignore_rules.put(certificate.about.subject, rule)
         self._dirty_certificates.add(certificate.about.certificate)
 
     async def assign_owner(self, certificate_id: str, owner: str) -> None:

@@ -102,14 +102,17 @@ class EndpointCheckRecorder:
             return
         if self._deps.ring.get_data_format() < formats.LEAKED_VERSIONS:
             problems = list(map(_convert_for_older_nodes, problems))
+        previous = self._registry.states.get(endpoint.key) or EndpointState()
         state = record_check(
-            self._registry.states.get(endpoint.key) or EndpointState(),
+            previous,
             [_build_address_result(probed, results.get(probed.chain)) for probed in report.addresses],
             problems,
             int(self._deps.clock.now().timestamp()),
             resolution_error=report.error,
         )
         self._registry.results.put(endpoint.key, replace(state, omitted_addresses=report.omitted_addresses))
+        if {problem.code for problem in state.problems} != {problem.code for problem in previous.problems}:
+            self._registry.early_flush.request()
         self._checks.labels("failure" if state.failures else "success").inc()
         if results:
             await self._submit_to_discovery(endpoint, {pem: address_by_chain[pem] for pem in results})

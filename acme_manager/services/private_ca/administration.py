@@ -125,6 +125,8 @@ class PrivateCaService:
         tasks.on_leader.add_periodic_worker(
             _CRL_CHECK_INTERVAL_SECONDS, "private CA validation", self.revalidate, self._revalidator.check_now
         )
+        reviews = self._recovered_revocations.restore_reviews
+        tasks.add_subscriptions(partial(reviews.watch_reviews, self._revalidator.check_now.notify))
         tasks.add_dependency_monitor(
             _SET_UP_INTERVAL_SECONDS,
             "CRLs",
@@ -214,7 +216,7 @@ class PrivateCaService:
             problem = f"all roots of the PKI engine '{ca.path}' are revoked or retired"
             advice = f"Create a root, and make it the default issuer: vault write {ca.path}/root/rotate/internal"
             if ca.built_in:  # a restore has lost the root that replaced the retired root
-                advice = f"Create a root: acme-manager issuer list-root {issuer}"
+                advice = f"Create a root: acme-manager issuer add-root {issuer}"
         else:
             problem = f"the PKI engine '{ca.path}' does not have its root certificate"
             advice = f"Import the root: vault write {ca.path}/issuers/import/cert pem_bundle=@root.pem"

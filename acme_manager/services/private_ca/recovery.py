@@ -64,6 +64,7 @@ class RevocationRecovery:
         self._revoker = revoker
         self._clock = clock
         self._complete_issuers = frozenset[str]()  # IDs of the issuers whose CRLs were found to be complete
+        self._complete: PublishedCaState | None = None  # the last CRLs that were found to be complete
         self._incomplete: PublishedCaState | None = None  # the last CRLs that were found to be incomplete
         self._verify = CoalescedCall(self._verify_crls_complete)
         self._expired = set[int]()
@@ -76,9 +77,11 @@ class RevocationRecovery:
         """Return the roots and CRLs, unless they lack revocations that storage has copies of.
 
         A restore creates a new engine, whose issuers have new IDs. Its first CRLs are empty, and no host may get them.
+        A snapshot keeps the IDs, but its CRLs lack serial numbers that this node has seen.
         """
         published = await self._publication.read()
-        if published is not self._incomplete and _issuer_ids(published) != self._complete_issuers:
+        may_be_restored = _issuer_ids(published) != self._complete_issuers or bool(self._publication.fuller_crls)
+        if may_be_restored and published is not self._incomplete and published is not self._complete:
             published = await self._verify()
         if published is self._incomplete:
             raise Unavailable(
@@ -97,6 +100,7 @@ class RevocationRecovery:
                 self._incomplete = published
                 return published
         self._incomplete = None
+        self._complete = published
         self._complete_issuers = _issuer_ids(published)
         return published
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from contextlib import asynccontextmanager
 from datetime import timedelta
+from unittest.mock import AsyncMock
 
 import pytest
 
@@ -12,8 +13,9 @@ from acme_manager.domain.certificates.keys import key_to_pem, read_private_key
 from acme_manager.domain.cluster import formats
 from acme_manager.domain.hosts.host_report import AgentHostReport, InstalledCertificate
 from acme_manager.domain.private_ca.crl_bundle import parse_crl_bundle
-from acme_manager.errors import CertificateRejected, Conflict, NameOnHold
+from acme_manager.errors import CertificateRejected, Conflict, IssuanceFailed, NameOnHold, Unavailable
 from acme_manager.ring.storage_guard.identity import StorageIdentity, identity_to_json
+from acme_manager.services.certificate_store.versions import RevokedSerials
 from acme_manager.services.health.issuers import IssuerHealthChecker
 from acme_manager.services.private_ca import revalidation
 from acme_manager.services.private_ca.builtin_ca import (
@@ -277,6 +279,10 @@ async def test_ca_recovers_from_a_rollback_that_leaves_only_a_retired_root(tmp_p
         await node.vault.purge(CA_RETIRED_ROOTS.build_path(node.api.world.base.certificate_prefix))
         await lose_engine_and_notice_rollback(bao, node)
         assert (await node.trust()).status_code == 503
+        with pytest.raises(IssuanceFailed, match="issuer add-root"):
+            await node.api.world.certificates.renew(WORKER, "test")
+        with pytest.raises(Unavailable, match="issuer add-root"):
+            await node.api.services.private_cas.get_trust_bundle(CLIENT_ISSUER)
 
         with case("the steps in 'Roots after a restore'"):
             (await node.as_admin("roots")).raise_for_status()
@@ -286,3 +292,32 @@ async def test_ca_recovers_from_a_rollback_that_leaves_only_a_retired_root(tmp_p
         assert (await run_checks(node), get_renewal_state(node).defect) == ("", "")
         assert {root.fingerprint for root in (await node.ca.fetch_trust_bundle()).retired_roots} == {old, lost}
         assert (await node.trust()).is_success
+
+
+async def test_crl_from_a_snapshot_is_not_served(tmp_path, monkeypatch):
+    async with open_node(tmp_path, built_in=True) as (_, node):
+        await node.set_up_engine()
+        leaf, _ = await node.issue("worker")
+        publication = node.ca._publication
+        _, signers = await publication._read_authorities()
+        earlier_crls = await publication._read_engine_crls(signers)
+        await node.ca.revoke_certificate(leaf)
+        assert (await node.trust()).is_success
+        monkeypatch.setattr(publication, "_read_engine_crls", AsyncMock(return_value=earlier_crls))
+        await node.ca.records.announce_change()
+        assert (await node.trust()).status_code == 503
+
+
+async def test_certificate_that_was_renewed_before_its_hold_is_held_too(tmp_path):
+    async with open_node(tmp_path, built_in=True) as (_, node):
+        reviews = node.api.services.access.restore_reviews
+        await node.set_up_engine()
+        leaf, _ = await node.issue("worker")
+        await node.ca.read_published()
+        await reviews.record_rollback([], [])
+        revoked = RevokedSerials(node.api.world.base)
+        revoked.record_serial(f"{leaf.serial_number:x}", CLIENT_ISSUER, leaf.not_valid_after_utc)
+        await node.api.world.certificates.renew(WORKER, "requested")
+        await node.ca.records.add_revoked(leaf)
+        await node.api.services.private_cas.reconcile()
+        assert reviews.list_held_certificates() == [WORKER.key]

@@ -4,9 +4,11 @@ from contextlib import asynccontextmanager
 from datetime import UTC, datetime, timedelta
 
 import pytest
+import trio.testing
 
 from acme_manager.services.alerts.token_expiry import build_token_expiry_alerts
 from acme_manager.services.impact.model import ImpactAction
+from acme_manager.util.concurrency import run_in_background
 from tests.unit.services.world import ALICE, NOW, MovableClock, certificate_params, open_world, token_params
 
 RECORDS = "certificates/.acme-manager"
@@ -83,3 +85,15 @@ async def test_gap_concerns_only_tokens_and_certificates_that_existed(is_older_t
         assert world.services.impact.summarize("certificate", certificate.key, ()).usage_unknown == is_older_than_gap
         review = await world.services.access.offboarding.reviewer.review_token(*world.state.tokens.keys())
         assert [token.is_usage_unknown for token in review.credentials.tokens] == [is_older_than_gap]
+
+
+async def test_first_use_survives_a_crash():
+    async with open_world() as world:
+        fetches = world.services.activity.fetches
+        await world.tokens.create_token(token_params())
+        fetches.record_token_use(*world.state.tokens.keys())
+        await fetches.flush()
+        async with run_in_background(fetches.early_flush.run_forever):
+            await trio.testing.wait_all_tasks_blocked()
+    async with run_node(world.storage, day=1) as world:
+        assert (await preview(world)).in_use

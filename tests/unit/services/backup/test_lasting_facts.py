@@ -1,14 +1,21 @@
 """A restore hides no compromised key, revocation or lost certificate."""
 
 import json
-from unittest.mock import AsyncMock
+from contextlib import nullcontext
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 
-from acme_manager.services.backup.restore_record import RESTORE_REVIEWS, REVIEW_KEY
+from acme_manager.cli import storage as storage_commands
+from acme_manager.domain.access.token import Token
+from acme_manager.errors import NameOnHold
+from acme_manager.services.backup.inventory import describe_token
+from acme_manager.services.backup.restore_record import RESTORE_REVIEWS, REVIEW_KEY, RestoreReview
 from acme_manager.services.certificate_store.versions import RevokedSerials
+from acme_manager.services.collections.offline import OfflineCollection
 from acme_manager.services.collections.stored import StoredCollection
 from acme_manager.storage import keys
+from acme_manager.util.clock import SystemClock
 from tests.unit.cli.backup_commands import create_storage
 from tests.unit.services.backup.helpers import create_backup_bytes, restore
 from tests.unit.services.collections.old_data import read_entries, write_old_entries
@@ -79,3 +86,43 @@ async def test_replacing_restore_keeps_more_compromised_keys_than_one_record_hol
     await write_old_entries(storage, dict(compromised))
     await restore(backup, storage, replacing=True)
     assert await read_entries(storage) == dict(compromised)
+
+
+async def test_replacing_restore_holds_a_revoked_certificate_before_any_node_starts():
+    storage = create_storage("production", "")
+    async with open_buyer(storage=storage) as buyer:
+        await buyer.send("POST", "certificate", 201, issuer="test", domain="valid.example.com", name="valid")
+        await buyer.send("POST", "certificate", 201, issuer="test", domain="shop.example.com", name="shop")
+        revoked = buyer.api.world.state.certificates.get("alice/shop")
+    backup = await create_backup_bytes(storage)
+    storage.seed(keys.PRIVATE_CA_REVOKED.build_path("certificates", f"{int(revoked.serial, 16):x}"), {"pem": ""})
+    await restore(backup, storage, replacing=True)
+    async with open_buyer(storage=storage) as buyer:
+        reviews = buyer.api.services.access.restore_reviews
+        assert reviews.list_held_certificates() == ["alice/shop"]
+        with pytest.raises(NameOnHold):
+            reviews.reject_held_names(None, revoked, revoked)
+
+
+@pytest.mark.parametrize("have_nodes_noticed", [False, True])
+async def test_snapshot_command_leaves_a_review_in_storage(monkeypatch, tmp_path, have_nodes_noticed):
+    storage = create_storage("production", "")
+    reviews = OfflineCollection(RESTORE_REVIEWS, storage, "certificates")
+
+    async def restore_snapshot(*_arguments):
+        if have_nodes_noticed:
+            await reviews.edit(
+                REVIEW_KEY, lambda _: RestoreReview(restored_at=SystemClock().now(), token_ids=("back",))
+            )
+
+    monkeypatch.setattr(storage_commands, "snapshots", AsyncMock(restore_snapshot=restore_snapshot))
+    monkeypatch.setattr(storage_commands, "open_vault", lambda *_: nullcontext(storage))
+    vault = Mock(certificate_prefix="certificates", token_prefix="tokens")
+    node = Mock(folder=Mock(path=tmp_path))
+    await storage_commands._restore_into_running_cluster(node, AsyncMock(), vault, tmp_path / "snapshot")
+    assert (await reviews.read(REVIEW_KEY)).token_ids == (("back",) if have_nodes_noticed else None)
+
+
+def test_review_describes_a_token_without_a_name():
+    token = Token(id="t1", token_hash="", username="web", purpose="Anna, laptop")
+    assert describe_token(token)["Tokens", "t1"].label == "t1 (web/Anna, laptop)"

@@ -9,7 +9,7 @@ import pytest
 import trio
 
 from acme_manager.errors import StorageUnavailable
-from acme_manager.services.access.restore_review import HELD_NAMES
+from acme_manager.services.backup.restore_record import HELD_NAMES
 from acme_manager.services.certificate_store.revocation_facts import COMPROMISED_KEYS, REVOKED_SERIALS
 from acme_manager.services.collections import kept_entries
 from acme_manager.services.collections.layouts import GrowingShards

@@ -150,6 +150,8 @@ async def test_discovered_certificates_survive_a_cluster_restart_until_they_age_
         )
         assert (await states(seen))["other"] == ("known", 1)
         await world.base.collections.flush()
+        [(key, rule)] = world.base.collections.open(room.IGNORE_RULES).table.items()
+        assert room.IGNORE_RULES.label(key, rule) == "other: the printer's own (ignored by API key)"
     async with seeing(storage) as (world, seen, clock):
         assert await states(seen) == {"www.example.com": ("unknown", 1), "other": ("known", 1)}
         clock.at += timedelta(days=31)

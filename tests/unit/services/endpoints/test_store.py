@@ -11,6 +11,7 @@ import trio.testing
 from acme_manager.domain.endpoints.endpoint import EndpointParams, MonitoredEndpoint
 from acme_manager.errors import InvalidRequest
 from acme_manager.services.endpoints.validation import parse_endpoint
+from acme_manager.util.concurrency import run_in_background
 from tests.fakes.storage import MemoryStorage
 from tests.unit.services.collections.harness import FaultyStorage
 from tests.unit.services.endpoints.monitoring import HANGS, SHOP, Monitor, issue_chain, open_monitor
@@ -157,3 +158,14 @@ async def test_edit_keeps_the_problems_until_the_next_check() -> None:
         await monitor.run_checks(hours=3)
         await monitor.add(agent="gateway", allow_untrusted=True, status=200)
         assert await monitor.run_checks() == ("at_risk", ["endpoint_not_checked"])
+
+
+async def test_new_outage_survives_a_crash() -> None:
+    async with open_monitor() as monitor:
+        monitor.network.servers = {"127.0.0.1": issue_chain("other.example.test")}
+        await monitor.add()
+        await monitor.run_checks()
+        async with run_in_background(monitor.api.services.endpoints.registry.early_flush.run_forever):
+            await trio.testing.wait_all_tasks_blocked()
+    async with open_monitor(storage=monitor.api.world.storage) as restarted:
+        assert len(await restarted.send("GET", "endpoints?health=outage")) == 1
