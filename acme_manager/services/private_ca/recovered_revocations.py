@@ -62,6 +62,11 @@ class RecoveredRevocationHandler:
             unknown_serials.difference_update(serials)
             if from_unix_milliseconds(certificate.issued_at) < restored_at:  # else possibly issued to the thief
                 serials = serials[:1]
+            elif unknown_serials and self.deps.issuers.is_private_ca(certificate.actual_issuer):
+                # A renewal removes revoked versions from the record, but not from its history.
+                versions = await self.revocations.read_all_versions(certificate.id)
+                serials = [*serials, *(version.info.serial for version in versions)]
+                unknown_serials.difference_update(serials)
             if not certificate.revoked_at and not revoked.isdisjoint(serials):
                 held.append(certificate)
         await self.restore_reviews.hold_names(held, unknown_serials)
