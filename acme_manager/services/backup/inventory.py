@@ -6,6 +6,7 @@ import hashlib
 import json
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Iterator, Mapping
+from contextlib import suppress
 from typing import Any
 
 import msgspec
@@ -19,6 +20,7 @@ from acme_manager.domain.certificates.certificate import (
     FieldChangeEffect,
     certificate_from_json,
 )
+from acme_manager.errors import InvalidRequest
 from acme_manager.ports.storage import Storage
 from acme_manager.services.collections.declaration import Declaration
 from acme_manager.services.collections.stored import StoredCollection
@@ -139,7 +141,10 @@ def describe_certificate(key: str, certificate: Certificate) -> Inventory:
         settings.append(certificate.serial)
     else:
         serial = normalize_serial(certificate.serial)
-        hold_keys = () if certificate.revoked_at else tuple(iter_hold_keys(certificate))
+        hold_keys: tuple[str, ...] = ()
+        if not certificate.revoked_at:
+            with suppress(InvalidRequest):  # a record with an invalid name can't be renewed either
+                hold_keys = tuple(iter_hold_keys(certificate))
         inventory[_VERSIONS_TITLE, key] = InventoryEntry(key, serial.encode(), parent, hold_keys)
     inventory[parent] = InventoryEntry(key, _compute_digest(settings))
     for name in filter(None, map(str.strip, (certificate.domain, *certificate.san.split(",")))):
