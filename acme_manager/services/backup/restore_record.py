@@ -19,6 +19,7 @@ from acme_manager.ports.storage import Storage
 from acme_manager.services.audit.outbox import AuditInbox
 from acme_manager.services.audit.segments import AuditSegmentStore
 from acme_manager.services.backup.inventory import (
+    CERTIFICATES_TITLE,
     Inventory,
     RestoredEntries,
     combine_consecutive_restores,
@@ -70,7 +71,7 @@ class RestoreReview(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def is_from_running_nodes(self) -> bool:
-        """Whether running nodes have noticed a rollback. Otherwise, `record_restore` has opened the review."""
+        """Whether storage was rolled back under running nodes. Otherwise, `record_restore` has opened the review."""
         return not self.compared_cluster and not self.may_lack_leaked_keys
 
 
@@ -207,6 +208,11 @@ async def record_restore_under_running_nodes(storage: Storage, prefix: str, star
     Nodes that do notice the snapshot replace this review with the exact differences.
     """
     entries = compare_inventories(None, await read_inventory(storage, prefix, _list_reviewed_declarations()))
+    paths = await storage.list(prefix, skip=keys.build_internal_records_prefix(prefix))
+    certificate_ids = filter(None, (keys.parse_certificate_path(prefix, path) for path in paths))
+    certificate_keys = {certificate_id.key for certificate_id in certificate_ids}
+    if certificate_keys:
+        entries.append(RestoredEntries.from_names(CERTIFICATES_TITLE, "unknown", certificate_keys))
 
     def open_review(earlier: RestoreReview | None) -> RestoreReview:
         if earlier is not None and earlier.restored_at >= started_at:
@@ -217,7 +223,6 @@ async def record_restore_under_running_nodes(storage: Storage, prefix: str, star
             restored_at=started_at,
             token_ids=None,
             entries=merge_entries([*review.entries, *entries]),
-            may_lack_leaked_keys=True,
         )
 
     await end_sessions_and_install_commands(storage, prefix)

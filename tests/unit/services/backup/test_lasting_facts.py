@@ -107,6 +107,7 @@ async def test_replacing_restore_holds_a_revoked_certificate_before_any_node_sta
 @pytest.mark.parametrize("have_nodes_noticed", [False, True])
 async def test_snapshot_command_leaves_a_review_in_storage(monkeypatch, tmp_path, have_nodes_noticed):
     storage = create_storage("production", "")
+    storage.seed("certificates/alice/shop", {"cert": "PEM"})
     reviews = OfflineCollection(RESTORE_REVIEWS, storage, "certificates")
 
     async def restore_snapshot(*_arguments):
@@ -120,7 +121,10 @@ async def test_snapshot_command_leaves_a_review_in_storage(monkeypatch, tmp_path
     vault = Mock(certificate_prefix="certificates", token_prefix="tokens")
     node = Mock(folder=Mock(path=tmp_path))
     await storage_commands._restore_into_running_cluster(node, AsyncMock(), vault, tmp_path / "snapshot")
-    assert (await reviews.read(REVIEW_KEY)).token_ids == (("back",) if have_nodes_noticed else None)
+    review = await reviews.read(REVIEW_KEY)
+    assert review.is_from_running_nodes
+    assert any("alice/shop" in group.names for group in review.entries) != have_nodes_noticed
+    assert review.token_ids == (("back",) if have_nodes_noticed else None)
 
 
 def test_review_describes_a_token_without_a_name():
