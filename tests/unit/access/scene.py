@@ -236,6 +236,7 @@ async def open_scene(packages_folder, given=None) -> AsyncIterator[Scene]:
             await _populate(scene)
             if given is not None:
                 await given(scene)
+            await scene.world.base.collections.flush()  # or the first request would store the changes of the set-up
             yield scene
 
 

@@ -156,6 +156,7 @@ async def test_a_confirmation_does_not_apply_to_a_certificate_that_has_taken_the
                 params = certificate_params(domain="other.shop.example", name="web")
                 await scene.services.certificates.actions.request(scene.plain_token, params)
                 await trio.testing.wait_all_tasks_blocked()
+                await scene.world.base.collections.flush()
                 snapshots.append(scene.snapshot())
 
             def agree_later(*_arguments, **_options):
