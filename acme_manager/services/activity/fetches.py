@@ -3,7 +3,7 @@
 Any node serves reads, but only the leader writes to the shared map. So the other nodes publish their records as a node
 attribute: gossip carries attributes anyway, as securely as everything else, every node may publish them at any time,
 and a new leader finds them. This avoids a route that would need its own secret. Records are few, because the same
-caller is recorded once in five minutes. The leader stores them periodically, and a first use at once.
+caller is recorded once in five minutes for each version. The leader stores them periodically, and a first use at once.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ import msgspec
 import structlog
 import trio
 from msgspec.json import decode, encode
-from msgspec.structs import astuple
+from msgspec.structs import astuple, replace
 
 from acme_manager.domain.access.token import Token
 from acme_manager.domain.certificates.certificate import Certificate, CertificateId
@@ -40,7 +40,7 @@ _log = structlog.get_logger(__name__)
 
 FETCHES_ATTRIBUTE = "fetches"
 _MAX_CALLERS_PER_CERTIFICATE = 3
-_RECORD_INTERVAL_MS = 300_000  # for the same caller
+_RECORD_INTERVAL_MS = 300_000  # for the same caller and version
 _STORED_PRECISION_MS = 86_400_000  # so that a client that polls causes few writes
 _RETENTION = timedelta(days=90)
 _TOKEN_USE_WINDOW = timedelta(days=32)
@@ -58,13 +58,15 @@ class CertificateFetch(msgspec.Struct, frozen=True, kw_only=True, array_like=Tru
     """A caller, and when it last received the certificate (give or take five minutes), in Unix milliseconds.
 
     `by` is as in the audit log: `token <id>`, `ACME account <id>`. `program` is the product that the caller claims to
-    be: `curl/8.5.0`.
+    be: `curl/8.5.0`. `version_issued_at` only tells downloads of different versions apart, so that each is stored.
+    Earlier releases ignore and omit that field, so compare `at` to find the version that a caller holds.
     """
 
     by: str
     address: str
     program: str
     at: int
+    version_issued_at: int = 0
 
     @property
     def when(self) -> datetime:
@@ -105,7 +107,9 @@ USAGE = Declaration[tuple[CertificateFetch, ...]](
     writes=Writes.PERIODIC,
     first_format=formats.COLLECTIONS,
     merge=_select_latest_callers,
-    significant_part=lambda fetches: {(fetch.caller, fetch.at // _STORED_PRECISION_MS) for fetch in fetches},
+    significant_part=lambda fetches: {
+        (fetch.caller, fetch.version_issued_at, fetch.at // _STORED_PRECISION_MS) for fetch in fetches
+    },
     is_optional=True,
 )
 
@@ -177,13 +181,21 @@ class CertificateFetchLog:
 
     def _queue_record(self, key: str, fetch: CertificateFetch) -> None:
         pending_key = key, fetch.caller
-        recorded = self._usage.table.get(key) or ()
-        if (
-            pending_key not in self._pending
-            and len(self._pending) < _MAX_PENDING_RECORDS
-            and _merge_into_latest_fetches(fetch, recorded, self._gap.restored_at)
-        ):
+        fetch = self._add_version(key, fetch)
+        pending = self._pending.get(pending_key)
+        if pending is None:
+            may_queue = len(self._pending) < _MAX_PENDING_RECORDS
+        else:
+            may_queue = pending.at < fetch.version_issued_at
+        if may_queue and _merge_into_latest_fetches(fetch, self._usage.table.get(key) or (), self._gap.restored_at):
             self._pending[pending_key] = fetch
+
+    def _add_version(self, key: str, fetch: CertificateFetch) -> CertificateFetch:
+        """Return a download with the certificate's current version, unless the download predates that version."""
+        certificate = self._state.certificates.get(key)
+        if certificate is None or fetch.at < certificate.issued_at:
+            return fetch
+        return replace(fetch, version_issued_at=certificate.issued_at)
 
     def subscribed(self) -> AbstractContextManager[None]:
         """Receive the batches of other nodes while the block runs."""
@@ -252,6 +264,7 @@ class CertificateFetchLog:
             self._publish_record(key, fetch)
 
     def _publish_record(self, key: str, fetch: CertificateFetch) -> None:
+        fetch = self._add_version(key, fetch)  # the sender may run an earlier release, or not know the version yet
         recorded = self._usage.table.get(key) or ()
         merged = _merge_into_latest_fetches(fetch, recorded, self._gap.restored_at)
         if merged and self._certificate_or_token_exists(key):
@@ -280,6 +293,7 @@ def _merge_into_latest_fetches(
     min_interval_ms = _RECORD_INTERVAL_MS if fetch.by else _TOKEN_RECORD_INTERVAL / timedelta(milliseconds=1)
     # A request from before the restore must not hide the first request after the restore.
     recent = [other for other in recorded if other.at > restored_at] if fetch.at > restored_at else recorded
+    recent = [other for other in recent if other.at >= fetch.version_issued_at]
     if any(other.caller == fetch.caller and fetch.at < other.at + min_interval_ms for other in recent):
         return ()
     latest = _select_latest_callers([fetch], recorded)

@@ -3,11 +3,14 @@ from __future__ import annotations
 import json
 from datetime import timedelta
 
+import msgspec
+import pytest
 from trio.testing import MockClock
 
 from acme_manager.config.model import CommonConfig
 from acme_manager.domain.certificates.certificate import Certificate, CertificateId
-from acme_manager.services.activity.fetches import CertificateFetchLog
+from acme_manager.domain.times import to_unix_milliseconds
+from acme_manager.services.activity.fetches import USAGE, CertificateFetchLog
 from acme_manager.services.state.state import ClusterState
 from tests.fakes.single_node import Seat, SingleNode
 from tests.fakes.storage import MemoryStorage
@@ -80,6 +83,60 @@ async def test_repeat_caller_is_written_every_five_minutes_and_new_caller_immedi
     await site.leader.flush()
     assert site.writes == 3
     assert [program for _, _, program in site.seen()] == ["curl/8.5.0", "wget/1"]
+
+
+@pytest.mark.parametrize("node_name", ["leader", "other"])
+@pytest.mark.parametrize(("seconds", "is_first_pending"), [(3600, False), (20, False), (1, True)])
+async def test_only_the_first_download_of_each_version_is_stored_within_a_day(
+    node_name: str, seconds: int, is_first_pending: bool, autojump_clock: MockClock
+) -> None:
+    site = Site()
+    node = getattr(site, node_name)
+
+    async def store_and_read_times() -> list[int]:
+        autojump_clock.jump(10)
+        await node.flush()
+        await site.leader.store_pending()
+        contents = await site.deps["a"].collections.open(USAGE).stored.read_all()
+        return [download.at for download in contents.entries[WEB.key]]
+
+    with site.leader.subscribed():
+        fetch(node)
+        if not is_first_pending:
+            assert await store_and_read_times() == [to_unix_milliseconds(NOW)]
+        site.clock.at += timedelta(seconds=seconds)
+        renewed_at = to_unix_milliseconds(site.clock.at)
+        site.state.certificates.put(WEB.key, Certificate(owner=WEB.owner, name=WEB.name, issued_at=renewed_at))
+        for _ in range(2):
+            fetch(node)
+            assert await store_and_read_times() == [renewed_at]
+            site.clock.at += timedelta(hours=1)
+
+
+async def test_downloads_are_exchanged_with_nodes_that_know_no_versions() -> None:
+    class OldFetch(msgspec.Struct, array_like=True):
+        by: str
+        address: str
+        program: str
+        at: int
+
+    site = Site()
+    now = to_unix_milliseconds(NOW)
+    old_fetch = OldFetch("token t-1", "192.0.2.1", "curl/8.5.0", now)
+    site.state.certificates.put(WEB.key, Certificate(owner=WEB.owner, name=WEB.name, issued_at=now - 1))
+    site.cluster.put("fetch/alice/web", msgspec.json.encode([msgspec.structs.replace(old_fetch, at=now - 2)]))
+    assert [download.at for download in site.leader.latest_fetches(WEB)] == [now - 2]
+
+    fetch(site.other)
+    await site.other.flush()
+    ((_, *fields),) = json.loads(site.cluster.get("member/b/fetches"))
+    assert msgspec.convert(fields, OldFetch) == old_fetch
+
+    site.cluster.put("member/b/fetches", msgspec.json.encode([[WEB.key, *msgspec.structs.astuple(old_fetch)]]))
+    with site.leader.subscribed():
+        await site.leader.flush()
+    assert [download.version_issued_at for download in site.leader.latest_fetches(WEB)] == [now - 1]
+    assert msgspec.json.decode(site.cluster.get("fetch/alice/web"), type=list[OldFetch]) == [old_fetch]
 
 
 async def test_last_three_callers_are_retained_and_replayed_records_are_ignored(
