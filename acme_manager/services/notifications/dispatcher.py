@@ -148,8 +148,9 @@ class NotificationDispatcher:
                 states[_AUDIT_LOG_RECEIVER.name], message, self._unix_now()
             )
         await self._send_to_all_receivers(states, outgoing)
-        await self._store_states(states)
+        # First, because if storage fails now, the nodes have to report the missing leader as a new alert.
         self._publish_leaderless_states(states)
+        await self._store_states(states)
 
     async def _plan_messages_for_receiver(
         self,

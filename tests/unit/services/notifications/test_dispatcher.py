@@ -18,7 +18,7 @@ from acme_manager.domain.alerts.runbook_alerts import build_runbook_alert
 from acme_manager.domain.cluster import formats
 from acme_manager.domain.hosts.host_report import AgentHostReport, InstalledCertificate
 from acme_manager.domain.notifications.schedule import RESOLVED_ID_SUFFIX, Notification
-from acme_manager.errors import NoQuorum
+from acme_manager.errors import NoQuorum, StorageUnavailable
 from acme_manager.notifiers.send import NotificationDeliveryReport, NotificationFailed, RecipientDeliveryFailure
 from acme_manager.services.notifications import notifier
 from acme_manager.services.notifications.dispatcher import format_monthly_digest_lines
@@ -117,6 +117,30 @@ async def test_one_node_notifies_without_a_leader_and_next_leader_sends_the_reso
         assert await now.after(first) == await now.after(other) == []
         assert await now.after(other, minutes=15) == ["Quorum lost: a majority of the nodes is unreachable"]
         assert await now.after(first, minutes=1) == []
+
+
+async def test_missing_leader_is_notified_again_if_storage_fails_right_after_the_resolution(monkeypatch) -> None:
+    title = "Quorum lost: a majority of the nodes is unreachable"
+    async with scene() as now:
+        dispatcher = make_dispatcher(now.world)
+        now.world.cluster.leading = False
+        await now.after(dispatcher)
+        assert await now.after(dispatcher, minutes=15) == [title]
+        now.world.cluster.leading = True
+        await now.after(dispatcher, minutes=1)
+        send = notifier.Notifier.send
+
+        async def send_and_lose_storage(*arguments, **options):
+            outcome = await send(*arguments, **options)
+            now.world.storage.down = StorageUnavailable("sealed")
+            return outcome
+
+        monkeypatch.setattr(notifier.Notifier, "send", send_and_lose_storage)
+        with pytest.raises(StorageUnavailable):
+            await now.after(dispatcher, minutes=15)
+        now.world.cluster.leading = False
+        await now.after(dispatcher)
+        assert await now.after(dispatcher, minutes=15) == [title]
 
 
 async def test_node_failure_stays_one_alert_across_leaders_and_nodes() -> None:
