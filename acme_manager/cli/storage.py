@@ -274,7 +274,13 @@ async def _read_facts(vault: VaultConfig) -> Facts:
     """Return the facts in storage. A failure is only a warning, because the restore may be the remedy."""
     try:
         async with open_vault(vault, CollectorRegistry()) as storage:
-            return await StoredFacts(storage, vault.certificate_prefix).read()
+            stored_facts = StoredFacts(storage, vault.certificate_prefix)
+            for path in await stored_facts.list_unreadable_paths():
+                print(
+                    f"Warning: {path} can't be read. After the restore, repeat the revocations, key replacements "
+                    "and offboardings since the snapshot"
+                )
+            return await stored_facts.read()
     except AcmeManagerError as error:
         print(
             f"Warning: the current data can't be read ({error}). After the restore, repeat the revocations, key "

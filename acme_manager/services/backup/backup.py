@@ -315,7 +315,7 @@ class BackupRestorer:
     Storage first gets a new identity, which keeps nodes from using it until the restore has finished. There is no
     leader record: the first node to start founds the cluster, whatever its name.
 
-    Existing facts are never erased, so an interruption can't lose them. The backup's facts are merged into them.
+    Readable facts are never erased, so an interruption can't lose them. The backup's facts are merged into them.
     """
 
     storage: Storage
@@ -361,6 +361,7 @@ class BackupRestorer:
             header.cluster,
             is_same_cluster=existing is not None and existing.id == header.cluster,
         )
+        overwritten = replace(overwritten, unreadable_fact_paths=tuple(await self._facts.list_unreadable_paths()))
         await self._facts.prepare_for_restore()
         await map_concurrently(
             self.storage.purge, self.select_keys_to_erase(existing_keys), max_concurrency=_MAX_CONCURRENT_REQUESTS

@@ -8,7 +8,12 @@ from typing import Any
 from acme_manager.ports.storage import Storage
 from acme_manager.services.collections.catalog import list_declarations
 from acme_manager.services.collections.declaration import Declaration
-from acme_manager.services.collections.kept_entries import copy_kept_entries, get_kept_prefix, read_kept_entries
+from acme_manager.services.collections.kept_entries import (
+    copy_kept_entries,
+    get_kept_prefix,
+    list_unreadable_kept_paths,
+    read_kept_entries,
+)
 from acme_manager.services.collections.layouts import Entries, RecordValue
 from acme_manager.services.collections.offline import OfflineCollection
 from acme_manager.storage.keys import PRIVATE_CA_REVOKED
@@ -45,13 +50,20 @@ class StoredFacts:
                 facts[declaration] = (await stored.read_all()).encoded
         return facts
 
+    async def list_unreadable_paths(self) -> list[str]:
+        """Return the paths of the records with facts that a restore can't keep."""
+        paths = list(await list_unreadable_kept_paths(self._storage, self._prefix))
+        for stored in self._collections.values():
+            paths.extend((await stored.read_all()).unreadable_paths)
+        return paths
+
     async def merge(self, facts: Facts) -> None:
         """Add facts to storage. Also raises Conflict."""
         for declaration, entries in facts.items():
             await self._collections[declaration].merge_entries(entries)
 
     async def prepare_for_restore(self) -> None:
-        """Remove damaged entries, which the backup replaces, and copy the facts out of records of earlier formats."""
+        """Remove damaged entries, and copy the facts out of records of earlier formats."""
         for stored in self._collections.values():
             contents = await stored.read_all()
             for path in contents.unreadable_paths:

@@ -46,6 +46,7 @@ from acme_manager.storage import keys
 from acme_manager.storage.records import list_record_paths
 
 REVIEW_KEY = "latest"
+_UNREADABLE_FACTS_TITLE = "Unreadable records of revocations, keys or offboardings"
 MAX_LISTED_SERIALS = 100  # the review has to fit into an entry of the shared map
 
 
@@ -106,6 +107,7 @@ class OverwrittenState(msgspec.Struct, frozen=True, kw_only=True):
     compared_cluster: str = ""
     unreviewed_entries: tuple[RestoredEntries, ...] = ()  # of an earlier restore of the same cluster
     later_revocations: frozenset[str] = frozenset()  # serial numbers that a private CA revoked after the backup
+    unreadable_fact_paths: tuple[str, ...] = ()  # the backup may lack what these records held
 
 
 async def read_overwritten_state(
@@ -168,6 +170,8 @@ async def record_restore(
     earlier = restored_reviews.entries.get(REVIEW_KEY)  # a review that was open at the time of the backup
     review = earlier or RestoreReview(restored_at=now)
     changes = await _list_changes(storage, prefix, token_prefix, overwritten)
+    if overwritten.unreadable_fact_paths:
+        changes.append(RestoredEntries.from_names(_UNREADABLE_FACTS_TITLE, "lost", overwritten.unreadable_fact_paths))
     unknown_serials = overwritten.later_revocations
     if unknown_serials:
         restored = await read_certificates_and_tokens(storage, prefix, token_prefix)

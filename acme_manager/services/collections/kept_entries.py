@@ -24,6 +24,7 @@ from acme_manager.domain.cluster import formats
 from acme_manager.domain.limits.sizes import KIB, MAX_SECRET_BYTES
 from acme_manager.ports.storage import Storage, VersionedValue
 from acme_manager.services.collections.collection import Collection
+from acme_manager.services.collections.damage import DamagedRecords
 from acme_manager.services.collections.declaration import Declaration, ShareValues
 from acme_manager.services.collections.layouts import Entries, group_by_record
 from acme_manager.services.collections.stored import Record, StoredCollection, log_unreadable_record
@@ -74,6 +75,7 @@ class KeptEntries:
         self._deps = deps
         self._cluster = deps.cluster
         self._record = _KeptRecord(storage, certificate_prefix, deps.cluster.confirm_leadership)
+        self._damaged = DamagedRecords(deps.cluster, "kept-entries")
         self._is_in_use = False
         self._loaded_term: int | None = None
         self._saved: tuple[MapEntries, int] | None = None  # with the format
@@ -137,6 +139,9 @@ class KeptEntries:
             return
         async with self._lock:
             content = await self._record.read()
+            if not only_facts:  # no node has a copy, so the report stays although `save` replaces the record
+                for path in content.unreadable_paths:
+                    self._damaged.add(path)
             self._saved = None
             is_unwritten = not content.is_moved and has_logged_values
             self._set_in_use(is_in_use=content.is_in_use or is_unwritten)
@@ -196,6 +201,11 @@ async def read_kept_entries(storage: Storage, prefix: str, declarations: Iterabl
             encoded = _merge(declaration, stored.encoded, encoded)
         entries |= {get_kept_prefix(declaration) + key: value.decode() for key, value in encoded.items()}
     return entries
+
+
+async def list_unreadable_kept_paths(storage: Storage, prefix: str) -> Sequence[str]:
+    """Without a node, return the paths of the record and its batches that are unreadable."""
+    return (await _KeptRecord(storage, prefix).read()).unreadable_paths
 
 
 async def edit_kept_entries(
@@ -259,6 +269,7 @@ class _KeptContent:
     entries: MapEntries
     is_in_use: bool = False
     is_moved: bool = False
+    unreadable_paths: Sequence[str] = ()
 
 
 @attrs.frozen(repr=False)
@@ -278,7 +289,12 @@ class _KeptRecord:
         if stored.value and stored.value.get("moved"):
             return _KeptContent({}, is_moved=True)
         entries = _decode_entries(path, stored)
-        return _KeptContent({**await self._read_batches(), **(entries or {})}, is_in_use=entries is not None)
+        batched, unreadable_paths = await self._read_batches()
+        if stored.value and entries is None:
+            unreadable_paths.append(path)
+        return _KeptContent(
+            {**batched, **(entries or {})}, is_in_use=entries is not None, unreadable_paths=unreadable_paths
+        )
 
     async def write(self, entries: MapEntries, data_format: int) -> None:
         fitting = _truncate_to_record_size(entries)
@@ -304,7 +320,7 @@ class _KeptRecord:
 
     async def _move_keys_into_batches(self, entries: MapEntries) -> MapEntries:
         """Store as many full batches as possible, and return the entries that are in no batch."""
-        batched = await self._read_batches()
+        batched, _ = await self._read_batches()
         others: dict[str, str] = {}
         batch: dict[str, str] = {}
         for key, text in entries.items():
@@ -318,12 +334,18 @@ class _KeptRecord:
                 batch = {}
         return batch | others
 
-    async def _read_batches(self) -> MapEntries:
+    async def _read_batches(self) -> tuple[MapEntries, list[str]]:
+        """Return the entries of all batches, and the paths of the unreadable batches."""
+        unreadable_paths: list[str] = []
         batched: dict[str, str] = {}
         for path in await self._storage.list(COMPROMISED_KEY_BATCH.build_path(self._prefix)):
-            for key, expiry in (_decode_entries(path, await self._storage.get(path)) or {}).items():
+            stored = await self._storage.get(path)
+            entries = _decode_entries(path, stored)
+            if stored.value and entries is None:
+                unreadable_paths.append(path)
+            for key, expiry in (entries or {}).items():
                 batched[key] = max(expiry, batched.get(key, ""))  # Unix milliseconds all have 13 digits
-        return batched
+        return batched, unreadable_paths
 
 
 def _decode_entries(path: str, stored: VersionedValue) -> MapEntries | None:

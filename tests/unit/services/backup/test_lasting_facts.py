@@ -130,3 +130,19 @@ async def test_snapshot_command_leaves_a_review_in_storage(monkeypatch, tmp_path
 def test_review_describes_a_token_without_a_name():
     token = Token(id="t1", token_hash="", username="web", purpose="Anna, laptop")
     assert describe_token(token)["Tokens", "t1"].label == "t1 (web/Anna, laptop)"
+
+
+@pytest.mark.parametrize(
+    "path", [keys.OFFBOARDED_USER.build_path("certificates", "ann"), keys.PERSISTED_ENTRIES.build_path("certificates")]
+)
+async def test_restores_name_the_unreadable_facts_that_they_erase(monkeypatch, capsys, path):
+    storage = create_storage("production")
+    backup = await create_backup_bytes(storage)
+    storage.seed(path, {"record": "[1", "entries": "[1"})
+    monkeypatch.setattr(storage_commands, "open_vault", lambda *_: nullcontext(storage))
+    await storage_commands._read_facts(Mock(certificate_prefix="certificates"))
+    snapshot_output = capsys.readouterr().out
+    await restore(backup, storage, replacing=True)
+    review = await StoredCollection(RESTORE_REVIEWS, storage, "certificates").read(REVIEW_KEY)
+    assert [(group.change, *group.names) for group in review.entries] == [("lost", path)]
+    assert f"Warning: {path} can't be read" in snapshot_output

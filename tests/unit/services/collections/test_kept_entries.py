@@ -12,6 +12,7 @@ from acme_manager.errors import StorageUnavailable
 from acme_manager.services.backup.restore_record import HELD_NAMES
 from acme_manager.services.certificate_store.revocation_facts import COMPROMISED_KEYS, REVOKED_SERIALS
 from acme_manager.services.collections import kept_entries
+from acme_manager.services.collections.damage import list_damaged_paths
 from acme_manager.services.collections.layouts import GrowingShards
 from acme_manager.services.collections.offline import OfflineCollection
 from acme_manager.services.collections.stored import StoredCollection
@@ -227,3 +228,13 @@ async def test_revocations_expire_but_compromised_keys_do_not(data_format):
     storage.request_count = 0
     await leader.registry.catch_up()
     assert storage.request_count == 0
+
+
+@pytest.mark.parametrize("data_format", [26, 27])
+@pytest.mark.parametrize("path", [RECORD_PATH, f"{BATCH_FOLDER}/2"])
+async def test_cold_start_reports_unreadable_facts(storage, path, data_format):
+    storage.seed(path, {"entries": "[1"})
+    leader = await Leader(storage, data_format).lead()
+    await leader.registry.catch_up()
+    await leader.registry.reconcile(after_rollback=False)
+    assert list_damaged_paths(leader.cluster) == [path]
