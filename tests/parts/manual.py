@@ -107,7 +107,7 @@ async def _run_shell(script: str, folder: Path, environ: Mapping[str, str]) -> N
         ["bash", "-c", script], stdin=subprocess.DEVNULL, cwd=folder, env=environ, start_new_session=True
     )
     try:
-        with trio.move_on_after(PATIENCE):
+        with trio.move_on_after(3 * PATIENCE):  # a page starts many programs
             await shell.wait()
     finally:
         with suppress(ProcessLookupError):
