@@ -17,7 +17,7 @@ from acme_manager.agent.subcommands import AgentSubcommands
 from acme_manager.domain.certificates.certificate import certificate_to_json
 from acme_manager.plugin_runner import locate_shipped_plugin
 from tests.integration.agent.destination_programs import build_program_input, run_destination_program
-from tests.integration.agent.test_kubernetes_destination import open_pod
+from tests.integration.agent.kubernetes_pod import open_pod
 from tests.parts.bmc import bmc
 from tests.parts.preloaded import preloaded
 from tests.parts.program import PATH

@@ -38,7 +38,7 @@ from tests.unit.api.audit.helpers import audited, entries
 from tests.unit.api.served import serving
 from tests.unit.api.world import ADMIN
 from tests.unit.services.certificates.helpers import csr_for
-from tests.unit.services.certificates.test_interrupted_requests import finish
+from tests.unit.services.certificates.interrupted_requests import finish_requests
 from tests.unit.services.world import NOW, token_params
 from tests.unit.web.browser import administrator
 
@@ -375,7 +375,7 @@ async def test_leader_finishes_an_interrupted_offboarding_as_confirmed(monkeypat
             assert (await offboard(site, in_use=in_use))[0] == 503
         if is_readmitted:
             await offboarding.users.readmit("ann", "admin")
-        await finish(site.api.world)
+        await finish_requests(site.api.world)
         for holder in (site.tokens[0], site.hosts[0]):
             assert await can_download(site, holder.bearer) == still_valid
         review = await site.administer("GET", "/access-review?user=ann")

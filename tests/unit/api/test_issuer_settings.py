@@ -18,7 +18,7 @@ from acme_manager.storage import keys
 from tests.unit.api.audit.helpers import audited, entries
 from tests.unit.api.issuer_settings import CA, DNS, FIELDS, SECRET, send
 from tests.unit.api.world import open_api
-from tests.unit.dns.sources.test_libraries import registry
+from tests.unit.dns.sources.helpers import build_registry
 from tests.unit.services.world import ALICE, certificate_params
 from tests.unit.web.browser import administrator
 
@@ -282,12 +282,12 @@ async def test_without_lego_existing_credentials_can_be_edited_but_none_added():
     body = {"provider": "dnsimple", "zones": ["example.com"], "fields": {"DNSIMPLE_OAUTH_TOKEN": "dnsimple_a_1"}}
     async with open_api() as api:
         solvers = api.services.certificates.request_choices.dns
-        solvers._registry = registry(lego=True, lexicon=True)
+        solvers._registry = build_registry(lego=True, lexicon=True)
         await send(api, "PUT /dns/credentials/old", 201, body)
         user_token = body | {"fields": {"DNSIMPLE_OAUTH_TOKEN": "dnsimple_u_1"}}
         assert "account token" in await send(api, "PUT /dns/credentials/new", 400, user_token)
 
-        solvers._registry = registry(lego=False, lexicon=True)
+        solvers._registry = build_registry(lego=False, lexicon=True)
         await send(api, "PUT /dns/credentials/old", 200, user_token)
         assert "lego.lock" in await send(api, "PUT /dns/credentials/new", 400, body)
         forms = await send(api, "GET /dns/provider-forms", 200)

@@ -10,9 +10,9 @@ from acme_manager.services.backup.restore_record import RESTORE_REVIEWS, REVIEW_
 from acme_manager.services.collections.catalog import list_declarations
 from acme_manager.services.collections.stored import StoredCollection
 from acme_manager.services.private_ca.declarations import REVOKED_CERTIFICATES
-from tests.unit.services.backup.test_declared_review import store
+from tests.unit.services.backup.sample_records import store_sample_records
+from tests.unit.services.collections.all_samples import SAMPLES
 from tests.unit.services.collections.harness import FaultyStorage
-from tests.unit.services.collections.test_contract import SAMPLES
 from tests.unit.services.world import open_world
 
 
@@ -21,9 +21,9 @@ async def test_facts_are_merged_into_the_restored_snapshot(monkeypatch, tmp_path
     samples = {sample.declaration: sample for sample in SAMPLES}
     fact_samples = [samples[declaration] for declaration in list_declarations() if declaration.holds_facts]
     storage = FaultyStorage()
-    await store(storage, samples[REVOKED_CERTIFICATES], {"ea": 1})
+    await store_sample_records(storage, samples[REVOKED_CERTIFICATES], {"ea": 1})
     snapshot = storage.take_snapshot()
-    collections = [await store(storage, sample, {sample.keys[0]: 1}) for sample in fact_samples]
+    collections = [await store_sample_records(storage, sample, {sample.keys[0]: 1}) for sample in fact_samples]
     expected = [(await stored.read_all()).entries for stored in collections]
     monkeypatch.setattr(command, "open_vault", lambda *_: nullcontext(storage))
     monkeypatch.setattr(command, "snapshots", AsyncMock())

@@ -18,23 +18,14 @@ from acme_manager.dns.plugin import PluginDnsProvider
 from acme_manager.dns.providers import ProviderSupportTier
 from acme_manager.dns.registry import DnsProviderRegistry
 from acme_manager.dns.rfc2136 import Rfc2136DnsProvider
-from acme_manager.dns.sources.builtin import BuiltInProviderSource
-from acme_manager.dns.sources.lego import LegoProviderSource
-from acme_manager.dns.sources.lexicon import LexiconProviderSource, load_lexicon_providers
-from acme_manager.dns.sources.shipped import ShippedPluginSource
+from acme_manager.dns.sources.lexicon import load_lexicon_providers
 from acme_manager.errors import ConfigInvalid, InvalidRequest
 from tests.fakes.zones import ServedLookup
-from tests.integration.dns.shipped import runner
+from tests.unit.dns.sources.helpers import build_registry
 
 DOCS = Path(__file__).parents[4] / "docs"
 LOOKUP = DnsLookup(DnsConfig(resolvers=(("127.0.0.1", 9),)))
 DO = {"DO_AUTH_TOKEN": "t", "VAULT_TOKEN": "secret", "https_proxy": "http://proxy:3128"}
-
-
-def registry(*, lego: bool, lexicon: bool) -> DnsProviderRegistry:
-    shared = runner()
-    libraries = (LegoProviderSource(shared, installed=lego), LexiconProviderSource(shared, installed=lexicon))
-    return DnsProviderRegistry((BuiltInProviderSource(), ShippedPluginSource(shared), *libraries))
 
 
 def env_of(sources: DnsProviderRegistry, name: str, environ: dict[str, str]) -> dict[str, str]:
@@ -45,13 +36,13 @@ def env_of(sources: DnsProviderRegistry, name: str, environ: dict[str, str]) -> 
 
 def test_lego_is_asked_first_and_lexicon_where_lego_is_not_installed() -> None:
     shared = {"https_proxy": "http://proxy:3128"}
-    with_lego = env_of(registry(lego=True, lexicon=True), "digitalocean", DO)
+    with_lego = env_of(build_registry(lego=True, lexicon=True), "digitalocean", DO)
     assert with_lego == {
         "DO_AUTH_TOKEN": "t",
         "LEGO_PROVIDER": "digitalocean",
         **shared,
     }
-    without = env_of(registry(lego=False, lexicon=True), "digitalocean", DO)
+    without = env_of(build_registry(lego=False, lexicon=True), "digitalocean", DO)
     assert without == {
         "LEXICON_PROVIDER": "digitalocean",
         "LEXICON_DIGITALOCEAN_AUTH_TOKEN": "t",
@@ -61,7 +52,7 @@ def test_lego_is_asked_first_and_lexicon_where_lego_is_not_installed() -> None:
 
 
 def test_shipped_plugins_take_precedence_over_libraries() -> None:
-    provider = registry(lego=True, lexicon=True).create_provider(
+    provider = build_registry(lego=True, lexicon=True).create_provider(
         "pdns", {"PDNS_API_URL": "http://127.0.0.1", "PDNS_API_KEY": "k"}, LOOKUP
     )
     assert isinstance(provider, PluginDnsProvider)
@@ -78,12 +69,12 @@ def test_shipped_plugins_take_precedence_over_libraries() -> None:
 )
 def test_unknown_provider_error_suggests_extra_or_closest_name(name: str, error: str) -> None:
     with pytest.raises(InvalidRequest, match=error):
-        registry(lego=False, lexicon=False).create_provider(name, {}, LOOKUP)
+        build_registry(lego=False, lexicon=False).create_provider(name, {}, LOOKUP)
 
 
 def test_quoted_variable_values_are_reported() -> None:
     """The quotes are also reported instead of a parse error that they cause."""
-    sources = registry(lego=True, lexicon=False)
+    sources = build_registry(lego=True, lexicon=False)
     warnings = sources.find_suspicious_variables("digitalocean", {"DO_AUTH_TOKEN": '"t"', "OTHER": '"x"'})
     assert [entry.where for entry in warnings] == ["DO_AUTH_TOKEN"]
     with pytest.raises(ConfigInvalid, match="DO_POLLING_INTERVAL: is in quotes"):
@@ -91,7 +82,7 @@ def test_quoted_variable_values_are_reported() -> None:
 
 
 def test_session_and_removal_flags_follow_provider_table() -> None:
-    sources = registry(lego=True, lexicon=False)
+    sources = build_registry(lego=True, lexicon=False)
     held = sources.create_provider("digitalocean", DO, LOOKUP)
     plain = sources.create_provider("netcup", {}, LOOKUP)
     assert isinstance(held, PluginDnsProvider)
@@ -118,7 +109,7 @@ async def test_lego_uses_the_servers_resolvers_for_zone_detection() -> None:
         (attrs.evolve(public_config, zones=own, ask_authoritative=False), challenge, "192.0.2.53:53"),
         (attrs.evolve(public_config, zones=own), target, "192.0.2.53:53"),
     ):
-        provider = registry(lego=True, lexicon=False).create_provider(
+        provider = build_registry(lego=True, lexicon=False).create_provider(
             "netcup", {}, ServedLookup({"example.test": ""}, config)
         )
         assert isinstance(provider, PluginDnsProvider)
@@ -138,7 +129,7 @@ def test_documented_numbers_match_the_tables() -> None:
 
 
 def test_provider_listing_shows_required_extra_without_duplicates() -> None:
-    listed = list(registry(lego=False, lexicon=True).list_providers())
+    listed = list(build_registry(lego=False, lexicon=True).list_providers())
     by_name = {entry.name: entry for entry in listed}
     assert (by_name["digitalocean"].source, by_name["digitalocean"].extra) == ("lexicon", "")
     assert (by_name["abion"].source, by_name["abion"].extra) == ("lego", "lego")
@@ -150,7 +141,7 @@ def test_provider_listing_shows_required_extra_without_duplicates() -> None:
 
 
 def test_updates_with_gss_tsig_are_left_to_lego(monkeypatch: pytest.MonkeyPatch) -> None:
-    sources = registry(lego=True, lexicon=False)
+    sources = build_registry(lego=True, lexicon=False)
     plain = {"DNSUPDATE_NAMESERVER": "192.0.2.1"}
     gss = {**plain, "DNSUPDATE_TSIG_GSS_REALM": "CORP.EXAMPLE", "DNSUPDATE_TSIG_GSS_USERNAME": "acme"}
     assert isinstance(sources.create_provider("dnsupdate", plain, LOOKUP), Rfc2136DnsProvider)
@@ -164,7 +155,7 @@ def test_updates_with_gss_tsig_are_left_to_lego(monkeypatch: pytest.MonkeyPatch)
 
 
 def test_server_without_lego_is_told_once_what_to_install() -> None:
-    sources = registry(lego=False, lexicon=True)
+    sources = build_registry(lego=False, lexicon=True)
     with capture_logs() as log:
         for name in ("digitalocean", "hover", "digitalocean"):
             sources.create_provider(name, DO | {"LEXICON_HOVER_AUTH_USERNAME": "u"}, LOOKUP)
@@ -174,7 +165,7 @@ def test_server_without_lego_is_told_once_what_to_install() -> None:
 
 def test_route53_requires_lego_if_lexicon_lacks_its_library(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("acme_manager.dns.sources.lexicon.find_spec", lambda _: None)
-    providers = registry(lego=False, lexicon=True).list_providers()
+    providers = build_registry(lego=False, lexicon=True).list_providers()
     assert [provider.extra for provider in providers if provider.name == "route53"] == ["lego"]
 
 
@@ -188,12 +179,12 @@ def test_route53_requires_lego_if_lexicon_lacks_its_library(monkeypatch: pytest.
     ],
 )
 def test_credentials_that_lego_cannot_use_stay_with_lexicon(name, variables, correction) -> None:
-    sources = registry(lego=True, lexicon=True)
+    sources = build_registry(lego=True, lexicon=True)
     assert "LEXICON_PROVIDER" in env_of(sources, name, variables)
     (warning,) = sources.find_lexicon_warnings(name, variables, LOOKUP)
     assert next(iter(correction)) in warning.message
     assert "LEGO_PROVIDER" in env_of(sources, name, variables | correction)
-    assert "LEGO_PROVIDER" in env_of(registry(lego=True, lexicon=False), name, variables)
+    assert "LEGO_PROVIDER" in env_of(build_registry(lego=True, lexicon=False), name, variables)
 
 
 @pytest.mark.parametrize(
@@ -210,7 +201,7 @@ async def test_lego_gets_corrections_of_values_that_lexicon_accepted(
     name, variables, corrections, monkeypatch, tmp_path
 ) -> None:
     monkeypatch.setenv("HOME", str(tmp_path))
-    sources = registry(lego=True, lexicon=True)
+    sources = build_registry(lego=True, lexicon=True)
     provider = sources.create_provider(name, variables, LOOKUP)
     assert isinstance(provider, PluginDnsProvider)
     assert provider.get_extra_variables is not None

@@ -9,14 +9,14 @@ from acme_manager.services.backup.inventory import RestoredEntries, merge_entrie
 from acme_manager.services.backup.restore_record import RESTORE_REVIEWS, REVIEW_KEY
 from acme_manager.services.collections.catalog import list_declarations
 from acme_manager.services.collections.layouts import GrowingShards
-from acme_manager.services.collections.offline import OfflineCollection
 from acme_manager.services.collections.stored import StoredCollection
 from acme_manager.storage import keys
 from acme_manager.storage.keys import OnRestore
 from tests.unit.cli.backup_commands import IDENTITY, create_storage
 from tests.unit.services.backup.helpers import create_backup_bytes, restore
+from tests.unit.services.backup.sample_records import store_sample_records
+from tests.unit.services.collections.all_samples import SAMPLES
 from tests.unit.services.collections.harness import FaultyStorage, Note, Sample, declare_notes
-from tests.unit.services.collections.test_contract import SAMPLES
 from tests.unit.services.imports.buyer import open_buyer
 from tests.unit.web.browser import administrator
 
@@ -27,17 +27,11 @@ def for_each_sample(*rules):
     return pytest.mark.parametrize("sample", samples, ids=lambda sample: sample.declaration.title)
 
 
-async def store(storage, sample, numbers):
-    stored = OfflineCollection(sample.declaration, storage, "certificates")
-    await stored.merge_entries({key: sample.declaration.encode(key, sample.make(key, numbers[key])) for key in numbers})
-    return stored
-
-
 @for_each_sample(OnRestore.KEEP, OnRestore.REVIEW)
 async def test_review_has_every_kind_of_decision(sample):
     storage = create_storage("production")
     without_entry = await create_backup_bytes(storage)
-    await store(storage, sample, {sample.keys[0]: 1})
+    await store_sample_records(storage, sample, {sample.keys[0]: 1})
     empty_storage = create_storage("", "")
     await restore(await create_backup_bytes(storage), empty_storage)
     await restore(without_entry, storage, replacing=True)
@@ -49,11 +43,11 @@ async def test_review_has_every_kind_of_decision(sample):
 @for_each_sample(OnRestore.MERGE)
 async def test_restore_keeps_every_kind_of_fact(sample):
     source = create_storage("production")
-    await store(source, sample, dict.fromkeys(sample.keys[:2], 1))
+    await store_sample_records(source, sample, dict.fromkeys(sample.keys[:2], 1))
     backup = await create_backup_bytes(source)
     target = create_storage("production")
     later_facts = dict.fromkeys(sample.keys[::2], 2)
-    restored = await store(target, sample, later_facts)
+    restored = await store_sample_records(target, sample, later_facts)
     await restore(backup, target, replacing=True)
     union = dict.fromkeys(sample.keys[:2], 1) | later_facts
     assert (await restored.read_all()).entries == {key: sample.make(key, number) for key, number in union.items()}
@@ -64,11 +58,11 @@ async def test_interrupted_restore_merges_differently_split_shards_and_replaces_
     monkeypatch.setattr(facts, "list_declarations", lambda: [sample.declaration])
     source = create_storage("production")
     earlier = {f"key{number}": 1 for number in range(40)}
-    await store(source, sample, earlier)
+    await store_sample_records(source, sample, earlier)
     backup = await create_backup_bytes(source)
     target = create_storage("production")
     later = {"key0": 2, "new": 2}
-    stored = await store(target, sample, later)
+    stored = await store_sample_records(target, sample, later)
     await stored.merge_entries({"key1": b"damaged"})
 
     async def fail(*_):
@@ -86,9 +80,9 @@ async def test_review_names_later_revocations_of_certificates_that_the_backup_la
     [sample] = [sample for sample in SAMPLES if sample.declaration.kind is keys.PRIVATE_CA_REVOKED]
     storage = create_storage("production")
     storage.seed("certificates/alice/shop", {"cert": "certificate", "serial": "b"})
-    await store(storage, sample, {"a": 1})
+    await store_sample_records(storage, sample, {"a": 1})
     backup = await create_backup_bytes(storage)
-    await store(storage, sample, {"b": 1, "c": 1})
+    await store_sample_records(storage, sample, {"b": 1, "c": 1})
     await restore(backup, storage, replacing=True)
     review = await StoredCollection(RESTORE_REVIEWS, storage, "certificates").read(REVIEW_KEY)
     assert review.unknown_serials == ("c",)

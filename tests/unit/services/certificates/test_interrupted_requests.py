@@ -11,10 +11,10 @@ from acme_manager.domain.access.team import Team
 from acme_manager.domain.certificates.certificate import CertificateId
 from acme_manager.errors import StorageUnavailable, Unavailable
 from acme_manager.services.certificate_store.pending_csrs import PENDING_CSRS
-from acme_manager.services.certificates.wiring import finish_interrupted_requests
 from tests.fakes.offline_ca import CA_BUNDLE, sign_csr
 from tests.fakes.storage import MemoryStorage
 from tests.unit.services.certificates.helpers import read_page
+from tests.unit.services.certificates.interrupted_requests import finish_requests
 from tests.unit.services.imports.buyer import NAMES, OWN_CSR, OWN_KEY, open_buyer
 from tests.unit.services.world import ALICE, FixedClock, World, certificate_params, open_world, token_params
 
@@ -40,12 +40,6 @@ class WriteLimit:
         return limited
 
 
-async def finish(world: World) -> None:
-    await finish_interrupted_requests(
-        world.services.certificates, world.services.certificate_moves, world.services.access
-    )
-
-
 async def refuse(_path: str) -> None:
     raise StorageUnavailable("interrupted")
 
@@ -66,7 +60,7 @@ async def test_next_leader_leaves_the_certificate_in_exactly_one_place(action: s
                     new_name = "" if action == "restore" else MAIL.name
                     await world.services.certificates.restoration.restore(WWW, ALICE, new_name=new_name)
         async with open_world(storage, ca=world.ca) as world:
-            await finish(world)
+            await finish_requests(world)
             places = [await world.certificates.get(found.id) for found in world.certificates.list(ALL_CERTIFICATES)]
             assert len(places) + len((await read_page(world)).rows) == 1
             places += [archived.stored for archived in await world.removal.revocations.archiver.archive.find(WWW)]
@@ -88,7 +82,7 @@ async def test_restored_certificate_is_not_listed_as_deleted_after_its_renewal(m
         renewed = await world.certificates.update(ALICE, certificate_params(name=WWW.name, san="www.example.com"))
         assert renewed.cert != issued.cert
         assert not (await read_page(world)).rows
-        await finish(world)
+        await finish_requests(world)
         assert (await read_page(world)).total == 0
 
 
@@ -100,14 +94,14 @@ async def test_csr_stops_being_pending_with_the_write_of_its_certificate(monkeyp
         csr = await buyer.get_csr(**NAMES)
         world.base.clock.at += timedelta(seconds=1)
         await buyer.upload(sign_csr(OWN_CSR), CA_BUNDLE, OWN_KEY)
-        await finish(world)
+        await finish_requests(world)
         assert len(await buyer.send("GET", "csrs")) == 1  # a certificate with another key is no answer
         with monkeypatch.context() as patch:
             patch.setattr(csrs, "delete", refuse)
             await buyer.upload(sign_csr(csr, names=names), CA_BUNDLE, accept_warnings=True)
         assert await csrs.stored.read_all_or_skip()
         assert await buyer.send("GET", "csrs") == []
-        await finish(world)
+        await finish_requests(world)
         assert not await csrs.stored.read_all_or_skip()
 
 
@@ -126,7 +120,7 @@ async def test_next_leader_finishes_a_team_deletion() -> None:
         async with open_world() as world:
             limit = await delete_team_with_write_limit(world, allowed)
         async with open_world(world.storage) as world:
-            await finish(world)
+            await finish_requests(world)
             assert (len(world.state.teams), len(world.state.tokens)) == ((0, 0) if allowed else (1, 2))
         if limit.left >= 0:
             return
@@ -146,6 +140,6 @@ async def test_interrupted_team_deletion_spares_what_was_not_confirmed(change: s
         else:
             await teams.remove_team("shop")
             await teams.save_team("shop", Team(most_certificates=3))
-        await finish(world)
+        await finish_requests(world)
         assert set(world.state.tokens.keys()) == spared_ids
         assert "shop" in teams.list_teams()

@@ -4,8 +4,6 @@ Each declared kind has a `Sample` in a file of the folder `samples`.
 """
 
 import random
-from importlib import import_module
-from pathlib import Path
 
 import msgspec
 import pytest
@@ -15,14 +13,9 @@ from acme_manager.services.collections import registry
 from acme_manager.services.collections.catalog import list_declarations
 from acme_manager.services.collections.declaration import ShareRevisions, Writes
 from acme_manager.storage.keys import OnRestore
+from tests.unit.services.collections.all_samples import SAMPLES
 from tests.unit.services.collections.harness import FaultyStorage, Node, Sample
 from tests.unit.services.world import open_world
-
-SAMPLES = [
-    sample
-    for path in sorted(Path(__file__).with_name("samples").glob("*.py"))
-    for sample in import_module(f"tests.unit.services.collections.samples.{path.stem}").SAMPLES
-]
 
 
 class Scenario:
