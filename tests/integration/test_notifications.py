@@ -250,6 +250,8 @@ FILLED_IN = {
     "APP_TOKEN": "A" * 15,
     "INTEGRATION_KEY": "a" * 32,
     "API_KEY": "b" * 20,
+    "TENANT_ID": "11111111-1111-1111-1111-111111111111",
+    "CLIENT_ID": "22222222-2222-2222-2222-222222222222",
 }
 
 
@@ -258,6 +260,8 @@ async def test_example_urls_from_the_manual_work_for_stored_receivers(tmp_path: 
 
     async def take(request: Request) -> Reply:
         hosts.append(dict(request.headers)[b"host"].decode())
+        if hosts[-1] == "login.microsoftonline.com":
+            return Reply(status=200, body=b'{"token_type": "Bearer", "expires_in": 3599, "access_token": "token"}')
         return Reply(status=200, body=b"ok")
 
     manual = (Path(__file__).parents[2] / "docs/operations/notifications.md").read_text()
@@ -281,7 +285,9 @@ async def test_example_urls_from_the_manual_work_for_stored_receivers(tmp_path: 
         "discord.com",
         "events.pagerduty.com",
         "gotify.example.com",
+        "graph.microsoft.com",
         "hooks.slack.com",
+        "login.microsoftonline.com",
         "ntfy.example.com",
         "prod-1.westeurope.logic.azure.com",
     ]

@@ -237,8 +237,8 @@ class AccessChangeLog:
             try:
                 self._version = await self._storage.put(self._path, _encode_log(content), expected=self._version)
             except StaleVersion:  # another leader, a write whose response was lost, or restored storage
-                version = (await self._storage.get_consistent(self._path)).version
-                await self._cluster.confirm_leadership()
+                version = (await self._storage.get_consistent(self._path)).version  # noqa: ASYNC120
+                await self._cluster.confirm_leadership()  # noqa: ASYNC120
                 if claimed_term != self._cluster.leader_term():  # only `claim` may replace another leader's log
                     raise StateNotCurrent("the new leader is still taking over: try again in a few seconds") from None
                 self._version = version

@@ -84,6 +84,19 @@ async def wait_until_usable(cluster, token):
             await eventually(issuers_are_healthy)
 
 
+async def wait_until_earlier_release_is_set_up(cluster, token):
+    try:
+        await wait_until_usable(cluster, token)
+    except trio.TooSlowError:
+        # If a storage election interrupts the set-up of the private CA, an earlier release retries only after an
+        # hour, or in the next term.
+        for node in cluster.nodes:
+            await node.program.stop()
+            node.program.start()
+            await cluster.until_whole()
+        await wait_until_usable(cluster, token)
+
+
 async def check_audit_log(node, stage):
     """Wait until a node verifies the log and shows any revocation of a stage. Earlier releases can lose entries."""
     async with node.anonymous(**AS_ADMINISTRATOR) as admin:
@@ -130,16 +143,7 @@ async def test_rolling_upgrade_keeps_data_and_clients_working(tmp_path, earlier_
         await cluster.until_whole()
         await first.answering()
         token = await first.new_token("shop", domains=["*.shop.example"])
-        try:
-            await wait_until_usable(cluster, token)
-        except trio.TooSlowError:
-            # If a storage election interrupts the set-up of the private CA, an earlier release retries only after an
-            # hour, or in the next term.
-            for node in cluster.nodes:
-                await node.program.stop()
-                node.program.start()
-                await cluster.until_whole()
-            await wait_until_usable(cluster, token)
+        await wait_until_earlier_release_is_set_up(cluster, token)
         visitor = await first.new_token("visitor")
 
         async with first.anonymous(**AS_ADMINISTRATOR) as admin, first.client(visitor) as client:
