@@ -140,6 +140,7 @@ async def open_planted(*owners: OwnerData, **world: Any) -> AsyncIterator[Api]:
         receiver = StoredReceiver(name="planted", to="json://127.0.0.1:1/zqhidden", owners=("zqreceiver<zqtag>",))
         await api.services.receivers.save_receiver("planted", lambda _: receiver)
         await api.services.activity.fetches.flush()
+        await api.world.base.collections.flush()  # or the first request would store the changes of the set-up
         yield api
 
 
