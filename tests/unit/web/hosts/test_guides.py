@@ -18,7 +18,6 @@ from acme_manager.domain.certificates.certificate import (
     Certificate,
     encode_quoted_text,
 )
-from acme_manager.domain.certificates.chain import ChainCertificate
 from acme_manager.domain.hosts.service_snippets import AGENT_CERTIFICATE_FOLDER
 from acme_manager.http_server.endpoint import ServerEndpoint
 from acme_manager.services.access.install_commands import InstallCommandCreator
@@ -134,11 +133,7 @@ async def test_client_certificate_gets_recipes_for_calling_and_an_install_comman
         await api.world.certificates.request(ALICE, certificate_params())
         certificate = api.services.certificates.actions.list(ALL_CERTIFICATES)[0]
         leaf = replace((await api.services.certificates.actions.get_chain(certificate.id))[0], usages=("client auth",))
-
-        async def chain(*_: object) -> list[ChainCertificate]:
-            return [leaf]
-
-        monkeypatch.setattr(type(api.services.certificates.actions), "get_chain", chain)
+        monkeypatch.setattr("acme_manager.services.certificates.reading.describe_chain", lambda _pem: [leaf])
         page = await (await administrator(api)).get(PAGE)
         for client in ("curl", "Python", "Java", "a browser"):
             assert f"Call a service with {client}" in page.id("client-usage").text
@@ -184,11 +179,7 @@ async def test_private_ca_pages_link_to_the_setup_of_the_verifying_server(monkey
         await api.world.certificates.request(ALICE, certificate_params())
         certificate = api.services.certificates.actions.list(ALL_CERTIFICATES)[0]
         leaf = replace((await api.services.certificates.actions.get_chain(certificate.id))[0], usages=("client auth",))
-
-        async def chain(*_: object) -> list[ChainCertificate]:
-            return [leaf]
-
-        monkeypatch.setattr(type(api.services.certificates.actions), "get_chain", chain)
+        monkeypatch.setattr("acme_manager.services.certificates.reading.describe_chain", lambda _pem: [leaf])
         admin = await administrator(api)
         revoke_page = PAGE.replace("certificate?", "certificate-revoke?")
         assert "until they load a new CRL" not in (await admin.get(revoke_page)).text
