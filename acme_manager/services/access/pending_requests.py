@@ -43,6 +43,11 @@ class PendingRequests(Generic[T]):
             with suppress(Unavailable):  # left to `finish_all`
                 await self.discard(key)
 
+    async def replace(self, key: str, request: T) -> None:
+        """Replace a stored request. A request that was discarded stays discarded."""
+        if self._requests.is_supported:
+            await self._requests.edit(key, lambda stored: None if stored is None else request)
+
     async def discard(self, key: str) -> None:
         """Remove a request, if there is one."""
         if self._requests.is_supported:

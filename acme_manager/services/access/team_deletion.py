@@ -6,6 +6,7 @@ from collections.abc import Callable, Sequence
 from functools import partial
 
 import attrs
+import msgspec
 import structlog
 
 from acme_manager.domain.access.token import Token
@@ -43,6 +44,7 @@ class TeamDeletion:
         token_ids = tuple(token.id for token in self.list_team_tokens(owner)) if revoke_tokens else None
         deletion = PendingTeamDeletion(owner=owner, team=team, token_ids=token_ids)
         async with self.teams.pending_deletions.record(owner, deletion):
+            await self.teams.pending_deletions.replace(owner, msgspec.structs.replace(deletion, has_started=True))
             await self._end_credentials(deletion, on_revoked)
             await self._remove_team(owner)
             if revoke_tokens:  # a member may have created a token meanwhile
@@ -54,6 +56,8 @@ class TeamDeletion:
 
     async def _finish(self, deletion: PendingTeamDeletion) -> None:
         owner = deletion.owner
+        if not deletion.has_started:
+            return
         if self.teams.list_teams().get(owner) != deletion.team:  # already deleted, or edited since
             return
         record = partial(self.audit.record_action, actor=SYSTEM_ACTOR, owner=owner, detail="interrupted team deletion")

@@ -41,11 +41,16 @@ TEAMS = Declaration[Team](
 
 
 class PendingTeamDeletion(msgspec.Struct, frozen=True, kw_only=True):
-    """A team as it was when its deletion was confirmed. `token_ids` is None if the tokens stay valid."""
+    """A team as it was when its deletion was confirmed. `token_ids` is None if the tokens stay valid.
+
+    Saving the team cancels the deletion by removing this record. A former leader's write can create the record even
+    later, so only a second write sets `has_started`: check-and-set refuses that write once the record was removed.
+    """
 
     owner: str
     team: Team
     token_ids: tuple[str, ...] | None
+    has_started: bool = False
 
 
 PENDING_TEAM_DELETIONS = Declaration[PendingTeamDeletion](
@@ -104,8 +109,7 @@ class TeamStore:
             return team
 
         async with self._write_lock:
-            if self._teams.table.get(owner) is None:  # the deletion of an earlier team must not hit the new team
-                await self.pending_deletions.discard(owner)
+            await self.pending_deletions.discard(owner)  # an interrupted deletion must not undo this later request
             await self._teams.edit(owner, transform_and_validate)
 
     async def matches_storage(self, owner: str) -> bool:

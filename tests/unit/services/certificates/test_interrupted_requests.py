@@ -105,6 +105,9 @@ async def test_csr_stops_being_pending_with_the_write_of_its_certificate(monkeyp
         assert not await csrs.stored.read_all_or_skip()
 
 
+WRITES_TO_START_TEAM_DELETION = 2
+
+
 async def delete_team_with_write_limit(world: World, allowed: int) -> WriteLimit:
     await world.services.access.teams.save_team("shop", Team(most_certificates=3))
     for _ in range(2):
@@ -121,20 +124,24 @@ async def test_next_leader_finishes_a_team_deletion() -> None:
             limit = await delete_team_with_write_limit(world, allowed)
         async with open_world(world.storage) as world:
             await finish_requests(world)
-            assert (len(world.state.teams), len(world.state.tokens)) == ((0, 0) if allowed else (1, 2))
+            assert (len(world.state.teams), len(world.state.tokens)) == (
+                (0, 0) if allowed >= WRITES_TO_START_TEAM_DELETION else (1, 2)
+            )
         if limit.left >= 0:
             return
 
 
-@pytest.mark.parametrize("change", ["new token", "edited team", "recreated team"])
+@pytest.mark.parametrize("change", ["new token", "edited team", "saved without changes", "recreated team"])
 async def test_interrupted_team_deletion_spares_what_was_not_confirmed(change: str) -> None:
     async with open_world() as world:
         teams = world.services.access.teams
-        await delete_team_with_write_limit(world, 1)
+        await delete_team_with_write_limit(world, WRITES_TO_START_TEAM_DELETION)
         spared_ids = set(world.state.tokens.keys())
         if change == "new token":
             token, _ = await world.tokens.create_token(token_params(username="shop"))
             spared_ids = {token.id}
+        elif change == "saved without changes":
+            await teams.save_team("shop", Team(most_certificates=3))
         elif change == "edited team":
             await teams.save_team("shop", Team(most_certificates=4))
         else:
