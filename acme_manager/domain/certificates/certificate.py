@@ -35,6 +35,7 @@ from acme_manager.domain.limits.sizes import (
     limited_text_field,
 )
 from acme_manager.domain.orders.http_challenge import to_stored_challenge_name
+from acme_manager.domain.refs import ObjectKind, Ref, resolve_uid
 from acme_manager.domain.text.sanitize import contains_private_key, normalize_pasted_csr, remove_private_keys
 
 # This owner name is reserved for the server's own certificates. Earlier releases allowed tokens with this name. Such
@@ -75,7 +76,7 @@ _INTERNED_FIELDS = frozenset(
 
 
 class CertificateId(msgspec.Struct, frozen=True):
-    """The identity of a certificate: its owner, and its name. Without a `name`, issuer and domain take its place."""
+    """The ID of a certificate: its owner, and its name. Without a `name`, issuer and domain take its place."""
 
     owner: str
     issuer: str = ""
@@ -162,19 +163,26 @@ class Certificate(
     expires_with_ca: bool = False  # imported, and `expires` is that of its CA certificate, which the leaf outlives
     ca: str = ""  # the ID of the CA that issued this version; empty if imported, and in records of earlier releases
     primary_ca: str = ""  # if a fallback issued this version: the ID of the CA to which renewals may return
+    uid: str = ""  # empty in requests and in records from before format 27, so compare `ref.uid`
 
     def __hash__(self) -> int:
         return hash((self.owner, self.domain, self.name, self.fingerprint, self.updated_at))
 
     @property
     def id(self) -> CertificateId:
-        """The identity under which the certificate is stored."""
+        """The ID under which the certificate is stored."""
         return CertificateId(self.owner, self.issuer, self.domain, self.name)
 
     @property
     def key(self) -> str:
         """The same as `id.key`."""
         return _format_certificate_key(self)
+
+    @property
+    def ref(self) -> Ref:
+        """The reference to this certificate, with its permanent identity."""
+        uid = resolve_uid(ObjectKind.CERTIFICATE, self.key, self.uid)
+        return Ref(kind=ObjectKind.CERTIFICATE, name=self.key, uid=uid, owner=self.owner)
 
     @property
     def csr(self) -> str:
