@@ -187,6 +187,8 @@ EMPTY_FOLDER = RecordKind("nothing", OnRestore.OMIT)
 NOTIFICATIONS = RecordKind("notifications", OnRestore.REVERT)  # the alerts for which notifications were sent
 SILENCES = RecordKind("silences", OnRestore.KEEP)  # all silences of alerts
 BULK_OPERATION = RecordKind("operations/{id}", OnRestore.KEEP)
+# The UID of the latest team, issuer or DNS credentials with a name:
+OBJECT_IDENTITY = RecordKind("object-identities/{digest}", OnRestore.KEEP)
 OFFBOARDED_USER = RecordKind("offboarded-users/{digest}", OnRestore.MERGE)  # an SSO user who is or was offboarded
 ORDER = RecordKind("orders/{certificate}", OnRestore.REVERT)  # an order in progress
 INDEX_SNAPSHOT = RecordKind("picture", OnRestore.OMIT)  # the folder of the certificate index snapshot

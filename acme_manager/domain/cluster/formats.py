@@ -89,6 +89,7 @@ written; `Cluster.get_data_format` returns it. Older versions stay readable fore
 | 27 | the entries of `kept-entries` move into collections; older leaders would find that record empty |
 | 27 | collections can be stored in shards that split as they grow; older leaders would not load these records |
 | 27 | stored receivers can have a Microsoft 365 URL; older nodes would reject that URL |
+| 27 | teams, issuers and DNS credentials have UIDs, which grants record; older nodes would go by the name alone |
 """
 
 from __future__ import annotations
@@ -152,6 +153,7 @@ VERSION_CHECK = 26
 COMPROMISED_KEY_BATCHES = 26
 COLLECTIONS = 27
 MICROSOFT_365_RECEIVERS = 27
+OBJECT_IDENTITIES = 27
 NEWEST = 27
 
 RECORD_OWNER = ".acme-manager"

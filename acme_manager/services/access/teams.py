@@ -27,6 +27,7 @@ from acme_manager.services.access.pending_requests import PendingRequests
 from acme_manager.services.collections.declaration import Declaration, Retention, ShareValues
 from acme_manager.services.collections.layouts import RecordPerKey
 from acme_manager.services.runtime.dependencies import NodeDeps
+from acme_manager.services.runtime.identities import Identities
 from acme_manager.services.state.state import TEAM_PREFIX
 from acme_manager.storage import keys
 
@@ -70,6 +71,7 @@ class TeamStore:
     def __init__(self, deps: NodeDeps, owners: OwnerDirectory) -> None:
         self.deps = deps
         self.owners = owners
+        self.identities = Identities(deps)
         self.pending_deletions = PendingRequests(deps, PENDING_TEAM_DELETIONS)
         self._teams = deps.collections.open(TEAMS, deps.state.teams)
         self._write_lock = trio.Lock()  # a new team's name is compared with the names of all other teams

@@ -31,6 +31,7 @@ from acme_manager.services.audit.log import AuditLog
 from acme_manager.services.certificate_store.pending_csrs import PendingCsrStore
 from acme_manager.services.revocation.revocation import UnrevokedCertificates
 from acme_manager.services.runtime.dependencies import NodeDeps
+from acme_manager.services.runtime.identities import Identities
 
 _API_KEY_AUDIT_INTERVAL_SECONDS = 30.0  # a run reads one record
 _HOST_TOKEN_BINDING_INTERVAL_SECONDS = 3600.0  # most runs have nothing to do
@@ -41,6 +42,7 @@ class AccessServices:
     """The services for authentication and authorization."""
 
     owners: OwnerDirectory
+    identities: Identities
     approvals: Approvals
     teams: TeamStore
     team_deletion: TeamDeletion
@@ -111,6 +113,7 @@ def build_access_services(
     )
     return AccessServices(
         owners=owners,
+        identities=teams.identities,
         approvals=approvals,
         team_deletion=TeamDeletion(
             teams=teams, tokens=tokens, approvals=approvals, install_commands=install_commands, audit=audit
