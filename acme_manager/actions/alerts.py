@@ -181,7 +181,7 @@ def format_alert_title(alert: VisibleAlert) -> str:
 def _build_audience(viewer: Viewer) -> AlertAudience:
     own_token_id = viewer.token.id if viewer.token else ""
     return AlertAudience(
-        owner_filter=None if viewer.sees_all else viewer.owner.__eq__,
+        owner_filter=None if viewer.sees_all else viewer.can_see_owner,
         access=viewer.read_access,
         is_public=viewer.public,
         only_token_id=None if viewer.sees_all or viewer.is_team_member else own_token_id,

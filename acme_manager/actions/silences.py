@@ -17,6 +17,7 @@ from acme_manager.actions.alerts import (
     find_visible_alert,
     format_alert_title,
 )
+from acme_manager.domain.access.filter import OwnerData
 from acme_manager.domain.access.token import Scope
 from acme_manager.domain.alerts.alert import Alert
 from acme_manager.domain.alerts.silence import (
@@ -79,19 +80,15 @@ def build_silence_response(silence: Silence) -> SilenceResponse:
 
 def list_visible_silences(viewer: Viewer) -> Sequence[Silence]:
     """Return the silences that the viewer may read. Titles and reasons can name any certificate of their owner."""
-    silences = current_services().silencer.store.list_active()
-    if viewer.is_admin_or_auditor:
-        return silences
-    if viewer.public or viewer.read_access.is_restricted:
-        return ()
-    return [silence for silence in silences if silence.owner == viewer.owner]
+    silences = () if viewer.public else current_services().silencer.store.list_active()
+    return [silence for silence in silences if viewer.read_access.covers(OwnerData(silence.owner))]
 
 
 def can_manage_silences(viewer: Viewer, owner: str) -> bool:
     """Return True if the viewer may silence an owner's alerts. Alerts without an owner are for administrators."""
     if viewer.admin:
         return True
-    return bool(owner) and viewer.has_scope(Scope.UPDATE, owner) and not viewer.write_access.is_restricted
+    return bool(owner) and viewer.has_scope(Scope.UPDATE, owner) and viewer.write_access.covers(OwnerData(owner))
 
 
 def can_silence_alert(viewer: Viewer, alert: VisibleAlert) -> bool:

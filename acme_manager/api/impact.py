@@ -16,6 +16,7 @@ from acme_manager.actions.issuer_settings import analyze_issuer_deletion, analyz
 from acme_manager.api.certificates.default_revocation import warn_about_default_revocation
 from acme_manager.config.stored_dns_credentials import DnsCredentialsUpdateParams
 from acme_manager.config.stored_issuer import IssuerUpdateParams
+from acme_manager.domain.access.filter import OwnerData
 from acme_manager.domain.certificates.certificate import CertificateId, CertificateParams
 from acme_manager.domain.certificates.keys import parse_key_type
 from acme_manager.domain.limits.sizes import MAX_CSR_BYTES, limited_text_field, validate_field_sizes
@@ -186,8 +187,7 @@ async def _analyze_certificates(viewer: Viewer, keys: Sequence[str], action: Imp
 
 async def _analyze_missing_certificate(viewer: Viewer, key: str, action: ImpactAction) -> Impact:
     certificate_id = CertificateId.from_key(key)
-    sees_all_of_owner = viewer.can_see_owner(certificate_id.owner) and not viewer.read_access.is_restricted
-    if action is ImpactAction.REVOKE and (viewer.is_admin_or_auditor or sees_all_of_owner):
+    if action is ImpactAction.REVOKE and viewer.read_access.covers(OwnerData(certificate_id.owner)):
         return await current_services().impact.analyze_revocation_after_deletion(certificate_id)
     return build_missing_impact("certificate", key)
 

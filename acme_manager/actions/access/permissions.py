@@ -7,7 +7,7 @@ from collections.abc import Collection
 import attrs
 
 from acme_manager.config.model import ApiKey
-from acme_manager.domain.access.filter import ALL_CERTIFICATES, CertificateAccessFilter
+from acme_manager.domain.access.filter import ALL_CERTIFICATES, CertificateAccessFilter, Owner
 from acme_manager.domain.access.origin import CredentialOrigin
 from acme_manager.domain.access.session import LoginMethod, LoginSession
 from acme_manager.domain.access.token import Scope, Token
@@ -102,7 +102,7 @@ class Viewer:
 
     def can_see_owner(self, owner: str) -> bool:
         """Return whether the viewer can see an owner's data."""
-        return self.sees_all or owner == self.owner
+        return self.read_access.covers(Owner(owner))
 
     def has_scope(self, scope: Scope, owner: str | None = None) -> bool:
         """Return whether the viewer has a scope, for that owner's certificates if one is given."""

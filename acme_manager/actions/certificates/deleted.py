@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from acme_manager.actions.access.permissions import Viewer
-from acme_manager.domain.access.filter import CertificateAccessFilter
+from acme_manager.domain.access.filter import CertificateAccessFilter, OwnerData
 from acme_manager.domain.access.token import Scope
 from acme_manager.domain.audit.actions import TRANSFER_TARGET_PREFIX
 from acme_manager.domain.certificates.certificate import Certificate, CertificateId, StoredCertificate
@@ -27,9 +27,7 @@ async def list_deleted_certificates(
 
 def may_restore_certificate(viewer: Viewer, owner: str, certificate: Certificate | None) -> bool:
     """Return whether the viewer may restore a deleted certificate. `certificate` is None if its content is unknown."""
-    access = viewer.write_access
-    is_covered = not access.is_restricted if certificate is None else access.covers(certificate)
-    return viewer.has_scope(Scope.DELETE, owner) and is_covered
+    return viewer.has_scope(Scope.DELETE, owner) and viewer.write_access.covers(certificate or OwnerData(owner))
 
 
 async def restore_deleted_certificate(

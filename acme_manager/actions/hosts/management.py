@@ -9,6 +9,7 @@ import msgspec
 from acme_manager import __version__
 from acme_manager.actions.access.permissions import Viewer
 from acme_manager.build import is_older_version
+from acme_manager.domain.access.filter import OwnerData
 from acme_manager.domain.access.token import Scope, Token
 from acme_manager.errors import InvalidRequest, NotFound
 from acme_manager.http_server.endpoint import build_upgrade_command
@@ -41,7 +42,7 @@ def build_upgrade_advice(outdated_hosts: int) -> AgentUpgradeAdvice:
 
 def can_change_hosts(viewer: Viewer, owner: str) -> bool:
     """Return whether the viewer may change an owner's hosts, which requires access to all of its certificates."""
-    return viewer.has_scope(Scope.UPDATE, owner) and not viewer.write_access.is_restricted
+    return viewer.has_scope(Scope.UPDATE, owner) and viewer.write_access.covers(OwnerData(owner))
 
 
 async def dismiss_hosts(viewer: Viewer, owner: str = "", name: str = "") -> int:

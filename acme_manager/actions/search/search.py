@@ -119,19 +119,12 @@ async def _collect_host_candidates(viewer: Viewer, query: GlobalQuery) -> Search
     """
     services = current_services()
     access = viewer.read_access
-    is_visible = services.certificates.actions.is_visible
     query_words = " ".join(spellings[0] for spellings in query.terms)
     candidates = []
     async for host in CooperativeIterator(tuple(services.activity.reports.all_reports().values())):
-        if not viewer.can_see_owner(host.owner):
+        installed = services.catalogue.hosts.select_visible(host, access)
+        if installed is None:
             continue
-        installed = host.report.certificates
-        if access.is_restricted:
-            installed = tuple(
-                entry for entry in installed if is_visible(access, entry.build_certificate_key(host.owner))
-            )
-            if not installed:
-                continue
         name = host.report.host
         is_holder = query.identifiers and any(holds_version(entry, query.identifiers) for entry in installed)
         detail = host.owner if viewer.sees_all else ""

@@ -83,4 +83,4 @@ def _may_check(token: Token, endpoint: MonitoredEndpoint) -> bool:
         return False
     if token.certificates:
         return remove_creator_from_purpose(token.purpose) == build_host_token_purpose(endpoint.agent)
-    return endpoint.is_covered_by(token.write_access)
+    return token.write_access.covers(endpoint.served_name)

@@ -1,4 +1,8 @@
-"""The access filter, which decides which certificates a caller may see or change."""
+"""The access filter, which decides what a caller may see or change.
+
+`CertificateAccessFilter.covers` is the only answer to "who may see this?". Other code describes its subject, and asks.
+It reads the filter's fields only to choose an index.
+"""
 
 from __future__ import annotations
 
@@ -34,6 +38,32 @@ def _build_cached_name_matcher(patterns: tuple[str, ...]) -> Callable[[str, str]
 
 
 @attrs.frozen
+class Owner:
+    """An owner as such, without any of its certificates. No restriction hides a caller's own owner."""
+
+    owner: str
+
+
+@attrs.frozen
+class OwnerData:
+    """Data that may concern any certificate of an owner, such as a silence, or a certificate with unknown names."""
+
+    owner: str
+
+
+@attrs.frozen
+class ServedName:
+    """A host name that an owner monitors, whichever certificate is served for the name."""
+
+    owner: str
+    name: str
+
+
+def _drop_unrestrictive_patterns(patterns: tuple[str, ...]) -> tuple[str, ...]:
+    return () if "*" in patterns else patterns
+
+
+@attrs.frozen
 class CertificateAccessFilter:
     """Selects the certificates of one owner, or of all owners if `owner` is None.
 
@@ -43,8 +73,8 @@ class CertificateAccessFilter:
     """
 
     owner: str | None = None
-    domains: tuple[str, ...] = ()  # each of the certificate's names must match one
-    issuers: tuple[str, ...] = ()
+    domains: tuple[str, ...] = attrs.field(default=(), converter=_drop_unrestrictive_patterns)
+    issuers: tuple[str, ...] = attrs.field(default=(), converter=_drop_unrestrictive_patterns)
     own: bool = False
     keys: tuple[str, ...] = ()
     _covers_names: Callable[[str, str], bool] = attrs.field(
@@ -68,13 +98,21 @@ class CertificateAccessFilter:
         """The suffixes of which each included primary name has one. A suffix may be empty. Does not apply to `keys`."""
         return set(map(get_pattern_literal_suffix, self.domains)) or {""}
 
-    def covers(self, certificate: Certificate) -> bool:
-        """Return True if the filter includes the certificate."""
+    def covers(self, subject: Certificate | Owner | OwnerData | ServedName) -> bool:
+        """Return True if the filter includes the subject."""
+        if self.owner is not None and subject.owner != self.owner:
+            return False
+        if isinstance(subject, Certificate):
+            return self._matches_certificate(subject)
+        if isinstance(subject, ServedName):
+            return not self.keys and (not self.domains or matches_any_pattern(subject.name, self.domains))
+        return isinstance(subject, Owner) or not self.is_restricted
+
+    def _matches_certificate(self, certificate: Certificate) -> bool:
         if self.keys:
             return certificate.key in self.keys
         return (
-            (self.owner is None or certificate.owner == self.owner)
-            and (not self.issuers or matches_any_pattern(certificate.issuer, self.issuers))
+            (not self.issuers or matches_any_pattern(certificate.issuer, self.issuers))
             and (not self.domains or self._covers_names(certificate.domain, certificate.san))
             and not (self._excludes_server_certificates and is_server_certificate(certificate))
         )

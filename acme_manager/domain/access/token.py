@@ -185,6 +185,11 @@ class Token:
         return bool(self.domains) and Scope.CREATE in self.scope
 
     @property
+    def has_restrictions(self) -> bool:
+        """Whether `limits_reading` applies. A pattern that excludes nothing counts, as in earlier releases."""
+        return bool(self.domains or self.issuers) or self.write_access.is_restricted
+
+    @property
     def write_access(self) -> CertificateAccessFilter:
         """The certificates that the token can change, as far as its scopes allow."""
         is_internal = self.token_hash == INTERNAL_TOKEN_HASH

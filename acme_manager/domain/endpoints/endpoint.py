@@ -7,8 +7,7 @@ import hashlib
 import attrs
 import msgspec
 
-from acme_manager.domain.access.filter import CertificateAccessFilter
-from acme_manager.domain.access.patterns import matches_any_pattern
+from acme_manager.domain.access.filter import ServedName
 from acme_manager.domain.certificates.titles import build_page_url
 
 HTTPS_PORT = 443
@@ -88,11 +87,10 @@ class MonitoredEndpoint(msgspec.Struct, frozen=True, kw_only=True, omit_defaults
         """The URL of the endpoint's page, relative to `/ui/`."""
         return build_page_url("endpoint", id=self.id)
 
-    def is_covered_by(self, access: CertificateAccessFilter) -> bool:
-        """Return True if this access to certificates covers the endpoint's owner and name."""
-        if access.owner not in {None, self.owner} or access.keys:
-            return False
-        return not access.domains or matches_any_pattern(self.requested_name, access.domains)
+    @property
+    def served_name(self) -> ServedName:
+        """The owner and name that an access filter has to cover."""
+        return ServedName(self.owner, self.requested_name)
 
 
 def format_host_and_port(host: str, port: int) -> str:

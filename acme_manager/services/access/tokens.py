@@ -606,8 +606,8 @@ class Tokens:
             certificates=certificates,
             token_name=params.token_name,
         )
-        if token.write_access.is_restricted:  # an old agent would take hidden certificates for deleted ones
-            limits_reading = old is None or old.limits_reading or not old.write_access.is_restricted
+        if token.has_restrictions:  # an old agent would take hidden certificates for deleted ones
+            limits_reading = old is None or old.limits_reading or not old.has_restrictions
             token = attrs.evolve(token, limits_reading=limits_reading)
         if params.keep_secret and old is not None:
             token = attrs.evolve(token, **{name: getattr(old, name) for name in _SECRET_BOUND_FIELDS})

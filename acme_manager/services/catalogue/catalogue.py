@@ -14,7 +14,7 @@ import trio
 from msgspec.structs import replace
 
 from acme_manager.config.model import Config
-from acme_manager.domain.access.filter import ALL_CERTIFICATES, CertificateAccessFilter
+from acme_manager.domain.access.filter import ALL_CERTIFICATES, CertificateAccessFilter, Owner
 from acme_manager.domain.alerts.forecast import NEVER
 from acme_manager.domain.bulk_operations.operation import normalize_serial
 from acme_manager.domain.certificates.certificate import Certificate, CertificateId, is_server_certificate
@@ -617,7 +617,7 @@ class CertificateCatalogue:
                 id=CertificateId.from_key(key), attempt=attempt, certificate=self._state.certificates.get(key)
             )
             for key in sorted(keys)
-            if access.owner is None or key.startswith(f"{access.owner}/")
+            if access.covers(Owner(key.partition("/")[0]))
             if (attempt := self._attempts.get(key)) is not None
         ]
         return [work for work in attempts if not access.is_restricted or access.covers(work.about)]

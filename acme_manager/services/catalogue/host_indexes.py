@@ -7,7 +7,7 @@ from datetime import UTC, datetime
 
 import trio
 
-from acme_manager.domain.access.filter import ALL_CERTIFICATES, CertificateAccessFilter
+from acme_manager.domain.access.filter import ALL_CERTIFICATES, CertificateAccessFilter, Owner
 from acme_manager.domain.bulk_operations.operation import normalize_serial
 from acme_manager.services.catalogue.host_index import HostIndex
 from acme_manager.services.catalogue.host_row import Input, remove_owner_from_key
@@ -109,7 +109,7 @@ class HostIndexes:
         """Invalidate hosts in the indexes that can have hosts of the changed record's owner."""
         owner = changed_key.partition("/")[0]
         for access, index in self._indexes.items():
-            if access.owner is None or access.owner == owner:
+            if access.covers(Owner(owner)):
                 index.invalidate_hosts(host_keys)
 
     def _invalidate(self, kind: Input, name: str = "") -> None:

@@ -9,7 +9,7 @@ from datetime import UTC, datetime
 import msgspec
 from msgspec.structs import replace
 
-from acme_manager.domain.access.filter import CertificateAccessFilter
+from acme_manager.domain.access.filter import CertificateAccessFilter, OwnerData
 from acme_manager.domain.alerts.forecast import PredictedOutage
 from acme_manager.domain.bulk_operations.operation import normalize_serial
 from acme_manager.domain.certificates.certificate import Certificate
@@ -65,7 +65,7 @@ class HostOutagePredictor(msgspec.Struct, frozen=True, kw_only=True):
     def predict_outages(self) -> list[HostOutage]:
         """Return all outages, the earliest first."""
         outages = [outage for installed in self.host.report.certificates for outage in self._predict(installed)]
-        if not self.access.is_restricted:
+        if self.access.covers(OwnerData(self.host.owner)):
             outages += self._predict_crl_outages()
         return sorted(outages, key=lambda outage: outage.sort_key)
 

@@ -12,7 +12,7 @@ import attrs
 import msgspec
 from msgspec.structs import replace
 
-from acme_manager.domain.access.filter import CertificateAccessFilter
+from acme_manager.domain.access.filter import CertificateAccessFilter, Owner, OwnerData
 from acme_manager.domain.alerts.runbook import load_runbook_entries
 from acme_manager.domain.alerts.severity import Severity
 from acme_manager.domain.bulk_operations.operation import normalize_serial
@@ -302,19 +302,26 @@ class HostEvaluator:
             self._rollouts[facts.key] = cached
         return cached[1]
 
-    def evaluate_host(self, host: HostReport, access: CertificateAccessFilter) -> HostStatus | None:
-        """Return a host's status; None if the host is not visible.
+    def select_visible(
+        self, host: HostReport, access: CertificateAccessFilter
+    ) -> tuple[InstalledCertificate, ...] | None:
+        """Return a host's visible certificates; None if the host is not visible.
 
         A viewer who sees only some of an owner's certificates sees the hosts that have these certificates.
         """
-        if access.owner not in {None, host.owner}:
+        if not access.covers(Owner(host.owner)):
             return None
-        is_restricted = access.is_restricted
-        visible = host.report.certificates
-        if is_restricted:
-            visible = tuple(installed for installed in visible if self.is_covered(host.owner, installed, access))
-            if not visible:
-                return None
+        reported = host.report.certificates
+        if access.covers(OwnerData(host.owner)):
+            return reported
+        return tuple(installed for installed in reported if self.is_covered(host.owner, installed, access)) or None
+
+    def evaluate_host(self, host: HostReport, access: CertificateAccessFilter) -> HostStatus | None:
+        """Return a host's status; None if the host is not visible."""
+        visible = self.select_visible(host, access)
+        if visible is None:
+            return None
+        is_restricted = not access.covers(OwnerData(host.owner))
         certificates = [self.evaluate_deployment(host, installed) for installed in visible]
         certificates.sort(key=attrgetter("sort_key"))
         is_offline = self.reports.is_offline(host, visible)

@@ -140,6 +140,12 @@ class HostCatalogue:
         current_version = self.read_newest_agent_version()
         return {version for version in versions if is_older_version(version, current_version)}
 
+    def select_visible(
+        self, host: HostReport, access: CertificateAccessFilter
+    ) -> Sequence[InstalledCertificate] | None:
+        """Return a host's visible certificates; None if the host is not visible."""
+        return self._evaluator.select_visible(host, access)
+
     def can_view_installed_certificate(
         self, access: CertificateAccessFilter, owner: str, installed: InstalledCertificate
     ) -> bool:

@@ -15,7 +15,7 @@ from typing import Literal
 import attrs
 import msgspec
 
-from acme_manager.domain.access.filter import CertificateAccessFilter
+from acme_manager.domain.access.filter import CertificateAccessFilter, OwnerData
 from acme_manager.domain.audit.actions import DELETE_ACTION, RESTORE_ACTION, REVOKE_ACTION
 from acme_manager.domain.audit.entries import SYSTEM_ACTOR, AuditRecord, sanitize_audit_text
 from acme_manager.domain.audit.search import AuditSearchCriteria
@@ -113,7 +113,7 @@ class DeletedCertificateList:
             page = await select_page(partial(self._list_matching_sources, access, terms))
             entries = await self.read_entries(page.rows)
         return page.with_rows(
-            entry for entry in entries.values() if is_deleted_certificate_visible(entry.certificate, access)
+            entry for entry in entries.values() if access.covers(entry.certificate or OwnerData(entry.id.owner))
         )
 
     async def find_restorable(self, id: CertificateId, access: CertificateAccessFilter) -> Sequence[DeletedCertificate]:
@@ -124,7 +124,7 @@ class DeletedCertificateList:
         return [
             entry
             for entry in entries
-            if entry and not entry.obstacle and is_deleted_certificate_visible(entry.certificate, access)
+            if entry and not entry.obstacle and access.covers(entry.certificate or OwnerData(entry.id.owner))
         ]
 
     async def _find_deletions(
@@ -171,7 +171,7 @@ class DeletedCertificateList:
             sources = [
                 source
                 async for source, entry in CooperativeIterator(entries.items())
-                if is_deleted_certificate_visible(entry.certificate, access) and _matches_search(entry, terms)
+                if access.covers(entry.certificate or OwnerData(entry.id.owner)) and _matches_search(entry, terms)
             ]
         return await self._sort_recent_first(sources)
 
@@ -197,7 +197,7 @@ class DeletedCertificateList:
         return [
             id
             for id in ids
-            if (id.key in names_by_key or not access.is_restricted)
+            if (id.key in names_by_key or access.covers(OwnerData(id.owner)))
             and matches_search_terms(terms, normalize_for_search(f"{id.key} {names_by_key.get(id.key, '')}"))
         ]
 
@@ -322,11 +322,6 @@ class DeletedCertificateList:
 
 def _describe_deletion(entry: AuditRecord) -> Deletion:
     return Deletion(at=entry.at, actor=entry.on_behalf_of or entry.actor, purpose=entry.purpose)
-
-
-def is_deleted_certificate_visible(certificate: Certificate | None, access: CertificateAccessFilter) -> bool:
-    """Return whether a deleted certificate of a visible owner is visible. `certificate` is None if it is unknown."""
-    return not access.is_restricted if certificate is None else access.covers(certificate)
 
 
 def _matches_search(entry: DeletedCertificate, terms: SearchTerms) -> bool:

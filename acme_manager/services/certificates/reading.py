@@ -9,7 +9,7 @@ from typing import Any
 import trio
 from msgspec.structs import replace
 
-from acme_manager.domain.access.filter import ALL_CERTIFICATES, CertificateAccessFilter
+from acme_manager.domain.access.filter import ALL_CERTIFICATES, CertificateAccessFilter, OwnerData
 from acme_manager.domain.certificates.certificate import Certificate, CertificateId, StoredCertificate
 from acme_manager.domain.certificates.chain import ChainCertificate, PemBundle, describe_chain
 from acme_manager.domain.certificates.keys import has_wrong_version, parse_csr
@@ -259,7 +259,7 @@ class CertificateReader:
 
     def get_visible_attempts(self, id: CertificateId, access: CertificateAccessFilter) -> Sequence[Mapping[str, Any]]:
         """Return the latest issuance attempts of a certificate; none if the caller may not see it."""
-        is_visible = self.is_visible(access, id.key) if access.is_restricted else access.owner in {None, id.owner}
+        is_visible = access.covers(OwnerData(id.owner)) or self.is_visible(access, id.key)
         return self._attempts.latest_attempts(id) if is_visible else ()
 
     def resolve_id(self, id: CertificateId) -> CertificateId:

@@ -17,7 +17,7 @@ import msgspec
 import trio
 from msgspec.structs import replace
 
-from acme_manager.domain.access.filter import CertificateAccessFilter
+from acme_manager.domain.access.filter import CertificateAccessFilter, Owner
 from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.certificates.names import collect_certificate_names, guess_dns_zone
 from acme_manager.domain.cluster import formats
@@ -102,9 +102,9 @@ class DiscoveryEntry(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     protected_by: Sequence[str] = ()
     replaced: bool = False
 
-    def get_managed_key_visible_to(self, owner: str | None) -> str:
-        """Return `ours`, or an empty string if the certificate belongs to another owner. None sees all owners."""
-        return self.ours if owner is None or self.ours.startswith(f"{owner}/") else ""
+    def get_managed_key_visible_to(self, access: CertificateAccessFilter) -> str:
+        """Return `ours`, or an empty string if the certificate belongs to another owner."""
+        return self.ours if access.covers(Owner(self.ours.partition("/")[0])) else ""
 
     @property
     def about(self) -> DiscoveredCertificate:
@@ -372,7 +372,7 @@ class DiscoveryInventory:
         teams = self.deps.state.team_index
         protected_by = () if access.owner is None else find_other_protecting_teams(teams, access.owner, entry.names)
         return replace(
-            fresh, ours=fresh.get_managed_key_visible_to(access.owner), partly=entry.partly, protected_by=protected_by
+            fresh, ours=fresh.get_managed_key_visible_to(access), partly=entry.partly, protected_by=protected_by
         )
 
     def list_new_certificates(self, is_selected_owner: Callable[[str], bool] | None) -> Sequence[DiscoveryEntry]:
@@ -458,7 +458,7 @@ class DiscoveryInventory:
                 row.seen if any(is_owned) else [observation for observation in row.seen if observation.owner == owner]
             )
             if observations:
-                managed_key = row.get_managed_key_visible_to(owner)
+                managed_key = row.get_managed_key_visible_to(access)
                 visible.append(replace(row, seen=observations, ours=managed_key, partly=not all(is_owned)))
         return visible
 

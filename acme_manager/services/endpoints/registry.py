@@ -95,11 +95,11 @@ class EndpointRegistry:
     def is_accessible(self, endpoint: MonitoredEndpoint, access: CertificateAccessFilter) -> bool:
         """Return True if the access covers the endpoint's name, and its expected certificate if that exists."""
         expected = self._deps.state.certificates.get(endpoint.certificate)
-        return endpoint.is_covered_by(access) and (expected is None or access.covers(expected))
+        return access.covers(endpoint.served_name) and (expected is None or access.covers(expected))
 
     def require_access(self, endpoint: MonitoredEndpoint, access: CertificateAccessFilter) -> None:
         """Raise AccessDenied if a caller's restrictions exclude an endpoint's name, or its saved settings."""
-        if not endpoint.is_covered_by(access):
+        if not access.covers(endpoint.served_name):
             raise AccessDenied(
                 "your access is restricted to other names than this endpoint's: use a token for its name"
             )

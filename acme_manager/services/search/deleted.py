@@ -7,7 +7,7 @@ from contextlib import suppress
 
 import msgspec
 
-from acme_manager.domain.access.filter import ALL_CERTIFICATES, CertificateAccessFilter
+from acme_manager.domain.access.filter import ALL_CERTIFICATES, CertificateAccessFilter, OwnerData
 from acme_manager.domain.certificates.certificate import Certificate, CertificateId, StoredCertificate
 from acme_manager.domain.certificates.names import normalize_for_search
 from acme_manager.domain.text.search import GlobalQuery, matches_search_terms
@@ -17,7 +17,6 @@ from acme_manager.services.certificates.deleted_list import (
     DeletedCertificate,
     DeletedCertificateList,
     DeletedSource,
-    is_deleted_certificate_visible,
 )
 from acme_manager.services.runtime.dependencies import NodeDeps
 from acme_manager.services.search.identifiers import contains_any_digest, digest_identifier, pack_identifier_digests
@@ -50,12 +49,11 @@ class DeletedSearch:
         def matches(_source: DeletedSource, summary: _DeletedSummary | None) -> bool:
             return (
                 summary is not None
-                and access.owner in {None, summary.owner}
                 and (
                     matches_search_terms(query.terms, summary.search_text)
                     or contains_any_digest(summary.digests, digests)
                 )
-                and is_deleted_certificate_visible(summary.certificate, access)
+                and access.covers(summary.certificate or OwnerData(summary.owner))
             )
 
         entries: Mapping[DeletedSource, DeletedCertificate] = {}
@@ -67,7 +65,7 @@ class DeletedSearch:
             if len(entries) == len(sources[:limit]) or self._index.subject in coverage.gaps:
                 break
             self._index.invalidate_listing()  # a match was restored, revoked or destroyed
-        visible = [entry for entry in entries.values() if is_deleted_certificate_visible(entry.certificate, access)]
+        visible = [entry for entry in entries.values() if access.covers(entry.certificate or OwnerData(entry.id.owner))]
         return visible, len(visible) + len(sources[limit:])
 
     def _on_certificate_changed(self, key: str) -> None:

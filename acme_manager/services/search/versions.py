@@ -10,7 +10,7 @@ from datetime import datetime
 import msgspec
 from msgspec.structs import replace
 
-from acme_manager.domain.access.filter import CertificateAccessFilter
+from acme_manager.domain.access.filter import CertificateAccessFilter, Owner
 from acme_manager.domain.certificates.certificate import Certificate, CertificateId, stored_certificate_from_json
 from acme_manager.domain.certificates.issued import get_metadata_for_serial
 from acme_manager.domain.certificates.names import collect_certificate_names
@@ -63,7 +63,7 @@ class VersionSearch:
         digests = list(map(digest_identifier, identifiers))
 
         def is_candidate(key: str, packed: bytes) -> bool:
-            return contains_any_digest(packed, digests) and access.owner in {None, CertificateId.from_key(key).owner}
+            return contains_any_digest(packed, digests) and access.covers(Owner(CertificateId.from_key(key).owner))
 
         matches = await self._find_listed_serials(access, identifiers, coverage)
         for index in (self._records, self._histories):

@@ -394,7 +394,7 @@ class ClusterState:
     def preserve_token_read_limit(self, token: Token) -> Token:
         """Return the token with its previous read limit, because a leader of the first release drops that field."""
         current = self.tokens.get(token.id)
-        limited = token.write_access.is_restricted and current is not None and current.limits_reading
+        limited = token.has_restrictions and current is not None and current.limits_reading
         return attrs.evolve(token, limits_reading=True) if limited else token
 
 

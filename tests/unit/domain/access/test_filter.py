@@ -3,7 +3,14 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
-from acme_manager.domain.access.filter import ALL_CERTIFICATES, CertificateAccessFilter, normalize_primary_name
+from acme_manager.domain.access.filter import (
+    ALL_CERTIFICATES,
+    CertificateAccessFilter,
+    Owner,
+    OwnerData,
+    ServedName,
+    normalize_primary_name,
+)
 from acme_manager.domain.certificates.certificate import API_CERTIFICATE_NAME, SERVER_OWNER, Certificate
 
 CERTIFICATE = Certificate(owner="alice", issuer="le", domain="a.example", san="b.example, Bücher.example")
@@ -87,3 +94,23 @@ def test_domain_filter_requires_all_names_to_match_and_exposes_suffixes() -> Non
     assert access.covers(certificate)
     assert not access.covers(replace(certificate, san="b.example,b.test"))
     assert not access.covers(replace(certificate, domain="a b"))
+
+
+@pytest.mark.parametrize(
+    ("access", "expected"),
+    [
+        (ALL_CERTIFICATES, [True, True, True]),
+        (CertificateAccessFilter("alice"), [True, True, True]),
+        (CertificateAccessFilter("alice", ("*",), ("*", "private-client")), [True, True, True]),
+        (CertificateAccessFilter("alice", ("*.example",)), [True, True, False]),
+        (CertificateAccessFilter("alice", (), ("le",)), [True, True, False]),
+        (CertificateAccessFilter("alice", ("b.example",)), [True, False, False]),
+        (CertificateAccessFilter("alice", keys=(CERTIFICATE.key,)), [True, False, False]),
+        (CertificateAccessFilter("bob"), [False, False, False]),
+    ],
+)
+def test_filter_decides_on_subjects_other_than_certificates(
+    access: CertificateAccessFilter, expected: list[bool]
+) -> None:
+    subjects = [Owner("alice"), ServedName("alice", "a.example"), OwnerData("alice")]
+    assert list(map(access.covers, subjects)) == expected
