@@ -86,7 +86,7 @@ def check_version(
 
 
 def list_version_warnings(stored: StoredCertificate, now: datetime) -> list[str]:
-    """Describe in sentences the flaws that a stored version shows by itself, whether confirmed or tolerated."""
+    """Describe in sentences the flaws that a stored version has in its own content, whether confirmed or tolerated."""
     try:
         chain = PemBundle.from_stored_certificate(stored).fullchain
         certificates = x509.load_pem_x509_certificates(chain.encode())
