@@ -21,6 +21,7 @@ from acme_manager.acme_server.problems import REGISTER_AGAIN_HINT, AcmeProblem
 from acme_manager.acme_server.records import AcmeAccount, AcmeAccountStatus
 from acme_manager.domain.access.throttle import get_client_network_key
 from acme_manager.domain.cluster import formats
+from acme_manager.domain.relations import STANDALONE, Relation
 from acme_manager.domain.times import to_unix_milliseconds
 from acme_manager.errors import Conflict, NotFound, RateLimited, StorageUnavailable
 from acme_manager.ports.acme_clients import AcmeAccountSummary
@@ -68,6 +69,7 @@ PENDING_ACME_ACCOUNTS = Declaration[PendingAccount](
         f"{_PENDING_RETENTION.days} days, {_DENIED_RETENTION.days} days if denied; at most {_MAX_PENDING_ACCOUNTS}",
         _is_pending_account_expired,
     ),
+    references=STANDALONE,
     writes=Writes.DEFERRED,
     first_format=formats.COLLECTIONS,
 )
@@ -194,6 +196,10 @@ def _decode_record(_key_thumbprint: str, encoded: bytes) -> _AccountRecord:
     return msgspec.convert(fields, AcmeAccount)
 
 
+def _refer_to(get_name: Callable[[AcmeAccount], str]) -> Callable[[str, _AccountRecord], list[str]]:
+    return lambda _key, record: [get_name(record)] if isinstance(record, AcmeAccount) else []
+
+
 ACME_ACCOUNTS = Declaration[_AccountRecord](
     kind=keys.ACME_ACCOUNT,
     title="ACME accounts",
@@ -204,6 +210,13 @@ ACME_ACCOUNTS = Declaration[_AccountRecord](
         f"{_ENDED_ACCOUNT_RETENTION.days} days after the account or its token has ended; a token keeps at most "
         f"{_MAX_UNUSED_ACCOUNTS_PER_TOKEN:,} accounts without a certificate"
     ),
+    references={
+        Relation.ACCOUNT_BOUND_TO_TOKEN: _refer_to(lambda account: account.token),
+        Relation.ACCOUNT_OF_TEAM: _refer_to(lambda account: account.owner),
+        Relation.ACCOUNT_OBTAINED_BY_USER: _refer_to(
+            lambda account: account.origin.creator.casefold() if account.origin else ""
+        ),
+    },
     tombstone={"account": "deleted"},  # to earlier releases, the alias of a missing account, which they purge
     is_optional=True,
 )

@@ -12,6 +12,7 @@ from acme_manager.acme_server.orders import AcmeOrderTable
 from acme_manager.acme_server.records import AcmeAccountStatus, LastKnownCaMetadata
 from acme_manager.domain.access.origin import CredentialOrigin
 from acme_manager.domain.cluster import formats
+from acme_manager.domain.relations import HISTORY
 from acme_manager.ports.acme_clients import AcmeAccountSummary, AcmeClientAdministration
 from acme_manager.services.collections.declaration import Declaration, Retention, ShareValues, Writes
 from acme_manager.services.collections.layouts import GrowingShards
@@ -26,6 +27,7 @@ ACME_CA_METADATA = Declaration[LastKnownCaMetadata](
     layout=GrowingShards(),
     sharing=ShareValues(CA_METADATA_PREFIX),
     retention=Retention("Until the issuer is removed"),
+    references=HISTORY,
     writes=Writes.DEFERRED,
     first_format=formats.COLLECTIONS,
 )

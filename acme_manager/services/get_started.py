@@ -6,6 +6,7 @@ import enum
 from collections.abc import Iterable
 
 from acme_manager.domain.cluster import formats
+from acme_manager.domain.relations import STANDALONE
 from acme_manager.errors import Conflict
 from acme_manager.services.collections.declaration import Declaration, Retention, ShareValues, Writes
 from acme_manager.services.collections.layouts import GrowingShards
@@ -19,6 +20,7 @@ DISMISSED_STEPS = Declaration[bool](
     layout=GrowingShards(),
     sharing=ShareValues("get-started/"),
     retention=Retention("Forever"),
+    references=STANDALONE,
     writes=Writes.DEFERRED,
     first_format=formats.COLLECTIONS,
 )

@@ -6,6 +6,7 @@ import msgspec
 
 from acme_manager.config.api_key_rotation import merge_key_replacements
 from acme_manager.domain.access.session import compute_truncated_sha256
+from acme_manager.domain.relations import STANDALONE
 from acme_manager.services.access.api_keys import API_KEY_ROTATIONS, DEFAULT_API_KEY_PURPOSE, ApiKeyRotations
 from acme_manager.services.audit.log import AuditLog
 from acme_manager.services.collections.declaration import Declaration, Retention
@@ -27,6 +28,7 @@ AUDITED_API_KEYS = Declaration[AuditedApiKeys](
     layout=RecordPerKey(None),
     sharing=None,
     retention=Retention("While the key is valid"),
+    references=STANDALONE,
     is_optional=True,
 )
 

@@ -12,6 +12,7 @@ from typing_extensions import override
 
 from acme_manager.config.api_key_rotation import ApiKeyReplacement, ApiKeyReplacements, merge_key_replacements
 from acme_manager.config.model import Config
+from acme_manager.domain.relations import STANDALONE
 from acme_manager.errors import Conflict, Unavailable
 from acme_manager.ports.storage import Storage
 from acme_manager.services.collections.declaration import Declaration, Retention
@@ -37,6 +38,7 @@ API_KEY_ROTATIONS = Declaration[ApiKeyRotations](
     layout=RecordPerKey(None),
     sharing=None,
     retention=Retention("Forever, because a configuration file may still have the old key"),
+    references=STANDALONE,
     merge=lambda stored, other: ApiKeyRotations(dict(merge_key_replacements(stored.keys, other.keys))),
 )
 

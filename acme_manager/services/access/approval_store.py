@@ -19,6 +19,7 @@ from acme_manager.domain.access.approval import ALL_ISSUERS, ApprovalRequest, Ap
 from acme_manager.domain.access.team import Team
 from acme_manager.domain.certificates.certificate import SERVER_OWNER
 from acme_manager.domain.cluster import formats
+from acme_manager.domain.relations import NotIndexed, Relation
 from acme_manager.domain.times import from_unix_milliseconds
 from acme_manager.services.access.teams import TeamStore
 from acme_manager.services.collections.declaration import Declaration, Retention, ShareValues, Writes
@@ -63,6 +64,11 @@ APPROVALS = Declaration[ApprovalRequest](
     retention=Retention(
         f"Until withdrawn if approved, otherwise {RETENTION.days} days after the last change", _is_expired
     ),
+    references={
+        Relation.APPROVAL_DECIDED_BY_TEAM: lambda _key, request: request.teams,
+        Relation.APPROVAL_FOR_ISSUER: lambda _key, request: [request.issuer],
+        Relation.APPROVAL_OF_TEAM: lambda _key, request: [request.owner],
+    },
     writes=Writes.DEFERRED,
     label=lambda _key, request: f"{request.owner}/{request.issuer}/{request.name}",
     merge=_choose_later_request,
@@ -77,6 +83,7 @@ LEGACY_APPROVALS = Declaration[LegacyApprovalEntry](
         f"{RETENTION.days} days after the last change",
         lambda entry, now: now - from_unix_milliseconds(entry.at) >= RETENTION,
     ),
+    references=NotIndexed("Only clusters with nodes of format 16 have these records"),
     writes=Writes.DEFERRED,
     first_format=formats.COLLECTIONS,
 )

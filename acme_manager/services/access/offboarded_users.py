@@ -15,6 +15,7 @@ from acme_manager.domain.alerts.alert import Alert
 from acme_manager.domain.alerts.runbook_alerts import build_runbook_alert
 from acme_manager.domain.alerts.severity import Severity
 from acme_manager.domain.cluster import formats
+from acme_manager.domain.relations import HISTORY
 from acme_manager.domain.text.name_lists import format_truncated_name_list
 from acme_manager.errors import AccessDenied, Conflict, NotFound
 from acme_manager.services.collections.declaration import Declaration, Retention, ShareValues
@@ -57,6 +58,7 @@ OFFBOARDINGS = Declaration[OffboardingRecord](
     layout=RecordPerKey(),
     sharing=ShareValues("offboarded-user/"),
     retention=Retention("Forever; a readmission is recorded as a later fact"),
+    references=HISTORY,
     label=lambda _key, record: record.name,
     merge=_choose_latest,
 )

@@ -14,6 +14,7 @@ from acme_manager.domain.access.session import compute_truncated_sha256
 from acme_manager.domain.access.token import Token, has_token_expired, remove_creator_from_purpose
 from acme_manager.domain.audit.entries import SYSTEM_ACTOR
 from acme_manager.domain.cluster import formats
+from acme_manager.domain.relations import UNFINISHED_WORK
 from acme_manager.domain.text.name_lists import format_truncated_name_list
 from acme_manager.errors import AcmeManagerError, Conflict, InvalidRequest, NotFound, TokenNotFound
 from acme_manager.ports.acme_clients import AcmeClientAdministration
@@ -69,6 +70,7 @@ PENDING_OFFBOARDINGS = Declaration[PendingOffboarding](
     layout=RecordPerKey(),
     sharing=None,
     retention=Retention("Until finished"),
+    references=UNFINISHED_WORK,
     first_format=formats.COLLECTIONS,
 )
 

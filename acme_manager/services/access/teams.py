@@ -19,6 +19,7 @@ from acme_manager.domain.access.team import Team
 from acme_manager.domain.certificates.certificate import IMPORTED_ISSUER, RESERVED_OWNER_MESSAGE, SERVER_OWNER
 from acme_manager.domain.cluster import formats
 from acme_manager.domain.limits.sizes import validate_field_sizes
+from acme_manager.domain.relations import UNFINISHED_WORK, Relation
 from acme_manager.domain.text.name_lists import format_truncated_name_list
 from acme_manager.domain.text.validation_errors import ValidationErrorCollector
 from acme_manager.errors import Conflict, InvalidRequest, LoginDenied, NotFound
@@ -38,6 +39,7 @@ TEAMS = Declaration[Team](
     layout=RecordPerKey(None),
     sharing=ShareValues(TEAM_PREFIX),
     retention=Retention("Until deleted"),
+    references={Relation.TEAM_LIMITED_TO_ISSUER: lambda _key, team: team.issuers},
 )
 
 
@@ -61,6 +63,7 @@ PENDING_TEAM_DELETIONS = Declaration[PendingTeamDeletion](
     layout=RecordPerKey(),
     sharing=None,
     retention=Retention("Until finished"),
+    references=UNFINISHED_WORK,
     first_format=formats.COLLECTIONS,
 )
 

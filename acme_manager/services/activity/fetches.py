@@ -25,6 +25,7 @@ from acme_manager.domain.access.token import Token
 from acme_manager.domain.certificates.certificate import Certificate, CertificateId
 from acme_manager.domain.certificates.issued import iter_previous_certificates
 from acme_manager.domain.cluster import formats
+from acme_manager.domain.relations import Relation
 from acme_manager.domain.times import from_unix_milliseconds, to_unix_milliseconds
 from acme_manager.errors import InvalidRequest, Unavailable
 from acme_manager.services.activity.usage_gap import UsageGap
@@ -104,6 +105,10 @@ USAGE = Declaration[tuple[CertificateFetch, ...]](
         "90 days after the last use, or until the certificate or token is deleted",
         lambda fetches, now: not fetches or fetches[0].when < now - _RETENTION,
     ),
+    references={
+        Relation.API_CLIENT_HAS_CERTIFICATE: lambda key, _fetches: [key] if "/" in key else [],
+        Relation.API_CLIENT_USES_TOKEN: lambda key, _fetches: [] if "/" in key else [key],
+    },
     writes=Writes.PERIODIC,
     first_format=formats.COLLECTIONS,
     merge=_select_latest_callers,

@@ -20,6 +20,7 @@ from acme_manager.domain.hosts.host_report import (
     host_report_to_json,
 )
 from acme_manager.domain.limits.sizes import MAX_MAP_KEY_BYTES
+from acme_manager.domain.relations import Relation
 from acme_manager.domain.times import MILLISECONDS_PER_DAY, from_unix_milliseconds
 from acme_manager.errors import InvalidRequest
 from acme_manager.services.collections.declaration import Codec, Declaration, Retention, ShareValues, Writes
@@ -188,6 +189,13 @@ HOST_REPORTS = Declaration[HostReport](
     layout=RecordPerKey("last"),
     sharing=ShareValues(REPORT_PREFIX),
     retention=Retention("Until the host is removed; at the limit of hosts, those that are offline longest are removed"),
+    references={
+        Relation.HOST_HAS_CERTIFICATE: lambda _key, host: [
+            installed.build_certificate_key(host.owner) for installed in host.report.certificates
+        ],
+        Relation.HOST_INSTALLS_CRLS_OF_ISSUER: lambda _key, host: [crl.issuer for crl in host.report.crls],
+        Relation.HOST_REPORTS_WITH_TOKEN: lambda _key, host: host.senders,
+    },
     writes=Writes.PERIODIC,
     merge=lambda stored, shared: max(shared, stored, key=attrgetter("at")),
     significant_part=_select_significant_part,

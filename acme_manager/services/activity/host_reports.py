@@ -34,6 +34,7 @@ from acme_manager.domain.hosts.host_report import (
     InstalledCertificate,
     validate_host_report,
 )
+from acme_manager.domain.relations import Relation
 from acme_manager.domain.times import MILLISECONDS_PER_DAY, to_unix_milliseconds
 from acme_manager.errors import InvalidRequest
 from acme_manager.ports.clock import Clock
@@ -95,8 +96,8 @@ class HostReportRegistry:
         self._offline = set[str]()
         self._fully_offline: dict[str, set[str]] = {}  # by owner: hosts none of whose agents reports
         self._aging = TransitionSchedule()
-        self._keys_by_sender: dict[str, set[str]] = {}
-        self.sender_ids = set[str]()  # of all tokens with which hosts have reported
+        self._by_sender = collections.references.follow(Relation.HOST_REPORTS_WITH_TOKEN)
+        self.sender_ids = self._by_sender.names  # of all tokens with which hosts have reported
         self._tlsa_ports: dict[str, Counter[int]] = {}  # by certificate key
         self._cached_totals: dict[str, _CachedTotals] = {}  # by certificate key
         # By the serial number of an earlier version: the keys of the hosts whose totals depend on its revocation.
@@ -188,6 +189,11 @@ class HostReportRegistry:
         installed_by_host = self._installed.get(id.key, {})
         return [(self._reports[key], installed_by_host[key]) for key in sorted(installed_by_host)]
 
+    def get_deployment(self, host_key: str, certificate_key: str) -> tuple[HostReport, InstalledCertificate] | None:
+        """Return a host's report with its entry for a certificate, if the host reports the certificate."""
+        installed = self._installed.get(certificate_key, {}).get(host_key)
+        return None if installed is None else (self._reports[host_key], installed)
+
     def host_keys_with_certificate(self, certificate_key: str) -> KeysView[str]:
         """Return a view of the keys of the hosts that report a certificate, including offline hosts."""
         return self._installed.get(certificate_key, {}).keys()
@@ -255,11 +261,11 @@ class HostReportRegistry:
 
     def count_hosts_using_token(self, token_id: str) -> int:
         """Return how many hosts have reported with a token."""
-        return len(self._keys_by_sender.get(token_id, ()))
+        return self._by_sender.count(token_id)
 
     def list_reports_sent_with_token(self, token_id: str) -> list[HostReport]:
         """Return the reports of the hosts that have reported with a token, sorted by key."""
-        return [self._reports[key] for key in sorted(self._keys_by_sender.get(token_id, ()))]
+        return list(filter(None, map(self._reports.get, self._by_sender.list_keys(token_id))))
 
     def count_outdated_hosts(self, certificate: Certificate) -> HostDeploymentCounts | None:
         """Return how many of a certificate's hosts are not up to date, or None if no host reports it."""
@@ -548,11 +554,6 @@ class HostReportRegistry:
         self._clear_offline_state(host)
         self._redelivery_requested.discard(key)
         _decrement_counts(self._host_counts, (host.owner,))
-        for sender in set(host.senders):
-            self._keys_by_sender[sender].remove(key)
-            if not self._keys_by_sender[sender]:
-                del self._keys_by_sender[sender]
-                self.sender_ids.remove(sender)
         self._total_bytes -= host.size
         self._bytes_by_owner[host.owner] -= host.size
         if not self._bytes_by_owner[host.owner]:
@@ -577,9 +578,6 @@ class HostReportRegistry:
         if host.redeliver:
             self._redelivery_requested.add(key)
         self._host_counts[host.owner] += 1
-        for sender in host.senders:
-            self._keys_by_sender.setdefault(sender, set()).add(key)
-        self.sender_ids.update(host.senders)
         self._total_bytes += host.size
         self._bytes_by_owner[host.owner] += host.size
         for installed in host.report.certificates:

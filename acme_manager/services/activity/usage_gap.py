@@ -7,6 +7,7 @@ from datetime import datetime, timedelta
 from functools import cached_property
 
 from acme_manager.domain.cluster import formats
+from acme_manager.domain.relations import STANDALONE
 from acme_manager.domain.times import from_unix_milliseconds, to_unix_milliseconds
 from acme_manager.services.collections.declaration import Declaration, Retention, ShareValues, Writes
 from acme_manager.services.collections.layouts import RecordPerKey
@@ -20,6 +21,7 @@ USAGE_START = Declaration[int](
     layout=RecordPerKey(),
     sharing=ShareValues("usage-start/"),
     retention=Retention("Permanently"),
+    references=STANDALONE,
     writes=Writes.DEFERRED,
     first_format=formats.COLLECTIONS,
     merge=max,

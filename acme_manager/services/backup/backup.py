@@ -33,6 +33,7 @@ from acme_manager.config.model import VaultConfig
 from acme_manager.domain.bulk_operations.operation import BulkOperationState
 from acme_manager.domain.cluster import formats
 from acme_manager.domain.cluster.formats import RECORD_OWNER
+from acme_manager.domain.relations import STANDALONE
 from acme_manager.errors import BackupInvalid, Conflict, Unavailable
 from acme_manager.observability.metrics import METRIC_PREFIX
 from acme_manager.ports.storage import Storage
@@ -532,6 +533,7 @@ LAST_BACKUP = Declaration[LastBackupRecord](
     layout=RecordPerKey(field=None),
     sharing=None,  # the backup command writes the record, without a leader
     retention=Retention("until the next scheduled backup"),
+    references=STANDALONE,
 )
 
 

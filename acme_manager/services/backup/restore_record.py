@@ -13,6 +13,7 @@ from msgspec.structs import replace
 
 from acme_manager.domain.audit.entries import build_gap_entry
 from acme_manager.domain.cluster import formats
+from acme_manager.domain.relations import HISTORY, STANDALONE
 from acme_manager.domain.times import to_unix_milliseconds
 from acme_manager.errors import Conflict
 from acme_manager.ports.storage import Storage
@@ -83,6 +84,7 @@ RESTORE_REVIEWS = Declaration[RestoreReview](
     layout=RecordPerKey(),
     sharing=ShareValues("restore-review/"),
     retention=Retention("Until the review is complete"),
+    references=HISTORY,
 )
 
 
@@ -94,6 +96,7 @@ HELD_NAMES = Declaration[list[str]](
     layout=GrowingShards(),
     sharing=ShareValues("restore-hold/"),
     retention=Retention("Until the review of the restore is completed"),
+    references=STANDALONE,
     writes=Writes.DEFERRED,
     first_format=formats.COLLECTIONS,
 )

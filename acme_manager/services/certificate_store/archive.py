@@ -27,6 +27,7 @@ from acme_manager.domain.certificates.certificate import (
 from acme_manager.domain.certificates.cleanup import compute_earliest_destruction_time
 from acme_manager.domain.certificates.issued import list_current_and_previous_serials
 from acme_manager.domain.certificates.keys import parse_leaf_certificate
+from acme_manager.domain.relations import NotIndexed
 from acme_manager.domain.times import to_unix_milliseconds
 from acme_manager.errors import Conflict
 from acme_manager.services.collections.declaration import Codec, Declaration, Retention
@@ -230,5 +231,6 @@ DELETED_CERTIFICATES = Declaration[ArchivedCertificate](
     layout=RecordPerKey(field=None),
     sharing=None,
     retention=Retention("Until restored, revoked, or destroyed by the storage cleanup"),
+    references=NotIndexed("The records need their issuer for a revocation, but are only in storage"),
     has_secrets=True,
 )

@@ -17,6 +17,7 @@ from acme_manager.domain.certificates.certificate import (
 )
 from acme_manager.domain.certificates.keys import extract_csr_public_key, extract_leaf_public_key
 from acme_manager.domain.limits.sizes import MAX_PENDING_CSRS_PER_OWNER
+from acme_manager.domain.relations import NotIndexed
 from acme_manager.errors import AcmeManagerError, Conflict
 from acme_manager.services.collections.declaration import Codec, Declaration, Retention
 from acme_manager.services.collections.layouts import RecordPerKey
@@ -174,5 +175,6 @@ PENDING_CSRS = Declaration[PendingCsr](
     layout=RecordPerKey(field=None),
     sharing=None,
     retention=Retention("Until the certificate is imported, or the CSR is canceled"),
+    references=NotIndexed("The records are only in storage, where lock-outs and access reviews list them by owner"),
     has_secrets=True,
 )

@@ -5,6 +5,7 @@ from __future__ import annotations
 from datetime import datetime
 
 from acme_manager.domain.cluster import formats
+from acme_manager.domain.relations import HISTORY
 from acme_manager.domain.times import to_unix_milliseconds
 from acme_manager.services.collections.declaration import Declaration, Retention, ShareValues, Writes
 from acme_manager.services.collections.layouts import GrowingShards
@@ -27,6 +28,7 @@ COMPROMISED_KEYS = Declaration[int](
     layout=GrowingShards(),
     sharing=ShareValues("leaked/"),
     retention=Retention("Forever"),
+    references=HISTORY,
     writes=Writes.DEFERRED,
     first_format=formats.COLLECTIONS,
     merge=max,
@@ -38,6 +40,7 @@ RETIRED_KEYS = Declaration[int](
     layout=GrowingShards(),
     sharing=ShareValues("retired/"),
     retention=Retention("Until 90 days after the certificate expires", _is_expired),
+    references=HISTORY,
     writes=Writes.DEFERRED,
     first_format=formats.COLLECTIONS,
     merge=max,
@@ -50,6 +53,7 @@ REVOKED_SERIALS = Declaration[int](
     layout=GrowingShards(),
     sharing=ShareValues(REVOKED_PREFIX),
     retention=Retention("Until the certificate expires", _is_expired),
+    references=HISTORY,
     writes=Writes.DEFERRED,
     first_format=formats.COLLECTIONS,
     merge=max,
@@ -61,6 +65,7 @@ REVOKED_CLIENT_SERIALS = Declaration[int](
     layout=GrowingShards(),
     sharing=ShareValues(REVOKED_CLIENT_PREFIX),
     retention=Retention("Until the certificate expires", _is_expired),
+    references=HISTORY,
     writes=Writes.DEFERRED,
     first_format=formats.COLLECTIONS,
     merge=max,

@@ -21,6 +21,7 @@ from acme_manager.domain.audit.entries import SYSTEM_ORIGIN, AuditOrigin
 from acme_manager.domain.certificates.certificate import Certificate, CertificateId, StoredCertificate
 from acme_manager.domain.cluster import formats
 from acme_manager.domain.health.condition import REVOKE_AND_DELETE_REASON
+from acme_manager.domain.relations import UNFINISHED_WORK
 from acme_manager.domain.request_bodies import RevocationReason
 from acme_manager.domain.times import to_unix_milliseconds
 from acme_manager.errors import (
@@ -107,6 +108,7 @@ PENDING_DELETIONS = Declaration[PendingDeletion](
     layout=RecordPerKey(field=None),
     sharing=None,
     retention=Retention("Until finished; a new leader resumes them within a day"),
+    references=UNFINISHED_WORK,
 )
 PENDING_REVOCATIONS = Declaration[PendingSerialRevocation](
     kind=keys.REVOCATION,
@@ -115,6 +117,7 @@ PENDING_REVOCATIONS = Declaration[PendingSerialRevocation](
     layout=RecordPerKey(field=None),
     sharing=None,
     retention=Retention("Until finished; a new leader resumes them within a day"),
+    references=UNFINISHED_WORK,
 )
 
 

@@ -6,6 +6,7 @@ import structlog
 
 from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.certificates.disclosure import KeyDisclosure, derive_key_identifier
+from acme_manager.domain.relations import HISTORY
 from acme_manager.domain.times import to_unix_milliseconds
 from acme_manager.services.collections.declaration import Declaration, Retention, ShareValues
 from acme_manager.services.collections.layouts import RecordPerKey
@@ -21,6 +22,7 @@ DISCLOSURES = Declaration[KeyDisclosure](
     layout=RecordPerKey(field=None),
     sharing=ShareValues("disclosed/"),
     retention=Retention("Until the certificate has a new key"),
+    references=HISTORY,
 )
 
 

@@ -26,6 +26,7 @@ from acme_manager.domain.certificates.keys import UNREADABLE_X509, parse_leaf_ce
 from acme_manager.domain.certificates.validation import list_unrequested_identities
 from acme_manager.domain.cluster import formats
 from acme_manager.domain.private_ca.crl_bundle import CRL_PEM_BLOCK
+from acme_manager.domain.relations import HISTORY
 from acme_manager.domain.text.name_lists import format_truncated_name_list
 from acme_manager.errors import AcmeManagerError, InvalidRequest
 from acme_manager.services.collections.declaration import Declaration, Retention, ShareValues, Writes
@@ -70,6 +71,7 @@ IDENTITY_REPORTS = Declaration[IdentityReport](
     layout=GrowingShards(),
     sharing=ShareValues("identity-scan/"),
     retention=Retention("Until the next scan"),
+    references=HISTORY,
     writes=Writes.DEFERRED,
     first_format=formats.COLLECTIONS,
 )

@@ -21,6 +21,7 @@ import structlog
 from acme_manager.domain.certificates.certificate import CertificateId, certificate_from_json, strip_pasted_private_keys
 from acme_manager.domain.certificates.disclosure import derive_key_identifier
 from acme_manager.domain.cluster import formats
+from acme_manager.domain.relations import STANDALONE
 from acme_manager.errors import OperationInProgress, StaleVersion, StorageDenied
 from acme_manager.services.audit.log import AuditLog
 from acme_manager.services.certificates.disclosures import KeyDisclosures
@@ -54,6 +55,7 @@ KEY_SEARCH = Declaration[KeySearchProgress](
     layout=RecordPerKey(field=None),
     sharing=None,
     retention=Retention("permanently"),
+    references=STANDALONE,
     is_optional=True,
 )
 

@@ -13,6 +13,7 @@ from functools import partial
 import msgspec
 
 from acme_manager.domain.cluster import formats
+from acme_manager.domain.relations import UNFINISHED_WORK
 from acme_manager.errors import AcmeManagerError, Unavailable
 from acme_manager.services.collections.declaration import Declaration, Retention, ShareValues
 from acme_manager.services.collections.layouts import RecordPerKey
@@ -36,6 +37,7 @@ PENDING_MOVES = Declaration[PendingMove](
     layout=RecordPerKey(),
     sharing=ShareValues("pending-move/"),
     retention=Retention("Until finished"),
+    references=UNFINISHED_WORK,
     first_format=formats.COLLECTIONS,
 )
 

@@ -33,6 +33,7 @@ from acme_manager.domain.certificates.certificate import (
     certificate_to_json,
 )
 from acme_manager.domain.cluster import formats
+from acme_manager.domain.relations import Relation
 from acme_manager.domain.times import from_unix_milliseconds, to_unix_milliseconds
 from acme_manager.errors import (
     AccessDenied,
@@ -112,6 +113,11 @@ QUEUED_REQUESTS = Declaration[QueuedRequest](
         f"Until submitted, dismissed or obsolete, at most {RETENTION.days} days",
         lambda queued, now: now - from_unix_milliseconds(queued.queued_at) >= RETENTION,
     ),
+    references={
+        Relation.REQUEST_EDITS_CERTIFICATE: lambda _key, queued: [queued.certificate_id.key] if queued.edited else [],
+        Relation.REQUEST_FOR_ISSUER: lambda _key, queued: [queued.params.issuer],
+        Relation.REQUEST_SENT_WITH_TOKEN: lambda _key, queued: [queued.caller_id],
+    },
     label=lambda _key, queued: queued.certificate_id.key,
 )
 

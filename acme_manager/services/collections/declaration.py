@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import enum
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
 from datetime import datetime
 from typing import Generic, TypeVar
 
@@ -11,6 +11,7 @@ import attrs
 import msgspec
 
 from acme_manager.domain.cluster import formats
+from acme_manager.domain.relations import NotIndexed, References
 from acme_manager.services.collections.layouts import GrowingShards, Layout, RecordValue
 from acme_manager.services.collections.unknown_fields import is_same_json, restore_unknown_fields
 from acme_manager.services.state.tables import DECODE_ERRORS
@@ -73,6 +74,8 @@ class Declaration(Generic[T]):
     sharing: ShareValues | ShareRevisions | None
     """With None, no node has a copy, and entries are read from storage on demand."""
     retention: Retention[T]
+    references: References[T] | NotIndexed | None = None
+    """The objects on which an entry depends, for previews. A test fails for a kind that leaves this out."""
     writes: Writes = Writes.IMMEDIATE
     first_format: int = formats.FIRST
     """Below this format nothing is stored: `edit` is refused, and deferred changes wait in the shared map."""
@@ -95,6 +98,8 @@ class Declaration(Generic[T]):
         shares_values = isinstance(self.sharing, ShareValues)
         if self.has_secrets and shares_values:
             raise ValueError(f"{self.title}: secrets must not enter the shared map")
+        if isinstance(self.references, Mapping) and self.sharing is None:
+            raise ValueError(f"{self.title}: only the references of shared entries can be indexed")
         if self.writes is not Writes.IMMEDIATE and not shares_values:
             raise ValueError(f"{self.title}: deferred writes need ShareValues")
         if self.kind.on_restore is OnRestore.KEEP and self.sharing is None:

@@ -10,6 +10,7 @@ from typing import Any, TypeVar
 import structlog
 import trio
 
+from acme_manager.domain.relations import CERTIFICATE_REFERENCES, TOKEN_REFERENCES
 from acme_manager.errors import AcmeManagerError, Conflict, StaleVersion, StorageDenied, Unavailable
 from acme_manager.ports.storage import Storage
 from acme_manager.services.collections.collection import Collection
@@ -19,6 +20,7 @@ from acme_manager.services.collections.replicas import Replica, RevisionReplica,
 from acme_manager.services.collections.stored import StoredCollection
 from acme_manager.services.collections.synchronizer import CollectionDeps, Difference, LoadStatus, Pace
 from acme_manager.services.state.access_changes import PreviousChanges
+from acme_manager.services.state.references import ReferenceIndex, ReferenceSource
 from acme_manager.services.state.tables import ObservableTable, ReplicatedTable, SharedMapRecords
 from acme_manager.util.coalesced_call import CoalescedCall
 from acme_manager.util.concurrency import WakeupEvent, map_concurrently
@@ -49,6 +51,9 @@ class CollectionRegistry:
         self._flushed_counts: dict[Collection[Any], int] = {}
         self._failed_counts: dict[Collection[Any], int] = {}  # at the last flush that had a lasting error
         self._flushes: dict[Collection[Any], CoalescedCall[None]] = {}
+        self.references = ReferenceIndex()
+        self.references.add_source(ReferenceSource("Certificates", deps.state.certificates), CERTIFICATE_REFERENCES)
+        self.references.add_source(ReferenceSource("Tokens", deps.state.tokens), TOKEN_REFERENCES)
 
     def __iter__(self) -> Iterator[Collection[Any]]:
         return iter(self._collections.values())
@@ -60,6 +65,11 @@ class CollectionRegistry:
             replica = self._make_replica(declaration, table)
             collection = Collection(declaration, stored, replica, self._deps)
             self._collections[declaration] = collection
+            if isinstance(declaration.references, Mapping):
+                source = ReferenceSource(
+                    declaration.title, collection.table, declaration.label, lambda: collection.is_complete
+                )
+                self.references.add_source(source, declaration.references)
             self._flushes[collection] = CoalescedCall(partial(self._flush_deferred, collection))
             kept_prefix = get_kept_prefix(declaration)
             if kept_prefix:

@@ -37,6 +37,7 @@ from acme_manager.domain.discovery.discovered import (
     parse_discovery_report,
 )
 from acme_manager.domain.hosts.verification import get_covering_wildcard
+from acme_manager.domain.relations import HISTORY, STANDALONE
 from acme_manager.domain.times import SECONDS_PER_DAY
 from acme_manager.errors import Conflict, InvalidRequest, NotFound, RateLimited
 from acme_manager.services.collections.collection import Collection
@@ -56,6 +57,7 @@ IGNORE_RULES = Declaration[DiscoveryIgnoreRule](
     layout=GrowingShards(),
     sharing=ShareValues("left-alone/"),
     retention=Retention("Until the ignore period ends", lambda rule, now: rule.until < int(now.timestamp())),
+    references=STANDALONE,
     writes=Writes.DEFERRED,
     first_format=formats.COLLECTIONS,
     label=lambda subject, rule: f"{rule.name or subject}: {rule.reason} (ignored by {rule.by})",
@@ -80,6 +82,7 @@ OBSERVATIONS = Declaration[DiscoveredCertificate](
         "Until expired and no longer served; results of scans at most 30 days after the last report",
         lambda observation, now: observation.is_obsolete(int(now.timestamp())),
     ),
+    references=HISTORY,
     writes=Writes.DEFERRED,
     first_format=formats.DISCOVERY,
     is_optional=True,

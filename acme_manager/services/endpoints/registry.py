@@ -31,6 +31,7 @@ from acme_manager.domain.endpoints.status import (
     list_unmonitored_names,
 )
 from acme_manager.domain.health.health import HealthProblem, HealthReason, SubjectKind
+from acme_manager.domain.relations import Relation
 from acme_manager.errors import AccessDenied, NotFound
 from acme_manager.services.collections.declaration import Declaration, Retention, ShareValues, Writes
 from acme_manager.services.collections.layouts import Grouped, GrowingShards
@@ -46,6 +47,12 @@ ENDPOINTS = Declaration[MonitoredEndpoint](
     layout=Grouped(lambda key: key.partition("/")[0], wrapper="endpoints"),
     sharing=ShareValues("endpoint/"),
     retention=Retention("Until deleted"),
+    references={
+        Relation.ENDPOINT_CHECKED_BY_HOST: lambda _key, endpoint: (
+            [f"{endpoint.owner}/{endpoint.agent}"] if endpoint.agent else []
+        ),
+        Relation.ENDPOINT_EXPECTS_CERTIFICATE: lambda _key, endpoint: [endpoint.certificate],
+    },
     first_format=formats.MONITORED_ENDPOINTS,
     label=lambda _key, endpoint: endpoint.qualified_title,
 )
@@ -56,6 +63,9 @@ ENDPOINT_RESULTS = Declaration[EndpointState](
     layout=GrowingShards(),
     sharing=ShareValues("endpoint-state/"),
     retention=Retention("Until the next check, or until the endpoint is deleted"),
+    references={
+        Relation.ENDPOINT_SERVES_CERTIFICATE: lambda _key, state: [served.managed for served in state.certificates]
+    },
     writes=Writes.PERIODIC,
     first_format=formats.COLLECTIONS,
     merge=lambda stored, shared: max(shared, stored, key=attrgetter("checked_at")),

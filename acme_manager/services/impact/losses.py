@@ -19,6 +19,7 @@ from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.certificates.names import parse_san_leniently
 from acme_manager.domain.cluster import formats
 from acme_manager.domain.hosts.verification import is_name_covered
+from acme_manager.domain.relations import HISTORY
 from acme_manager.errors import Unavailable
 from acme_manager.services.collections.declaration import Declaration, Retention, ShareValues, Writes
 from acme_manager.services.collections.layouts import GrowingShards
@@ -57,6 +58,7 @@ CERTIFICATE_LOSSES = Declaration[CertificateLoss](
     retention=Retention(
         f"Until the loss has ended and another is recorded; at most {_MAX_LOSSES_PER_KIND} of each kind"
     ),
+    references=HISTORY,
     writes=Writes.DEFERRED,
     first_format=formats.COLLECTIONS,
 )

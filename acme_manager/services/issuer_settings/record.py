@@ -20,6 +20,7 @@ from acme_manager.config.stored_dns_credentials import (
 from acme_manager.config.stored_entries import StoredEntries, with_stored_entries
 from acme_manager.config.stored_issuer import IssuerParams, build_issuer_config
 from acme_manager.domain.limits.sizes import KIB
+from acme_manager.domain.relations import NotIndexed
 from acme_manager.errors import InvalidRequest
 from acme_manager.ports.storage import Storage
 from acme_manager.services.collections.declaration import Codec, Declaration, Retention, ShareRevisions
@@ -87,6 +88,7 @@ ISSUER_SETTINGS = Declaration[IssuerSettingsRecord](
     layout=RecordPerKey(),
     sharing=ShareRevisions(REVISION_MAP_KEY),
     retention=Retention("until deleted"),
+    references=NotIndexed("The references of settings are looked up in the configuration, which includes config.yml"),
     label=lambda _key, record: ", ".join(sorted({*record.issuers, *record.dns_credentials})) or "default issuer",
     list_parts=_list_parts,
     has_secrets=True,

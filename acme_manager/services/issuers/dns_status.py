@@ -13,6 +13,7 @@ from acme_manager.config.model import DnsCredentials
 from acme_manager.dns.challenge import TxtRecord, is_within_zone
 from acme_manager.domain.cluster import formats
 from acme_manager.domain.limits.sizes import truncate_text
+from acme_manager.domain.relations import HISTORY
 from acme_manager.errors import DnsFailed, Unavailable
 from acme_manager.ports.clock import Clock
 from acme_manager.ports.cluster import ClusterPort
@@ -59,6 +60,7 @@ DNS_TEST_RESULTS = Declaration[DnsCredentialsTest](
     layout=GrowingShards(),
     sharing=ShareValues(_TEST_PREFIX),
     retention=Retention("Until the credentials are tested again, changed or deleted"),
+    references=HISTORY,
     writes=Writes.DEFERRED,
     first_format=formats.COLLECTIONS,
 )
@@ -69,6 +71,7 @@ DNS_ORDER_RESULTS = Declaration[DnsCredentialsTest](
     layout=GrowingShards(),
     sharing=ShareValues(_ORDER_PREFIX),
     retention=Retention("Until the credentials are used again, changed or deleted"),
+    references=HISTORY,
     writes=Writes.DEFERRED,
     first_format=formats.COLLECTIONS,
 )
@@ -79,6 +82,7 @@ DNS_ZONE_FAILURES = Declaration[DnsCredentialsStatus](
     layout=GrowingShards(),
     sharing=ShareValues(_FAILURE_PREFIX),
     retention=Retention("Until the credentials work in the zone, or are changed or deleted"),
+    references=HISTORY,
     writes=Writes.DEFERRED,
     first_format=formats.COLLECTIONS,
 )

@@ -21,6 +21,7 @@ from acme_manager.domain.certificates.certificate import Certificate, Certificat
 from acme_manager.domain.clock_skew import is_recorded_in_future
 from acme_manager.domain.cluster import formats
 from acme_manager.domain.orders.causes import REFUSED_KEY
+from acme_manager.domain.relations import HISTORY
 from acme_manager.domain.times import from_unix_milliseconds, parse_go_duration, to_unix_milliseconds
 from acme_manager.errors import IssuanceFailed, RateLimited, Unavailable
 from acme_manager.ports.issuance import IssuanceStep
@@ -90,6 +91,7 @@ ORDER_COUNTS = Declaration[Usage](
     layout=GrowingShards(),
     sharing=ShareValues(_PREFIX),
     retention=Retention("Until the longest rate limit window of the owner's tokens has ended"),
+    references=HISTORY,
     writes=Writes.DEFERRED,
     first_format=formats.COLLECTIONS,
 )

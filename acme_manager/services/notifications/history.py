@@ -6,6 +6,7 @@ import msgspec
 import structlog
 
 from acme_manager.domain.notifications.schedule import NotificationState
+from acme_manager.domain.relations import HISTORY
 from acme_manager.services.collections.declaration import Codec, Declaration, Retention
 from acme_manager.services.collections.layouts import RecordPerKey
 from acme_manager.storage import keys
@@ -36,5 +37,6 @@ SENT_NOTIFICATIONS = Declaration[StatesByReceiver](
     layout=RecordPerKey("ledgers"),
     sharing=None,
     retention=Retention("while the alert is tracked and the receiver exists"),
+    references=HISTORY,
     is_optional=True,
 )

@@ -8,6 +8,7 @@ import msgspec
 
 from acme_manager.domain.alerts.silence import Silence
 from acme_manager.domain.cluster import formats
+from acme_manager.domain.relations import NotIndexed
 from acme_manager.errors import Conflict
 from acme_manager.services.collections.declaration import Declaration, Retention, ShareValues
 from acme_manager.services.collections.layouts import Grouped
@@ -25,6 +26,7 @@ SILENCES = Declaration[Silence](
     layout=Grouped(wrapper="silences"),
     sharing=ShareValues("silence/"),
     retention=Retention("until the silence ends", lambda silence, now: silence.expires_at <= now),
+    references=NotIndexed("A silence is not needed once the subjects of its alert are gone"),
     first_format=formats.SILENCES,
     label=lambda _key, silence: f"{silence.id} ({silence.title})",
     is_optional=True,

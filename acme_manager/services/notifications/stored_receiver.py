@@ -12,6 +12,7 @@ from acme_manager.config.model import NotificationReceiver
 from acme_manager.domain.access.patterns import validate_pattern_complexity
 from acme_manager.domain.cluster import formats
 from acme_manager.domain.notifications.receiver_urls import ReceiverType, validate_receiver_url
+from acme_manager.domain.relations import NotIndexed
 from acme_manager.domain.renewal.calendar import parse_time_span, parse_time_zone
 from acme_manager.domain.text.encoding import decode_base64_or_empty
 from acme_manager.domain.text.validation_errors import ValidationErrorCollector
@@ -124,6 +125,7 @@ RECEIVERS = Declaration[StoredReceiver](
     layout=RecordPerKey(field=None),
     sharing=ShareRevisions("receiver/revisions"),
     retention=Retention("until deleted"),
+    references=NotIndexed("A receiver selects owners by patterns, whether or not they have a team"),
     first_format=formats.STORED_RECEIVERS,
     has_secrets=True,
     is_optional=True,

@@ -11,6 +11,7 @@ from typing import Any
 
 import msgspec
 
+from acme_manager.domain.relations import HISTORY, STANDALONE
 from acme_manager.services.collections.declaration import Declaration, Retention, ShareValues
 from acme_manager.services.collections.layouts import RecordPerKey
 from acme_manager.storage import keys
@@ -74,6 +75,7 @@ BUILTIN_CA = Declaration[PemRecord](
     layout=RecordPerKey(field=None),
     sharing=None,
     retention=Retention("Forever"),
+    references=STANDALONE,
 )
 REVOKED_CERTIFICATES = Declaration[PemRecord](
     kind=keys.PRIVATE_CA_REVOKED,
@@ -82,6 +84,7 @@ REVOKED_CERTIFICATES = Declaration[PemRecord](
     layout=RecordPerKey(field=None),
     sharing=None,
     retention=Retention("Until the certificate has expired and left the CRL"),
+    references=HISTORY,
     merge=lambda *copies: max(copies, key=lambda copy: len(copy.pem)),  # equal, unless a copy is truncated
 )
 CRL_ADDITIONS = Declaration[CrlAddition](
@@ -91,6 +94,7 @@ CRL_ADDITIONS = Declaration[CrlAddition](
     layout=RecordPerKey(field=None),
     sharing=None,
     retention=Retention("Until the CA expires"),
+    references=HISTORY,
     merge=lambda *copies: max(copies, key=lambda copy: len(copy.pem)),  # equal, unless a copy is truncated
 )
 EXPIRED_SERIALS = Declaration[ExpiredSerials](
@@ -100,6 +104,7 @@ EXPIRED_SERIALS = Declaration[ExpiredSerials](
     layout=RecordPerKey(field=None),
     sharing=None,
     retention=Retention("90 days"),
+    references=HISTORY,
 )
 CHANGE_TOKEN = Declaration[ChangeToken](
     kind=keys.CA_VERSION,
@@ -108,6 +113,7 @@ CHANGE_TOKEN = Declaration[ChangeToken](
     layout=RecordPerKey(field=None),
     sharing=None,
     retention=Retention("Until the next change"),
+    references=STANDALONE,
 )
 RETIRED_ROOTS = Declaration[PemRecord](
     kind=keys.CA_RETIRED_ROOTS,
@@ -116,6 +122,7 @@ RETIRED_ROOTS = Declaration[PemRecord](
     layout=RecordPerKey(field=None),
     sharing=ShareValues("retired-roots/"),
     retention=Retention("Forever"),
+    references=HISTORY,
     merge=merge_roots,
     is_optional=True,
 )
@@ -126,6 +133,7 @@ LOST_ROOTS = Declaration[Fingerprints](
     layout=RecordPerKey(field=None),
     sharing=ShareValues("lost-roots/"),
     retention=Retention("Forever"),
+    references=HISTORY,
     merge=merge_fingerprints,
     is_optional=True,
 )

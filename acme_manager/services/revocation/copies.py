@@ -16,6 +16,7 @@ from acme_manager.domain.certificates.certificate import (
     stored_certificate_to_json,
 )
 from acme_manager.domain.certificates.keys import parse_leaf_certificate
+from acme_manager.domain.relations import NotIndexed
 from acme_manager.ports.storage import Storage
 from acme_manager.services.certificate_store.versions import CertificateVersion, LoadedVersion, with_certificate_details
 from acme_manager.services.collections.declaration import Codec, Declaration, Retention
@@ -71,6 +72,7 @@ REVOCATION_COPIES = Declaration[RevocationCopy](
     layout=RecordPerKey(field=None),
     sharing=None,
     retention=Retention("Until the certificate is revoked or expires"),
+    references=NotIndexed("The records need their issuer for a revocation, but are only in storage"),
     has_secrets=True,
 )
 

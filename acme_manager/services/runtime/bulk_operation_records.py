@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from acme_manager.domain.bulk_operations.operation import BulkOperation
+from acme_manager.domain.relations import Relation
 from acme_manager.services.collections.declaration import Declaration, Retention, ShareValues, Writes
 from acme_manager.services.collections.layouts import RecordPerKey
 from acme_manager.storage import keys
@@ -18,6 +19,9 @@ BULK_OPERATIONS = Declaration[BulkOperation](
     retention=Retention(
         f"until {MAX_RETAINED_OPERATIONS} later operations have ended; drills and emergencies are counted separately"
     ),
+    references={
+        Relation.OPERATION_MOVES_TO_ISSUER: lambda _key, operation: [] if operation.state.is_final else [operation.to]
+    },
     writes=Writes.DEFERRED,  # only to abort an operation whose start storage has not confirmed
     label=lambda key, operation: f"{key} ({operation.kind.value})",
     merge=lambda stored, shared: shared if shared.since > stored.since else stored,

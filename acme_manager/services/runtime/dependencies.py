@@ -26,6 +26,7 @@ from acme_manager.services.runtime.jobs import JobRunner
 from acme_manager.services.settings import Settings
 from acme_manager.services.state.access_changes import AccessChangeLog
 from acme_manager.services.state.dirty_log import DirtyLog
+from acme_manager.services.state.references import ReferenceIndex
 from acme_manager.services.state.state import ClusterState
 from acme_manager.storage.guarded import GuardedStorage
 from acme_manager.util.clock import SystemClock
@@ -90,6 +91,11 @@ class NodeDeps:
     state: ClusterState
     jobs: JobRunner
     tasks: BackgroundTasks
+
+    @property
+    def references(self) -> ReferenceIndex:
+        """The index of what depends on each object."""
+        return self.collections.references
 
     @property
     def is_test_copy(self) -> bool:

@@ -1,0 +1,90 @@
+"""The ways in which a record can depend on an object. `services/impact/effects.py` says what actions do to each."""
+
+from __future__ import annotations
+
+import enum
+from collections.abc import Callable, Iterable, Mapping
+from typing import TypeVar
+
+import attrs
+
+from acme_manager.domain.access.token import Token
+from acme_manager.domain.certificates.certificate import Certificate
+
+T = TypeVar("T")
+
+
+class Relation(enum.Enum):
+    """A kind of reference. Its name starts with the dependent, and ends with the object that is referred to."""
+
+    ACME_CLIENT_HAS_CERTIFICATE = enum.auto()
+    API_CLIENT_HAS_CERTIFICATE = enum.auto()
+    ENDPOINT_EXPECTS_CERTIFICATE = enum.auto()
+    ENDPOINT_SERVES_CERTIFICATE = enum.auto()
+    HOST_HAS_CERTIFICATE = enum.auto()
+    REQUEST_EDITS_CERTIFICATE = enum.auto()
+    TOKEN_BOUND_TO_CERTIFICATE = enum.auto()
+
+    ACCOUNT_BOUND_TO_TOKEN = enum.auto()
+    API_CLIENT_USES_TOKEN = enum.auto()
+    HOST_ENROLLED_WITH_TOKEN = enum.auto()
+    HOST_REPORTS_WITH_TOKEN = enum.auto()
+    REQUEST_SENT_WITH_TOKEN = enum.auto()
+
+    ACCOUNT_OF_TEAM = enum.auto()
+    APPROVAL_DECIDED_BY_TEAM = enum.auto()
+    APPROVAL_OF_TEAM = enum.auto()
+    TOKEN_OF_TEAM = enum.auto()
+
+    ACME_CLIENT_ORDERS_FROM_ISSUER = enum.auto()
+    APPROVAL_FOR_ISSUER = enum.auto()
+    CERTIFICATE_RENEWED_BY_ISSUER = enum.auto()
+    CERTIFICATE_SIGNED_BY_ISSUER = enum.auto()
+    HOST_INSTALLS_CRLS_OF_ISSUER = enum.auto()
+    OPERATION_MOVES_TO_ISSUER = enum.auto()
+    REQUEST_FOR_ISSUER = enum.auto()
+    SETTING_NAMES_ISSUER = enum.auto()
+    TEAM_LIMITED_TO_ISSUER = enum.auto()
+    TOKEN_LIMITED_TO_ISSUER = enum.auto()
+
+    ACCOUNT_OBTAINED_BY_USER = enum.auto()
+    TOKEN_OBTAINED_BY_USER = enum.auto()
+
+    CERTIFICATE_ORDERED_BY_ACCOUNT = enum.auto()
+    ENDPOINT_CHECKED_BY_HOST = enum.auto()
+    SETTING_NAMES_DNS_CREDENTIALS = enum.auto()
+
+
+References = Mapping[Relation, Callable[[str, T], Iterable[str]]]
+"""For each relation, a function that returns the names to which a key and its record refer. Empty names are skipped."""
+
+
+@attrs.frozen
+class NotIndexed:
+    """Declares why no preview looks up the records of a kind."""
+
+    reason: str
+
+
+STANDALONE = NotIndexed("The records refer to no other object")
+HISTORY = NotIndexed("The records describe past events, and don't need the objects that they name")
+UNFINISHED_WORK = NotIndexed("The leader checks the named objects again before it finishes the work")
+
+CERTIFICATE_REFERENCES: References[Certificate] = {
+    Relation.ACME_CLIENT_HAS_CERTIFICATE: lambda key, certificate: [key] if certificate.acme_account else [],
+    Relation.ACME_CLIENT_ORDERS_FROM_ISSUER: (  # the client's directory URL may have the name
+        lambda _key, certificate: [certificate.issuer] if certificate.acme_account else []
+    ),
+    Relation.CERTIFICATE_ORDERED_BY_ACCOUNT: lambda _key, certificate: [certificate.acme_account],
+    Relation.CERTIFICATE_RENEWED_BY_ISSUER: lambda _key, certificate: [certificate.next_issuer],
+    Relation.CERTIFICATE_SIGNED_BY_ISSUER: lambda _key, certificate: [certificate.actual_issuer],
+}
+TOKEN_REFERENCES: References[Token] = {
+    Relation.HOST_ENROLLED_WITH_TOKEN: lambda key, token: [key] if token.host else [],
+    Relation.TOKEN_BOUND_TO_CERTIFICATE: lambda _key, token: token.certificates,
+    Relation.TOKEN_LIMITED_TO_ISSUER: lambda _key, token: () if token.certificates else token.issuers,
+    Relation.TOKEN_OBTAINED_BY_USER: (
+        lambda _key, token: map(str.casefold, (token.creator, *token.provenance.enrolled_by))
+    ),
+    Relation.TOKEN_OF_TEAM: lambda _key, token: [token.username],
+}
