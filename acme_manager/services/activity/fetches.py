@@ -32,7 +32,6 @@ from acme_manager.services.activity.usage_gap import UsageGap
 from acme_manager.services.collections.declaration import Codec, Declaration, Retention, ShareValues, Writes
 from acme_manager.services.collections.layouts import GrowingShards
 from acme_manager.services.runtime.dependencies import NodeDeps
-from acme_manager.services.runtime.early_flush import EarlyFlush
 from acme_manager.services.state.tables import NodeAttribute
 from acme_manager.storage import keys
 from acme_manager.util.concurrency import CooperativeIterator
@@ -130,7 +129,6 @@ class CertificateFetchLog:
         self._state = deps.state
         self._clock = deps.clock
         self._usage = deps.collections.open(USAGE)
-        self.early_flush = EarlyFlush(self._usage.flush)
         self._gap = UsageGap(deps, lambda: self._usage.is_complete)
         # Keyed by the certificate's key and the caller.
         self._pending: dict[tuple[str, tuple[str, str, str]], CertificateFetch] = {}
@@ -276,7 +274,7 @@ class CertificateFetchLog:
             with suppress(InvalidRequest):  # its key is too long for the map
                 self._usage.put(key, merged)
             if not recorded or fetch.when - recorded[0].when > _TOKEN_USE_WINDOW:  # storage says "not in use"
-                self.early_flush.request()
+                self._usage.request_early_flush()
 
 
 def _find_first_issuance(certificate: Certificate) -> int:

@@ -76,7 +76,6 @@ def make_activity_services(deps: NodeDeps) -> ActivityServices:
         reports.subscribed,
         services.fetches.subscribed,
     )
-    tasks.on_leader.add_loops(services.fetches.early_flush.run_forever)
     tasks.on_every_node.add_loops(
         services.attempts.publish_slow_steps_forever,
         services.counters.flush_forever,

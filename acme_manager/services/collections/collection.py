@@ -34,6 +34,7 @@ class Collection(Generic[T]):
         self.table = replica.table
         self.synchronizer = Synchronizer(declaration, stored, replica, deps)
         self.deferred_change_count = 0
+        self.needs_early_flush = False
         self._replica = replica
         self._deps = deps
         self._refresh_lock = trio.Lock()
@@ -135,8 +136,14 @@ class Collection(Generic[T]):
         self._check_deletion(key, self._replica.get(key))
         self._defer(key, None)
 
+    def request_early_flush(self) -> None:
+        """Have periodic writes stored within seconds, so that a crash doesn't lose a change of state."""
+        self.needs_early_flush = True
+        self._deps.early_flush_requested.notify()
+
     async def flush(self) -> None:
         """Store the changes of `put` and `remove` now."""
+        self.needs_early_flush = False
         await self.synchronizer.flush()
 
     async def refresh(self, *, force: bool = False) -> None:

@@ -31,6 +31,7 @@ _log = structlog.get_logger(__name__)
 _MAX_ENTRIES_READ_AT_FAILOVER = 100  # of one collection; a larger collection is compared in the background
 _MAX_CONCURRENT_COLLECTIONS = 4
 _RETRY_SECONDS = 1.0
+_EARLY_FLUSH_INTERVAL_SECONDS = 2.0
 _REFRESH_INTERVAL_SECONDS = 600.0  # finds secrets that were changed directly in storage
 
 ChangeCounts = Mapping[Collection[Any], int]
@@ -198,6 +199,14 @@ class CollectionRegistry:
                 if _is_transient(error):
                     self._deps.flush_requested.notify()
             await trio.sleep(_RETRY_SECONDS)
+
+    async def run_early_flushes(self) -> None:
+        """As the leader, store observations on request, without delaying deferred changes. Never returns."""
+        while True:
+            await self._deps.early_flush_requested.wait()
+            with suppress(AcmeManagerError):  # `catch_up` retries, and reports errors that last
+                await self._run_for_each(Collection.flush, lambda collection: collection.needs_early_flush)
+            await trio.sleep(_EARLY_FLUSH_INTERVAL_SECONDS)
 
     async def refresh_continuously(self) -> None:
         """On every node, read the entries whose revisions the leader announces. Never returns."""

@@ -92,6 +92,7 @@ class CollectionDeps:
     change_log: AccessChangeLog
     clock: Clock
     flush_requested: WakeupEvent = attrs.field(factory=WakeupEvent)
+    early_flush_requested: WakeupEvent = attrs.field(factory=WakeupEvent)
 
     async def is_storage_behind(self) -> bool:
         """Return whether storage was rolled back, so that the nodes' copies may be newer."""

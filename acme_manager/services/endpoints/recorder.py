@@ -112,7 +112,7 @@ class EndpointCheckRecorder:
         )
         self._registry.results.put(endpoint.key, replace(state, omitted_addresses=report.omitted_addresses))
         if {problem.code for problem in state.problems} != {problem.code for problem in previous.problems}:
-            self._registry.early_flush.request()
+            self._registry.results.request_early_flush()
         self._checks.labels("failure" if state.failures else "success").inc()
         if results:
             await self._submit_to_discovery(endpoint, {pem: address_by_chain[pem] for pem in results})

@@ -36,7 +36,6 @@ from acme_manager.errors import AccessDenied, NotFound
 from acme_manager.services.collections.declaration import Declaration, Retention, ShareValues, Writes
 from acme_manager.services.collections.layouts import Grouped, GrowingShards
 from acme_manager.services.runtime.dependencies import NodeDeps
-from acme_manager.services.runtime.early_flush import EarlyFlush
 from acme_manager.storage import keys
 from acme_manager.util.concurrency import CooperativeIterator, temporarily_append
 
@@ -83,7 +82,6 @@ class EndpointRegistry:
         self._deps = deps
         self.settings = deps.collections.open(ENDPOINTS)
         self.results = deps.collections.open(ENDPOINT_RESULTS)
-        self.early_flush = EarlyFlush(self.results.flush)
         self.endpoints = self.settings.table
         self.states = self.results.table
         self._statuses: dict[str, EndpointStatus] = {}  # by ID

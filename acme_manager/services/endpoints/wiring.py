@@ -41,7 +41,6 @@ def build_endpoint_services(
     checker = EndpointChecker(deps, registry, recorder, budget, RecheckScheduler(deps, registry, trust))
     store = EndpointStore(deps, registry, discovery, budget, checker.wakeup)
     deps.context.registry.register(EndpointMetrics(registry))
-    tasks.on_leader.add_loops(registry.early_flush.run_forever)
     tasks.on_leader.add_periodic_worker(_CLEANUP_INTERVAL_SECONDS, "endpoint list", store.remove_orphaned_results)
     tasks.on_leader.add_periodic_worker(
         _SCHEDULE_INTERVAL_SECONDS, "endpoint checks", checker.check_due_endpoints, checker.wakeup

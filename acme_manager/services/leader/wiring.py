@@ -79,6 +79,7 @@ def _schedule_collection_tasks(deps: NodeDeps) -> None:
     tasks.on_leader.add_loops(
         partial(run_and_save_on_shutdown, deps.ring, collections.flush, catch_up),
         collections.flush_continuously,
+        collections.run_early_flushes,
         in_test_copy=True,
     )
     tasks.on_every_node.add_loops(collections.refresh_continuously)

@@ -93,7 +93,7 @@ async def test_first_use_survives_a_crash():
         await world.tokens.create_token(token_params())
         fetches.record_token_use(*world.state.tokens.keys())
         await fetches.flush()
-        async with run_in_background(fetches.early_flush.run_forever):
+        async with run_in_background(world.base.collections.run_early_flushes):
             await trio.testing.wait_all_tasks_blocked()
     async with run_node(world.storage, day=1) as world:
         assert (await preview(world)).in_use

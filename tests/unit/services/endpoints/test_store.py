@@ -165,7 +165,7 @@ async def test_new_outage_survives_a_crash() -> None:
         monitor.network.servers = {"127.0.0.1": issue_chain("other.example.test")}
         await monitor.add()
         await monitor.run_checks()
-        async with run_in_background(monitor.api.services.endpoints.registry.early_flush.run_forever):
+        async with run_in_background(monitor.api.world.base.collections.run_early_flushes):
             await trio.testing.wait_all_tasks_blocked()
     async with open_monitor(storage=monitor.api.world.storage) as restarted:
         assert len(await restarted.send("GET", "endpoints?health=outage")) == 1
