@@ -71,6 +71,8 @@ _WORKER_TITLES = {
     "strangers": "check for nodes of other clusters",
     "tokens of hosts": "host token cleanup",
 }
+# A worker also reports its metrics under the names of the workers that it has replaced, so that queries keep working.
+_REPLACED_WORKERS = {"record storage": ("limits", "sightings", "silences")}
 
 
 @attrs.frozen(kw_only=True)
@@ -325,9 +327,11 @@ class WorkerGroup:
             return await work()
 
         async def run_periodically() -> None:
-            failures = runs.failures.labels(name)
-            last_success = runs.last_success.labels(name)
-            runs.interval.labels(name).set(period)
+            labels = (name, *_REPLACED_WORKERS.get(name, ()))
+            for label in labels:
+                runs.failures.labels(label)  # creates the series
+                runs.last_success.labels(label)
+                runs.interval.labels(label).set(period)
             try:
                 while True:
                     began = trio.current_time()
@@ -335,7 +339,8 @@ class WorkerGroup:
                         with runs.record_run(name, period, leader_only=self._leader_only) as stats:
                             stats.update(await work_through_failover() or {})
                     except Exception as error:  # noqa: BLE001 whatever it was, the next run may succeed
-                        failures.inc()
+                        for label in labels:
+                            runs.failures.labels(label).inc()
                         reason = str(error)
                         _log.exception(
                             "background worker failed, will retry at its next run. If this recurs, fix the cause "
@@ -346,13 +351,15 @@ class WorkerGroup:
                             alerted_as="worker",
                         )
                     else:
-                        last_success.set_to_current_time()
+                        for label in labels:
+                            runs.last_success.labels(label).set_to_current_time()
                     with trio.move_on_at(began + period):
                         await trigger.wait()
                     await trio.lowlevel.checkpoint()
             finally:
-                runs.last_success.remove(name)
-                runs.interval.remove(name)
+                for label in labels:
+                    runs.last_success.remove(label)
+                    runs.interval.remove(label)
 
         return run_periodically
 

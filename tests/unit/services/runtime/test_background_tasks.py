@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import contextmanager
+from unittest.mock import AsyncMock
 
 import pytest
 import trio
@@ -169,3 +170,16 @@ async def test_failover_error_counts_only_if_it_recurs(conflicts: int, autojump_
     async with run_in_background(tasks.on_every_node.make_periodic_loop(3600, "hourly", work)):
         await trio.sleep(60)
     assert [run.failures for run in tasks.runs.latest_runs()] == [conflicts - 1]
+
+
+@pytest.mark.parametrize("worker", ["record storage", "limits", "sightings", "silences"])
+async def test_replaced_workers_keep_their_series(autojump_clock: trio.testing.MockClock, worker: str) -> None:
+    registry = CollectorRegistry()
+    labels = {"worker": worker}
+    work = AsyncMock(side_effect=[ValueError("failed"), None])
+    async with run_in_background(WorkerGroup(worker_metrics(registry)).make_periodic_loop(30, "record storage", work)):
+        await trio.sleep(31)
+        assert registry.get_sample_value("acme_manager_worker_failures_total", labels) == 1
+        assert registry.get_sample_value("acme_manager_worker_last_success_timestamp_seconds", labels)
+        assert registry.get_sample_value("acme_manager_worker_interval_seconds", labels) == 30
+    assert registry.get_sample_value("acme_manager_worker_interval_seconds", labels) is None
