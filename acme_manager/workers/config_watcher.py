@@ -23,7 +23,7 @@ from acme_manager.config.stored_entries import with_stored_entries, without_stor
 from acme_manager.errors import AcmeManagerError, ConfigInvalid, ValidationError
 from acme_manager.observability.metrics import ExactNameCounter
 from acme_manager.observability.recent_warnings import recent_warnings
-from acme_manager.services.access.api_keys import ApiKeyRotationLoader, ApiKeyRotationStore
+from acme_manager.services.access.api_keys import API_KEY_ROTATIONS, ApiKeyRotationLoader, ApiKeyRotationStore
 from acme_manager.services.audit.log import AuditLog
 from acme_manager.services.runtime.dependencies import NodeDeps
 from acme_manager.services.settings import ConfigSubscriber, Reconfigurable, Settings, reconfigure
@@ -227,7 +227,9 @@ async def register_config_watcher(
     """Register the task that applies configuration changes to these components, in the given order."""
     context = deps.context
     settings = deps.context.settings
-    key_replacements = ApiKeyRotationLoader(ApiKeyRotationStore(storage, deps.certificate_prefix), settings)
+    key_replacements = ApiKeyRotationLoader(
+        ApiKeyRotationStore(storage, deps.certificate_prefix), deps.collections.open(API_KEY_ROTATIONS), settings
+    )
     await key_replacements.preload_rotations()
     components = (*components, key_replacements)
     watcher = ConfigWatcher(settings, context.sources.load_config, components, context.registry, context.hangup, audit)

@@ -4,10 +4,9 @@ from __future__ import annotations
 
 import msgspec
 
-from acme_manager.config.api_key_rotation import merge_key_replacements
 from acme_manager.domain.access.session import compute_truncated_sha256
 from acme_manager.domain.relations import STANDALONE
-from acme_manager.services.access.api_keys import API_KEY_ROTATIONS, DEFAULT_API_KEY_PURPOSE, ApiKeyRotations
+from acme_manager.services.access.api_keys import API_KEY_ROTATIONS, DEFAULT_API_KEY_PURPOSE
 from acme_manager.services.audit.log import AuditLog
 from acme_manager.services.collections.declaration import Declaration, Retention
 from acme_manager.services.collections.layouts import RecordPerKey
@@ -49,7 +48,9 @@ class ApiKeyChangeAuditor:
         Raises Unavailable and Conflict.
         """
         settings = self.deps.context.settings
-        await self._rotations.edit("", self._merge_rotations)
+        await self._rotations.edit_many([""], self._rotations.remember_fact)
+        rotations = self._rotations.get_fact("")
+        settings.replaced_keys = rotations.keys if rotations else {}
         valid_keys = settings.valid_api_keys(self.deps.clock.now())
         current_keys = {
             compute_truncated_sha256(api_key.hash): api_key.purpose or DEFAULT_API_KEY_PURPOSE for api_key in valid_keys
@@ -65,9 +66,3 @@ class ApiKeyChangeAuditor:
             self.audit.record_system_action("api_key.remove", previous_keys[digest])
         for digest in sorted(current_keys.keys() - previous_keys.keys()):
             self.audit.record_system_action("api_key.add", current_keys[digest])
-
-    def _merge_rotations(self, stored: ApiKeyRotations | None) -> ApiKeyRotations | None:
-        """Apply the stored rotations on this node, and return all rotations that the node knows."""
-        settings = self.deps.context.settings
-        settings.replaced_keys = merge_key_replacements(stored.keys if stored else {}, settings.replaced_keys)
-        return ApiKeyRotations(dict(settings.replaced_keys)) if settings.replaced_keys else stored

@@ -15,6 +15,7 @@ from acme_manager.config.model import Config
 from acme_manager.domain.relations import STANDALONE
 from acme_manager.errors import Conflict, Unavailable
 from acme_manager.ports.storage import Storage
+from acme_manager.services.collections.collection import Collection
 from acme_manager.services.collections.declaration import Declaration, Retention
 from acme_manager.services.collections.layouts import RecordPerKey
 from acme_manager.services.collections.offline import OfflineCollection
@@ -69,14 +70,16 @@ class ApiKeyRotationLoader(Reconfigurable):
     A rotation that the node has read stays in effect, even if storage is unavailable or restored from a snapshot.
     """
 
-    store: ApiKeyRotationStore
+    store: ApiKeyRotationStore  # readable before the node has joined its cluster, unlike the collection
+    rotations: Collection[ApiKeyRotations]
     settings: Settings
 
     async def refresh_rotations(self) -> None:
-        """Merge the stored rotations into the settings. Raises Conflict if the record is damaged."""
+        """Apply the stored rotations to the settings. Raises Conflict if the record is damaged."""
         with suppress(Unavailable):
             stored = await self.store.read_rotations()
-            self.settings.replaced_keys = merge_key_replacements(stored, self.settings.replaced_keys)
+            rotations = self.rotations.remember_fact("", ApiKeyRotations(dict(stored)) if stored else None)
+            self.settings.replaced_keys = rotations.keys if rotations else {}
 
     async def preload_rotations(self) -> None:
         """Read the rotations before a configuration file is applied.

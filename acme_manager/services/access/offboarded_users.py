@@ -70,20 +70,15 @@ class OffboardedUsers:
     def __init__(self, deps: NodeDeps) -> None:
         self._deps = deps
         self._records = deps.collections.open(OFFBOARDINGS)
-        self._read_from_storage: dict[str, OffboardingRecord] = {}  # may be ahead of the shared map
 
     async def read_from_storage(self, name: str) -> None:
         """Make this node's knowledge of a user as current as storage, because gossip can be late or lost."""
         key = _compute_key(name)
-        stored = await self._records.stored.read(key)
-        if stored is not None and stored.revision > self.get_revision(name):
-            self._read_from_storage[key] = stored
+        self._records.remember_fact(key, await self._records.stored.read(key))
 
     def get_record(self, name: str) -> OffboardingRecord | None:
         """Return the newest known record of a user; None if the user was never offboarded."""
-        key = _compute_key(name)
-        copies = list(filter(None, (self._records.table.get(key), self._read_from_storage.get(key))))
-        return _choose_latest(*copies) if copies else None
+        return self._records.get_fact(_compute_key(name))
 
     def get_revision(self, name: str) -> int:
         """Return a number that changes when a user is offboarded or readmitted; 0 if that never happened."""

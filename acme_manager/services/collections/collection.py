@@ -40,6 +40,7 @@ class Collection(Generic[T]):
         self._refresh_lock = trio.Lock()
         self._local_status: LoadStatus | None = None  # of this node's own read of storage
         self._unreadable_at_preload: set[str] = set()  # paths
+        self._remembered_facts: dict[str, T] = {}  # by key
 
     @property
     def is_supported(self) -> bool:
@@ -82,6 +83,25 @@ class Collection(Generic[T]):
                 f"{self.declaration.title} are not loaded, because storage has denied access. In the Vault policy, "
                 "allow 'read' and 'list' below the certificate prefix"
             )
+
+    def get_fact(self, key: str) -> T | None:
+        """Return the union of a fact's shared version and the version that this node remembers."""
+        return self._merge_remembered(key, self.table.get(key))
+
+    def remember_fact(self, key: str, stored: T | None) -> T | None:
+        """On any node, keep a permanent fact that was read from storage. Return the union with earlier reads.
+
+        Storage is ahead of `table` if gossip is late, or if a command has written the fact.
+        """
+        fact = self._merge_remembered(key, stored)
+        if fact is not None:
+            self._remembered_facts[key] = fact
+        return fact
+
+    async def store_remembered_facts(self) -> None:
+        """As the leader, write back the remembered facts that a rollback has removed from storage."""
+        if self._remembered_facts:
+            await self.edit_many(list(self._remembered_facts), self.remember_fact)
 
     async def edit(self, key: str, change: Callable[[T | None], T | None]) -> T | None:
         """Store and publish what `change` makes of the current entry, and return that. None stands for no entry."""
@@ -190,6 +210,15 @@ class Collection(Generic[T]):
     @property
     def _status(self) -> bytes | None:
         return self.synchronizer.status or self._local_status
+
+    def _merge_remembered(self, key: str, fact: T | None) -> T | None:
+        declaration = self.declaration
+        if not declaration.holds_facts or declaration.merge is None or declaration.retention.is_expired:
+            raise ValueError(f"{declaration.title} are not permanent facts")
+        remembered = self._remembered_facts.get(key)
+        if remembered is None:
+            return fact
+        return remembered if fact is None else declaration.merge(fact, remembered)
 
     def _defer(self, key: str, encoded: bytes | None) -> None:
         if self.declaration.writes is Writes.IMMEDIATE:

@@ -137,6 +137,8 @@ class CollectionRegistry:
 
         if after_rollback:
             await self._kept_entries.repair_rollback()
+            with suppress(Conflict):  # a damaged record has its own alert, and must not stop the repair
+                await self._run_for_each(Collection.store_remembered_facts)
         await self._run_for_each(reconcile, _is_shared)
         return [difference for collection in self for difference in collection.synchronizer.differences.values()]
 

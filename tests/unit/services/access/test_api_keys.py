@@ -38,7 +38,9 @@ class Away(MemoryStorage):
 async def valid_after_change(storage: MemoryStorage) -> set[str]:
     """Return the API keys that are valid after a node has applied a file with the new key."""
     settings = Settings(BEFORE)
-    loader = ApiKeyRotationLoader(ApiKeyRotationStore(storage, "c"), settings)
+    loader = ApiKeyRotationLoader(
+        ApiKeyRotationStore(storage, "c"), Node(API_KEY_ROTATIONS, storage).collection, settings
+    )
     await reconfigure([loader, ConfigSubscriber(settings.apply_config)], BEFORE, AFTER)
     return {key.hash for key in settings.valid_api_keys(SystemClock().now())}
 
@@ -59,19 +61,26 @@ async def test_new_key_applies_without_a_readable_record(damaged: bool) -> None:
     assert await valid_after_change(storage) == {NEW}
 
 
-async def test_rotation_survives_a_snapshot_restore_and_is_written_back() -> None:
+@pytest.mark.parametrize("is_rollback_noticed", [False, True])
+async def test_rotation_survives_a_snapshot_restore_and_a_restart(is_rollback_noticed: bool) -> None:
     storage = FaultyStorage()
     node = await Node(API_KEY_ROTATIONS, storage).lead()
     store = ApiKeyRotationStore(storage, "certificates")
-    loader = ApiKeyRotationLoader(store, node.deps.context.settings)
+    loader = ApiKeyRotationLoader(store, node.collection, node.deps.context.settings)
     snapshot = storage.take_snapshot()
     await store.update_rotations(partial(add_key_replacement, old=OLD, new=NEW, until=None))
     await loader.refresh_rotations()
     storage.restore(snapshot)
     await loader.refresh_rotations()
     assert loader.settings.replaced_keys[OLD].new == NEW
-    await ApiKeyChangeAuditor(node.deps, Mock()).audit_key_changes()
-    assert (await store.read_rotations())[OLD].new == NEW
+    if is_rollback_noticed:
+        await node.registry.reconcile(after_rollback=True)
+    else:
+        await ApiKeyChangeAuditor(node.deps, Mock()).audit_key_changes()
+    restarted = Node(API_KEY_ROTATIONS, storage)
+    settings = restarted.deps.context.settings
+    await ApiKeyRotationLoader(store, restarted.collection, settings).preload_rotations()
+    assert settings.replaced_keys[OLD].new == NEW
 
 
 def list_valid_hashes(configured: str, replacements) -> set[str]:
