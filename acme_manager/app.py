@@ -53,6 +53,7 @@ from acme_manager.ring.settings import build_gossip_keyring, list_local_addresse
 from acme_manager.ring.transport import UdpTcpTransport
 from acme_manager.services.access.owners import OwnerDirectory
 from acme_manager.services.audit.log import AuditLog
+from acme_manager.services.collections.registry import CollectionRegistry
 from acme_manager.services.health.checks import register_clock_monitor, register_external_storage_monitors
 from acme_manager.services.health.rollout import StorageReachability, track_rollout_readiness
 from acme_manager.services.issuers.issuers import IssuerPool, IssuerRegistry
@@ -180,22 +181,24 @@ def make_issuer_pool(
     solvers: DnsSolverFactory,
     builtin_solvers: Mapping[str, ChallengeSolver],
     nursery: trio.Nursery,
+    *,
+    get_collections: Callable[[], CollectionRegistry],
 ) -> IssuerPool:
     """Create the pool that opens the configured CAs when started, and then follows configuration changes.
 
-    `builtin_solvers` are the methods of `http_challenge` that the nodes answer themselves.
+    `builtin_solvers` are the methods of `http_challenge` that the nodes answer themselves. `get_collections` is
+    called only after the pool has started, because the node's dependencies need the pool first.
     """
 
     storage = GuardedStorage(PackingStorage(vault, ring.get_data_format), ring.storage)
     built_in = context.settings.config.embedded is not None
-    ca_records = PrivateCaRecords(storage, context.settings.vault.certificate_prefix)
 
     @cache
     def get_private_ca(path: str) -> EnginePrivateCa:
         return EnginePrivateCa(
             path,
             vault.get_pki_engine(path),
-            ca_records,
+            PrivateCaRecords(get_collections()),
             context.clock,
             storage_format=ring.get_data_format,
             built_in=built_in,
@@ -317,9 +320,15 @@ async def run_node(context: NodeContext, stopping: trio.Event, on_started: Calla
         http = BuiltinHttpSolver(ring, ring.is_leader)
         tls_alpn = TlsAlpnSolver(ring, ring.is_leader)
         issuer_pool = make_issuer_pool(
-            context, storage, ring, solvers, {STORED_BUILTIN: http, "tls-alpn-01": tls_alpn}, issuer_nursery
+            context,
+            storage,
+            ring,
+            solvers,
+            {STORED_BUILTIN: http, "tls-alpn-01": tls_alpn},
+            issuer_nursery,
+            get_collections=lambda: deps.collections,
         )
-        deps = make_node_deps(
+        deps: NodeDeps = make_node_deps(
             context, PackingStorage(storage, ring.get_data_format), ring, state, issuer_pool.issuers, solvers
         )
         acme_clients = AcmeClientRegistry(deps)

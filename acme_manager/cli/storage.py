@@ -43,12 +43,12 @@ from acme_manager.services.backup.restore_record import (
     record_restore_under_running_nodes,
 )
 from acme_manager.services.collections.stored import StoredCollection
-from acme_manager.services.private_ca.builtin_ca import (
+from acme_manager.services.private_ca.declarations import REVOKED_CERTIFICATES
+from acme_manager.services.private_ca.offline_changes import (
+    announce_offline_change,
     create_intermediate_csr,
     import_from_offline_root,
 )
-from acme_manager.services.private_ca.declarations import REVOKED_CERTIFICATES
-from acme_manager.services.private_ca.records import PrivateCaRecords
 from acme_manager.services.runtime.storage import must_start_embedded_storage, run_embedded_storage_for_command
 from acme_manager.services.runtime.storage_node import build_storage_node
 from acme_manager.storage.embedded import administration, snapshots
@@ -267,7 +267,7 @@ async def _restore_into_running_cluster(
 async def _merge_facts(storage: Storage, prefix: str, facts: Facts) -> None:
     """Add facts to restored storage, and have the nodes compare their CRLs with the added revocations."""
     await StoredFacts(storage, prefix).merge(facts)
-    await PrivateCaRecords(storage, prefix).announce_change()
+    await announce_offline_change(storage, prefix)
 
 
 async def _read_facts(vault: VaultConfig) -> Facts:

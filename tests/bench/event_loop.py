@@ -239,6 +239,7 @@ async def nodes(store: Store) -> AsyncIterator[Callable[[int], Awaitable[app.Run
         _solvers: object,
         own: dict[str, ChallengeSolver],
         _: object,
+        **_options: object,
     ) -> _Keeper:
         ca = MemoryCa()
         challenges = own["kvring"]

@@ -45,7 +45,7 @@ class RootOnlyEngine:
 
 def add_private_ca(base: NodeDeps, name: str, engine: PkiEngineApi, *, built_in: bool = False) -> EnginePrivateCa:
     """Configure an issuer for the role `clients` of the engine `pki`, as the composition root does."""
-    records = PrivateCaRecords(base.storage, base.certificate_prefix)
+    records = PrivateCaRecords(base.collections)
     ca = EnginePrivateCa(
         "pki",
         engine,

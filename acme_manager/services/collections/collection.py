@@ -142,6 +142,10 @@ class Collection(Generic[T]):
             [key], lambda entries, _requested: {**self._encode_edits(entries, {key: None}), key: None}
         )
 
+    async def expire(self, key: str) -> None:
+        """Delete an entry, even a fact, whose service has found that its retention has ended."""
+        await self.synchronizer.sync_keys([key], lambda _entries, _requested: {key: None})
+
     async def reread(self, key: str) -> T | None:
         """As the leader, return the entry that `edit` would start from."""
         return await self.edit(key, lambda entry: entry)

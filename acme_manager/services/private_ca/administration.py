@@ -402,7 +402,7 @@ class PrivateCaService:
 
     async def _require_newer_root(self, published: PublishedCaState, root: PrivateCaAuthority) -> None:
         """Raise Conflict unless the built-in CA can go on signing under its newest root."""
-        bundle = await PrivateCaRecords(self._deps.storage, self._deps.certificate_prefix).read_builtin_bundle()
+        bundle = await PrivateCaRecords(self._deps.collections).read_builtin_bundle()
         newest = get_newest_root(bundle)
         intermediates = [authority.certificate for authority in published.crl_signers if not authority.is_root]
         cas = [authority.certificate for authority in published.authorities]

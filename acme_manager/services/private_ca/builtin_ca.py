@@ -6,9 +6,8 @@ signs certificates and CRLs.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from contextlib import suppress
-from datetime import datetime
 
 import attrs
 import structlog
@@ -17,26 +16,18 @@ from cryptography import x509
 
 from acme_manager.config.model import VAULT_PKI
 from acme_manager.domain.access.token import is_credential_expiring_soon
-from acme_manager.domain.cluster import formats
 from acme_manager.domain.private_ca.builtin import (
     add_new_root_to_bundle,
-    has_policy_ca,
-    import_signed_intermediate,
-    prepare_intermediate_csr,
     rotate_ca_bundle_if_due,
     select_signing_intermediate,
     split_ca_bundle,
 )
-from acme_manager.domain.private_ca.offline_root import validate_offline_root_import
-from acme_manager.errors import Conflict, IssuanceFailed
-from acme_manager.ports.storage import Storage
-from acme_manager.ring.storage_guard.identity import identity_from_json
+from acme_manager.errors import IssuanceFailed
 from acme_manager.services.issuers.private_ca_roles import set_distribution_point, write_roles
 from acme_manager.services.private_ca.records import PrivateCaRecords
 from acme_manager.services.runtime.background_tasks import WorkerStats
 from acme_manager.services.runtime.dependencies import NodeDeps
 from acme_manager.services.runtime.readiness import HealthResults
-from acme_manager.storage.keys import IDENTITY
 from acme_manager.storage.pki import PkiEngine
 
 _log = structlog.get_logger(__name__)
@@ -78,7 +69,7 @@ class BuiltinCaMaintainer:
 
     @property
     def _ca_records(self) -> PrivateCaRecords:
-        return PrivateCaRecords(self._deps.storage, self._deps.certificate_prefix)
+        return PrivateCaRecords(self._deps.collections)
 
     async def _update_ca_and_engines(self) -> WorkerStats:
         config = self._deps.context.settings.config
@@ -140,39 +131,9 @@ class BuiltinCaMaintainer:
         return issuer_ids[signing_pem]
 
 
-async def create_intermediate_csr(storage: Storage, prefix: str) -> str:
-    """Generate a key for a new intermediate, and return its CSR (PEM), to be signed by an offline root."""
-    records = PrivateCaRecords(storage, prefix)
-    stored_bundle = await records.read_builtin_bundle()
-    bundle, request = prepare_intermediate_csr(stored_bundle)
-    await records.replace_builtin_bundle(stored_bundle, bundle)
-    return request
-
-
-async def import_from_offline_root(
-    storage: Storage, prefix: str, signed: str, now: datetime, *, dry_run: bool = False
-) -> Sequence[str]:
-    """Store an intermediate or a CRL from an offline CA (PEM), and return warnings. Raises InvalidRequest, Conflict."""
-    records = PrivateCaRecords(storage, prefix)
-    stored_bundle = await records.read_builtin_bundle()
-    warnings = validate_offline_root_import(stored_bundle, signed, now)
-    bundle = import_signed_intermediate(stored_bundle, signed)
-    if has_policy_ca(bundle):
-        identity = (await storage.get(IDENTITY.build_path(prefix))).value
-        if identity is not None and identity_from_json(identity).format < formats.POLICY_CAS:
-            raise Conflict(
-                "an intermediate below a policy CA needs this release on all nodes: upgrade all nodes, then import "
-                "the file again"
-            )
-    if not dry_run:
-        await records.replace_builtin_bundle(stored_bundle, bundle)
-        await records.announce_change()
-    return warnings
-
-
 async def add_builtin_root(deps: NodeDeps) -> None:
     """Store a new root with an intermediate. Raises Conflict."""
-    records = PrivateCaRecords(deps.storage, deps.certificate_prefix)
+    records = PrivateCaRecords(deps.collections)
     stored_bundle = await records.read_builtin_bundle()
     bundle = add_new_root_to_bundle(stored_bundle, deps.clock.now(), deps.context.settings.config.crl_base_url)
     await records.replace_builtin_bundle(stored_bundle, bundle)
@@ -192,7 +153,7 @@ async def check_offline_root_crl_expiry(deps: NodeDeps) -> HealthResults:
     now = deps.clock.now()
     if all(issuer.type != VAULT_PKI for issuer in deps.context.settings.issuers.values()):
         return findings
-    for pem in await PrivateCaRecords(deps.storage, deps.certificate_prefix).list_offline_root_crls():
+    for pem in await PrivateCaRecords(deps.collections).list_offline_root_crls():
         crl = x509.load_pem_x509_crl(pem.encode())
         last_update = crl.last_update_utc
         next_update = crl.next_update_utc

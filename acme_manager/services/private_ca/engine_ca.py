@@ -10,7 +10,7 @@ from cryptography import x509
 
 from acme_manager.domain.certificates.client_validation import UNKNOWN_ROOTS, TrustStore, validate_as_client
 from acme_manager.domain.times import format_utc_time
-from acme_manager.errors import AcmeManagerError, Conflict, IssuanceFailed, Unavailable
+from acme_manager.errors import AcmeManagerError, Conflict, IssuanceFailed, NotLeader, Unavailable
 from acme_manager.issuance.pki_engine import PkiEngineApi, SigningCaStatus
 from acme_manager.ports.clock import Clock
 from acme_manager.ports.issuance import TrustBundle
@@ -144,7 +144,9 @@ class EnginePrivateCa:
         published = None
         with suppress(IssuanceFailed, Unavailable):  # recorded below, or reported by storage and the issuer
             if self._publication.rebuild_error:
-                await self.revoker.rebuild_and_publish()
+                with suppress(NotLeader):  # a follower can't announce the new CRL, but caches expire within a minute
+                    await self.revoker.rebuild_and_publish()
+                self._publication.invalidate()
             published = await self._publication.read()
         build_error = self._publication.rebuild_error or self._publication.merge_error
         if build_error:

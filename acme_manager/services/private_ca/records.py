@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from datetime import datetime, timedelta
+from functools import partial
 from secrets import token_hex
 from typing import Generic, TypeVar
 
@@ -15,9 +16,8 @@ from acme_manager.domain.private_ca.builtin import split_ca_bundle
 from acme_manager.domain.private_ca.ca_hierarchy import certificate_to_pem, find_root_certificates, is_crl_signed_by
 from acme_manager.domain.private_ca.crl_bundle import CRL_PEM_BLOCK
 from acme_manager.errors import Conflict, StaleVersion
-from acme_manager.ports.storage import Storage
-from acme_manager.services.collections.offline import OfflineCollection
-from acme_manager.services.collections.stored import StoredCollection
+from acme_manager.services.collections.collection import Collection
+from acme_manager.services.collections.registry import CollectionRegistry
 from acme_manager.services.private_ca.declarations import (
     BUILTIN_CA,
     CHANGE_TOKEN,
@@ -44,16 +44,16 @@ T = TypeVar("T")
 class _ImmutableRecords(Generic[T]):
     """A folder of records that never change, so that each is read only once."""
 
-    def __init__(self, records: OfflineCollection[T]) -> None:
+    def __init__(self, records: Collection[T]) -> None:
         self._records = records
         self._cached: dict[str, T] = {}
 
     async def read_all(self) -> dict[str, T]:
         """Return the records by key."""
-        names = list(await self._records.list_names())
+        names = list(await self._records.stored.list_names())
         by_key = {key: self._cached[key] for key in names if key in self._cached}
         unread = [key for key in names if key not in by_key]
-        results = await map_concurrently(self._records.read_or_skip, unread, max_concurrency=MAX_CONCURRENCY)
+        results = await map_concurrently(self._records.stored.read_or_skip, unread, max_concurrency=MAX_CONCURRENCY)
         by_key |= {key: record for key, record in zip(unread, results, strict=True) if record is not None}
         self._cached = by_key
         return by_key
@@ -66,42 +66,42 @@ class _ImmutableRecords(Generic[T]):
         """Remove the records that are no longer needed."""
         for key, record in (await self.read_all()).items():
             if is_obsolete(record):
-                await self._records.delete(key)
+                await self._records.expire(key)
 
 
 class PrivateCaRecords:
-    """The records of all private CAs. All methods raise StorageUnavailable and StorageDenied."""
+    """The records of all private CAs. Every node reads them; only the leader writes. Methods raise Unavailable."""
 
-    def __init__(self, storage: Storage, prefix: str) -> None:
-        self._revoked = OfflineCollection(REVOKED_CERTIFICATES, storage, prefix)
-        self._built_in_ca = OfflineCollection(BUILTIN_CA, storage, prefix)
-        self._retired = StoredCollection(RETIRED_ROOTS, storage, prefix)
-        self._lost = StoredCollection(LOST_ROOTS, storage, prefix)
-        self._version = OfflineCollection(CHANGE_TOKEN, storage, prefix)
-        self._additions = _ImmutableRecords(OfflineCollection(CRL_ADDITIONS, storage, prefix))
-        self._expired = _ImmutableRecords(OfflineCollection(EXPIRED_SERIALS, storage, prefix))
+    def __init__(self, collections: CollectionRegistry) -> None:
+        self._revoked = collections.open(REVOKED_CERTIFICATES)
+        self._built_in_ca = collections.open(BUILTIN_CA)
+        self._retired = collections.open(RETIRED_ROOTS)
+        self._lost = collections.open(LOST_ROOTS)
+        self._version = collections.open(CHANGE_TOKEN)
+        self._additions = _ImmutableRecords(collections.open(CRL_ADDITIONS))
+        self._expired = _ImmutableRecords(collections.open(EXPIRED_SERIALS))
 
     async def read_change_token(self) -> str:
-        """Return a token that changes whenever a node has changed a CRL or the roots."""
-        record = await self._version.read_or_skip("")
+        """Return a token that changes whenever the leader or a command has changed a CRL or the roots."""
+        record = await self._version.stored.read_or_skip("")
         return record.version if record else ""
 
     async def announce_change(self) -> None:
         """Make every node read the roots and CRLs again before it serves them."""
-        with suppress(StaleVersion):  # another node has just written a new token, which has the same effect
+        with suppress(StaleVersion):  # a command has just written a new token, which has the same effect
             await self._version.edit("", lambda _: ChangeToken(token_hex(8)))
 
     async def list_revoked_serials(self) -> set[int]:
         """Return the serial numbers of the revoked certificates that storage has a copy of."""
         serials = set[int]()
-        for key in await self._revoked.list_names():
+        for key in await self._revoked.stored.list_names():
             with suppress(ValueError):
                 serials.add(int(key, 16))
         return serials
 
     async def read_revoked_certificate(self, serial: int) -> x509.Certificate | None:
         """Return the copy of a revoked certificate, or None if there is no readable copy."""
-        record = await self._revoked.read_or_skip(f"{serial:x}")
+        record = await self._revoked.stored.read_or_skip(f"{serial:x}")
         try:
             return x509.load_pem_x509_certificate(record.pem.encode()) if record else None
         except ValueError:
@@ -123,11 +123,11 @@ class PrivateCaRecords:
         for start in range(0, len(serials), _SERIALS_PER_RECORD):
             names = [f"{serial:x}" for serial in serials[start : start + _SERIALS_PER_RECORD]]
             await self._expired.add(ExpiredSerials(serials=" ".join(names), noticed_at=now))
-            await map_concurrently(self._revoked.delete, names, max_concurrency=MAX_CONCURRENCY)
+            await map_concurrently(self._revoked.expire, names, max_concurrency=MAX_CONCURRENCY)
 
-    async def list_crl_additions(self) -> Collection[CrlAddition]:
+    async def list_crl_additions(self) -> Sequence[CrlAddition]:
         """Return the additions to all CRLs."""
-        return (await self._additions.read_all()).values()
+        return list((await self._additions.read_all()).values())
 
     async def add_crl_addition(self, addition: CrlAddition) -> None:
         """Store an addition to a CRL."""
@@ -140,37 +140,38 @@ class PrivateCaRecords:
 
     async def list_retired_roots(self) -> list[x509.Certificate]:
         """Return the roots that an administrator has retired."""
-        record = await self._retired.read_or_skip("")
+        record = await self._retired.stored.read_or_skip("")
         return x509.load_pem_x509_certificates(record.pem.encode()) if record else []
 
     async def list_lost_roots(self) -> Sequence[str]:
         """Return the fingerprints of the roots that were lost in a restore, and then retired."""
-        record = await self._lost.read_or_skip("")
+        record = await self._lost.stored.read_or_skip("")
         return record.fingerprints if record else ()
 
     async def read_builtin_bundle(self) -> str:
         """Return the PEM bundle of domain/private_ca/builtin.py, or an empty text. Also raises Conflict."""
-        record = await self._built_in_ca.read("")
+        record = await self._built_in_ca.stored.read("")
         return record.pem if record else ""
 
     async def replace_builtin_bundle(self, expected: str, bundle: str) -> None:
         """Store the bundle of the built-in CA. Also raises Conflict unless the stored bundle is `expected`."""
-
-        def replace_bundle(record: PemRecord | None) -> PemRecord:
-            if (record.pem if record else "") != expected:
-                raise Conflict("the private CA was changed at the same time: try again")
-            return PemRecord(bundle)
-
-        await self._built_in_ca.edit("", replace_bundle)
+        await self._built_in_ca.edit("", partial(replace_bundle, expected, bundle))
 
     async def list_offline_root_crls(self) -> list[str]:
         """Return the CRLs (PEM) that `storage ca-signed` has imported, without those of and below retired roots."""
-        record = await self._built_in_ca.read_or_skip("")
+        record = await self._built_in_ca.stored.read_or_skip("")
         bundle = record.pem if record else ""
         crls = CRL_PEM_BLOCK.findall(bundle)
         retired_roots = set(await self.list_retired_roots() if crls else ())
         retired = [*retired_roots, *_list_cas_only_below(retired_roots, bundle)]
         return [pem.strip() for pem in crls if not _is_crl_of_any(pem, retired)]
+
+
+def replace_bundle(expected: str, bundle: str, stored: PemRecord | None) -> PemRecord:
+    """Return the built-in CA's record with a new bundle. Raises Conflict unless the stored bundle is `expected`."""
+    if (stored.pem if stored else "") != expected:
+        raise Conflict("the private CA was changed at the same time: try again")
+    return PemRecord(bundle)
 
 
 def _list_cas_only_below(roots: set[x509.Certificate], bundle: str) -> list[x509.Certificate]:

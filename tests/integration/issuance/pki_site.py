@@ -12,6 +12,7 @@ from acme_manager.config.model import VAULT_PKI, IssuerConfig
 from acme_manager.issuance.metrics import IssuanceMetrics
 from acme_manager.issuance.vault_pki import PkiIssuer
 from acme_manager.services.issuers.issuers import ConfiguredIssuer
+from acme_manager.services.private_ca.declarations import BUILTIN_CA
 from acme_manager.services.private_ca.engine_ca import EnginePrivateCa
 from acme_manager.services.private_ca.records import PrivateCaRecords
 from acme_manager.storage.vault import open_vault
@@ -21,6 +22,7 @@ from tests.integration.storage.roles import make_role, set_policy
 from tests.parts.openbao import OpenBao, openbao
 from tests.unit.acme_server.world import AcmeTestServer, open_acme_test_server
 from tests.unit.api.world import Api
+from tests.unit.services.collections.harness import Node
 
 POLICY = """
 path "+/sign/*" { capabilities = ["update"] }
@@ -56,7 +58,7 @@ async def open_engines(bao):
     await set_policy(bao, "pki", POLICY)
     login = await make_role(bao, token_policies=["shipped", "pki"])
     clock, metrics = SystemClock(), IssuanceMetrics.for_registry(CollectorRegistry())
-    records = PrivateCaRecords(MemoryStorage(clock), "certificates")
+    records = PrivateCaRecords((await Node(BUILTIN_CA, MemoryStorage(clock)).lead()).registry)
     async with open_vault(login, CollectorRegistry()) as vault:
 
         def make_issuer(config, *, built_in=False):

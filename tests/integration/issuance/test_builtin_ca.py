@@ -231,7 +231,7 @@ async def test_intermediate_rotates_after_distribution_and_is_restored_from_stor
         async with open_vault(role, CollectorRegistry()) as vault:
             maintainer = BuiltinCaMaintainer(world.base, vault.get_pki_engine)
             metrics = IssuanceMetrics.for_registry(CollectorRegistry())
-            records = PrivateCaRecords(world.base.storage, world.base.certificate_prefix)
+            records = PrivateCaRecords(world.base.collections)
 
             def new_ca() -> EnginePrivateCa:
                 return EnginePrivateCa(

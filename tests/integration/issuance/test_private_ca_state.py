@@ -18,7 +18,7 @@ from acme_manager.ring.storage_guard.identity import StorageIdentity, identity_t
 from acme_manager.services.certificate_store.versions import RevokedSerials
 from acme_manager.services.health.issuers import IssuerHealthChecker
 from acme_manager.services.private_ca import revalidation
-from acme_manager.services.private_ca.builtin_ca import (
+from acme_manager.services.private_ca.offline_changes import (
     create_intermediate_csr,
     import_from_offline_root,
 )
@@ -140,7 +140,7 @@ async def sign_offline(node, name, *cas, **dates):
     """Have the first of these offline CAs sign an intermediate, and import the result."""
     base = node.api.world.base
     await create_intermediate_csr(base.storage, base.certificate_prefix)
-    bundle = await PrivateCaRecords(base.storage, base.certificate_prefix).read_builtin_bundle()
+    bundle = await PrivateCaRecords(base.collections).read_builtin_bundle()
     key = read_private_key(bundle.rpartition("END CERTIFICATE-----")[2])
     signed = to_pem(make_ca(name, cas[0], key=key, **dates).certificate)
     signed += "".join(to_pem(ca.certificate) + ca.sign_crl() for ca in cas)

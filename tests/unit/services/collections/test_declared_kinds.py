@@ -54,7 +54,7 @@ def test_only_listed_modules_write_without_a_leader() -> None:
         "services/backup/backup.py",
         "services/backup/facts.py",
         "services/backup/restore_record.py",
-        "services/private_ca/records.py",  # the commands for an offline root, and also running nodes
+        "services/private_ca/offline_changes.py",
     }
 
 

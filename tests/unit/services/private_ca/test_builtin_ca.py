@@ -5,9 +5,15 @@ from __future__ import annotations
 from datetime import timedelta
 
 import attrs
+import pytest
 
 from acme_manager.config.model import VAULT_PKI
-from acme_manager.services.private_ca.builtin_ca import check_offline_root_crl_expiry, import_from_offline_root
+from acme_manager.errors import NotLeader
+from acme_manager.services.private_ca.builtin_ca import check_offline_root_crl_expiry
+from acme_manager.services.private_ca.offline_changes import (
+    import_from_offline_root,
+)
+from acme_manager.services.private_ca.records import PrivateCaRecords
 from tests.unit.domain.private_ca.external_root import build_root_crl, new_root
 from tests.unit.services.world import NOW, MovableClock, open_world
 
@@ -27,3 +33,16 @@ async def test_expiring_root_crl_alerts_until_a_new_one_is_uploaded() -> None:
             base.storage, base.certificate_prefix, build_root_crl(root, key, clock.at), clock.at
         )
         assert await check_offline_root_crl_expiry(base) == {}
+
+
+async def test_former_leader_changes_no_record_of_a_private_ca() -> None:
+    async with open_world() as world:
+        records = PrivateCaRecords(world.base.collections)
+        await records.replace_builtin_bundle("", "current")
+        world.cluster.leading = False
+        with pytest.raises(NotLeader):
+            await records.replace_builtin_bundle("current", "late")
+        with pytest.raises(NotLeader):
+            await records.add_expired([0xA], NOW)
+        assert await records.read_builtin_bundle() == "current"
+        assert await records.list_expired_serials() == set()
