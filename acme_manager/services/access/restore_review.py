@@ -26,7 +26,7 @@ from acme_manager.domain.alerts.severity import Severity
 from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.text.name_lists import format_truncated_name_list
 from acme_manager.domain.times import to_unix_milliseconds
-from acme_manager.errors import NameOnHold, NotFound
+from acme_manager.errors import NameOnHold, NotFound, StateNotCurrent
 from acme_manager.services.activity.fetches import CertificateFetchLog
 from acme_manager.services.backup.inventory import (
     CERTIFICATES_TITLE,
@@ -52,6 +52,7 @@ from acme_manager.util.paging import SortKey
 # The review has to fit into an entry of the shared map.
 _MAX_LISTED_TOKENS = 1000
 _MAX_LISTED_TEAMS = 100
+_RELOAD_TIMEOUT_SECONDS = 60.0
 _COMPLETE_REVIEW_HINT = (
     "Ask an administrator to complete the review of the restore with 'acme-manager cluster review-restore'"
 )
@@ -79,6 +80,8 @@ class RestoreReviews:
         self._reviews = deps.collections.open(RESTORE_REVIEWS)
         self._holds = deps.collections.open(HELD_NAMES)
         self._lock = trio.Lock()
+        self._reload_started_at: datetime | None = None
+        self._reload_ended = trio.Event()
 
     def watch_reviews(self, listener: Callable[[], None]) -> AbstractContextManager[None]:
         """While the block runs, call `listener` whenever a review is opened or changed, and track the tokens' use."""
@@ -103,6 +106,25 @@ class RestoreReviews:
             raise NotFound("no restore is waiting for a review. No action is needed")
         return review
 
+    def begin_reload(self, started_at: datetime) -> None:
+        """Note since when the tokens of a rollback may work again. A retry keeps the time of the first attempt."""
+        if self._reload_started_at is None:
+            self._reload_started_at = started_at
+            self._reload_ended = trio.Event()
+
+    def end_reload(self) -> None:
+        """Note that no rollback waits for this node to load the restored data."""
+        self._reload_started_at = None
+        self._reload_ended.set()
+
+    async def wait_until_reloaded(self) -> None:
+        """Wait until the restored certificates are loaded, so that a hold misses none. Raises Unavailable."""
+        if self._reload_started_at is not None:
+            with trio.move_on_after(_RELOAD_TIMEOUT_SECONDS) as timeout:
+                await self._reload_ended.wait()
+            if timeout.cancelled_caught:
+                raise StateNotCurrent("the leader is still loading the restored certificates: try again shortly")
+
     async def record_rollback(
         self, token_ids: Collection[str], teams: Collection[str], certificates: Iterable[RestoredEntries] = ()
     ) -> None:
@@ -113,15 +135,15 @@ class RestoreReviews:
         ]
         restored = await read_inventory(self._deps.storage, self._deps.certificate_prefix, unshared)
         async with self._lock:
-            now = self._deps.clock.now()
-            earlier = await self._reviews.reread(REVIEW_KEY) or RestoreReview(restored_at=now, token_ids=())
+            restored_at = self._reload_started_at or self._deps.clock.now()
+            earlier = await self._reviews.reread(REVIEW_KEY) or RestoreReview(restored_at=restored_at, token_ids=())
             all_ids = tuple(sorted({*token_ids, *(earlier.token_ids or ())}))
             is_list_known = earlier.token_ids is not None and len(all_ids) <= _MAX_LISTED_TOKENS
             listed_teams = tuple(heapq.nsmallest(_MAX_LISTED_TEAMS, {*teams, *earlier.teams}))
             await self._store(
                 replace(
                     earlier,
-                    restored_at=now,
+                    restored_at=restored_at,
                     token_ids=all_ids if is_list_known else None,
                     teams=listed_teams,
                     entries=merge_entries([*earlier.entries, *certificates, *compare_inventories(None, restored)]),

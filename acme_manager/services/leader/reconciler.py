@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
+from datetime import datetime
 from functools import partial
 from itertools import islice
 
@@ -61,6 +62,7 @@ class _TokenComparison(msgspec.Struct, frozen=True):
 
     previous_tokens: Mapping[str, Token]
     result: StorageResyncResult
+    started_at: datetime
 
 
 class _ThrottledResyncInterrupted(Exception):
@@ -95,6 +97,7 @@ class StorageReconciler:
         Return whether every secret was read. If not, most entries come from the index snapshot and still have to be
         compared.
         """
+        self.restore_reviews.end_reload()  # of an earlier term
         changes = await retry_forever(self.deps.access_changes.claim)
         await retry_forever(self.snapshot.begin_term)
         await retry_forever(partial(self.deps.collections.take_over, changes))
@@ -203,6 +206,8 @@ class StorageReconciler:
         result.certificates = 0
         started_at = trio.current_time()
         rolled_back = await self.deps.ring.storage.is_rolled_back()
+        if rolled_back:
+            self.restore_reviews.begin_reload(compared_tokens.started_at if compared_tokens else self.deps.clock.now())
         differences: Sequence[Difference] = ()
         if rolled_back or compared_tokens is None:  # otherwise this new leader has just read the collections too
             pace = partial(self._process_keys, throttled=True) if throttled and not rolled_back else None
@@ -238,9 +243,12 @@ class StorageReconciler:
             self.metrics.rollbacks.inc()
             await self.rollbacks.report_rollback(previous_keys, result)
             self.deps.ring.storage.acknowledge_rollback()
+        self.restore_reviews.end_reload()
 
     async def _compare_all_tokens(self) -> _TokenComparison:
-        comparison = _TokenComparison(dict(self.deps.state.tokens.items()), StorageResyncResult())
+        comparison = _TokenComparison(
+            dict(self.deps.state.tokens.items()), StorageResyncResult(), self.deps.clock.now()
+        )
         await TokenReconciler(self.deps, self.tokens).reconcile_all_tokens(comparison.result)
         self.deps.state.load_progress.tokens_loaded.set()
         return comparison

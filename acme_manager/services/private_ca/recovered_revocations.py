@@ -47,6 +47,7 @@ class RecoveredRevocationHandler:
         The restore has kept the compromised keys too, so no key has to be blocked. Raises Unavailable.
         """
         await self.take_over.wait_until_loaded()
+        await self.restore_reviews.wait_until_reloaded()
         review = self.restore_reviews.get_open_review()
         if review is None and not are_all_after_backup:
             return
@@ -75,6 +76,7 @@ class RecoveredRevocationHandler:
     async def block_keys_and_hold_names(self, revocation_times: Mapping[int, datetime]) -> None:
         """Call this before the serial numbers are revoked, so that a retry repeats it. Raises Unavailable."""
         await self.take_over.wait_until_loaded()
+        await self.restore_reviews.wait_until_reloaded()
         change_counts = self.deps.collections.count_changes()
         revoked_at = {f"{number:x}": time for number, time in revocation_times.items()}
         ids = await self.revocations.unrevoked.find_certificate_ids(revoked_at.keys())  # includes deleted certificates

@@ -2,9 +2,13 @@
 
 import json
 from contextlib import nullcontext
+from datetime import timedelta
+from functools import partial
 from unittest.mock import AsyncMock, Mock
 
 import pytest
+import trio
+import trio.testing
 
 from acme_manager.cli import storage as storage_commands
 from acme_manager.domain.access.token import Token
@@ -20,6 +24,7 @@ from tests.unit.cli.backup_commands import create_storage
 from tests.unit.services.backup.helpers import create_backup_bytes, restore
 from tests.unit.services.collections.old_data import read_entries, write_old_entries
 from tests.unit.services.imports.buyer import open_buyer
+from tests.unit.services.world import MovableClock
 
 
 async def test_paused_key_replacement_still_alerts_the_owner_and_the_administrators():
@@ -146,3 +151,35 @@ async def test_restores_name_the_unreadable_facts_that_they_erase(monkeypatch, c
     review = await StoredCollection(RESTORE_REVIEWS, storage, "certificates").read(REVIEW_KEY)
     assert [(group.change, *group.names) for group in review.entries] == [("lost", path)]
     assert f"Warning: {path} can't be read" in snapshot_output
+
+
+@pytest.mark.parametrize("is_hold_early", [False, True])
+async def test_certificate_that_is_renewed_while_a_snapshot_is_reloaded_is_held(monkeypatch, is_hold_early):
+    clock = MovableClock()
+    async with open_buyer(clock=clock) as buyer:
+        world = buyer.api.world
+        services = buyer.api.services
+        await buyer.send("POST", "certificate", 201, issuer="test", domain="shop.example.com", name="shop")
+        revoked_serial = int(world.state.certificates.get("alice/shop").serial, 16)
+        handler = services.private_cas._recovered_revocations
+        hold = partial(handler.hold_restored_certificates, [revoked_serial], are_all_after_backup=True)
+        reviews = services.access.restore_reviews
+        record_rollback = reviews.record_rollback
+
+        async def renew_before_the_review(*differences):
+            clock.at += timedelta(seconds=5)
+            await buyer.send("POST", "certificate/renew", name="shop")
+            clock.at += timedelta(seconds=5)
+            if is_hold_early:
+                nursery.start_soon(hold)
+                await trio.testing.wait_all_tasks_blocked()
+            await record_rollback(*differences)
+
+        clock.at += timedelta(hours=1)
+        monkeypatch.setattr(reviews, "record_rollback", renew_before_the_review)
+        monkeypatch.setattr(world.cluster.storage, "is_rolled_back", AsyncMock(return_value=True))
+        async with trio.open_nursery() as nursery:
+            await services.resync()
+        if not is_hold_early:
+            await hold()
+        assert reviews.list_held_certificates() == ["alice/shop"]
