@@ -152,6 +152,20 @@ class WorkerRunTracker:
         return any(run.worker == worker and (run.succeeded or run.error) for run in self.latest_runs())
 
     @contextmanager
+    def export_metrics(self, labels: Sequence[str], interval: float) -> Iterator[None]:
+        """Create the series of an active worker, and remove its gauges after the block."""
+        for label in labels:
+            self.failures.labels(label)
+            self.last_success.labels(label)
+            self.interval.labels(label).set(interval)
+        try:
+            yield
+        finally:
+            for label in labels:
+                self.last_success.remove(label)
+                self.interval.remove(label)
+
+    @contextmanager
     def record_run(
         self, worker: str, interval: float, *, leader_only: bool = False, get_progress: Callable[[], WorkerStats] = dict
     ) -> Iterator[dict[str, int]]:
@@ -328,11 +342,7 @@ class WorkerGroup:
 
         async def run_periodically() -> None:
             labels = (name, *_REPLACED_WORKERS.get(name, ()))
-            for label in labels:
-                runs.failures.labels(label)  # creates the series
-                runs.last_success.labels(label)
-                runs.interval.labels(label).set(period)
-            try:
+            with runs.export_metrics(labels, period):
                 while True:
                     began = trio.current_time()
                     try:
@@ -356,10 +366,6 @@ class WorkerGroup:
                     with trio.move_on_at(began + period):
                         await trigger.wait()
                     await trio.lowlevel.checkpoint()
-            finally:
-                for label in labels:
-                    runs.last_success.remove(label)
-                    runs.interval.remove(label)
 
         return run_periodically
 

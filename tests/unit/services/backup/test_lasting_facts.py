@@ -24,7 +24,6 @@ from tests.unit.cli.backup_commands import create_storage
 from tests.unit.services.backup.helpers import create_backup_bytes, restore
 from tests.unit.services.collections.old_data import read_entries, write_old_entries
 from tests.unit.services.imports.buyer import open_buyer
-from tests.unit.services.world import MovableClock
 
 
 async def test_paused_key_replacement_still_alerts_the_owner_and_the_administrators():
@@ -155,9 +154,9 @@ async def test_restores_name_the_unreadable_facts_that_they_erase(monkeypatch, c
 
 @pytest.mark.parametrize("is_hold_early", [False, True])
 async def test_certificate_that_is_renewed_while_a_snapshot_is_reloaded_is_held(monkeypatch, is_hold_early):
-    clock = MovableClock()
-    async with open_buyer(clock=clock) as buyer:
+    async with open_buyer() as buyer:
         world = buyer.api.world
+        clock = world.base.clock
         services = buyer.api.services
         await buyer.send("POST", "certificate", 201, issuer="test", domain="shop.example.com", name="shop")
         revoked_serial = int(world.state.certificates.get("alice/shop").serial, 16)
