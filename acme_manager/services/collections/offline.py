@@ -28,16 +28,6 @@ class OfflineCollection(StoredCollection[T]):
 
         await self.visit(group_by_record(self._layout, [key]), edit_record)
 
-    async def delete(self, key: str) -> None:
-        """Delete an entry without a leader, like `edit`. Raises Conflict."""
-
-        async def delete_entry(record: Record, _keys: Sequence[str]) -> None:
-            others = {other: encoded for other, encoded in record.entries.items() if other != key}
-            if key in record.entries and (others or not await self.purge(record)):
-                await self.write(record, self.pack(record, others))
-
-        await self.visit(group_by_record(self._layout, [key]), delete_entry)
-
     async def merge_entries(self, entries: Entries) -> None:
         """Add entries to storage that no leader has loaded yet, as after a restore. Raises Conflict."""
 

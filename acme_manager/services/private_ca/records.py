@@ -9,13 +9,14 @@ from functools import partial
 from secrets import token_hex
 from typing import Generic, TypeVar
 
+import trio
 from cryptography import x509
 
 from acme_manager.domain.certificates.keys import encode_public_key_info
 from acme_manager.domain.private_ca.builtin import split_ca_bundle
 from acme_manager.domain.private_ca.ca_hierarchy import certificate_to_pem, find_root_certificates, is_crl_signed_by
 from acme_manager.domain.private_ca.crl_bundle import CRL_PEM_BLOCK
-from acme_manager.errors import Conflict, StaleVersion
+from acme_manager.errors import Conflict, StaleVersion, Unavailable
 from acme_manager.services.collections.collection import Collection
 from acme_manager.services.collections.registry import CollectionRegistry
 from acme_manager.services.private_ca.declarations import (
@@ -80,6 +81,7 @@ class PrivateCaRecords:
         self._version = collections.open(CHANGE_TOKEN)
         self._additions = _ImmutableRecords(collections.open(CRL_ADDITIONS))
         self._expired = _ImmutableRecords(collections.open(EXPIRED_SERIALS))
+        self._failed_copies = set[int]()  # serial numbers; a failed write leaves an empty record, which is still listed
 
     async def read_change_token(self) -> str:
         """Return a token that changes whenever the leader or a command has changed a CRL or the roots."""
@@ -97,7 +99,7 @@ class PrivateCaRecords:
         for key in await self._revoked.stored.list_names():
             with suppress(ValueError):
                 serials.add(int(key, 16))
-        return serials
+        return serials - self._failed_copies
 
     async def read_revoked_certificate(self, serial: int) -> x509.Certificate | None:
         """Return the copy of a revoked certificate, or None if there is no readable copy."""
@@ -110,8 +112,13 @@ class PrivateCaRecords:
     async def add_revoked(self, certificate: x509.Certificate) -> None:
         """Keep a copy of a revoked certificate, with which a new engine can revoke it again."""
         copy = PemRecord(certificate_to_pem(certificate))
-        with suppress(Conflict):  # the record exists
-            await self._revoked.edit(f"{certificate.serial_number:x}", lambda existing: existing or copy)
+        try:
+            with suppress(Conflict):  # the record exists
+                await self._revoked.edit(f"{certificate.serial_number:x}", lambda existing: existing or copy)
+        except (Unavailable, trio.Cancelled):
+            self._failed_copies.add(certificate.serial_number)
+            raise
+        self._failed_copies.discard(certificate.serial_number)
 
     async def list_expired_serials(self) -> set[int]:
         """Return the serial numbers that have left a CRL because their certificates expired."""

@@ -51,7 +51,8 @@ async def test_encoding_is_unchanged(name: str) -> None:
     storage.seed(path, value)
     stored = OfflineCollection(declaration, storage, "certificates")
     [(key, entry)] = (await stored.read_all()).entries.items()
-    await stored.delete(key)
+    node = await Node(declaration, storage).lead()
+    await node.collection.expire(key)
     assert (await storage.get(path)).version == 0
     await stored.edit(key, lambda _: entry)
     assert (await storage.get(path)).value == value

@@ -3,17 +3,20 @@
 from __future__ import annotations
 
 from datetime import timedelta
+from unittest.mock import patch
 
 import attrs
 import pytest
+from cryptography import x509
 
 from acme_manager.config.model import VAULT_PKI
-from acme_manager.errors import NotLeader
+from acme_manager.errors import NotLeader, StorageUnavailable
 from acme_manager.services.private_ca.builtin_ca import check_offline_root_crl_expiry
 from acme_manager.services.private_ca.offline_changes import (
     import_from_offline_root,
 )
 from acme_manager.services.private_ca.records import PrivateCaRecords
+from tests.fakes.crl_ca import CrlCa
 from tests.unit.domain.private_ca.external_root import build_root_crl, new_root
 from tests.unit.services.world import NOW, MovableClock, open_world
 
@@ -46,3 +49,18 @@ async def test_former_leader_changes_no_record_of_a_private_ca() -> None:
             await records.add_expired([0xA], NOW)
         assert await records.read_builtin_bundle() == "current"
         assert await records.list_expired_serials() == set()
+
+
+async def test_failed_copy_of_a_revoked_certificate_counts_as_missing() -> None:
+    certificate = x509.load_pem_x509_certificate(CrlCa().root.encode())
+    async with open_world() as world:
+        records = PrivateCaRecords(world.base.collections)
+        with (
+            patch.object(world.storage, "put", side_effect=StorageUnavailable("down")),
+            pytest.raises(StorageUnavailable),
+        ):
+            await records.add_revoked(certificate)
+        await world.base.collections.catch_up()
+        assert await records.list_revoked_serials() == set()
+        await records.add_revoked(certificate)
+        assert await records.list_revoked_serials() == {certificate.serial_number}
