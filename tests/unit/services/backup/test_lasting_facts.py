@@ -18,6 +18,7 @@ from acme_manager.services.backup.restore_record import RESTORE_REVIEWS, REVIEW_
 from acme_manager.services.certificate_store.versions import RevokedSerials
 from acme_manager.services.collections.offline import OfflineCollection
 from acme_manager.services.collections.stored import StoredCollection
+from acme_manager.services.leader.token_reconciler import TokenReconciler
 from acme_manager.storage import keys
 from acme_manager.util.clock import SystemClock
 from tests.unit.cli.backup_commands import create_storage
@@ -175,6 +176,7 @@ async def test_certificate_that_is_renewed_while_a_snapshot_is_reloaded_is_held(
             await record_rollback(*differences)
 
         clock.at += timedelta(hours=1)
+        monkeypatch.setattr(TokenReconciler, "reconcile_all_tokens", AsyncMock())  # the test token is not in storage
         monkeypatch.setattr(reviews, "record_rollback", renew_before_the_review)
         monkeypatch.setattr(world.cluster.storage, "is_rolled_back", AsyncMock(return_value=True))
         async with trio.open_nursery() as nursery:

@@ -53,7 +53,7 @@ async def test_encoding_is_unchanged(name: str) -> None:
     [(key, entry)] = (await stored.read_all()).entries.items()
     node = await Node(declaration, storage).lead()
     await node.collection.expire(key)
-    assert (await storage.get(path)).version == 0
+    assert not (await storage.get(path)).value
     await stored.edit(key, lambda _: entry)
     assert (await storage.get(path)).value == value
 
